@@ -20,13 +20,13 @@ const module = "github.com/holdfastdb/holdfast/"
 // layers are the top-level folders. A package may import its own layer and those after it.
 var layers = []string{"cluster-tests", "examples", "cmd", "client", "node", "console", "rpc", "fsm", "storage", "internal", "api"}
 
-// sdkExceptions maps each SDK package that may link server code to the reason.
+// sdkExceptions lists the SDK packages that may link server code. The value is the reason for the exception.
 var sdkExceptions = map[string]string{
 	"client/holdfasttest": "it starts real nodes",
 	"client/admin/backup": "it writes the format of backups",
 }
 
-// listsOfTypes maps each package that may import every data type, although it belongs to none, to the reason.
+// listsOfTypes lists the packages that belong to no data type but may import all of them. The value is the reason.
 var listsOfTypes = map[string]string{
 	"cmd/holdfast":                "it lists the commands",
 	"cmd/holdfast/demo":           "it shows all data types",
@@ -174,7 +174,7 @@ func checkImports(f *file) (problems []string) {
 // pureLeaves are the packages outside of fsm and api/pb that state machines may import.
 var pureLeaves = []string{"storage/kv", "storage/wire", "internal/inject", "internal/protocol/routing"}
 
-// maxLines limits the length of a file. Blank lines do not count, so the limit does not discourage paragraphs.
+// maxLines limits the length of a file. Blank lines are not counted, so that authors can use them freely to structure code.
 const maxLines = 600
 
 // vague lists forbidden package names, which do not say what a package is for.
@@ -208,7 +208,7 @@ func checkFolders(files []*file) (problems []string) {
 
 	subfolders := make(map[string]int)
 	for dir := range folders {
-		if dataTypeOf(dir) == "" || dataTypeOf(path.Dir(dir)) != "" { // each data type may have its folder
+		if dataTypeOf(dir) == "" || dataTypeOf(path.Dir(dir)) != "" { // data type folders do not count toward the limit
 			subfolders[path.Dir(dir)]++
 		}
 	}
@@ -226,7 +226,7 @@ var rules = map[string]func(*file) []string{
 	"imports": checkImports, "shape": checkShape,
 }
 
-// isForeign reports whether a folder should be skipped because it holds neither this project's source code nor its docs.
+// isForeign reports whether a folder should be skipped because it is hidden or contains build output, dependencies or test data.
 func isForeign(folder string) bool {
 	isHidden := folder != "." && strings.HasPrefix(folder, ".")
 	return isHidden || slices.Contains([]string{"bin", "dist", "node_modules", "testdata"}, folder)
@@ -280,7 +280,7 @@ func TestArchitecture(t *testing.T) {
 	}
 }
 
-// An exception that is no longer needed would hide the next violation.
+// An unused entry in typeExceptions would silently allow a forbidden import that is added later.
 func TestEveryExceptionIsUsed(t *testing.T) {
 	used := make(map[[2]string]bool)
 	for _, f := range sourceFiles(t) {

@@ -46,7 +46,7 @@ var (
 	heading = regexp.MustCompile(`(?m)^#+ +(.*)$`)
 )
 
-// anchors returns the names by which links can refer to the headings of a page, as GitHub derives them.
+// anchors returns the URL fragments that GitHub generates for the headings of a Markdown file.
 func anchors(text string) (names []string) {
 	for _, m := range heading.FindAllStringSubmatch(codeBlock.ReplaceAllString(text, ""), -1) {
 		names = append(names, strings.Map(func(r rune) rune {
@@ -95,7 +95,7 @@ func TestMarkdownLinksResolve(t *testing.T) {
 var projectPath = regexp.MustCompile("(?m)(?:^|[\\s`(]|[\\s`]\\./|holdfastdb/holdfast/(?:blob/main/)?)((?:" + strings.Join(layers, "|") +
 	`|deploy|docs)(?:/[\w-]+)+(?:\.(?:go|md|proto|json|ya?ml|sh|txt)\b)?)`)
 
-// missingPaths returns the paths in a text that exist neither in the root nor in the folder dir.
+// missingPaths returns the paths mentioned in text that do not exist, whether resolved from the repository root or from dir.
 func missingPaths(dir, text string) (missing []string) {
 	for _, m := range projectPath.FindAllStringSubmatch(text, -1) {
 		name := m[1]

@@ -1,6 +1,6 @@
 //go:build tools
 
-// Package holdfast imports the code generators of make proto, so that go.mod has their versions.
+// Package holdfast imports the code generators that "make proto" runs, so that go.mod pins their versions.
 package holdfast
 
 import (

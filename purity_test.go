@@ -26,7 +26,7 @@ const publishes = "fsm/machine.go"
 
 const usesTables = "it uses the tables of Unicode, which change with the version of Go"
 
-// impureNames lists, for packages in pure, the identifiers that state machines must not use, with the reasons.
+// impureNames lists the identifiers that state machines must not use even though their package is on the allowlist.
 var impureNames = []struct {
 	packages string
 	names    *regexp.Regexp
@@ -98,7 +98,7 @@ func (m *machines) check(f *file) (problems []string) {
 		}
 	}
 
-	imported := make(map[string]string) // paths by their names in the file
+	imported := make(map[string]string) // import paths, keyed by the package name used in this file
 	for _, spec := range f.code.Imports {
 		path, _ := strconv.Unquote(spec.Path.Value)
 		name := path[strings.LastIndexByte(path, '/')+1:]

@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// listedIn maps each file that lists all data types to the parent folder of the per-type packages that the file must import.
+// listedIn describes the files that must import one package per data type. The key is the file, and the value is the folder that
+// contains those packages.
 var listedIn = map[string]string{
 	"rpc/all/all.go":                  "rpc/types/",
 	"client/client.go":                "client/",
@@ -20,7 +21,8 @@ var listedIn = map[string]string{
 // pagesOf maps a data type to its page in docs/types, if the page has a different name.
 var pagesOf = map[string]string{"limits": "rate-limits", "suggest": "autocomplete"}
 
-// The conformance suite sees only the types in rpc/all. This test finds a type that is missing there, or in another layer.
+// The conformance suite sees only the types in rpc/all. This test detects a data type that is missing from rpc/all or from any other
+// layer.
 func TestEveryDataTypeIsInEveryLayer(t *testing.T) {
 	folders, err := os.ReadDir("fsm/types")
 	if err != nil {

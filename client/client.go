@@ -4,7 +4,7 @@
 //	d, err := c.Limits().Check(ctx, limits.Request{Client: "alice"})
 //	if d.Allowed { … }
 //
-// The API of each data type is in a package of its own, below this one.
+// The API of each data type is in its own subpackage.
 //
 // # Retries
 //
@@ -54,7 +54,7 @@ type Config struct {
 	// node of the original cluster responds and the client has never seen both clusters running at the same time.
 	Addrs []string
 	// HTTPURLs are the base URLs for uploading and downloading files, such as https://holdfast.example.com. By default, the client
-	// uses the HTTP ports that the nodes advertise, with TLS if its gRPC connections have it. Creds does not apply to them.
+	// uses the HTTP ports that the nodes advertise, with TLS if its gRPC connections have it. Creds does not apply to HTTP connections.
 	HTTPURLs []string
 	// Timeout bounds an operation, retries included, unless the context ends earlier. The default is 10 seconds, the
 	// maximum 60.
@@ -62,8 +62,9 @@ type Config struct {
 	// DialTimeout is how long Dial waits for a node to respond, unless the context ends earlier. 0 means the context's deadline,
 	// or 10 seconds if it has none. A negative value means no limit, for programs that may start before their cluster.
 	DialTimeout time.Duration
-	// AllowOffline lets Dial succeed even if no node has responded within DialTimeout, whose default is then one second. The
-	// client keeps trying. Until a node responds, flags come from flags.File, and operations fail with ErrUnavailable.
+	// AllowOffline lets Dial succeed even if no node has responded within DialTimeout, and changes the default DialTimeout to one
+	// second. The client keeps trying to connect in the background. Until a node responds, flags come from flags.File, and operations
+	// fail with ErrUnavailable.
 	AllowOffline bool
 	// APIKey is the key with which the client authenticates.
 	APIKey string
@@ -111,15 +112,15 @@ var (
 	ErrConflict = conn.ErrConflict
 	// ErrToken means that a session token is not valid or has expired.
 	ErrToken = conn.ErrToken
-	// ErrApprovalRequired means that a change of a protected flag or policy was stored for a second person to approve.
+	// ErrApprovalRequired means that the flag or policy is protected, so the change is pending until a second person approves it.
 	ErrApprovalRequired = conn.ErrApprovalRequired
-	// ErrExhausted means that a limit was reached, for example the queue of a shard or the sessions of a user. The
-	// operation had no effect.
+	// ErrExhausted means that a limit was reached, for example because a shard's request queue is full or a user has too many
+	// sessions. The operation had no effect.
 	ErrExhausted = conn.ErrExhausted
 	// ErrUnauthenticated means that the client's key, token or certificate is missing or not accepted. The operation is
 	// not retried. It had no effect, unless the error is also an ErrOutcomeUnknown.
 	ErrUnauthenticated = conn.ErrUnauthenticated
-	// ErrPermission means that the client's credential lacks a grant, which the message names. The operation is not retried.
+	// ErrPermission means that the client's credential lacks a grant. The error message says which one. The operation is not retried.
 	ErrPermission = conn.ErrPermission
 	// ErrHandshake is wrapped together with ErrUnavailable if the client's TLS settings do not match a node's.
 	ErrHandshake = conn.ErrHandshake
@@ -197,7 +198,8 @@ func (c *Client) Approvals() *approvals.Approvals { return approvals.New(c.conn)
 // api/pb. Calls go to any node that can be reached, and are not retried once they have been sent.
 func (c *Client) Conn() grpc.ClientConnInterface { return c.conn }
 
-// Close returns unused leased tokens, reports the usage of flags and closes all connections. Pending operations fail.
+// Close gives unused leased rate-limit tokens back to the cluster, reports flag usage and closes all connections. Pending operations
+// fail.
 func (c *Client) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	c.limits.Close(ctx)

@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 )
 
-// TLSFiles names PEM files. The client reads them again every second, so they can be replaced while it runs. While they
+// TLSFiles contains the paths of PEM files. The client reads them again every second, so they can be replaced while it runs. While they
 // are missing or invalid, it keeps their last valid contents.
 type TLSFiles struct {
 	// CA is the file with the certificate authorities that are trusted to issue node certificates. If it is empty, the roots of
@@ -18,7 +18,7 @@ type TLSFiles struct {
 	Cert, Key string
 }
 
-// TokenFile returns a function for Config.Token that reads an API key or a JWT from a file each time. While the file is
+// TokenFile returns a function for Config.Token that reads an API key or a JWT from a file on every call. While the file is
 // missing or empty, the function returns the previous token.
 func TokenFile(path string) func(context.Context) (string, error) {
 	var last atomic.Pointer[string]

@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// Trace says where an operation was executed: in which shard, frame and log entry, and at which shard time. It is zero
+// Trace says where an operation was executed: in which shard, request frame and Raft log entry, and at which shard time. It is zero
 // if the operation was not sent to a shard. For distributed tracing, see Tracer instead.
 type Trace = conn.Trace
 

@@ -68,7 +68,7 @@ func TestProtectedChangeRequiresApprovalBySecondPerson(t *testing.T) {
 func TestAccessActionsAreDeniedAndAuditedForReader(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		viewer := c.loggedIn("vera", "read")
-		c.loggedIn("audit", "read") // a key named "audit", so that one _name confirms every plan
+		c.loggedIn("audit", "read") // creates a key named "audit", so that _name=audit confirms both key and audit actions
 
 		for _, path := range []string{"keys", "key?name=audit", "protections", "audit-retention"} {
 			if body := viewer.get(path).status(200).main(); hiddenInput.MatchString(body) {
@@ -81,7 +81,7 @@ func TestAccessActionsAreDeniedAndAuditedForReader(t *testing.T) {
 			viewer.post(a.Path, "name", "audit", "grants", "read", "id", "1", "days", "7", "_confirmed", "1", "_name", "audit").status(403)
 			list := must(auditpb.NewAuditClient(c.conn).ListRecords(t.Context(), &auditpb.ListRecordsRequest{Kind: "denial", Who: "vera"})).Records
 			if len(list) == 0 || slices.Contains(recorded, list[0].Operation) {
-				t.Fatalf("%s left no record: %v", a.Path, list)
+				t.Fatalf("%s wrote no audit record for the denial: %v", a.Path, list)
 			}
 			recorded = append(recorded, list[0].Operation)
 		}

@@ -16,7 +16,7 @@ import (
 
 // Names of the form fields on the confirmation page of an action.
 const (
-	fieldConfirmed = "_confirmed" // set once the user has seen the plan
+	fieldConfirmed = "_confirmed" // set by the confirmation page, so the user has seen it
 	fieldName      = "_name"      // the name that the user typed to confirm a dangerous action
 )
 
@@ -39,7 +39,8 @@ func readForm(w http.ResponseWriter, r *http.Request, limit int64) error {
 	return checkUTF8(r.Form)
 }
 
-// handleAction handles a form submission: it confirms the action's plan if there is one, runs the action and responds with the outcome.
+// handleAction handles a form submission: it asks the user for confirmation if the action has a Plan, runs the action, and
+// responds with the outcome.
 func (h *handler) handleAction(w http.ResponseWriter, r *http.Request, a *action) {
 	limit := int64(maxFormBytes)
 	if a.Public {
@@ -106,7 +107,7 @@ func (h *handler) showOutcome(w http.ResponseWriter, r *http.Request, a *action,
 	h.show(w, r, v, values, o).send(w, r)
 }
 
-// confirmed reports whether the user has confirmed the plan of an action. If not, it has already written the response: the
+// confirmed reports whether the user has confirmed the plan of an action. If it returns false, it has already written the response: the
 // confirmation page, a redirect to the login, or an error.
 func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) bool {
 	req, _ := h.newRequest(w, r, r.Form)
@@ -132,7 +133,7 @@ func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) b
 	}
 
 	values := maps.Clone(r.Form)
-	if err == nil { // after a mistyped name, keep the values (such as a revision) of the plan that the user saw first
+	if err == nil { // skipped after a mistyped name, so that values such as a revision remain those that the user first saw
 		maps.Copy(values, plan.Values)
 	}
 

@@ -162,7 +162,7 @@ func TestDiagnosticsAndClusterActionsRequireAdmin(t *testing.T) {
 		}
 
 		if !seen["Inspect OK"] || !seen["Profile OK"] || !seen["Profile PERMISSION_DENIED"] {
-			t.Errorf("got the records %v, want Inspect, Profile and its denial", seen)
+			t.Errorf("got audit records %v, want Inspect, Profile and a denied Profile", seen)
 		}
 	}, func(cfg *process.Config) {
 		cfg.Auth = true
@@ -224,7 +224,7 @@ func (m *fakeCluster) Invoke(_ context.Context, _ string, req, resp any, _ ...gr
 	return nil
 }
 
-// mount adds copies of the cluster views that read from m. Their paths have the prefix "x".
+// mount adds copies of the cluster views to the console, with m as their gRPC connection. Their paths have the prefix "x".
 func (m *fakeCluster) mount(cfg *process.Config) {
 	for _, s := range []page.Section{cluster.Overview(), cluster.Section()} {
 		s.Actions = nil

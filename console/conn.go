@@ -26,10 +26,10 @@ type conn struct {
 	audited map[string]bool // see auditedMethods
 	// recorded is set if any call was written to the audit log, and denied if any call was denied.
 	recorded, denied atomic.Bool
-	// idempotencyPrefix is the prefix of the calls' idempotency keys. If it is empty, the calls have no keys.
+	// idempotencyPrefix is the prefix of the calls' idempotency keys. If it is empty, calls are sent without one.
 	idempotencyPrefix string
 	mu                sync.Mutex
-	calls             map[string]int // calls so far, by method; numbers the idempotency keys
+	calls             map[string]int // number of calls so far, by method; the suffix of each idempotency key
 	// warnings collects the warnings of successful calls.
 	warnings []string
 }

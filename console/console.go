@@ -44,8 +44,8 @@ func ValidPath(path string) bool { return validPath.MatchString(path) }
 // section is a page.Section with its parsed templates.
 type section struct {
 	page.Section
-	// templates parses the section's templates on first use. Parsing all sections at startup would cost megabytes of memory on
-	// nodes that never serve a page.
+	// templates parses the section's templates on first use. Parsing all sections at startup would waste megabytes of memory on nodes
+	// whose console is never opened.
 	templates func() (*template.Template, error)
 }
 
@@ -55,7 +55,7 @@ func parseLayout() (*template.Template, error) {
 
 // parse parses the section's templates together with the shared layout templates.
 func (s *section) parse() (*template.Template, error) {
-	layout, err := parseLayout() // the handler's own layout cannot be cloned once it has been executed
+	layout, err := parseLayout() // parse again, because handler.layout cannot be cloned once it has been executed
 	if err != nil || s.Templates == nil {
 		return layout, err
 	}
@@ -222,7 +222,7 @@ func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) 
 	case statusOf(err) != http.StatusUnauthorized || page.IsBackground(r):
 		h.showError(w, r, err)
 	case r.Method == http.MethodPost:
-		_ = readForm(w, r, maxPublicFormBytes) // on an error, the login redirects to the home page
+		_ = readForm(w, r, maxPublicFormBytes) // if the form is unreadable, the user lands on the home page after logging in
 		redirect(w, page.URL("login", "next", page.LocalURL(r.PostForm.Get(page.FieldBack))))
 	default:
 		next := cmp.Or(strings.TrimPrefix(r.URL.Path, h.path), "./") + "?" + r.URL.RawQuery

@@ -8,5 +8,5 @@
 // the script fetches the page again in the background. This is called a refresh, and identical refreshes share a short-lived
 // cache.
 //
-// This package and its subfolders are not an API: they change without notice. Use package client.
+// This package and its subfolders are not an API: they may change without notice. Programs should use package client instead.
 package console

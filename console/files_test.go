@@ -10,7 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 )
 
-// upload sends bytes to a path of the API, and returns the id of the file from the response.
+// upload sends body to the given REST API path, and returns the id of the file from the response.
 func (c *site) upload(method, path, body string) string {
 	base, _, _ := strings.Cut(c.base, "/console")
 	resp, err := c.client.Do(must(http.NewRequestWithContext(c.t.Context(), method, base+"/api/v1/"+path, strings.NewReader(body))))

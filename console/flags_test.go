@@ -46,7 +46,7 @@ func (c *site) watchFlags(ctx context.Context) {
 	must(must(flagspb.NewFlagsClient(conn).Watch(ctx, &flagspb.WatchRequest{Project: "shop", Env: "prod"})).Recv())
 }
 
-// changeFlag sends a form of the flag's page and confirms its plan.
+// changeFlag submits the form for action on the flag's page, and then submits the confirmation page.
 func (c *site) changeFlag(action string, pairs ...string) *reply {
 	c.t.Helper()
 	return c.get("flag"+flagQuery).submit(action, pairs...).status(200).submit(action)
@@ -111,7 +111,7 @@ func TestFlagsAreEditedAndReverted(t *testing.T) {
 			plan.submit("flag-save").has("Saved checkout as revision 2")
 		}
 		late := booleanFlag(`,"description":"late"`)
-		for range 2 { // the form keeps its revision until the user accepts the new one
+		for range 2 { // the form keeps sending the stale revision until the user accepts the newer one
 			editor = editor.submit("flag-save", "definition", late).submit("flag-save").status(409).has("Replace revision 2", `"late"}</textarea>`)
 		}
 		editor.submit("flag-save", "definition", late, "revision", "2").has("--revision 2", `<del>-   "targeting"`)

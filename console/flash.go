@@ -20,8 +20,8 @@ import (
 // headers.
 const maxMessageBytes = 2200
 
-// flashMessages implements flash messages: a cookie carries the outcome of an action to the next page, which another node may serve. A
-// server on any port of the same host can set the cookie, so it is signed and bound to one viewer. Otherwise a forged outcome
+// flashMessages implements flash messages: a cookie carries the outcome of an action to the next page, even if another node serves
+// that page. A server on any port of the same host can set the cookie, so it is signed and bound to one viewer. Otherwise a forged outcome
 // could display any command and put any action behind the Undo button.
 type flashMessages struct {
 	node serve.Node
@@ -32,10 +32,10 @@ type flashMessages struct {
 // signingKey derives the HMAC key from the join secret, so that all nodes accept each other's messages.
 func (m flashMessages) signingKey() []byte {
 	var secret string
-	if m.node.Topology() != nil { // a node may receive the secret only when it joins
+	if m.node.Topology() != nil { // a node that has not joined yet might not have the secret
 		secret = m.node.JoinSecret()
 	}
-	key, _ := hkdf.Key(sha256.New, []byte(cmp.Or(secret, m.fallbackSecret)), nil, "holdfast console messages", sha256.Size) // the sizes are valid
+	key, _ := hkdf.Key(sha256.New, []byte(cmp.Or(secret, m.fallbackSecret)), nil, "holdfast console messages", sha256.Size) // cannot fail with this key length
 	return key
 }
 

@@ -31,7 +31,7 @@ const toyTemplate = `{{define "toy"}}[{{.Data}}]{{.Result}}
 <form method="post" action="toy-add">{{.Form}}<input name="url" value="{{.Input "toy-add" "url"}}"></form>
 {{template "button" .Button "Drop" "toy-drop" "name" "<b>/../%"}}{{end}}`
 
-// withToy adds a minimal section for testing routing, layout and refreshes. Its live pages show the number of loads so far.
+// withToy adds a minimal section for testing routing, layout and refreshes. Its live pages show how many times they have been loaded.
 func withToy(cfg *process.Config) {
 	var loads atomic.Int64
 	count := func(r *page.Request) (any, error) {
@@ -127,7 +127,7 @@ func TestActionOutcomeIsShownOnceOnFormPage(t *testing.T) {
 
 		done := form.submit("toy-add", "url", "https://example.com/?a").has("holdfast add 'https://example.com/?a'")
 		if done.url != form.url {
-			t.Errorf("the action led to %s, want %s", done.url, form.url)
+			t.Errorf("the action redirected to %s, want %s", done.url, form.url)
 		}
 
 		if cookie := done.submit("toy-secret").has("s3cret").header.Get("Set-Cookie"); cookie != "" {
@@ -211,7 +211,7 @@ func TestRefreshCacheSharesOnlyEquivalentUnauditedPages(t *testing.T) {
 			{"denied", "toy?call=denied", ann, 0, false},
 		} {
 			shared := false
-			for range 3 { // a change of the catalog may come between two requests
+			for range 3 { // retry, because a catalog change between the two requests invalidates the cache
 				time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
 				first := ann.get(test.path).status(200).main()
 				time.Sleep(test.after)
@@ -252,7 +252,7 @@ func TestIdenticalRefreshesShareAuditRecord(t *testing.T) {
 				test.viewer.get(test.path).status(200).has(`data-pause="0"`)
 			}
 
-			time.Sleep(3 * time.Second) // reads are recorded in batches
+			time.Sleep(3 * time.Second) // reads are written to the audit log in batches
 			all := len(must(auditpb.NewAuditClient(c.conn).ListRecords(t.Context(), &auditpb.ListRecordsRequest{Area: "links"})).Records)
 			if got := all - before; got != test.want {
 				t.Errorf("%s: got %d records, want %d", test.name, got, test.want)
@@ -285,7 +285,7 @@ func TestEventStreamReportsChangesUntilKeyIsRevoked(t *testing.T) {
 			return catalog
 		}
 
-		before := versionAfter(65) // longer than the server's timeouts
+		before := versionAfter(65) // at one event per second, this outlasts the server's timeouts
 		c.as("read")
 		if after := versionAfter(2); after <= before {
 			t.Errorf("catalog version after a change = %d, want more than %d", after, before)
@@ -294,7 +294,7 @@ func TestEventStreamReportsChangesUntilKeyIsRevoked(t *testing.T) {
 		must(keys.RevokeKey(ctx, &keyspb.RevokeKeyRequest{Name: "viewer"}))
 		revoked := time.Now()
 		if rest := string(must(io.ReadAll(stream))); !strings.Contains(rest, "event: ended") || time.Since(revoked) > time.Second {
-			t.Errorf("the stream ended after %v with %q, want the event ended within a second", time.Since(revoked), rest)
+			t.Errorf("the stream closed after %v with %q, want an 'ended' event within a second", time.Since(revoked), rest)
 		}
 
 		c.with("X-Api-Key", key.Secret).with("Holdfast-Live", "1").get("live").status(401)
@@ -309,7 +309,7 @@ func TestSearchSkipsSectionsViewerCannotRead(t *testing.T) {
 	}, withToy)
 }
 
-// pathProxy serves the console under /outside/.
+// pathProxy simulates a reverse proxy that maps /outside/ to the console's path.
 type pathProxy struct{ next http.RoundTripper }
 
 func (p pathProxy) RoundTrip(req *http.Request) (*http.Response, error) {

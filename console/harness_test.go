@@ -165,7 +165,7 @@ func (c *site) get(path string) *reply {
 	return c.do(http.MethodGet, path, "")
 }
 
-// post sends pairs of names and values to an action. "_back" names the form's page.
+// post submits a form to an action. pairs alternates field names and values. The field "_back" is the URL of the form's page.
 func (c *site) post(path string, pairs ...string) *reply {
 	c.t.Helper()
 	form := url.Values{}
@@ -210,7 +210,7 @@ var (
 	emptyLines   = regexp.MustCompile(`\s*\n`)
 )
 
-// main returns the page without the layout.
+// main returns the content of the page's <main> element, or the whole body if there is none.
 func (r *reply) main() string {
 	if m := mainElement.FindStringSubmatch(r.body); m != nil {
 		return m[1]
@@ -227,7 +227,7 @@ func (r *reply) status(want int) *reply {
 	return r
 }
 
-// has checks that the page contains texts, escaped or not.
+// has checks that the page contains each of texts, either literally or HTML-escaped.
 func (r *reply) has(texts ...string) *reply {
 	r.site.t.Helper()
 	for _, text := range texts {
@@ -238,7 +238,7 @@ func (r *reply) has(texts ...string) *reply {
 	return r
 }
 
-// lacks checks that the source of the page does not contain texts.
+// lacks checks that the raw HTML of the page contains none of texts.
 func (r *reply) lacks(texts ...string) *reply {
 	r.site.t.Helper()
 	for _, text := range texts {

@@ -30,7 +30,7 @@ const (
 type streamCounts struct {
 	mu          sync.Mutex
 	total       int
-	byPrincipal map[string]int // by principal
+	byPrincipal map[string]int // keyed by principal name
 }
 
 // add adjusts the principal's stream count by n and returns the new per-principal and total counts.
@@ -54,8 +54,8 @@ func (h *handler) IsStream(r *http.Request) bool {
 	return r.Method == http.MethodGet && r.URL.Path == h.path+streamPath
 }
 
-// stream sends server-sent events with the current version of each topic, but no data. All streams send at the start of each
-// second, so that the resulting page refreshes can share a cache entry.
+// stream sends server-sent events with version numbers only: the catalog version and the current Unix second. All streams send at
+// the start of each second, so that the resulting page refreshes can share a cache entry.
 func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 	viewer := access.From(r.Context()).Name
 	defer h.streams.add(viewer, -1)
@@ -104,7 +104,7 @@ func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *resp
 		return load()
 	}
 
-	// The key has everything that the response depends on, so that viewers never get a page that their grants do not allow.
+	// The cache key includes everything that the response depends on, so that viewers never get a page that their grants do not allow.
 	key := fmt.Sprintf("%d %q %q %q", h.catalogVersion.Load(), r.URL.RequestURI(), map[string][]string(originOf(r)), p.Grants)
 	if !v.Shared {
 		key += fmt.Sprintf(" %q %q", p.Name, p.Person)

@@ -154,7 +154,7 @@ func TestRevokedLoginClosesStreamsOnAllNodesWithinOneSecond(t *testing.T) {
 
 			endLogin(browser)
 			if events, err := io.ReadAll(stream.Body); !timeout.Stop() || !strings.Contains(string(events), "event: ended") {
-				t.Errorf("%s: got %q and error %v after %v, want the end within a second", name, events, err, time.Since(began))
+				t.Errorf("%s: got %q and error %v after %v, want the stream to close within a second", name, events, err, time.Since(began))
 			}
 
 			_ = stream.Body.Close()
@@ -231,10 +231,10 @@ func TestLoginRequiresStepUpAndExpiresDespiteRefreshes(t *testing.T) {
 	}, needLogin)
 }
 
-// identityProvider is an OIDC provider with a confidential client that must use PKCE.
+// identityProvider is a fake OIDC provider. It requires both the client secret and PKCE.
 type identityProvider struct {
 	key   ed25519.PrivateKey
-	codes sync.Map // authorization code to authorization
+	codes sync.Map // maps each issued code to its authorization struct
 }
 
 type authorization struct {
@@ -307,7 +307,7 @@ func TestOIDCLoginOutlivesIDTokenAndStepsUpAtProvider(t *testing.T) {
 		for age, want := range map[int64]string{3600: "Log in again", 0: "Older records are deleted"} {
 			params, callback := p.authorize(c, "again=1&next=//evil.example", p.key, idClaims{"auth_time": time.Now().Unix() - age})
 			if to := c.withoutRedirects().get(callback).header.Get("Location"); params.Get("prompt") != "login" || params.Get("max_age") != "0" || to != "./" {
-				t.Errorf("got the request %v and the next page %q, want a new authentication and the first page", params, to)
+				t.Errorf("got parameters %v and a redirect to %q, want forced reauthentication and the home page", params, to)
 			}
 			c.post("audit-retain", "days", "7").has(want)
 		}

@@ -64,7 +64,7 @@ func TestDeadTasksCanBeInspectedRetriedAndDeleted(t *testing.T) {
 		}
 		dead := c.get("queues").clickOn("3 dead").has("no such user").lacks("9007199254740993")
 		task := dead.clickOn(id).golden("task", ` after [\d.]+ \S?s`, `127[\d.:]+`).lacks("9007199254740993")
-		for range 60 { // use up the number of reads per minute that get individual audit records
+		for range 60 { // exhaust the per-minute allowance of reads that are audited individually
 			c.get(task.url)
 		}
 		task.clickOn("Show payload").has(`"user": 9007199254740993`).lacks("data-live")
@@ -81,7 +81,7 @@ func TestDeadTasksCanBeInspectedRetriedAndDeleted(t *testing.T) {
 			t.Errorf("got %v, want one ready task", d)
 		}
 
-		time.Sleep(10 * time.Second) // reads are recorded in batches
+		time.Sleep(10 * time.Second) // reads are written to the audit log in batches
 		records := must(auditpb.NewAuditClient(c.conn).ListRecords(t.Context(), &auditpb.ListRecordsRequest{PageSize: 1000})).Records
 		records = slices.DeleteFunc(records, func(r *auditpb.AuditRecord) bool {
 			return !strings.HasSuffix(r.Operation, "GetTask") || r.Request == "" || strings.Contains(r.Request, "omit_payload")
@@ -194,7 +194,7 @@ func TestQueuesArePausedAndConfigured(t *testing.T) {
 		fresh := old.submit(action, "max_attempts", "25", "backoff.max", "90s").submit(action).has("configure mail --backoff-max=1m30s<")
 		fresh.submit(action, "max_running_by_type", "b=2").submit(action).status(200)
 		if s := c.queue("mail").Settings; s.GetMaxAttempts() != 5 || s.Backoff.GetMax() != 90 || len(s.MaxRunningByType) != 1 {
-			t.Errorf("got %v, want the changes of both editors, and one limit by type", s)
+			t.Errorf("got %v, want the changes of both editors, and one per-type limit", s)
 		}
 
 		viewer := c.as("read")
@@ -263,7 +263,7 @@ func TestRetryOfAllDeadTasksSurvivesTheLossOfTheirLeader(t *testing.T) {
 		c.get("tasks?queue=mail&state=ready").has("10,000 matching")
 	}, func(cfg *process.Config) {
 		cfg.Node.OnFatal = func(err error) {
-			if !errors.Is(err, net.ErrClosed) { // the lost node notices that its listener is gone
+			if !errors.Is(err, net.ErrClosed) { // expected from the node that was taken down, whose listener is closed
 				t.Error(err)
 			}
 		}

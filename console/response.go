@@ -72,7 +72,7 @@ func loadAssets() (map[string]asset, error) {
 }
 
 func (a asset) serve(w http.ResponseWriter, r *http.Request) {
-	if r.URL.Query().Get("v") == a.version { // during an upgrade, the page may have come from another version
+	if r.URL.Query().Get("v") == a.version { // may differ during an upgrade, if a node of another version rendered the page
 		w.Header().Set("Cache-Control", "max-age=31536000, immutable")
 	}
 	a.send(w, r)

@@ -46,7 +46,7 @@ func (h *handler) search(r *page.Request) (any, error) {
 			}
 
 			switch statusOf(err) {
-			case http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound: // no match that the viewer may see
+			case http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound: // treat these errors as "no hits"
 				return nil
 			}
 			return err

@@ -84,7 +84,8 @@ func TestSessionSweepShowsCountBeforeRevoking(t *testing.T) {
 	})
 }
 
-// slowScans is a connection on which each sweep call scans only one shard, and takes longer than one round of the sweep may.
+// slowScans is a connection on which each sweep call scans only one shard, and exceeds the time limit for one round (one form
+// submission) of the sweep.
 type slowScans struct{ grpc.ClientConnInterface }
 
 func (c slowScans) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
@@ -92,7 +93,7 @@ func (c slowScans) Invoke(ctx context.Context, method string, req, resp any, _ .
 	return c.ClientConnInterface.Invoke(nearDeadline{ctx}, method, req, resp)
 }
 
-// nearDeadline is a context that always reports a deadline one nanosecond away, without being canceled by it.
+// nearDeadline is a context that always reports a deadline one nanosecond away, but never expires.
 type nearDeadline struct{ context.Context }
 
 func (nearDeadline) Deadline() (time.Time, bool) { return time.Now().Add(time.Nanosecond), true }

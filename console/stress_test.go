@@ -104,7 +104,7 @@ func TestOverviewIsNotHealthyWithoutMetrics(t *testing.T) {
 
 func TestAllQueuesChartIncludesSmallQueues(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
-		for range 2 { // each round falls between two metric samples, which are 5 s apart
+		for range 2 { // each batch of enqueues falls between two metric samples, which are 5 s apart
 			time.Sleep(time.Until(time.Now().Truncate(5 * time.Second).Add(10100 * time.Millisecond)))
 			for i := range 120 {
 				must(queuespb.NewTasksClient(c.conn).Enqueue(t.Context(), &queuespb.NewTask{Queue: fmt.Sprint("q", i)}))

@@ -16,8 +16,8 @@ const (
 	probeTimeout = 300 * time.Millisecond
 )
 
-// watchUnresponsive records unresponsive nodes in r until stop is called, so that the page can list them. Gossip takes seconds to detect
-// a failure, so a slow page also probes the nodes directly.
+// watchUnresponsive records unresponsive nodes in r until stop is called, so that the page can list them. Gossip takes seconds to
+// detect a failure, so if the page loads slowly, the nodes are also probed directly.
 func (h *handler) watchUnresponsive(r *page.Request) (stop func()) {
 	if r.Principal == nil {
 		return func() {}

@@ -22,7 +22,8 @@ import (
 // expensiveRefreshInterval is the minimum interval between refreshes of an expensive page.
 const expensiveRefreshInterval = 30 * time.Second
 
-// outcome is the result of an action, as shown on a page. posted is the submitted form, if its input should be shown again.
+// outcome is the result of an action, as shown on a page. posted holds the submitted values if the form should be refilled with
+// them, and is empty otherwise.
 type outcome struct {
 	done   page.Done
 	err    error
@@ -102,7 +103,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	}
 
 	if statusOf(err) == http.StatusInternalServerError {
-		h.env.Log.Error("a page of the console failed", "page", v.Path) // the error may quote user data; the page shows it
+		h.env.Log.Error("a page of the console failed", "page", v.Path) // omit err, which may contain user data
 	}
 	if text := page.Message(err); text != f.ActionError {
 		f.Failure = text
@@ -134,7 +135,8 @@ func rawResponse(data any) *response {
 	return nil
 }
 
-// renderLayout renders the layout around a page. Refreshes get only the main element, which does not contain the viewer's name.
+// renderLayout renders the layout around a page. A background refresh gets only the <main> element, which does not contain the
+// viewer's name and so can be shared among viewers.
 func (h *handler) renderLayout(f *layoutData, v *view, code int) *response {
 	h.addNavigation(f, v)
 	f.CSS = h.assets["console.css"].version

@@ -2,8 +2,8 @@ package fsm
 
 import "slices"
 
-// opBlocked is a built-in call, available from IsolationLevel. Like opDiskFull, it is a placeholder for a command that
-// the leader rejected.
+// opBlocked is a built-in call that requires IsolationLevel. It is a placeholder for a command that the leader rejected because a
+// command of the same CommandClass recently halted the shard.
 const opBlocked = 254
 
 const blockedMessage = "the command had no effect: a similar command halted its shard, so it is blocked for a few minutes " +
@@ -25,7 +25,7 @@ func (r *Registry) CommandClassOf(c Call) (_ CommandClass, ok bool) {
 // has no routing key, or if the Fault was reported by another node.
 func (f *Fault) CommandClass() (_ CommandClass, ok bool) { return f.target, f.hasTarget }
 
-// WithoutBlocked returns a copy of f to propose while some targets are blocked. Commands with a blocked target are replaced by
+// WithoutBlocked returns a copy of f to propose while some command classes are blocked. Commands of a blocked class are replaced by
 // placeholders whose result is Unapplied. The frame still goes through the log, so that a retry of an executed frame gets
 // its stored results. All members must have IsolationLevel.
 func (r *Registry) WithoutBlocked(f *Frame, blocked []CommandClass) *Frame {

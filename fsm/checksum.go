@@ -42,7 +42,7 @@ func (m *Machine) checksum(e *Entry) error {
 }
 
 // HashState hashes a whole shard in key order: the rows of all data types, the client windows, the expiry index and the
-// applied index. For results in windows it hashes only the codes, so that builds may differ in their error messages.
+// applied index. Of the results stored in client windows it hashes only the codes, so that builds may differ in their error messages.
 //
 // After each row it calls pause with the number of bytes hashed, which lets the caller throttle it. If pause returns an
 // error, HashState stops and returns that error.
@@ -77,12 +77,12 @@ func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 	return h.Sum64(), nil
 }
 
-// withoutBodies returns an encoded window slot with the bodies of its results removed. That includes successful results,
-// because the response to a batch contains the error messages of its items.
+// withoutBodies returns an encoded windowSlot (one frame's record in a client window) with the bodies of its results removed. The
+// bodies of successful results are removed too, because the response to a batch contains the error messages of its items.
 func withoutBodies(stored []byte) []byte {
 	slot, err := decodeWindowSlot(stored)
 	if err != nil {
-		return stored // corruption must change the hash
+		return stored // hash a corrupt value as it is, so that the corruption is detected
 	}
 
 	results, _ := DecodeResults(slot.results) // decodeWindowSlot has checked them

@@ -62,7 +62,7 @@ func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
 	}
 
 	if len(*sums) != 3 || (*sums)[0].agreed != (StateHash{Index: 7, Hash: 8}) || (*sums)[0].Index != 3 || (*sums)[2].Index != 7 {
-		t.Fatalf("%+v", *sums)
+		t.Fatalf("got checksums %+v, want 3, from index 3 to 7, with the majority hash in the first", *sums)
 	}
 
 	for i, s := range *sums {

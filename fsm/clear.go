@@ -11,7 +11,7 @@ import (
 // maxScanned is the maximum number of rows that one step of a restore examines. Changing it requires a new feature level.
 const maxScanned = 4096
 
-// spans returns the key ranges that hold the rows of a data type, including rows that a shared type keeps on its behalf.
+// spans returns the key ranges that hold the rows of a data type, including the rows that a type with RestoreHooks stores on its behalf.
 func (r *Registry) spans(typeID uint8) (spans []KeyRange) {
 	for i := range r.types {
 		t := &r.types[i]
@@ -55,8 +55,8 @@ func scan(r kv.Reader, spans []KeyRange, from string, f func(key, value []byte) 
 	return nil
 }
 
-// occupied returns those of the given data types that have data and are not fenced. Up to maxScanned shard-wide rows
-// (rows without a slot) do not count as data, because totals remain after all items have been deleted.
+// occupied returns those of the given data types that have data and are not already fenced (blocked by a restore). It ignores up
+// to maxScanned shard-wide rows (rows without a slot), because such rows hold totals, which remain after all items are deleted.
 func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (occupied []uint8, _ error) {
 	for _, id := range types {
 		if state.IsFenced(id) {
@@ -83,8 +83,8 @@ func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (oc
 	return occupied, nil
 }
 
-// clearSome implements OpClear. It deletes a bounded number of the rows that earlier attempts loaded, and stores a cursor
-// for the next call. Sweeps between calls only move expiry entries forward, so no entry can end up behind the cursor.
+// clearSome implements OpClear. It deletes a bounded number of the rows that earlier restore attempts loaded, and stores a cursor
+// for the next call. Sweeps between calls only move entries of the expiry index to later keys, so the cursor cannot miss one.
 func clearSome(tx *Tx, req *Restore) (Restore, error) {
 	m := tx.m
 	state := &m.restore
@@ -115,7 +115,7 @@ func clearSome(tx *Tx, req *Restore) (Restore, error) {
 			return false
 		}
 
-		// All data types share the expiry index, so keep the entries of those that are not being restored.
+		// All data types share the expiry index, so keep the index entries of the data types that are not being restored.
 		if _, typeID, _, isExpiry := splitExpiryKey(key); !isExpiry || m.reg.fenced(state, typeID) {
 			m.del(key)
 		}

@@ -20,9 +20,9 @@
 //	I1  Applying the same entries to equal states gives equal states and equal outcomes, byte for byte, however the
 //	    entries are grouped into calls of Apply.
 //	I2  Shard time is monotonic: it is max(previous time, entry's timestamp). The only exception is in rewind.go.
-//	I3  The applied index is written in the same batch as the effects of the entry. Entries up to it are skipped.
+//	I3  The applied index is written in the same batch as the effects of the entry. Apply ignores entries at or below it.
 //	I4  A frame of a client takes effect at most once: it is executed, replayed from the client's window, or rejected.
-//	I5  A client's record is kept until the deadlines of all its frames have passed, so that a late duplicate is either
+//	I5  A client's window (its record) is kept until the deadlines of all its frames have passed, so that a late duplicate is either
 //	    found in the window or rejected because of its deadline.
 //	I6  Every row that expires has an entry in the expiry index at or before its expiration time.
 //
@@ -34,9 +34,9 @@
 // machine returns the stored results and executes nothing. Windows are replicated state and are written atomically with
 // the effects of the commands, so deduplication survives restarts, leader changes and snapshots.
 //
-// A window cannot be kept forever, so every frame of a client has a deadline, and the window is deleted only after the
-// deadlines of all its frames (I5). A request with an idempotency key uses the same mechanism: package rpc/serve derives
-// a one-shot client id from the key (see [OneShotClientID]), and the window of that client is the request's idempotency record.
+// A window cannot be kept forever, so every frame of a client has a deadline, and the window is deleted only after all of those
+// deadlines have passed (I5). A request with an idempotency key uses the same mechanism: package rpc/serve derives a one-shot
+// client id from the key (see [OneShotClientID]), and the window of that single-request client is the idempotency record.
 //
 // # Why a read is linearizable
 //

@@ -16,7 +16,7 @@ import (
 // update returns the value of the -update flag, which package fsmtest defines.
 func update() bool { return flag.Lookup("update").Value.String() == "true" }
 
-// samples returns one encoding of each kind that the machine writes to the log, to disk or to other nodes.
+// samples returns an example of each encoding that the machine writes to the log, to disk or to other nodes.
 func samples() []struct {
 	name string
 	b    []byte

@@ -34,7 +34,7 @@ const (
 	Split          EntryKind = 5 // gives the upper slots to a new shard; see split.go
 	Checksum       EntryKind = 6 // every replica hashes its state at this entry; see checksum.go
 	Skip           EntryKind = 7 // skips a part of an earlier entry that no replica could apply; see fault.go
-	StartRewind    EntryKind = 8 // starts to set shard time back to the entry's time; see rewind.go
+	StartRewind    EntryKind = 8 // begins a rewind, which sets shard time back to the entry's time; see rewind.go
 )
 
 func (k EntryKind) hasSum() bool { return k == Checksum || k == LegacyChecksum }
@@ -45,7 +45,7 @@ type Frame struct {
 	// Client is the random id of the client process, or an id made by OneShotClientID. If it is zero, the frame is anonymous: it
 	// is not recorded, and a retry executes it again.
 	Client [16]byte
-	// Seq is the frame's sequence number. It starts at 1 for each pair of client and shard.
+	// Seq is the frame's sequence number. Each client numbers its frames from 1, separately for each shard.
 	Seq uint64
 	// AckUpTo is a cumulative acknowledgement: the client has the results of all frames up to and including this number.
 	AckUpTo uint64
@@ -55,11 +55,11 @@ type Frame struct {
 	// idempotency key use 24 hours.
 	Retention Millis
 	// Fingerprint is a hash of the request as the client sent it, or 0 to disable the check. A frame that reuses the
-	// sequence number or idempotency key of a different request is rejected with Conflict. Comparing Calls would not
-	// work: they include the policies in force when the node built them, so they can differ between attempts.
+	// sequence number or idempotency key of a different request is rejected with Conflict. Calls cannot be compared instead: they
+	// include the policies that applied when the node built them, so they can differ between attempts.
 	Fingerprint uint64
-	// Owner is the hash of the principal whose fair share the client's record counts against, or 0 for a sender that
-	// needs no credential. A non-zero value requires FairShareLevel.
+	// Owner is the hash of the sending principal, or 0 for a sender that needs no credential. The client's record counts against that
+	// principal's fair share of the shard's client records. A non-zero value requires FairShareLevel.
 	Owner uint64
 	Calls []Call
 }
@@ -71,8 +71,7 @@ type Entry struct {
 	Time Time
 	// Level is the feature level that all members had when the entry was proposed. Commands and sweeps behave as they did
 	// at that level, whenever and wherever they are applied. Only Commands, Sweep and TermStart entries have a level. In
-	// the catalog's log, it is also 0 if a node running build b01553cd proposed the entry before it had read the
-	// topology.
+	// the catalog's log, Level may be 0 even for those kinds: a node running build b01553cd writes 0 until it has read the topology.
 	Level  int
 	Frames []Frame
 	// MajorityHash, in a Checksum entry, is the hash that most replicas had at an earlier Checksum entry; zero if unknown.

@@ -46,8 +46,8 @@ type Error struct {
 
 func (e *Error) Error() string { return e.Message }
 
-// ForResult returns the message, for use in a response that has a result for each item of a batch. Data types must not
-// read the message in any other way.
+// ForResult returns the message, for use in a response that has a result for each item of a batch. It is the only way in which a
+// data type may read the message.
 func (e *Error) ForResult() string { return e.Message }
 
 // Errorf returns an *Error with the given code and a formatted message.
@@ -82,7 +82,7 @@ var (
 	ErrOutcomeUnknown = errors.New("outcome unknown: the command may have been executed")
 )
 
-// ErrHalted is matched in addition to one of the errors above when the cause is a halted shard; see Fault.
+// ErrHalted means that the cause is a halted shard; see Fault. An error that wraps it also wraps one of the errors above.
 var ErrHalted = errors.New("the shard has halted")
 
 // IsSafeToRetry reports whether err guarantees that the frame had no effect and will have none. It returns false for errors that

@@ -26,7 +26,7 @@ func (o Op) Bulk() Op {
 	return o
 }
 
-// bulkBytes is the size from which any command of a data type counts as bulk data, unless it is essential.
+// bulkBytes is the body size at or above which a data type's non-essential command is treated as bulk data, even without Op.Bulk.
 const bulkBytes = 16 << 10
 
 func (r *Registry) isBulk(c Call) bool {

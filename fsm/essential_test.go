@@ -31,7 +31,7 @@ func TestAFullDiskRejectsOnlyNewCommandsThatAreNotEssential(t *testing.T) {
 		t.Error("the caller's frame was changed")
 	}
 
-	r.frame(f) // a late copy, after space was freed
+	r.frame(f) // a delayed duplicate that arrives after space was freed must not be executed
 	if a, b := r.queryMachine("a"), r.queryMachine("b"); a != "-" || b != "-" {
 		t.Errorf("got the rows %s and %s, want none", a, b)
 	}

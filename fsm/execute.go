@@ -27,8 +27,8 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	}
 	isNew := outcome == nil
 
-	// Nothing is executed during a rewind. Expired is not reported either, because a deadline that seems to have passed
-	// may be in the future once shard time has been set back.
+	// Nothing is executed during a rewind. A frame that would get Expired is rejected as retryable instead, because a deadline that
+	// seems to have passed may be in the future once shard time has been set back.
 	if (isNew || outcome.Code == Expired) && m.rejectDuringRewind(out) {
 		return nil
 	}
@@ -39,8 +39,8 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		return nil
 	}
 
-	// A client's first frame creates a record. Check the limits first: a frame whose results cannot be recorded must not
-	// be executed.
+	// A client's first frame creates its client record. Check the limits on those records first: a frame whose results cannot be
+	// recorded must not be executed.
 	var recordCharge charge
 	if !c.hasRecord {
 		var reason string
@@ -65,7 +65,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	}
 
 	// After Moved, a one-shot client may send a different call with the same sequence number, such as the part of its
-	// request that still belongs to this shard. Leave the number unused.
+	// request that still belongs to this shard. So do not record the frame in the window.
 	if f.Forwardable() && out.Results[0].Code == Moved {
 		return nil
 	}
@@ -131,7 +131,7 @@ func (m *Machine) injectedReexecution(outcome *FrameOutcome) bool {
 	switch {
 	case inject.On(inject.SkipDedup):
 		return outcome.Replayed
-	case inject.On(inject.ApplyTwice): // only the entry that executed the frame, when a restart applies it again
+	case inject.On(inject.ApplyTwice): // only if a restart reapplies the entry that first executed the frame
 		return outcome.Replayed && outcome.Index == m.applied.Index
 	}
 	return false
@@ -154,7 +154,7 @@ func (m *Machine) executeCalls(tx *Tx, calls []Call) ([]byte, []Result, error) {
 		tx.op++
 	}
 
-	// From here on, a fault belongs to the frame and not to its last call.
+	// From here on, attribute a Fault to the frame as a whole and not to its last call.
 	m.enter(int(m.current.Frame), 0)
 	results, err := DecodeResults(encoded)
 	return encoded, results, err

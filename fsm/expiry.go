@@ -26,7 +26,7 @@ func (m *Machine) expireAt(typeID uint8, key []byte, at Time) {
 	}
 }
 
-// dueRow is an entry of the expiry index whose time has come.
+// dueRow is an entry of the expiry index whose expiration time has been reached.
 type dueRow struct {
 	indexKey []byte // the whole key in the expiry index
 	typeID   uint8  // 0 for a client record
@@ -76,8 +76,8 @@ func (m *Machine) sweep(tx *Tx) error {
 	return err
 }
 
-// dueRows returns the index entries to sweep. It starts where the last sweep ended, to avoid iterating over the
-// tombstones of deleted entries.
+// dueRows returns the index entries to sweep. It starts where the last sweep ended, to avoid iterating over the storage engine's
+// tombstones for deleted index entries.
 func (m *Machine) dueRows() ([]dueRow, error) {
 	lower := appendExpiryTime([]byte(prefixExpiry), m.sweptTo)
 	upper := appendExpiryTime([]byte(prefixExpiry), m.applied.Time+1)

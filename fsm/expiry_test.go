@@ -57,7 +57,7 @@ func TestSweepHandlesAtMostMaxSweepRows(t *testing.T) {
 			t.Errorf("%d lists after %d sweeps, want %d", have, sweeps+1, left)
 		}
 		if due := r.m.NextExpiry() != 0; due != (left > 0) {
-			t.Errorf("after %d sweeps NextExpiry is set: %v", sweeps+1, due)
+			t.Errorf("after %d sweeps, NextExpiry() != 0 is %v, want true only while rows are left", sweeps+1, due)
 		}
 	}
 }

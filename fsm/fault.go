@@ -15,7 +15,7 @@ const SkipLevel = 6
 // LogPosition identifies a log entry, or a frame or call within it.
 type LogPosition struct {
 	Index uint64
-	// Frame is the position of a frame in the entry, or of a row in a sweep. Call is the position of a call in that
+	// Frame is the position of a frame in the entry, or of an expired row in a Sweep entry. Call is the position of a call in that
 	// frame. Both count from 1, and 0 means the whole entry or frame.
 	Frame, Call uint32
 }
@@ -51,8 +51,8 @@ func (f *Fault) Unwrap() error { return f.cause }
 // Stack returns the stack of the panic, or "" if there was none.
 func (f *Fault) Stack() string { return string(f.stack) }
 
-// SkipSpec is the content of a Skip entry. The entry takes effect only if it was appended in Term. Otherwise the leader
-// of an intervening term may have applied the skipped part and acknowledged its results.
+// SkipSpec is the content of a Skip entry. The entry takes effect only if it was appended in Term. If it was appended in a later
+// term, the leader of an intervening term may have applied the skipped part and acknowledged its results.
 type SkipSpec struct {
 	LogPosition
 	Term uint64
@@ -67,7 +67,7 @@ func SkippedPosition(e LogEntry) (_ LogPosition, ok bool) {
 	return entry.Skip.LogPosition, err == nil && entry.Skip.Term == e.Term
 }
 
-// Skip tells the machine to skip p when it applies the entry that contains p. A skipped command gets the result
+// Skip makes the machine skip p when it applies the entry that contains p. A skipped command gets the result
 // Unapplied. The log must contain a committed Skip entry for p, so that all replicas do the same. The setting survives
 // Reload.
 func (m *Machine) Skip(p LogPosition) { m.skips = append(m.skips, p) }
@@ -75,7 +75,7 @@ func (m *Machine) Skip(p LogPosition) { m.skips = append(m.skips, p) }
 // skippedMessage is the result of a command that was skipped.
 const skippedMessage = "the command had no effect: it halted its shard, and an operator skipped it"
 
-// progress identifies the part of an entry that is being applied, so that a Fault can name it.
+// progress identifies the part of an entry that is being applied, so that a Fault can report it.
 type progress struct {
 	LogPosition
 	typeID, op uint8  // of the call; op is 0 for a sweep
@@ -83,7 +83,7 @@ type progress struct {
 }
 
 // enter records that the machine is about to apply the given frame and call (see LogPosition), and reports whether that part
-// must be skipped. If so, it stores a row as evidence for confirmSkip.
+// must be skipped. If so, it also stores a row that records the skip, which confirmSkip looks up later.
 func (m *Machine) enter(frame, call int) (skipped bool) {
 	m.current.Frame = uint32(frame)
 	m.current.Call = uint32(call)
@@ -113,7 +113,7 @@ func (m *Machine) confirmSkip(s SkipSpec) error {
 	return err
 }
 
-// maxReason limits the length of Fault.Reason, which is part of the node's status, in characters.
+// maxReason is the maximum length of Fault.Reason in characters. The reason is included in the node's status.
 const maxReason = 300
 
 // fault returns err as a Fault at the current position, or nil if err is nil.
@@ -126,7 +126,7 @@ func (m *Machine) fault(err error) error {
 		f.stack = p.stack
 	}
 
-	// Finding the target decodes the call, which may be what panicked. In that case the fault has no target.
+	// CommandClassOf decodes the call, and decoding may be what panicked. If it panics again, the fault has no command class.
 	_ = catchPanic(nil, func() error {
 		f.target, f.hasTarget = m.reg.CommandClassOf(Call{Type: m.current.typeID, Op: m.current.op, Body: m.current.body})
 		return nil
@@ -134,7 +134,7 @@ func (m *Machine) fault(err error) error {
 	return f
 }
 
-// describe names the part of the entry that is being applied, for Fault.Command.
+// describe returns a description of the part of the entry that is being applied, for Fault.Command.
 func (m *Machine) describe() string {
 	name := "shard"
 	if t := m.reg.byID[m.current.typeID]; t != nil {

@@ -13,15 +13,15 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Rows are encoded a few at a time while commands change other rows. The store must still hold the state at its applied
-// index, and commands and queries must see the newest state.
+// A flush freezes the changed rows and then encodes them a few at a time, while commands change other rows. The store must still
+// hold the state at its applied index, and commands and queries must see the newest state.
 func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 	runs := 0
 	partialFlushes := 0
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newEventHarness(t, rapid.SampledFrom([]int{defaultMemory, memoryFor(8), memoryFor(2), 1}).Draw(rt, "memory"))
 		keys := []string{"a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p", "q", "r", "s", "t"}
-		state := map[string][]uint64{} // of the eventLists type
+		state := map[string][]uint64{} // the expected rows of the eventLists type
 		rows := map[string]bool{}      // keys of the list type, which opCount counts
 		stateAtIndex := []map[string][]uint64{{}}
 
@@ -70,7 +70,7 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 			}
 
 			if bytes != young.bytes {
-				rt.Fatalf("the young rows have %d bytes, and the cache counts %d", bytes, young.bytes)
+				rt.Fatalf("the rows in the cache's young generation total %d bytes, but the cache's byte count is %d", bytes, young.bytes)
 			}
 			if r.m.frozenBatch != nil && frozenRows(r.m) > 0 {
 				partialFlushes++
@@ -91,11 +91,11 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 	})
 
 	if runs >= 20 && partialFlushes < runs { // fewer runs happen while rapid replays a failure
-		t.Errorf("in %d runs, frozen rows were left after only %d entries: the test checks too little", runs, partialFlushes)
+		t.Errorf("in %d runs, only %d entries were applied during a partial flush: too few to test it", runs, partialFlushes)
 	}
 }
 
-// No entry has to wait until all earlier changes are encoded.
+// Applying an entry encodes only a few of the rows that await a flush, so no entry waits for all of them.
 func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 	r := newHarness(t)
 	for i := range 2 * minEncoded {
@@ -132,7 +132,7 @@ func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 	}
 }
 
-// An entry that changes many rows encodes at least as many rows of the previous batch.
+// Applying an entry that changes n rows also encodes at least n frozen rows, so that flushing keeps up with the changes.
 func TestEncodingKeepsUpWithChanges(t *testing.T) {
 	r := newHarness(t)
 	change := func(from, n int) {
@@ -167,7 +167,7 @@ func TestEncodingKeepsUpWithChanges(t *testing.T) {
 	}
 }
 
-// Rows that queries read must not displace changed rows that are not written yet.
+// Rows that queries load into the cache must not evict dirty rows.
 func TestQueriesDoNotDisplaceUnwrittenRows(t *testing.T) {
 	r := newEventHarness(t, memoryFor(8))
 	name := func(i int) string { return fmt.Sprint("key", i) }

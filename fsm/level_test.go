@@ -15,8 +15,8 @@ func (*levelBody) Decode([]byte) error { return nil }
 
 func (b *levelBody) Append(dst []byte) []byte { return append(dst, b.level) }
 
-// levelRegistry returns a registry with one data type whose commands return the feature level of their entry. Command 2
-// requires the next feature level.
+// levelRegistry returns a registry with one data type whose commands return the feature level of their log entry. Command 2
+// requires the next feature level. If inShard is false, the type has no Slot function, like the catalog.
 func levelRegistry(t *testing.T, inShard bool) *Registry {
 	t.Helper()
 	reportLevel := func(tx *Tx, _ *levelBody) (*levelBody, error) { return &levelBody{byte(tx.Level())}, nil }

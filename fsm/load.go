@@ -13,12 +13,12 @@ import (
 // MaxLoad is the maximum size of Load.Rows, in bytes.
 const MaxLoad = MaxFrameBytes - 1<<10
 
-// Load is the command that stores rows of a backup.
+// Load is the restore command that writes rows from a backup into a Raft group's state.
 type Load struct {
 	Attempt uint64
-	// Number is the command's sequence number within its attempt and group, starting at 1. A duplicate has no effect.
+	// Number is the command's sequence number within its restore attempt and Raft group, starting at 1. A duplicate has no effect.
 	Number uint64
-	// More is true if Rows continues in the next command, for rows that are larger than a frame.
+	// More is true if Rows continues in the next command. This is how a row that is larger than a frame is sent in pieces.
 	More bool
 	From Origin
 	// Rows are encoded by AppendRow.
@@ -57,13 +57,13 @@ func AppendRow(dst, key, value []byte) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(value))), value...)
 }
 
-// ScanBackup calls f for the rows that belong in a backup, starting at the key from, until f returns false. It omits rows
+// ScanBackup calls f for each row that belongs in a backup and whose key is >= from, until f returns false. It omits rows
 // that are meaningless in another Raft group, such as the log position, the membership and the client windows.
 func ScanBackup(r kv.Reader, from []byte, f func(key, value []byte) bool) error {
 	return scan(r, []KeyRange{{KeyRestore, KeyRestore + "\x00"}, {prefixExpiry, afterTypes}}, string(from), f)
 }
 
-// OwnerOf returns the data type that owns a stored key, the key relative to that type, and whether the stored key is an
+// OwnerOf returns the data type that owns a stored key, the key without the type's prefix, and whether the stored key is an
 // entry of the expiry index. typeID is 0 for the machine's own rows, which are not restored.
 func OwnerOf(stored []byte) (typeID uint8, key []byte, expiry bool) {
 	if _, typeID, key, expiry = splitExpiryKey(stored); expiry || len(stored) == 0 {
@@ -186,7 +186,7 @@ func (t *Type) CheckBackup(rows kv.Reader, slots SlotRange, now Time) error {
 	return catchPanic(nil, func() error { return t.Check(withRows{rows, applied.rows()}, now) })
 }
 
-// halfWith returns a synthetic split that leaves a shard with the given slots.
+// halfWith returns the state of a made-up split after which the shard owns exactly the slots s.
 func halfWith(s SlotRange) SplitState {
 	switch {
 	case s.First > 0:

@@ -30,12 +30,13 @@ type LogEntry struct {
 type Applied struct {
 	Index, Term uint64
 	Time        Time
-	// Clients and OneShots are the numbers of client records that count against MaxClients and MaxOneShots.
+	// Clients and OneShots are the numbers of client records (stored client windows; see window.go) that count against
+	// MaxClients and MaxOneShots.
 	Clients, OneShots uint64
 	// ConfigIndex and Configuration are the index and content of the last configuration entry.
 	ConfigIndex   uint64
 	Configuration []byte
-	// LastSplit describes the shard's last split, and so the slots that it owns.
+	// LastSplit describes the shard's last split, which determines the hash slots that the shard owns.
 	LastSplit SplitState
 	// Rewind is zero unless shard time is being set back.
 	Rewind Rewind
@@ -47,15 +48,15 @@ type Applied struct {
 // any goroutine. The caller must serialize calls to all other methods.
 //
 // The Raft log is already durable, so Apply does not write its changes immediately. It buffers them in memory and flushes
-// them to the store together with the applied index (I3), when a limit is reached or when Flush is called. A frequently
-// updated row is therefore written once per flush, not once per update. After a crash, the unflushed entries are applied
-// again.
+// them to the store together with the applied index (invariant I3 in doc.go), when a memory limit is reached or when Flush is
+// called. A frequently updated row is therefore written once per flush, not once per update. After a crash, the unflushed
+// entries are applied again.
 //
 // Encoding all dirty rows at once would stall commands, so a flush is incremental. It freezes the current batch and its
 // dirty rows, and each later Apply encodes some of those rows. A frozen row that is about to change is encoded first. The
 // frozen batch is committed when all its rows have been encoded.
 type Machine struct {
-	// Except for the atomic fields at the end, all fields rely on the caller to serialize access.
+	// No mutex guards these fields: the caller serializes access. Only the atomic fields at the end may be used concurrently.
 	reg   *Registry
 	store Store
 
@@ -79,7 +80,7 @@ type Machine struct {
 	dirtySlots  []slotRef            // window slots that are not in batch yet
 
 	// Bounds of the expiry index.
-	sweptTo        Time // no index entry is earlier; sweeps start here
+	sweptTo        Time // the index has no entry before this time, so sweeps start here
 	earliestExpiry Time // a lower bound on the earliest time in the index; 0 if the index is empty
 
 	// The entry being applied.
@@ -93,7 +94,7 @@ type Machine struct {
 
 	onChecksum func(index uint64, e *Entry, view kv.View)
 	skips      []LogPosition // see Skip
-	failed     error         // why the machine stopped: the state may include half an entry and must not be written to the store
+	failed     error         // why the machine stopped: the state may include a partly applied entry, so it must not be flushed
 
 	// Published for other goroutines.
 	published    atomic.Pointer[Applied]
@@ -115,7 +116,8 @@ func Open(reg *Registry, store Store) (*Machine, error) {
 // Reload discards everything in memory and reads the store again. Call it after a snapshot has replaced the store's
 // content.
 func (m *Machine) Reload() error {
-	// Pending changes belong to the old content. The batch may also keep one of its files open, so it must be closed.
+	// Discard the pending changes, which were based on the store's old content. Close the batch, because it may keep a file of
+	// the old store open.
 	m.frozenBatch = nil
 	m.failed = errors.New("the store was not read") // cleared on success
 	if m.batch != nil {
@@ -176,7 +178,7 @@ func (m *Machine) publish() {
 	applied := m.applied
 	m.published.Store(&applied)
 
-	// Sweep entries drive a rewind, so the next one is due immediately.
+	// A rewind advances only through Sweep entries, so during a rewind the next Sweep entry is due immediately.
 	if applied.Rewinding() {
 		m.nextExpiry.Store(int64(applied.Time))
 	} else {
@@ -332,7 +334,8 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 		return nil
 	}
 
-	// An operator may have skipped the whole entry. Check before decoding, which may be the step that failed.
+	// An operator may have skipped the whole entry. Check that before decoding it, because a decoding failure may be the reason
+	// for the skip.
 	m.current = progress{LogPosition: LogPosition{Index: e.Index}}
 	if m.enter(0, 0) {
 		m.applied.Index = e.Index

@@ -14,11 +14,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// The data type of these tests stores a list of numbers for each key, in the order in which they were appended. So a
-// test sees whether an effect is missing, repeated or out of order.
+// The data type of these tests stores a list of numbers for each key, in the order in which they were appended. A test can
+// therefore detect whether an effect is missing, repeated or out of order.
 const (
 	listType    = 7
-	opAppend    = 1 // appends a number to the list of a key, which may expire
+	opAppend    = 1 // appends a number to a key's list; a new list may get a TTL
 	opReject    = 2 // is rejected without effect
 	opBreak     = 3 // fails with an error that is not an *Error
 	opAppendRow = 4 // like opAppend, but uses the machine's row cache
@@ -65,7 +65,7 @@ func decodeNumbers(b []byte) (Row, error) {
 }
 
 func lists() Type {
-	grow := func(tx *Tx, req *appendRequest) (*numbers, error) {
+	appendDirect := func(tx *Tx, req *appendRequest) (*numbers, error) {
 		old, err := tx.Get([]byte(req.key))
 		if err != nil && !errors.Is(err, kv.ErrNotFound) {
 			return nil, err
@@ -78,7 +78,7 @@ func lists() Type {
 		return &numbers{uint64(len(old)) + 1}, nil
 	}
 
-	growRow := func(tx *Tx, req *appendRequest) (*numbers, error) {
+	appendCached := func(tx *Tx, req *appendRequest) (*numbers, error) {
 		row, err := tx.Row([]byte("r"+req.key), decodeNumbers)
 		if err != nil {
 			return nil, err
@@ -111,14 +111,14 @@ func lists() Type {
 	return Type{
 		ID: listType, Name: "list",
 		Ops: []Op{
-			Command(opAppend, "append", grow),
+			Command(opAppend, "append", appendDirect),
 			Command(opReject, "reject", func(*Tx, *appendRequest) (*numbers, error) {
 				return nil, Errorf(Conflict, "rejected")
 			}),
 			Command(opBreak, "break", func(*Tx, *appendRequest) (*numbers, error) {
 				return nil, errors.New("broken")
 			}),
-			Command(opAppendRow, "append_row", growRow),
+			Command(opAppendRow, "append_row", appendCached),
 			Command(opCount, "count", count),
 			QueryOp(opRead, "read", func(v *View, req *appendRequest) (*numbers, error) {
 				value, err := v.Get([]byte(req.key))
@@ -303,7 +303,7 @@ func TestMachineStopsAtEntryItCannotApply(t *testing.T) {
 	}
 }
 
-// This test covers invariant I2.
+// This test covers invariant I2 in doc.go.
 func TestShardTimeNeverGoesBack(t *testing.T) {
 	r := newHarness(t)
 	for _, stamp := range []Time{epoch, epoch + 10, epoch + 3, epoch + 10, epoch + 11} {
@@ -316,7 +316,7 @@ func TestShardTimeNeverGoesBack(t *testing.T) {
 	}
 }
 
-// This test covers invariant I3.
+// This test covers invariant I3 in doc.go.
 func TestAppliedEntriesAreSkipped(t *testing.T) {
 	r := newHarness(t)
 	for i := range 5 {
@@ -390,11 +390,11 @@ func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				begun := r.m.frozenBatch != nil || len(r.store.Keys) > 0
-				if begun && i < test.entries-2 {
+				flushStarted := r.m.frozenBatch != nil || len(r.store.Keys) > 0
+				if flushStarted && i < test.entries-2 {
 					t.Fatalf("written too early, after %d of %d entries", i+1, test.entries)
 				}
-				if begun {
+				if flushStarted {
 					return
 				}
 			}

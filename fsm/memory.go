@@ -4,13 +4,13 @@ import "cmp"
 
 // memoryLimits bounds what a machine keeps in memory. Reaching a limit causes a flush or an eviction.
 type memoryLimits struct {
-	rows    []rowShare // in the order of Registry.Types
-	clients int        // bytes of decoded windows
+	rows    []rowShare // row cache memory of each data type, in the order of Registry.Types
+	clients int        // bytes of decoded client windows
 	changes int        // dirty rows and batch writes that have not been flushed
 	log     int        // bytes of log entries whose effects have not been flushed
 }
 
-// rowShare is the cache memory that is guaranteed to a data type, for both generations together.
+// rowShare is the row cache memory that is guaranteed to a data type. It covers both the young and the old generation; see rowCache.
 type rowShare struct {
 	typeID uint8
 	bytes  int
@@ -49,8 +49,8 @@ func (m *Machine) SetBudget(b Budget) {
 	}
 }
 
-// CacheUsage is the estimated memory of the cached rows of one data type, in bytes. Bytes exceeds Share while the type
-// borrows memory that other types do not use.
+// CacheUsage is the estimated memory of the cached rows of one data type, in bytes. Share is the amount guaranteed to the type.
+// Bytes exceeds Share while the type borrows memory that other types do not use.
 type CacheUsage struct {
 	Type         string
 	Bytes, Share int
@@ -80,11 +80,12 @@ const defaultMemory = 64 << 20
 // encoded, up to twice this amount is unflushed.
 const maxUnflushed = 16 << 20
 
-// maxChanges also bounds the replay after a restart, because a small entry such as a sweep can change many rows.
+// maxChanges limits the number of unflushed changes. maxUnflushed alone would not bound the replay after a restart, because a
+// small log entry, such as a sweep, can change many rows.
 const maxChanges = 1 << 19
 
-// maxLarge limits the unflushed bytes of large calls. Their values are rarely overwritten, so buffering them saves no
-// writes, and it would make all replicas write them in one burst.
+// maxLarge limits the unflushed bytes of large calls. Their values are rarely overwritten, so buffering them would save no
+// writes and would only make all replicas write them in one burst.
 const maxLarge = 128 << 10
 
 // divideBudget derives the limits of one machine from its budget. Three quarters of the memory go to the row cache.

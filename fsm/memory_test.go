@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 )
 
-// The window cache is limited by the size of the results, not only by the number of clients. Windows that were dropped
+// The cache of client windows is limited by the size of the stored results, not only by the number of clients. Evicted windows
 // are read again from the store.
 func TestWindowCacheIsBoundedBySize(t *testing.T) {
 	m := newHarness(t).m
@@ -35,13 +35,13 @@ func TestWindowCacheIsBoundedBySize(t *testing.T) {
 		}
 
 		if m.clientBytes != sum || sum > m.reg.memory.clients+clientOverhead+2*len(results) {
-			t.Fatalf("after client %d clients take %d bytes, counted as %d", i, sum, m.clientBytes)
+			t.Fatalf("after client %d: the cached windows use %d bytes, and clientBytes is %d", i, sum, m.clientBytes)
 		}
 	}
 
 	c, err := m.loadClient(id(0))
 	if err != nil || !c.hasRecord {
-		t.Fatalf("after reading the first client again: known is %v, error is %v", c.hasRecord, err)
+		t.Fatalf("after reading the first client again: hasRecord is %v, error is %v", c.hasRecord, err)
 	}
 
 	if again, err := m.replay(id(0), &c.slots[2]); err != nil || !bytes.Equal(AppendResults(nil, again.Results), results) {
@@ -67,7 +67,7 @@ func TestRowCacheIsBoundedBySize(t *testing.T) {
 			t.Errorf("a new generation begins with %d bytes, want 0", c.types[0].young.bytes)
 		}
 		if c.lookup([]byte{1, 0, 0}) == nil || c.types[0].young.bytes != rowOverhead+len(row) {
-			t.Errorf("after using an old row, bytes is %d", c.types[0].young.bytes)
+			t.Errorf("after looking up a row of the old generation, the young generation has %d bytes", c.types[0].young.bytes)
 		}
 	}
 }
@@ -145,6 +145,6 @@ func TestMemoryBudgetDoesNotAffectResults(t *testing.T) {
 	}
 
 	if use := small.m.CacheUsage(); use[1].Share != 3*use[0].Share || use[0].Bytes == 0 || use[1].Bytes == 0 {
-		t.Errorf("got %v, want rows of both types and shares of 1 to 3", use)
+		t.Errorf("got %v, want rows of both types and cache shares in the ratio 1:3", use)
 	}
 }

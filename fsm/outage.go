@@ -1,7 +1,8 @@
 package fsm
 
 // Outage is a period of shard time in which a shard may have had no leader: it committed no entry and then started a new
-// term. Lease holders could not renew or complete their leases during it, so data types extend those leases; see Outage.ExtendLease.
+// term. During that period, lease holders could not renew their leases or report completion, so data types extend those leases;
+// see Outage.ExtendLease.
 type Outage struct {
 	From, To Time
 	// If several outages were merged, AvailableFrom to AvailableTo is a period between two of them in which the shard was
@@ -10,7 +11,8 @@ type Outage struct {
 }
 
 const (
-	// minOutage is the shortest gap that counts as an outage, in milliseconds. Client retries cover shorter gaps.
+	// minOutage is the shortest gap between two log entries that counts as an outage, in milliseconds. Client retries cover
+	// shorter gaps.
 	minOutage = 1000
 	// OutageGrace is the grace period that lease holders get after an outage, in milliseconds.
 	OutageGrace = 10_000
@@ -20,8 +22,8 @@ const (
 // least until the end of the grace period.
 func (o Outage) ExtendLease(start, end Time) Time {
 	overlaps := start < o.To && end > o.From
-	withinCalm := start >= o.AvailableFrom && end <= o.AvailableTo
-	if !overlaps || withinCalm {
+	withinAvailable := start >= o.AvailableFrom && end <= o.AvailableTo
+	if !overlaps || withinAvailable {
 		return end
 	}
 	return max(end, o.To+OutageGrace)
@@ -40,10 +42,11 @@ func (m *Machine) beginTerm(previous Time) {
 
 	switch {
 	case previous >= o.To+OutageGrace:
-		// The grace period of the last outage is over, so this is a new outage. Otherwise the two are merged.
+		// The grace period of the last outage is over, so record a new outage. In all other cases, the last outage is extended.
 		*o = Outage{From: previous}
 	case previous-o.To >= minOutage || o.AvailableTo == 0:
-		// A very short period of availability does not replace the recorded one, whose timers may not have fired yet.
+		// Record the period of availability since the last outage. A period shorter than minOutage must not replace an already
+		// recorded period, because the timers of leases that ended in the recorded period may not have fired yet.
 		o.AvailableFrom = o.To
 		o.AvailableTo = previous
 	}

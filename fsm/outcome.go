@@ -47,7 +47,7 @@ func (o *FrameOutcome) Err() error {
 	return &Error{Code: o.Code, Message: o.Message}
 }
 
-// AppendFrameOutcome appends o to dst in the format that nodes use between each other.
+// AppendFrameOutcome appends o to dst in the wire format used between nodes.
 func AppendFrameOutcome(dst []byte, o *FrameOutcome) []byte {
 	replayed := byte(0)
 	if o.Replayed {

@@ -1,6 +1,6 @@
 package fsm
 
-// minPreload is the number of rows from which one iterator is cheaper than separate point reads.
+// minPreload is the minimum number of rows for which one iterator is cheaper than separate point reads.
 const minPreload = 4
 
 // Cached reports whether the row under key is in the cache. The result differs between replicas, so use it only to decide

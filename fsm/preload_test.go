@@ -20,7 +20,7 @@ func TestPreloadCachesTheNamedRowsAndKeepsChangedOnes(t *testing.T) {
 		t.Fatal(err)
 	}
 	if tx.Cached([]byte("f")) {
-		t.Error("a row that was not named is cached")
+		t.Error("a row that was not requested is cached")
 	}
 
 	for key, want := range map[string]string{"a": "stored", "b": "changed", "c": "", "d": "stored", "g": "stored", "h": "stored"} {

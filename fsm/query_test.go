@@ -20,7 +20,7 @@ const (
 )
 
 func eventLists() Type {
-	eventCall := func(tx *Tx, req *appendRequest) (*numbers, error) {
+	appendEvent := func(tx *Tx, req *appendRequest) (*numbers, error) {
 		row, err := tx.Row([]byte(req.key), decodeNumbers)
 		if err != nil {
 			return nil, err
@@ -40,7 +40,7 @@ func eventLists() Type {
 	return Type{
 		ID: eventListType, Name: "told",
 		Ops: []Op{
-			Command(opAppendEvent, "tell", eventCall),
+			Command(opAppendEvent, "tell", appendEvent),
 			Command(opDeleteList, "forget", func(tx *Tx, req *appendRequest) (*numbers, error) {
 				tx.DeleteRow([]byte(req.key))
 				return &numbers{}, nil
@@ -165,8 +165,8 @@ func TestPointIsTrueOnlyForPointQueries(t *testing.T) {
 	}
 }
 
-// Queries add rows to the cache, but never beyond its limits, not even while many changed rows wait to be written.
-// Those rows must not be dropped.
+// Queries add rows to the cache. They must keep it within its limits, even while many dirty rows are waiting to be written, and
+// they must not evict those dirty rows.
 func TestPointQueriesStayWithinTheMemoryLimit(t *testing.T) {
 	r := newEventHarness(t, memoryFor(32))
 	const keys = 500

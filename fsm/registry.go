@@ -19,15 +19,15 @@ type Registry struct {
 // affect any outcome.
 func (r *Registry) WithMemory(bytes int) *Registry { return r.WithBudget(Budget{Memory: bytes}) }
 
-// WithBudget returns a copy of the registry whose machines have the given budget each.
+// WithBudget returns a copy of the registry in which each machine gets the given budget.
 func (r *Registry) WithBudget(b Budget) *Registry {
-	within := *r
-	within.memory = divideBudget(b, r.types)
-	return &within
+	copied := *r
+	copied.memory = divideBudget(b, r.types)
+	return &copied
 }
 
 // New returns a registry of the given data types. It returns an error if a number or a name is missing, if a number is
-// used twice, or if the slots of an operation cannot be determined.
+// used twice, or if the hash slots that an operation touches cannot be determined.
 func New(types ...Type) (*Registry, error) {
 	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divideBudget(Budget{Memory: defaultMemory}, types)}
 	r.ops[0] = append(r.restoreOps(), halfOp()) // OpSplitState directly follows OpInspect, the last element
@@ -123,15 +123,15 @@ func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 const queryBytes = 192
 
 // Once the responses to a frame's queries reach MaxResultBytes, the remaining queries are rejected with the code
-// Exhausted and the message FrameFull. The condition has no code of its own because older nodes would not understand one.
-// Other code compares the message, so it must not change.
+// Exhausted and the message FrameFull. There is no dedicated error code for this case, because older nodes would not understand
+// a new one. Callers recognize the case by the message instead, so the message must not change.
 const (
 	MaxResultBytes = 2 << 20
 	FrameFull      = "the answers to the other queries of the frame are too large: send this one again"
 )
 
-// query runs the calls on v and returns one result for each. An *Error from a query becomes its result; any other error
-// fails them all.
+// query runs the calls on v and returns one result for each. An *Error from a query becomes its result; any other error fails
+// all the calls.
 func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, error) {
 	results := make([]Result, len(calls))
 	buf := make([]byte, 0, queryBytes*len(calls))

@@ -28,7 +28,7 @@ func (b *countedBatch) Close() error {
 	return b.Batch.Close()
 }
 
-// An open batch may keep files of the store open, so that the store could not be closed.
+// An open batch may keep files of the store open, which would prevent the store from closing.
 func TestReloadClosesThePreviousBatch(t *testing.T) {
 	store := &batchCountingStore{MemoryStore: fsmtest.NewMemoryStore()}
 	reg, err := New()

@@ -18,11 +18,11 @@ const (
 	opLoad          = 3  // see Load
 	OpCommitRestore = 4  // lifts the fence
 	OpEndRestore    = 5  // records in the catalog that all shards have committed
-	OpResume        = 6  // clears Held, and replaces entries of Restored
+	OpResume        = 6  // clears Held, and updates Restored from the request
 	OpInspect       = 64 // returns the state; Occupied lists the requested types that have data
 )
 
-// Phase is the progress of a restore in one group. The values are stored and must not change.
+// Phase is the progress of a restore in one Raft group. The values are stored and must not change.
 type Phase uint8
 
 // The phases.
@@ -34,7 +34,7 @@ const (
 	Committed Phase = 4
 )
 
-// maxBase is the largest Restore.Base. It keeps ids that multiply Tx.Index by MaxOps from overflowing.
+// maxBase is the largest Restore.Base. Some ids are computed as Tx.Index times MaxOps, and this limit keeps them from overflowing.
 const maxBase = 1 << 53
 
 // Restore is the state of the last restore in a group. It is stored as JSON.
@@ -43,21 +43,21 @@ type Restore struct {
 	// Attempt increases with each run and acts as a fencing token: commands of other attempts are rejected.
 	Attempt uint64 `json:",omitempty"`
 	Phase   Phase  `json:",omitempty"`
-	// Types are the numbers of the data types, in ascending order. They are fenced until the commit.
+	// Types are the numbers of the data types being restored, in ascending order. They are fenced until the commit.
 	Types []uint8 `json:",omitempty"`
 	// Base is added to log indexes, so that ids made from Tx.Index are greater than all restored ones.
 	Base uint64 `json:",omitempty"`
-	// Held is true while no data type may call external services. It is only used while PerType is false.
+	// Held is true while calls to external services are suspended for all data types. It is only used while PerType is false.
 	Held bool `json:",omitempty"`
 
-	// PerType is true once Restored lists all data types that came from a backup. Restores below IsolationLevel did not
-	// record them. Only the catalog has these two fields; read them with ForType.
+	// PerType is true once Restored lists all data types that came from a backup. Restores below IsolationLevel did not record
+	// their data types. PerType and Restored are set only in the catalog; read them with ForType.
 	PerType  bool           `json:",omitempty"`
 	Restored []RestoredType `json:",omitempty"`
 
 	Cursor   []byte  `json:",omitempty"` // where OpClear continues
-	Loads    uint64  `json:",omitempty"` // number of the last Load
-	Pieces   uint8   `json:",omitempty"` // stored pieces of an incomplete Load
+	Loads    uint64  `json:",omitempty"` // Load.Number of the last Load command
+	Pieces   uint8   `json:",omitempty"` // number of stored pieces of an incomplete Load
 	Occupied []uint8 `json:",omitempty"` // only in the result of OpInspect
 }
 
@@ -68,7 +68,7 @@ type RestoredType struct {
 	Held bool `json:",omitempty"`
 	// DropBefore, if not 0, is a cutoff: held deliveries that were due before it are dropped instead of sent.
 	DropBefore Time `json:",omitempty"`
-	// Sources has an entry for each folder from which the type has inherited objects.
+	// Sources lists the bucket folders that contain objects written by a backed-up cluster and inherited by this type.
 	Sources []ObjectSource `json:",omitempty"`
 }
 
@@ -150,11 +150,11 @@ func ReadRestore(r kv.Reader) (state Restore, _ error) {
 // KeyRange is the range of keys from Lower up to, but not including, Upper.
 type KeyRange struct{ Lower, Upper string }
 
-// RestoreHooks describes a data type that the cluster needs during a restore. Such a type is never fenced, and its Type.Load
-// merges the rows of the backup with the existing rows.
+// RestoreHooks describes a shared data type: one that the cluster still needs during a restore, such as the catalog. A shared
+// type is never fenced, and its Type.Load merges the rows of the backup with the existing rows.
 type RestoreHooks struct {
-	// KeyRanges lists the rows that the shared type keeps on behalf of other data types, by the number of the other type.
-	// These rows count as that type's data and are cleared with it.
+	// KeyRanges lists the rows that the shared type keeps on behalf of other data types, keyed by the other type's ID. A
+	// restore treats these rows as data of the other type, and clears them together with its rows.
 	KeyRanges map[uint8][]KeyRange
 	// Begin can reject a restore by returning an error. It is not called for an attempt that only aborts an earlier one.
 	// It may be nil.
@@ -165,7 +165,8 @@ type RestoreHooks struct {
 
 const restoringMessage = "this data type is being restored from a backup: try again when the restore has finished"
 
-// CheckFence returns a Restoring error if the given data type is being restored. Only shared types need to call it.
+// CheckFence returns a Restoring error if the given data type is being restored. Only shared types (those with RestoreHooks)
+// need to call it.
 func (tx *Tx) CheckFence(typeID uint8) error {
 	if tx.m.restore.IsFenced(typeID) {
 		return Errorf(Restoring, restoringMessage)
@@ -233,8 +234,8 @@ func (r *Registry) inspect(v *View, req *Restore) (Restore, error) {
 	return state, err
 }
 
-// beginRestore implements OpBeginRestore. The types that earlier attempts fenced stay fenced and will be cleared, so an
-// attempt without types or rows aborts those attempts.
+// beginRestore implements OpBeginRestore. The types that earlier attempts fenced stay fenced and will be cleared, so a new
+// attempt that lists no types and loads no rows undoes the earlier attempts.
 func beginRestore(tx *Tx, req *Restore) (Restore, error) {
 	m := tx.m
 	old := m.restore
@@ -278,7 +279,7 @@ func beginRestore(tx *Tx, req *Restore) (Restore, error) {
 	return m.saveRestore(), nil
 }
 
-// commitRestore implements OpCommitRestore. It enters the phase that the request names: Committed in the catalog, whose
+// commitRestore implements OpCommitRestore. It enters the phase given in the request: Committed in the catalog, whose
 // commit decides the outcome for all groups, and Idle in a shard.
 func commitRestore(tx *Tx, req *Restore) (Restore, error) {
 	m := tx.m

@@ -63,7 +63,7 @@ func TestATypeIsFencedUntilItsRestoreIsCommitted(t *testing.T) {
 	r.expect(OK, restoreCall(OpCommitRestore, 1))
 	r.frame(keyed)
 	if got := r.list("a"); got != "[1 3]" {
-		t.Errorf("got %s, want the restored 1, and 3 from the repeated request", got)
+		t.Errorf("got %s, want [1 3]: the 1 from the backup and the 3 from the retried request", got)
 	}
 
 	r.now += fencedDelay

@@ -8,7 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// A rewind sets shard time back. It happens only when an operator requests it, to recover from clocks that were all ahead.
+// A rewind sets shard time back. It happens only when an operator requests it, to recover after the clocks of all nodes were
+// set too far in the future.
 //
 // A StartRewind entry starts the rewind, and Sweep entries carry it out in bounded steps. The first steps delete what has expired
 // at the old time. The later steps set the new time and adjust the timestamps in client windows, in the expiry index and in
@@ -19,7 +20,7 @@ import (
 // leave 0 unchanged and never return a later time than they were given.
 type Rewind struct{ From, To Time }
 
-// Past converts the time of a past event, so that it does not end up in the future.
+// Past converts the time of a past event, so that it is still in the past after the rewind.
 func (r Rewind) Past(t Time) Time { return min(t, r.To) }
 
 // Deadline converts the end of a duration, such as a TTL. It preserves the remaining time. A deadline that has passed
@@ -39,8 +40,8 @@ func (r Rewind) Date(t Time) Time {
 	return t
 }
 
-// Due converts a time that may be either a Deadline or a Date, and that was stored at setAt. If setAt is not after To,
-// shard time was still correct then, so t is treated as a Date.
+// Due converts a time t that was stored at setAt and may be either a Deadline or a Date. If setAt is after To, shard time was
+// wrong when t was stored, so t is treated as a Deadline. Otherwise it is treated as a Date.
 func (r Rewind) Due(t, setAt Time) Time {
 	if setAt > r.To {
 		return r.Deadline(t)
@@ -59,10 +60,10 @@ func RewindTimes[T ~int64](method func(Time) Time, times ...*T) {
 func (a Applied) Rewinding() bool { return a.Rewind != Rewind{} }
 
 const (
-	// maxRewound is the number of keys that one step processes. Changing it requires a new feature level.
+	// maxRewound is the number of keys that one step of a rewind processes. Changing it requires a new feature level.
 	maxRewound = 1024
 	// retryHorizon is how long after a rewind a client may still retry a frame from before it, in milliseconds. The
-	// deadline of such a frame may now be far in the future, so only the client's record prevents a second execution.
+	// deadline of such a frame may now be far in the future, so only the client's stored window prevents a second execution.
 	retryHorizon     = 3600 * 1000
 	rewindingMessage = "the shard's time is being set back: try again in a moment"
 )
@@ -87,8 +88,8 @@ func (m *Machine) rejectDuringRewind(out *FrameOutcome) bool {
 func (m *Machine) rewindSome(tx *Tx) error {
 	r := m.applied.Rewind
 	if m.applied.Time == r.From {
-		// Sweep until nothing is due at the old time. Read the index to decide, because m.earliestExpiry is only a lower
-		// bound and differs between replicas.
+		// Sweep until nothing is due at the old time. Read the expiry index to find out whether anything is due, because
+		// m.earliestExpiry is only a lower bound and differs between replicas.
 		first, err := firstExpiry(m.batch, m.sweptTo)
 		if err != nil {
 			return errors.Join(err, m.sweep(tx))
@@ -137,8 +138,8 @@ func (m *Machine) rewindSome(tx *Tx) error {
 	return err
 }
 
-// keysToRewind returns the keys for the next step. The expiry index sorts before the rows of data types, so entries that
-// Type.Rewind adds to it are not converted a second time.
+// keysToRewind returns the keys for the next step. The expiry index sorts before the rows of data types, so index entries that
+// Type.Rewind adds are not converted a second time.
 func (m *Machine) keysToRewind() (keys [][]byte, _ error) {
 	from, err := m.batch.Get([]byte(keyRewound))
 	if err != nil && !errors.Is(err, kv.ErrNotFound) {

@@ -7,7 +7,7 @@ import (
 
 const year = 365 * 24 * 3600 * 1000
 
-// beginRewind moves shard time a year ahead, calls meanwhile, and begins to set the time back.
+// beginRewind moves shard time a year ahead, runs the function meanwhile at that time, and then starts a rewind to the original time.
 func (r *harness) beginRewind(meanwhile func()) {
 	r.now += year
 	meanwhile()
@@ -65,7 +65,7 @@ func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
 
 	r.now += 2 * retryHorizon
 	if r.apply(Entry{Kind: Sweep}); r.m.Applied().Clients != 0 {
-		t.Error("the client's record is kept until the old time")
+		t.Error("the client's record did not expire: it still has its deadline from before the rewind")
 	}
 }
 

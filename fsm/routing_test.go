@@ -56,6 +56,6 @@ func TestOperationsHaveTheLevelOfTheirType(t *testing.T) {
 
 	f := &Frame{Calls: []Call{{Type: 1, Op: 1}}}
 	if before, since := reg.SupportedAt(f, Level-1), reg.SupportedAt(f, Level); before || !since {
-		t.Errorf("got allowed %v before the level and %v with it, want false and true", before, since)
+		t.Errorf("SupportedAt returns %v below the type's feature level and %v at that level, want false and true", before, since)
 	}
 }

@@ -11,12 +11,12 @@ import (
 const rowOverhead = 256
 
 // rowCache is a write-back cache of decoded rows. It belongs to a Machine and is not safe for concurrent use. Which rows
-// are cached does not affect any outcome (I1).
+// are cached does not affect any outcome (invariant I1 in doc.go).
 //
 // Eviction approximates LRU with two generations for each data type. A row in the old generation is promoted to the young
-// one when it is used. When the cache is full, each type that exceeds its share starts a new generation, which evicts the
-// rows that went unused for a whole generation. A type can borrow memory that other types do not use, but cannot evict
-// rows that are within their shares.
+// one when it is used. When the cache is full, each type that exceeds its guaranteed share of the memory starts a new
+// generation, which evicts the rows that went unused for a whole generation. A type can borrow memory that other types do not
+// use, but cannot evict the rows of a type that is within its own share.
 //
 // Dirty rows are encoded into a batch either all at once, by flush, or incrementally: freeze assigns them to a batch, and
 // encodeSome then encodes a few at a time. If a frozen row is about to change, lookupForWrite encodes it first.
@@ -42,7 +42,7 @@ type cachedRow struct {
 // typeRows is the part of the cache that belongs to one data type.
 type typeRows struct {
 	young, old  generation
-	youngNumber uint64 // compared with cachedRow.generation
+	youngNumber uint64 // number of the young generation; its rows have the same cachedRow.generation
 	share       int    // guaranteed size of one generation, in bytes
 	dirty       []*cachedRow
 	frozen      []*cachedRow // rows assigned to frozenBatch; those whose frozen flag is cleared are already encoded
@@ -50,7 +50,7 @@ type typeRows struct {
 	// complete is true if the type had no rows when the cache was created and no row has been evicted since. A cache miss
 	// then proves that the row does not exist, unless bypassed is set for the first byte of its key.
 	complete bool
-	bypassed [256]bool // keys that begin with these bytes were written without the cache
+	bypassed [256]bool // indexed by a key's first byte: true if such a key was written without the cache
 }
 
 type generation struct {
@@ -159,7 +159,7 @@ func (c *rowCache) add(key []byte, row Row, size int) *cachedRow {
 }
 
 // addIfRoom caches a row that a query has read, unless the cache is full. It evicts rows only if none are dirty or
-// frozen, because those must be written first.
+// frozen, because such rows must be written before they can be evicted.
 func (c *rowCache) addIfRoom(key []byte, row Row, size int) {
 	if c.dirty == 0 && c.frozenBatch == nil {
 		c.evict()
@@ -220,10 +220,10 @@ func (c *rowCache) flush(t *typeRows, w kv.Writer) int {
 	return n
 }
 
-// freeze assigns all dirty rows to the batch into. The rows of the previous frozen batch must all have been encoded. The
-// frozen rows stay cached until encodeSome has written them: they are in young generations, which survive the eviction
-// here, and evict is not called again before then.
-func (c *rowCache) freeze(into kv.Writer) {
+// freeze marks all dirty rows as frozen, to be encoded later into the given batch. The rows of the previous frozen batch must
+// all have been encoded. The frozen rows stay cached until encodeSome has written them: they are in young generations, which
+// survive the eviction here, and evict is not called again before then.
+func (c *rowCache) freeze(batch kv.Writer) {
 	for i := range c.types {
 		t := &c.types[i]
 		for _, r := range t.dirty {
@@ -234,7 +234,7 @@ func (c *rowCache) freeze(into kv.Writer) {
 	}
 
 	c.dirty = 0
-	c.frozenBatch = into
+	c.frozenBatch = batch
 	c.evict()
 }
 

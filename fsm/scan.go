@@ -13,8 +13,8 @@ func (m *Machine) touch(key []byte) {
 	}
 }
 
-// NeedsFlush reports whether the queries could depend on a change whose commit to the store has not started. If not, they
-// need no flush, and Registry.Scan can serve them from the store. It must not run concurrently with Apply.
+// NeedsFlush reports whether the queries could depend on a change whose commit to the store has not started. If it returns
+// false, Registry.Scan can serve the queries from the store without a flush. NeedsFlush must not run concurrently with Apply.
 func (m *Machine) NeedsFlush(calls []Call) bool {
 	changed := func(typeID uint8) bool { return m.touched[typeID] || (m.frozenBatch != nil && m.frozenTouched[typeID]) }
 	for _, call := range calls {
@@ -31,9 +31,9 @@ func (r *Registry) Query(reader kv.Reader, calls []Call) ([]Result, Applied, err
 	return r.Scan(reader, Applied{}, calls)
 }
 
-// Scan is like Query, for a view that may lag behind the position at. The entries in between must not have changed
-// anything that the calls read; see Machine.NeedsFlush. The calls run at the later of the two positions, which Scan
-// returns.
+// Scan is like Query, for a view that may lag behind the log position given as at. The log entries between the two positions
+// must not have changed anything that the calls read; see Machine.NeedsFlush. The calls run at the later of the two positions,
+// which Scan returns.
 func (r *Registry) Scan(reader kv.Reader, at Applied, calls []Call) ([]Result, Applied, error) {
 	applied, err := ReadApplied(reader)
 	if err != nil {

@@ -8,10 +8,10 @@ import (
 )
 
 // Whenever Machine.NeedsFlush returns false, a scan of the store must return the same result as a query of the machine.
-// With the small memory limit rows are evicted, so the test also shows that the cache never reports a stored row as
+// The smaller of the two memory limits causes evictions, so the test also shows that the cache never reports a stored row as
 // absent.
 func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
-	// This case shows that the property below does not hold merely because every scan asks for a flush.
+	// The property below would be trivially true if NeedsFlush always returned true. Rule that out first.
 	r := newEventHarness(t, memoryFor(1000))
 	r.frame(Frame{Calls: []Call{eventCall(opAppendEvent, "a", 1)}})
 	r.flush()

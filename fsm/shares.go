@@ -9,22 +9,23 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// A shard limits its client records to MaxClients and MaxOneShots. Each owner (see Frame.Owner) gets a fair share of these
-// limits: its records may not outnumber the remaining free capacity, so one owner can use at most half of a limit.
+// A shard limits the number of its client records (the stored client windows; see window.go) to MaxClients and MaxOneShots.
+// Each owner (see Frame.Owner) gets a fair share of these limits: its records may not outnumber the remaining free capacity, so
+// one owner can use at most half of a limit.
 //
-// A frame with only essential commands is accepted even when a limit is reached. Its record is then not counted, and has
-// only the default retention period, so the shard's throughput bounds the number of such records.
+// A frame with only essential commands is accepted even when a limit is reached. Its record is then not counted, and is kept
+// only for the default retention period. The number of such records is therefore bounded by the shard's throughput.
 
 // FairShareLevel is the feature level from which frames may have an owner and each owner is limited to a fair share of the
 // client records.
 const FairShareLevel = 6
 
-// opFree is the built-in command that FreeRecords returns.
+// opFree is the number of the built-in command that FreeRecords returns.
 const opFree = 7
 
-// charge says which counters include a client record. Its encoding follows the client id in the expiry index: nothing for
-// a record without an owner, a zero byte for an uncounted record, and otherwise the owner and the generation of its
-// share.
+// charge says how a client record is counted: against the shard's limit, also against an owner's fair share, or not at all. Its
+// encoding follows the client id in the expiry index: nothing for a record without an owner, a zero byte for an uncounted
+// record, and otherwise the owner and the generation of its share.
 type charge struct {
 	uncounted         bool
 	owner, generation uint64
@@ -49,7 +50,8 @@ func decodeCharge(b []byte) (charge, error) {
 	return c, d.Finish("owner of a record")
 }
 
-// share is the row that counts the records of one owner. FreeRecords starts a new generation.
+// share is the row that counts the client records of one owner. FreeRecords increments its generation, after which the records
+// of earlier generations no longer count against the limits.
 type share struct {
 	generation uint64
 	counted    uint64 // records of the current generation, which count against the limits
@@ -119,7 +121,7 @@ func (m *Machine) chargeRecord(tx *Tx, f *Frame) (_ charge, reason string, err e
 	return charge{}, reason, nil
 }
 
-// countRecord updates the counters for a record that was added or, if added is false, has expired.
+// countRecord updates the shard's and the owner's record counts, after a record was added or, if added is false, has expired.
 func (m *Machine) countRecord(id [16]byte, c charge, added bool) error {
 	if c.uncounted {
 		return nil

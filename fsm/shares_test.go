@@ -14,8 +14,8 @@ func withKey(owner uint64, key byte, c Call) Frame {
 	return Frame{Client: OneShotClientID([16]byte{14: byte(owner), 15: key << 1}), Owner: owner, Seq: 1, Deadline: epoch + 100, Retention: MaxRetention, Calls: []Call{c}}
 }
 
-// newNearlyFullHarness returns a harness whose shard had capacity for only 12 more owned idempotency records, of which owner 1 has
-// already used its fair share of 6.
+// newNearlyFullHarness returns a harness whose shard is close to its limit of idempotency records. It starts with room for 12
+// more records that have an owner, and owner 1 then uses its fair share of 6.
 func newNearlyFullHarness(t *testing.T) *harness {
 	r := newHarness(t)
 	r.m.applied.OneShots = MaxOneShots - MaxOneShots/16 - 12
@@ -66,7 +66,7 @@ func TestEssentialCommandsBypassTheRecordLimits(t *testing.T) {
 	r.now = epoch + 100 + 2*MaxDeadline
 	r.apply(Entry{Kind: Sweep})
 	if out := r.frame(withKey(1, 10, Noop())); out.Code != Expired {
-		t.Errorf("a late retry got %+v, want that its record is gone", out)
+		t.Errorf("a late retry got %+v, want Expired because its record was deleted", out)
 	}
 
 	if got := r.m.Applied().OneShots; got != before {
@@ -97,7 +97,7 @@ func TestFreedRecordsReleaseTheirCapacityOnce(t *testing.T) {
 	}
 
 	if _, err := r.m.batch.Get(shareKey(true, 1)); !errors.Is(err, kv.ErrNotFound) {
-		t.Errorf("the row of the share is left: %v", err)
+		t.Errorf("the owner's share row was not deleted: %v", err)
 	}
 }
 

@@ -33,7 +33,7 @@ type SplitSpec struct {
 	At    uint16
 }
 
-// SplitState describes the last split in which a shard took part, and which of the two halves the shard became. It is zero if
+// SplitState describes the last split in which a shard took part, and whether the shard was the parent or the child. It is zero if
 // the shard has never taken part in a split.
 type SplitState struct {
 	SplitSpec
@@ -61,7 +61,7 @@ func (tx *Tx) Slots() SlotRange { return tx.m.applied.LastSplit.Slots() }
 // Slots returns the slots for which the shard accepts calls; see SplitState.Slots.
 func (v *View) Slots() SlotRange { return v.half.Slots() }
 
-// movedFormat is the message of a Moved result. It is stored in windows and parsed by MovedSlots, so it must not change.
+// movedFormat is the message of a Moved result. It is stored in client windows and parsed by MovedSlots, so it must not change.
 const movedFormat = "slots %d to %d are no longer all in this shard"
 
 // MovedSlots returns the slots that a rejected call touches. ok is false unless err is an *Error with the code Moved.
@@ -107,7 +107,7 @@ func isRouted[Q any]() bool {
 	return ok
 }
 
-// WholeShard marks an operation that applies to whichever slots the shard owns, such as a listing, and returns it. Such
+// WholeShard returns o marked as an operation that applies to all the slots that the shard owns, such as a listing. Such
 // an operation must not write a row whose key comes from the request, because a split may have moved that key.
 func (o Op) WholeShard() Op {
 	o.wholeShard = true
@@ -117,8 +117,8 @@ func (o Op) WholeShard() Op {
 // IsWholeShard reports whether the operation is marked with WholeShard.
 func (o Op) IsWholeShard() bool { return o.wholeShard }
 
-// checkRouting returns an error if there is no way to determine the slots of an operation. Without that, the parent of a
-// split would acknowledge writes to keys whose reads go to the child.
+// checkRouting returns an error if there is no way to determine the slots of an operation. If the slots were unknown, the
+// parent of a split would acknowledge writes to keys whose reads go to the child.
 func (t *Type) checkRouting(op *Op) error {
 	inCatalog := t.Slot == nil
 	hasRouting := op.routed || op.wholeShard || t.CallSlots != nil
@@ -169,16 +169,16 @@ func (r *Registry) TouchedSlots(c Call) (s SlotRange, ok bool) {
 	return s, false
 }
 
-// Forwardable reports whether the frame may be forwarded unchanged to another shard when its call has moved. That is true
-// for a single call of a one-shot client, whose record both halves of a split have.
+// Forwardable reports whether the frame may be forwarded unchanged to another shard when its call has moved. That is true if
+// the frame has a single call and comes from a one-shot client, because a split copies such a client's record to both shards.
 func (f *Frame) Forwardable() bool { return len(f.Calls) == 1 && isOneShot(&f.Client) }
 
 // redirect turns the rejection of a forwardable frame into a Moved result if the call's slot has moved. A rejection
 // promises that the frame was never executed, but only the shard that owns the slot can know that: another attempt may
 // have been executed there since the split.
 func (m *Machine) redirect(f *Frame, out *FrameOutcome) {
-	claimsNotExecuted := out.Code == Expired || out.Code == Exhausted
-	if !claimsNotExecuted || !f.Forwardable() {
+	impliesNotExecuted := out.Code == Expired || out.Code == Exhausted
+	if !impliesNotExecuted || !f.Forwardable() {
 		return
 	}
 

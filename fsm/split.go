@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// OpSplitState is a built-in query (type 0) with an empty request. Decode its response with DecodeSplitState. When it is sent
-// together with other queries, it tells the sender which slots their results cover.
+// OpSplitState is a built-in query (type 0) with an empty request. Decode its response with DecodeSplitState. Send it together
+// with other queries to learn which slots their results cover.
 const OpSplitState = 65
 
 // Splitter is implemented by stores that can split. The store of a data shard must implement it.
@@ -32,8 +32,8 @@ func (m *Machine) Restoring() bool { return m.restore.Phase != Idle }
 
 // split applies a Split entry. before is the position of the previous entry. The entry has no effect if it is a
 // duplicate, or if a restore or a rewind is in progress.
-func (m *Machine) split(d SplitSpec, before Applied, out *Outcome) error {
-	alreadySplit := !m.applied.LastSplit.Slots().Covers(d.Whole)
+func (m *Machine) split(spec SplitSpec, before Applied, out *Outcome) error {
+	alreadySplit := !m.applied.LastSplit.Slots().Covers(spec.Whole)
 	if alreadySplit || m.Restoring() || m.applied.Rewinding() {
 		return nil
 	}
@@ -45,24 +45,24 @@ func (m *Machine) split(d SplitSpec, before Applied, out *Outcome) error {
 
 	// The store divides only what it contains, so flush first. Flush at the previous position: this entry's index must
 	// reach the store atomically with the split, or a restart between the two writes would skip the split.
-	lower := m.applied
+	parent := m.applied
 	m.applied = before
 	if err := m.Flush(); err != nil {
 		return err
 	}
 
-	// Both halves continue from this entry's index and time. The child inherits only the records of one-shot clients.
-	lower.LastSplit = SplitState{SplitSpec: d, Index: lower.Index}
-	upper := lower
-	upper.LastSplit.Upper = true
-	upper.Clients = 0
+	// Parent and child both continue from this entry's index and time. The child inherits only the records of one-shot clients.
+	parent.LastSplit = SplitState{SplitSpec: spec, Index: parent.Index}
+	child := parent
+	child.LastSplit.Upper = true
+	child.Clients = 0
 
-	err := store.Split(kv.Split{Child: d.Child, At: d.At, Divide: m.reg.Divide, Lower: lower.rows(), Upper: upper.rows()})
+	err := store.Split(kv.Split{Child: spec.Child, At: spec.At, Divide: m.reg.Divide, Lower: parent.rows(), Upper: child.rows()})
 	if err != nil {
 		return err
 	}
 
-	m.applied = lower
+	m.applied = parent
 	out.Split = true
 
 	// The cache may hold rows that now belong to the child.
@@ -70,7 +70,7 @@ func (m *Machine) split(d SplitSpec, before Applied, out *Outcome) error {
 	return nil
 }
 
-// rows returns the stored rows for the position and the last split.
+// rows encodes a as the two rows that store the applied position and the last split.
 func (a *Applied) rows() []kv.Pair {
 	return []kv.Pair{{Key: []byte(keyApplied), Value: appendApplied(nil, a)}, {Key: []byte(keyHalf), Value: a.LastSplit.Append(nil)}}
 }
@@ -87,8 +87,9 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 		content = value
 	}
 
-	// The child gets a copy of the records of one-shot clients. The records and share counters of ordinary clients stay
-	// in the parent only: those clients retry there, and start at sequence number 1 in the child.
+	// The child gets a copy of the records of one-shot clients. The records of ordinary clients, and the per-owner counts of
+	// those records, are not copied: those clients send their retries to the parent, and start at sequence number 1 in the
+	// child.
 	client, isWindow := bytes.CutPrefix(key, []byte(prefixWindow))
 	if isExpiry && typeID == 0 {
 		client = row
@@ -102,13 +103,13 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 		return true, value, false
 	}
 
-	// Both halves get the machine's other rows, and the rows of data types that have no slots.
+	// Both shards get the machine's other rows, and the rows of data types that have no slots.
 	t := r.byID[typeID]
 	if t == nil || t.Slot == nil {
 		return true, value, true
 	}
 
-	// A row with a slot goes to the half that owns the slot.
+	// A row with a slot goes to the shard that owns the slot.
 	if slot, ok := t.Slot(row, content); ok {
 		return slot < at || inject.On(inject.KeepMoved), value, slot >= at
 	}

@@ -71,10 +71,10 @@ func TestASplitDividesRowsAndExpiries(t *testing.T) {
 	parent.wantKeys("*both *total a")
 	child.wantKeys("*both m rz")
 
-	for r, left := range map[*harness]string{parent: "*total", child: "rz"} {
+	for r, remainingKeys := range map[*harness]string{parent: "*total", child: "rz"} {
 		r.now += 10_000
 		r.apply(Entry{Kind: Sweep})
-		r.wantKeys(left)
+		r.wantKeys(remainingKeys)
 	}
 }
 
@@ -96,7 +96,7 @@ func TestChildShardDoesNotInheritClientWindows(t *testing.T) {
 
 	child := parent.split()
 	if !parent.frame(f).Replayed {
-		t.Error("the parent has forgotten a frame")
+		t.Error("the parent did not deduplicate the retried frame")
 	}
 
 	if child.frame(f); child.list("z") != "[1 1]" || child.m.Applied().Clients != 1 {
@@ -181,9 +181,9 @@ func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
 }
 
 func TestTheFormatsOfSplitsDoNotChange(t *testing.T) {
-	half := SplitState{SplitSpec: splitEntry.Split, Index: 300, Upper: true}
+	state := SplitState{SplitSpec: splitEntry.Split, Index: 300, Upper: true}
 	entry := splitEntry.Append(nil)
-	row := half.Append(nil)
+	row := state.Append(nil)
 	if got := fmt.Sprintf("%x %x", entry, row); got != "01e4877253050000020000006d00ff 020000006d00ffac0201" {
 		t.Errorf("got %s", got)
 	}
@@ -191,7 +191,7 @@ func TestTheFormatsOfSplitsDoNotChange(t *testing.T) {
 	if got, err := DecodeEntry(entry); err != nil || !reflect.DeepEqual(got, splitEntry) || !IsSplit(entry) {
 		t.Errorf("got %+v, %v", got, err)
 	}
-	if got, err := DecodeSplitState(row); err != nil || got != half {
+	if got, err := DecodeSplitState(row); err != nil || got != state {
 		t.Errorf("got %+v, %v", got, err)
 	}
 

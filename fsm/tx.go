@@ -8,15 +8,15 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Row is a decoded row that the machine caches between entries. A hot row is decoded once, and encoded once per flush, no
+// Row is a decoded row that the machine caches between log entries. A hot row is decoded once, and encoded once per flush, no
 // matter how many operations change it.
 type Row interface {
 	// Append appends the row's stored encoding.
 	Append(dst []byte) []byte
 }
 
-// SizedRow is a Row that knows the size of its encoding, so the cache can account for it as soon as it is created. Other
-// rows count as small until they are first written.
+// SizedRow is a Row that knows the size of its encoding, so the cache can account for it as soon as it is created. For other
+// rows, the cache counts only a fixed overhead until they are first written.
 type SizedRow interface {
 	Row
 	Size() int
@@ -47,8 +47,8 @@ func (tx *Tx) Now() Time {
 // Index returns the log index of the entry being applied, plus Restore.Base.
 func (tx *Tx) Index() uint64 { return tx.m.restore.Base + tx.index }
 
-// Level returns the feature level of the entry being applied. A command whose behavior changed at a later level must
-// behave as it did at this one; see Entry.Level.
+// Level returns the feature level of the entry being applied. A command whose behavior changed at a later level must keep the
+// behavior that it had at the returned level; see Entry.Level.
 func (tx *Tx) Level() int { return tx.level }
 
 // Op returns the position of the operation in its entry, starting at 0. The pair (Index, Op) is unique within a shard.
@@ -200,10 +200,10 @@ func (it relativeIter) Key() []byte { return it.Iterator.Key()[1:] }
 // The comments give the rest of the key and then the value.
 const (
 	keyApplied         = "\x00a" // -> Applied, without LastSplit and the configuration
-	prefixClientShare  = "\x00c" // owner -> share of the records of ordinary clients
+	prefixClientShare  = "\x00c" // owner -> share: the owner's count of ordinary client records
 	keyConfiguration   = "\x00g" // -> log index, Raft configuration
 	keyHalf            = "\x00h" // -> SplitState
-	prefixOneShotShare = "\x00o" // owner -> share of the records of one-shot clients
+	prefixOneShotShare = "\x00o" // owner -> share: the owner's count of one-shot client records
 	prefixPiece        = "\x00p" // number -> a piece of a Load
 	KeyRestore         = "\x00r" // -> Restore; included in backups
 	prefixSkipped      = "\x00s" // LogPosition that was skipped -> nothing

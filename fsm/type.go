@@ -9,7 +9,7 @@ type Time int64
 // Millis is a span of shard time in milliseconds.
 type Millis = int64
 
-// Type describes a data type, which has its own folder under fsm. Its number is stored in the log and in every key, so
+// Type describes a data type, which has its own folder under fsm/types. The type's number is stored in the log and in every key, so
 // it must never change or be reused.
 type Type struct {
 	// ID is the data type's number, from 1 to 254. The machine uses 0 for its own keys and built-in operations.
@@ -25,7 +25,7 @@ type Type struct {
 	// RestoreHooks is set for types that stay in use during a restore.
 	RestoreHooks *RestoreHooks
 	// Sweep is called for a row whose expiry is due (see Tx.ExpireAt). It must delete what has expired at tx.Now() or
-	// call Tx.ExpireAt with the later time. Types without expiry leave it nil.
+	// call Tx.ExpireAt again with the row's new, later expiry time. Types without expiry leave it nil.
 	Sweep func(tx *Tx, key []byte) error
 	// Rewind is called for each stored key when shard time is set back, and must convert the timestamps in that row.
 	// tx.Now() is the new time, and the expiry index has already been converted with Rewind.Deadline. It must not create
@@ -33,17 +33,17 @@ type Type struct {
 	Rewind func(tx *Tx, key []byte, r Rewind) error
 	// CanSweep reports whether Sweep accepts a key from a backup. It is nil if Sweep accepts every key that is not empty.
 	CanSweep func(key []byte) bool
-	// Slot returns the slot of a row or, if value is nil, of a key that was passed to Tx.ExpireAt. It must tolerate
+	// Slot returns the hash slot of a row or, if value is nil, of a key that was passed to Tx.ExpireAt. It must tolerate
 	// arbitrary bytes. ok is false for shard-wide rows, such as totals, and for inherited rows (rows in an old format)
 	// that do not record their slot; see docs/operations/upgrade.md. Types in the catalog leave it nil.
 	Slot func(key, value []byte) (slot uint16, ok bool)
 	// Load validates a row that comes from another shard, as in a restore, and stores, merges or drops it. A row without
-	// a slot is passed to every shard that takes over slots of the source shard. Each row arrives once, one source shard
-	// after another, in key order. The caller copies the expiry index in the same way.
+	// a slot is passed to every shard that takes over slots of the source shard. Each row arrives once. The source shards are
+	// loaded one after another, each in key order. The caller distributes the entries of the expiry index by the same rules.
 	Load func(tx *Tx, from Origin, key, value []byte) error
 	// CallSlots is only needed for requests that have no method RoutingKey, or that use several slots. It returns the
-	// smallest range with all slots whose rows a request may use. request is a pointer to the decoded request. If ok is
-	// false, the request belongs to the slot of its routing key; see also Op.WholeShard.
+	// smallest range that includes the slots of all rows that a request may use. request is a pointer to the decoded request.
+	// If ok is false, the request belongs to the slot of its routing key; see also Op.WholeShard.
 	CallSlots func(op uint8, request any) (s SlotRange, ok bool)
 	// Inherit returns the value that the child of a split gets for a row without a slot, or false to omit the row. The
 	// parent keeps the row unchanged. If Inherit is nil, the child gets a copy. It must not modify value, and may be
@@ -58,8 +58,8 @@ type Type struct {
 type Origin struct {
 	// First is the first slot of the source shard.
 	First uint16
-	// OwnsFirstSlot is true in the one shard that now owns the slot First. That shard takes the rows that must not be duplicated,
-	// such as totals.
+	// OwnsFirstSlot is true if the loading shard now owns the source shard's first slot, which is the case for exactly one
+	// shard. That shard takes the rows that must not be duplicated, such as totals.
 	OwnsFirstSlot bool
 }
 
@@ -208,7 +208,7 @@ const RulesLevel = 7
 // MinLevel is the lowest feature level whose clusters, data directories and log entries this build accepts.
 const MinLevel = 4
 
-// AdviceTooOld says how to move data from below MinLevel to this build.
+// AdviceTooOld is the part of an error message that explains how to migrate a cluster whose feature level is below MinLevel.
 const AdviceTooOld = "run holdfast b01553cd on all nodes of that cluster, make a backup with that version, " +
 	"and restore it into a new cluster of this version"
 

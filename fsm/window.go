@@ -50,7 +50,7 @@ func (c *client) acked() uint64 {
 }
 
 // expiry returns the time at which the client's record may be deleted: the latest deadline plus retention period of its
-// frames. By then, any duplicate of a recorded frame is rejected because of its deadline (I5).
+// frames. By then, any duplicate of a recorded frame is rejected because of its deadline (invariant I5 in doc.go).
 func (c *client) expiry() Time {
 	var at Time
 	for i := range c.slots {
@@ -68,9 +68,9 @@ func (c *client) expiry() Time {
 	return at
 }
 
-// OneShotClientID derives from a hash the id of a one-shot client, which is a client that sends a single request. There is one
-// for each idempotency key, and one for each step that an operation of a frame takes in another shard. One-shot clients
-// far outnumber ordinary clients, so they count against MaxOneShots and cannot exhaust MaxClients.
+// OneShotClientID derives the id of a one-shot client from a hash. A one-shot client sends only a single request. There is one
+// for each idempotency key, and one for each step of a cross-shard operation that runs in another shard. One-shot clients far
+// outnumber ordinary clients, so they count against MaxOneShots and cannot exhaust MaxClients.
 func OneShotClientID(hash [16]byte) (id [16]byte) {
 	copy(id[len(oneShotPrefix):], hash[len(oneShotPrefix):])
 	id[len(id)-1] |= 1 // the zero id means no client
@@ -83,8 +83,7 @@ var oneShotPrefix = [4]byte{}
 
 func isOneShot(id *[16]byte) bool { return [4]byte(id[:4]) == oneShotPrefix }
 
-// recordCounter returns the shard-wide counter that includes the record of the given client, and the limit for that
-// counter.
+// recordCounter returns the shard's count of records for the given client's kind (one-shot or ordinary), and the limit on that count.
 func (m *Machine) recordCounter(id *[16]byte) (count *uint64, limit uint64) {
 	if isOneShot(id) {
 		return &m.applied.OneShots, MaxOneShots
@@ -166,7 +165,7 @@ func (m *Machine) flushWindows() {
 }
 
 // loadClient returns the client's window, reading it from the store on a cache miss. A client without a record gets an
-// empty window. The call may evict all other clients, so earlier results must not be used afterwards.
+// empty window. The call may evict all other clients, so the pointers that earlier calls returned must not be used afterwards.
 func (m *Machine) loadClient(id [16]byte) (*client, error) {
 	if c, ok := m.clients[id]; ok && m.clientBytes < m.reg.memory.clients {
 		return c, nil

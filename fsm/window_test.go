@@ -77,7 +77,7 @@ func TestFrameNumberReusedForAnotherRequestIsRejected(t *testing.T) {
 	}
 }
 
-// A fingerprint of 0 is not compared.
+// Fingerprints are not compared if either the original frame or the retry has the fingerprint 0.
 func TestRetryMatchesWithoutFingerprint(t *testing.T) {
 	for _, fingerprints := range [][2]uint64{{0, 5}, {5, 0}} {
 		r := newHarness(t)
@@ -109,7 +109,7 @@ func TestAnonymousFramesAreNotRecorded(t *testing.T) {
 	}
 }
 
-// This test covers invariant I5.
+// This test covers invariant I5 in doc.go.
 func TestClientIsDeletedOnceDuplicatesAreRejectedByDeadline(t *testing.T) {
 	r := newHarness(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppend, "a", 1)}}
@@ -215,23 +215,23 @@ func TestNewClientsAreRejectedAtTheLimit(t *testing.T) {
 // There can be very many one-shot clients. They must not use up the limit of the other clients.
 func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 	r := newHarness(t)
-	once := func(n byte) Frame {
+	oneShotFrame := func(n byte) Frame {
 		return Frame{Client: OneShotClientID([16]byte{0xff, 15: n << 1}), Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
 	}
 
-	liveFrame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
+	ordinaryFrame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
 	r.m.applied.OneShots = MaxOneShots - 1
-	if out := r.frame(once(1)); out.Code != OK {
+	if out := r.frame(oneShotFrame(1)); out.Code != OK {
 		t.Fatalf("last one-shot client below the limit: %+v", out)
 	}
 
-	if out := r.frame(once(2)); out.Code != Exhausted {
+	if out := r.frame(oneShotFrame(2)); out.Code != Exhausted {
 		t.Errorf("one-shot client above the limit: got %+v, want Exhausted", out)
 	}
-	if out := r.frame(liveFrame); out.Code != OK {
+	if out := r.frame(ordinaryFrame); out.Code != OK {
 		t.Errorf("other client: %+v", out)
 	}
-	if out := r.frame(once(1)); !out.Replayed {
+	if out := r.frame(oneShotFrame(1)); !out.Replayed {
 		t.Errorf("retry of a one-shot client: got %+v, want the first results", out)
 	}
 
@@ -241,7 +241,7 @@ func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 		t.Errorf("after a restart: %d clients and %d one-shots", a.Clients, a.OneShots)
 	}
 
-	r.now = liveFrame.Deadline + 2*MaxDeadline
+	r.now = ordinaryFrame.Deadline + 2*MaxDeadline
 	r.apply(Entry{Kind: Sweep})
 	if a := r.m.Applied(); a.Clients != 0 || a.OneShots != MaxOneShots-1 {
 		t.Errorf("after their expiry: %d clients and %d one-shots", a.Clients, a.OneShots)
@@ -268,9 +268,9 @@ type modelClient struct {
 	acked   uint64
 }
 
-// I1 and I4: whatever the order of frames, retries, late duplicates, restarts, flushes and sweeps, the state contains
-// exactly the effects that the outcomes reported, each of them once. Memory limits and the number of entries in a call
-// of Apply do not matter.
+// This test covers invariants I1 and I4 in doc.go. Whatever the order of frames, retries, late duplicates, restarts, flushes
+// and sweeps, the state contains exactly the effects that the outcomes reported, each of them once. The result does not depend
+// on memory limits or on how many entries each Apply call gets.
 func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newHarness(t)
@@ -365,7 +365,8 @@ func (s *modelClient) send(rt *rapid.T, r *harness, f Frame, number uint64, effe
 	return append(effects, number)
 }
 
-// checkBatchingIndependence applies the log again in calls of random length and compares the resulting state (I1).
+// checkBatchingIndependence replays the log on a second machine, with a random number of entries per Apply call, and checks
+// that both machines have the same state (I1).
 func checkBatchingIndependence(rt *rapid.T, r *harness) {
 	r.flush()
 	other := newHarness(r.t)

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// hashAfterRejection returns the hash of a shard whose only command rejects a client with err.
+// hashAfterRejection returns the state hash of a shard that has executed one command, which failed with err.
 func hashAfterRejection(t *testing.T, err *Error) uint64 {
 	reject := Command(1, "reject", func(*Tx, *Restore) (Restore, error) { return Restore{}, err })
 	reg, regErr := New(Type{ID: 1, Name: "rejections", Ops: []Op{reject}})

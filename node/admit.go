@@ -35,7 +35,7 @@ const (
 // joinRequest is the body of callJoin.
 type joinRequest struct {
 	Node catalog.Node
-	// Unnamed is Config.NameIsDefault.
+	// Unnamed is set if the node uses a default name, and so must not replace a dead member; see Config.NameIsDefault.
 	Unnamed bool `json:",omitempty"`
 	// Proof shows that the node knows the join secret. It is not needed from a loopback address.
 	Proof []byte `json:",omitempty"`
@@ -45,11 +45,11 @@ type joinRequest struct {
 type joinResponse struct {
 	Cluster catalog.Cluster
 	Proof   []byte `json:",omitempty"`
-	// Secret is set if the node joined without it.
+	// Secret is the cluster's join secret. It is sent only to a node that joined over loopback without a proof.
 	Secret string `json:",omitempty"`
 }
 
-// admission is the member's side of a join: it authorizes the new node and adds it to the catalog.
+// admission handles join requests on an existing member: it authorizes the new node and adds it to the catalog.
 type admission struct {
 	log              *slog.Logger
 	publicKey        string // of this node
@@ -92,7 +92,7 @@ func (ad *admission) serveJoin(ctx context.Context, from raftnet.PeerInfo, reque
 		return nil, ctx.Err()
 	}
 
-	// Check the level first, so that no member is replaced by a node that cannot join.
+	// Check the feature level first, so that no member is replaced by a node that cannot join.
 	if err := req.Node.CheckLevel(ad.level()); err != nil {
 		return nil, err
 	}
@@ -145,7 +145,7 @@ func (ad *admission) authorize(from raftnet.PeerInfo, proof []byte) error {
 	return nil
 }
 
-// isLoopback parses the address's string form, because listeners may wrap its concrete type.
+// isLoopback reports whether addr is a loopback address. It parses the string form, because listeners may wrap the concrete type.
 func isLoopback(addr net.Addr) bool {
 	if addr == nil {
 		return false

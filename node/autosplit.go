@@ -22,7 +22,8 @@ const (
 	weighBytes = 1 << 20
 )
 
-// autoSplitter measures the shards that this node leads and splits them when package growth says so. It runs in one goroutine.
+// autoSplitter measures the shards that this node leads and splits those that package growth finds too large or overloaded. It runs in
+// one goroutine.
 type autoSplitter struct {
 	ctx            context.Context // the node's lifetime
 	log            *slog.Logger
@@ -119,7 +120,7 @@ func (a *autoSplitter) splitIfNeeded(t *catalog.Topology, s *catalog.Shard, h *g
 	}
 
 	a.log.Info("began to split a shard", "shard", s.ID, "reason", reason)
-	return a.awaitTopology(ctx, func() bool { // the next decision must know of this split
+	return a.awaitTopology(ctx, func() bool { // the next decision must see this split
 		now, _ := shardOf(a.recorded(), s.ID)
 		return now.Epoch > s.Epoch
 	})
@@ -166,7 +167,8 @@ func (a *autoSplitter) replicasHaveSpace(s *catalog.Shard, size uint64) bool {
 	return true
 }
 
-// weigh adds up the sizes of a shard's rows until they justify a split. To limit its load, it sleeps three times as long as it scans.
+// weigh sums the row sizes in each half of a shard's slot range, and stops early once they justify a split. To limit its load, it
+// sleeps three times as long as it scans.
 func (a *autoSplitter) weigh(s *catalog.Shard) (w growth.HalfSizes, err error) {
 	for from := []byte{}; from != nil && err == nil && !w.Oversized(a.recorded()); {
 		begin := time.Now()

@@ -22,7 +22,7 @@ func TestLargeShardIsAutoSplitOnce(t *testing.T) {
 		n := c.running()[0]
 		c.must(n.Configure(ctx, catalog.SetCluster{AutoSplit: catalog.AutoSplit{Bytes: counterKeys * rowBytes}}))
 		c.settle()
-		for _, m := range c.running() { // the size on disk includes only tables
+		for _, m := range c.running() { // flush, because the size on disk includes only SSTables
 			g, _ := m.Group(1)
 			view, err := g.View()
 			c.must(err)
@@ -37,10 +37,10 @@ func TestLargeShardIsAutoSplitOnce(t *testing.T) {
 		for range 2 {
 			h.Observe(&after.Shards[0], time.Hour, 0, nil)
 		}
-		time.Sleep(time.Second) // for the rows to move
+		time.Sleep(time.Second) // wait for the rows to move
 		c.must(newAutoSplitter(n.Node).splitIfNeeded(after, &after.Shards[0], &h))
 		if got := n.topology.recorded().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldMeasureSize(after, counterKeys*rowBytes) {
-			t.Errorf("got %+v, %+v, want a half that was weighed and stays whole", got, h)
+			t.Errorf("got %+v, %+v, want a shard that was measured and not split again", got, h)
 		}
 	})
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/growth"
 )
 
-// newTestAutoSplitter returns an autoSplitter for an empty shard that has all slots, in a healthy cluster of three nodes.
+// newTestAutoSplitter returns an autoSplitter for an empty shard that covers all hash slots, in a healthy cluster of three nodes.
 func newTestAutoSplitter(t *testing.T) (*autoSplitter, *catalog.Topology) {
 	types, err := fsm.New(counters()...)
 	mustSucceed(t, err)
@@ -83,7 +83,7 @@ func TestAutoSplitterSplitsLargeShardOnlyIfBothHalvesHaveData(t *testing.T) {
 				topology.Cluster.AutoSplit.Bytes = 3 * rowBytes
 				s := topology.Shards[0]
 
-				// The size on disk includes only tables, which are compressed.
+				// The size on disk includes only SSTables, which are compressed, so write random values and then compact.
 				for _, key := range tt.keys {
 					value := make([]byte, rowBytes)
 					_, _ = rand.Read(value) // never fails

@@ -18,8 +18,8 @@ func (n *Node) WatchCatalog(f func()) (stop func()) {
 	return n.watchers.Add(n.ctx, &n.loop, f)
 }
 
-// CatalogView returns a consistent view of this node's copy of the catalog. The caller must close it. Read it with the functions of
-// package catalog, through catalog.View.
+// CatalogView returns a consistent view of this node's copy of the catalog. The caller must close it. To read it, wrap it with
+// catalog.View and use the functions of package catalog.
 func (n *Node) CatalogView() kv.View { return n.catalog.view() }
 
 // SyncCatalog makes everything that CatalogView has returned so far durable.

@@ -33,7 +33,7 @@ const (
 // localClock is this node's wall clock together with its known error. It is safe for concurrent use.
 type localClock struct {
 	wall    func() time.Time
-	started time.Time // for its monotonic reading
+	started time.Time // used only for its monotonic clock reading
 
 	// The result of the last conclusive comparison with the peers, in nanoseconds.
 	lastCorrection atomic.Int64
@@ -84,7 +84,7 @@ type clockMonitor struct {
 	compared wakeup // wakes persistLoop
 	// medianOffset is how far the local clock was ahead of the peers' median at the last comparison; nil before the first.
 	medianOffset atomic.Pointer[time.Duration]
-	// confirmedOrigin is the latest origin that both the local clock and a peer's have reached; nil if there is none yet.
+	// confirmedOrigin is the earlier of the local clock's origin and the latest origin of any peer; nil until confirm sets it.
 	confirmedOrigin atomic.Pointer[int64]
 	// disputed is set while clocks differ and no majority agrees on the time.
 	disputed atomic.Bool
@@ -121,7 +121,7 @@ func (m *clockMonitor) run() {
 
 		t := m.topology()
 		alone := t != nil && len(t.Nodes) == 1
-		if known || alone { // otherwise the previous result stays valid
+		if known || alone { // otherwise keep the previous correction
 			m.clock.lastOrigin.Store(origin)
 			m.clock.lastCorrection.Store(int64(ahead))
 			m.compared.signal()
@@ -144,8 +144,8 @@ func (m *clockMonitor) run() {
 	}
 }
 
-// confirm records the latest time that both this node and a peer have reached, given the peers' origins. A node without peers confirms
-// its own clock.
+// confirm records the latest time that both this node's clock and at least one peer's clock have reached, given the peers' origins. A
+// node without peers confirms its own clock.
 func (m *clockMonitor) confirm(origins []time.Time) {
 	switch {
 	case len(origins) > 0:
@@ -238,9 +238,9 @@ func aheadOf(peer time.Time, local int64) time.Duration {
 	return time.Duration(peer.UnixNano() - local)
 }
 
-// clockError decides whether the local clock is correct, given how far each peer's clock is ahead of it. The clock is wrong if a
-// majority of all nodes agree with each other but not with it; ahead is then the correction, and otherwise 0. known is false if no
-// majority agrees. The node with the median clock never finds its clock wrong, because every majority includes the median.
+// clockError decides whether the local clock is correct, given how far each peer's clock is ahead of it. The local clock is wrong if a
+// majority of all nodes agree on a different time. In that case ahead is the correction to add; otherwise it is 0. known is false if
+// no majority agrees. The node with the median clock never finds its clock wrong, because every majority includes the median.
 func clockError(others []time.Duration) (ahead time.Duration, known bool) {
 	most := 0
 	for _, a := range others {
@@ -260,7 +260,7 @@ func clockError(others []time.Duration) (ahead time.Duration, known bool) {
 	switch {
 	case len(others) == 0:
 		return 0, false
-	case ahead.Abs() <= maxClockOffset: // this node's clock is one more that agrees
+	case ahead.Abs() <= maxClockOffset: // the local clock agrees with them, so include it in the count
 		return 0, (most+1)*2 > len(others)+1
 	case most*2 <= len(others)+1:
 		return 0, false

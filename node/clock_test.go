@@ -60,7 +60,7 @@ func TestTheMedianClockIsNeverFoundWrong(t *testing.T) {
 	}
 }
 
-// A clock that was found to be wrong stays marked as wrong until a majority comparison says otherwise. Without this, the
+// A clock that was found to be wrong remains distrusted until a majority of the nodes agrees with it. Without this, the
 // node would lead with the wrong clock when only one other node is alive. Correcting the clock takes effect immediately.
 func TestClockCorrectionLastsUntilClockIsFixedOrCompared(t *testing.T) {
 	var skew atomic.Int64
@@ -101,7 +101,7 @@ func TestClockIsDistrustedAfterJump(t *testing.T) {
 		skew.Store(int64(set))
 		drift := time.Duration(n.clock.origin() - n.clock.lastOrigin.Load())
 		if n.clock.wrong() != wrong && (drift-set).Abs() < time.Second { // otherwise clocks were compared in between
-			t.Errorf("clock set by %v: clockWrong returned %v", set, !wrong)
+			t.Errorf("clock set by %v: wrong() returned %v", set, !wrong)
 		}
 		skew.Store(0)
 	}
@@ -170,7 +170,7 @@ func TestCorruptClockFileIsReplaced(t *testing.T) {
 	}()
 
 	if n.clock.wrong() {
-		t.Error("an unreadable verdict makes the clock wrong")
+		t.Error("the node distrusts its clock because clock.json is corrupt")
 	}
 
 	eventually(t, "a readable verdict replaces it", func() bool {

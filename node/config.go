@@ -40,7 +40,7 @@ type Config struct {
 	PeerAddr string
 	// Dial connects to other nodes; nil means TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// InjectFaults is for simulations; see raftnet.Config.
+	// InjectFaults lets simulations delay, duplicate or drop outgoing messages; see raftnet.Config.
 	InjectFaults func(to string, send func())
 	// PeerOptions are additional options of the gRPC server for other nodes.
 	PeerOptions []grpc.ServerOption
@@ -72,16 +72,16 @@ type Config struct {
 	BoltLog bool
 	// Types are the data types of the shards.
 	Types []fsm.Type
-	// CatalogTypes are the data types that the catalog's group has in addition to the catalog.
+	// CatalogTypes are the data types that run in the catalog's Raft group, alongside the catalog itself.
 	CatalogTypes []fsm.Type
 	// SettingOwners are the kinds of settings that the data types keep in the catalog.
 	SettingOwners catalog.SettingOwners
 	Timing        shard.Timing
-	// LogBytes is raftlog.Options.LogBytes.
+	// LogBytes is the size at which a Raft log database rotates its write-ahead log; 0 derives it from the disk size.
 	LogBytes int
-	// LargeValueBytes is storage.Options.LargeValueBytes; 0 means the default.
+	// LargeValueBytes is the size from which a value is stored separately from its key; 0 means the default of package storage.
 	LargeValueBytes int
-	// TrailingEntries is how many applied entries each Raft log keeps; 0 means shard's default.
+	// TrailingEntries is how many applied entries each Raft log keeps; 0 means the default of package shard.
 	TrailingEntries uint64
 	// SnapshotRate limits how many bytes of snapshots this node sends per second; 0 means unlimited. Replicas need a
 	// snapshot if they are new or have been offline for a long time.
@@ -93,13 +93,14 @@ type Config struct {
 	Clock func() time.Time
 	// OnSync is called with the duration of each synced write to a Raft log. It must not block.
 	OnSync func(time.Duration)
-	// CPUTime is shard.Config.CPUTime.
+	// CPUTime returns the CPU time of the calling thread. If it is nil, a shard's load is measured as elapsed time.
 	CPUTime func() time.Duration
 	// Settings must be the same on all nodes. The node reports them in its status.
 	Settings []Setting
 	// Version is the version of the binary, which the node reports in its status.
 	Version string
-	// CertificateExpiry returns when the first certificate for clients expires, or the zero time. It may be nil.
+	// CertificateExpiry returns the earliest expiry time of the certificates used for client connections, or the zero time. It may be
+	// nil.
 	CertificateExpiry func() time.Time
 	// CertificateExpired reports whether the node's own certificate has expired, so that clients cannot connect. It may be nil.
 	CertificateExpired func() bool
@@ -108,15 +109,15 @@ type Config struct {
 	// Memory is roughly how many bytes all caches of the node use together; 0 means 1 GiB. It excludes in-flight
 	// requests and uncollected garbage.
 	Memory int
-	// MemoryWeights is fsm.Budget.Weights for the shards.
+	// MemoryWeights divides a shard's memory for rows among the data types, by type name; see fsm.Budget.Weights.
 	MemoryWeights map[string]int
-	// OpenFiles is roughly how many files each database of the node keeps open; 0 means their default.
+	// OpenFiles is roughly how many files each database of the node keeps open; 0 means the database's default.
 	OpenFiles int
 	// OnFatal is called with the reason when the node must stop. The default logs the error and exits.
 	OnFatal func(error)
 	// The remaining fields are for simulations. WrapLog can wrap the Raft logs. BeforeSync is called before each sync
-	// of a Raft log. OnCommit is called with entries of a group before they are applied, and again when they are
-	// applied again after a restart.
+	// of a Raft log. OnCommit is called with entries of a group before they are applied, including entries that are replayed after a
+	// restart.
 	WrapLog    func(raftlog.Provider) raftlog.Provider
 	BeforeSync func()
 	OnCommit   func(group uint32, entries []*raft.Log)

@@ -81,7 +81,7 @@ type termResult struct {
 // confirmTimeout limits one request to a peer.
 const confirmTimeout = 2 * time.Second
 
-// confirm returns nil if a majority of the voters, including this replica, are in the given term. It counts only responses to queries
+// confirm returns nil if a majority of the voters, including this replica, are in term check.Term. It counts only responses to queries
 // that were sent after it was called; an earlier response could predate a new leader's election.
 func (c *confirmer) confirm(ctx context.Context, check shard.TermCheck) error {
 	results := make(chan termResult, len(check.Voters))

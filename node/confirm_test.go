@@ -86,8 +86,9 @@ func TestATermIsConfirmedByAMajority(t *testing.T) {
 	}
 }
 
-// A read that begins during a request must not use its response, because another leader may have been elected in between.
-// All reads that begin during a request share the next one.
+// A read that begins while a term request is in flight must not use that request's response, because another leader may have been
+// elected in between.
+// All such reads share the next request.
 func TestConcurrentReadsShareNextTermRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5, "c/1": 5}, delay: 10 * time.Millisecond}
@@ -200,7 +201,7 @@ func TestTermQueriesOfAllGroupsShareARequest(t *testing.T) {
 	})
 }
 
-// synctest.Test fails if a goroutine is left.
+// synctest.Test fails if a goroutine leaks.
 func TestClosingAConfirmerEndsItsGoroutines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: time.Hour}

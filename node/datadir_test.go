@@ -39,7 +39,7 @@ func mustNotStart(t *testing.T, dir string, change func(*Config)) string {
 	return err.Error()
 }
 
-// If a missing part were created again, the node would have forgotten its votes and could vote twice.
+// If a missing database or file were silently recreated, the node would have forgotten its votes and could vote twice.
 func TestADataDirectoryWithAMissingPartIsRejected(t *testing.T) {
 	for _, tt := range []struct {
 		missing string

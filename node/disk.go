@@ -14,10 +14,10 @@ import (
 var ErrDiskStalled = errors.New("the disk of the Raft log has not finished a write")
 
 const (
-	// diskStall is how long a synced write to a Raft log may take before this node gives up leadership: its leaders
-	// send nothing (see raftnet.Config.DiskStalled) and hand over if they can.
+	// diskStall is how long a synced write to a Raft log may take before this node gives up leadership: the replicas that it leads
+	// stop sending Raft messages (see raftnet.Config.DiskStalled) and transfer leadership if they can.
 	diskStall = 2 * time.Second
-	// diskGone is how long such a write may take before the process exits. The disk may work again after a restart, and
+	// diskGone is how long a synced write to a Raft log may take before the process exits. The disk may work again after a restart, and
 	// in the meantime no peer waits for this node.
 	diskGone = 20 * time.Second
 	// diskEvery is the interval between checks of the disk.

@@ -97,7 +97,7 @@ func TestNearlyFullDiskTransfersLeadership(t *testing.T) {
 				announcements := 0
 				var full atomic.Bool
 				var free atomic.Uint64
-				free.Store(total) // the watch looks at once
+				free.Store(total) // spaceWatch checks as soon as it starts
 
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
@@ -180,8 +180,8 @@ func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 	})
 }
 
-// If any part of a node's data cannot be written, the node stops with the reason. The test does not close it, because a
-// real process would be gone.
+// If any part of a node's data cannot be written, the node stops with the reason. The test does not close the node, because a real
+// process would have exited.
 func TestDiskWriteErrorIsFatal(t *testing.T) {
 	for part, write := range map[string]func(n *Node) error{
 		"state":   func(n *Node) error { return n.stores.state.Sync() },

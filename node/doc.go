@@ -5,8 +5,8 @@
 //
 // # Structure
 //
-// Node only owns the parts below, connects them (wire.go) and exposes their functions. A part has its own state and receives the
-// functions that it needs from other parts; no part refers to the Node.
+// Node is a thin container: it owns the components below, connects them (wire.go) and exposes their methods. Each component has its
+// own state and is given the functions that it needs from the others; none refers to the Node.
 //
 //	stores          stores.go      the state database and the Raft logs
 //	identity        identity.go    cluster ID and join secret; stops a node that runs on the wrong data directory
@@ -18,7 +18,7 @@
 //	messenger       messenger.go   other calls to peers
 //	catalogClient   catalog.go     reads and changes the catalog
 //	membership      membership.go  which members are alive, and which groups have a quorum
-//	joiner          join.go        joins or creates a cluster; admission (admit.go) is the member's side
+//	joiner          join.go        joins or creates a cluster; admission (admit.go) handles join requests on existing members
 //	reconciler      reconcile.go   brings replicas and Raft configurations in line with the catalog
 //	leaderBalancer  leadership.go  chooses leaders and transfers leadership
 //	splitter        split.go       splits on request; autoSplitter (autosplit.go) splits by size and load
@@ -28,10 +28,9 @@
 //
 // # Why a retried write takes effect once
 //
-// A frame is a batch of commands, identified by a client ID and a sequence number. SDKs set the identity of their own frames
-// (internal/conn, rpc/frames). Package rpc/serve derives one from a request's idempotency key, or from an operation of an
-// SDK's frame. The gateway sets it for all other commands, which covers only this node's own retries, not those of the
-// client.
+// A frame is a batch of commands, identified by a client ID and a sequence number. SDKs assign both to their own frames
+// (internal/conn, rpc/frames). Package rpc/serve derives them from a request's idempotency key, or from an operation of an
+// SDK's frame. For all other commands, the gateway assigns them. That deduplicates this node's own retries, but not the client's.
 //
 // The router resends the same frame until it has a result, its context ends, or the error is final (overload, a full disk, or
 // a feature level that the cluster has not reached). After an unknown outcome, it resends only frames that have a client ID.
@@ -41,9 +40,9 @@
 // # Why a read is linearizable
 //
 // The router sends queries only to the leader. Before the leader responds, node/shard has the confirmer check that a quorum of
-// the voters is still in the leader's term. Only term checks sent after the query arrived count, so a deposed leader cannot
-// serve stale data. This is the read index method of section 6.4 of Ongaro's Raft dissertation. On an idle shard, the leader
-// commits a no-op entry instead of checking the term, which also proves that it still leads.
+// the voters is still in the leader's term. The confirmer uses only term checks that it sent after the query arrived, so a deposed
+// leader cannot serve stale data. This is the read index method of section 6.4 of Ongaro's Raft dissertation. On an idle shard, the
+// leader commits a no-op entry instead of checking the term, which also proves that it still leads.
 //
 // # What happens in a split
 //
@@ -60,7 +59,6 @@
 // the storage closes. The gateway and the confirmer own their goroutines. The goroutine that opens the child of a split holds the
 // child's group lock, for which Close also waits.
 //
-// Each part's mutex guards only that part's fields. A group lock is taken before replicaSet.mu and topologyCache.mu, and
-// topologyCache.refreshing before those two mutexes as well. The gateway reads shard time while it holds its mutex, so gateway.mu comes
-// before replicaSet.mu and router.mu.
+// Each component's mutex guards only its own fields. Group locks and topologyCache.refreshing must be acquired before replicaSet.mu
+// and topologyCache.mu. The gateway reads shard time while it holds its mutex, so gateway.mu comes before replicaSet.mu and router.mu.
 package node

@@ -15,14 +15,14 @@ func TestAClusterFormsWithTheLongestHeartbeat(t *testing.T) {
 		defer func() {
 			c.crash(c.running()...)
 			c.closing.Wait()
-			time.Sleep(5 * time.Minute) // for the timeouts of leadership transfers
+			time.Sleep(5 * time.Minute) // let pending leadership transfers time out
 		}()
 
 		for range 3 {
 			c.add()
 		}
 
-		time.Sleep(3 * c.timing.Heartbeat) // for the shard's first election
+		time.Sleep(3 * c.timing.Heartbeat) // wait for the shard's first election
 		c.incrementAll()
 		c.settle()
 	})

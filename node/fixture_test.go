@@ -16,7 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// Some parts depend on the concrete types storage.Shard and shard.Group. Their tests use real ones, in memory and without peers.
+// Some components of the node depend on the concrete types storage.Shard and shard.Group. Their tests use real ones, in memory and
+// without peers.
 
 func mustSucceed(t *testing.T, err error) {
 	t.Helper()
@@ -48,8 +49,8 @@ func putRow(t *testing.T, state *storage.Shard, key, value []byte) {
 	mustSucceed(t, next.Close())
 }
 
-// openLoneReplica opens the replica a/1 of a group of counters. With bootstrap it is the only voter, and the leader when the function
-// returns. Without, the group never has a leader. It must be called in a synctest bubble.
+// openLoneReplica opens the replica a/1 of a group of counters. If bootstrap is set, the replica is the only voter and is the leader
+// on return. Otherwise the group never has a leader. The function must be called in a synctest bubble.
 func openLoneReplica(t *testing.T, group uint32, state *storage.Engine, bootstrap bool) *localReplica {
 	t.Helper()
 	fatal := func(err error) { t.Error(err) }

@@ -36,15 +36,15 @@ func TestBootstrapRequiresAllSeedNodesToBeNew(t *testing.T) {
 		return n.allNew()
 	}
 	if with(second) {
-		t.Error("it would create a cluster although two addresses lead to one node")
+		t.Error("allNew = true although two addresses belong to the same node")
 	}
 
 	third := startGossip(t, "").Addr()
 	eventually(t, "three new nodes are enough", func() bool { return with(third) })
 	if with("127.0.0.1:1") {
-		t.Error("it would create a cluster although a node is silent")
+		t.Error("allNew = true although a node is unreachable")
 	}
 	if with(startGossip(t, "old").Addr()) {
-		t.Error("it would create a cluster although a node belongs to one")
+		t.Error("allNew = true although a node belongs to a cluster")
 	}
 }

@@ -47,7 +47,7 @@ type pendingRequest struct {
 }
 
 const (
-	// gatewayFrames is how many frames per group may be in flight. More would only make the frames smaller.
+	// gatewayFrames is how many frames per group may be in flight. A higher limit would only result in smaller batches.
 	gatewayFrames = 3
 	// gatewayQueue is how many requests may wait per group.
 	gatewayQueue = 4096
@@ -111,7 +111,8 @@ func (g *gateway) enqueue(group uint32, p *pendingRequest) error {
 	return nil
 }
 
-// launch sends frames while requests are waiting and the window allows it. The caller must hold mu.
+// launch sends frames while requests are waiting and neither gatewayFrames nor the client window (fsm.MaxWindow) is exhausted. The
+// caller must hold mu.
 func (g *gateway) launch(l *frameBatcher) {
 	for len(l.waiting) > 0 && len(l.inFlight) < gatewayFrames && l.seq-l.acked() < fsm.MaxWindow-1 {
 		l.seq++
@@ -131,7 +132,7 @@ func (l *frameBatcher) acked() uint64 {
 	return acked
 }
 
-// pack moves as many waiting requests as fit, and at least one, into the frame with sequence number seq.
+// pack moves as many waiting requests as fit, and at least one, into the frame with sequence number l.seq.
 func (l *frameBatcher) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*pendingRequest) {
 	f := &fsm.Frame{Client: client, Seq: l.seq, Deadline: deadline}
 	f.AckUpTo = min(l.acked(), l.seq-1)

@@ -90,7 +90,7 @@ func (h *repairHandler) serveResetTime(ctx context.Context, request []byte) ([]b
 	return nil, g.ResetTime(ctx)
 }
 
-// lendState serves a peer's messenger.fetchState.
+// lendState writes a copy of a local replica's state to w, for a peer that called messenger.fetchState.
 func (r *replicaSet) lendState(request []byte, w io.Writer) error {
 	var req shard.StateRequest
 	if err := json.Unmarshal(request, &req); err != nil {

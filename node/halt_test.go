@@ -10,7 +10,7 @@ import (
 func (c *virtualCluster) damage(m *machine) {
 	c.t.Helper()
 	g, _ := m.Group(1)
-	view, err := g.View() // stores what is only in memory
+	view, err := g.View() // flushes the state that is only in memory
 	c.must(err)
 	c.must(view.Close())
 

@@ -28,7 +28,7 @@ const (
 	joinTimeout = 10 * time.Second
 )
 
-// errAllNew ends the founder's attempts to join, because there is no cluster yet.
+// errAllNew means that no cluster exists yet, so the node with Config.MayBootstrap should stop trying to join and create one.
 var errAllNew = errors.New("no node belongs to a cluster")
 
 // joiner makes a starting node a member of a cluster. Open calls enter once; only register may continue in the background.
@@ -108,7 +108,8 @@ func (j *joiner) rejoin(ctx context.Context) error {
 	return nil
 }
 
-// joinOrFound joins the cluster at Config.Join. The founder creates the cluster instead if none of those nodes belongs to one.
+// joinOrFound joins the cluster at Config.Join. If none of those nodes belongs to a cluster and Config.MayBootstrap is set, it creates
+// the cluster instead.
 func (j *joiner) joinOrFound(ctx context.Context) error {
 	clusterID, err := j.join(ctx)
 	if errors.Is(err, errAllNew) {
@@ -121,7 +122,7 @@ func (j *joiner) joinOrFound(ctx context.Context) error {
 		return err
 	}
 
-	// As in bootstrap, the group comes first: a data directory that names a cluster must have a catalog log.
+	// As in bootstrap, open the catalog group first: a data directory that stores a cluster ID must have a catalog log.
 	if err := j.openCatalog(false); err != nil {
 		return err
 	}
@@ -171,7 +172,7 @@ func (j *joiner) adoptCluster(clusterID string) error {
 	return nil
 }
 
-// record returns this node's entry in the catalog.
+// record builds the catalog.Node that describes this node.
 func (j *joiner) record() catalog.Node {
 	return catalog.Node{
 		ID: j.self, Name: j.cfg.Name, GRPC: j.cfg.GRPC, HTTP: j.cfg.HTTP, Peer: j.cfg.PeerAddr,
@@ -183,7 +184,7 @@ func (j *joiner) record() catalog.Node {
 // awaitFirstElection waits until the catalog has a leader, or should have one by now. With a long heartbeat timeout, the first election
 // takes longer than a command's deadline.
 func (j *joiner) awaitFirstElection(ctx context.Context) {
-	// Raft starts an election after a little more than two timeouts at the latest.
+	// Raft starts an election within slightly more than two heartbeat timeouts.
 	ctx, cancel := context.WithTimeout(ctx, 3*j.cfg.heartbeat())
 	defer cancel()
 
@@ -324,8 +325,8 @@ func (j *joiner) checkJoin() (otherCluster string, _ error) {
 	return "", nil
 }
 
-// rejectOtherCluster returns an error if the only node of a cluster is told to join a different cluster. A node that has fellow
-// members keeps running: they need it, and the node at --join may be one of them that has lost its data.
+// rejectOtherCluster returns an error if the only node of a cluster is told to join a different cluster. If the cluster has other
+// members, the node keeps running: they need it, and the node at --join may be one of them that has lost its data.
 func (j *joiner) rejectOtherCluster(other string) error {
 	if len(otherMembers(j.topology(), j.self)) > 0 {
 		j.log.Warn("the nodes at --join belong to another cluster: this node stays in its own", "join", j.cfg.Join, "other_cluster", other)

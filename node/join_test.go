@@ -28,7 +28,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/raftnet"
 )
 
-// startCluster starts nodes n1, n2 … and returns them with their directories when all replicas are in place. The nodes
+// startCluster starts nodes n1, n2 … and waits until all replicas are in place. It returns the nodes and their directories. The nodes
 // are closed at the end of the test.
 func (l *lan) startCluster(count int) (nodes []*Node, dirs []string) {
 	t := l.t
@@ -106,7 +106,8 @@ func (l *lan) startJoining(name, join string, change ...func(*Config)) (joined f
 	return func() bool { return opened.Load() != nil }, log.String
 }
 
-// impostor returns a network client that claims to be the node id but has a new key, and that key.
+// impostor returns a network client that impersonates the node with the given id, using a newly generated key. It also returns the
+// public key.
 func (l *lan) impostor(id string, to *Node) (*raftnet.Net, string) {
 	t := l.t
 	t.Helper()
@@ -256,7 +257,7 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 			text, err := os.ReadFile(path)
 			info, statErr := os.Stat(path)
 			if err != nil || statErr != nil || strings.TrimSpace(string(text)) != secret || info.Mode().Perm() != 0o600 {
-				t.Errorf("kept %q, %v, %v", text, err, info.Mode())
+				t.Errorf("stored secret = %q, error %v, mode %v; want the cluster's secret with mode 0600", text, err, info.Mode())
 			}
 		}
 
@@ -332,7 +333,7 @@ func TestAMemberDoesNotStartInAnotherCluster(t *testing.T) {
 
 		for _, id := range []string{one[0].ClusterID(), other[0].ClusterID(), "--join"} {
 			if !strings.Contains(why, id) {
-				t.Errorf("the rejection does not name %s: %s", id, why)
+				t.Errorf("the error does not mention %s: %s", id, why)
 			}
 		}
 

@@ -17,11 +17,11 @@ type lan struct {
 	hosts int
 }
 
-// onLAN runs a test in virtual time. Tests with several nodes need that: in real time, a busy machine makes leaders miss
-// their heartbeats.
+// onLAN runs a test in virtual time. Tests with several nodes need virtual time, because on a busy machine leaders would miss
+// real-time heartbeats.
 func onLAN(t *testing.T, test func(t *testing.T, l *lan)) {
 	synctest.Test(t, func(t *testing.T) {
-		t.Cleanup(func() { time.Sleep(time.Minute) }) // for the timeouts of leadership transfers
+		t.Cleanup(func() { time.Sleep(time.Minute) }) // let pending leadership transfers time out
 		test(t, &lan{t: t, net: network.New(1)})
 	})
 }

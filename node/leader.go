@@ -38,7 +38,8 @@ func (n *Node) CallLeader(ctx context.Context, group uint32, topic string, reque
 	f := fsm.Frame{Calls: []fsm.Call{{Body: request}}}
 	request = f.Append(binary.AppendUvarint(nil, uint64(group)))
 
-	// A slow response is normal for a long poll, so it is relayed only if there are other signs of a partition.
+	// A slow response is normal for a long poll, so a long poll is hedged through another node only after other signs of a network
+	// partition.
 	relay := !longPoll || n.router.relays(n.router.presumedLeader(group))
 	for pause := retryMin; ; pause = min(2*pause, retryMax) {
 		out, err := n.router.askTopic(ctx, group, callLeader+topic, request, relay)
@@ -58,7 +59,8 @@ func (n *Node) CallLeader(ctx context.Context, group uint32, topic string, reque
 	}
 }
 
-// askTopic makes one attempt of CallLeader. A local leader is called through the transport too, where the handlers are registered.
+// askTopic makes one attempt of CallLeader. Even a local leader is called through the transport, because the handlers are registered
+// there.
 func (r *router) askTopic(ctx context.Context, group uint32, method string, request []byte, relay bool) (fsm.FrameOutcome, error) {
 	if g, here := r.local(group); !here || !g.IsLeader() {
 		return r.askLeader(ctx, group, method, request, relay, errNoResponse)
@@ -77,10 +79,10 @@ func (r *router) askTopic(ctx context.Context, group uint32, method string, requ
 	return out, err
 }
 
-// detour names the node to try next after the presumed leader of a group failed to serve a request. Without it, a node that has no
+// detour records the node to try next after the presumed leader of a group failed to serve a request. Without it, a node that has no
 // replica of the group would wait for gossip, which can take seconds to report a new leader.
 type detour struct {
-	presumed string // the presumed leader at the time; the detour ends when that changes
+	presumed string // the presumed leader when the detour was set; the detour applies only while it is unchanged
 	next     string
 }
 
@@ -104,18 +106,18 @@ func (r *router) nextTarget(group uint32) (string, bool) {
 	return node, node != "" && node != r.nodeID
 }
 
-// setDetour sets a detour after the node asked failed to serve a request. The detour leads to named, if asked has named the leader, and
-// otherwise to a random other node with a replica of the group.
-func (r *router) setDetour(group uint32, asked, named string) {
-	if named == "" || named == asked || named == r.nodeID {
-		others := slices.DeleteFunc(r.holders(group), func(node string) bool { return node == asked || node == r.nodeID })
+// setDetour chooses the node to try next after failedNode could not serve a request. That is leaderHint if failedNode redirected to
+// one, and otherwise a random other node with a replica of the group.
+func (r *router) setDetour(group uint32, failedNode, leaderHint string) {
+	if leaderHint == "" || leaderHint == failedNode || leaderHint == r.nodeID {
+		others := slices.DeleteFunc(r.holders(group), func(node string) bool { return node == failedNode || node == r.nodeID })
 		if len(others) == 0 {
 			return
 		}
-		named = others[rand.IntN(len(others))]
+		leaderHint = others[rand.IntN(len(others))]
 	}
 
-	d := detour{presumed: r.presumedLeader(group), next: named}
+	d := detour{presumed: r.presumedLeader(group), next: leaderHint}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

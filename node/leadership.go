@@ -27,8 +27,8 @@ const steadyBeats = 30
 // fitTimeout limits the health check of a candidate for leadership.
 const fitTimeout = 2 * time.Second
 
-// leaderBalancer decides which replica should lead a group. Any voter can win an election; afterwards the leader hands over to the node
-// that operators or the load balance prefer, unless that node is unhealthy. It has no mutable state.
+// leaderBalancer decides which replica should lead a group. Any voter can win an election; afterwards the leader transfers leadership
+// to the node that is preferred by operator settings or for load balancing, unless that node is unhealthy. It has no mutable state.
 type leaderBalancer struct {
 	ctx       context.Context // the node's lifetime
 	log       *slog.Logger
@@ -51,13 +51,13 @@ type leaderBalancer struct {
 	syncTime   func() time.Duration
 }
 
-// wasAway reports whether a node has been unreachable within the last steadyBeats.
+// wasAway reports whether a node has been unreachable within the last steadyBeats heartbeat timeouts.
 func (b *leaderBalancer) wasAway(nodeID string) bool {
 	return b.awayWithin(nodeID, steadyBeats*b.heartbeat)
 }
 
-// nextLeader returns the replica to which this node should transfer a group that it leads, if any: a healthy voter that has a clearly
-// faster disk, or that is preferred and whose disk is not clearly slower.
+// nextLeader returns the replica that should take over leadership of g from this node, if any. It must be a healthy voter. It must
+// also either have a clearly faster disk, or be a preferred leader whose disk is not clearly slower.
 func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.LeaderBalancer, slow slowPeers) (string, bool) {
 	replicas := make(map[string]string) // the voters' replica IDs, by node ID
 	for _, m := range g.Members() {
@@ -91,7 +91,7 @@ func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leader
 	return "", false
 }
 
-// canLead implements shard.Config.CanLead.
+// canLead reports whether a peer's replica is healthy enough to lead the group. It implements shard.Config.CanLead.
 func (b *leaderBalancer) canLead(ctx context.Context, group uint32, replicaID string) bool {
 	g, ok := b.group(group)
 	if !ok {

@@ -67,7 +67,7 @@ func (ms *membership) leader(group uint32) (nodeID string, term uint64, ok bool)
 	return lead.NodeID, lead.Term, ok
 }
 
-// peerAddr returns a node's peer address. Gossip has the newest address; the catalog has the last known one of nodes that are down.
+// peerAddr returns a node's peer address. Gossip has the newest address; for a node that is down, the catalog has the last known address.
 func (ms *membership) peerAddr(id string) (string, bool) {
 	if m, ok := ms.gossip.Member(id); ok && m.Meta.Peer != "" {
 		return m.Meta.Peer, true
@@ -157,7 +157,7 @@ func (ms *membership) voters(group uint32, t *catalog.Topology) (nodeIDs []strin
 	return nodeIDs
 }
 
-// withoutMajority returns "" if enough voters of a group are up to elect a leader. Otherwise it returns a message that names the
+// withoutMajority returns "" if enough voters of a group are up to elect a leader. Otherwise it returns a message that lists the
 // missing voters and says what to do.
 func (ms *membership) withoutMajority(group uint32) string {
 	t := ms.topology()
@@ -211,8 +211,8 @@ func (ms *membership) withCause(group uint32, err error) error {
 	return err
 }
 
-// announceLineage reports this data directory's lineage position to the catalog's voters that pass filter. A node that runs on an
-// older copy of the directory has to contact those voters, so they can detect it.
+// announceLineage tells the catalog's voters that pass filter how far this data directory has progressed (its lineage position). If
+// the node is later started from an older copy of the directory, it must contact those voters, and they detect the rollback.
 func (ms *membership) announceLineage(filter func(nodeID string) bool) {
 	t := ms.topology()
 	if t == nil {
@@ -231,8 +231,8 @@ func (ms *membership) announceLineage(filter func(nodeID string) bool) {
 	greeting.Wait()
 }
 
-// notifyAbsent sends a gossip.MissingMember message to the address of each absent member. A process there that has bootstrapped a new cluster
-// by mistake then stops; see identity.checkMissed.
+// notifyAbsent sends a gossip.MissingMember message to the address of each absent member. If the process at that address has
+// bootstrapped a new cluster by mistake, the message makes it stop; see identity.checkMissed.
 func (ms *membership) notifyAbsent(t *catalog.Topology) {
 	// In a large cluster, it is enough that the catalog's voters send these messages.
 	const smallCluster = 5
@@ -248,7 +248,7 @@ func (ms *membership) notifyAbsent(t *catalog.Topology) {
 	}
 }
 
-// absences records since when each member has been down, as seen by this node.
+// absences records when each absent member went down, as seen by this node.
 type absences struct {
 	mu    sync.Mutex // guards since
 	since map[string]time.Time

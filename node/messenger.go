@@ -71,7 +71,7 @@ func (m *messenger) callAll(ctx context.Context, method string, request []byte) 
 	return m.callSome(ctx, method, request, func(string) bool { return true })
 }
 
-// callSome is like callAll, for the members that include accepts. It calls include sequentially.
+// callSome is like callAll, but calls only the members for which include returns true. It calls include sequentially.
 func (m *messenger) callSome(ctx context.Context, method string, request []byte, include func(id string) bool) map[string][]byte {
 	t := m.topology()
 	if t == nil {
@@ -128,7 +128,7 @@ func (m *messenger) nodeStatus(ctx context.Context, nodeID string, group uint32)
 	return s, nil
 }
 
-// replicaStatuses implements shard.Config.FetchStatus.
+// replicaStatuses returns the status of each given replica that responds. It implements shard.Config.FetchStatus.
 func (m *messenger) replicaStatuses(ctx context.Context, group uint32, replicaIDs []string) map[string]shard.Status {
 	var mu sync.Mutex
 	var calls sync.WaitGroup
@@ -172,7 +172,7 @@ func (m *messenger) caughtUp(ctx context.Context, g *shard.Group, replicaID stri
 	return false
 }
 
-// fetchState implements shard.Config.FetchState.
+// fetchState downloads a copy of another replica's state to w. It implements shard.Config.FetchState.
 func (m *messenger) fetchState(ctx context.Context, replicaID string, req shard.StateRequest, w io.Writer) error {
 	request, err := json.Marshal(req)
 	if err != nil {

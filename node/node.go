@@ -31,8 +31,8 @@ const catalogGroup = 0
 
 // Node is a running node. Its methods are safe for concurrent use.
 //
-// Open sets the fields and they do not change afterwards. The parts are values so that they can be given each other's methods in
-// any order; see wire.go.
+// Open sets the fields and they do not change afterwards. The components are struct values rather than pointers, so one can be given
+// another's methods before that one is initialized; see wire.go.
 type Node struct {
 	cfg    Config
 	log    *slog.Logger
@@ -120,7 +120,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	n.loop.Go(newReconciler(n).run)
 	n.work.Go(n.clockMonitor.run)
 	n.work.Go(n.absenceLoop)
-	n.work.Go(func() { n.members.announceLineage(func(string) bool { return true }) }) // gossip has not found the live nodes yet
+	n.work.Go(func() { n.members.announceLineage(func(string) bool { return true }) }) // to all: gossip knows no live nodes yet
 	n.work.Go(func() { n.lineage.Run(n.ctx, func() { n.members.announceLineage(n.members.alive) }) })
 	n.work.Go(func() { n.clockMonitor.persistLoop(storedCorrection) })
 	n.work.Go(func() { newDiskWatch(n).run(n.ctx) })
@@ -168,7 +168,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 		return err
 	}
 
-	// Opening the lineage records this start, which is safe only now that the state database's lock keeps other processes out.
+	// lineage.Open writes this start to the lineage file. That is safe only now that the state database's lock keeps other processes out.
 	record, err := n.dir.LoadLineage()
 	if err != nil {
 		return err
@@ -212,7 +212,7 @@ func (n *Node) synced(took time.Duration) {
 	}
 }
 
-// openNetwork starts the peer transport and gossip, connects the parts that use them, and then accepts calls from peers.
+// openNetwork starts the peer transport and gossip, connects the components that use them, and then accepts calls from peers.
 func (n *Node) openNetwork() (err error) {
 	n.net = raftnet.New(raftnet.Config{
 		NodeID: n.ID(), ClusterID: n.ClusterID, Resolve: n.members.peerAddr, Dial: n.cfg.Dial,
@@ -285,7 +285,7 @@ func (n *Node) Close() error {
 	return n.closeErr
 }
 
-// close must also work on a node that Open has only partly built.
+// close implements Close. It must also work on a node that Open has only partly built.
 func (n *Node) close() error {
 	n.stop()
 	if n.gateway != nil {

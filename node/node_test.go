@@ -129,7 +129,7 @@ func TestOneNodeKeepsItsDataOverARestart(t *testing.T) {
 		n := startTestNode(t, "n1", dir, "")
 		eventually(t, "ready", func() bool { return n.Ready() == nil })
 		if got := used(t, n, 1, 'k'); got != run*10 {
-			t.Fatalf("%d tokens used in life %d, want %d", got, run, run*10)
+			t.Fatalf("%d tokens used in run %d, want %d", got, run, run*10)
 		}
 
 		if _, err := n.Do(t.Context(), 1, []fsm.Call{takeCall('k', 10)}); err != nil {
@@ -165,7 +165,7 @@ func TestThreeNodesServeWhileAnyOneOfThemRestarts(t *testing.T) {
 			return len(leads) == 3
 		})
 
-		// Writers continue while each node in turn stops and restarts. No acknowledged take may be lost or executed twice.
+		// Writers continue while each node in turn stops and restarts. No acknowledged call may be lost or executed twice.
 		var mu sync.Mutex
 		acked := map[uint32]uint32{}
 		ctx, stop := context.WithCancel(t.Context())
@@ -222,7 +222,7 @@ func TestThreeNodesServeWhileAnyOneOfThemRestarts(t *testing.T) {
 		stop()
 		writers.Wait()
 		for group, want := range acked {
-			// A take whose node stops before it responds may be executed but not acknowledged: at most one for each stop.
+			// If a node stops before it responds, a call may be executed but not acknowledged. That can happen once per stopped node.
 			if got := used(t, nodes[0], group, 'k'); got < want || got > want+3 {
 				t.Errorf("shard %d: %d tokens used, %d acknowledged", group, got, want)
 			}

@@ -61,7 +61,7 @@ type RepairStatus struct {
 	DownFor map[string]time.Duration
 	// RepairAfter is how long a node may be down before its replicas are replaced; 0 means forever.
 	RepairAfter time.Duration
-	// Partitioned reports that so many nodes are down that none is replaced.
+	// Partitioned is true if so many nodes are down that a network partition is assumed, and no replicas are replaced.
 	Partitioned bool
 	// CatalogVoters is how many voters the catalog's group should have.
 	CatalogVoters int

@@ -18,8 +18,7 @@ func TestAnUnknownCommandIsRejectedBeforeItReachesTheLog(t *testing.T) {
 	}
 }
 
-// The replicas of a drained node move to other nodes and its data is deleted. Then it can be removed, and its process
-// ends with the reason.
+// The replicas of a drained node move to other nodes and its data is deleted. Then it can be removed, and it stops with ErrRemoved.
 func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		first := l.start("n1", t.TempDir(), "")

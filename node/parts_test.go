@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// These tests run the parts of a node on their own, with fakes for their dependencies.
+// These tests run the components of a node in isolation, with fakes for their dependencies.
 
 // threeNodes returns a cluster of the nodes a, b and c, which all vote in shard 1.
 func threeNodes() *catalog.Topology {

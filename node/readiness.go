@@ -16,11 +16,11 @@ import (
 func (n *Node) Ready() error { return n.readiness.readyExcept(func(uint32) bool { return false }) }
 
 // Serving returns an error if another node could serve requests better than this one. An outage that affects all nodes is not an
-// error, because a load balancer would then also drop the requests that still work.
+// error: a load balancer would take every node out of rotation, and so drop even the requests that still work.
 func (n *Node) Serving() error { return n.readiness.serving() }
 
-// cutOffBeats is how many heartbeat timeouts this node may go without hearing from the leader of a catalog that has a quorum. It is
-// longer than an election, and longer than gossip takes to notice that the quorum is lost.
+// cutOffBeats is how many heartbeat timeouts this node may go without hearing from the catalog's leader, while the catalog has a
+// quorum, before Serving fails. It is longer than an election, and longer than gossip takes to notice that the quorum is lost.
 const cutOffBeats = 12
 
 // readiness implements Node.Ready and Node.Serving. It is safe for concurrent use.

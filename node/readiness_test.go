@@ -35,7 +35,7 @@ func TestReadinessRequiresShardLeadersOnlyAtStartup(t *testing.T) {
 		rd.group = groupsOf(catalogReplica, openLoneReplica(t, 1, state, false))
 		wantErrorContaining(t, rd.serving(), "shard 1 has no leader")
 
-		// A lost quorum affects all nodes alike, so this one serves although it is not ready.
+		// A lost quorum affects all nodes alike, so this node keeps serving although it is not ready.
 		rd.withoutMajority = func(uint32) string { return "b and c are down" }
 		mustSucceed(t, rd.serving())
 		wantErrorContaining(t, rd.readyExcept(func(uint32) bool { return false }), "b and c are down")

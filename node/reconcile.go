@@ -112,7 +112,7 @@ func (r *reconciler) run() {
 	}
 }
 
-// reconcileGroups takes the next step for each group that this node leads, and updates led.
+// reconcileGroups takes the next step for each group that this node leads, and updates ledSince.
 func (r *reconciler) reconcileGroups(t *catalog.Topology, ledSince map[uint32]time.Time) {
 	defer r.flushPlanned()
 	leadership := placement.NewLeaderBalancer(t, r.self, r.leads)
@@ -128,7 +128,7 @@ func (r *reconciler) reconcileGroups(t *catalog.Topology, ledSince map[uint32]ti
 			ledSince[group] = time.Now()
 		}
 
-		// Acting on an unsettled configuration could make the catalog forget a replica that still has a vote.
+		// Acting on an uncommitted Raft configuration could make the catalog forget a replica that still has a vote.
 		if !m.ConfigCommitted() {
 			continue
 		}
@@ -147,7 +147,7 @@ func (r *reconciler) reconcileGroups(t *catalog.Topology, ledSince map[uint32]ti
 	}
 }
 
-// asGroup describes a Raft group that this node leads to package placement.
+// asGroup converts a Raft group that this node leads into the placement.Group that the planner uses.
 func (r *reconciler) asGroup(g *shard.Group) placement.Group {
 	members := make(map[string]bool)
 	for _, m := range g.Members() {
@@ -231,7 +231,8 @@ func (r *reconciler) reconcileSplit(g *shard.Group, s *catalog.Shard) {
 	}
 }
 
-// finishSplit records in the catalog a child that this node leads. A leader has committed an entry, so a quorum has the child's state.
+// finishSplit marks a split as finished in the catalog once this node leads the child shard. That is safe because a leader has
+// committed an entry, so a quorum has the child's state.
 func (r *reconciler) finishSplit(t *catalog.Topology, child uint32) {
 	for i := range t.Shards {
 		if s := &t.Shards[i]; s.Split != nil && s.Split.Child == child {

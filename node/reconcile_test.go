@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// The first replica may create the group only while no other replica was ever added. A replica that has lost its log
+// The first replica may create the group only if no other replica has ever been added. A replica that has lost its log
 // must not create the group again.
 func TestOnlyTheFirstReplicaCreatesAGroup(t *testing.T) {
 	first := catalog.Replica{Node: "a", Gen: 1, Role: catalog.Voter}

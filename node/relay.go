@@ -21,7 +21,7 @@ const (
 	callRelay = "relay"
 	// relayAfter is how long a leader may be silent before a request is also sent through another node.
 	relayAfter = time.Second
-	// relayFor is how long requests to a leader are relayed without delay after a relayed request has won.
+	// relayFor is how long requests to a leader are relayed immediately, once a relayed copy has succeeded where the direct call did not.
 	// A direct response ends that period.
 	relayFor = 5 * time.Second
 )
@@ -100,8 +100,8 @@ func (r *router) relays(nodeID string) bool {
 	return ok && time.Now().Before(until.(time.Time))
 }
 
-// serveRelay handles callRelay. It forwards the request unless another node has become the leader: a sender without a replica may have
-// missed that in gossip, and would keep waiting for an unresponsive node.
+// serveRelay handles callRelay. It forwards the request, or responds with a redirect if another node has become the leader. A sender
+// without a replica may have missed the leader change in gossip, and would otherwise keep waiting for an unresponsive node.
 func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error) {
 	parts := bytes.SplitN(request, []byte{0}, 3)
 	if len(parts) != 3 || !relayable(string(parts[1])) {
@@ -131,7 +131,7 @@ func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error)
 	defer cancel()
 
 	resp, err := r.call(r.tracer.Inject(r.tracer.Extract(ctx)), leader, method, request)
-	if err != nil && successor() != "" { // only a response makes the sender retry
+	if err != nil && successor() != "" { // send a response, since an error would not make the sender retry
 		return encodeResponse(nil, fmt.Errorf("%w: the leader has changed", fsm.ErrOutcomeUnknown)), nil
 	}
 	return resp, err

@@ -52,7 +52,7 @@ func TestPartitionedLeaderIsReachedThroughRelay(t *testing.T) {
 	})
 }
 
-// Node a knows from gossip only the old leader b, which does not respond. Node c has a replica and wins the election.
+// Node a's gossip still reports the old leader b, which does not respond. Node c has a replica and wins the election.
 func TestRouterFailsOverToNewLeaderDespiteStaleGossip(t *testing.T) {
 	for name, election := range map[string]time.Duration{"before the relay": 0, "during the relay": 3 * relayAfter} {
 		t.Run(name, func(t *testing.T) {
@@ -107,7 +107,7 @@ func TestRelayReturnsOutcomeUnknownIfDirectCallMayHaveApplied(t *testing.T) {
 	}
 }
 
-// respondDirectly lets the leader of a partitionedRouter respond to direct calls after a delay. It counts the relayed calls.
+// respondDirectly lets the leader of a partitionedRouter respond to direct calls after a delay. It returns a counter of relayed calls.
 func respondDirectly(r *router, delay time.Duration, rejection error) *atomic.Int32 {
 	relay := r.call
 	relayed := new(atomic.Int32)

@@ -40,7 +40,7 @@ func TestRepairHandlerSkipIgnoresOnlyGoneAndRemovedNodes(t *testing.T) {
 		}
 
 		if rejection := skip(); !strings.Contains(rejection, "replica c/1") {
-			t.Fatalf("rejection = %q, want one that names replica c/1", rejection)
+			t.Fatalf("rejection = %q, want one that mentions replica c/1", rejection)
 		}
 		if rejection := skip("c"); rejection != "" || m.HasHalted() {
 			t.Errorf("with c gone: rejection = %q, halted = %t; want a resumed replica", rejection, m.HasHalted())

@@ -42,7 +42,7 @@ type replicaSet struct {
 	groups      map[uint32]*localReplica
 	withoutData map[uint32]bool // shards known to have no replica here; true while the data is still being deleted
 
-	// awaitedSince records, for each child, when the node began to wait for its parent to split. Only the reconciler uses it.
+	// awaitedSince records, for each child shard, when the node began to wait for the parent shard to split. Only the reconciler uses it.
 	awaitedSince map[uint32]time.Time
 }
 
@@ -175,9 +175,10 @@ func (r *replicaSet) open(group uint32, gen uint32, bootstrap bool) error {
 }
 
 // mayBootstrap reports whether this node's replica may bootstrap the shard's Raft group. Only the shard's first replica may, and only
-// while no other replica was ever added: the planning node opens its own replica, which creates the group, before it adds others.
-// A later replica without data has lost its data, and must not create a second group next to the existing one. A child inherits
-// its group from its parent.
+// if no other replica has ever been added. That is enough because the node that plans placement opens its own replica, which creates
+// the group, before it adds others.
+// A later replica without data has lost its data, and must not create a second group next to the existing one. The child of a split
+// never bootstraps: it inherits its Raft configuration from its parent.
 func mayBootstrap(s *catalog.Shard) bool {
 	return s.Parent == 0 && s.Epoch == 1 && len(s.Replicas) == 1
 }

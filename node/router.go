@@ -35,7 +35,7 @@ type router struct {
 	hint func(group uint32) (nodeID string, ok bool)
 	// holders returns the nodes that have a replica of a group.
 	holders func(group uint32) []string
-	// noSpace reports whether any other leader of a group would also reject new data. It may be nil.
+	// noSpace reports whether so many of a group's disks are full that a change of leader would not help. It may be nil.
 	noSpace func(group uint32) bool
 	// call sends a request to another node, which handles it with servePropose or serveQuery.
 	call   func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)
@@ -67,7 +67,7 @@ const (
 	handOverTime = 2 * time.Second
 	// leaderCheck is how often a waiting call checks whether the leader has changed.
 	leaderCheck = 500 * time.Millisecond
-	// detourTimeout is how long a call waits for the node of a detour. It leaves time for a relay.
+	// detourTimeout is how long a call waits for a fallback node (see detour). It is long enough for a relayed attempt.
 	detourTimeout = relayAfter + leaderCheck
 )
 
@@ -123,7 +123,7 @@ func (r *router) proposeOnce(ctx context.Context, group uint32, f *fsm.Frame, re
 	return out, err
 }
 
-// notePosition records a group's position from a peer's response, for timeOf.
+// notePosition records a group's applied index and shard time from a peer's response, for timeOf.
 func (r *router) notePosition(group uint32, at fsm.Applied) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -131,7 +131,7 @@ func (r *router) notePosition(group uint32, at fsm.Applied) {
 	if r.times == nil {
 		r.times = make(map[uint32]fsm.Applied)
 	}
-	if at.Index >= r.times[group].Index { // a later entry has an earlier time if an operator has set it back
+	if at.Index >= r.times[group].Index { // compare indexes, because an operator may have set shard time back
 		r.times[group] = at
 	}
 }
@@ -210,8 +210,8 @@ func (r *router) askLeader(
 	return out, err
 }
 
-// ask calls the leader, and gives up once another node leads, because a frozen leader keeps its connections but never responds. The
-// target of a detour may be frozen too, which causes no election, so ask waits for such a node only for detourTimeout.
+// ask calls the leader, and gives up once another node leads, because a frozen leader keeps its connections open but never responds. A
+// fallback node (see detour) may be frozen too. That triggers no election, so ask waits for it for at most detourTimeout.
 func (r *router) ask(ctx context.Context, group uint32, leader, method string, request []byte, repeatable bool) ([]byte, error) {
 	presumed := r.presumedLeader(group)
 	begun := time.Now()
@@ -278,7 +278,7 @@ const (
 	statusOutcome    byte = 0 // a frame outcome follows
 	statusRejected   byte = 1 // no effect; the message follows
 	statusOverloaded byte = 2 // no effect; the message follows
-	statusUnknown    byte = 3 // the message follows; unknown codes have this meaning, too
+	statusUnknown    byte = 3 // the message follows; unrecognized codes are treated the same way
 	statusDiskFull   byte = 4 // no effect; nothing follows
 	statusTooNew     byte = 5 // no effect; nothing follows
 	statusRedirect   byte = 6 // no effect; the id of the node that leads follows
@@ -329,7 +329,7 @@ func encodeResponse(out *fsm.FrameOutcome, err error) []byte {
 	}
 }
 
-// servePropose handles callPropose. It never forwards the request again, because the sender does the search for the leader.
+// servePropose handles callPropose. It never forwards the request again, because finding the leader is the sender's job.
 func (r *router) servePropose(ctx context.Context, request []byte) ([]byte, error) {
 	g, f, err := r.decodeForLeader(request)
 	if err != nil {

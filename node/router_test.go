@@ -315,7 +315,7 @@ func TestRouterHidesTheStatusOfAFailedConnection(t *testing.T) {
 }
 
 // If the outcome of one attempt is unknown, the frame may have been executed. Errors of later attempts do not change
-// that. Otherwise the caller could assume that the frame had no effect and send it again under another number.
+// that. Otherwise the caller could assume that the frame had no effect and send it again with a new sequence number.
 func TestLaterRejectionDoesNotMaskUnknownOutcome(t *testing.T) {
 	for name, later := range map[string]error{
 		"overloaded": fsm.ErrOverloaded, "no leader": errNoLeader, "closed": fsm.ErrClosed,
@@ -345,7 +345,7 @@ func TestLaterRejectionDoesNotMaskUnknownOutcome(t *testing.T) {
 
 	both := fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrNotLeader)
 	if fsm.IsSafeToRetry(both) {
-		t.Error("an error that is both an unknown outcome and a rejection is safe")
+		t.Error("an error that is both an unknown outcome and a rejection is reported as safe to retry")
 	}
 
 	if _, err := decodeResponse(encodeResponse(nil, fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrOverloaded))); !errors.Is(err, fsm.ErrOutcomeUnknown) {
@@ -378,7 +378,7 @@ func FuzzTarget(f *testing.F) {
 	})
 }
 
-// A node without a replica of a group may learn late that another node leads it.
+// Gossip can be slow to report a group's new leader to a node that has no replica of the group.
 func TestTheLeaderIsFoundBeforeGossipReportsIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := &fakeNodes{routers: map[string]*router{}}

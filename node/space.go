@@ -17,10 +17,12 @@ import (
 )
 
 const (
-	// diskReserve is the free space that is kept for essential commands, compactions and the entries of other leaders.
-	// Below it the disk counts as nearly full, until the free space is back at 1.25 times the reserve.
+	// diskReserve is the free space that is kept for essential commands, compactions and log entries that leaders on other nodes
+	// replicate to this one.
+	// With less free space than that, the disk is considered nearly full until the free space is back at 1.25 times the reserve.
 	diskReserve = 512 << 20
-	// tightEvery replaces diskEvery near the reserve, which a second of writes could use up.
+	// tightEvery is the polling interval instead of diskEvery when free space is near the reserve, which one second of writes could
+	// use up.
 	tightEvery = 100 * time.Millisecond
 	// reclaimEvery is the minimum interval between attempts to free space. The logs keep the entries of the last interval.
 	reclaimEvery = 3 * time.Second
@@ -37,8 +39,9 @@ func (d diskSize) logBytes() int { return int(min(max(d/256, 256<<10), 32<<20)) 
 // unstored limits the bytes of unflushed changes in all shards together, which must fit into the reserve.
 func (d diskSize) unstored() int { return int(d.reserve() / 4) }
 
-// publicReserve returns the free space in bytes below which writes of public clients are rejected. Anyone can send those, so they stop
-// while clients with an API key still have a margin for bulk data: a twentieth of the disk, but between 1 and 16 reserves.
+// publicReserve returns the free space in bytes below which writes of public clients are rejected. Anyone can send such writes, so
+// they are rejected first, which leaves clients with an API key a margin for bulk data. The margin is 5% of the disk, clamped to
+// between 1 and 16 times the reserve.
 func (d diskSize) publicReserve() uint64 {
 	margin := min(max(uint64(d)/20, d.reserve()), 16*d.reserve())
 	return 2*d.reserve() + margin
@@ -72,7 +75,7 @@ type spaceMonitor struct {
 	tight        atomic.Bool            // no space for the writes of public clients
 	low          atomic.Bool            // no space for bulk data
 	full         atomic.Bool            // space only for essential commands
-	publicPaused atomic.Bool            // the quorum of some shard depends on a tight disk
+	publicPaused atomic.Bool            // some shard needs a node with a tight disk for its quorum
 	spare        atomic.Pointer[uint64] // see Status.DiskSpare
 }
 
@@ -119,7 +122,7 @@ func (sm *spaceMonitor) updateLow(u vfs.DiskUsage) {
 	sm.announce()
 }
 
-// updateTight decides whether this disk, and with it the cluster, has space for the writes of public clients.
+// updateTight decides whether this disk, and the cluster as a whole, have space for the writes of public clients.
 func (sm *spaceMonitor) updateTight(u vfs.DiskUsage) {
 	size := diskSize(u.TotalBytes)
 	needed := size.publicReserve()
@@ -127,7 +130,7 @@ func (sm *spaceMonitor) updateTight(u vfs.DiskUsage) {
 		needed += size.reserve() / 8
 	}
 
-	// Older nodes would reject the signature of an announcement with this flag.
+	// Nodes below fsm.IsolationLevel would reject the signature of gossip metadata that has DiskTight set.
 	tight := u.AvailBytes < needed && sm.level() >= fsm.IsolationLevel
 	if sm.tight.Swap(tight) != tight {
 		if tight {
@@ -193,8 +196,8 @@ func (sm *spaceMonitor) needsReclaim(size diskSize) bool {
 	return sm.full.Load() || sm.low.Load() || sm.tight.Load() || nearReserve
 }
 
-// lacksSpace reports whether a shard cannot form a quorum without a full disk. Like any other failure of a minority, a minority of full
-// disks does not stop writes.
+// lacksSpace reports whether a live voter's disk is full and the live voters with free space are too few for a quorum. Full disks on a
+// minority of the voters do not stop writes, just like any other minority failure.
 func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, full bool)) bool {
 	voters := 0
 	withSpace := 0
@@ -220,7 +223,7 @@ func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, f
 // once, because the events or samples of one request are spread over them.
 func (n *Node) PublicWritesPaused() bool { return n.space.publicPaused.Load() }
 
-// AllEssential reports whether all calls are accepted while disks are nearly full; see fsm.Op.Essential.
+// AllEssential reports whether every call is essential, that is, accepted even while disks are nearly full; see fsm.Op.Essential.
 func (n *Node) AllEssential(calls []fsm.Call) bool {
 	return n.stores.shardTypes.AllEssential(&fsm.Frame{Calls: calls})
 }

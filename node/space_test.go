@@ -7,7 +7,7 @@ import (
 )
 
 func TestShardLacksSpaceIfQuorumDependsOnFullDisk(t *testing.T) {
-	// Each letter is a voter that has space, is full, or is down.
+	// Each letter is one voter: s has space, f has a full disk, d is down.
 	for voters, want := range map[string]bool{"s": false, "f": true, "ssf": false, "sff": true, "sfd": true, "sdd": false, "sssff": false, "ssff": true} {
 		replicas := []catalog.Replica{{Node: "s", Role: catalog.Learner}}
 		for _, v := range voters {

@@ -16,7 +16,8 @@ func (n *Node) Split(ctx context.Context, id uint32, reason string) (child uint3
 	return n.SplitSlots(ctx, id, fsm.SlotRange{}, reason)
 }
 
-// SplitSlots is like Split, but fails with fsm.Conflict if the shard no longer has the given slots. Zero slots skip that check.
+// SplitSlots is like Split, but fails with fsm.Conflict if the shard no longer covers exactly the given hash slots. A zero SlotRange
+// skips that check.
 func (n *Node) SplitSlots(ctx context.Context, id uint32, slots fsm.SlotRange, reason string) (child uint32, err error) {
 	return n.splitter.split(ctx, id, slots, reason)
 }
@@ -89,7 +90,7 @@ func (r *replicaSet) prepareReplicas(t *catalog.Topology) {
 	}
 }
 
-// childBeats is how many heartbeat timeouts a node waits for its own replica of a parent to apply a split. After that it opens the
+// childBeats is how many heartbeat timeouts a node waits for its replica of a parent shard to apply a split. After that it opens the
 // child empty, so that the child can vote and receive a snapshot.
 const childBeats = 3
 
@@ -145,8 +146,8 @@ func (c children) Replicated(h fsm.SplitState) bool {
 	return (ok && g.Applied().Index > h.Index) || hasShard(c.set.recorded(), h.Child)
 }
 
-// Reserve takes the child's lock so that the parent can write the child's state. It returns a nil release if the parent must not:
-// the child is no longer assigned to this replica, or already has state. Calling release opens the child.
+// Reserve takes the child's lock so that the parent can write the child's state. release is nil if the parent must not write it,
+// because the child is no longer assigned to this replica or already has state. Calling release opens the child.
 func (c children) Reserve(child uint32) (release func(), _ error) {
 	unlock := c.set.locks.lock(child)
 
@@ -169,7 +170,7 @@ func (c children) Reserve(child uint32) (release func(), _ error) {
 	}
 
 	return func() {
-		go func() { // Close waits for the lock
+		go func() { // Node.Close waits for this goroutine through the group lock
 			defer unlock()
 			if err := c.open(child); err != nil {
 				c.set.fatal(err)

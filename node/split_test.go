@@ -17,7 +17,7 @@ import (
 
 const shortLog, longLog = 4, 4096
 
-// split splits shards and writes to all after each split.
+// split splits the given shards in turn, and increments every counter after each split.
 func (c *virtualCluster) split(shards ...uint32) {
 	c.t.Helper()
 	for _, id := range shards {
@@ -66,14 +66,14 @@ var splitStepMatchers = map[string]step{
 	"finish": func(group uint32, l *raft.Log) bool { return group == 0 && bytes.Contains(l.Data, []byte(`"Child"`)) },
 }
 
-// holdAt blocks the machine who before it applies an entry that matches at, until release is called. reached is closed
-// once the machine is blocked.
-func (c *virtualCluster) holdAt(who *machine, at step) (reached <-chan struct{}, release func()) {
+// holdAt blocks the target machine just before it applies a log entry for which at returns true, until release is called. reached is
+// closed once the machine is blocked.
+func (c *virtualCluster) holdAt(target *machine, at step) (reached <-chan struct{}, release func()) {
 	hit := make(chan struct{})
 	released := make(chan struct{})
 	signalReached := sync.OnceFunc(func() { close(hit) })
 	c.onCommit.Store(new(func(m *machine, group uint32, l *raft.Log) {
-		if m == who && at(group, l) {
+		if m == target && at(group, l) {
 			signalReached()
 			<-released
 		}
@@ -81,7 +81,7 @@ func (c *virtualCluster) holdAt(who *machine, at step) (reached <-chan struct{},
 	return hit, func() { close(released) }
 }
 
-// crashAt begins a split, and crashes the victims when the leader reaches a step.
+// crashAt begins a split, and crashes the victims just before the leader applies a log entry for which at returns true.
 func (c *virtualCluster) crashAt(leader *machine, at step, victims ...*machine) {
 	reached, release := c.holdAt(leader, at)
 	defer release()
@@ -168,7 +168,7 @@ func TestParentSnapshotWaitsUntilChildIsReplicated(t *testing.T) {
 
 		skipped := g.Applied().LastSplit.Index > 0
 		if unlock(); skipped {
-			t.Error("a replica skipped the split while only one had the child")
+			t.Error("a replica skipped the split while only one node had the child's state")
 		}
 
 		c.awaitShards(2)

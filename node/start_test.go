@@ -53,7 +53,7 @@ func TestAnInterruptedFirstStartCanBeRepeated(t *testing.T) {
 	}
 }
 
-// A failed first start leaves a data directory behind. Without a cluster to join or to create, the next start would
+// A failed first start leaves a data directory behind. If the next start has no cluster to join or create, it must fail rather than
 // wait forever.
 func TestAStartWithoutAClusterIsRejected(t *testing.T) {
 	dir := t.TempDir()

@@ -20,9 +20,9 @@ type Status struct {
 	Groups    []shard.Status
 	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
 	DiskSpare *uint64 `json:",omitempty"`
-	// CertificateExpiry is the result of Config.CertificateExpiry.
+	// CertificateExpiry is the earliest expiry time of the certificates for client connections; see Config.CertificateExpiry.
 	CertificateExpiry time.Time `json:",omitzero"`
-	// CertificateExpired is the result of Config.CertificateExpired.
+	// CertificateExpired is true if the node's own certificate has expired, so that clients cannot connect.
 	CertificateExpired bool   `json:",omitempty"`
 	Version            string `json:",omitempty"`
 	// Level is the feature level of the node's binary. Builds below fsm.IsolationLevel leave it out.
@@ -43,7 +43,7 @@ type Status struct {
 // Setting is a setting on which all nodes must agree.
 type Setting struct {
 	Name, Value string
-	// Accepts has other values that other nodes may have, for example while keys are rotated.
+	// Accepts lists alternative values that are tolerated on other nodes, for example while keys are rotated.
 	Accepts []string `json:",omitempty"`
 }
 

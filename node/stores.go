@@ -40,7 +40,8 @@ func (s *stores) syncPending() time.Duration {
 	return max(s.shardLogs.SyncPending(), s.catalogLog.SyncPending())
 }
 
-// destroy deletes a replica's data. The log is deleted last, because it identifies the replica after a crash in between.
+// destroy deletes a replica's data. The log is deleted last, because it records which replica owns the data, and that must survive a
+// crash between the two deletions.
 func (s *stores) destroy(group uint32, log raftlog.Log) error {
 	if err := s.state.Shard(group).Destroy(); err != nil {
 		return fmt.Errorf("remove the state of shard %d: %w", group, err)

@@ -149,7 +149,7 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 	return r, nil
 }
 
-// describe returns the position and generation of the local replica of a group.
+// describe returns the log position and generation of the local replica of a group.
 func (s survivor) describe(ctx context.Context, group uint32) (r recovery.Replica, err error) {
 	if group != catalogGroup && s.dir.LacksLog(group) {
 		return r, nil

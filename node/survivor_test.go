@@ -89,7 +89,7 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 			}
 		}
 		if len(midRecovery) < 4 {
-			t.Fatalf("%d cuts were in the middle of the recovery, want at least 4", len(midRecovery))
+			t.Fatalf("%d simulated power failures were in the middle of the recovery, want at least 4", len(midRecovery))
 		}
 		a = l.start("a", "data", "", on(midRecovery[len(midRecovery)/2]))
 		defer a.Close()

@@ -128,8 +128,8 @@ func (c *topologyCache) waitForRefresh() {
 	}
 }
 
-// observeSplit adds a split that a shard has applied to the current topology. If this node has missed earlier splits of the same
-// slots, the split shows only once the local catalog has those.
+// observeSplit adds a split that a shard has applied to the current topology. If this node has missed earlier splits of the same slot
+// range, the new split becomes visible only once the local catalog includes them.
 func (c *topologyCache) observeSplit(h fsm.SplitState) {
 	if h.Index == 0 {
 		return
@@ -166,7 +166,8 @@ func (c *topologyCache) await(ctx context.Context, done func() bool) error {
 }
 
 // Topology returns the cluster as this node knows it, or nil if the node has no copy of the catalog yet. The result must not be
-// modified. A split can appear before the epoch changes; until then, Shard.Split is set in both halves.
+// modified. A split can appear here before the catalog records it and changes the epoch. Until then, Shard.Split is set in both parent
+// and child.
 func (n *Node) Topology() *catalog.Topology { return n.topology.current() }
 
 // ShardOf returns the shard of a routing key. It returns false if the topology is not known yet.
@@ -196,15 +197,15 @@ func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
 		return err
 	}
 
-	half, err := fsm.DecodeSplitState(results[0].Body)
+	lastSplit, err := fsm.DecodeSplitState(results[0].Body)
 	if err != nil {
 		return err
 	}
 
-	n.topology.observeSplit(half)
+	n.topology.observeSplit(lastSplit)
 	current := func() bool {
 		t := n.topology.current()
-		return half.Index == 0 || (t != nil && hasShard(t, half.Child))
+		return lastSplit.Index == 0 || (t != nil && hasShard(t, lastSplit.Child))
 	}
 	if err := n.topology.await(ctx, current); err != nil {
 		return fmt.Errorf("shard %d has split, and this node's catalog is behind: %w", shard, errors.Join(fsm.ErrNotLeader, err))

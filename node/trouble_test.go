@@ -74,7 +74,7 @@ func withBulkCluster(t *testing.T, nodes int, configure func(*Config), test func
 		defer func() {
 			c.crash(c.running()...)
 			c.closing.Wait()
-			time.Sleep(time.Minute) // for the timeouts of leadership transfers
+			time.Sleep(time.Minute) // let pending leadership transfers time out
 		}()
 
 		for range nodes {
@@ -85,7 +85,7 @@ func withBulkCluster(t *testing.T, nodes int, configure func(*Config), test func
 	})
 }
 
-// do executes a command of the type bulk, and returns its error or that of its result.
+// do executes a command of the type bulk, and returns either the request's error or the error in the command's result.
 func (m *machine) do(op uint8, key int) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()
@@ -141,7 +141,7 @@ func TestDeletingDataOnALowDiskLetsWritesResume(t *testing.T) {
 			case err == nil:
 				stored++
 				rejected = 0
-			case strings.Contains(err.Error(), fsm.ErrDiskFull.Error()): // it may be a result from the log
+			case strings.Contains(err.Error(), fsm.ErrDiskFull.Error()): // match the text: the error may come from the command's result
 				rejected++
 			default:
 				t.Fatal(err)
@@ -217,7 +217,7 @@ func TestOneSkipEndsAHaltWhileClientsRepeatTheCommand(t *testing.T) {
 		defer cancel()
 		leader.HandleLeader("test", func(context.Context, uint32, []byte) ([]byte, error) { return nil, fsm.ErrNotLeader })
 		if _, err := leader.CallLeader(askCtx, 1, "test", nil, false); !errors.Is(err, fsm.ErrHalted) {
-			t.Errorf("a request to the leader: got %v, want it to name the halt", err)
+			t.Errorf("a request to the leader: got %v, want fsm.ErrHalted", err)
 		}
 
 		raftLeader, _ := group.Leader()
@@ -232,7 +232,7 @@ func TestOneSkipEndsAHaltWhileClientsRepeatTheCommand(t *testing.T) {
 
 		time.Sleep(5 * time.Minute)
 		if err := leader.do(opBroken, 0); !errors.Is(err, fsm.ErrHalted) {
-			t.Errorf("five minutes later: got %v, want the command executed, and so a halt", err)
+			t.Errorf("five minutes later: got %v, want the command to be executed again and halt the shard", err)
 		}
 	})
 }

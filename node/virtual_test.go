@@ -25,7 +25,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// The data type of these tests has a counter for each key. A key is the first four bits of its slot.
+// The data type of these tests has a counter for each key. The key is used as the top four bits of the hash slot.
 const (
 	counterType = 9
 	opIncrement = 1
@@ -100,7 +100,7 @@ func inVirtualCluster(t *testing.T, trailing uint64, test func(t *testing.T, c *
 		defer func() {
 			c.crash(c.running()...)
 			c.closing.Wait()
-			time.Sleep(time.Minute) // for the timeouts of leadership transfers
+			time.Sleep(time.Minute) // let pending leadership transfers time out
 		}()
 
 		for range 3 {

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// This file connects the parts of a node. The parts depend on each other in cycles, which works because a method value such as
+// This file connects the components of a node. They have cyclic dependencies, which works because a method value such as
 // n.members.alive binds the address of the field: it can be handed out before the field is set, as long as it is not called yet.
 
 func wireIdentity(n *Node) {
@@ -38,7 +38,7 @@ func (n *Node) catalogChanged() {
 	n.watchers.Notify()
 }
 
-// wireClockMonitor runs before the transport exists.
+// wireClockMonitor creates the clock monitor. It runs before n.net is set, so it uses closures instead of n.net's method values.
 func wireClockMonitor(n *Node) {
 	n.clockMonitor = clockMonitor{
 		ctx: n.ctx, log: n.log, self: n.ID(), clock: n.clock, topology: n.topology.current, alive: n.members.alive,
@@ -236,7 +236,7 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 		},
 	}
 
-	// The catalog gets no QuorumDiskFull check, because repairs, kills and audit records must work while disks are full.
+	// The catalog gets no QuorumDiskFull check, because repairs, kill switches and audit records must work while disks are full.
 	if group == catalogGroup {
 		cfg.Registry = n.stores.catalogTypes
 		cfg.OnApplied = func(fsm.Applied) { n.catalogChanged() }
@@ -252,7 +252,7 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 	return shard.Open(cfg)
 }
 
-// Types of the functions that several parts depend on.
+// Types of the functions that several components depend on.
 type (
 	// topologyFunc is topologyCache.current or topologyCache.recorded. It returns nil until the node has a copy of the catalog.
 	topologyFunc func() *catalog.Topology

@@ -29,13 +29,13 @@ const maxHeaderNames = 128
 const (
 	// maxStreams limits the concurrent gRPC streams on one connection.
 	maxStreams = 256
-	// maxHealthStreams is the lower limit for health checks on an unauthenticated connection. They are the only streams that a
-	// client can keep open without a credential.
+	// maxHealthStreams is the stricter limit that applies to health checks on an unauthenticated connection. They are the only streams
+	// that a client can keep open without a credential.
 	maxHealthStreams = 8
 )
 
-// credentialCheckInterval is how often a connection's most recent credential is revalidated. It is longer than a long poll,
-// because other clients may share the connection through a proxy.
+// credentialCheckInterval is how often a connection's most recent credential is revalidated. It is longer than a long poll, so that
+// closing the connection does not cut off other clients that share it through a proxy.
 const credentialCheckInterval = 90 * time.Second
 
 var errPublicConnections = fmt.Errorf("%w: this ticket or address has too many connections: close some of them", fsm.ErrOverloaded)
@@ -51,8 +51,7 @@ func unauthenticatedConnOf(ctx context.Context) *connection {
 	return nil
 }
 
-// connectionOf returns the connection of an HTTP request or gRPC call, or nil if it was not accepted by a LimitedListener
-// listener.
+// connectionOf returns the connection of an HTTP request or gRPC call, or nil if it was not accepted by a LimitedListener.
 func connectionOf(ctx context.Context) *connection {
 	addr, ok := ctx.Value(remoteKey{}).(net.Addr)
 	if !ok {
@@ -152,7 +151,7 @@ func (c *connection) trust(p *access.Principal, account access.Account) error {
 		return nil
 	}
 
-	// Promote the connection. It now counts against this listener's limit, so an idle connection may have to go.
+	// Promote the connection. It now counts against this listener's limit, so an idle connection may have to be evicted.
 	c.preauthConn.Trust()
 	c.unauthenticated.Store(false)
 	if old := l.nextToClose(); old != nil && l.isFull() {
@@ -173,8 +172,8 @@ func (c *connection) joinPublic(account string) bool {
 		return true
 	}
 
-	// An account may have twice as many connections as remain free for public accounts. It must never cause the eviction of
-	// a client with an API key.
+	// Fair share: an account's connections are limited to twice the unused part of maxPublic. A public account must never cause the
+	// eviction of a client with an API key.
 	free := l.maxPublic - l.publicConns
 	if c.isPublic.Load() {
 		free++
@@ -363,8 +362,8 @@ func (s *Server) hasValidKey(r *http.Request) bool {
 	return err == nil && len(p.Grants) > 0
 }
 
-// rejectAtEdge responds with an error before a request is routed. It closes the connection, which would otherwise stay open until
-// the client has sent the body.
+// rejectAtEdge responds with an error to a request that has not been routed yet. It closes the connection, which would otherwise stay
+// open until the client has sent the body.
 func (s *Server) rejectAtEdge(w http.ResponseWriter, r *http.Request, err error) {
 	if route, ok := s.routes.find(r); ok {
 		route.setCORSHeaders(w) // or a web page could not read the error

@@ -69,7 +69,7 @@ func TestUnauthenticatedClientsCannotEvictAuthenticatedConnections(t *testing.T)
 		}
 
 		if closed(reader) {
-			t.Error("an anonymous reader was displaced although it came while there was room")
+			t.Error("an anonymous reader was evicted although it connected before the listener was half full")
 		}
 		if closed(known) || !closed(unauthenticated) {
 			t.Errorf("got closed %v with a key and %v without, want false and true", closed(known), closed(unauthenticated))
@@ -230,7 +230,7 @@ func TestPerAddressRateLimitAppliesBehindTrustedProxy(t *testing.T) {
 			return n
 		}
 
-		// The first requests make the proxy's connection an authenticated one, which must not exempt the others.
+		// The first requests make the proxy's connection an authenticated one, which must not exempt later requests from the limit.
 		if got := admitted("/work", "X-Forwarded-For: 192.0.2.1\r\nX-API-Key: a\r\n"); got != 100 {
 			t.Errorf("HTTP with a key: got %d requests, want 100", got)
 		}

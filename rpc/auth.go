@@ -68,8 +68,8 @@ func credentialOf(token string, state *tls.ConnectionState, from netip.AddrPort)
 	return c
 }
 
-// Authenticate authenticates a credential and returns its principal. required says whether the listener requires a credential.
-// If it does not, an API key is still verified and limited to its grants, and any other client gets full access.
+// Authenticate authenticates a credential and returns its principal. required is true if the listener requires a credential. If it is
+// false, an API key is still verified and limited to its grants, and any other client gets full access.
 //
 // The error has the kind serve.Unauthenticated for a missing or invalid credential, and serve.Unavailable if the node is not
 // open yet.
@@ -101,7 +101,7 @@ func (s *Server) Authenticate(ctx context.Context, c access.Credential, required
 
 // identifyCall authenticates a gRPC call and adds the principal to its context.
 func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
-	// Check the cluster first. A node of another cluster would reject the credential, and the SDK does not try another node
+	// Check the cluster ID first. A node of another cluster would reject the credential, and the SDK does not try another node
 	// after an authentication error.
 	if err := s.checkClusterOfCall(ctx); err != nil {
 		return nil, serve.StatusOf(err)

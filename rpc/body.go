@@ -36,7 +36,7 @@ type body struct {
 	rejection error // set when a reservation fails; every later Read returns it
 
 	path  map[string]string // fields from the URL path
-	query map[string]string // scope fields from the URL query
+	query map[string]string // the scopeFields that are present in the URL query
 	patch bool              // the request is a PATCH, which leaves omitted fields unchanged
 }
 
@@ -89,8 +89,8 @@ func (b *body) reserve() error {
 		return nil
 	}
 
-	// Make every further reservation a large one. Otherwise a large body could take, piece by piece, the memory that is
-	// set aside for small requests.
+	// Once the body is large, reserve in increments that the budget classifies as large. Otherwise a large body could take, piece by
+	// piece, the memory that is set aside for small requests.
 	if needed > budget.MaxSmallReservation {
 		more = max(more, 2*budget.MaxSmallReservation)
 	}
@@ -202,7 +202,7 @@ type withForms struct {
 	largeBodies pacer
 }
 
-// largeBodyBytes is the size at which decoding a body takes long enough to delay small requests, and is therefore paced.
+// largeBodyBytes is the size from which decoding a body takes long enough to delay small requests. Such bodies go through a pacer.
 const largeBodyBytes = 32 << 10
 
 // NewDecoder implements runtime.Marshaler.
@@ -257,7 +257,7 @@ func (w withForms) Marshal(v any) ([]byte, error) {
 // integer fields, which are exact.
 func mayRound(m protoreflect.Message) (found bool) {
 	const exactUpTo = 1 << 53
-	_ = protorange.Range(m, func(at protopath.Values) error { // fails only if this function does
+	_ = protorange.Range(m, func(at protopath.Values) error { // fails only if the callback does
 		if number, ok := at.Index(-1).Value.Interface().(float64); ok && math.Abs(number) >= exactUpTo {
 			found = true
 		}

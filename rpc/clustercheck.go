@@ -30,7 +30,7 @@ func (s *Server) checkCluster(ids []string) error {
 // checkClusterOfCall returns an error if a gRPC call is meant for another cluster.
 func (s *Server) checkClusterOfCall(ctx context.Context) error {
 	if method, _ := grpc.Method(ctx); method == pb.Data_ClusterMap_FullMethodName {
-		return nil // a client needs the map to learn that its cluster was replaced
+		return nil // a client needs the cluster map to learn that its cluster was replaced
 	}
 	return s.checkCluster(metadata.ValueFromIncomingContext(ctx, pb.HeaderCluster))
 }

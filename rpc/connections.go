@@ -39,7 +39,7 @@ var errConnections = fmt.Errorf("%w: the maximum number of connections is busy",
 // and for other nodes. At the limit, a new connection evicts the one that has been idle longest. A connection is busy while
 // it has requests in progress, as counted by this package's interceptors and middleware.
 //
-// If the wrapped listener is a preauth.Listener, it limits the unauthenticated connections, and a connection counts here
+// If the wrapped listener is a preauth.Listener, that listener limits the unauthenticated connections, and a connection counts here
 // only once it is authenticated. Public accounts share a lower limit, and their connections are evicted before those of
 // clients with an API key.
 type LimitedListener struct {
@@ -139,8 +139,8 @@ func (l *LimitedListener) isHalfFull() bool {
 	return l.busy+l.idle.Len() >= l.maxBusy/2
 }
 
-// nextToClose returns the next connection to evict, or nil if all are busy. That is the longest idle one, except that an
-// idle public connection goes before one that has presented a credential. The caller must hold l.mu.
+// nextToClose returns the next connection to evict, or nil if all are busy. It picks the connection that has been idle longest. If that
+// one has presented a credential, an idle public connection is evicted in its place. The caller must hold l.mu.
 func (l *LimitedListener) nextToClose() *connection {
 	first := l.idle.Front()
 	if first == nil {

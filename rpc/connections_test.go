@@ -47,7 +47,7 @@ func closed(c net.Conn) bool {
 	return errors.Is(err, io.EOF)
 }
 
-// bound starts a listener with the given connection limit. It returns the listener, the means to connect to it, and a
+// bound starts a listener with the given connection limit. It returns the listener, the pipeListener to connect through, and a
 // channel of the accepted connections.
 func bound(t *testing.T, working int) (*LimitedListener, pipeListener, chan net.Conn) {
 	p := make(pipeListener)

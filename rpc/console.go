@@ -31,8 +31,8 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 	return err
 }
 
-// identifyViewer is identifyRequest for the console. It also moves the request's memory reservation to the viewer's account, whose
-// share unauthenticated clients cannot exhaust.
+// identifyViewer is identifyRequest for the console. It also moves the request's memory reservation to the logged-in user's account, so
+// that unauthenticated clients cannot exhaust the memory that the request needs.
 func (s *Server) identifyViewer(r *http.Request) (*http.Request, error) {
 	r, err := s.identifyRequest(r)
 	if err == nil {
@@ -65,11 +65,11 @@ func (s *Server) withConsole(next http.Handler) http.Handler {
 			w.Header().Set("Refresh", "2")
 			http.Error(w, "The node is starting. This page reloads by itself.", http.StatusServiceUnavailable)
 		case open.console.IsStream(r):
-			// The connection stays idle, because long-lived streams could otherwise lock out all other clients.
+			// The connection is not marked busy, because long-lived streams could otherwise lock out all other clients.
 			open.console.ServeHTTP(w, r)
 		default:
-			// A page or an export can make many calls in sequence. Passing 0 keeps their responses from accumulating in the
-			// reservation.
+			// A page or an export can make many calls in sequence. With responseCopies set to 0, their responses do not accumulate in the
+			// memory reservation.
 			busyHTTP(timeoutHTTP(s.budgeted(0, open.console)).ServeHTTP).ServeHTTP(w, r)
 		}
 	})

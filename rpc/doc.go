@@ -9,12 +9,12 @@
 //
 // A request passes through these stages. The files that implement each one are in parentheses.
 //
-//  1. Connection limits. A new connection is limited by rpc/security/preauth until a credential is accepted on it, and
-//     by [LimitedListener] afterwards, so unauthenticated clients can evict only each other (admission.go, connections.go).
+//  1. Connection limits. rpc/security/preauth limits a new connection until a credential is accepted on it, and
+//     [LimitedListener] afterwards, so unauthenticated clients can evict only each other (admission.go, connections.go).
 //  2. Authentication turns an API key, JWT, certificate, ticket or signature into an access.Principal (auth.go,
 //     public.go, signed.go). HTTP requests are first checked for DNS rebinding and cross-site use (hosts.go).
 //  3. Memory accounting. The request gets a reservation on the node's budget (rpc/budget), which grows before the request is
-//     decoded and ends once the response has been sent (memory.go, streams.go, body.go, recvtracker.go, unsent.go).
+//     decoded and is released once the response is sent (memory.go, streams.go, body.go, recvtracker.go, unsent.go).
 //  4. Dispatch. gRPC calls (grpc.go) and REST requests (handler.go, rest.go, routes.go) end up in the same serve.Table,
 //     with a deadline (timeout.go). Uploads and downloads have an idle timeout instead (transfer.go).
 //
@@ -32,9 +32,9 @@
 //
 // # Concurrency
 //
-// Handlers run on goroutines owned by net/http and gRPC. The package adds timers, one goroutine per transfer, which its
-// handler waits for, and a short-lived one for the health service's leader probe. A [Server] has no mutex: [Server.Open]
-// publishes the node's services through an atomic pointer, and they do not change afterwards.
+// Handlers run on goroutines owned by net/http and gRPC. The package adds timers, one goroutine per upload or download (its handler waits
+// for it), and a short-lived goroutine for the health service's leader probe. A [Server] has no mutex: [Server.Open] publishes the node's
+// services through an atomic pointer, and they do not change afterwards.
 //
 // LimitedListener.mu guards the connection accounting of one listener, and is acquired before the preauth.Listener's mutex.
 // unsentClaim.mu is acquired before LimitedListener.mu. Both unsentClaim.mu and recvTracker.mu are acquired before the budget's

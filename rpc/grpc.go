@@ -69,7 +69,7 @@ func decodeRequest(decode func(any) error, target codec.Target) error {
 	if err := decode(&target); err != nil {
 		return err
 	}
-	if target.Err != nil && serve.KindOf(target.Err) == serve.Internal { // only the errors of Admit have a kind
+	if target.Err != nil && serve.KindOf(target.Err) == serve.Internal { // only errors from target.Admit have a serve.Kind
 		return serve.StatusOf(serve.Invalidf("malformed request: %v", target.Err))
 	}
 	return serve.StatusOf(target.Err)
@@ -98,21 +98,21 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 		return reject(err)
 	}
 
-	claim, leave, err := s.admitRequest(ctx)
+	reservation, leave, err := s.admitRequest(ctx)
 	if err != nil {
 		return reject(err)
 	}
 	defer leave()
 
-	ctx = serve.WithResponseCopies(budget.NewContext(ctx, claim), protobufCopies)
+	ctx = serve.WithResponseCopies(budget.NewContext(ctx, reservation), protobufCopies)
 	resp, err := s.call(ctx, t, method, begin, decode, next)
 	if err != nil {
-		claim.Release()
+		reservation.Release()
 		return nil, err
 	}
 
 	// The response stays in memory until the client has read it, so the reservation outlives this function.
-	return endAfterSending(ctx, claim, resp), nil
+	return endAfterSending(ctx, reservation, resp), nil
 }
 
 // call decodes an admitted unary call and executes it through the interceptor chain.

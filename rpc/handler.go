@@ -43,8 +43,8 @@ func (s *Server) apiHandler() http.Handler {
 	return s.withSite(names, s.traced(s.options.Metrics.instrumentHTTP(noStore(s.limitBody(guarded, maxRequest)))))
 }
 
-// noStore forbids caching of responses. Some contain tokens, and without this header a cache may store even a 404 or 410,
-// which the next write can make stale.
+// noStore forbids caching of responses. Some responses contain tokens. Also, without this header a cache may store a 404 or 410 response,
+// and keep serving it after the resource has been created.
 func noStore(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Cache-Control", "no-store")

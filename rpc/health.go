@@ -54,7 +54,7 @@ func (p *leaderProbe) reachesLeader(ctx context.Context, node serve.Node) bool {
 	}
 
 	result := p.probing.DoChan("", func() (any, error) {
-		// Other callers may be waiting for this probe, so it must outlive the one that started it.
+		// Other callers may be waiting for this probe, so it must not be canceled with the call that started it.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeInterval)
 		defer cancel()
 
@@ -93,9 +93,11 @@ func (s *Server) registerHealth() {
 		d.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 			// The reservation starts empty, so a small check succeeds even if the budget is exhausted. No client can make the node
 			// look unhealthy by using up memory.
-			claim := s.budget.NewReservation(access.Account{Name: healthAccount})
-			defer claim.Release()
-			return handle(srv, ctx, func(m any) error { return receive(budget.NewContext(ctx, claim), decode, codec.Target{Message: m}) }, next)
+			reservation := s.budget.NewReservation(access.Account{Name: healthAccount})
+			defer reservation.Release()
+			return handle(srv, ctx, func(m any) error {
+				return receive(budget.NewContext(ctx, reservation), decode, codec.Target{Message: m})
+			}, next)
 		}
 	}
 

@@ -97,7 +97,7 @@ func TestAThoroughCheckReturnsWhenCanceled(t *testing.T) {
 		begun := time.Now()
 		isServing(ctx, healthOf(node), pb.HeaderThorough, "yes")
 		if took := time.Since(begun); took > time.Millisecond {
-			t.Errorf("the check took %v, want the millisecond of its caller", took)
+			t.Errorf("the check took %v, want it to return at its 1 ms deadline", took)
 		}
 
 		time.Sleep(2 * probeInterval) // until the probe has ended

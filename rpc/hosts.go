@@ -13,7 +13,7 @@ import (
 
 // hosts is the set of host names that a node accepts in HTTP requests. It protects against DNS rebinding: an attacker
 // can make the name of a web site resolve to the node's address, so that browsers treat the node as part of that site.
-// But the requests then have the site's name in their Host header.
+// Such requests carry the attacker's site name in their Host header, which is how the node recognizes them.
 type hosts map[string]bool
 
 // maxHost is the maximum length of a Host header, enough for the longest DNS name and a port. It is limited because some
@@ -60,8 +60,8 @@ func (h hosts) requireKnownHost(next http.Handler) http.Handler {
 
 const crossOriginMessage = "web pages of other origins than %s cannot send this request; a reverse proxy must pass on the Host header of the browser"
 
-// sameOrigin protects against cross-site request forgery by rejecting cross-origin browser requests. Reads are allowed,
-// because the browser hides the response from the page, and so are requests that do not come from a browser.
+// sameOrigin protects against cross-site request forgery by rejecting cross-origin browser requests. Reads are allowed, because the
+// browser hides the response from the page. Requests that do not come from a browser are allowed too.
 func sameOrigin(next http.Handler) http.Handler {
 	protection := http.NewCrossOriginProtection()
 	protection.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

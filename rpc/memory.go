@@ -25,7 +25,7 @@ import (
 const (
 	// defaultMemory is used if Options.Memory is zero.
 	defaultMemory = 1 << 30
-	// baseBudget lets even the smallest node serve the largest batches.
+	// baseBudget is added to every memory budget, in bytes. It lets even the smallest node serve the largest batches.
 	baseBudget = 128 << 20
 	// requestMemory is the fixed charge, in bytes, for a request's goroutine, headers and small buffers.
 	requestMemory = 16 << 10
@@ -39,19 +39,19 @@ func newBudget(memory int) *budget.Budget {
 	return budget.New(int64(cmp.Or(memory, defaultMemory))/2 + baseBudget)
 }
 
-// admitRequest admits a request if both its principal's quota and its account's share of memory allow it. On success, the
-// caller must call leave and end the reservation.
+// admitRequest admits a request if both its principal's quota and its account's fair share of memory allow it. On success, the caller
+// must call leave, which frees the quota, and release the reservation.
 func (s *Server) admitRequest(ctx context.Context) (_ *budget.Reservation, leave func(), _ error) {
 	p := cmp.Or(access.From(ctx), new(access.Principal))
-	claim := s.budget.NewReservation(access.AccountOf(ctx))
+	reservation := s.budget.NewReservation(access.AccountOf(ctx))
 	leave = func() { p.Quota.Leave(1) }
 
-	if err := cmp.Or(p.Quota.Enter(1), claim.TryReserve(requestMemory+headerMemory(ctx))); err != nil {
+	if err := cmp.Or(p.Quota.Enter(1), reservation.TryReserve(requestMemory+headerMemory(ctx))); err != nil {
 		leave()
-		claim.Release()
+		reservation.Release()
 		return nil, nil, serve.StatusOf(err)
 	}
-	return claim, leave, nil
+	return reservation, leave, nil
 }
 
 type headersKey struct{}
@@ -90,38 +90,38 @@ func isCompressed(ctx context.Context) bool {
 	return ok && st.RecvCompress() != "" && st.RecvCompress() != encoding.Identity
 }
 
-// budgeted gives each HTTP request a reservation on the budget, and charges its body to that reservation. copies is passed to
-// serve.WithResponseCopies.
-func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
+// budgeted gives each HTTP request a reservation on the budget, and charges its body to that reservation. responseCopies is the memory
+// needed to encode a response, as a multiple of its size; see serve.WithResponseCopies.
+func (s *Server) budgeted(responseCopies int64, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		claim, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
+		reservation, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
 		if err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, err)
 			return
 		}
 		defer leave()
-		defer claim.Release()
+		defer reservation.Release()
 
-		w, r, detach := claim.Attach(w, r)
+		w, r, detach := reservation.Attach(w, r)
 		defer detach()
 
-		r = r.WithContext(serve.WithResponseCopies(r.Context(), copies))
+		r = r.WithContext(serve.WithResponseCopies(r.Context(), responseCopies))
 		r.Body = &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), ctx: r.Context()}
 		next.ServeHTTP(w, r)
 	})
 }
 
-// slowRecvThreshold is how long a gRPC request may take to arrive before it is assumed to be large and is charged.
+// slowRecvThreshold is how long a gRPC request may take to arrive before it is assumed to be large and memory is reserved for it.
 const slowRecvThreshold = 50 * time.Millisecond
 
-// countIncomplete charges for a request that is still arriving, until release is called. gRPC does not reveal the size, so
-// the maximum is assumed unless the connection has received little.
+// countIncomplete reserves memory for a request that is still arriving, until release is called. gRPC does not reveal the size, so
+// the maximum is assumed unless the connection has less than recvStep bytes pending.
 func countIncomplete(ctx context.Context) (release func(), _ error) {
-	claim := budget.FromContext(ctx)
+	reservation := budget.FromContext(ctx)
 	if tracker := recvTrackerOf(ctx); tracker != nil && tracker.pendingBytes.Load() < recvStep { // probably a small request with a delayed packet
-		return tracker.track(claim), nil
+		return tracker.track(reservation), nil
 	}
-	return func() { claim.ForceReserve(-maxRequest) }, claim.TryReserve(maxRequest)
+	return func() { reservation.ForceReserve(-maxRequest) }, reservation.TryReserve(maxRequest)
 }
 
 // receive reads and decodes the single request of a call, reserving memory for it first.
@@ -131,7 +131,7 @@ func receive(ctx context.Context, decode func(any) error, target codec.Target) e
 	}
 
 	// If the request is slow to arrive, charge for it in the meantime, and abort the call if the budget is exhausted.
-	claim := budget.FromContext(ctx)
+	reservation := budget.FromContext(ctx)
 	chargeErr := make(chan error, 1)
 	var release func()
 	slow := time.AfterFunc(slowRecvThreshold, func() {
@@ -142,8 +142,8 @@ func receive(ctx context.Context, decode func(any) error, target codec.Target) e
 		chargeErr <- err
 	})
 
-	// The request can arrive just as the timer rejects it. The client is then told that nothing was executed, so wait for
-	// the timer's verdict before going on.
+	// The request can arrive just as the timer rejects it. That rejection promises the client that nothing was executed, so wait for the
+	// timer's result before executing the request.
 	arrived := sync.OnceValue(func() error {
 		if slow.Stop() {
 			return nil
@@ -160,8 +160,8 @@ func receive(ctx context.Context, decode func(any) error, target codec.Target) e
 		if err := arrived(); err != nil {
 			return err
 		}
-		claim.ForceReserve(encoded) // the encoded bytes are already in memory while Reserve waits
-		return claim.Reserve(ctx, decoded-encoded)
+		reservation.ForceReserve(encoded) // the encoded bytes are already in memory while Reserve waits
+		return reservation.Reserve(ctx, decoded-encoded)
 	}
 
 	err := decodeRequest(decode, target)
@@ -171,20 +171,20 @@ func receive(ctx context.Context, decode func(any) error, target codec.Target) e
 // receiveCompressed is like receive, for a compressed request. gRPC decompresses it before its size can be checked, so the
 // worst case is reserved up front.
 func receiveCompressed(ctx context.Context, decode func(any) error, target codec.Target) error {
-	claim := budget.FromContext(ctx)
+	reservation := budget.FromContext(ctx)
 	reserved := int64(2 * maxRequest) // the compressed and the decompressed copy
-	if err := claim.Reserve(ctx, reserved); err != nil {
+	if err := reservation.Reserve(ctx, reserved); err != nil {
 		return serve.StatusOf(err)
 	}
 
 	target.Admit = func(encoded, decoded int64) error {
-		claim.ForceReserve(encoded - reserved)
+		reservation.ForceReserve(encoded - reserved)
 		reserved = 0
-		return claim.Reserve(ctx, decoded-encoded)
+		return reservation.Reserve(ctx, decoded-encoded)
 	}
 
 	err := decodeRequest(decode, target)
-	claim.ForceReserve(-reserved)
+	reservation.ForceReserve(-reserved)
 	return err
 }
 

@@ -37,7 +37,7 @@ func TestJSONSizeEstimatorIgnoresStringContents(t *testing.T) {
 	}
 }
 
-// post sends a body as a principal to a handler that reads it and then calls meanwhile.
+// post sends text as the given principal. The handler reads the body, and then calls meanwhile while its memory is still reserved.
 func post(ctx context.Context, s *Server, principal, text string, meanwhile func()) *httptest.ResponseRecorder {
 	w := httptest.NewRecorder()
 	r := httptest.NewRequestWithContext(access.With(ctx, access.Unrestricted(principal)), http.MethodPost, "/", strings.NewReader(text))
@@ -82,19 +82,19 @@ func TestABodyWithTooManyItemsIsInvalid(t *testing.T) {
 	}
 }
 
-// withEcho calls test with a connection to a gRPC server that counts memory like a node. Its only method returns the request.
+// withEcho calls test with a connection to a gRPC server that accounts for memory as a node does. Its only method returns the request.
 func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientConn)) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(0)
 		echo := func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-			claim := b.NewReservation(access.Account{Name: "key:shop"})
+			reservation := b.NewReservation(access.Account{Name: "key:shop"})
 			req := new(wrapperspb.BytesValue)
-			claim.ForceReserve(1)
-			if err := receive(budget.NewContext(ctx, claim), decode, codec.Target{Message: req}); err != nil {
-				claim.Release()
+			reservation.ForceReserve(1)
+			if err := receive(budget.NewContext(ctx, reservation), decode, codec.Target{Message: req}); err != nil {
+				reservation.Release()
 				return nil, err
 			}
-			return endAfterSending(ctx, claim, req), nil
+			return endAfterSending(ctx, reservation, req), nil
 		}
 
 		server := grpc.NewServer(grpc.ForceServerCodecV2(codec.GRPC{}))
@@ -183,9 +183,9 @@ func TestDroppedResponseReleasesItsMemory(t *testing.T) {
 		b := newBudget(0)
 		call := func() context.Context {
 			ctx := withSentinel(t.Context())
-			claim := b.NewReservation(access.Account{Name: "key:shop"})
-			claim.ForceReserve(1)
-			endWhenGone(ctx, claim)
+			reservation := b.NewReservation(access.Account{Name: "key:shop"})
+			reservation.ForceReserve(1)
+			endWhenGone(ctx, reservation)
 			return ctx
 		}
 
@@ -199,7 +199,7 @@ func TestDroppedResponseReleasesItsMemory(t *testing.T) {
 		}
 
 		if got := b.Usage().Used; got != 1 {
-			t.Errorf("%d claims are left, want the one whose call is still held", got)
+			t.Errorf("%d reservations are left, want only the one whose call is still reachable", got)
 		}
 
 		runtime.KeepAlive(kept)

@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Metrics has the Prometheus metrics of a node. They are documented in docs/operations/monitoring.md.
+// Metrics holds the Prometheus metrics of a node. They are documented in docs/operations/monitoring.md.
 type Metrics struct {
 	registry *prometheus.Registry
 	frames   *frames.Metrics
@@ -72,7 +72,7 @@ func (m *Metrics) ObserveSync(d time.Duration) { m.sync.Observe(d.Seconds()) }
 // Register adds metrics.
 func (m *Metrics) Register(c prometheus.Collector) { m.registry.MustRegister(c) }
 
-// SetObserver reports the duration of each frame and call to o. It must be called before New.
+// SetObserver makes o receive the duration of each frame and call. It must be called before New.
 func (m *Metrics) SetObserver(o frames.Observer) {
 	m.requests.observer = o
 	m.frames.Observer = o
@@ -225,7 +225,8 @@ func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// capMetrics returns usage and limit gauges for each cap: those of the services, and those on each shard's records.
+// capMetrics returns usage and limit gauges for each capacity limit (serve.Cap): those that the services declare, and the per-shard
+// limits from recordCaps.
 func capMetrics(n cluster.Node, table *serve.Table) (list []prometheus.Collector) {
 	for _, c := range append(recordCaps(n), table.Caps()...) {
 		gauge := func(name, help string, value func() int64) prometheus.Collector {

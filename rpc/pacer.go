@@ -6,12 +6,12 @@ import (
 )
 
 // A pacer is a best-effort semaphore that spreads a burst of CPU-heavy work over time, leaving processors free for small
-// requests. Without it they would queue, because Go lets a goroutine run for 10 ms before preempting it.
+// requests. Without it, small requests would queue, because Go lets a goroutine run for 10 ms before preempting it.
 type pacer chan struct{}
 
 const (
-	// A released slot stays unavailable for cooldownFactor times as long as it was held, up to maxCooldown. This gives the
-	// nodes that store the result time to keep up.
+	// A released semaphore slot stays unavailable for cooldownFactor times as long as it was held, up to maxCooldown. The pause lets the
+	// nodes that store the decoded data keep up.
 	cooldownFactor = 4
 	maxCooldown    = 10 * time.Millisecond
 	// maxSlotWait is how long work waits for a slot before proceeding without one, so that a flood from one client cannot

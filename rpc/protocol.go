@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file serves the serve.Protocol, a read-only HTTP protocol that a data type serves from memory, such as OFREP for flags.
+// This file handles requests for a serve.Protocol: a read-only HTTP protocol that a data type serves from memory, such as OFREP for flags.
 
 // startWait is how long a serve.Protocol request waits for the node to open.
 const startWait = 5 * time.Second
@@ -77,7 +77,7 @@ func (s *Server) admitProtocol(rule *serve.Rule, r *http.Request) (*http.Request
 }
 
 // serveProtocol serves an authorized request. Unlike other requests, it is served even if the limit on busy connections has
-// been reached. Its connection then stays idle, so a new connection may evict it.
+// been reached. Its connection is then not marked busy, so a new connection may evict it.
 func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http.Request) {
 	open := s.waitOpen(r.Context())
 	if open == nil {
@@ -88,7 +88,7 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 	addr, _ := r.Context().Value(remoteKey{}).(net.Addr)
 	c, _ := beginRequest(addr)
 
-	// A GET request is an event stream. Its connection stays idle, because long-lived streams could otherwise lock out
+	// A GET request is an event stream. Its connection is not marked busy, because long-lived streams could otherwise lock out
 	// all other clients.
 	if r.Method == http.MethodGet {
 		c.endRequest()
@@ -108,9 +108,9 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 		return
 	}
 
-	claim := s.budget.NewReservation(access.AccountOf(r.Context()))
-	defer claim.Release()
-	w, r, detach := claim.Attach(w, r)
+	reservation := s.budget.NewReservation(access.AccountOf(r.Context()))
+	defer reservation.Release()
+	w, r, detach := reservation.Attach(w, r)
 	defer detach()
 
 	open.protocol.ServeHTTP(w, r)
@@ -118,17 +118,17 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 
 // serveEventStream runs the handler of a long-lived event stream, charged to the budget like a gRPC stream.
 func (s *Server) serveEventStream(handler http.Handler, w http.ResponseWriter, r *http.Request) {
-	claim := s.budget.NewReservation(access.AccountOf(r.Context()))
-	defer claim.Release()
-	if err := claim.TryReserveLongLived(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
+	reservation := s.budget.NewReservation(access.AccountOf(r.Context()))
+	defer reservation.Release()
+	if err := reservation.TryReserveLongLived(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
 		writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		return
 	}
 
-	// The stream counts as waiting for its client throughout, so a public one can be evicted at any time.
-	w, r, detach := claim.Attach(w, r)
+	// The stream counts as waiting for its client throughout, so a public client's stream can be evicted at any time.
+	w, r, detach := reservation.Attach(w, r)
 	defer detach()
-	resume := claim.MarkIdle()
+	resume := reservation.MarkIdle()
 	defer resume()
 
 	// Close the stream when the node shuts down or the credential is no longer valid.

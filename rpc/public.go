@@ -36,8 +36,8 @@ func newPublicRoutes(types []serve.Type) publicRoutes {
 	return all
 }
 
-// find returns the public route of a request. For a CORS preflight, it returns the route of the announced request, provided
-// that the route allows cross-origin use.
+// find returns the public route of a request. For a CORS preflight, it returns the route of the request that the preflight asks about,
+// provided that the route allows cross-origin use.
 func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
 	if !mayBeRoute(r) {
 		return publicRoute{}, false
@@ -80,13 +80,13 @@ func ticketOf(r *http.Request) string {
 	return cmp.Or(r.URL.Query().Get("ticket"), token)
 }
 
-// isAnonymousPage reports whether a web page is calling, without a credential, a route on which a ticket is optional.
+// isAnonymousPage reports whether r comes from a web page, has no credential, and is for a route on which a ticket is optional.
 func isAnonymousPage(route publicRoute, r *http.Request) bool {
 	return route.TicketOptional && r.Header.Get("Origin") != "" && r.Header.Get("Authorization")+r.Header.Get("X-Api-Key") == ""
 }
 
 // withRoutes serves the public routes, and passes all other requests to next. isAPI is true on the main HTTP listener.
-// There, a request without a ticket for a route that takes one also goes to next, where it can use an API key instead.
+// On that listener, if a route takes a ticket but the request has none, the request also goes to next, where it can use an API key instead.
 //
 // Public routes never use ambient authority, such as a cookie or the rights of a connection, so they skip the Host and
 // Origin checks.

@@ -85,11 +85,11 @@ func TestTicketConnectionsEvictLargestAccountButNotAPIKeyClients(t *testing.T) {
 				t.Fatalf("user %d: %v", user, err)
 			}
 			if user == 20 && (closed(ann) || !closed(eve)) {
-				t.Errorf("closed: the only stream of a user %v, the oldest of many %v; want false and true", closed(ann), closed(eve))
+				t.Errorf("got closed %v for ann's only stream and %v for the oldest of eve's streams, want false and true", closed(ann), closed(eve))
 			}
 		}
 		if closed(key) {
-			t.Error("public clients have displaced a client with a key")
+			t.Error("public clients have evicted a client with a key")
 		}
 	})
 }

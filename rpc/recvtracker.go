@@ -23,7 +23,7 @@ const (
 	frameHeaderBytes   = 9
 	messageHeaderBytes = 5 // gRPC's message prefix: a compression flag and the length
 	prefaceBytes       = len(http2.ClientPreface)
-	// recvStep is the granularity, in bytes, in which incomplete messages are charged to the budget. Each step is a small
+	// recvStep is the granularity, in bytes, in which incomplete messages are charged to the budget. Each increment counts as a small
 	// reservation, so it can succeed even while the principal's large requests have to wait.
 	recvStep = 64 << 10
 )
@@ -62,7 +62,7 @@ type recvTracker struct {
 	mu      sync.Mutex // guards the fields below
 	streams int        // calls of track that have not ended
 	claim   *budget.Reservation
-	held    int64 // bytes charged to claim, a multiple of recvStep
+	held    int64 // bytes charged to the reservation, a multiple of recvStep
 }
 
 // recvTrackerOf returns the recvTracker of a gRPC call's connection, or nil.
@@ -73,8 +73,8 @@ func recvTrackerOf(ctx context.Context) *recvTracker {
 	return nil
 }
 
-// track charges the connection's incomplete messages to the budget until end is called. The account is that of the reservation
-// passed by the first of the overlapping calls. The receiver may be nil.
+// track charges the connection's incomplete messages to the budget until end is called. If calls of track overlap, the memory is charged
+// to the account of the first call's owner. The receiver may be nil.
 func (t *recvTracker) track(owner *budget.Reservation) (end func()) {
 	if t == nil {
 		return func() {}
@@ -205,8 +205,8 @@ func (s *frameScanner) beginFrame() {
 func (s *frameScanner) receive(b []byte) {
 	m := s.messages[s.stream]
 	if m == nil {
-		// A client does not have to close a stream that the server has closed, so the map needs a bound. Bytes beyond that
-		// bound stay in the count permanently.
+		// A client does not have to close a stream that the server has closed, so the map needs a bound. The bytes of streams that do not
+		// fit into the map are added to s.bytes and never subtracted.
 		if len(s.messages) > 2*maxStreams {
 			s.bytes += int64(len(b))
 			return

@@ -191,8 +191,8 @@ type problem struct {
 }
 
 // writeProblem sends err, a gRPC status or a runtime.HTTPStatusError, as a problem document. On a signed port, it uses that
-// port's error format instead. Its signature is that of runtime.ErrorHandlerFunc, so other callers pass nil for the mux and
-// the marshaler.
+// port's error format instead. Its parameters are those of runtime.ErrorHandlerFunc; callers other than the gateway pass nil for the mux
+// and the marshaler.
 func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
 	// The gateway keeps only the text of a read error, so recover the original.
 	if b, ok := r.Body.(*body); ok && b.rejection != nil {
@@ -238,12 +238,12 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 		p.Status = http.StatusMethodNotAllowed
 	}
 
-	// Close a connection that exceeds the public limit, or it would still count against that limit.
+	// Close a connection that exceeds the connection limit for public clients, or it would still count against that limit.
 	if strings.Contains(s.Message(), errPublicConnections.Error()) {
 		w.Header().Set("Connection", "close")
 	}
 
-	// Do not wait for the body of a request with a bad credential. An invalid signature in the URL results in 403.
+	// Do not wait for the body of a request with a bad credential. That includes an invalid signature in the URL, which gets status 403.
 	if p.Reason == serve.Unauthenticated.Reason {
 		challenge(w, r)
 	}

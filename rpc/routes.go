@@ -165,7 +165,7 @@ func forGateway(next http.Handler) http.Handler {
 	})
 }
 
-// admit returns middleware that rejects clients without the operation's role, before their body is read.
+// admit returns middleware that rejects a client that lacks the role required by the operation, before the request body is read.
 func (t routeTable) admit(table *serve.Table) runtime.Middleware {
 	return func(next runtime.HandlerFunc) runtime.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
@@ -243,8 +243,8 @@ func checkNoBody(r *http.Request) error {
 	return nil
 }
 
-// checkNoEmptyCondition rejects a DELETE with an empty query parameter. An empty condition is the same as none, so the
-// request would delete more than intended.
+// checkNoEmptyCondition rejects a DELETE with an empty query parameter. An empty filter or precondition would be ignored, so the request
+// would delete more than intended.
 func checkNoEmptyCondition(r *http.Request) error {
 	if r.Method != http.MethodDelete {
 		return nil

@@ -64,7 +64,7 @@ type Server struct {
 	GRPC *grpc.Server
 	// HTTP handles REST, health checks, metrics, the console and the serve.Site.
 	HTTP http.Handler
-	// Public handles only the serve.Site.
+	// Public handles only the serve.Site: the paths for web visitors, such as short links.
 	Public http.Handler
 	// Routes handles only the data types' public routes; see serve.Route.
 	Routes http.Handler
@@ -76,7 +76,7 @@ type Server struct {
 	budget    *budget.Budget
 	routes    publicRoutes
 	transfers *http.ServeMux    // matches the patterns in serve.Type.Transfers
-	segments  segments          // New and Open add to it
+	segments  segments          // first path segments of the node's own routes; New and Open add to it
 	local     *access.Principal // for clients of a listener that requires no credential
 	anonymous *access.Principal // for clients without a credential on a listener that requires one
 	// forwardedFor returns the address of the client behind the trusted proxies. It is nil if none are configured.

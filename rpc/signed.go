@@ -16,7 +16,7 @@ import (
 // port's protocol.
 type signedPortKey struct{}
 
-// SignedHandler returns the handler for a port whose clients sign their requests with an access key. required says whether the port
+// SignedHandler returns the handler for a port whose clients sign their requests with an access key. required is true if the port
 // requires a credential.
 func (s *Server) SignedHandler(port *serve.SignedPort, required bool) http.Handler {
 	respond := timeoutHTTP(s.budgeted(jsonCopies, withProblemErrors(func(w http.ResponseWriter, r *http.Request) error {
@@ -50,15 +50,15 @@ func (s *Server) SignedHandler(port *serve.SignedPort, required bool) http.Handl
 // the client is authenticated. That happens lazily, and only if the access key exists.
 func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.ResponseWriter, r *http.Request) (*http.Request, error) {
 	r = r.WithContext(withPeer(r))
-	claim := s.budget.NewReservation(unverifiedAccount(r))
-	defer claim.Release()
+	reservation := s.budget.NewReservation(unverifiedAccount(r))
+	defer reservation.Release()
 
 	signature, err := port.Signature(r, sync.OnceValues(func() ([]byte, error) {
 		if c := connectionOf(r.Context()); c != nil && c.preauthConn != nil {
 			c.preauthConn.Allow(maxRequest)
 		}
 
-		_, unverified, detach := claim.Attach(w, r)
+		_, unverified, detach := reservation.Attach(w, r)
 		defer detach()
 		text, err := io.ReadAll(&body{ReadCloser: unverified.Body, ctx: unverified.Context()})
 		r.Body = io.NopCloser(bytes.NewReader(text))
@@ -69,7 +69,7 @@ func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.Re
 	}
 
 	// As with API keys, a port that requires no credential still applies the grants of a real access key. Other signatures
-	// are ignored, because clients sign their requests even with a placeholder key.
+	// are ignored, because clients always sign their requests, even if they only have a placeholder key.
 	if signature != nil && !required && !strings.HasPrefix(signature.AccessKeyID, access.AccessKeyPrefix) {
 		signature = nil
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// futureSegments are reserved for routes in later versions.
+// futureSegments are first path segments that are reserved for routes in later versions.
 var futureSegments = []string{"console", "ofrep"}
 
 // segments is the set of first path segments that the node's own routes use. All other paths belong to the serve.Site. The
@@ -37,7 +37,7 @@ func firstSegment(path string) string {
 	return first
 }
 
-// site returns nil if the node is not open or has no site.
+// site returns the handler for web visitors, or nil if the node is not open or has no such handler.
 func (s *Server) site() serve.Site {
 	if open := s.open.Load(); open != nil {
 		return open.site

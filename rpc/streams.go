@@ -28,7 +28,8 @@ const (
 	streamWindow = 64 << 10
 	// largeMessage is the size, in bytes, at which an outgoing message is charged separately until it has been sent.
 	largeMessage = 16 << 10
-	// maxUnsent limits the tracked messages that gRPC may hold for one stream. Small ones are covered by streamMemory.
+	// maxUnsent limits how many unsent messages gRPC may hold for one stream. It counts only tracked messages: those whose release gRPC
+	// reports (codec.Tracked). The memory of small messages is covered by streamMemory.
 	maxUnsent = 8
 	// messageWait is how long a large outgoing message waits for memory, retrying every messageRetryInterval.
 	messageWait          = time.Minute
@@ -46,23 +47,23 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 		sendUncompressed(ctx) // before the handler can send the headers
 	}
 
-	claim := s.budget.NewReservation(access.AccountOf(ctx))
+	reservation := s.budget.NewReservation(access.AccountOf(ctx))
 	needed := streamMemory + headerMemory(ctx)
 	if info.IsClientStream {
 		needed += streamWindow
 	}
 
-	if err := claim.TryReserveLongLived(needed); err != nil {
-		claim.Release()
+	if err := reservation.TryReserveLongLived(needed); err != nil {
+		reservation.Release()
 		return serve.StatusOf(err)
 	}
 
 	if info.IsClientStream {
-		untrack := recvTrackerOf(ctx).track(claim)
+		untrack := recvTrackerOf(ctx).track(reservation)
 		defer untrack()
 	}
 
-	counted := &countedStream{ServerStream: st, claim: claim, info: info, unsent: make(chan struct{}, maxUnsent)}
+	counted := &countedStream{ServerStream: st, claim: reservation, info: info, unsent: make(chan struct{}, maxUnsent)}
 	defer counted.end()
 	return handle(service, counted)
 }
@@ -76,11 +77,11 @@ type countedStream struct {
 
 	unsent    chan struct{} // semaphore with one slot for each tracked message that gRPC holds
 	untracked atomic.Bool   // the last message was sent untracked, so gRPC will not report its release
-	endClaim  atomic.Value  // a func() that ends the reservation; set once the handler has returned
+	endClaim  atomic.Value  // a func() that releases the reservation; set once the handler has returned
 }
 
-// end is called when the handler returns. A client can keep the stream in memory by not reading its last messages, so the
-// reservation ends only once they are sent or the call is gone.
+// end is called when the handler returns. A client can keep the stream in memory by not reading its last messages, so the reservation is
+// released only once they are sent or gRPC has dropped the call.
 func (s *countedStream) end() {
 	if s.Context().Err() != nil {
 		s.claim.Release()
@@ -91,7 +92,7 @@ func (s *countedStream) end() {
 	s.endIfSent()
 }
 
-// endIfSent ends the reservation if the handler has returned and all messages are known to have been sent.
+// endIfSent releases the reservation if the handler has returned and all messages are known to have been sent.
 func (s *countedStream) endIfSent() {
 	if end, ok := s.endClaim.Load().(func()); ok && len(s.unsent) == 0 && !s.untracked.Load() {
 		end()
@@ -147,9 +148,9 @@ func (s *countedStream) SendMsg(m any) error {
 		return status.FromContextError(s.Context().Err()).Err()
 	}
 
-	uncount, err := s.count(size)
+	releaseMemory, err := s.count(size)
 	released := sync.OnceFunc(func() {
-		uncount()
+		releaseMemory()
 		<-s.unsent
 		s.endIfSent()
 	})
@@ -163,29 +164,30 @@ func (s *countedStream) SendMsg(m any) error {
 	return err
 }
 
-// count charges for an outgoing message until uncount is called or the stream is gone. The caller must call uncount even if
+// count reserves memory for an outgoing message until release is called or gRPC drops the stream. The caller must call release even if
 // there is an error.
-func (s *countedStream) count(size int64) (uncount func(), _ error) {
+func (s *countedStream) count(size int64) (release func(), _ error) {
 	if size < largeMessage {
 		return func() {}, nil
 	}
 
-	claim := s.claim.Sibling()
+	reservation := s.claim.Sibling()
 	if s.isFrames() {
-		// The response was already charged until now, so it need not wait. Later frames are rejected if memory runs out.
-		claim.ForceReserve(size)
-	} else if err := reserveWithRetry(s.Context(), claim, 2*size); err != nil {
-		return claim.Release, serve.StatusOf(err)
+		// rpc/frames has been accounting for this response so far, so it need not wait for memory. Later frames are rejected if memory
+		// runs out.
+		reservation.ForceReserve(size)
+	} else if err := reserveWithRetry(s.Context(), reservation, 2*size); err != nil {
+		return reservation.Release, serve.StatusOf(err)
 	}
-	return endWhenGone(s.Context(), claim), nil
+	return endWhenGone(s.Context(), reservation), nil
 }
 
 // reserveWithRetry is like Reservation.Reserve, but keeps trying for messageWait. A single flag change can produce a large message
 // for thousands of streams, which cannot all be encoded at once. Waiting is cheap, because the streams share the message.
-func reserveWithRetry(ctx context.Context, claim *budget.Reservation, n int64) error {
+func reserveWithRetry(ctx context.Context, reservation *budget.Reservation, n int64) error {
 	start := time.Now()
 	for {
-		err := claim.Reserve(ctx, n)
+		err := reservation.Reserve(ctx, n)
 		if !errors.Is(err, budget.ErrFull) {
 			return err
 		}

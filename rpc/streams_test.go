@@ -19,7 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/budget"
 )
 
-// openCounted opens a stream to a server that counts memory like a node, sends messages of the given size, and closes it.
+// openCounted opens a stream to a server that accounts for memory as a node does. The server sends messages of the given size and closes
+// the stream.
 func openCounted(t *testing.T, method string, messages, size int, options ...grpc.CallOption) (*budget.Budget, grpc.ClientStream) {
 	s := &Server{budget: newBudget(0)}
 	send := func(_ any, st grpc.ServerStream) error {
@@ -53,7 +54,7 @@ func openCounted(t *testing.T, method string, messages, size int, options ...grp
 	return s.budget, st
 }
 
-// readAll reads a stream to its end, and checks that nothing is counted afterwards.
+// readAll reads a stream to its end, and checks that no memory is reserved afterwards.
 func readAll(t *testing.T, b *budget.Budget, st grpc.ClientStream) {
 	t.Helper()
 	var err error

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// callTimeout is the maximum duration of a call. Without it, a call to a group that has lost its quorum would never return.
+// callTimeout is the maximum duration of a call. Without it, a call to a Raft group that has lost its quorum would never return.
 // It is slightly longer than the command deadline, so that a command's outcome is known by then.
 const callTimeout = serve.RequestTimeout + 2*time.Second
 

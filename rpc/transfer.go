@@ -17,7 +17,7 @@ import (
 const (
 	// transferIdleTimeout is how long a single read or write may wait for the client.
 	transferIdleTimeout = time.Minute
-	// transferGrace is how long a transfer may continue after shutdown begins. A client resumes an interrupted one on
+	// transferGrace is how long a transfer may continue after shutdown begins. A client resumes an interrupted transfer on
 	// another node.
 	transferGrace = time.Second
 )
@@ -57,15 +57,15 @@ func (s *Server) limitBody(next http.Handler, maxBytes int64) http.Handler {
 // transfer is the middleware for transfers. It replaces timeoutHTTP and budgeted.
 func (s *Server) transfer(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		claim, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
+		reservation, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
 		if err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, err)
 			return
 		}
 		defer leave()
-		defer claim.Release()
+		defer reservation.Release()
 
-		w, r, detach := claim.Attach(w, r)
+		w, r, detach := reservation.Attach(w, r)
 		defer detach()
 
 		t := &transfer{ResponseWriter: w, body: cmp.Or[io.ReadCloser](r.Body, http.NoBody), control: http.NewResponseController(w)}
@@ -77,15 +77,16 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 		stop := t.interruptAfter(ctx, s.httpStreams)
 		defer stop()
 
-		// The handler may authenticate the request itself. A public request then moves to its principal's account.
+		// The handler may authenticate the request itself. The memory reservation then moves from the public account to the principal's
+		// account.
 		request := r.Context()
 		isTrusted := false
 		ctx = serve.WithTrust(request, func(p *access.Principal) error {
-			if !claim.Account().Public { // already charged to a key; see chargeToKey
+			if !reservation.Account().Public { // already charged to a key; see chargeToKey
 				return nil
 			}
 
-			claim.MoveTo(p.Account())
+			reservation.MoveTo(p.Account())
 			isTrusted = true
 			chargeOf(request).Release()
 			return connectionOf(request).trust(p, p.Account())
@@ -115,8 +116,8 @@ type transfer struct {
 	interrupted chan struct{}
 }
 
-// interruptAfter makes reads and writes fail as soon as credential is done, or transferGrace after shutdown is done. The
-// caller must call stop, which waits for the watching goroutine to exit.
+// interruptAfter makes reads and writes fail as soon as the credential context is canceled, or transferGrace after the shutdown context
+// is canceled. The caller must call stop, which waits for the watching goroutine to exit.
 func (t *transfer) interruptAfter(credential, shutdown context.Context) (stop func()) {
 	t.interrupted = make(chan struct{})
 	done := make(chan struct{})
@@ -161,7 +162,7 @@ func (t *transfer) setReadDeadline(at time.Time) {
 
 // Read implements io.Reader.
 func (t *transfer) Read(p []byte) (int, error) {
-	t.setReadDeadline(time.Now().Add(transferIdleTimeout)) // before the check, so that it cannot undo an interruption
+	t.setReadDeadline(time.Now().Add(transferIdleTimeout)) // before isInterrupted, so that it cannot undo an interruption
 	if t.isInterrupted() {
 		return 0, errTransferEnded
 	}

@@ -16,8 +16,8 @@ import (
 
 // After a handler returns, gRPC holds on to the call and its responses for as long as the client does not read them, so
 // their memory must stay charged. gRPC usually reports when it releases a response, but not if the call is canceled at that
-// moment, and it never reports when it releases the call. This file therefore also asks the garbage collector, through a
-// weak pointer to a sentinel in the call's context.
+// moment, and it never reports when it releases the call. This file therefore also detects when the call has been garbage collected,
+// using a weak pointer to a sentinel in the call's context.
 
 const (
 	// unsentCheckInterval is how often a call with unsent responses is checked.
@@ -45,16 +45,16 @@ type unsentClaim struct {
 
 	mu    sync.Mutex // guards the fields below
 	timer *time.Timer
-	// The first check replaces sentinel with the weak pointer call. Weak pointers are expensive to create, and few responses
-	// wait that long.
+	// The first timer check clears sentinel and stores a weak pointer to it in the field call. Weak pointers are expensive to create, and
+	// few responses wait that long.
 	sentinel *callSentinel
 	call     weak.Pointer[callSentinel]
 	ended    bool
 }
 
-// endWhenGone ends a reservation once gRPC has released the call that ctx belongs to, or earlier if end is called.
-func endWhenGone(ctx context.Context, claim *budget.Reservation) (end func()) {
-	u := &unsentClaim{claim: claim, conn: connectionOf(ctx), since: time.Now()}
+// endWhenGone releases a memory reservation once gRPC has dropped the call that ctx belongs to, or earlier if end is called.
+func endWhenGone(ctx context.Context, reservation *budget.Reservation) (end func()) {
+	u := &unsentClaim{claim: reservation, conn: connectionOf(ctx), since: time.Now()}
 	u.sentinel, _ = ctx.Value(sentinelKey{}).(*callSentinel)
 
 	u.mu.Lock()
@@ -71,7 +71,7 @@ func (u *unsentClaim) end() {
 	u.claim.Release()
 }
 
-// check runs on the timer. It ends the reservation if gRPC has released the call or sendTimeout has passed, and otherwise
+// check runs on the timer. It releases the reservation if gRPC has dropped the call or sendTimeout has passed, and otherwise
 // reschedules itself.
 func (u *unsentClaim) check() {
 	u.mu.Lock()
@@ -95,18 +95,18 @@ func (u *unsentClaim) check() {
 	u.claim.Release()
 }
 
-// endAfterSending arranges for a reservation to end once resp has been sent, and returns the value to hand to gRPC.
-func endAfterSending(ctx context.Context, claim *budget.Reservation, resp any) any {
+// endAfterSending arranges for a reservation to be released once resp has been sent, and returns the value to hand to gRPC.
+func endAfterSending(ctx context.Context, reservation *budget.Reservation, resp any) any {
 	m, ok := resp.(proto.Message)
 	if !ok {
-		claim.Release()
+		reservation.Release()
 		return resp
 	}
 
 	if isCompressed(ctx) {
 		sendUncompressed(ctx)
 	}
-	return codec.Tracked{Message: m, Released: endWhenGone(ctx, claim)}
+	return codec.Tracked{Message: m, Released: endWhenGone(ctx, reservation)}
 }
 
 // sendUncompressed turns off compression for a call's responses, because the compressed copies would not be charged to the

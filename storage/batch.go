@@ -23,9 +23,8 @@ type reader interface {
 // the batch's own writes without a Pebble indexed batch, and delivers keys to the memtable in sorted order, which makes
 // insertion cheap.
 //
-// Batches are pipelined: a batch is filled while its predecessor commits in the background. A batch has no lock. It
-// belongs to one goroutine, and writes is immutable from Commit on, so the commit goroutine and the next batch can both
-// read it.
+// Batches are pipelined: a batch is filled while its predecessor commits in the background. A batch has no lock. It belongs to one
+// goroutine, and its writes field is immutable from Commit on, so the commit goroutine and the next batch can both read that field.
 type batch struct {
 	shard       *Shard
 	writes      btree.Map[string, write] // keys include the shard's prefix
@@ -94,7 +93,7 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 	b.release()
 	b.shard.reads.Add(1)
 
-	// During a row move a lookup reads several keys, which must come from the same snapshot.
+	// During a row move (the background phase of a split), a lookup reads several keys, which must come from the same snapshot.
 	if m := b.shard.move(); m != nil {
 		snap := b.shard.engine.db.NewSnapshot()
 		defer snap.Close()
@@ -226,8 +225,8 @@ func (b *batch) write() error {
 	p := b.shard.engine.db.NewBatchWithSize(size)
 	defer p.Close()
 
-	// During a row move, each key must be settled before it is overwritten. The lock is held until the commit has
-	// finished, so that no other writer settles the same keys in between.
+	// During a row move, each key must be settled (divided between parent and child; see split.go) before it is overwritten. The lock
+	// is held until the commit has finished, so that no other writer settles the same keys in between.
 	if m := b.shard.move(); m != nil {
 		m.lock()
 		defer m.unlock()
@@ -382,7 +381,7 @@ type mergedIter struct {
 	key   []byte
 	value []byte
 
-	countedBy *batch // the batch whose openIterators counts this iterator; nil if it was immutable, and after Close
+	countedBy *batch // the batch whose openIterators includes this iterator; nil if that batch was immutable, or after Close
 }
 
 func (m *mergedIter) Next() bool {

@@ -6,7 +6,7 @@
 // # Durability
 //
 // Commits are not synced, because the Raft log is the durable copy. After a crash the database contains a prefix of all
-// commits, and the remaining entries are replayed from the log. Engine.Sync must therefore be called before a log is
+// commits, and the remaining Raft entries are replayed from the log. Engine.Sync must therefore be called before a log is
 // truncated. Package fsm commits the applied index and the idempotency records in the same atomic batch as the rows
 // that a write changed, so neither a replay nor a client's retry can apply the write twice.
 //
@@ -24,9 +24,9 @@
 // # Concurrency
 //
 // Engine and Shard are safe for concurrent use. A Batch, View or Install belongs to one goroutine at a time. The
-// package starts three kinds of goroutine: one per commit, which the next batch waits for, and one per row move plus
-// watchBlobs, which Engine.Close waits for. Readers take none of this package's locks. While rows are being moved, a
-// per-move semaphore serializes the writes to both shards.
+// package starts three kinds of goroutine: one per commit, one per row move, and watchBlobs. The next batch waits for a commit's
+// goroutine, and Engine.Close waits for the others. Readers take none of this package's locks. While rows are being moved, a per-move
+// semaphore serializes the writes to both shards.
 //
 // # Files
 //

@@ -26,13 +26,13 @@ import (
 
 // Options configures an Engine.
 type Options struct {
-	// FS is the file system; nil means the operating system's, monitored for slow writes.
+	// FS is the file system; nil means the OS file system, with monitoring for slow writes.
 	FS  vfs.FS
 	Dir string
 	// Keys encrypts all files, including those of snapshots; nil means no encryption.
 	Keys *crypt.Keys
 	// Divide is used to resume the splits that were in progress when the database was last closed. Open fails if there
-	// is such a split and DivideFunc is nil.
+	// is such a split and Divide is nil.
 	Divide kv.DivideFunc
 	// ReadOnly opens the database without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool
@@ -224,7 +224,7 @@ func (e *Engine) afterFlush(info pebble.FlushInfo) {
 }
 
 // sealManifest records the current length and checksum of Pebble's manifest; see package manifest. A failure is only
-// logged, because the previous seal remains valid for the prefix that it covers.
+// logged, because the previously recorded checksum remains valid for the prefix of the manifest that it covers.
 func (e *Engine) sealManifest() {
 	if err := e.seal.Renew(); err != nil {
 		e.opts.Logger.Error("could not seal the manifest of the state database", "error", err)
@@ -273,8 +273,8 @@ type Shard struct {
 
 func (s *Shard) span() pebble.KeyRange { return pebble.KeyRange{Start: s.prefix, End: s.end} }
 
-// OpCounts returns the number of database reads (point lookups and iterators) and of written keys. The counts cover only
-// this Shard value, not others for the same group.
+// OpCounts returns the number of database reads (point lookups and iterators) and of written keys. The counts cover only this Shard
+// value, not other values that Engine.Shard returned for the same group.
 func (s *Shard) OpCounts() (reads, writes uint64) { return s.reads.Load(), s.writes.Load() }
 
 // Size estimates how many bytes the shard takes on disk.

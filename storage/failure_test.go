@@ -23,9 +23,9 @@ func TestReadErrorsAreReported(t *testing.T) {
 	storagetest.TestFailures(t, storagetest.Reads, lives(t))
 }
 
-// workload simulates a node with three shards. The first shard is written, compacted and exported, the second gets the
-// content that a leader sends, and the third is deleted. Then the node restarts. Like a real node, it continues after
-// an error unless the process has exited.
+// workload simulates a node with three shards. The first shard is written, compacted and exported, the second installs a snapshot from
+// a leader, and the third is deleted. Then the node restarts. Like a real node, it continues after an error unless the process has
+// exited.
 type workload struct {
 	t      *testing.T
 	stream []byte // the new content of the second shard
@@ -86,8 +86,8 @@ func (l *workload) fill(e *Engine) error {
 		return err
 	}
 
-	for _, of := range acknowledge { // one sync covers all shards
-		of()
+	for _, ack := range acknowledge { // one sync covers all shards
+		ack()
 	}
 	return nil
 }
@@ -156,7 +156,7 @@ func (l *workload) install(s *Shard) error {
 	return errors.Join(err, in.Discard())
 }
 
-// export reads the shard's stream and installs it on a healthy disk, as a follower would.
+// export exports the shard as a snapshot stream and installs it on a healthy disk, as a follower would.
 func (l *workload) export(s *Shard) error {
 	x, err := s.Export(context.Background(), func(kv.Reader) error { return nil })
 	if err != nil {
@@ -179,8 +179,8 @@ func (l *workload) export(s *Shard) error {
 		return nil
 	}
 
-	held, err := shardContent(to.Shard(0))
-	if err := errors.Join(err, l.shards[0].Check(held, l.shards[0].Acknowledged())); err != nil {
+	content, err := shardContent(to.Shard(0))
+	if err := errors.Join(err, l.shards[0].Check(content, l.shards[0].Acknowledged())); err != nil {
 		l.t.Errorf("content of the stream: %v", err)
 	}
 	return nil
@@ -198,34 +198,34 @@ func (l *workload) destroy(s *Shard) error {
 // checkContent checks the content of all shards while the process runs.
 func (l *workload) checkContent(e *Engine) error {
 	for i, h := range l.shards {
-		held, err := shardContent(e.Shard(uint32(i)))
+		content, err := shardContent(e.Shard(uint32(i)))
 		if err != nil {
 			return err
 		}
-		if err := h.Check(held, h.Acknowledged()); err != nil {
+		if err := h.Check(content, h.Acknowledged()); err != nil {
 			l.t.Errorf("shard %d, before a power cut: %v", i, err)
 		}
 	}
 	return nil
 }
 
-func (l *workload) Acknowledged() func(left vfs.FS) error {
+func (l *workload) Acknowledged() func(crashedFS vfs.FS) error {
 	var acknowledged []int
 	for _, h := range l.shards {
 		acknowledged = append(acknowledged, h.Acknowledged())
 	}
 
-	return func(left vfs.FS) (err error) {
-		e, err := openOn(left, func(err error) { panic(err) })
+	return func(crashedFS vfs.FS) (err error) {
+		e, err := openOn(crashedFS, func(err error) { panic(err) })
 		if err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, e.Close()) }()
 
 		for i, h := range l.shards {
-			held, err := shardContent(e.Shard(uint32(i)))
+			content, err := shardContent(e.Shard(uint32(i)))
 			if err == nil {
-				err = h.Check(held, acknowledged[i])
+				err = h.Check(content, acknowledged[i])
 			}
 			if err != nil {
 				return fmt.Errorf("shard %d: %w", i, err)

@@ -65,8 +65,8 @@ func TestTheLayoutOfTheStateIsPinned(t *testing.T) {
 }
 
 // A node must be able to install the state that an older version sends. The tables in the stream are in Pebble's format
-// and may change with it; the framing around them may not. Do not rewrite the golden file: every version must be able
-// to read a stream of the first one.
+// and may change with Pebble; the framing around them must not. Do not rewrite the golden file: every version must be able to read a stream
+// written by the first version.
 func TestTheStreamOfAStateIsPinned(t *testing.T) {
 	e, s := goldenShard(t)
 	x, err := s.Export(t.Context(), func(kv.Reader) error { return nil })

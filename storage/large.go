@@ -35,14 +35,14 @@ func (e *Engine) watchBlobs() {
 	}
 }
 
-// separationPolicy tells Pebble to store large values in blob files, so that compactions copy only references to them.
+// separationPolicy configures Pebble to store large values in blob files, so that compactions copy only references to them.
 func (e *Engine) separationPolicy() pebble.ValueSeparationPolicy {
 	garbage := 0.25
 	if at := e.lastReclaim.Load(); at != nil && time.Since(*at) < 2*blobAge { // the disk is low on space
 		garbage = 0.01
 	}
 
-	// A compaction rewrites the values if its keys reference more than this many overlapping blob files. The limit is
+	// A compaction rewrites the large values if the keys being compacted reference more than maxDepth overlapping blob files. The limit is
 	// normally high: reads fetch one large value at a time, so they would not benefit from the improved locality.
 	maxDepth := 1000
 	if e.smallBlobs.Load() { // rewriting small files is cheap and saves file descriptors

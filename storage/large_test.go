@@ -42,7 +42,7 @@ func TestCompactionsDoNotCopyLargeValues(t *testing.T) {
 	}
 
 	before := compacted()
-	for i := range 40 { // the tables must be written again
+	for i := range 40 { // forces the compaction to rewrite the tables
 		set(t, s, fmt.Sprint(i, "-small"), "x")
 	}
 
@@ -68,7 +68,7 @@ func trickle(t *testing.T, s *Shard, flushes, size int) {
 		if err := s.engine.db.Flush(); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(10 * time.Second) // for the compactions
+		time.Sleep(10 * time.Second) // let the compactions run
 	}
 }
 
@@ -122,7 +122,8 @@ func TestDeletedLargeValuesAreReclaimedFromPartlyLiveBlobFiles(t *testing.T) {
 	})
 }
 
-// Installs cut shards out of tables that share blob files with other shards, and these files are rewritten later.
+// Installing a snapshot excises the shard's key range from tables whose blob files also hold other shards' values. Those values must
+// survive when the blob files are later rewritten.
 func TestLargeValuesSurviveInstallsRewritesAndPowerCuts(t *testing.T) {
 	for seed := range uint64(8) {
 		synctest.Test(t, func(t *testing.T) {
@@ -227,7 +228,7 @@ func TestADamagedBlobFileExitsTheProcessAndIsNeverServed(t *testing.T) {
 				}()
 
 				if err := <-ended; !errors.Is(err, ErrCorrupt) && !errors.Is(err, pebble.ErrCorruption) {
-					t.Errorf("the process ended with %v, want an error about damage", err)
+					t.Errorf("the process ended with %v, want a corruption error", err)
 				}
 			})
 		}

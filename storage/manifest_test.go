@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
-// flushedState creates a state that was flushed several times. Shard 1 has rows 0 to n-1, each committed together with
+// flushedState creates a state database whose memtable was flushed several times. Shard 1 has rows 0 to n-1, each committed together with
 // the number of rows so far as its applied index. Shard 2 was deleted at the end.
 func flushedState(t *testing.T, disk vfs.FS) (rows int) {
 	t.Helper()
@@ -38,8 +38,8 @@ func flushedState(t *testing.T, disk vfs.FS) (rows int) {
 	return rows
 }
 
-// Without the seal, Pebble mistakes a truncated or damaged manifest for a torn write. It opens a state in
-// which rows are missing in the middle although the applied index covers them.
+// Without the checksum that package manifest keeps (the seal), Pebble mistakes a truncated or damaged manifest for a torn
+// write. It would open the database with some rows missing, although the applied index says that they were written.
 func TestADamagedManifestIsRejectedOrLosesNothing(t *testing.T) {
 	disk := vfs.NewMem()
 	rows := flushedState(t, disk)

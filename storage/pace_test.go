@@ -21,8 +21,8 @@ var incompressible = func() string {
 	return string(b)
 }()
 
-// fill writes to a shard, at less than 2 MiB/s, until a memtable is full, and returns while that is being
-// written to a table.
+// fill writes to a shard, at less than 2 MiB/s, until a memtable is full, and returns while that memtable is still being
+// flushed to a table.
 func fill(t *testing.T, e *Engine, disk *storagetest.Tables) {
 	t.Helper()
 	for i := 0; disk.Writing.Load() == 0 || i < 300; i++ {
@@ -35,7 +35,7 @@ func fill(t *testing.T, e *Engine, disk *storagetest.Tables) {
 
 	time.Sleep(51 * time.Millisecond)
 	if disk.Writing.Load() == 0 {
-		t.Error("a memtable that took more than a second to fill was written to a table at once")
+		t.Error("a memtable that took more than a second to fill was flushed without pacing")
 	}
 }
 

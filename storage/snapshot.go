@@ -22,7 +22,7 @@ import (
 
 // A Raft snapshot of a shard is a stream of sstables:
 //
-//	"HFS1", group (4 bytes), number of tables (4), then for each: length (8), CRC-32C (4), content
+//	"HFS1", Raft group ID (4 bytes), number of tables (4), then for each table: length (8), CRC-32C (4), content
 //
 // All numbers are little-endian. The total length is computed before the first byte is sent, because hashicorp/raft
 // needs it in advance.
@@ -61,12 +61,12 @@ type Export struct {
 	dir     string
 }
 
-// Export takes a snapshot of the shard. It calls read with a view of exactly the exported content, so that the caller
-// can read the matching log position. The tables are written to temporary files if the disk has enough space, and are
-// otherwise generated while the stream is read.
+// Export takes a snapshot of the shard. It calls read with a view of exactly the exported content, so that the caller can
+// look up the Raft log position that the snapshot corresponds to. The tables are written to temporary files if the disk has
+// enough space, and are otherwise generated while the stream is read.
 //
-// An engine builds one export at a time. Cancelling ctx aborts both the wait and the build. The caller must close the
-// result.
+// An engine builds one export at a time. Cancelling ctx aborts the export, whether it is being built or still waiting for
+// another one. The caller must close the result.
 func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Export, err error) {
 	select {
 	case s.engine.exportSem <- struct{}{}:
@@ -110,8 +110,8 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 	return x, x.open(s.group, tables)
 }
 
-// settledView returns a view in which all of the shard's rows, and no others, are stored under its prefix. It finishes
-// any row move first.
+// settledView returns a view in which all of the shard's rows, and no others, are stored under its prefix. If rows are still
+// being moved after a split, it finishes that move first.
 func (s *Shard) settledView(ctx context.Context) (*view, error) {
 	for {
 		v := s.View().(*view)
@@ -369,7 +369,7 @@ func (in *Install) Apply() error {
 		return err
 	}
 
-	in.shard.engine.paced.Suspend() // see Destroy
+	in.shard.engine.paced.Suspend() // the ingest or excise may wait for a memtable flush
 	defer in.shard.engine.paced.Resume()
 
 	db := in.shard.engine.db

@@ -22,7 +22,7 @@ import (
 // ErrNoSpace is returned, wrapped, when an incoming snapshot would fill the disk.
 var ErrNoSpace = errors.New("not enough free disk space")
 
-// Reclaim returns the space of deleted keys to the file system.
+// Reclaim frees the disk space that deleted keys still occupy.
 func (e *Engine) Reclaim(ctx context.Context) error {
 	e.lastReclaim.Store(new(time.Now()))
 	e.paced.Suspend()

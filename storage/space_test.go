@@ -19,7 +19,7 @@ func (fullDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return vfs.DiskUsage{TotalBytes: 1 << 30}, nil
 }
 
-// randomShard returns a shard with rows of 100 kB that cannot be compressed.
+// randomShard returns a shard with the given number of rows, each with an incompressible value of 100 kB.
 func randomShard(t *testing.T, fs vfs.FS, rows int) *Shard {
 	s := open(t, fs).Shard(1)
 	random := rand.NewChaCha8([32]byte{})

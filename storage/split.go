@@ -14,15 +14,16 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Splits are lazy, so that a large shard does not block while its rows are copied. Split only records that a move has
-// begun. The rows of both halves initially stay under the parent's prefix, and readers apply kv.DivideFunc to them on the
-// fly (see splitread.go).
+// Splits are lazy, so that a large shard does not block while its rows are copied. Split only records that a row move has
+// begun. The two resulting shards, the parent and the child, are called the halves. The rows of both are initially stored
+// under the parent's key prefix, and readers apply kv.DivideFunc to them on the fly (see splitread.go).
 //
 // A key is settled once DivideFunc has been applied to it on disk: from then on each half reads and writes the key under its
 // own prefix. Keys are settled in two ways:
 //
 //   - A background goroutine settles all keys in ascending order, and persists a cursor as it goes.
-//   - A write to a key at or after the cursor first settles that key, and stores a mark for it in the same batch. The
+// - A write to a key at or after the cursor first settles that key, and stores a mark (a row that flags the key as settled)
+// in the same batch. The
 //     mark prevents the new value from being divided again.
 //
 // A key is therefore settled if and only if it is below the cursor or has a mark. When the cursor reaches the end, the
@@ -41,7 +42,8 @@ const (
 	// moveHeaderBytes is the length of a progress record without its cursor.
 	moveHeaderBytes = 7
 
-	// Writes to both halves are blocked during a step of the move, so steps are kept small.
+	// stepKeys and stepBytes limit how much one step of the move (one committed batch) settles. They are small because writes
+	// to both halves are blocked during a step.
 	stepKeys  = 1024
 	stepBytes = 1 << 20
 
@@ -310,8 +312,8 @@ func (m *move) advance() error {
 		return err
 	}
 
-	// This commit must be synced. Either half may be excised next, and an excise becomes durable without going through
-	// the write-ahead log, so it could otherwise survive a crash that this commit does not.
+	// This commit must be synced. Either half may be excised next, and an excise bypasses the write-ahead log. Without the
+	// sync, a crash could preserve the excise but lose this earlier commit.
 	if err := p.Commit(pebble.Sync); err != nil {
 		return err
 	}

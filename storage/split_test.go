@@ -18,19 +18,20 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// divideByHash sends rows to the parent, to the child, or to both with a changed value.
+// divideByHash assigns each row to the parent, to the child, or to both. The child gets a changed value.
 func divideByHash(at uint16, key, value []byte) (bool, []byte, bool) {
 	n := crc32.ChecksumIEEE(fmt.Appendf(nil, "%d %s %s", at, key, value)) % 4
 	return n != 0, fmt.Appendf(nil, "%s/%d", value, n), n != 1
 }
 
-// family runs random operations on real shards and on a model of maps, in which splits complete immediately.
+// family applies random operations both to real shards and to a model. The model has one map per shard, and its splits
+// complete immediately.
 type family struct {
 	*testing.T
 	*rand.Rand
 	fs     *vfs.MemFS
 	engine *storage.Engine
-	want   []map[string]string // by group
+	want   []map[string]string // the model, indexed by Raft group ID
 }
 
 func (f *family) ok(err error) {
@@ -94,7 +95,7 @@ func (f *family) split(group uint32) {
 	f.ok(f.engine.Shard(group).Split(s))
 }
 
-// powerCut loses the progress of moves since the last write.
+// powerCut simulates a power loss that preserves all writes, but loses the latest unsynced progress of the row moves.
 func (f *family) powerCut() {
 	f.ok(f.engine.Sync())
 	time.Sleep(time.Millisecond)
@@ -189,7 +190,7 @@ func checkHalves(t *testing.T, seed uint64) {
 	f.write(0, 12_000)
 	f.split(0)
 	if !f.engine.Shard(0).SplitInProgress() {
-		t.Fatal("Split has moved all rows, want that to happen later")
+		t.Fatal("Split moved all rows before it returned, want them moved in the background")
 	}
 
 	for range 40 {
@@ -200,7 +201,7 @@ func checkHalves(t *testing.T, seed uint64) {
 	for group, want := range f.want {
 		s := f.engine.Shard(uint32(group))
 		if s.SplitInProgress() {
-			t.Errorf("group %d is still moving", group)
+			t.Errorf("the rows of group %d are still being moved", group)
 		}
 		v := s.View()
 		f.compare(v, want)

@@ -10,8 +10,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// This file implements reads from the parent and the child while a row move is in progress; see split.go for the
-// terms. Readers take no lock. Instead they read the cursor and the marks from the same snapshot as the rows.
+// This file implements reads from the parent and the child while a row move is in progress; see split.go for the terms half,
+// settled, cursor and mark. Readers take no lock. Instead they read the cursor and the marks from the same snapshot as the
+// rows.
 
 // getCopy is like get, but returns a copy of the value that needs no closer.
 func getCopy(r reader, full []byte) ([]byte, error) {
@@ -59,8 +60,8 @@ func (m *move) isSettled(r reader, cursor, key []byte) (bool, error) {
 	return err == nil, err
 }
 
-// divideFor applies DivideFunc to an unsettled row. It returns the value that half sees, and whether half has the row at
-// all.
+// divideFor applies DivideFunc to an unsettled row. The parameter half is the parent or the child. The results are the row's
+// value in that shard, and whether that shard has the row at all.
 func (m *move) divideFor(half *Shard, key, value []byte) ([]byte, bool) {
 	stays, inherited, moves := m.divide(m.at, key, value)
 	if half.group == m.parent.group {
@@ -110,7 +111,8 @@ func (m *move) iter(snap reader, half *Shard, lower, upper []byte) (kv.Iterator,
 		return half.iter(snap, lower, upper)
 	}
 
-	// Both halves have to scan the parent's prefix. The child has no rows there below the cursor, and can skip them.
+	// Both halves have to scan the parent's prefix. The rows there below the cursor all belong to the parent, so the child
+	// starts at the cursor.
 	isParent := half.group == m.parent.group
 	from := lower
 	if !isParent && bytes.Compare(from, cursor) < 0 {

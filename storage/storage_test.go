@@ -54,7 +54,7 @@ func written(b kv.Batch) error {
 	return next.Close()
 }
 
-// content returns everything in a reader.
+// content returns all keys and values of r as a map.
 func content(t testing.TB, r kv.Reader) map[string]string {
 	t.Helper()
 	return between(t, r, nil, nil)
@@ -169,7 +169,8 @@ func TestABatchBehavesLikeAMapOnTopOfTheStoredContent(t *testing.T) {
 	})
 }
 
-// Commands continue while earlier changes are still being collected and written, and must see those changes.
+// A state machine executes further commands while the previous batch is still being filled or committed. Those commands must
+// see that batch's changes.
 func TestABatchReadsUncommittedChangesOfThePreviousBatch(t *testing.T) {
 	e := open(t, vfs.NewMem())
 	s := e.Shard(1)
@@ -291,7 +292,7 @@ func TestEachOpenIteratorKeepsItsOwnContent(t *testing.T) {
 	}
 }
 
-// Each sweep iterates, and then writes scattered rows.
+// This matters for sweeps of expired rows, which alternate between iterating and writing scattered rows.
 func TestAClosedIteratorMakesNoWriteMoreExpensive(t *testing.T) {
 	b := open(t, vfs.NewMem()).Shard(1).NewBatch()
 	for i := range 10_000 {
@@ -308,14 +309,14 @@ func TestAClosedIteratorMakesNoWriteMoreExpensive(t *testing.T) {
 	}
 
 	alone := testing.AllocsPerRun(100, write) + testing.AllocsPerRun(100, iterate)
-	inTurns := testing.AllocsPerRun(100, func() {
+	alternating := testing.AllocsPerRun(100, func() {
 		iterate()
 		write()
 	})
 
-	const pooled = 2 // the race detector makes the pools of Pebble lose some iterators
-	if inTurns > alone+pooled {
-		t.Errorf("an iterator and a write need %v allocations in turns, and %v by themselves", inTurns, alone)
+	const pooled = 2 // tolerated extra allocations: under the race detector, Pebble's pools drop some iterators
+	if alternating > alone+pooled {
+		t.Errorf("an iterator and a write need %v allocations when they alternate, but %v when measured separately", alternating, alone)
 	}
 }
 
@@ -409,10 +410,10 @@ func TestAPowerCutLeavesAPrefixOfCommitsWithAllSyncedOnes(t *testing.T) {
 			e := open(t, fs)
 
 			s := e.Shard(1)
-			const fenceAt = 6
+			const syncAfter = 6
 			for i := range cut {
 				set(t, s, fmt.Sprintf("k%02d", i), "v", "count", fmt.Sprint(i+1))
-				if i+1 == fenceAt {
+				if i+1 == syncAfter {
 					if err := e.Sync(); err != nil {
 						t.Fatal(err)
 					}
@@ -424,7 +425,7 @@ func TestAPowerCutLeavesAPrefixOfCommitsWithAllSyncedOnes(t *testing.T) {
 			got := contentOf(t, again.Shard(1))
 
 			n := max(len(got)-1, 0)
-			if cut >= fenceAt && n < fenceAt {
+			if cut >= syncAfter && n < syncAfter {
 				t.Errorf("power cut after %d commits, %d%% of the unsynced data survives: only %d commits are left", cut, survives, n)
 			}
 
@@ -528,7 +529,7 @@ func TestADamagedStreamIsRejectedAndChangesNothing(t *testing.T) {
 	stream := exported(t, from.Shard(1))
 	for at := range stream {
 		if at > 64 && at%13 != 0 && at < len(stream)-16 {
-			continue // test all bytes of the header, and some of the tables
+			continue // test every byte near the start and the end, but only every 13th in between
 		}
 
 		damaged := bytes.Clone(stream)

@@ -1,7 +1,7 @@
-// Package openapi holds the OpenAPI description of the REST API. make proto generates it from the .proto files.
+// Package openapi holds the OpenAPI description of the REST API. Run "make proto" to regenerate it from the .proto files.
 package openapi
 
-import _ "embed" // for the description
+import _ "embed" // required by the embed directive below
 
 // Description is the OpenAPI 2.0 document in JSON, which nodes serve at /openapi.json.
 //

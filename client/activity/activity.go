@@ -24,7 +24,7 @@ import (
 
 // The messages of the API. api/proto/holdfast/activity describes their fields.
 type (
-	// Project has the settings of a project.
+	// Project contains the settings of a project.
 	Project = pb.ActivityProject
 	// Usage holds the number of bytes that a project stores, and its quota.
 	Usage = pb.ActivityUsage
@@ -44,7 +44,7 @@ type (
 	Rejection = pb.ActivityRejection
 	// File is a Parquet file of an export.
 	File = pb.ActivityFile
-	// Imported says which lines of an import were rejected.
+	// Imported is the result of Import. It lists the rejected lines.
 	Imported = pb.ActivityImportResponse
 )
 
@@ -107,7 +107,8 @@ func (a *Activity) Put(ctx context.Context, settings *Project) (*Project, error)
 	return conn.Call(ctx, a.c, conn.Idempotent, a.api.PutProject, req)
 }
 
-// Usage returns how many bytes the project stores, and its quota. A full project rejects imports with client.ErrExhausted.
+// Usage returns how many bytes the project stores, and its quota. A project that has reached its quota rejects imports with
+// client.ErrExhausted.
 func (a *Activity) Usage(ctx context.Context) (*Usage, error) {
 	return conn.Call(ctx, a.c, conn.CheapRead, a.api.GetUsage, a.request())
 }
@@ -131,7 +132,7 @@ func (a *Activity) Query(ctx context.Context, query *Query) (*Result, error) {
 	return conn.LongCall(ctx, a.c, maxQueryTime, conn.ReadOnly, a.api.Query, req)
 }
 
-// Person returns all events of a person in a range, oldest first. A zero time leaves that end open.
+// Person returns all events of a person in a time range, oldest first. If from or to is zero, the range is unbounded on that side.
 func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*Person, error) {
 	req := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}
 	all := &Person{}
@@ -175,7 +176,7 @@ func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
 }
 
 // Import stores up to 10,000 lines of a file, with a total size of at most 3 MiB. linesBefore is the number of lines that precede
-// them in the file. Import is idempotent for events that have a timestamp. Other events get the time of the call.
+// them in the file. Import is idempotent for events that have a timestamp. Events without one are stamped with the time of the call.
 func (a *Activity) Import(ctx context.Context, format string, lines []string, linesBefore int) (*Imported, error) {
 	req := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: timestamp(time.Now())}
 	return conn.Call(ctx, a.c, conn.ExpensiveReplaySafe, a.api.Import, req)
@@ -204,7 +205,7 @@ func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, 
 }
 
 // Export waits until all earlier events and erasures have reached the Parquet files, and lists the files that have events in a time
-// range. A zero time leaves that end of the range open.
+// range. If from or to is zero, the range is unbounded on that side.
 func (a *Activity) Export(ctx context.Context, from, to time.Time) ([]*File, error) {
 	req := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
 	resp, err := conn.LongCall(ctx, a.c, maxQueryTime, conn.ExpensiveReplaySafe, a.api.Export, req)

@@ -21,7 +21,8 @@ type Action struct {
 	At time.Time
 }
 
-// trackBatchSize is the number of actions per request. That many events of the maximum size fit into one import.
+// trackBatchSize is the number of actions per request. It is small enough that a batch of maximum-size events stays within the size
+// limit of Import.
 const trackBatchSize = 90
 
 // Track stores events and returns once they are durable. Its retries are idempotent. If an event is rejected, the others are still

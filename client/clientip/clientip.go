@@ -1,8 +1,8 @@
-// Package clientip finds the IP address of the client of an HTTP request, also behind proxies.
+// Package clientip determines the client IP address of an HTTP request, even behind proxies.
 //
 //	ip := clientip.XForwardedFor(netip.MustParsePrefix("10.0.0.0/8"))
 //	limited := httplimit.New(c.Limits(), httplimit.ByNetwork(ip)).Wrap(handler)
-//	guard.IP = ip // of package httpsession
+//	guard.IP = ip // guard is from package httpsession
 package clientip
 
 import (
@@ -23,8 +23,9 @@ func Connection(r *http.Request) string {
 }
 
 // XForwardedFor returns a function that reads the client's address from the X-Forwarded-For header. proxies are the
-// networks of your trusted proxies. The address is the last one in the header that is not in these networks, because clients
-// can send a header of their own, to which proxies append. The header is ignored unless the connection comes from a proxy.
+// networks of your trusted proxies. The address is the last one in the header that is not in these networks. Earlier addresses are
+// untrusted, because a client can send its own header and proxies only append to it. The header is ignored unless the connection
+// comes from a proxy.
 //
 // If a proxy appended something other than an address, the function returns the address of that proxy.
 func XForwardedFor(proxies ...netip.Prefix) func(*http.Request) string {
@@ -32,7 +33,7 @@ func XForwardedFor(proxies ...netip.Prefix) func(*http.Request) string {
 }
 
 // Forwarded is like XForwardedFor, but reads the Forwarded header (RFC 7239). Use the header that your proxies write:
-// many pass on the other one unchanged, and clients could then choose their address.
+// many proxies forward the other header unchanged, so reading it would let clients spoof their address.
 func Forwarded(proxies ...netip.Prefix) func(*http.Request) string {
 	return forwarded.RFC7239(proxies...)
 }
@@ -51,6 +52,6 @@ func Network(ip string, bits int) string {
 	return a.String()
 }
 
-// Parse returns the IP address in the formats that servers and proxies use: with a port, in brackets, or with a zone. An
+// Parse parses an IP address in any of the formats that servers and proxies use: with a port, in brackets, or with a zone. An
 // IPv4-mapped IPv6 address becomes the IPv4 address.
 func Parse(text string) (netip.Addr, bool) { return forwarded.Parse(text) }

@@ -11,7 +11,7 @@ import (
 func Example() {
 	ipOf := clientip.XForwardedFor(netip.MustParsePrefix("10.0.0.0/8"))
 
-	// The client has made up the first address, and a trusted proxy has added the second.
+	// The client has spoofed the first address, and a trusted proxy has added the second.
 	r := &http.Request{RemoteAddr: "10.0.0.1:4711", Header: http.Header{"X-Forwarded-For": {"192.0.2.1, 203.0.113.7"}}}
 	fmt.Println(ipOf(r))
 	// Output: 203.0.113.7

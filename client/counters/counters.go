@@ -1,7 +1,7 @@
 // Package counters provides atomic signed 64-bit counters. To use it, call client.Client.Counters.
 //
 // A counter that does not exist has the value 0. A key has 1 to 512 bytes of UTF-8 without control characters. Every
-// change takes effect exactly once, although the SDK retries it.
+// change takes effect exactly once, even if the SDK retries it.
 package counters
 
 import (

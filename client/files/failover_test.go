@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 )
 
-// Sentinel delays that stand for an immediate response.
+// Sentinel values for clientWithDelays: instead of waiting, the server responds immediately with an error status.
 const (
 	respond503 = -1 // 503
 	respond412 = -2 // 412, without headers

@@ -116,7 +116,8 @@ func (f *Files) Update(ctx context.Context, u *Update) (*File, error) {
 	return conn.Call(ctx, f.c, conn.Deduplicated, f.api.UpdateFile, u)
 }
 
-// Delete deletes a file with its shares and derived files. Before its RetainUntil, the error is an ErrConflict.
+// Delete deletes a file with its share URLs and derived files. If the file's RetainUntil time has not passed, the error is an
+// ErrConflict.
 func (f *Files) Delete(ctx context.Context, id string) error {
 	_, err := conn.Call(ctx, f.c, conn.Deduplicated, f.api.DeleteFile, &pb.FileRequest{FileId: id})
 	return err
@@ -129,7 +130,7 @@ func (f *Files) Share(ctx context.Context, id string, lifetime time.Duration, do
 	return conn.Call(ctx, f.c, conn.Deduplicated, f.api.CreateShare, req)
 }
 
-// Unshare revokes a share. No download begins after it has returned.
+// Unshare revokes a share URL. Once Unshare returns, no new download can start from that URL.
 func (f *Files) Unshare(ctx context.Context, id, share string) error {
 	_, err := conn.Call(ctx, f.c, conn.ReplaySafe, f.api.DeleteShare, &pb.FileShareRequest{FileId: id, ShareId: share})
 	return err

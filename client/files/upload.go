@@ -163,7 +163,7 @@ func (u *upload) send(ctx context.Context, offsetKnown bool) error {
 func (u *upload) exchange(ctx context.Context, method string, header http.Header, body io.Reader, size int64) error {
 	resp, err := u.transfer.Send(ctx, method, u.path, header, body, size)
 	switch statusErr, _ := errors.AsType[*conn.StatusError](err); {
-	case statusErr != nil && statusErr.Status == http.StatusConflict: // a part of an earlier attempt has arrived late
+	case statusErr != nil && statusErr.Status == http.StatusConflict: // delayed data from an earlier attempt has advanced the offset
 		return fmt.Errorf("%w: %s", conn.ErrUnavailable, statusErr.Detail)
 	case statusErr != nil && statusErr.Status == http.StatusGone:
 		return fmt.Errorf("%w: the file was rejected; its description has the reason", conn.ErrInvalid)
@@ -184,7 +184,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	return nil
 }
 
-// bodyReader is a request body that records errors from reading the content. Unlike network errors, these are not retried.
+// bodyReader is a request body that records errors from reading the content. Unlike network errors, read errors are not retried.
 type bodyReader struct {
 	*io.SectionReader
 	sent, end int64 // current offset in the content, and its total size
@@ -204,8 +204,8 @@ func (s *bodyReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// PutDerived stores size bytes of content as a derived file, such as a thumbnail. An existing derived file with that name is kept.
-// It requires the admin role.
+// PutDerived stores size bytes of content as a derived file, such as a thumbnail. If a derived file with that name exists, it is not
+// overwritten. PutDerived requires the admin role.
 func (f *Files) PutDerived(ctx context.Context, id, name string, content io.ReaderAt, size int64) error {
 	transfer := f.c.NewTransfer()
 	for {

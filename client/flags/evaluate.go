@@ -28,22 +28,22 @@ type Details[T any] struct {
 	ErrorDetails string
 	// Metadata is shared, and must not be changed.
 	Metadata map[string]any
-	// Revision identifies the rules that were used.
+	// Revision is the revision of the flag set that was evaluated.
 	Revision uint32
 }
 
 // Values of Details.ErrorCode, as in OpenFeature.
 const (
-	CodeNotReady       = "PROVIDER_NOT_READY" // there are no rules yet
+	CodeNotReady       = "PROVIDER_NOT_READY" // no flag definitions have been loaded yet
 	CodeTypeMismatch   = "TYPE_MISMATCH"
 	CodeNotFound       = eval.CodeFlagNotFound
 	CodeInvalidContext = eval.CodeInvalidContext
 	CodeParseError     = eval.CodeParseError // a rule failed, for example on an operand of the wrong type
-	CodeGeneral        = eval.CodeGeneral    // for example, the targeting named no variant
+	CodeGeneral        = eval.CodeGeneral    // for example, the targeting rule returned no valid variant
 )
 
 // Bool returns the value of a boolean flag. It returns fallback if the flag is disabled, does not exist, has another
-// type or cannot be evaluated. Evaluation is local; ctx only limits the wait for the first rules (see StartWait).
+// type or cannot be evaluated. Evaluation is local; ctx only limits the wait for the initial flag definitions (see StartWait).
 func (f *Flags) Bool(ctx context.Context, key string, fallback bool, evalCtx Context) bool {
 	return evaluate(ctx, f, key, fallback, evalCtx, as[bool]).Value
 }
@@ -94,7 +94,7 @@ func ObjectDetails[T any](ctx context.Context, f *Flags, key string, fallback T,
 	return evaluate(ctx, f, key, fallback, evalCtx, decode[T])
 }
 
-// Explain evaluates a flag, and also returns the steps that led to the result.
+// Explain evaluates a flag, and also returns a human-readable trace of how the result was reached.
 func (f *Flags) Explain(ctx context.Context, key string, evalCtx Context) (Details[json.RawMessage], []string) {
 	r := f.current(ctx)
 	result, steps := r.set.Explain(key, evalCtx, r.now())

@@ -16,15 +16,15 @@ type (
 	ExperimentResults      = pb.ExperimentResults
 )
 
-// Expose records that a unit, such as a user, saw a variant of a flag, and reports whether the exposure was counted. Only a
-// unit's first exposure counts, so the call is idempotent. Unlike an evaluation, Expose calls the cluster. It returns
-// ErrNotFound if the flag has no experiment. In a test double, it does nothing.
+// Expose records that a unit, such as a user, saw a variant of a flag, and reports whether the exposure was counted. Only a unit's
+// first exposure is counted, so the call is idempotent. Unlike an evaluation, Expose calls the cluster. It returns ErrNotFound if the
+// flag has no experiment. In a test double, it does nothing.
 func (f *Flags) Expose(ctx context.Context, key, unit, variant string) (counted bool, err error) {
 	return f.record(ctx, opExpose, &pb.ExposeRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Variant: variant})
 }
 
-// Convert is like Expose, but records that a unit reached a goal. A conversion counts once per unit and metric, for the first
-// variant that the unit saw. It does not count before the unit's exposure.
+// Convert is like Expose, but records that a unit reached a goal. A conversion is counted once per unit and metric, and is attributed
+// to the first variant that the unit saw. It is ignored if the unit has not been exposed yet.
 func (f *Flags) Convert(ctx context.Context, key, unit, metric string) (counted bool, err error) {
 	return f.record(ctx, opConvert, &pb.ConvertRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Metric: metric})
 }
@@ -43,7 +43,7 @@ func (f *Flags) StartExperiment(ctx context.Context, req *StartExperimentRequest
 	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, withScope(f, req))
 }
 
-// StopExperiment stops counting and keeps the results.
+// StopExperiment stops counting exposures and conversions, and keeps the results.
 func (f *Flags) StopExperiment(ctx context.Context, key string) (*Experiment, error) {
 	return conn.Call(ctx, f.c, conn.Idempotent, pb.NewExperimentsClient(f.c).StopExperiment, withScope(f, &pb.ExperimentRequest{Key: key}))
 }

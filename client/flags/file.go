@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// loadFallbackRules unblocks the evaluations that wait for the first rules. If no rules have arrived, it loads them from the CacheFile or
-// else from the File, if either option is set. cause is reported in Status.Err.
+// loadFallbackRules unblocks the evaluations that wait for the initial flag definitions. If none have arrived, it loads them from the
+// CacheFile or else from the File, if either option is set. cause is reported in Status.Err.
 func (f *Flags) loadFallbackRules(o Option, cause error) {
 	f.publishMu.Lock()
 	defer f.publishMu.Unlock()
@@ -53,7 +53,7 @@ func namesOf(items []*eval.Item) []eval.Name {
 
 func (f *Flags) setName() string { return f.project + "/" + cmp.Or(f.env, "default") }
 
-// readDocument loads a set from a file. It fails if the file is the cache file of a set with a different name.
+// readDocument loads the flag set with the given name from a file. It fails if the file is the cache of a different flag set.
 func readDocument(path, name string) (*eval.Set, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {

@@ -3,9 +3,9 @@
 //	f := c.Flags("shop", flags.Env("production"))
 //	if f.Bool(ctx, "new-checkout", false, flags.Context{"targetingKey": userID}) { … }
 //
-// Flags are evaluated in the caller's process, without a network call. The first evaluation starts a watch, which fetches the
-// rules and keeps them current until the client is closed. If a node fails, the watch resumes on another one. While the
-// cluster is unreachable, the last rules stay in use; File and CacheFile provide rules for a process that starts at such a time.
+// Flags are evaluated in the caller's process, without a network call. The first evaluation starts a watch, which fetches the rules
+// (the flag definitions) and keeps them current until the client is closed. If a node fails, the watch resumes on another one. While
+// the cluster is unreachable, the last rules stay in use; File and CacheFile provide rules for a process that starts during an outage.
 //
 // Updates are atomic, and the revision in use never decreases. A write returns before other processes have received it. For
 // read-your-writes consistency, pass the revision of the write to Flags.WaitFor.
@@ -36,11 +36,11 @@ type Option struct {
 // Env chooses the environment. The default is "default".
 func Env(name string) Option { return Option{env: name} }
 
-// File names a JSON file in flagd's format. Its rules are used if the cluster cannot be reached at the start, see
+// File sets the path of a JSON file in flagd's format. Its rules are used if the cluster is unreachable at startup; see
 // client.Config.AllowOffline. The file is never written.
 func File(path string) Option { return Option{file: path} }
 
-// CacheFile names a file in which the client keeps the current rules, including kill switches. If it exists at the next start,
+// CacheFile sets the path of a file in which the client keeps the current rules, including kill switches. If it exists at the next start,
 // it takes precedence over File. Each flag set needs its own file. Missing directories are created.
 func CacheFile(path string) Option { return Option{cacheFile: path} }
 
@@ -89,7 +89,8 @@ func (s *Sets) Get(project string, options ...Option) *Flags {
 // Flags is a flag set: the flags and segments of one environment of a project. It is safe for concurrent use.
 type Flags struct {
 	// The watch (watch.go) receives updates and publishes each as a new immutable rules value (rules.go), so evaluations
-	// read the rules with one atomic load. The background goroutines belong to c. Lock order: publishMu, then mu.
+	// read the rules with one atomic load. The connection c owns the background goroutines and stops them when it is closed. Lock
+	// order: publishMu, then mu.
 
 	c            *conn.Conn      // nil in a test double; see Detached
 	closed       <-chan struct{} // closed when the client is closed
@@ -100,8 +101,8 @@ type Flags struct {
 	startOnce      sync.Once
 	overdueWaiters atomic.Int32 // number of WaitFor calls that have waited for longer than failoverDelay
 
-	// standby is the newest snapshot from a node that knows no leader. It may be stale and miss a kill switch, so it is applied
-	// only at startup, and only if no other node provides rules.
+	// standby is the newest snapshot from an isolated node (one that knows no leader). It may be stale and lack a recent kill switch
+	// change, so it is applied only at startup, and only if no other node provides rules.
 	standby atomic.Pointer[pb.Update]
 
 	publishMu sync.Mutex // held while the rules are replaced and observers are called
@@ -195,7 +196,7 @@ type Status struct {
 	Err error
 }
 
-// Status returns the status of the rules. At the start, it waits for them as an evaluation does.
+// Status returns the status of the rules. At startup, it blocks until the first rules arrive, as an evaluation does.
 func (f *Flags) Status(ctx context.Context) Status { return f.current(ctx).Status }
 
 // Revision returns the revision of the rules in use, or 0 if none have arrived. It never decreases, unless the cluster
@@ -213,7 +214,7 @@ const failoverDelay = time.Second
 // is an ErrUnavailable.
 func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
 	f.start()
-	timedOut := time.After(failoverDelay)
+	failoverTimer := time.After(failoverDelay)
 	for {
 		next := f.changeSignal()
 		r := f.latest()
@@ -226,7 +227,7 @@ func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
 
 		select {
 		case <-next:
-		case <-timedOut:
+		case <-failoverTimer:
 			// This node may be lagging. While overdueWaiters is positive, the watch switches nodes at the next heartbeat.
 			f.overdueWaiters.Add(1)
 			defer f.overdueWaiters.Add(-1)
@@ -243,12 +244,12 @@ type Update struct {
 	Status
 	// Previous is the status before the update. An update may contain several revisions.
 	Previous Status
-	// Flags lists, sorted, the keys of the flags that were written or deleted, or that depend on a changed item.
+	// Flags lists, sorted, the keys of the flags that were written or deleted, or that depend on a changed flag, segment or setting.
 	Flags []string
 }
 
 // OnUpdate calls observe after each update, in order, until stop is called. Evaluations within observe see exactly that
-// update. The watch waits for observe, which must therefore return quickly and must not call WaitFor.
+// update. observe blocks the watch, so it must return quickly and must not call WaitFor.
 func (f *Flags) OnUpdate(observe func(Update)) (stop func()) {
 	f.mu.Lock()
 	f.observers = append(slices.Clip(f.observers), &observe)

@@ -53,7 +53,7 @@ func (f *Flags) Delete(ctx context.Context, req *DeleteRequest) (*WriteResponse,
 	return conn.Call(ctx, f.c, conn.Deduplicated, f.api().Delete, withScope(f, req))
 }
 
-// Kill is the kill switch: it makes a flag serve its off variant to all clients. With req.Lift, it lifts the kill.
+// Kill is the kill switch: it makes a flag serve its off variant to all clients. If req.Lift is set, it turns the kill switch off again.
 func (f *Flags) Kill(ctx context.Context, req *KillRequest) (*Item, error) {
 	return conn.Call(ctx, f.c, conn.Deduplicated, f.api().Kill, withScope(f, req))
 }
@@ -103,7 +103,7 @@ func (f *Flags) SetSplit(ctx context.Context, req *SetSplitRequest) (*ListSetsRe
 	return conn.Call(ctx, f.c, conn.Deduplicated, f.api().SetSplit, withScope(f, req))
 }
 
-// PutSegment creates or replaces a segment.
+// PutSegment creates or replaces a segment: a named audience that targeting rules can refer to.
 func (f *Flags) PutSegment(ctx context.Context, req *PutRequest) (*Item, error) {
 	return conn.Call(ctx, f.c, conn.Deduplicated, f.api().PutSegment, withScope(f, req))
 }
@@ -118,7 +118,7 @@ func (f *Flags) RevertSegment(ctx context.Context, req *RevertRequest) (*Item, e
 	return conn.Call(ctx, f.c, conn.Deduplicated, f.api().RevertSegment, withScope(f, req))
 }
 
-// Copies reports which revision of the set each node has, and has sent to its watchers.
+// Copies reports for each node which revision of the flag set it has, and which revision it has sent to its watchers.
 func (f *Flags) Copies(ctx context.Context) (*Copies, error) {
 	return conn.Call(ctx, f.c, conn.CheapRead, f.api().ListCopies, withScope(f, &pb.ListCopiesRequest{}))
 }

@@ -24,14 +24,15 @@ type rules struct {
 
 	shardTime    time.Time // shard time in the last update
 	receivedAt   time.Time // local time at which that update arrived
-	minShardTime time.Time // lower bound for now: evaluations may have seen this time before that update
+	minShardTime time.Time // lower bound for now(): the latest time that evaluations may have seen before that update
 }
 
 // maxMessageDelay is the largest step back in shard time that is attributed to a delayed message. A larger step means that a node's
 // clock was ahead, so the client accepts it as a correction.
 const maxMessageDelay = time.Minute
 
-// now estimates the current shard time. A delayed message does not move it backwards, which could undo a step of a rollout.
+// now estimates the current shard time. A delayed message never moves the estimate backwards, because that could undo a stage of a
+// scheduled rollout.
 func (r *rules) now() time.Time {
 	if !r.fromCluster {
 		return time.Now()
@@ -118,7 +119,8 @@ func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 
 		item, err := eval.Parse(name, []byte(m.Definition))
 		if err != nil {
-			// A definition that only a newer SDK can parse must block neither the other changes nor a kill of its own flag.
+			// The definition may need a newer SDK. Keep the previous one, so that this flag's kill switch and all other changes still
+			// apply.
 			slog.Warn("holdfast: cannot read a flag definition, keeping the previous one; upgrade the SDK", "revision", m.Revision)
 			if old == nil {
 				continue
@@ -170,7 +172,7 @@ func (f *Flags) publish(r *rules, changed []eval.Name) {
 	}
 }
 
-// affectedFlags returns the keys of the flags that have changed, or that depend on an item that has.
+// affectedFlags returns the keys of the flags that have changed, or that depend on a changed flag, segment or setting.
 func affectedFlags(set *eval.Set, changed []eval.Name) (keys []string) {
 	seen := make(map[eval.Name]bool)
 	for i := 0; i < len(changed); i++ {

@@ -16,7 +16,7 @@ type (
 	StaleFlag = pb.StaleFlag
 )
 
-// The numbers of the operations in frames, as in package fsm/types/flags/usage.
+// Operation codes in request frames. They must match package fsm/types/flags/usage.
 var (
 	opReport  = conn.Op{Type: 7, Number: 1}
 	opExpose  = conn.Op{Type: 7, Number: 2}
@@ -47,7 +47,7 @@ func (s *Sets) Close(ctx context.Context) {
 	reports.Wait()
 }
 
-// reportUsage sends the evaluation counts, at most once: counts whose report has an unknown outcome are dropped.
+// reportUsage sends the evaluation counts, at most once: if the outcome of a report is unknown, its counts are dropped instead of resent.
 func (f *Flags) reportUsage(ctx context.Context) {
 	f.usage.Flush(func(req *pb.UsageReport) (keep bool) {
 		_, err := conn.Do[pb.Acknowledged](ctx, f.c, opReport, req)

@@ -33,7 +33,7 @@ var (
 	errNodeLagging = errors.New("the node does not have the awaited revision")
 )
 
-// watch keeps the rules current until ctx is canceled. It stays with one node until that fails, and then tries the next.
+// watch keeps the rules current until ctx is canceled. It streams from one node until the stream fails, and then tries the next node.
 func (f *Flags) watch(ctx context.Context, o Option) {
 	for delay := minRetryDelay; ; delay = min(2*delay, maxRetryDelay) {
 		err := errNodeTimeout
@@ -69,8 +69,8 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 	}
 }
 
-// watchNode applies the updates from one node until the stream fails or another node should be tried. It returns the reason,
-// and whether the node delivered any update while it knew a leader.
+// watchNode applies the updates from one node until the stream fails or another node should be tried. The error says why it stopped.
+// healthy reports whether the node delivered at least one update while it was not isolated.
 func (f *Flags) watchNode(ctx context.Context, node grpc.ClientConnInterface) (healthy bool, _ error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -110,7 +110,8 @@ func (f *Flags) watchNode(ctx context.Context, node grpc.ClientConnInterface) (h
 
 		partial = nil
 
-		// Do not start with the rules of a node that knows no leader before the other nodes have been tried.
+		// An isolated node (one that knows no leader) may have stale rules. At startup, keep them as a fallback and try the other
+		// nodes first.
 		if u.Isolated && f.rules.Load() == nil {
 			if u.Revision >= f.standby.Load().GetRevision() {
 				f.standby.Store(u)
@@ -127,7 +128,7 @@ func (f *Flags) watchNode(ctx context.Context, node grpc.ClientConnInterface) (h
 
 		healthy = true
 
-		// If the node has nothing new while WaitFor is overdue, another node may have the revision.
+		// A WaitFor call is overdue and this node has nothing new, so switch to another node, which may have the awaited revision.
 		isHeartbeat := !u.Snapshot && u.FromRevision == u.Revision
 		if isHeartbeat && f.overdueWaiters.Load() > 0 {
 			return healthy, errNodeLagging

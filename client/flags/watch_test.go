@@ -165,7 +165,7 @@ func TestKillAppliesToUnparsableDefinition(t *testing.T) {
 func TestWatchesAreSharedPerClientAndSpreadAcrossNodes(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		used := make(map[string]bool)
-		for range 60 { // the chance to miss a node is below 1e-10
+		for range 60 { // the probability that a node is never chosen is below 1e-10
 			cl := fakeclient.Dial(c.Cluster, 0)
 			equal(t, cl.Flags("shop"), cl.Flags("shop", flags.Env("default")))
 			cl.Flags("shop").Revision()
@@ -196,7 +196,7 @@ func TestEvaluationBlocksOnlyDuringStartWait(t *testing.T) {
 	})
 }
 
-// A rollout that grew past its end was reported in thomaspoignant/go-feature-flag#4630.
+// A rollout must keep advancing during an outage, and stop at its final percentage (see thomaspoignant/go-feature-flag#4630).
 func TestRolloutFollowsShardTimeDuringOutage(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		f, w := c.startWatch()

@@ -12,7 +12,7 @@ func Example() {
 		cluster.StopNode(0)
 
 		if _, err := cluster.Client().Counters().Add(t.Context(), "visits", 1); err != nil {
-			t.Errorf("two of three nodes cannot count: %v", err)
+			t.Errorf("Add failed with two of three nodes running: %v", err)
 		}
 	}
 }

@@ -33,28 +33,28 @@ type packageTB struct {
 	failed   atomic.Bool
 }
 
-func (w *packageTB) Helper() {}
+func (tb *packageTB) Helper() {}
 
-func (w *packageTB) Cleanup(f func()) { w.cleanups = append(w.cleanups, f) }
+func (tb *packageTB) Cleanup(f func()) { tb.cleanups = append(tb.cleanups, f) }
 
-func (w *packageTB) TempDir() string {
+func (tb *packageTB) TempDir() string {
 	dir, err := os.MkdirTemp("", "holdfast")
 	if err != nil {
-		w.Fatalf("%v", err)
+		tb.Fatalf("%v", err)
 	}
-	w.Cleanup(func() { _ = os.RemoveAll(dir) })
+	tb.Cleanup(func() { _ = os.RemoveAll(dir) })
 	return dir
 }
 
-func (w *packageTB) Errorf(format string, args ...any) {
-	w.failed.Store(true)
+func (tb *packageTB) Errorf(format string, args ...any) {
+	tb.failed.Store(true)
 	fmt.Fprintf(os.Stderr, format+"\n", args...)
 }
 
-func (w *packageTB) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
+func (tb *packageTB) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 
-func (w *packageTB) runCleanups() {
-	for _, f := range slices.Backward(w.cleanups) {
+func (tb *packageTB) runCleanups() {
+	for _, f := range slices.Backward(tb.cleanups) {
 		f()
 	}
 }

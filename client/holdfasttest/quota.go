@@ -9,7 +9,7 @@ import (
 
 // Quota creates a policy with the given name and scope that allows n tokens per calendar year, so no tokens are refilled
 // while a test runs. clientID is the client that the policy applies to, or "*" for all clients. The returned function
-// deletes the policy. Errors end the test.
+// deletes the policy. Any error fails the test immediately.
 func (c *Cluster) Quota(policy, scope, clientID string, n uint32) (remove func()) {
 	ctx := context.Background()
 	must := func(err error) {

@@ -93,7 +93,7 @@ func ExampleLimits_Reserve() {
 	// left after the work: 750
 }
 
-// Refund returns the tokens if the work was not done.
+// Refund gives the reserved tokens back if the work was not done.
 func ExampleReservation_Refund() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
@@ -117,7 +117,7 @@ func ExampleReservation_Refund() {
 	// Prints: left: 1000
 }
 
-// A concurrency limit has slots. Release the slot when the work is done.
+// Each allowed request occupies one slot of a concurrency limit. Release the slot when the work is done.
 func ExampleLimits_Release() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
@@ -134,21 +134,21 @@ func ExampleLimits_Release() {
 	}
 	defer policies.DeletePolicy(ctx, &pb.DeletePolicyRequest{PolicyId: p.PolicyId})
 
-	q := limits.Request{Client: "frank", Policies: []string{"one-job"}}
-	first, err := c.Limits().Check(ctx, q)
+	req := limits.Request{Client: "frank", Policies: []string{"one-job"}}
+	first, err := c.Limits().Check(ctx, req)
 	if err != nil {
 		log.Fatal(err)
 	}
-	second, err := c.Limits().Check(ctx, q)
+	second, err := c.Limits().Check(ctx, req)
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Println(first.Allowed, second.Allowed)
 
-	if err := c.Limits().Release(ctx, q, first.ReleaseToken); err != nil {
+	if err := c.Limits().Release(ctx, req, first.ReleaseToken); err != nil {
 		log.Fatal(err)
 	}
-	third, err := c.Limits().Check(ctx, q)
+	third, err := c.Limits().Check(ctx, req)
 	if err != nil {
 		log.Fatal(err)
 	}

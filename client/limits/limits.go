@@ -38,13 +38,13 @@ func New(c *conn.Conn) *Limits {
 	return l
 }
 
-// Close returns unused leased tokens to the cluster. client.Client.Close calls it.
+// Close gives unused leased tokens back to the cluster. client.Client.Close calls it.
 func (l *Limits) Close(ctx context.Context) { l.leases.Close(ctx) }
 
 // Request describes a request to check. The policies in the cluster decide which limits apply to it.
 type Request struct {
-	// At least one of these fields is required. A value that is longer than 512 bytes or not valid UTF-8 is replaced by
-	// a prefix and a hash, so that it cannot be used to bypass a limit.
+	// At least one of these fields is required. A value that is longer than 512 bytes or not valid UTF-8 is not rejected, which could
+	// let a client bypass a limit. It is replaced by its prefix and a hash instead.
 	Client, APIKey, Resource, IP, Region string
 	// Weight is the number of tokens to take. 0 means 1. To check without taking tokens, use Peek.
 	Weight uint32
@@ -238,8 +238,7 @@ func (req *Request) singlePolicy() (string, error) {
 	return "", fmt.Errorf("%w: at most one policy is allowed here", conn.ErrInvalid)
 }
 
-// Status returns the state of the limits that apply to the request. If the request names a policy, only that policy
-// applies.
+// Status returns the state of the limits that apply to the request. If req.Policies contains a policy, only that policy applies.
 func (l *Limits) Status(ctx context.Context, req Request) ([]State, error) {
 	if err := req.normalize(); err != nil {
 		return nil, err
@@ -258,8 +257,8 @@ func (l *Limits) Status(ctx context.Context, req Request) ([]State, error) {
 	return statesFromProto(resp.Policies), nil
 }
 
-// Reset restores the full quota of the limits that apply to the request, or of the policy that it names. A request with
-// only a Client resets all counters of that client. Reset returns the number of limits that were reset.
+// Reset restores the full quota of the limits that apply to the request, or only of the policy in req.Policies. A request that sets
+// only Client resets all limits of that client. Reset returns the number of limits that were reset.
 func (l *Limits) Reset(ctx context.Context, req Request) (int, error) {
 	if err := req.normalize(); err != nil {
 		return 0, err
@@ -279,7 +278,7 @@ func (l *Limits) Reset(ctx context.Context, req Request) (int, error) {
 }
 
 // Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies:
-// tokens beyond the limit become debt, which reduces the quota of later checks. A negative number returns tokens.
+// tokens beyond the limit become debt, which reduces the quota of later checks. A negative number refunds tokens.
 // req.Weight is ignored. Record returns the state of the limits that apply. Retries never charge twice.
 func (l *Limits) Record(ctx context.Context, req Request, tokens int32) ([]State, error) {
 	if err := req.normalize(); err != nil {
@@ -323,7 +322,7 @@ func (l *Limits) Reserve(ctx context.Context, req Request, ttl time.Duration) (*
 	return &Reservation{Decision: decisionFromProto(resp.Check), ID: resp.ReservationId, ExpiresAt: timeOf(resp.ExpiresAt), l: l, key: req.routingKey()}, nil
 }
 
-// Commit replaces the estimate by the actual cost. It returns unused tokens to the limit. If the cost was higher than the
+// Commit replaces the estimate by the actual cost. Unused tokens are refunded. If the cost was higher than the
 // estimate, the limit goes into debt.
 func (r *Reservation) Commit(ctx context.Context, actual uint32) error {
 	if r.holdsNothing() {
@@ -333,7 +332,7 @@ func (r *Reservation) Commit(ctx context.Context, actual uint32) error {
 	return r.l.call(ctx, r.key, methodCommit, &pb.CommitRequest{ReservationId: r.ID, Actual: &actual}, &resp)
 }
 
-// Refund returns all tokens of the reservation.
+// Refund gives all reserved tokens back to the limits.
 func (r *Reservation) Refund(ctx context.Context) error {
 	if r.holdsNothing() {
 		return nil
@@ -342,7 +341,7 @@ func (r *Reservation) Refund(ctx context.Context) error {
 	return r.l.call(ctx, r.key, methodRefund, &pb.RefundRequest{ReservationId: r.ID}, &resp)
 }
 
-// holdsNothing reports whether there is nothing to settle, because no limit applied.
+// holdsNothing reports whether there is nothing to commit or refund, because no limit applied.
 func (r *Reservation) holdsNothing() bool { return r.Allowed && r.ID == "" }
 
 // Release frees the slots of concurrency limits that a check has taken. req is the request of that check, and token its
@@ -420,7 +419,7 @@ var fallbackModes = map[pb.OnUnavailable]lease.Mode{
 	pb.OnUnavailable_ON_UNAVAILABLE_LOCAL: lease.Local,
 }
 
-// requestLease requests a lease, and returns unused tokens of earlier leases with the same call.
+// requestLease requests a lease of tokens. The same call gives the unused tokens of earlier leases back to the cluster.
 func (l *Limits) requestLease(ctx context.Context, k leaseKey, req lease.Request) (lease.Grant, error) {
 	check := Request{Client: k.client, APIKey: k.apiKey, Resource: k.resource, IP: k.ip, Region: k.region}
 	m := &pb.LeaseRequest{Check: check.toProto(), Want: req.Want, TtlMs: uint32(req.TTL.Milliseconds())}

@@ -30,7 +30,8 @@ type TopPage struct {
 	NextPageToken string
 	// TotalDenied and TotalShadowDenied count all denials by the selected policies, regardless of ClientPrefix.
 	TotalDenied, TotalShadowDenied uint64
-	// MaxError bounds how far any client's count, listed or not, may be too low. 0 means that the counts are exact.
+	// MaxError is the most by which any client's denials may be undercounted, including clients that are not listed. 0 means that the
+	// counts are exact.
 	MaxError uint64
 	// Since is the start of the first minute that is included.
 	Since time.Time
@@ -40,7 +41,7 @@ type TopPage struct {
 
 // LimitedClient counts how often one policy denied one client.
 type LimitedClient struct {
-	// Client contains the request values that the policy counts by, separated by spaces. An API key is replaced by its hash.
+	// Client contains the request values by which the policy groups requests, separated by spaces. An API key is replaced by its hash.
 	Client string
 	// Policy is the name of the policy.
 	Policy string

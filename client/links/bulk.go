@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// The requests and responses for many links. links.proto describes their fields.
+// The requests and responses of bulk operations and searches. links.proto describes their fields.
 type (
 	CreateBatchRequest  = pb.CreateBatchRequest
 	CreateBatchResponse = pb.CreateBatchResponse
@@ -35,7 +35,7 @@ func (l *Links) CheckBatch(ctx context.Context, req *CreateBatchRequest) (*Creat
 	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().CheckBatch, req)
 }
 
-// Summarize returns the most visited links among those that Search yields, and click totals by tag and domain. req may be
+// Summarize summarizes the links that match req: it returns the most visited ones, and click totals by tag and domain. req may be
 // nil. req.PageSize is the number of most visited links to return: at most 100, by default 10. The server reads every
 // matching link.
 func (l *Links) Summarize(ctx context.Context, req *SearchRequest) (*Summary, error) {
@@ -75,8 +75,8 @@ func (l *Links) Export(ctx context.Context, req *SearchRequest) iter.Seq2[*Creat
 	})
 }
 
-// EraseUser deletes all links of a user and their statistics. The count can be too low if a response was lost. It is
-// idempotent, so call it again after an error.
+// EraseUser deletes all links of a user and their statistics. The returned number of deleted links can be too low if a response was
+// lost. EraseUser is idempotent, so call it again after an error.
 func (l *Links) EraseUser(ctx context.Context, userID string) (deleted int, err error) {
 	for {
 		resp, err := conn.Call(ctx, l.c, conn.Idempotent, l.api().EraseUser, &pb.EraseUserRequest{UserId: userID})

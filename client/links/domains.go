@@ -56,7 +56,7 @@ func (d *Domains) List(ctx context.Context) iter.Seq2[*Domain, error] {
 	})
 }
 
-// Delete deletes a domain that has no links. The default domain only loses its name.
+// Delete deletes a domain that has no links. The default domain is never removed: deleting it only clears its name.
 func (d *Domains) Delete(ctx context.Context, name string) error {
 	_, err := conn.Call(ctx, d.c, conn.NotIdempotent, d.api.DeleteDomain, &pb.DomainName{Name: name})
 	return err

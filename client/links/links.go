@@ -49,14 +49,15 @@ func (l *Links) Create(ctx context.Context, req *CreateRequest) (*Link, error) {
 
 	link := new(Link)
 
-	// The node draws a code that belongs to the shard. A random slot spreads links evenly.
+	// The node generates a random short code that hashes to the receiving shard. Choosing the shard by a random hash slot spreads
+	// links evenly.
 	if err := l.c.ExecuteInto(ctx, l.c.ShardAt(uint16(rand.Uint32())), opCreate, req, link); err != nil {
 		return nil, err
 	}
 	return link, nil
 }
 
-// Resolve returns the link with a short code. An expired link remains readable for 30 days. If there is no such link, the
+// Resolve looks up a link by its short code. An expired link remains readable for 30 days. If there is no such link, the
 // error is an ErrNotFound.
 func (l *Links) Resolve(ctx context.Context, req *ResolveRequest) (*Link, error) {
 	return conn.Do[Link](ctx, l.c, opResolve, req)

@@ -1,4 +1,5 @@
-// Package metrics queries time series, and manages their rules, classes and receivers. To use it, call client.Client.Metrics.
+// Package metrics queries time series, and manages their recording and alerting rules, metric classes and alert receivers. To use it,
+// call client.Client.Metrics.
 //
 // Applications usually send their samples with Prometheus' remote write or with OpenTelemetry's exporter for OTLP over HTTP.
 package metrics
@@ -32,13 +33,13 @@ type (
 	Class = pb.MetricClass
 	// Retention holds the number of days that each resolution is kept.
 	Retention = pb.MetricRetention
-	// RuleFile is a rule file of Prometheus.
+	// RuleFile is a Prometheus rule file.
 	RuleFile = pb.MetricRuleFile
 	// RuleState is a rule with its alerts.
 	RuleState = pb.MetricRuleState
 	// Receiver is an Alertmanager or a webhook.
 	Receiver = pb.MetricReceiver
-	// Sizes holds the sizes of a metric's segments.
+	// Sizes holds the sizes of a metric's segments (the blobs that compaction produces).
 	Sizes = pb.FoldedMetric
 )
 
@@ -70,7 +71,7 @@ func (m *Metrics) Push(ctx context.Context, text string) (int, error) {
 	return m.PushAt(ctx, text, time.Now())
 }
 
-// PushAt is like Push, but gives lines without a timestamp the time at.
+// PushAt is like Push, but uses at as the timestamp of lines that have none.
 func (m *Metrics) PushAt(ctx context.Context, text string, at time.Time) (int, error) {
 	req := &pb.PushMetricsRequest{Database: m.database, Text: text, Time: timestamppb.New(at)}
 	resp, err := conn.Call(ctx, m.c, conn.ExpensiveReplaySafe, m.api.Push, req)
@@ -157,7 +158,7 @@ func (m *Metrics) Export(ctx context.Context, selector string, start, end time.T
 	}
 }
 
-// List yields the metrics whose names begin with a prefix, by name.
+// List yields the metrics whose names begin with prefix, sorted by name.
 func (m *Metrics) List(ctx context.Context, prefix string) iter.Seq2[*Summary, error] {
 	return conn.Pages("", func(token string) ([]*Summary, string, error) {
 		resp, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListMetrics, &pb.ListMetricsRequest{Database: m.database, Prefix: prefix, PageToken: token})
@@ -165,7 +166,7 @@ func (m *Metrics) List(ctx context.Context, prefix string) iter.Seq2[*Summary, e
 	})
 }
 
-// Delete deletes all samples that a metric has had so far.
+// Delete deletes all existing samples of a metric.
 func (m *Metrics) Delete(ctx context.Context, metric string) error {
 	_, err := conn.Call(ctx, m.c, conn.Deduplicated, m.api.DeleteMetric, &pb.MetricRequest{Database: m.database, Metric: metric})
 	return err
@@ -176,8 +177,8 @@ func (m *Metrics) Compact(ctx context.Context, metric string) (*Sizes, error) {
 	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ExpensiveReplaySafe, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
 }
 
-// SetQuota limits the bytes that the database stores; 0 means no limit. It creates the database if that does not exist. A full
-// database rejects samples with client.ErrExhausted.
+// SetQuota limits the bytes that the database stores; 0 means no limit. It creates the database if that does not exist. A database
+// that has reached its quota rejects samples with client.ErrExhausted.
 func (m *Metrics) SetQuota(ctx context.Context, bytes int64) error {
 	_, err := conn.Call(ctx, m.c, conn.Idempotent, m.api.PutDatabase, &pb.MetricDatabase{Database: m.database, QuotaBytes: &bytes})
 	return err
@@ -203,7 +204,7 @@ func (m *Metrics) PutClass(ctx context.Context, class *Class) (*Class, error) {
 	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutClass, req)
 }
 
-// Classes returns all classes, by name.
+// Classes returns all metric classes, sorted by name.
 func (m *Metrics) Classes(ctx context.Context) ([]*Class, error) {
 	resp, err := conn.Call(ctx, m.c, conn.CheapRead, m.api.ListClasses, m.databaseRequest())
 	return resp.GetClasses(), err
@@ -215,7 +216,7 @@ func (m *Metrics) DeleteClass(ctx context.Context, name string) error {
 	return err
 }
 
-// PutRules creates or replaces a rule file of Prometheus.
+// PutRules creates or replaces a Prometheus rule file.
 func (m *Metrics) PutRules(ctx context.Context, name, yaml string) (*RuleFile, error) {
 	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutRules, &RuleFile{Database: m.database, Name: name, Yaml: yaml})
 }

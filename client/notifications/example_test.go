@@ -18,7 +18,7 @@ func ExampleNotifications() {
 	defer c.Close()
 	notify := c.Notifications()
 
-	// Once, when the service is deployed.
+	// Create the template once, when the service is deployed.
 	_, err = notify.PutTemplate(ctx, &notifications.Template{
 		TemplateId: "shipped", Category: "orders", Channels: []string{notifications.InApp, notifications.Email},
 		Content: []*notifications.Content{{Language: "en", Title: "Order {{.order}} is on its way", Body: "It arrives on {{.day}}."}},
@@ -28,7 +28,7 @@ func ExampleNotifications() {
 		return
 	}
 
-	// With the key, Ann gets one message even if this code runs twice.
+	// With an idempotency key, Ann gets one message even if this code runs twice.
 	message := notifications.Message{Template: "shipped", Variables: map[string]any{"order": 1042, "day": "Monday"}, Key: "shipped-1042"}
 	job, err := notify.Send(ctx, message, "ann")
 	if err != nil {

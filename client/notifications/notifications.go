@@ -117,7 +117,7 @@ func callWithKey[Q, R any](ctx context.Context, c *conn.Conn, key string, method
 	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.ReplaySafe, method, req)
 }
 
-// Send starts a job for up to 100,000 users. Invalid ids are skipped and listed in Job.Rejected.
+// Send starts a job that sends a message to up to 100,000 users. Invalid ids are skipped and listed in Job.Rejected.
 func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*Job, error) {
 	variables, err := structOf(m.Variables)
 	if err != nil {
@@ -129,7 +129,7 @@ func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*
 		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
 	}
 
-	// A send to one user without a key goes directly to the user's shard in a frame. All other sends are gRPC calls.
+	// A send to one user without an idempotency key goes directly to the user's shard in a frame. All other sends are gRPC calls.
 	if len(users) != 1 || m.Key != "" {
 		return callWithKey(ctx, n.c, m.Key, n.api.Send, req)
 	}
@@ -141,8 +141,8 @@ func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*
 	return job, nil
 }
 
-// SendToAll starts a job for every user that the client has access to and who has a profile, a device or a preference other than
-// an opt-out.
+// SendToAll starts a job for every known user that the client has access to. A user is known if they have a profile, a device, or a
+// preference other than an opt-out.
 func (n *Notifications) SendToAll(ctx context.Context, m Message) (*BulkJob, error) {
 	return n.bulk(ctx, m, &pb.UserSegment{FilterType: "all_users"})
 }
@@ -188,7 +188,7 @@ func (n *Notifications) Status(ctx context.Context, job string) (*Status, error)
 	return conn.Call(ctx, n.c, conn.CheapRead, n.api.Status, &pb.NotificationJobRequest{JobId: job})
 }
 
-// Cancel cancels a job. Once it has returned, none of the job's deliveries starts.
+// Cancel cancels a job. Once Cancel returns, no further delivery of the job starts.
 func (n *Notifications) Cancel(ctx context.Context, job string) (*Status, error) {
 	return conn.Call(ctx, n.c, conn.ReplaySafe, n.api.CancelNotifications, &pb.NotificationJobRequest{JobId: job})
 }

@@ -19,7 +19,7 @@ func (n *Notifications) Profile(ctx context.Context, user string) (*Profile, err
 	return conn.Call(ctx, n.c, conn.CheapRead, n.api.GetProfile, &pb.RecipientRequest{UserId: user})
 }
 
-// PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
+// PutDevice registers a device for push messages. If its push token is registered to another user, that registration is removed.
 func (n *Notifications) PutDevice(ctx context.Context, d *Device) error {
 	return dropResponse(conn.Call(ctx, n.c, conn.Idempotent, n.api.PutDevice, d))
 }
@@ -29,8 +29,8 @@ func (n *Notifications) DeleteDevice(ctx context.Context, user, device string) e
 	return dropResponse(conn.Call(ctx, n.c, conn.Deduplicated, n.api.DeleteDevice, &pb.PushDeviceRequest{UserId: user, DeviceId: device}))
 }
 
-// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. Once it has returned, no
-// delivery that the new preferences forbid starts.
+// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. Every delivery that starts
+// after PutPreferences returns respects the new preferences.
 func (n *Notifications) PutPreferences(ctx context.Context, user string, preferences ...*Preference) error {
 	// The idempotency key keeps a delayed retry from undoing a later opt-out.
 	return dropResponse(conn.Call(ctx, n.c, conn.Deduplicated, n.api.PutPreferences, &pb.PutPreferencesRequest{UserId: user, Preferences: preferences}))

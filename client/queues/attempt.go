@@ -18,14 +18,14 @@ const (
 	// the failure can be reported and the backoff applies.
 	timeoutMargin        = 100 * time.Millisecond
 	minHeartbeatInterval = 50 * time.Millisecond
-	// A handler that keeps running after its context is done is logged after overdueTimeout, and counts as hung after hungTimeout.
+	// A handler that keeps running after its context is done is logged after overdueTimeout, and is considered hung after hungTimeout.
 	overdueTimeout, hungTimeout = 10 * time.Second, time.Minute
 )
 
 // attempt runs the handler of a task and keeps its lease alive. It returns nil if the task should be completed, a postponed error
 // if it should be released, and otherwise the failure.
 //
-// The lease and the timeout are measured on the monotonic clock from when the lease was requested. They therefore expire in the
+// The lease and the timeout are measured on the monotonic clock from the moment the lease was requested. They therefore expire in the
 // worker before they expire in the cluster, regardless of clock skew.
 func (r *run) attempt(t *Task, requestedAt time.Time) error {
 	ctx, cancel := context.WithCancelCause(r.handlerCtx)
@@ -42,7 +42,7 @@ func (r *run) attempt(t *Task, requestedAt time.Time) error {
 		return postponed(0)
 	}
 
-	// Run at most one handler per task. Otherwise the redeliveries of one hung task would fill all slots.
+	// Run at most one handler per task. Otherwise the redeliveries of one hung task would fill all concurrency slots.
 	overdue := new(atomic.Bool)
 	if earlierOverdue, busy := r.running.LoadOrStore(t.ID, overdue); busy {
 		if earlierOverdue.(*atomic.Bool).Load() {
@@ -110,7 +110,7 @@ func isExplicitOutcome(err error) bool {
 	return errors.As(err, new(*failure)) || errors.As(err, new(postponed))
 }
 
-// withTraceContext returns tasks with trace as the TraceContext of those that have none. It does not modify its argument.
+// withTraceContext returns tasks with every missing TraceContext set to trace. It does not modify its argument.
 func withTraceContext(tasks []NewTask, trace map[string]string) []NewTask {
 	if trace == nil {
 		return tasks
@@ -169,8 +169,8 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 	return nil
 }
 
-// report sends the outcome of an attempt to the cluster. It retries until the cluster responds, because leases are extended during
-// an outage.
+// report sends the outcome of an attempt to the cluster. It retries until the cluster responds: the cluster extends leases during an
+// outage, so a late report can still be accepted.
 func (r *run) report(t *Task, outcome error) {
 	for failures := 0; ; failures++ {
 		err := r.sendOutcome(t, outcome)
@@ -182,7 +182,7 @@ func (r *run) report(t *Task, outcome error) {
 		case errors.Is(err, ErrLeaseLost):
 			r.cfg.Logger.Warn("task was cancelled or its lease was lost", "queue", t.Queue, "type", t.Type, "task", t.ID)
 			if !released {
-				_, _ = r.q.Release(r.reportCtx, t, 0) // frees the group of a cancelled task before the lease expires
+				_, _ = r.q.Release(r.reportCtx, t, 0) // unblocks a cancelled task's FIFO group without waiting for lease expiry
 			}
 			return
 		case outcome == nil && (errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrPermission)):

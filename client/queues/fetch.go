@@ -21,7 +21,7 @@ const (
 // waits without holding slots.
 func (r *run) fetch(queue string, slots *queueSlots) {
 	req := LeaseRequest{Queue: queue, Types: r.types, Labels: r.cfg.Labels, WorkerID: r.cfg.ID, Duration: r.cfg.Lease}
-	emptyRounds, failures := 0, 0 // consecutive rounds without tasks, and with an error
+	emptyRounds, failures := 0, 0 // consecutive rounds that leased no task; consecutive rounds that failed
 	for {
 		var n int
 		var err error
@@ -78,7 +78,8 @@ func (r *run) lease(req LeaseRequest, slots *queueSlots) (int, error) {
 
 	requestedAt := time.Now()
 
-	// Stopping the worker does not cancel this call: the cluster may grant the leases anyway, and their expiry would use up attempts.
+	// Stopping the worker does not cancel this call: the cluster may grant the leases anyway, and each lease that expired unused
+	// would cost its task an attempt.
 	tasks, err := r.q.Lease(r.reportCtx, req)
 	if !holdTimer.Stop() {
 		<-slotsReleased

@@ -19,7 +19,7 @@ type LeaseRequest struct {
 	Queue string
 	// Types selects tasks by type. Empty means all.
 	Types []string
-	// Labels describe the worker. It gets only tasks whose NewTask.Requires they satisfy.
+	// Labels describe the worker. A task is leased only if these labels satisfy its NewTask.Requires.
 	Labels   map[string]string
 	WorkerID string
 	// Max is the maximum number of tasks, at most 1,000. The default is 1.
@@ -50,7 +50,8 @@ const (
 )
 
 // Wait blocks until Lease would find a task, or ctx ends. Another worker may take the task first. If the leader of the
-// queue's shard fails, the error is a client.ErrUnavailable. Beyond 200 concurrent calls, it is a client.ErrExhausted.
+// queue's shard fails, the error is a client.ErrUnavailable. With more than 200 concurrent Wait calls, the error is a
+// client.ErrExhausted.
 func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 	req := l.proto()
 	req.WaitSeconds = longPollTimeout.Seconds()
@@ -75,7 +76,7 @@ func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 	}
 }
 
-// Complete finishes a leased task, stores t.Result and enqueues t.FollowUps, all in one step. It is safe to call it again
+// Complete finishes a leased task, stores t.Result and enqueues t.FollowUps, all atomically. It is safe to call it again
 // after a client.ErrOutcomeUnknown. Like Fail, Extend and Release, it identifies the lease by t.ID and t.LeaseToken, and
 // returns ErrLeaseLost if the lease has ended.
 func (q *Queues) Complete(ctx context.Context, t *Task) (Outcome, error) {
@@ -90,8 +91,8 @@ func (q *Queues) Complete(ctx context.Context, t *Task) (Outcome, error) {
 	return q.changeTask(ctx, pb.FrameComplete, &pb.CompleteRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Result: t.Result, FollowUps: tasksToProto(t.FollowUps)})
 }
 
-// Fail uses up an attempt of a leased task. The task is retried after its backoff, or dead-lettered if no attempt is left. To
-// change that, wrap cause with Permanent or RetryAfter.
+// Fail reports that a leased task has failed, which uses up one attempt. The task is retried after its backoff, or dead-lettered if
+// no attempt is left. To change that, wrap cause with Permanent or RetryAfter.
 func (q *Queues) Fail(ctx context.Context, t *Task, cause error) (Outcome, error) {
 	text := fmt.Sprint(cause) // unlike cause.Error, this survives nil pointers
 	req := &pb.FailRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Error: strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "?")}
@@ -127,7 +128,7 @@ func (q *Queues) Release(ctx context.Context, t *Task, delay time.Duration) (Out
 // Permanent marks an error as non-retryable. The task is dead-lettered immediately.
 func Permanent(err error) error { return &failure{err: err, permanent: true} }
 
-// RetryAfter marks an error after which the task waits for d instead of its backoff. It uses up an attempt.
+// RetryAfter wraps err so that the task is retried after d instead of its normal backoff. The failure still uses up an attempt.
 func RetryAfter(err error, d time.Duration) error { return &failure{err: err, delay: new(max(d, 0))} }
 
 // failure is a handler's error with the retry instructions from Permanent or RetryAfter.

@@ -37,7 +37,7 @@ func (q *Queues) List(ctx context.Context, prefix string) iter.Seq2[*Queue, erro
 
 // Settings are changes to a queue. Fields that are nil keep their value.
 type Settings struct {
-	// Defaults for new tasks, and for finished ones that are retried; see NewTask.
+	// These are the defaults for new tasks, and for finished tasks that are retried; see NewTask.
 	MaxAttempts *int
 	Backoff     *Backoff
 	Timeout     *time.Duration
@@ -47,7 +47,7 @@ type Settings struct {
 	MaxRunningByType map[string]int
 	// MaxRunningPerKey limits the running tasks that share a NewTask.FairnessKey.
 	MaxRunningPerKey *int
-	// RatePolicy names a rate-limit policy, from which each leased task takes one token. Empty means none. With the scope
+	// RatePolicy is the name of a rate-limit policy. Leasing a task takes one token from it. Empty means none. With the scope
 	// "client", each queue has its own limit. With the scope "resource", all queues of the policy share one limit.
 	RatePolicy *string
 	// Retention is how long finished tasks are kept, except dead and failed ones. The default is a day.
@@ -133,7 +133,8 @@ func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time, except
 			continue
 		}
 
-		// The workers of running tasks belong to the original cluster, so their leases need not be waited for.
+		// Force the cancellation: running tasks were leased to workers of the original cluster, so there is no need to wait for the
+		// leases to expire.
 		req := &pb.JobRequest{Queue: queue.Queue, Action: string(CancelTasks), DueBefore: timestamppb.New(dueBefore), Force: true}
 		job, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, req)
 		for err == nil && !job.Done {
@@ -167,7 +168,7 @@ func (q *Queues) Tasks(ctx context.Context, f Filter) iter.Seq2[*Task, error] {
 	})
 }
 
-// Count returns the number of matching tasks. With other filters than State and Type, it has to list the tasks, which is
+// Count returns the number of matching tasks. If f filters by anything other than State and Type, Count has to list the tasks, which is
 // slow in a large queue.
 func (q *Queues) Count(ctx context.Context, f Filter) (int, error) {
 	resp, err := q.listTasks(ctx, f, "", 1)
@@ -189,7 +190,7 @@ func (q *Queues) listTasks(ctx context.Context, f Filter, token string, size uin
 	})
 }
 
-// Action is what a job does with each task.
+// Action is what a bulk job (see StartJob) does with each task.
 type Action string
 
 // The actions of jobs.

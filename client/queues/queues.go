@@ -17,11 +17,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Errors are wrapped, so compare them with errors.Is. These two are also a client.ErrConflict.
+// Errors are wrapped, so compare them with errors.Is. Both of these errors also match client.ErrConflict.
 var (
-	// ErrLeaseLost means that the lease has ended. Another worker may have the task now.
+	// ErrLeaseLost means that the worker's lease on the task is no longer valid. Another worker may have leased the task since.
 	ErrLeaseLost = fmt.Errorf("%w: the lease was lost", conn.ErrConflict)
-	// ErrDuplicate means that a unique key is taken. The error is a *DuplicateError.
+	// ErrDuplicate means that another task in the queue already has the same NewTask.UniqueKey. The error is a *DuplicateError.
 	ErrDuplicate = fmt.Errorf("%w: the unique key is taken", conn.ErrConflict)
 )
 
@@ -75,8 +75,8 @@ const (
 	maxChunkBytes = 128 << 10
 )
 
-// EnqueueBatch adds any number of tasks to a queue, in order. Their Queue may be empty. It always returns one result for
-// each task, and the first of their errors.
+// EnqueueBatch adds any number of tasks to a queue, in order. The tasks' Queue field may be empty. EnqueueBatch always returns one
+// result per task; its error is that of the first task that failed.
 //
 // A batch is not atomic. An invalid or duplicate task does not affect the others. If the cluster becomes unavailable,
 // the remaining tasks are not sent, and fail with client.ErrUnavailable.
@@ -199,7 +199,7 @@ type Outcome struct {
 	Repeated bool
 }
 
-// Cancel ends an unfinished task. If the task is running, its worker learns this with the next heartbeat.
+// Cancel cancels an unfinished task. If the task is running, its worker is notified in the response to its next heartbeat.
 func (q *Queues) Cancel(ctx context.Context, id string) (Outcome, error) {
 	return q.changeTask(ctx, pb.FrameCancel, &pb.TaskRequest{TaskId: id})
 }
@@ -209,7 +209,7 @@ func (q *Queues) Retry(ctx context.Context, id string) (Outcome, error) {
 	return q.changeTask(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id})
 }
 
-// Update has the changes to a task. Fields that are zero keep their value.
+// Update describes changes to a task. A zero field leaves the task's current value unchanged.
 type Update struct {
 	Priority int
 	// RunAt is the new earliest start. A time in the past makes the task due now.
@@ -221,8 +221,8 @@ func (q *Queues) Update(ctx context.Context, id string, u Update) (Outcome, erro
 	return q.changeTask(ctx, pb.FrameUpdateTask, &pb.UpdateTaskRequest{TaskId: id, Priority: nilIfZero(clampUint32(u.Priority)), RunAt: timestamp(u.RunAt)})
 }
 
-// EndLease takes a running task from a worker that is known to be dead, and makes it due now. It needs the role admin. If the
-// worker is alive after all, the task runs twice at the same time.
+// EndLease revokes the lease of a running task whose worker is known to be dead, and makes the task due now. It requires the admin
+// role. If the worker is alive after all, the task runs twice at the same time.
 func (q *Queues) EndLease(ctx context.Context, id string) (Outcome, error) {
 	return q.changeTask(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id, Force: true})
 }
@@ -245,7 +245,7 @@ func (q *Queues) changeTask(ctx context.Context, op uint32, req taskRequest) (Ou
 	return Outcome{State: State(resp.State), RunAt: timeOf(resp.RunAt), Repeated: resp.Repeated}, err
 }
 
-// callForTask executes an operation on the shard that owns the task. The task's ID contains its slot.
+// callForTask executes an operation on the shard that owns the task. The task's ID contains its hash slot.
 func (q *Queues) callForTask(ctx context.Context, op uint32, req taskRequest, resp proto.Message) error {
 	id, ok := pb.ParseID(req.GetTaskId())
 	if !ok {

@@ -22,7 +22,8 @@ type NewSchedule struct {
 	Zone string
 	// Task is the task to enqueue. Its queue defaults to "default", and its type to Name.
 	Task NewTask
-	// CatchUp is how many of the most recent occurrences missed during an outage are still enqueued. The default is 1.
+	// CatchUp is the maximum number of missed occurrences to enqueue after an outage. The most recent ones are chosen. The default
+	// is 1.
 	CatchUp *int
 }
 
@@ -34,7 +35,8 @@ func (q *Queues) PutSchedule(ctx context.Context, s NewSchedule) (*Schedule, err
 	return q.putSchedule(ctx, s, false)
 }
 
-// putSchedule implements PutSchedule. If keepQueue is true, it fails instead of replacing a schedule of another queue.
+// putSchedule implements PutSchedule. If keepQueue is true, it fails when a schedule with this name already exists for a different
+// queue.
 func (q *Queues) putSchedule(ctx context.Context, s NewSchedule, keepQueue bool) (*Schedule, error) {
 	return conn.Call(ctx, q.c, conn.Deduplicated, q.schedules().PutSchedule, &pb.PutScheduleRequest{
 		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: s.Task.proto(), CatchUp: optional(s.CatchUp, clampUint32), KeepQueue: keepQueue,
@@ -52,7 +54,7 @@ func (q *Queues) DeleteSchedule(ctx context.Context, name string) error {
 	return err
 }
 
-// PauseSchedule stops a schedule.
+// PauseSchedule stops a schedule from enqueuing tasks until ResumeSchedule is called.
 func (q *Queues) PauseSchedule(ctx context.Context, name string) (*Schedule, error) {
 	return conn.Call(ctx, q.c, conn.Deduplicated, q.schedules().PauseSchedule, &pb.ScheduleRequest{Name: name})
 }

@@ -6,7 +6,7 @@ import (
 	"sync"
 )
 
-const maxTasksPerLease = 1000 // tasks in one request
+const maxTasksPerLease = 1000 // maximum number of tasks in one lease request
 
 // slots divides a worker's concurrency among its queues. A queue reserves concurrency slots before it requests tasks, so that
 // leased tasks start immediately.
@@ -21,10 +21,10 @@ type slots struct {
 	mu       sync.Mutex
 	running  int           // slots held by handlers
 	reserved int           // slots held by pending lease requests
-	waiting  []*queueSlots // in the order in which they are served
+	waiting  []*queueSlots // queues blocked in reserve, in the order in which they are served
 }
 
-// queueSlots is one queue's use of the slots. Its counters are guarded by slots.mu.
+// queueSlots tracks one queue's use of the concurrency slots. Its mutable fields are guarded by slots.mu.
 type queueSlots struct {
 	s          *slots
 	rank       int      // index in slots.queues
@@ -115,5 +115,5 @@ func (q *queueSlots) handlerReturned() {
 	})
 }
 
-// outcomeReported records that the worker is done with a task.
+// outcomeReported records that a task's outcome is no longer waiting to be sent to the cluster.
 func (q *queueSlots) outcomeReported() { q.s.update(func() { q.unreported-- }) }

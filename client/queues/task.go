@@ -39,19 +39,20 @@ type NewTask struct {
 	// the key stays taken until UniqueWindow has passed since the task was enqueued.
 	UniqueKey    string
 	UniqueWindow time.Duration
-	// With Replace, a task that holds the UniqueKey and is not running gets this task's contents, settings and start time, and
-	// Enqueue returns its id. If the holder is running, this task is added and takes over the key. Combine Replace with a Delay to
-	// debounce a task.
+	// Replace applies when an existing task has the same UniqueKey. If the existing task is not running, it is overwritten with
+	// this task's contents, settings and start time, and Enqueue returns its id. If it is running, this task is added and takes
+	// over the key. Combine Replace with a Delay to debounce a task.
 	Replace bool
-	// FairnessKey usually identifies a customer. Within a priority, leases go round-robin over the keys of a queue.
+	// FairnessKey usually identifies a customer. Tasks of the same priority are leased round-robin across the queue's fairness keys.
 	FairnessKey string
-	// Attributes are passed to the worker. They are the message attributes of SQS.
+	// Attributes are passed to the worker. They correspond to SQS message attributes.
 	Attributes map[string]*Attribute
 	// Requires lists the labels that a worker must have to lease the task.
 	Requires map[string]string
 	// DependsOn lists the tasks that must finish first: their ids, or in a workflow also their names.
 	DependsOn []string
-	// OnFailure applies if a dependency ends without being completed, OnUnknown if it does not exist. The default is Fail.
+	// OnFailure applies if a dependency finishes in a state other than Completed. OnUnknown applies if a dependency does not exist.
+	// The default is Fail.
 	OnFailure, OnUnknown Policy
 	// Name identifies the task in its workflow.
 	Name string
@@ -101,7 +102,7 @@ const (
 	Skipped   State = "skipped" // because of a dependency
 )
 
-// Task is a stored task. NewTask describes the fields that both have.
+// Task is a stored task. Fields that also appear in NewTask are documented there.
 type Task struct {
 	ID       string
 	Queue    string
@@ -109,7 +110,7 @@ type Task struct {
 	Payload  []byte
 	Priority int
 	State    State
-	// Attempt is the number of the running or completed attempt, from 1. In other states, it counts the used attempts.
+	// Attempt is the number of the running or completed attempt, from 1. In other states, it is the number of attempts used so far.
 	Attempt     int
 	MaxAttempts int
 	Timeout     time.Duration
@@ -132,13 +133,13 @@ type Task struct {
 	WorkerID               string
 	// CancelRequested reports that the task was cancelled while it was running.
 	CancelRequested bool
-	// Progress is the last report of the latest attempt, or nil.
+	// Progress is the progress that the latest attempt last reported, or nil.
 	Progress *Progress
 
 	// Result is stored by Complete. A handler may set it.
 	Result []byte
-	// FollowUps are enqueued by Complete, by default in the same queue. A handler may add up to 1,000. Together with
-	// Result, they may have 200,000 bytes. A follow-up whose unique key is taken is dropped.
+	// FollowUps are enqueued by Complete, by default in the same queue. A handler may add up to 1,000. FollowUps and Result
+	// together are limited to 200,000 bytes. A follow-up whose unique key is taken is dropped.
 	FollowUps []NewTask
 	// Error is the last failure, or the reason why the task ended without completion.
 	Error string
@@ -149,7 +150,7 @@ type Task struct {
 	// RunSchedule.
 	Schedule   string
 	Occurrence time.Time
-	// Timeline has the first transition and the latest ones. It is not set on tasks returned by Lease.
+	// Timeline lists the task's first state transition and its most recent ones. It is not set on tasks returned by Lease.
 	Timeline []*Transition
 }
 

@@ -64,11 +64,11 @@ type WorkerConfig struct {
 	// StopTimeout is the grace period for running handlers after the context of Run is done. The default is 10 seconds. A negative
 	// value cancels them immediately.
 	StopTimeout time.Duration
-	// Labels describe the worker. It gets only tasks whose NewTask.Requires they satisfy.
+	// Labels describe the worker. The worker leases a task only if its labels satisfy the task's NewTask.Requires.
 	Labels map[string]string
-	// Schedules are periodic tasks that Run stores with PutSchedule. Any number of workers may have the same ones. They
-	// stay in the cluster until DeleteSchedule is called. Their queue defaults to the first of Queues. Names are shared by
-	// all services: Run returns an error if a schedule of another queue has the name.
+	// Schedules are periodic tasks that Run stores with PutSchedule. Any number of workers may declare the same schedules.
+	// Schedules remain in the cluster until DeleteSchedule is called. Their queue defaults to the first of Queues. Schedule names
+	// are global: Run returns an error if a name is already used by a schedule for a different queue.
 	Schedules []NewSchedule
 	// ID appears in the timelines of tasks. The default is host name and process id.
 	ID string
@@ -93,7 +93,7 @@ func (q *Queues) NewWorker(cfg WorkerConfig) *Worker {
 	cfg.Logger = cmp.Or(cfg.Logger, slog.Default())
 
 	if cfg.ID == "" {
-		host, _ := os.Hostname() // the id is only a hint for people
+		host, _ := os.Hostname() // the id is only informational
 		cfg.ID = fmt.Sprintf("%s:%d", host, os.Getpid())
 	}
 	return &Worker{q: q, cfg: cfg, handlers: make(map[string]Handler)}
@@ -141,7 +141,8 @@ type run struct {
 }
 
 // Run processes tasks until ctx is done, and keeps retrying during cluster outages. It returns early only if the configuration is
-// invalid, if the client is closed, or if all handlers have ignored the cancellation of their context for a minute.
+// invalid, if the client is closed, or if every concurrency slot is occupied by a handler that has ignored the cancellation of its
+// context for a minute.
 //
 // When ctx is done, Run stops leasing tasks and waits for the running handlers. After StopTimeout it cancels them and releases
 // their tasks without using up an attempt. It returns at most 7 seconds later. The result is nil unless a handler ignores its
@@ -219,7 +220,7 @@ func (w *Worker) route(ctx context.Context, t *Task) error {
 	return w.defaultHandler(ctx, t)
 }
 
-// abort stops the worker. Run returns the first such error.
+// abort stops the worker because of a fatal error. Run returns the first error passed to abort.
 func (r *run) abort(err error) {
 	r.fatalErr.CompareAndSwap(nil, &err)
 	r.stopLeasing()

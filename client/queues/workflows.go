@@ -14,7 +14,7 @@ type Workflow = pb.Workflow
 
 func (q *Queues) workflows() pb.WorkflowsClient { return pb.NewWorkflowsClient(q.c) }
 
-// Submit enqueues all tasks of a workflow, or none. Each needs a Name and a Queue. If a workflow with this id and the
+// Submit atomically enqueues all tasks of a workflow. Each task needs a Name and a Queue. If a workflow with this id and the
 // same tasks exists, Submit returns it.
 func (q *Queues) Submit(ctx context.Context, id string, tasks []NewTask) (*Workflow, error) {
 	tasks = withTraceContext(tasks, q.traceContext(ctx))
@@ -26,7 +26,7 @@ func (q *Queues) Workflow(ctx context.Context, id string) (*Workflow, error) {
 	return conn.Call(ctx, q.c, conn.CheapRead, q.workflows().GetWorkflow, &pb.WorkflowRequest{WorkflowId: id})
 }
 
-// WorkflowSummary is a workflow in a list.
+// WorkflowSummary is the short form of a workflow that Workflows yields.
 type WorkflowSummary = pb.WorkflowSummary
 
 // Workflows yields the workflows whose ids begin with prefix, in no particular order. state is running, completed, failed or
@@ -43,7 +43,7 @@ func (q *Queues) CancelWorkflow(ctx context.Context, id string) (*Workflow, erro
 	return conn.Call(ctx, q.c, conn.Idempotent, q.workflows().CancelWorkflow, &pb.WorkflowRequest{WorkflowId: id})
 }
 
-// Dependency returns a dependency of t with its result. It asks the cluster only if the result did not fit into t.
+// Dependency returns a dependency of t with its result. It queries the cluster only if the result was too large to be included in t.
 func (q *Queues) Dependency(ctx context.Context, t *Task, nameOrID string) (*Dependency, error) {
 	for _, d := range t.Dependencies {
 		if d.Name != nameOrID && d.TaskId != nameOrID {

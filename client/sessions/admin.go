@@ -23,15 +23,15 @@ type Filter struct {
 	IPRange string
 	// From continues an earlier sweep with the same conditions. It is the last Sweep.Next, or empty to start a new sweep.
 	From string
-	// DryRun counts the matching sessions but does not end them.
+	// DryRun counts the matching sessions but does not revoke them.
 	DryRun bool
 }
 
 // Sweep is the progress of RevokeMatching since Filter.From.
 type Sweep struct {
 	Scanned int
-	// Matched is the number of sessions that matched. Unless DryRun is set, they have ended. The number may be too low
-	// if a response was lost, because sessions that have ended no longer match when the client tries again.
+	// Matched is the number of sessions that matched. Unless DryRun is set, they have been revoked. The number may be too low if a
+	// response was lost, because revoked sessions no longer match when the client retries.
 	Matched int
 	// Unreadable is the number of sessions that could not be checked because their encryption key is missing. They do
 	// not match.
@@ -42,12 +42,12 @@ type Sweep struct {
 	Next string
 }
 
-// RevokeMatching ends all sessions in the cluster that match the filter. It works in steps and yields the progress
-// after each step. It may miss sessions that are created while it runs.
+// RevokeMatching revokes all sessions in the cluster that match the filter. It scans them in batches and yields the progress after
+// each batch. It may miss sessions that are created while it runs.
 //
 //	for sweep, err := range c.Sessions().RevokeMatching(ctx, sessions.Filter{IPRange: "192.0.2.0/24"}) { … }
 //
-// A step that fails is retried until Config.Timeout. After that, the loop yields an error and ends. You can leave the
+// A failed batch is retried until Config.Timeout. After that, the iterator yields an error and stops. You can leave the
 // loop at any time. To continue later, even after an error, set Filter.From to the last Sweep.Next.
 func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[Sweep, error] {
 	return func(yield func(Sweep, error) bool) {
@@ -133,7 +133,7 @@ const (
 	RiskIgnore RiskAction = "ignore"
 	RiskFlag   RiskAction = "flag"    // set Session.Flagged
 	RiskStepUp RiskAction = "step_up" // reject the token until a rotation with step_up_done confirms that the user authenticated again
-	RiskRevoke RiskAction = "revoke"  // end the session
+	RiskRevoke RiskAction = "revoke"  // revoke the session
 )
 
 // Policy holds the defaults for one session type and the action for each risk signal. A Login can override the defaults.
@@ -194,8 +194,8 @@ func (s *Sessions) Policy(ctx context.Context, sessionType Type) (Policy, error)
 // actions for risk signals apply to all sessions; the other fields apply only to new sessions.
 //
 // If p.Revision is not 0 and the policy has another revision, nothing changes and the error is an ErrConflict. So you
-// can read a policy, modify it and put it back without overwriting concurrent changes. A policy with its default values
-// has no revision; then set only the fields that you want to change.
+// can read a policy, modify it and put it back without overwriting concurrent changes. A policy that still has its default values
+// has revision 0, which disables this check; in that case, set only the fields that you want to change.
 //
 // After an ErrOutcomeUnknown, call Policy to see whether the change was made.
 func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {

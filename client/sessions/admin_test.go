@@ -18,7 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// onSweep sets how node n1 handles RevokeMatching. try counts the requests from 1. It returns the received requests.
+// onSweep sets how node n1 handles RevokeMatching. The argument try is the request's number, starting at 1. onSweep returns a
+// pointer to the list of received requests.
 func onSweep(f *fake.Cluster, sweep func(try int) (*pb.RevokeMatchingResponse, error)) *[]*pb.RevokeMatchingRequest {
 	var requests []*pb.RevokeMatchingRequest
 	f.Nodes["n1"].Sweep = func(req *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
@@ -177,7 +178,7 @@ func TestRevokeMatchingClearsCache(t *testing.T) {
 	})
 }
 
-// A retry could overwrite a newer policy, or report the change of the first attempt as a conflict.
+// A retry could overwrite a newer policy, or fail with a conflict caused by its own first attempt.
 func TestPutPolicyIsNotRetriedAfterUnknownOutcome(t *testing.T) {
 	for name, tt := range map[string]struct {
 		code   codes.Code

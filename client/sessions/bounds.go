@@ -16,8 +16,8 @@ import (
 // from a browser does not delay the operations of other callers in the same frame.
 const (
 	maxFieldBytes      = 512      // user id and other string fields
-	maxDeviceBytes     = 2 << 10  // bytes
-	maxAttributesBytes = 16 << 10 // bytes
+	maxDeviceBytes     = 2 << 10  // encoded size of a device description
+	maxAttributesBytes = 16 << 10 // encoded size of all attributes of a session
 	maxAttributeCount  = 64       // attributes per session
 	maxDepth           = 16       // levels of nested values
 	maxSavedBytes      = 65280    // data of a session in Saved
@@ -41,7 +41,8 @@ func tooLarge(what string, size, limit int) error {
 }
 
 // CheckDevice returns an error if the cluster would reject a value of Login.Device. Use it for data from browsers, such
-// as a User-Agent. A device has at most 2 KiB. Its values have the types of encoding/json, and strings are valid UTF-8.
+// as a User-Agent. A device description is limited to 2 KiB. Its values must be of the types that encoding/json decodes into, and
+// its strings must be valid UTF-8.
 func CheckDevice(device map[string]any) error {
 	_, err := deviceObject(device)
 	return err

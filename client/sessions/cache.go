@@ -13,11 +13,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// cache stores valid tokens for callers that use MaxStale. It guarantees that a token that it reports as valid was
-// valid at some moment within the last MaxStale.
+// cache stores valid tokens for callers that use MaxStale. A cache hit guarantees that the token was valid at some moment within
+// the last MaxStale.
 //
-// A token is known to have been valid when its validation began. While the entry is cached, each acknowledged ping advances that
-// time to when the ping was sent; see eventStream. Times are in nanoseconds since the cache was created.
+// Each cache entry has a last-known-valid time, which is initially the start of the token's validation. Each acknowledged ping
+// advances it to the time when that ping was sent; see eventStream. Times are in nanoseconds since the cache was created.
 type cache struct {
 	c              *conn.Conn
 	createdAt      time.Time
@@ -117,8 +117,8 @@ func (e *cacheEntry) matches(o *ValidateOption) bool {
 	return e.ip == o.ip && (!e.withoutAttributes || o.withoutAttributes) && sameDevice(e.device, o.device)
 }
 
-// sameDevice reports whether two devices are equal. Numbers in stored are always float64. A false negative only costs a round
-// trip.
+// sameDevice reports whether two devices are equal. The map stored was decoded from protobuf, so its numbers are always float64. A
+// false negative only costs a round trip.
 func sameDevice(stored, presented map[string]any) bool {
 	if len(stored) != len(presented) {
 		return false
@@ -153,7 +153,7 @@ func sameDevice(stored, presented map[string]any) bool {
 // it.
 func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *ValidateOption) *cacheEntry {
 	f := k.feed(shard, id.Slot())
-	// The order matters: a feed that starts without a MaxStale waits maxPingInterval before its second ping.
+	// Record MaxStale before starting the feed. Otherwise the feed waits maxPingInterval before its second ping.
 	f.noteMaxStale(o.stale)
 	f.follow()
 
@@ -162,9 +162,10 @@ func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *Validat
 	return e
 }
 
-// Cache hits count as session activity, but the cluster does not see them. To report the activity, an entry expires after 1/16 of
-// the idle timeout, capped at maxActivityInterval. The minimum is minActivityInterval, or 1/4 of a very short timeout. Nodes record activity at the
-// same intervals. A session may therefore time out early by this amount, but never late.
+// Cache hits count as session activity, but the cluster does not see them. So that revalidation reports the activity, a cache entry
+// expires after 1/16 of the idle timeout, capped at maxActivityInterval. The lower bound is minActivityInterval or 1/4 of the idle
+// timeout, whichever is smaller. Nodes record activity at the same intervals. A session may therefore time out early by this
+// amount, but never late.
 const (
 	minActivityInterval = time.Second
 	maxActivityInterval = time.Minute
@@ -291,8 +292,8 @@ func (k *cache) feed(shard uint32, slot uint16) *feed {
 	return f
 }
 
-// invalidateUser invalidates all of a user's entries. The client calls it after its own writes, so that it can read them without
-// waiting for their events.
+// invalidateUser invalidates all of a user's entries. The client calls it after its own writes, so that later validations reflect
+// those writes without waiting for the corresponding events.
 func (k *cache) invalidateUser(user UserKey) {
 	slot := uint16(user[0])<<8 | uint16(user[1])
 	var feeds []*feed // several if the user's shard has split

@@ -8,7 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// newOfflineCache returns a cache without a connection. The feed of its only shard counts as running.
+// newOfflineCache returns a cache without a connection. The feed of its only shard is marked as running, so that the cache never
+// tries to start it.
 func newOfflineCache(bytes int) *cache {
 	k := newCache(nil, bytes)
 	k.feeds[1] = &feed{cache: k, shard: 1, byUser: make(map[UserKey][]*cacheEntry)}
@@ -38,7 +39,7 @@ func (k *cache) contains(token string) bool {
 	return found
 }
 
-// count returns the number of entries in the cache, their size, and the number of entries in the index.
+// count returns the number of entries in the cache, their size, and the number of entries in the feed's byUser index.
 func (k *cache) count() (entries, bytes, indexed int) {
 	for i := range k.stripes {
 		st := &k.stripes[i]

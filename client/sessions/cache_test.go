@@ -59,7 +59,7 @@ func TestCacheEntryExpiresAfterMaxStaleWithoutStream(t *testing.T) {
 
 		validate(t, c, token, sessions.MaxStale(500*time.Millisecond))
 		if r.validations() != 2 {
-			t.Errorf("the cluster was not asked a millisecond after MaxStale")
+			t.Errorf("the token was not revalidated a millisecond after MaxStale")
 		}
 
 		validate(t, c, token, sessions.MaxStale(10*time.Hour))
@@ -77,7 +77,7 @@ func TestPingsKeepCachedResultsFresh(t *testing.T) {
 
 		c := fakeclient.Dial(f, 0)
 		maxAge := time.Duration(0)
-		for range 5500 { // less than a minute: after that, the cluster must record a use
+		for range 5500 { // 55 s, which is less than the longest interval between activity reports (one minute)
 			v := validate(t, c, token, sessions.MaxStale(400*time.Millisecond))
 			maxAge = max(maxAge, v.Age)
 			time.Sleep(10 * time.Millisecond)
@@ -93,7 +93,7 @@ func TestPingsKeepCachedResultsFresh(t *testing.T) {
 	})
 }
 
-// The cluster must see several uses within the idle timeout. Otherwise the session would end although it is used.
+// The cluster must see several uses within the idle timeout. Otherwise the session would time out while it is in use.
 func TestCacheRespectsShortIdleTimeouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
@@ -148,8 +148,8 @@ func TestEndEventInvalidatesCacheImmediately(t *testing.T) {
 	})
 }
 
-// Each fault delays or loses the event of the revocation in a different way, at a random time. In all cases the session
-// must be invalid at the latest MaxStale after the revocation was acknowledged.
+// Each fault delays or loses the event of the revocation in a different way, at a random time. In all cases the session must be
+// rejected no later than MaxStale after the revocation was acknowledged.
 func TestMaxStaleHoldsUnderFaults(t *testing.T) {
 	faults := map[string]func(r *fakeSessions, f *fake.Cluster){
 		"no fault":           func(*fakeSessions, *fake.Cluster) {},
@@ -352,7 +352,7 @@ func TestCachedResultsExpireWithSession(t *testing.T) {
 
 		time.Sleep(2 * time.Second)
 		if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 2 {
-			t.Error("the cluster was not asked after the session expired")
+			t.Error("the token was not revalidated after the session expired")
 		}
 	})
 }
@@ -453,7 +453,7 @@ func TestMalformedTokensAreRejectedLocally(t *testing.T) {
 	}
 
 	if len(f.ReceivedFrames()) != 0 {
-		t.Errorf("the cluster was asked:\n%s", f.Describe())
+		t.Errorf("got frames, want none:\n%s", f.Describe())
 	}
 }
 

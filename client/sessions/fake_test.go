@@ -36,8 +36,8 @@ type fakeSessions struct {
 	latency        time.Duration // delay of all messages in streams
 	streamsHang    bool          // streams stay open, but deliver no messages
 	rejectStreams  bool          // new streams are rejected
-	cut            chan struct{} // closed to end all streams
-	hold           chan struct{} // if not nil, results of validations are sent when it is closed
+	cut            chan struct{} // closing it disconnects all open streams
+	hold           chan struct{} // if not nil, validation responses are delayed until it is closed
 }
 
 // streamMessage is a message in a stream, with the time when it was sent.
@@ -94,7 +94,7 @@ func (r *fakeSessions) login(user string, change func(*pb.HeldSession)) (token, 
 	return t.String(), sessionID.String()
 }
 
-// revoke ends a session. When it returns, the revocation is acknowledged.
+// revoke revokes a session. Tests treat its return as the cluster's acknowledgement of the revocation.
 func (r *fakeSessions) revoke(token string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -121,7 +121,7 @@ func (r *fakeSessions) set(change func()) {
 	change()
 }
 
-// cutStreams ends all open streams.
+// cutStreams disconnects all open streams.
 func (r *fakeSessions) cutStreams() {
 	r.set(func() {
 		close(r.cut)
@@ -228,7 +228,7 @@ func (r *fakeSessions) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.F
 	}
 }
 
-// validate validates a token with the SDK. An error ends the test.
+// validate validates a token with the SDK. An error fails the test immediately.
 func validate(t *testing.T, c *client.Client, token string, options ...sessions.ValidateOption) sessions.Validation {
 	t.Helper()
 	v, err := c.Sessions().Validate(t.Context(), token, options...)

@@ -18,7 +18,7 @@ import (
 type feed struct {
 	cache *cache
 	shard uint32
-	// lowest and highest bound the slots of the entries. They are guarded by cache.mu.
+	// lowest and highest bound the hash slots of the feed's cache entries. They are guarded by cache.mu.
 	lowest, highest uint16
 	// minMaxStale is the smallest MaxStale since updatePingInterval last read it; 0 if there was none.
 	minMaxStale atomic.Int64
@@ -38,7 +38,7 @@ type feed struct {
 // Before the leader responds to a ping, it confirms its leadership and sends the events of all changes that were acknowledged
 // before the ping arrived. Once the client has processed a pong and the events before it, every remaining entry is therefore known
 // to have been valid when the ping was sent. This holds only for entries created after the stream's first pong, because earlier
-// entries may have missed events. If the stream breaks or hangs, confirmed stops advancing and the entries become stale. An entry
+// entries may have missed events. If the stream breaks or hangs, confirmedAt stops advancing and the entries become stale. An entry
 // never moves to another stream.
 //
 // A split closes the stream. If the client then queries the shard for a session that has moved, the leader sends an invalidation
@@ -59,11 +59,11 @@ const (
 	maxPingInterval  = time.Second
 	// pongTimeout is how long the feed waits for a pong before it reconnects.
 	pongTimeout = time.Second
-	// feedIdleTimeout is how long a shard is followed after the last use of MaxStale.
+	// feedIdleTimeout is how long the feed keeps running after the last use of MaxStale.
 	feedIdleTimeout = time.Minute
 )
 
-// noteMaxStale records a caller's MaxStale. It is on the hot path, so it only writes if the value changes.
+// noteMaxStale records a caller's MaxStale. It is on the hot path, so it writes only if the minimum changes.
 func (f *feed) noteMaxStale(maxStale time.Duration) {
 	if smallest := f.minMaxStale.Load(); smallest == 0 || int64(maxStale) < smallest {
 		f.minMaxStale.Store(int64(maxStale))
@@ -127,7 +127,7 @@ var (
 	errNoResponse = errors.New("the node does not respond")
 )
 
-// run follows the shard until MaxStale is no longer used or the client is closed.
+// run streams the shard's events until MaxStale is no longer used or the client is closed.
 func (f *feed) run(ctx context.Context) {
 	defer f.running.Store(false)
 	f.pingInterval, f.lastUsed = maxPingInterval, f.cache.now()

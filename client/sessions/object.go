@@ -39,7 +39,7 @@ func values(o *structpb.Struct) map[string]any {
 	return o.AsMap()
 }
 
-// encodedDevice encodes a device. It returns nil if there is none.
+// encodedDevice encodes a device. It returns nil if m is nil.
 func encodedDevice(m map[string]any) ([]byte, error) {
 	o, err := deviceObject(m)
 	if o == nil || err != nil {
@@ -89,7 +89,7 @@ var valueTypes = [...]protowire.Type{
 	valueBool: protowire.VarintType, valueStruct: protowire.BytesType, valueList: protowire.BytesType,
 }
 
-// field is a field of an encoded message. Its value is in v for bytes, or in n for numbers.
+// field is a field of an encoded message. A length-delimited value is stored in v, and a numeric value in n.
 type field struct {
 	number protowire.Number
 	typ    protowire.Type

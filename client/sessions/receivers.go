@@ -39,13 +39,13 @@ func (s *Sessions) Receivers(ctx context.Context) (list []*Receiver, err error) 
 	return resp.GetReceivers(), err
 }
 
-// DeleteReceiver deletes a receiver and its backlog. If there is none, the error is an ErrNotFound.
+// DeleteReceiver deletes a receiver and its undelivered logout requests. If the receiver does not exist, the error is an ErrNotFound.
 func (s *Sessions) DeleteReceiver(ctx context.Context, name string) error {
 	_, err := conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).DeleteReceiver, &pb.DeleteReceiverRequest{Name: name})
 	return err
 }
 
-// SetLogoutKey replaces the key that signs the logout tokens of OpenID Connect.
+// SetLogoutKey replaces the key that signs OpenID Connect logout tokens.
 func (s *Sessions) SetLogoutKey(ctx context.Context, req *SetLogoutKeyRequest) (key *LogoutKey, err error) {
 	return conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).SetLogoutKey, req)
 }

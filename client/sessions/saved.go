@@ -53,7 +53,7 @@ type SavedSession struct {
 	ExpiresAt time.Time
 }
 
-// call executes an operation on the shard that owns k. The first two bytes of a key are its slot.
+// call executes an operation on the shard that owns k. The first two bytes of a key are its hash slot.
 func (s *Saved) call(ctx context.Context, k SavedKey, method uint32, req *pb.SavedSession) (*pb.SavedSession, error) {
 	req.TokenHash = k[:]
 	resp := &pb.SavedSession{}
@@ -84,8 +84,8 @@ func (s *Saved) Drop(ctx context.Context, key SavedKey) (bool, error) {
 	return err == nil && resp.Found, err
 }
 
-// Scan yields all sessions in the order of their keys. It may miss sessions that are saved during the scan. It ends
-// after the first error.
+// Scan yields all sessions in the order of their keys. It may miss sessions that are saved during the scan. It stops after the
+// first error.
 func (s *Saved) Scan(ctx context.Context) iter.Seq2[SavedSession, error] {
 	return func(yield func(SavedSession, error) bool) {
 		for _, part := range allSpans(s.c) {

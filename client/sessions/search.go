@@ -17,7 +17,8 @@ type Query struct {
 	Type                             Type
 	Device, IPRange, UserID, Service string
 	CreatedBefore, CreatedAfter      time.Time
-	// Suspicious selects sessions that are flagged or require a step-up, Impersonated those with an impersonator.
+	// Suspicious selects sessions that are flagged or require step-up authentication. Impersonated selects sessions that have an
+	// impersonator.
 	Suspicious, Impersonated bool
 	// PageSize is 100 by default. Values up to 1000 are accepted, but a page never has more than 500 sessions.
 	PageSize uint32
@@ -32,8 +33,8 @@ type Page struct {
 	Next string
 	// Unreadable is the number of sessions that could not be checked because their encryption key is missing.
 	Unreadable int
-	// Total is the number of sessions on all pages. It is only known on the first page of a query that has no condition
-	// other than Type, and -1 otherwise.
+	// Total is the number of sessions on all pages. It is set only on the first page, and only if the query filters by nothing but
+	// Type. Otherwise it is -1.
 	Total int
 }
 

@@ -95,17 +95,18 @@ type Login struct {
 	UserID string
 	// Type is Web if empty.
 	Type Type
-	// Device describes the device. Values have the types of encoding/json. The string "fingerprint" identifies the
-	// device. If there is none, the string "id" does.
+	// Device describes the device. Values must be of the types that encoding/json decodes into. The device is identified by the
+	// string under the key "fingerprint" or, if that key is absent, under the key "id".
 	Device map[string]any
 	IP     string
-	// RememberMe also creates a refresh token, which is valid for RefreshTimeout. 0 means the default of the type.
+	// RememberMe also creates a refresh token, which is valid for RefreshTimeout. A RefreshTimeout of 0 means the session type's
+	// default.
 	RememberMe     bool
 	RefreshTimeout time.Duration
-	// IdleTimeout ends the session if it is not used for this long. 0 means the default of the type; see also
+	// IdleTimeout ends the session if it is not used for this long. 0 means the session type's default; see also
 	// NoIdleTimeout.
 	IdleTimeout time.Duration
-	// AbsoluteTimeout is the longest time for which the access token is valid. 0 means the default of the type.
+	// AbsoluteTimeout is the longest time for which the access token is valid. 0 means the session type's default.
 	AbsoluteTimeout time.Duration
 	Attributes      map[string]any
 	// IPBinding and DeviceBinding bind the session to the address and the device of the login.
@@ -113,10 +114,10 @@ type Login struct {
 	DeviceBinding bool
 	// Login is an id shared by the sessions of one single sign-on. Service is the service that this session belongs to.
 	Login, Service string
-	// Impersonator names the person who acts as the user, for example for support.
+	// Impersonator identifies the person who is acting as the user, such as a support agent.
 	Impersonator string
-	// MaxSessions and MaxDevices limit the number of sessions and devices of the user, including this one. 0 means the
-	// default of the type; see also NoLimit. OnLimit says what happens when the login exceeds a limit.
+	// MaxSessions and MaxDevices limit the number of sessions and devices of the user, including this one. 0 means the session
+	// type's default; see also NoLimit. OnLimit says what happens when the login exceeds a limit.
 	MaxSessions, MaxDevices int
 	OnLimit                 OnLimit
 }
@@ -162,7 +163,7 @@ type Tokens struct {
 	ExpiresAt time.Time
 	// RefreshExpiresAt is when the refresh tokens of the session expire. It is zero unless Login.RememberMe was set.
 	RefreshExpiresAt time.Time
-	// Evicted is the number of older sessions that ended because of OnLimit.
+	// Evicted is the number of older sessions that were evicted to make room for this one; see OnLimit.
 	Evicted int
 }
 
@@ -217,7 +218,7 @@ func session(m *pb.HeldSession) (*Session, error) {
 		return nil, fmt.Errorf("holdfast: invalid response: a session id of %d bytes", len(m.SessionId))
 	}
 
-	p := pb.SessionProfileFromVTPool() // s keeps strings of p, whose memory belongs to the clone below
+	p := pb.SessionProfileFromVTPool() // safe to recycle: the strings that s takes from p point into the clone below, not into p
 	defer p.ReturnToVTPool()
 
 	if err := codec.Unmarshal(slices.Clone(m.Profile), p); err != nil {

@@ -66,7 +66,7 @@ func UserKeyOf(userID string) (k UserKey) {
 
 func userOf(id sessiontoken.ID) UserKey { return UserKey(id[:len(UserKey{})]) }
 
-// call executes an operation on the shard of a slot.
+// call executes an operation on the shard that owns a hash slot.
 func (s *Sessions) call(ctx context.Context, slot uint16, method uint32, req, resp proto.Message) error {
 	return s.c.ExecuteInto(ctx, s.c.ShardAt(slot), conn.Op{Type: typeID, Number: method}, req, resp)
 }
@@ -84,8 +84,8 @@ func (s *Sessions) end(ctx context.Context, user UserKey, method uint32, req pro
 
 var errMalformed = fmt.Errorf("%w: %s", conn.ErrToken, ReasonMalformed)
 
-// parse parses a token of any cluster. Only the nodes can tell that a token is foreign, because a restore makes the
-// tokens of another cluster valid.
+// parse parses a token without checking which cluster issued it. That check is left to the nodes, because restoring another
+// cluster's backup makes that cluster's tokens valid here.
 func parse(token string, kind sessiontoken.Kind) (sessiontoken.Token, error) {
 	t, err := sessiontoken.Parse(token, kind, sessiontoken.Cluster{})
 	if err != nil {
@@ -118,7 +118,8 @@ func (s *Sessions) Create(ctx context.Context, login Login) (Tokens, error) {
 
 // Refresh exchanges a refresh token for a new pair of tokens. Several callers may exchange the same refresh token
 // within Policy.RefreshGrace; each gets a different pair. If the token is used again later, it was probably stolen.
-// The session then ends, and the error is an ErrToken. With FromIP and OnDevice, a binding can reject the exchange.
+// The session is then revoked, and the error is an ErrToken. The exchange is also rejected if the values passed with FromIP and
+// OnDevice do not match the session's IP or device binding.
 func (s *Sessions) Refresh(ctx context.Context, refreshToken string, options ...ValidateOption) (Tokens, error) {
 	t, err := parse(refreshToken, sessiontoken.Refresh)
 	if err != nil {
@@ -133,13 +134,13 @@ func (s *Sessions) Refresh(ctx context.Context, refreshToken string, options ...
 }
 
 // Rotate replaces all tokens of a session, including its refresh tokens, and invalidates the old ones at once. Call it when
-// a user gains privileges, so that a token that leaked earlier does not give access to them.
+// a user gains privileges, so that a token that leaked earlier does not grant those privileges.
 func (s *Sessions) Rotate(ctx context.Context, token string, options ...ValidateOption) (Tokens, error) {
 	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token}, options)
 }
 
 // StepUp replaces all tokens of a session, as Rotate does, and records that the user has just reauthenticated. It satisfies a
-// required step-up (ReasonStepUp) and clears the session's flag. Pass FromIP and OnDevice so that the session adopts the new
+// required step-up (ReasonStepUp) and clears Session.Flagged. Pass FromIP and OnDevice so that the session adopts the new
 // address and device; otherwise they would trigger another step-up.
 func (s *Sessions) StepUp(ctx context.Context, token string, options ...ValidateOption) (Tokens, error) {
 	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token, StepUpDone: true}, options)
@@ -180,8 +181,9 @@ const (
 // Logout ends the session of an access or refresh token and returns the number of sessions that ended. It accepts
 // tokens that have expired or were exchanged. If the session had already ended, it returns 0 and no error.
 //
-// A scope also works once after the session has timed out or was evicted. If the session ended for any other reason, its token
-// cannot revoke other sessions: the error is an ErrConflict if any session in the scope is active.
+// If the session has timed out or was evicted, its token can still be used once to log out the other sessions in a LogoutScope. If
+// the session ended for any other reason, its token cannot revoke other sessions: the error is an ErrConflict if any session in the
+// scope is active.
 func (s *Sessions) Logout(ctx context.Context, token string, scopes ...LogoutScope) (int, error) {
 	t, err := sessiontoken.ParseAny(token, sessiontoken.Cluster{})
 	if err != nil {
@@ -196,7 +198,7 @@ func (s *Sessions) Logout(ctx context.Context, token string, scopes ...LogoutSco
 	return s.end(ctx, userOf(t.Session), methodLogout, req)
 }
 
-// Revoke ends a session by its id. It returns false if the session had already ended.
+// Revoke revokes a session by its id. It returns false if the session had already ended.
 func (s *Sessions) Revoke(ctx context.Context, id string) (bool, error) {
 	parsedID, err := sessionID(id)
 	if err != nil {
@@ -217,13 +219,13 @@ func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
 	return err
 }
 
-// RevokeOption restricts which sessions RevokeUser ends.
+// RevokeOption restricts which sessions RevokeUser revokes.
 type RevokeOption struct{ except, login string }
 
 // Except keeps one session, for example the current one when a user logs out everywhere else. An empty id keeps none.
 func Except(sessionID string) RevokeOption { return RevokeOption{except: sessionID} }
 
-// OfLogin ends only the sessions of one login; see Login.Login. An empty name is no restriction.
+// OfLogin restricts RevokeUser to the sessions of one login; see Login.Login. An empty login matches all sessions.
 func OfLogin(login string) RevokeOption { return RevokeOption{login: login} }
 
 // RevokeUser atomically revokes all of a user's sessions and returns how many it revoked.
@@ -299,7 +301,7 @@ func (s *Sessions) list(ctx context.Context, userID string, method uint32) ([]*S
 
 // AttributeChange describes a change of attributes. Attributes that are neither in Set nor in Remove stay as they are.
 type AttributeChange struct {
-	// Set contains new values. They have the types of encoding/json.
+	// Set contains new values. They must be of the types that encoding/json decodes into.
 	Set    map[string]any
 	Remove []string
 	// IfVersion makes the change conditional: if the attributes have another version, nothing changes and the error is an

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// foreignToken converts a token to one of another cluster.
+// foreignToken rewrites a token so that it appears to have been issued by another cluster.
 func foreignToken(t *testing.T, token string) string {
 	t.Helper()
 	parts, err := sessiontoken.Parse(token, sessiontoken.Access, sessiontoken.Cluster{})
@@ -201,7 +201,7 @@ func TestInvalidTokensAndIDsAreRejectedByTheSDK(t *testing.T) {
 	}
 
 	if len(f.ReceivedFrames()) != 0 {
-		t.Errorf("the cluster was asked:\n%s", f.Describe())
+		t.Errorf("got frames, want none:\n%s", f.Describe())
 	}
 }
 

@@ -15,7 +15,7 @@ func (s *Sessions) RiskSignals(ctx context.Context) (list *RiskSignalList, err e
 	return conn.Call(ctx, s.c, conn.ReadOnly, pb.NewSuspiciousSessionsClient(s.c).ListSigns, &pb.ListSignsRequest{})
 }
 
-// RequireStepUp makes a session invalid until its user has authenticated again. If it has ended, the error is an
+// RequireStepUp makes a session invalid until its user has authenticated again. If the session has already ended, the error is an
 // ErrNotFound.
 func (s *Sessions) RequireStepUp(ctx context.Context, id string) error {
 	parsedID, err := sessionID(id)

@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// span is a shard and its slot range [first, end). A shard keeps its first slot when it splits.
+// span is a shard and its range of hash slots [first, end). A shard keeps its first slot when it splits.
 type span struct{ shard, first, end uint32 }
 
 // allSpans returns the spans of all shards in the order of their slots.

@@ -38,16 +38,16 @@ type ValidateOption struct {
 // within the last d.
 //
 // After a session has ended, this client may accept its tokens for at most d. Usually the time is much shorter, because
-// the cluster notifies the client when sessions end; d is the limit if the connection is lost. A good value is half a
+// the cluster notifies the client when sessions end; d is the worst case, reached if the connection is lost. A good value is half a
 // second. Values below 50 ms save few round trips. Only valid tokens are cached.
 //
 // The client measures d with the machine's monotonic clock, which stops while the machine is suspended.
 func MaxStale(d time.Duration) ValidateOption { return ValidateOption{stale: d} }
 
-// FromIP sets the IP address from which the token was presented. Sessions with an IPBinding need it.
+// FromIP sets the IP address from which the token was presented. This option is required for sessions with an IPBinding.
 func FromIP(ip string) ValidateOption { return ValidateOption{ip: ip} }
 
-// OnDevice sets the device on which the token was presented. Sessions with a DeviceBinding need it.
+// OnDevice sets the device on which the token was presented. This option is required for sessions with a DeviceBinding.
 func OnDevice(device map[string]any) ValidateOption { return ValidateOption{device: device} }
 
 // WithoutAttributes allows Validate to omit the session's attributes from the result, which is faster.
@@ -65,7 +65,7 @@ func (o *ValidateOption) add(p *ValidateOption) {
 	}
 }
 
-// origin returns the address and the device in a list of options.
+// origin returns the IP address and the device that options set with FromIP and OnDevice.
 func origin(options []ValidateOption) (ip string, device *structpb.Struct, err error) {
 	var o ValidateOption
 	for i := range options {
@@ -84,7 +84,7 @@ func origin(options []ValidateOption) (ip string, device *structpb.Struct, err e
 // Validation.Valid. A validation counts as a use of the session and restarts its idle timeout. Without MaxStale, the
 // result is linearizable.
 func (s *Sessions) Validate(ctx context.Context, token string, options ...ValidateOption) (Validation, error) {
-	if err := s.c.CheckOnline(); err != nil { // the cache has no shard to follow yet
+	if err := s.c.CheckOnline(); err != nil { // until the client has connected, the cache cannot subscribe to a shard's events
 		return Validation{}, err
 	}
 

@@ -24,7 +24,7 @@ const (
 	EventEnded      EventKind = "ended"
 	EventChanged    EventKind = "changed"
 	EventSuspicious EventKind = "suspicious"
-	// EventFollowed means that no event of the shard is missed from now on, until the next EventLost.
+	// EventFollowed means that the shard's event stream is established: every event is delivered until the next EventLost.
 	EventFollowed EventKind = "followed"
 	// EventLost means that events of a shard may be missing from now on, until the next EventFollowed.
 	EventLost EventKind = "lost"
@@ -41,8 +41,8 @@ type Event struct {
 	// Reason is an EndReason for EventEnded. For EventSuspicious it is network_changed, two_networks, device_changed or
 	// validation_burst.
 	Reason string
-	// At is the shard time of the event, and Index the log entry of Shard that caused it. An entry can cause several
-	// events.
+	// At is the shard time of the event. Index is the index, in the Raft log of Shard, of the entry that caused the event. One
+	// entry can cause several events.
 	At    time.Time
 	Shard uint32
 	Index uint64
@@ -61,12 +61,13 @@ const (
 // events of one user arrive in order, because they come from one shard. Events of different shards may arrive in any
 // order. No event arrives twice.
 //
-// Events can be lost when a shard changes its leader or splits, when the connection breaks, or when the loop is too slow.
-// Watch then reconnects, and yields an EventLost before the gap and an EventFollowed after it. A new shard begins with an
-// EventLost, which comes before the next EventFollowed of the shard that has split. If you must not miss a change, read
-// the state with Get, List or History after an EventFollowed.
+// Events can be lost when a shard changes its leader or splits, when the connection breaks, or when the caller consumes events too
+// slowly. Watch then reconnects, and yields an EventLost before the gap and an EventFollowed after it. After a split, the new
+// shard's first event is an EventLost, and it arrives before the parent shard's next EventFollowed. If you must not miss a change,
+// read the state with Get, List or History after an EventFollowed.
 //
-// While the nodes reject the client, each attempt yields an EventLost with an ErrUnauthenticated or an ErrPermission.
+// If the nodes reject the client's credentials, each connection attempt yields an EventLost with an ErrUnauthenticated or an
+// ErrPermission.
 func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 	return func(yield func(Event) bool) {
 		if !s.c.WaitOnline(ctx) {
@@ -122,7 +123,7 @@ type watcher struct {
 func (w *watcher) emit(ctx context.Context, e Event) {
 	e.Shard = cmp.Or(e.Shard, w.shard)
 	if ctx.Err() != nil {
-		return // if both cases below are ready, select could choose the first one
+		return // checked first, because the select below could still send after ctx is done
 	}
 
 	select {
@@ -180,7 +181,7 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 
 		idleTimer.Stop() // time spent in the caller's loop body is not leader inactivity
 
-		// A new leader may repeat events of the previous one. All events of an entry are in the same response.
+		// A new leader may repeat events of the previous one. All events of one log entry are in the same response.
 		lastYielded := w.last
 		for _, e := range resp.Events {
 			if e.Index > lastYielded {

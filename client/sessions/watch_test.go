@@ -43,7 +43,7 @@ func startWatch(t *testing.T, c *client.Client) (next func() (sessions.Event, bo
 	}
 }
 
-// expect reads as many events as want has, and compares them in any order.
+// expect reads len(want) events and compares them with want, ignoring order.
 func expect(t *testing.T, next func() (sessions.Event, bool), want ...string) {
 	t.Helper()
 	var got []string
@@ -118,7 +118,7 @@ func TestWatchKeepsStreamWithSlowConsumer(t *testing.T) {
 		}
 
 		if ctx.Err() == nil {
-			t.Error("the watch ended by itself")
+			t.Error("Watch returned before its context was done")
 		}
 	})
 }

@@ -16,11 +16,11 @@ import (
 type (
 	// Settings are the settings of an index.
 	Settings = pb.SuggestIndex
-	// Profile holds the ranking weights for a share of the users.
+	// Profile holds the ranking weights for a fraction of the users.
 	Profile = pb.SuggestProfile
 	// Phrase is a phrase to import.
 	Phrase = pb.SuggestPhrase
-	// Imported has the number of stored phrases, and the ones that were rejected.
+	// Imported is the result of Import: the number of phrases stored and a list of the rejected phrases.
 	Imported = pb.StoredSuggestPhrases
 	// Query is what a user has typed or said.
 	Query = pb.SuggestQuery
@@ -34,7 +34,7 @@ type (
 	Rule = pb.SuggestRule
 	// User has a user's categories and searches.
 	User = pb.SuggestUser
-	// Stats has the counts of an index or a phrase.
+	// Stats holds the event counts of an index or a phrase.
 	Stats = pb.SuggestStats
 	// Ticket is a short-lived signed token that lets a browser act as one user.
 	Ticket = pb.SuggestTicket
@@ -148,17 +148,17 @@ func (x *Index) Report(ctx context.Context, events ...*Event) error {
 	return err
 }
 
-// Stats returns the index's counts for the last 1 to 90 days. If days is 0, it uses 30.
+// Stats returns the index's event counts for the last 1 to 90 days. If days is 0, it uses 30.
 func (x *Index) Stats(ctx context.Context, days int) (*Stats, error) {
 	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Days: uint32(days)})
 }
 
-// StatsOf returns the total counts of one phrase.
+// StatsOf returns the total event counts of one phrase.
 func (x *Index) StatsOf(ctx context.Context, text string) (*Stats, error) {
 	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Text: text})
 }
 
-// PutRule creates or replaces a rule. It returns when all live nodes apply it.
+// PutRule creates or replaces a rule. It returns once the rule is in effect on all live nodes.
 func (x *Index) PutRule(ctx context.Context, rule *Rule) error {
 	req := &Rule{}
 	proto.Merge(req, rule)
@@ -167,7 +167,7 @@ func (x *Index) PutRule(ctx context.Context, rule *Rule) error {
 	return err
 }
 
-// Rules returns all rules, by name.
+// Rules returns all rules, sorted by name.
 func (x *Index) Rules(ctx context.Context) ([]*Rule, error) {
 	resp, err := conn.Call(ctx, x.c, conn.ReadOnly, x.api.ListRules, x.indexRequest())
 	return resp.GetRules(), err

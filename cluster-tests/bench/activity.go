@@ -27,7 +27,7 @@ const (
 	eventsPerVisit, devices = 10, 200_000
 )
 
-// trackEvent is a Segment track event. Its JSON encoding has about 400 bytes.
+// trackEvent is a track event in the format of the Segment analytics API. Its JSON encoding has about 400 bytes.
 type trackEvent struct {
 	id, device, user, name, properties []byte
 	at                                 time.Time
@@ -118,7 +118,8 @@ func (b *activityBench) send(ctx context.Context, caller, _ int) error {
 	return nil
 }
 
-// measureActivity compares ingestion with PostgreSQL, and queries with DuckDB reading the same files.
+// measureActivity compares Holdfast's ingestion rate with PostgreSQL's, and its query latency with that of DuckDB on the same
+// Parquet files.
 func (s *settings) measureActivity(ctx context.Context) (err error) {
 	b := &activityBench{settings: s, client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 4 * eventCallers}}}
 	binary, err := build(ctx, s.dir)
@@ -211,7 +212,8 @@ func (b *activityBench) measureAtHalfLoad(ctx context.Context, peak float64) err
 }
 
 // personSQL, trendSQL and funnelSQL are the DuckDB equivalents of the benchmark's queries. The funnel starts at each person's first
-// matching event, which is cheaper than trying every start. The result is the same here, because the window is longer than the run.
+// matching event, which is cheaper than trying every matching event as a start. The result is the same here, because the funnel's
+// time window is longer than the benchmark run.
 const (
 	personSQL = `WITH e AS (SELECT e.event, e.time, coalesce(e.user_id, i.user_id, e.anonymous_id) AS person, coalesce(e.anonymous_id, e.user_id) AS sender
 		FROM 'events-*.parquet' e LEFT JOIN 'identities.parquet' i USING (anonymous_id) WHERE NOT bot)`
@@ -223,7 +225,8 @@ const (
 		SELECT (SELECT count(*) FROM a), (SELECT count(*) FROM b), (SELECT count(*) FROM c)`
 )
 
-// compareQueries fills the project with -events events, exports it to Parquet, and compares query latency with DuckDB.
+// compareQueries fills the project with the number of events given by the -events flag, exports it to Parquet, and compares query
+// latency with DuckDB.
 func (b *activityBench) compareQueries(ctx context.Context) error {
 	for b.stored.Load() < int64(b.events) {
 		if r := (load.Workload{Concurrency: eventCallers, Keys: 1, Duration: time.Second}).Run(ctx, b.send); r.SampleError != nil || ctx.Err() != nil {

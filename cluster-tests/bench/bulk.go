@@ -125,8 +125,8 @@ func (p *holdfastPeer) diskBytesWritten() (sum int64, _ error) {
 	return sum, nil
 }
 
-// sendBulk enqueues large tasks over REST at a rate in MiB/s, and returns the total payload size in bytes. All clients send
-// simultaneously, which is the worst case for small requests.
+// sendBulk enqueues large tasks over REST at a rate in MiB/s, and returns the total payload size in bytes. All senders fire at the
+// same instant, which is the worst case for small requests.
 func sendBulk(ctx context.Context, addr string, rate float64, length time.Duration) (int64, error) {
 	if rate == 0 {
 		return 0, nil

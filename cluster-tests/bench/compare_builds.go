@@ -19,7 +19,7 @@ var buildWorkloads = []string{
 	"session-create --clients 256",
 	"link-create --clients 256",
 	"queue --clients 256",
-	"limit-check --clients 256 --keys 1000000", // last, because it leaves its rows behind
+	"limit-check --clients 256 --keys 1000000", // last, because the many rows that it leaves behind would affect later workloads
 }
 
 // measureAgainst compares this build with another holdfast binary. Each runs its own cluster and generates its own load.

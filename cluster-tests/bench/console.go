@@ -26,7 +26,7 @@ const (
 	pageBudget = 5 * time.Second
 )
 
-// measureConsole measures page latency on a large cluster, and the CPU cost of viewers.
+// measureConsole measures page latency on a large cluster, and the CPU cost of browsers that keep console pages open (viewers).
 func (s *settings) measureConsole(ctx context.Context) error {
 	h, err := startCluster(ctx, s.dir, s.nodes, s.shards, true)
 	if err != nil {
@@ -147,7 +147,8 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 	return b.String(), nil
 }
 
-// measureSearch measures the worst case for a search's first page: no session matches, so the call scans up to its limit.
+// measureSearch measures the worst-case latency of the first page of session search results: no session matches, so the call scans
+// up to its limit.
 func measureSearch(ctx context.Context, _ *holdfastPeer, v *viewer) (string, error) {
 	times := make([]time.Duration, 21)
 	for i := range times {

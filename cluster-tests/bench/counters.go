@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-// measureCounters compares counter increments with rate-limit checks on the same cluster, and with Redis INCR.
+// measureCounters compares increments of the counters data type with rate-limit checks on the same cluster, and with Redis INCR.
 func (s *settings) measureCounters(ctx context.Context) error {
 	h, err := startHoldfast(ctx, s.dir, s.shards)
 	if err != nil {

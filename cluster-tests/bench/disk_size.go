@@ -37,7 +37,7 @@ func bytesPerSession(ctx context.Context, dir string) (float64, error) {
 		req := sessions.CreateRequest{
 			User: sessions.NewUserKey(binary.BigEndian.Uint16(sum[:]), strconv.Itoa(i)), Kind: sessions.Web, IdleTimeout: hour / 2, AccessTTL: 12 * hour,
 			Access: sum, Device: binary.BigEndian.Uint64(sum[8:]),
-			Profile: append(sum[:], strings.Repeat("p", 40)...), // as large as a name, a device and an address; half of it cannot be compressed
+			Profile: append(sum[:], strings.Repeat("p", 40)...), // the size of a typical profile; about half is incompressible
 		}
 		return req.Append(nil)
 	})
@@ -52,13 +52,14 @@ func bytesPerLink(ctx context.Context, dir string, n int) (float64, error) {
 	})
 }
 
-// codeOf returns a short code that looks random.
+// codeOf returns the short code of link i. Codes are deterministic, but look random.
 func codeOf(i int) string {
 	sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
 	return base64.RawURLEncoding.EncodeToString(sum[:])[:7]
 }
 
-// bytesStored applies commands to a state machine on disk, and returns the size per command after compaction.
+// bytesStored applies the given number of commands to a state machine in dir, and returns the disk bytes per command after compaction.
+// request returns the body of command i.
 func bytesStored(ctx context.Context, dir string, typ fsm.Type, op uint8, commands int, request func(i int) []byte) (float64, error) {
 	const batch = 500
 	engine, err := storage.Open(storage.Options{Dir: dir})

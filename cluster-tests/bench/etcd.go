@@ -23,7 +23,7 @@ func etcdURL(node, kind int) string {
 	return fmt.Sprintf("http://127.0.0.1:%d", etcdBasePort+2*node+kind)
 }
 
-// serveEtcd runs an etcd node in this process until ctx ends.
+// serveEtcd runs an etcd node in this process until ctx is done.
 func serveEtcd(ctx context.Context, node, nodes int, dir string) error {
 	cfg := embed.NewConfig()
 	cfg.Name = "e" + strconv.Itoa(node)
@@ -65,7 +65,7 @@ func mustURL(s string) url.URL {
 	return *u
 }
 
-// etcdPeer is a running etcd cluster with three nodes, and a client.
+// etcdPeer is a running three-node etcd cluster, together with a client that is connected to it.
 type etcdPeer struct {
 	processes []*process
 	client    *clientv3.Client
@@ -131,7 +131,7 @@ func (p *etcdPeer) increment(ctx context.Context, _, key int) error {
 	}
 }
 
-// put is a single durable write.
+// put makes one durable write, with no preceding read.
 func (p *etcdPeer) put(ctx context.Context, _, key int) error {
 	_, err := p.client.Put(ctx, "p"+strconv.Itoa(key), "1")
 	return err

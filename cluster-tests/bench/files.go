@@ -36,11 +36,11 @@ type filesBench struct {
 	*settings
 	binary       string
 	data         []byte
-	tusd, copies transfer // the baselines: tusd, and a server that writes three synced files
+	tusd, copies transfer // upload to the two baselines: tusd, and a server that syncs three copies of each file
 	table, notes strings.Builder
 }
 
-// measureFiles compares uploads with tusd on the same bucket, and with a program that writes three plain files.
+// measureFiles compares Holdfast's uploads with two baselines: tusd on the same bucket, and a server that writes three plain files.
 func (s *settings) measureFiles(ctx context.Context) (err error) {
 	b := &filesBench{settings: s, data: make([]byte, largeFile)}
 	_, _ = rand.Read(b.data) // never fails
@@ -48,7 +48,7 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 		return err
 	}
 
-	// The bucket is in memory, because a real one does not share the disk of the nodes.
+	// Keep the bucket in memory, because a real bucket would not compete with the nodes for their disk.
 	objects, err := os.MkdirTemp("/dev/shm", "holdfast-bench-*")
 	if err != nil {
 		return err
@@ -128,7 +128,7 @@ func (b *filesBench) note(format string, args ...any) {
 	fmt.Fprintf(&b.notes, "\n"+format+"\n", args...)
 }
 
-// compareRates measures Holdfast and a peer alternately, and adds a row to the table.
+// compareRates alternately measures the throughput of Holdfast (own) and of a baseline (peer), and adds a row to the table.
 func (b *filesBench) compareRates(ctx context.Context, what, unit, peerName string, own, peer transfer, rate func(context.Context, transfer) (float64, error)) error {
 	var rates [2][]float64
 	for round := range b.rounds {
@@ -183,7 +183,7 @@ func (b *filesBench) measureClusterUploads(ctx context.Context, h *holdfastPeer,
 	return b.compareRates(ctx, "64 MiB, in the cluster", "MiB/s", "three synced files", u.upload, b.copies, b.largeRate)
 }
 
-// checksDuringUploads measures rate-limit checks while all clients upload as fast as they can.
+// checksDuringUploads measures the latency of rate-limit checks while all clients upload as fast as they can.
 func (b *filesBench) checksDuringUploads(ctx context.Context, h *holdfastPeer, u *uploader, store string) error {
 	uploading, stop := context.WithCancel(ctx)
 	defer stop()
@@ -226,7 +226,8 @@ func (b *filesBench) measureSmallFiles(ctx context.Context, _ *holdfastPeer, u *
 	return nil
 }
 
-// resume starts an upload on one node, and returns the time needed to fetch its offset and send the next chunk through another.
+// resume starts an upload on one node, and returns the time needed to fetch the upload's offset from a second node and
+// send the next chunk there.
 func (b *filesBench) resume(ctx context.Context, u *uploader, host int) (time.Duration, error) {
 	path, err := u.create(ctx, host, largeFile/4)
 	if err != nil {
@@ -295,7 +296,7 @@ func (b *filesBench) measureSlowUploads(ctx context.Context, h *holdfastPeer, u 
 	return ctx.Err()
 }
 
-// slowReader is a request body that pauses for each piece that it returns.
+// slowReader is a request body that simulates a slow client: each Read returns at most piece bytes, after sleeping for pause.
 type slowReader struct {
 	ctx   context.Context
 	rest  []byte

@@ -21,7 +21,7 @@ import (
 const (
 	// changePause is the delay between a change reaching all SDKs and the next write.
 	changePause = 50 * time.Millisecond
-	// flagTimeout is how long an SDK may take to get a revision.
+	// flagTimeout is how long an SDK may take to receive a given revision of the flags.
 	flagTimeout = time.Minute
 )
 
@@ -85,10 +85,11 @@ func (s *settings) measureFlags(ctx context.Context) error {
 	return nil
 }
 
-// evaluationTime is shorter than the other measurements, because evaluations involve no disk or network and vary little.
+// evaluationTime returns how long to measure flag evaluations. A tenth of -duration is enough, because evaluations involve no disk
+// or network and their speed varies little.
 func (s *settings) evaluationTime() time.Duration { return s.duration / 10 }
 
-// compareEvaluations compares the SDK with flagd's evaluator, on one core.
+// compareEvaluations compares the speed of flag evaluation in the SDK and in flagd, on one core.
 func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (string, error) {
 	sdk := h.client.Flags("evaluations")
 	text := flagDocument(0, len(flagKinds))
@@ -120,7 +121,7 @@ func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (str
 		own := func(evalCtx flags.Context) string { return sdk.BoolDetails(ctx, key, false, evalCtx).Variant }
 
 		peer := func(evalCtx flags.Context) string {
-			_, variant, _, _, _ := flagd.ResolveBooleanValue(ctx, "", key, evalCtx) // after an error, there is no variant
+			_, variant, _, _, _ := flagd.ResolveBooleanValue(ctx, "", key, evalCtx) // an error yields an empty variant, caught below
 			return variant
 		}
 
@@ -214,7 +215,7 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 		s.sdks, formatLatency(delays[n/2]), formatLatency(delays[n*99/100]), formatLatency(delays[n-1]), n), nil
 }
 
-// measureFlagMemory measures the memory of nodes before and after an import.
+// measureFlagMemory measures the memory of nodes before and after importing the number of flags given by -flags.
 func (s *settings) measureFlagMemory(ctx context.Context, h *holdfastPeer) (string, error) {
 	const batch = 2000
 	before, err := h.memory(ctx)

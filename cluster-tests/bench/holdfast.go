@@ -88,11 +88,11 @@ type clusterConfig struct {
 	nodes       int
 	flags       []string
 	client      client.Config
-	redirects   bool // the first node has a public address for links
+	redirects   bool // the first node has a listener for short-link redirects
 	sqs         bool // every node has an SQS listener
 }
 
-// startNodes starts a cluster and waits until it has settled.
+// startNodes starts a cluster and waits until it is healthy and shard leadership is balanced.
 func startNodes(ctx context.Context, c clusterConfig) (_ *holdfastPeer, err error) {
 	nodes := c.nodes
 	cfg := c.client
@@ -103,7 +103,7 @@ func startNodes(ctx context.Context, c clusterConfig) (_ *holdfastPeer, err erro
 		}
 	}()
 
-	// Each node needs four addresses and one for SQS. One more is for redirects.
+	// Each node needs five addresses: gRPC, HTTP, peer, gossip and SQS. One extra address is for the first node's redirect listener.
 	addrs, err := freeAddrs(5*nodes + 1)
 	if err != nil {
 		return nil, err
@@ -157,8 +157,8 @@ func startNodes(ctx context.Context, c clusterConfig) (_ *holdfastPeer, err erro
 	return p, p.awaitBalanced(startCtx)
 }
 
-// awaitBalanced waits until the cluster is healthy and shard leadership is spread over the nodes. Up to a quarter of the nodes that
-// could lead a shard may lead none.
+// awaitBalanced waits until the cluster is healthy and shard leadership is spread over the nodes. The number of distinct leaders
+// must be at least three quarters of the maximum possible, which is the number of nodes or of shards, whichever is smaller.
 func (p *holdfastPeer) awaitBalanced(ctx context.Context) error {
 	for {
 		resp, err := corepb.NewClusterClient(p.client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
@@ -192,7 +192,7 @@ func (p *holdfastPeer) createPolicy(ctx context.Context) error {
 	return err
 }
 
-// check makes one exact rate-limit check. It is a load.OpFunc.
+// check makes one rate-limit check that the cluster decides, without leased tokens. It is a load.OpFunc.
 func (p *holdfastPeer) check(ctx context.Context, _, key int) error {
 	d, err := p.limits.Check(ctx, limits.Request{Client: p.names[key]})
 	if err == nil && (!d.Allowed || d.Policy == "") {

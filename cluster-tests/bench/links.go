@@ -19,7 +19,7 @@ const (
 	manyCallers = 256
 	// cacheWarmupTimeout limits the time spent visiting each link once before redirects are measured.
 	cacheWarmupTimeout = time.Minute
-	// maxStoredLinks is the number of links whose size is measured.
+	// maxStoredLinks is the maximum number of links that are stored to measure the disk size per link.
 	maxStoredLinks = 200_000
 )
 
@@ -32,7 +32,7 @@ type trial struct {
 	work          load.OpFunc
 }
 
-// measureLinks compares creating links with etcd's put, and redirects with a handler that does nothing else.
+// measureLinks compares link creation with etcd's put, and link redirects with an HTTP server that returns a constant redirect.
 func (s *settings) measureLinks(ctx context.Context) error {
 	if s.links < 1 {
 		return errors.New("-links must be at least 1")
@@ -74,7 +74,7 @@ func (s *settings) measureLinks(ctx context.Context) error {
 }
 
 // compareCreating compares link creation with etcd's put, and returns the short codes of s.links links. If the measurement created
-// fewer links, the rest are created afterwards.
+// fewer than s.links links, it creates the missing ones afterwards.
 func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *strings.Builder) ([]string, error) {
 	etcd, err := startEtcd(ctx, s.dir)
 	if err != nil {
@@ -161,7 +161,7 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 	return s.compare(ctx, table, constant, trial{what, "holdfast", len(codes), visit})
 }
 
-// compare measures a peer and Holdfast alternately, and adds their rows to the table.
+// compare measures a baseline (peer) and Holdfast (own) alternately, and adds their rows to the table.
 func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, own trial) error {
 	trials := []trial{own, peer}
 	var results [2][]load.Result

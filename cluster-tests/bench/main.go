@@ -2,8 +2,8 @@
 // Lucene. It runs the same workload on each system in turn, on the same machine, and prints a table.
 //
 // The -work flag selects a benchmark. A benchmark starts its servers as child processes, measures them for several rounds, and
-// reports the medians. A "peer" is a system under test, and a "caller" is a goroutine that generates load. Peers that are Go
-// libraries run in a copy of this command, started with one of the -serve flags.
+// reports the medians. A "peer" is a system under test, and a "caller" is a goroutine that generates load. A peer that is available
+// as a Go library runs in a child process of this same binary, started with one of the -serve flags.
 package main
 
 import (
@@ -156,10 +156,10 @@ func run(ctx context.Context, args []string) error {
 	return fmt.Errorf("unknown workload %q: use limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against", *work)
 }
 
-// manyKeys is the number of clients or sessions in the measurements.
+// manyKeys is the number of distinct keys, such as rate-limited clients or sessions, in the large workloads.
 const manyKeys = 1_000_000
 
-// system is a system to measure.
+// system is Holdfast or a baseline, with the operations to measure and their results.
 type system struct {
 	name   string
 	check  load.OpFunc // an exact, durable rate-limit decision
@@ -171,8 +171,8 @@ type system struct {
 	serialResults     []load.Result // results with one caller, by round
 }
 
-// start starts the systems. h is nil if Holdfast is not among them. On an error, it returns the systems that are
-// already running.
+// start starts the systems listed in -systems. h is nil if Holdfast is not among them. On an error, start also returns the systems
+// that are already running, so that the caller can close them.
 func (s *settings) start(ctx context.Context) (systems []*system, h *holdfastPeer, err error) {
 	for _, name := range s.systems {
 		switch name {
@@ -201,7 +201,7 @@ func (s *settings) start(ctx context.Context) (systems []*system, h *holdfastPee
 	return systems, h, nil
 }
 
-// measureLimits compares rate-limit checks.
+// measureLimits compares the throughput and latency of rate-limit checks across the systems listed in -systems.
 func (s *settings) measureLimits(ctx context.Context) error {
 	systems, h, err := s.start(ctx)
 	stop := func(which func(*system) bool) {

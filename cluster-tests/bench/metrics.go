@@ -36,7 +36,8 @@ func (b *metricsBench) stopServers() {
 	b.servers = nil
 }
 
-// measureMetrics compares ingest and a query with Prometheus and VictoriaMetrics, and measures the size of real samples.
+// measureMetrics compares Holdfast with Prometheus (ingest and a range query) and with VictoriaMetrics (ingest only). It also
+// measures the stored size of real samples.
 func (s *settings) measureMetrics(ctx context.Context) (err error) {
 	b := &metricsBench{settings: s}
 	binary, err := build(ctx, s.dir)
@@ -126,8 +127,8 @@ func (b *metricsBench) measureAtHalfLoad(ctx context.Context, peak float64) erro
 	return nil
 }
 
-// fillForQuery writes samples of the metric x. In Holdfast it compacts them every 30 minutes of sample time, and leaves the last 15
-// minutes uncompacted, as on an average day in production.
+// fillForQuery writes samples of the metric "x" to s. If s is Holdfast, it triggers a compaction (Fold) after every 30 minutes' worth
+// of samples, and leaves the last 15 minutes uncompacted, which is the average in production.
 func (b *metricsBench) fillForQuery(ctx context.Context, s *sampleStore, first time.Time, scrapes int) error {
 	g := newSeriesGroup([]string{"x"}, 0, hosts, first)
 	for i := range scrapes {

@@ -21,7 +21,7 @@ jetstream { store_dir: %q, sync_interval: always }
 cluster { name: bench, listen: %q, routes: ["nats://%s", "nats://%s", "nats://%s"] }
 `
 
-// serveNATS runs a NATS server until ctx ends.
+// serveNATS runs a NATS server until ctx is done.
 func serveNATS(ctx context.Context, config string) error {
 	options, err := server.ProcessConfigFile(config)
 	if err != nil {
@@ -90,7 +90,8 @@ func (p *natsPeer) close() {
 	}
 }
 
-// connectToLeader connects directly to a group's leader, which saves NATS a network hop. Holdfast's SDK does this automatically.
+// connectToLeader connects directly to the leader of a stream or consumer. This saves NATS a network hop and keeps the comparison
+// fair, because Holdfast's SDK also connects to leaders.
 func (p *natsPeer) connectToLeader(group *jetstream.ClusterInfo) (jetstream.JetStream, error) {
 	if group == nil || group.Leader == "" || len(group.Replicas) != 2 {
 		return nil, errors.New("no leader with two followers")
@@ -114,7 +115,7 @@ type natsQueue struct {
 	consumer jetstream.Consumer
 }
 
-// queue creates a queue as soon as the cluster is ready.
+// queue creates a queue, retrying for up to a minute while the cluster starts.
 func (p *natsPeer) queue(ctx context.Context, name string) (*natsQueue, error) {
 	for begin := time.Now(); ; time.Sleep(250 * time.Millisecond) {
 		q, err := p.create(ctx, name)

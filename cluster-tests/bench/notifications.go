@@ -29,7 +29,7 @@ type notifier struct {
 	waiting  sync.Map // message body -> channel that is closed when the message arrives
 }
 
-// ServeHTTP implements the sink.
+// ServeHTTP implements the webhook sink. It counts each message, and wakes the caller that is waiting for it, if any.
 func (n *notifier) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	var m struct{ Body string }
 	if err := json.NewDecoder(r.Body).Decode(&m); err != nil {
@@ -67,8 +67,8 @@ func (n *notifier) work(priority uint32) load.OpFunc {
 	}
 }
 
-// awaitOutcomes returns an error if deliveries of a template are still pending after a second. A backlog of unrecorded outcomes
-// would mean that the measured rate omits part of the work.
+// awaitOutcomes returns an error if deliveries of a template are still pending after a second. If Holdfast fell behind in
+// storing delivery outcomes, the measured rate would overstate what it can sustain.
 func (n *notifier) awaitOutcomes(ctx context.Context, template string) error {
 	const timeout = time.Second
 	for begin := time.Now(); ; {
@@ -94,8 +94,8 @@ func (n *notifier) awaitOutcomes(ctx context.Context, template string) error {
 	}
 }
 
-// measureNotifications compares webhooks with task lifecycles and mail with Postfix, and then measures latency during a bulk
-// send.
+// measureNotifications compares webhook delivery with the lifecycle of a queue task, and email delivery with Postfix. It then
+// measures latency during a bulk send.
 func (s *settings) measureNotifications(ctx context.Context) error {
 	h, err := startHoldfast(ctx, s.dir, s.shards)
 	if err != nil {

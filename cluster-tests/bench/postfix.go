@@ -60,7 +60,7 @@ func runCommand(ctx context.Context, name string, args ...string) error {
 // startPostfix starts a private Postfix instance that listens on addr and relays to sink. Postfix syncs each mail to disk before
 // accepting it.
 func startPostfix(ctx context.Context, addr, sink string) (stop func(), _ error) {
-	dir, err := os.MkdirTemp("", "holdfast-bench-postfix-*") // the postfix user cannot enter the benchmark's directory
+	dir, err := os.MkdirTemp("", "holdfast-bench-postfix-*") // not under -dir, which the postfix user cannot access
 	if err != nil {
 		return nil, err
 	}

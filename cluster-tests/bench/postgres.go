@@ -24,8 +24,8 @@ type postgresPeer struct {
 	statement string
 }
 
-// postgresCommand returns a command for one of Debian's PostgreSQL binaries. They cannot run as root, so in that case the command
-// runs as the postgres user, who is also made the owner of dir.
+// postgresCommand returns a command for one of Debian's PostgreSQL binaries. These binaries do not run as root, so if this
+// process is root, the command runs as the postgres user, who is also made the owner of dir.
 func postgresCommand(ctx context.Context, dir, name string, args ...string) (*exec.Cmd, error) {
 	found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/" + name) // the pattern is valid
 	if len(found) == 0 {
@@ -42,7 +42,7 @@ func postgresCommand(ctx context.Context, dir, name string, args ...string) (*ex
 		return nil, err
 	}
 
-	uid, _ := strconv.Atoi(owner.Uid) // they are numbers on Linux
+	uid, _ := strconv.Atoi(owner.Uid) // user and group ids are always numeric on Linux
 	gid, _ := strconv.Atoi(owner.Gid)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}}
 	return cmd, os.Chown(dir, uid, gid)
@@ -121,5 +121,5 @@ func (p *postgresPeer) close() {
 		p.server.stop()
 	}
 
-	_ = os.RemoveAll(p.dir) // it is temporary
+	_ = os.RemoveAll(p.dir) // best effort: it is a temporary directory
 }

@@ -59,7 +59,7 @@ func (p *process) stop() {
 	}
 }
 
-// serveHTTP serves requests until ctx ends.
+// serveHTTP serves requests until ctx is done.
 func serveHTTP(ctx context.Context, addr string, h http.Handler) error {
 	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
 	if err != nil {

@@ -26,7 +26,7 @@ const hosts, metricsPerHost, seriesPerMetric, hostsPerRequest = 100, 100, 10, 2
 
 const scrapeInterval = 15 * time.Second
 
-// seriesGroup is a set of series that are sent together. Each request carries their next samples.
+// seriesGroup is a set of series that are sent together. Each request carries the next sample of every series.
 type seriesGroup struct {
 	mu     sync.Mutex
 	labels [][]byte  // per series: its labels, encoded as fields of a TimeSeries message
@@ -77,7 +77,7 @@ func (g *seriesGroup) nextBody() []byte {
 type sampleStore struct {
 	name  string
 	addrs []string
-	// toAll sends each request to all addresses, instead of one.
+	// toAll is set if each request is sent to all addresses instead of one, to emulate replication.
 	toAll  bool
 	client *http.Client
 	groups []*seriesGroup
@@ -91,14 +91,14 @@ func newSampleStore(name string, addrs []string, toAll bool) *sampleStore {
 		names = append(names, fmt.Sprintf("node_resource_%d_seconds_total", i))
 	}
 
-	first := time.Now().Add(-22 * time.Hour) // start in the past, because sample time advances much faster than the clock
+	first := time.Now().Add(-22 * time.Hour) // start in the past: sample timestamps advance much faster than real time
 	for host := 0; host < hosts; host += hostsPerRequest {
 		s.groups = append(s.groups, newSeriesGroup(names, host, hostsPerRequest, first))
 	}
 	return s
 }
 
-// write implements load.OpFunc.
+// write sends one request, for the next series group in turn. It is a load.OpFunc.
 func (s *sampleStore) write(ctx context.Context, _, _ int) error {
 	n := int(s.sent.Add(1))
 	return s.send(ctx, s.groups[n%len(s.groups)], n)
@@ -122,7 +122,7 @@ func (s *sampleStore) send(ctx context.Context, g *seriesGroup, number int) erro
 	return sends.Wait()
 }
 
-// call returns the body of a successful response. target is an address and a path.
+// call makes an HTTP request and returns the body of a successful response. target has the form host:port/path.
 func (s *sampleStore) call(ctx context.Context, method, target string, body []byte) ([]byte, error) {
 	req, err := http.NewRequestWithContext(ctx, method, "http://"+target, bytes.NewReader(body))
 	if err != nil {

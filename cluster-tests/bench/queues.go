@@ -25,7 +25,7 @@ const (
 	workerBatch       = 500  // tasks that a worker asks for at a time
 	workerConcurrency = 1000 // tasks that a worker handles at a time
 	shortBacklog      = 1000
-	leaseBatch        = 100 // tasks in a lease whose cost is measured
+	leaseBatch        = 100 // tasks per Lease call when measuring lease latency
 	duePerSecond      = 200
 	taskTimeout       = 30 * time.Second
 )
@@ -34,7 +34,7 @@ const (
 type taskQueue interface {
 	// enqueue returns when the task is durable.
 	enqueue(ctx context.Context, payload []byte) error
-	// work handles tasks concurrently until ctx ends or it fails.
+	// work handles tasks concurrently until ctx is done or fetching tasks fails.
 	work(ctx context.Context, handle handler) error
 }
 
@@ -94,8 +94,8 @@ func (q holdfastQueue) complete(ctx context.Context, t *queues.Task) error {
 	return err
 }
 
-// fill enqueues n tasks in batches. They are due at the given time, which is also stored in their payloads, or immediately if the
-// time is zero.
+// fill enqueues n tasks in batches. They become due at the given time, or immediately if that time is zero. Each payload begins
+// with the due time in Unix milliseconds.
 func (q holdfastQueue) fill(ctx context.Context, n int, due time.Time) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(4)
@@ -132,7 +132,7 @@ func withWorkers(ctx context.Context, handle handler, measure func(context.Conte
 	return err
 }
 
-// measureQueues compares throughput with NATS JetStream, and then measures Holdfast's timers and long queues.
+// measureQueues compares throughput with NATS JetStream, and then measures Holdfast with scheduled tasks and with a large backlog.
 func (s *settings) measureQueues(ctx context.Context) error {
 	if s.backlog < shortBacklog || s.burst < 1 {
 		return fmt.Errorf("-backlog must be at least %d, and -burst at least 1", shortBacklog)
@@ -266,7 +266,7 @@ func dispatchDelays(ctx context.Context, q holdfastQueue, produce func(context.C
 func (s *settings) measureDispatch(ctx context.Context, h *holdfastPeer) (string, error) {
 	q := h.queue("timers")
 	delays, err := dispatchDelays(ctx, q, func(ctx context.Context) (int, time.Time, error) {
-		// The tasks are due after the last enqueue, so only timers can wake the worker.
+		// No task is due until the last one has been enqueued, so the worker is woken by timers only, never by an enqueue.
 		due := func() time.Time { return time.Now().Add(s.duration + time.Second).Truncate(time.Millisecond) }
 		l := load.Workload{Concurrency: 32, Duration: s.duration, PerSecond: duePerSecond}
 		r := l.Run(ctx, func(ctx context.Context, _, _ int) error { return q.fill(ctx, 1, due()) })
@@ -307,8 +307,8 @@ func (s *settings) measureBurst(ctx context.Context, h *holdfastPeer) (string, e
 		s.burst, delays[len(delays)-1].Seconds(), note), nil
 }
 
-// measureBacklog compares the latency of leases from a short and a long queue. It leases batches, because the disk sync would hide
-// the cost of a single task.
+// measureBacklog compares the latency of leases from a short and a long queue. It leases tasks in batches, because the cost of
+// leasing a single task would be negligible next to the disk sync.
 func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string, error) {
 	both := []holdfastQueue{h.queue("short"), h.queue("long")}
 	if err := both[0].fill(ctx, shortBacklog, time.Time{}); err != nil {
@@ -342,7 +342,8 @@ func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string,
 		leaseBatch, formatLatency(time.Duration(few)), shortBacklog, formatLatency(time.Duration(many)), s.backlog, many/few, len(times[1]), filled.Seconds()), nil
 }
 
-// timeLease returns the duration of one lease. It completes and replaces the tasks, so the queue keeps its length.
+// timeLease returns the latency of one Lease call. It then completes the tasks and enqueues as many new ones, so that the queue
+// keeps its length.
 func (q holdfastQueue) timeLease(ctx context.Context) (time.Duration, error) {
 	begin := time.Now()
 	tasks, err := q.api.Lease(ctx, queues.LeaseRequest{Queue: q.name, Max: leaseBatch})

@@ -23,8 +23,8 @@ type report struct {
 	halfLoad        []load.Result // at half of the peak rate, by round
 	leased          load.Result   // checks decided from leased tokens
 	residentBytes   int64         // memory of the largest node in bytes
-	bytesPerCounter float64       // size of a counter on disk in bytes
-	idleCPU         float64       // CPU time of idle nodes, as a share of one core
+	bytesPerCounter float64       // size of a rate-limit counter on disk in bytes
+	idleCPU         float64       // total CPU usage of the idle nodes, as a fraction of one core
 }
 
 // measureHoldfastOnly runs the measurements that have no counterpart in the other systems.
@@ -35,7 +35,7 @@ func (rep *report) measureHoldfastOnly(ctx context.Context, h *holdfastPeer) err
 		peak := many.Run(ctx, h.check)
 		fmt.Printf("alone %d  holdfast  check, 256 clients  %s\n", round+1, describe(peak))
 
-		// With many callers, a slow check does not delay later ones, so the rate stays constant.
+		// Use many callers, so that a slow check does not delay later ones and the offered rate is constant.
 		half := load.Workload{Concurrency: 512, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: peak.PerSecond / 2}
 		rep.halfLoad = append(rep.halfLoad, half.Run(ctx, h.check))
 		fmt.Printf("alone %d  holdfast  half of that        %s\n", round+1, describe(rep.halfLoad[round]))
@@ -186,7 +186,7 @@ func origin(ctx context.Context) string {
 	return text
 }
 
-// notes holds results that are reported as prose.
+// notes collects the results that are reported as paragraphs instead of table rows.
 type notes struct{ text strings.Builder }
 
 // note adds a paragraph.

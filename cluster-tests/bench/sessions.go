@@ -24,7 +24,7 @@ type sessionStore struct {
 	validateResults, createResults []load.Result // results of validate and create, by round
 }
 
-// measureSessions compares validating and creating sessions.
+// measureSessions compares session validation and creation across the systems listed in -systems.
 func (s *settings) measureSessions(ctx context.Context) error {
 	systems, h, err := s.start(ctx)
 	var stores []*sessionStore
@@ -197,13 +197,14 @@ func (p *holdfastPeer) validateCached(ctx context.Context, _, key int) error {
 	return p.validate(ctx, key, sessions.MaxStale(time.Second))
 }
 
-// busySessions is the number of sessions that are used repeatedly. With a million, almost none would be in the SDK's cache.
+// busySessions is the number of sessions that the cache and write-rate measurements validate repeatedly. If they used all million
+// sessions, almost every validation would miss the SDK's cache.
 const busySessions = 10_000
 
-// writesPerValidation returns the number of writes per validation under steady load. Holdfast writes a session to update its
-// last-seen time.
+// writesPerValidation returns the number of writes per validation under steady load. A validation causes a write when it
+// updates the session's last-seen time.
 func (p *holdfastPeer) writesPerValidation(ctx context.Context, l load.Workload) (float64, error) {
-	// The last-seen time is only updated once it is a minute old, so the warmup must skip the first minute, which has no writes.
+	// The last-seen time is only updated once it is a minute old, so the first minute has no writes and is used as warmup.
 	l.Warmup = 65 * time.Second
 	l.Duration = time.Minute
 	l.Keys = busySessions

@@ -40,7 +40,7 @@ func (p *holdfastPeer) command(ctx context.Context, result any, args ...string) 
 	return json.Unmarshal([]byte(out), result)
 }
 
-// output runs the same binary as the cluster's nodes and returns its output.
+// output runs the holdfast binary that the cluster's nodes use, with the given arguments, and returns its standard output.
 func (p *holdfastPeer) output(ctx context.Context, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, p.nodes[0].cmd.Path, args...)
 	cmd.Stderr = os.Stderr
@@ -58,7 +58,7 @@ func (s *settings) bench(ctx context.Context, h *holdfastPeer, warmup, length ti
 	return r, err
 }
 
-// measureSplits splits shards ten times under holdfast bench, in a new cluster for each round.
+// measureSplits performs ten shard splits while holdfast bench generates load. Each round uses a new cluster.
 func (s *settings) measureSplits(ctx context.Context) error {
 	var b strings.Builder
 	fmt.Fprintf(&b, "| round | splits | calls | failed | p99 of calls | write gap, median | longest | without a split |\n|%s\n", strings.Repeat(" --- |", 8))
@@ -90,7 +90,7 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 	}
 	defer h.close()
 
-	order := []string{"none", "1", "2", "1", "2", "3", "4", "1", "2", "3", "4"} // each is among the shards with the most slots at that point
+	order := []string{"none", "1", "2", "1", "2", "3", "4", "1", "2", "3", "4"} // always split one of the largest shards
 	length := time.Duration(len(order)+1) * s.duration
 	var failed uint64
 

@@ -24,7 +24,8 @@ const (
 	fairKeys   = 100_000
 )
 
-// measureSQS compares task lifecycles over SQS and over the Go SDK, and the cost of a lease with one and with many fairness keys.
+// measureSQS compares task throughput over the SQS API and over the Go SDK. It then compares lease latency between a queue with one
+// fairness key and a queue with many.
 func (s *settings) measureSQS(ctx context.Context) error {
 	binary, err := build(ctx, s.dir)
 	if err != nil {

@@ -30,7 +30,7 @@ type suggestBench struct {
 	*settings
 	notes
 	phrases []*suggest.Phrase
-	// Every fifth query is a real misspelling. The others are phrase prefixes that need no correction.
+	// queries are the search inputs. Every fifth is a real misspelling; the others are phrase prefixes that need no correction.
 	queries []phrases.Misspelling
 	client  *http.Client
 }
@@ -147,7 +147,8 @@ func serveConstant(ctx context.Context, addr string) error {
 	}))
 }
 
-// compareServers compares queries over HTTP with a server that returns a constant response, and with PostgreSQL's pg_trgm.
+// compareServers compares Holdfast's query throughput over HTTP with two baselines: a server that returns a constant response, and
+// PostgreSQL's pg_trgm.
 func (b *suggestBench) compareServers(ctx context.Context) error {
 	h, err := startHoldfast(ctx, b.dir, defaultShards)
 	if err != nil {
@@ -206,7 +207,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 	return b.measureChange(ctx, h)
 }
 
-// fill imports the phrases, and then queries each node in turn to measure how long it takes to load the index.
+// fill imports the phrases, and then queries each node in turn to measure how long a node takes to load the index.
 func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
 	api := h.client.Suggest("bench")
 	began := time.Now()

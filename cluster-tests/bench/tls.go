@@ -38,7 +38,8 @@ func createCredentials(ctx context.Context, binary, dir string) (flags []string,
 // fewKeys is a key count that is too small to cause compactions, which would disturb a concurrent measurement.
 const fewKeys = 10_000
 
-// measureTLS compares checks with TLS and an API key to checks with neither, alternating between two clusters.
+// measureTLS measures the overhead of TLS and API key authentication on rate-limit checks. It alternates between a cluster that
+// requires both and a cluster that requires neither.
 func (s *settings) measureTLS(ctx context.Context) error {
 	systems := []*system{{name: "plain"}, {name: "TLS and API key"}}
 	for i, sys := range systems {

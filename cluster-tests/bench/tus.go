@@ -10,7 +10,7 @@ import (
 	"strconv"
 )
 
-// uploader is a tus client. It sends the same requests to each system.
+// uploader is a client for tus, the resumable upload protocol. It sends the same requests to each system.
 type uploader struct {
 	client *http.Client
 	hosts  []string // callers are spread over these addresses
@@ -46,7 +46,7 @@ func (u *uploader) send(ctx context.Context, host int, method, path string, body
 	return resp.Header, err
 }
 
-// create returns the path of a new upload.
+// create creates an upload of size bytes and returns its URL path.
 func (u *uploader) create(ctx context.Context, host, size int) (string, error) {
 	header, err := u.send(ctx, host, http.MethodPost, u.path, nil, "Upload-Length", strconv.Itoa(size))
 	if err != nil {

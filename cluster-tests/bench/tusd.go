@@ -23,24 +23,24 @@ import (
 
 const bucketName, bucketKey, bucketSecret = "bytes", "bench", "a secret for benchmarks"
 
-// startBucket starts SeaweedFS at low priority, because a real bucket takes no CPU from the nodes. Processes that start later
-// find its address and credentials in their environment.
+// startBucket starts SeaweedFS at low priority, because a real bucket would not compete with the nodes for CPU. It exports the
+// bucket's address and credentials as environment variables, which child processes started later inherit.
 func startBucket(ctx context.Context, dir string) (_ *process, endpoint string, _ error) {
 	if _, err := exec.LookPath("weed"); err != nil {
 		return nil, "", fmt.Errorf("install SeaweedFS: %w", err)
 	}
 
-	parts := []string{"master", "volume", "filer", "s3"}
-	addrs, err := freeAddrs(2 * len(parts))
+	components := []string{"master", "volume", "filer", "s3"}
+	addrs, err := freeAddrs(2 * len(components))
 	if err != nil {
 		return nil, "", err
 	}
 
 	args := []string{"-n", "19", "weed", "server", "-s3", "-dir", dir, "-ip", "127.0.0.1", "-master.volumeSizeLimitMB=1024", "-volume.max=100", "-s3.port.iceberg=0"}
-	for i, part := range parts {
+	for i, component := range components {
 		_, port, _ := net.SplitHostPort(addrs[i])
-		_, grpcPort, _ := net.SplitHostPort(addrs[len(parts)+i])
-		args = append(args, "-"+part+".port="+port, "-"+part+".port.grpc="+grpcPort)
+		_, grpcPort, _ := net.SplitHostPort(addrs[len(components)+i])
+		args = append(args, "-"+component+".port="+port, "-"+component+".port.grpc="+grpcPort)
 	}
 
 	endpoint = "http://" + addrs[3]
@@ -75,7 +75,7 @@ func bucketClient() *s3.Client {
 	})
 }
 
-// serveTusd runs the handler of tusd with its S3 store and its locks, all with their defaults, until ctx ends.
+// serveTusd runs tusd's HTTP handler with the S3 store and the in-memory locker, all with default settings, until ctx is done.
 func serveTusd(ctx context.Context, addr string) error {
 	composer := tusd.NewStoreComposer()
 	s3store.New(bucketName, bucketClient()).UseIn(composer)

@@ -116,7 +116,8 @@ func urlsIn(text []byte, tag *regexp.Regexp) (urls []string) {
 	return urls
 }
 
-// crawl follows links, starting at todo. It returns page URLs grouped by path, with one URL for each set of parameter names.
+// crawl follows links, starting at todo. It returns the URLs of the pages it found, grouped by path. Of URLs that differ only in the
+// values of their query parameters, it visits only the first.
 func (v *viewer) crawl(ctx context.Context, todo ...string) (map[string][]string, error) {
 	pages := map[string][]string{}
 	seen := map[string]bool{}

@@ -35,7 +35,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 )
 
-// attack is the work that each connection of a malicious client does until the context is done. It ignores all errors.
+// attack is one behaviour of a malicious client. run is called from many goroutines at once, and keeps attacking until its context
+// is done. It ignores all errors.
 type attack struct {
 	name string
 	run  func(context.Context, target)
@@ -110,7 +111,7 @@ func overREST(name, method, path, text string) attack {
 	}}
 }
 
-// overBeanstalk sends text on several connections and never reads the replies.
+// overBeanstalk returns an attack that sends text on several beanstalk connections and never reads the replies.
 func overBeanstalk(name, text string) attack {
 	return attack{name, func(ctx context.Context, node target) {
 		for range 8 {
@@ -138,7 +139,8 @@ func overGRPC(name string, run func(context.Context, *grpc.ClientConn)) attack {
 	}}
 }
 
-// mostItemsOverGRPC fills each list of each method with empty items, and compresses the request.
+// mostItemsOverGRPC returns an attack that cycles through the repeated fields of all gRPC request messages. Each request fills one
+// such field with as many empty items as the node accepts, and is compressed.
 func mostItemsOverGRPC() attack {
 	type call struct {
 		method  string
@@ -249,7 +251,7 @@ func framesOfLists(t *testing.T) attack {
 	})
 }
 
-// incompleteRequests announces 4 MB messages and never finishes sending them.
+// incompleteRequests returns an attack that starts gRPC messages with a 4 MB length prefix and never sends their last bytes.
 func incompleteRequests(name, method string) attack {
 	partialMessage := append([]byte{0, 0, 0x3f, 0, 0}, make([]byte, 4_000_000)...)
 	return attack{name, func(ctx context.Context, node target) {

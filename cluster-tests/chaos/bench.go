@@ -12,13 +12,14 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 )
 
-// benchKeys is the number of rate-limit keys that holdfast bench uses, and benchResource is their resource.
+// benchKeys is the number of rate-limit keys that holdfast bench uses, and benchResource is the resource that it checks.
 const (
 	benchKeys     = 20
 	benchResource = "benched"
 )
 
-// prepareBench creates the rate-limit policy for benchResource. The policy never denies, so its counters include every check.
+// prepareBench creates the rate-limit policy for benchResource. The limit is too high to deny anything, so the rate-limit
+// counters record every check.
 func prepareBench(cl *client.Client) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
@@ -27,7 +28,7 @@ func prepareBench(cl *client.Client) error {
 }
 
 // bench runs holdfast bench as a separate process that is unaware of the faults. The number of operations it reports must match
-// the counters.
+// the usage that the rate-limit counters have recorded.
 func (r *run) bench() {
 	const length = 10 * time.Second
 	cmd := r.c.command("bench", "limit-check", "--clients", "8", "--keys", fmt.Sprint(benchKeys), "--duration", length.String(),

@@ -24,7 +24,7 @@ type settings struct {
 	burst   int // rate-limit checks per burst; see TestManySplits
 	seed    uint64
 	length  time.Duration // duration of each history
-	dir     string        // where the artefacts of every history are kept
+	dir     string        // directory for each history's artefacts, such as logs and results
 	out     string        // path of the Markdown page to which results are written
 }
 
@@ -70,7 +70,7 @@ const (
 	planted    = "planted"
 )
 
-// wants reports whether a kind was requested.
+// wants reports whether CHAOS_KINDS selects the given kind of history. An empty list selects all kinds.
 func (s *settings) wants(kind string) bool {
 	return len(s.kinds) == 0 || slices.Contains(s.kinds, kind)
 }
@@ -91,11 +91,11 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 	case boltdb:
 		p.Kinds = []string{"kill-leader", "kill-follower", "kill-all", "rolling-restart"}
 		p.RaftLog = "boltdb"
-	case "fall-behind": // kill the leaders afterwards, so that replicas restored from a snapshot lead
+	case "fall-behind": // kill the leaders afterwards, so that replicas restored from a snapshot become leaders
 		p.Kinds = []string{"fall-behind", "kill-leader", "kill-leader"}
 		p.EachFaultOnce = true
 		p.ShortLogs = true
-	case "join": // the leaders are killed afterwards, so that new nodes lead
+	case "join": // kill the leaders afterwards, so that the new nodes become leaders
 		p.Kinds = append(slices.Repeat([]string{"join"}, nodes-1), "kill-leader", "kill-leader")
 		p.EachFaultOnce = true
 	case splitting: // only one node loses its data, so the others keep the complete logs of the new shards
@@ -130,7 +130,7 @@ func (p *Plan) missing() error {
 	return nil
 }
 
-// This is the only history that make test runs.
+// This is the only chaos run that is part of `make test`.
 func TestClusterServesAllDataTypesAcrossLeaderKill(t *testing.T) {
 	s := readSettings(t)
 	runUntilConclusive(t, "kill", func(t *testing.T, tail int) *Result {
@@ -173,9 +173,9 @@ func TestChaos(t *testing.T) {
 
 	deadline := time.Now().Add(time.Duration(s.minutes * float64(time.Minute)))
 	tallies := make(map[string]*tally)
-	shares := make(models.OpCounts)
+	opCounts := make(models.OpCounts)
 	run := func(i int, types []models.Type) {
-		// Alternate between three and five nodes. In the next round, each kind runs with the other cluster size.
+		// Alternate between three and five nodes. On each pass through the kinds, every kind switches to the other cluster size.
 		p := s.plan(kinds[i%len(kinds)], cmp.Or(s.nodes, []int{3, 5}[(i+i/len(kinds)*(len(kinds)+1))%2]))
 		p.Seed = s.seed + uint64(i)
 		p.Types = types
@@ -191,7 +191,7 @@ func TestChaos(t *testing.T) {
 			}
 
 			tallies[p.Name].add(res)
-			shares.Add(res.Shares)
+			opCounts.Add(res.Shares)
 			if s.out == "" {
 				return
 			}
@@ -208,28 +208,28 @@ func TestChaos(t *testing.T) {
 	}
 
 	if len(s.kinds) == 0 {
-		catchUp(t, shares, func(types []models.Type) {
+		catchUp(t, opCounts, func(types []models.Type) {
 			run(i, types)
 			i++
 		})
 	}
 
-	t.Log("\n" + shares.Table())
+	t.Log("\n" + opCounts.Table())
 }
 
 // catchUp runs extra histories for the data types that received less than 5% of the operations, and fails the test if they still
-// fall short. That can happen by chance, because some faults leave much less time for work than others. The extra histories must
-// add their operations to shares.
-func catchUp(t *testing.T, shares models.OpCounts, runHistory func(types []models.Type)) {
+// fall short. A type can be underrepresented by chance, because far fewer operations complete under some faults than under others.
+// opCounts holds the operations per data type, and runHistory must add the operations of each extra history to it.
+func catchUp(t *testing.T, opCounts models.OpCounts, runHistory func(types []models.Type)) {
 	t.Helper()
 	const maxExtraHistories = 20
 	for n := 0; !t.Failed(); n++ {
-		names := shares.Underrepresented(all.Types())
+		names := opCounts.Underrepresented(all.Types())
 		switch {
 		case len(names) == 0:
 			return
 		case n == maxExtraHistories:
-			t.Errorf("data types %q each got less than 5 percent of the operations: %v", names, shares)
+			t.Errorf("data types %q each got less than 5 percent of the operations: %v", names, opCounts)
 		default:
 			t.Logf("running an extra history for %q", names)
 			runHistory(models.Only(all.Types(), names))
@@ -237,8 +237,9 @@ func catchUp(t *testing.T, shares models.OpCounts, runHistory func(types []model
 	}
 }
 
-// runUntilConclusive runs a history, and retries with a longer tail of operations if the only violation was that a check had
-// too little data. The test fails if a check never gets enough data. Any other violation fails the test immediately.
+// runUntilConclusive runs a history. If the only violations say that a correctness check had too little data, it retries with a
+// larger tail, the number of workload steps after the last fault (Plan.TailSteps). The test fails if even the largest tail yields too
+// little data. Any other violation fails the test immediately.
 func runUntilConclusive(t *testing.T, name string, history func(t *testing.T, tail int) *Result) {
 	t.Helper()
 	tails := []int{150, 600, 2400}

@@ -63,7 +63,7 @@ type Options struct {
 	Nodes int
 	// InitialNodes is the number of nodes that start initially (default: all). The others join later.
 	InitialNodes int
-	// Dir is where the nodes write. If it is empty, a temporary directory is used and deleted if the test passes.
+	// Dir is the directory for the nodes' data and logs. The default is a temporary directory, which is deleted if the test passes.
 	Dir string
 	// Disks gives each node a file system of its own, which can be filled and frozen.
 	Disks bool
@@ -87,7 +87,7 @@ type Options struct {
 const (
 	// checksumInterval is short so that every history includes checksum comparisons.
 	checksumInterval = 5 * time.Second
-	// defaultChecksumInterval is the server's default interval. Measurements finish before the first comparison.
+	// defaultChecksumInterval is the server's default. Performance tests use it so that they finish before the first comparison.
 	defaultChecksumInterval = 5 * time.Minute
 )
 
@@ -107,12 +107,12 @@ type Node struct {
 	Name    string
 	GRPC    string // address for clients
 	env     environment
-	release Release  // for the next start
+	release Release  // the binary to run at the next start
 	join    []string // flags with which it creates or joins the cluster
 	data    string
 	log     string
 	disk    *disk // nil unless the node has its own file system
-	// shortLogs is set if the disk has been full, in which case the node may have truncated its logs.
+	// shortLogs is set once the node's disk has been filled, because a full disk can make a node truncate its Raft logs.
 	shortLogs bool
 
 	mu              sync.Mutex
@@ -156,12 +156,12 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 	}
 
 	var all []*Node
-	for i := range opts.Nodes { // created before the network, which looks up their PIDs
+	for i := range opts.Nodes { // create the nodes first, because the network needs a function that looks up their PIDs
 		all = append(all, &Node{Name: "n" + strconv.Itoa(i+1)})
 	}
 
-	begin := cmp.Or(opts.InitialNodes, opts.Nodes)
-	c := &Cluster{t: t, opts: opts, binary: path, Nodes: all[:begin:begin], notJoined: all[begin:]}
+	initial := cmp.Or(opts.InitialNodes, opts.Nodes)
+	c := &Cluster{t: t, opts: opts, binary: path, Nodes: all[:initial:initial], notJoined: all[initial:]}
 	if c.net, err = newNetwork(opts, func(i int) int { return all[i].pid() }, t.Logf); err != nil {
 		return nil, err
 	}
@@ -257,7 +257,7 @@ func (c *Cluster) Dial(timeout time.Duration) (*client.Client, error) {
 	return cl, nil
 }
 
-// command returns a CLI command that connects to the cluster, or to a specific node if args name one.
+// command returns a CLI command that connects to the cluster, or to a specific node if args include --addr.
 func (c *Cluster) command(args ...string) *exec.Cmd {
 	if !slices.Contains(args, "--addr") {
 		args = append(args, "--addr", strings.Join(c.Addrs(), ","))
@@ -296,8 +296,8 @@ func (c *Cluster) WaitHealthy(within time.Duration) error {
 	})
 }
 
-// checkAllVoters returns an error unless every node is up and has a voting replica of every shard. A growing cluster can do no better:
-// it does not report itself healthy until it has as many nodes as the replication factor.
+// checkAllVoters returns an error unless every node is up and has a voting replica of every shard. It replaces the health check for a
+// cluster with fewer nodes than the replication factor, because such a cluster never reports itself healthy.
 func checkAllVoters(s *pb.ClusterStatusResponse) error {
 	for _, n := range s.Nodes {
 		if n.State != "up" {
@@ -325,7 +325,7 @@ func checkAllVoters(s *pb.ClusterStatusResponse) error {
 	return nil
 }
 
-// nodeAt returns the node with a gRPC address, or nil.
+// nodeAt returns the node with the given gRPC address, or nil.
 func (c *Cluster) nodeAt(grpc string) *Node {
 	for _, n := range c.Nodes {
 		if n.GRPC == grpc {
@@ -358,7 +358,7 @@ func (c *Cluster) Leaders(ctx context.Context) (map[*Node][]uint32, error) {
 	return leads, nil
 }
 
-// wait polls until try succeeds.
+// wait calls try repeatedly until it succeeds or the timeout within expires. what describes the awaited condition in the error.
 func (c *Cluster) wait(within time.Duration, what string, try func() error) error {
 	deadline := time.After(within)
 	tick := time.NewTicker(50 * time.Millisecond)
@@ -481,9 +481,9 @@ func (n *Node) expectExit() <-chan struct{} {
 
 	n.exitExpected = true
 	if n.finished == nil { // never started
-		ended := make(chan struct{})
-		close(ended)
-		return ended
+		exited := make(chan struct{})
+		close(exited)
+		return exited
 	}
 	return n.finished
 }
@@ -494,11 +494,11 @@ func (n *Node) Stop(within time.Duration) error {
 		return nil
 	}
 
-	ended := n.expectExit()
+	exited := n.expectExit()
 	n.signal(syscall.SIGTERM)
 
 	select {
-	case <-ended:
+	case <-exited:
 	case <-time.After(within):
 		return fmt.Errorf("%s did not stop within %v", n.Name, within)
 	}
@@ -540,10 +540,10 @@ func (n *Node) UnexpectedExits() []string {
 func (n *Node) Kill() { <-n.killNow() }
 
 // killNow is Kill without the wait.
-func (n *Node) killNow() (ended <-chan struct{}) {
-	ended = n.expectExit()
+func (n *Node) killNow() (exited <-chan struct{}) {
+	exited = n.expectExit()
 	n.signal(syscall.SIGKILL)
-	return ended
+	return exited
 }
 
 // WaitReady waits until the node reports that it is ready.

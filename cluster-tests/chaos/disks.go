@@ -13,7 +13,7 @@ import (
 // diskBytes is the size of a node's own file system. The image is a sparse file, so most of it takes no space.
 const diskBytes = 768 << 20
 
-// missingForDisks returns why nodes cannot have file systems of their own on this machine, or nil if they can.
+// missingForDisks returns an error if this machine cannot give each node its own file system.
 func missingForDisks() error {
 	if os.Geteuid() != 0 {
 		return errors.New("a file system for each node needs root")
@@ -82,7 +82,7 @@ func (d *disk) fill() error {
 			size /= 2
 		}
 	}
-	return nil // a node may have taken the last blocks
+	return nil // write errors are expected: they mean that the disk is full
 }
 
 // free undoes fill.
@@ -102,7 +102,7 @@ func (d *disk) thaw() error {
 	return shell("fsfreeze", "--unfreeze", d.dir)
 }
 
-// cutPower drops all writes that were not synced, and fails all later ones, until powerOn.
+// cutPower simulates a power cut. Unsynced writes are lost, and later writes fail until powerOn is called.
 func (d *disk) cutPower() error {
 	const shutdown, withoutFlush = 0x8004587d, 2 // EXT4_IOC_SHUTDOWN and EXT4_GOING_FLAGS_NOLOGFLUSH
 	root, err := os.Open(d.dir)

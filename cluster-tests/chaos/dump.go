@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// replicaLog is a node's log of a shard, up to the last applied entry.
+// replicaLog is one node's Raft log for one shard, up to the last applied entry.
 type replicaLog struct {
 	shard   uint32
 	node    string
@@ -44,9 +44,9 @@ var logTypes = map[string]raft.LogType{
 // stopTimeout is how long a node may take to stop.
 const stopTimeout = 20 * time.Second
 
-// dumpLogs stops the nodes and reads their logs.
+// dumpLogs stops the nodes and reads their Raft logs.
 func (r *run) dumpLogs() (logs []*replicaLog) {
-	_ = r.c.net.heal() // undoing a fault may have failed
+	_ = r.c.net.heal() // in case an earlier network fault was not undone
 	for _, n := range r.c.Nodes {
 		n.Resume()
 		if n.disk != nil {
@@ -121,7 +121,7 @@ func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 }
 
 // checkHistory compares the replicas' logs with each other, replays them against the history, and checks linearizability
-// with porcupine. settled is the index that every replica of each shard had applied before shutdown.
+// with porcupine. settled maps each shard to the log index that all its replicas had applied before shutdown.
 func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, settled map[uint32]uint64) {
 	violate := func(list []check.Violation) {
 		for _, v := range list {
@@ -134,8 +134,8 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 		// During shutdown, some replicas may apply more entries than others. A child shard's log starts after the split, or after
 		// the snapshot that the replica received.
 		child := int(l.shard) > r.plan.shards()
-		enough := child || r.plan.ShortLogs || l.isComplete()
-		if l.applied < settled[l.shard] || !enough {
+		logIsAcceptable := child || r.plan.ShortLogs || l.isComplete()
+		if l.applied < settled[l.shard] || !logIsAcceptable {
 			r.violate("shard %d: %s has applied %d entries, has %d of them in its log, and had applied %d before it stopped",
 				l.shard, l.node, l.applied, len(l.entries), settled[l.shard])
 		}
@@ -158,7 +158,7 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 		if sums == 0 && settled != nil {
 			r.violate("shard %d: its replicas never compared their states", shard)
 		}
-		if shard != 0 { // the catalog has no operations of the history
+		if shard != 0 { // the recorded operations are not in the catalog's log
 			merged[shard] = log
 		}
 	}
@@ -206,11 +206,11 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 	res.Examined = r.judged.Examined
 }
 
-// maxUnclearFraction is the largest tolerated fraction of checked results that the models should be able to predict but cannot.
+// maxUnclearFraction limits the number of results that the models unexpectedly could not predict, as a fraction of all checked results.
 const maxUnclearFraction = 0.01
 
-// shardTimeTolerance is the tolerated difference between shard time and the clients' time. They can differ although they share a clock,
-// because a leader reads the clock when it is elected and counts milliseconds from there.
+// shardTimeTolerance is the tolerated difference between shard time and the clients' time. Both come from this machine's clock,
+// but they can differ because a leader reads the wall clock when it is elected and adds the elapsed milliseconds from then on.
 const shardTimeTolerance = 100 * time.Millisecond
 
 // shardTimes implements models.ShardTimes.
@@ -264,7 +264,7 @@ func (r *run) leaderChanges() (changes []leaderChange, err error) {
 				continue
 			}
 
-			if line.Msg == "the states of two replicas differ" { // the metric is lost when the process exits
+			if line.Msg == "the states of two replicas differ" { // a metric would not survive the node's exit
 				r.violate("%s: %s", n.Name, lines.Text())
 			}
 			if line.Msg != "leading" || line.Group == 0 {

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// joinFlags returns the flags with which a node without data joins the cluster, through a random other node.
+// joinFlags returns the flags that make n, which has no data yet, join the cluster through a randomly chosen other node.
 func (r *run) joinFlags(n *Node) []string {
 	others := slices.DeleteFunc(slices.Clone(r.c.Nodes), func(o *Node) bool { return o == n })
 	return []string{"--join", others[r.rng.IntN(len(others))].env.gossipAdvertised}
@@ -18,7 +18,7 @@ func (r *run) joinFlags(n *Node) []string {
 const removeTimeout = time.Minute
 
 // replaceLiveNode replaces a live node by a new one, as operators do when they replace a machine: the new node joins, and the
-// old one is removed. In half of the cases, a third node is killed meanwhile.
+// old one is removed. With a probability of 50%, a third node is killed and restarted during the removal.
 func (r *run) replaceLiveNode() (func() error, error) {
 	replacement, i := r.c.notJoined[0], r.rng.IntN(len(r.c.Nodes))
 	old := r.c.Nodes[i]

@@ -25,7 +25,7 @@ func TestRunReportsStartFailureAsViolation(t *testing.T) {
 	}
 }
 
-// An aborted history is checked up to the point where it stopped.
+// If an error aborts a history, the operations recorded until then are still verified.
 func TestAbortedHistoryIsChecked(t *testing.T) {
 	testenv.Slow(t)
 	r := &run{t: t, plan: Plan{Name: "broken off", Nodes: 3, Heartbeat: lanHeartbeat, Length: time.Second}, rng: rand.New(rand.NewPCG(1, 0)), types: all.Types()}

@@ -12,7 +12,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// nemesis is one kind of fault.
+// nemesis is one kind of fault. The term comes from Jepsen.
 type nemesis struct {
 	name string
 	// minDuration is the minimum duration of the fault. The maximum is twice that.
@@ -23,8 +23,8 @@ type nemesis struct {
 	disks bool
 	// needs returns an error if this machine cannot inject the fault. A nil function means that any machine can.
 	needs func() error
-	// behind is set if the fault needs truncated logs, grows if the cluster must start with a single node, and spare if the
-	// fault needs a spare machine. Mixed histories exclude these faults.
+	// These fields are set if the fault needs a special cluster: one that truncates its Raft logs, one that starts with a single node,
+	// or one with a spare node, respectively. Mixed histories exclude such faults.
 	behind, grows, spare bool
 	// splits is set if the fault splits a shard. Such faults are used only in the split histories.
 	splits bool
@@ -93,12 +93,12 @@ func names(nodes []*Node) string {
 // kill sends SIGKILL to processes. Undoing the fault restarts them.
 func (r *run) kill(nodes ...*Node) (func() error, error) {
 	r.describe("kill -9 "+names(nodes), nodes...)
-	var ended []<-chan struct{}
+	var exited []<-chan struct{}
 	for _, n := range nodes {
-		ended = append(ended, n.killNow())
+		exited = append(exited, n.killNow())
 	}
 
-	for _, e := range ended {
+	for _, e := range exited {
 		<-e
 	}
 
@@ -119,7 +119,7 @@ func (r *run) pause(n *Node) (func() error, error) {
 	return func() error { n.Resume(); return nil }, nil
 }
 
-// separate cuts all links between two sides, in both directions.
+// separate cuts all links between the nodes in a and the nodes in b, in both directions. Both hold node indexes.
 func (r *run) separate(a, b []int) error {
 	var errs []error
 	for _, i := range a {
@@ -145,8 +145,8 @@ func (r *run) isolate(n *Node) (func() error, error) {
 	return r.c.net.heal, r.separate([]int{r.indexOf(n)}, r.others(r.indexOf(n)))
 }
 
-// vanish makes a node look like a machine that has lost power. Unlike the connections of a killed process, its
-// connections are not closed.
+// vanish makes a node look like a machine that has lost power. Its connections go silent, whereas those of a killed process
+// would be closed.
 func (r *run) vanish(n *Node) (func() error, error) {
 	r.describe(n.Name+" is cut off from nodes and clients", n)
 	return r.c.net.heal, r.separate([]int{r.indexOf(n)}, append(r.others(r.indexOf(n)), clients))
@@ -228,7 +228,7 @@ func (r *run) transfer() (func() error, error) {
 
 	begun := r.w.now()
 	_, err = pb.NewClusterClient(r.w.clients[0].Conn()).TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: shard, Node: target.Name})
-	if err != nil { // for example because the target is behind
+	if err != nil { // for example because the target's log lags behind
 		return nil, fmt.Errorf("%w: a transfer was rejected: %w", errNotInjected, err)
 	}
 
@@ -269,7 +269,8 @@ func (r *run) rollingRestart() (func() error, error) {
 
 // fillDisk fills a leader's disk. The node is allowed to exit.
 func (r *run) fillDisk(n *Node) (func() error, error) {
-	// A node with a nearly full disk truncates its logs, and the replay needs one node with complete logs.
+	// A node with a nearly full disk truncates its Raft logs, but the replay check needs one node with complete logs. If n is the
+	// last such node, fill the disk of another.
 	others := slices.DeleteFunc(slices.Clone(r.c.Nodes), func(o *Node) bool { return o == n })
 	if !slices.ContainsFunc(others, func(o *Node) bool { return !o.shortLogs }) {
 		n = others[r.rng.IntN(len(others))]
@@ -317,8 +318,8 @@ func (n *Node) revive() error {
 	return nil
 }
 
-// onLeader applies a fault to a random node that leads a shard, and onFollower to the node that leads the fewest.
-func onLeader(strike func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
+// onLeader returns a fault that calls inject on a random node that leads a shard.
+func onLeader(inject func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
 	return func(r *run) (func() error, error) {
 		leads, err := r.leads()
 		if err != nil {
@@ -335,17 +336,18 @@ func onLeader(strike func(*run, *Node) (func() error, error)) func(*run) (func()
 		if len(list) == 0 {
 			return nil, errors.New("no running node leads a shard")
 		}
-		return strike(r, list[r.rng.IntN(len(list))])
+		return inject(r, list[r.rng.IntN(len(list))])
 	}
 }
 
-func onFollower(strike func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
+// onFollower returns a fault that calls inject on the node that leads the fewest shards.
+func onFollower(inject func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
 	return func(r *run) (func() error, error) {
 		leads, err := r.leads()
 		if err != nil {
 			return nil, err
 		}
-		return strike(r, slices.MinFunc(r.c.Nodes, func(a, b *Node) int { return len(leads[a]) - len(leads[b]) }))
+		return inject(r, slices.MinFunc(r.c.Nodes, func(a, b *Node) int { return len(leads[a]) - len(leads[b]) }))
 	}
 }
 

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// The page has a row for each kind of history. A run of one kind replaces only its own row.
+// The results page has a row for each kind of history. Publishing one kind replaces only that kind's row.
 func TestPublishReplacesRowOfOneKind(t *testing.T) {
 	path := t.TempDir() + "/page.md"
 	if err := os.WriteFile(path, []byte("before\n<!-- measured: chaos -->\nold\n<!-- end: chaos -->\nafter\n"), 0o600); err != nil {
@@ -60,7 +60,7 @@ func TestPublishReplacesRowOfOneKind(t *testing.T) {
 	publishAndExpect("kill-all", []*Result{all, all}, "| kill-all | 2 | 2 | 0 | 40 | 0 | 4 | 0 |", "| **all** | 3 | 3 | 0 | 50 | 1 | 4 | 0 |")
 }
 
-// A 99th percentile needs a hundred samples. With fewer, the longest is compared with the goal.
+// A 99th percentile needs a hundred samples. With fewer, the results page compares the longest write pause with the goal.
 func TestPageUsesMaxPauseIfTooFewSamplesForP99(t *testing.T) {
 	few := &tally{Heartbeat: lanHeartbeat, Gaps: map[string][]time.Duration{"kill-leader": {time.Second, 1600 * time.Millisecond}}}
 	many := &tally{Gaps: map[string][]time.Duration{"transfer": slices.Repeat([]time.Duration{90 * time.Millisecond}, 199)}}
@@ -136,7 +136,7 @@ func TestTimelineRendersAllSections(t *testing.T) {
 	}
 }
 
-// Only entries that carry the result of a checksum comparison count. The first entry has no result yet.
+// A checksum entry in the Raft log carries the result of the previous comparison, so the first one has none and is not counted.
 func TestComparisonsCountsOnlyEntriesWithAgreedChecksum(t *testing.T) {
 	sum := func(agreed uint64) check.Entry {
 		e := fsm.Entry{Kind: fsm.Checksum, MajorityHash: fsm.StateHash{Index: agreed}}
@@ -147,7 +147,7 @@ func TestComparisonsCountsOnlyEntriesWithAgreedChecksum(t *testing.T) {
 	}
 }
 
-// A failure of an operation with a long timeout is tolerated only if it overlaps a fault that removed the majority.
+// An operation with a long timeout may fail only if it overlaps a fault that caused a loss of quorum.
 func TestFailuresAreToleratedOnlyDuringQuorumLoss(t *testing.T) {
 	faults := []Fault{
 		{Kind: "kill-leader", From: 0, To: 2 * time.Second, Recovered: 3 * time.Second, Serving: true},
@@ -173,11 +173,11 @@ func TestFailuresAreToleratedOnlyDuringQuorumLoss(t *testing.T) {
 	}
 }
 
-// A node must exit cleanly when it is told to stop, and must not exit at any other time.
+// A node must exit cleanly on SIGTERM, and must not exit at any other time.
 func TestUnexpectedNodeExitsAreReported(t *testing.T) {
 	for name, test := range map[string]struct {
 		script         string
-		stops          bool // the test tells it to stop
+		stops          bool // the script runs until the test sends SIGTERM
 		wantCleanStop  bool
 		wantUnexpected int
 	}{

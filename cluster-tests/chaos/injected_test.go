@@ -34,10 +34,10 @@ var injectedBugs = []struct {
 	{inject.LocalClock, "a state machine reads the clock", []string{"kill-follower"}, []oracle{byStates}},
 }
 
-// maxRunsPerBug is the maximum number of runs per bug. The counting checks detect a lost write in only some runs.
+// maxRunsPerBug is the maximum number of runs per bug. Several may be needed, because byCounts does not detect every lost write.
 const maxRunsPerBug = 10
 
-// A check that never fails proves nothing, so the checks must also detect bugs injected into real processes.
+// This tests the correctness checks themselves: each must report a violation when the nodes run with a known bug.
 func TestInjectedBugsAreDetected(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || !s.wants(planted) {
@@ -58,7 +58,7 @@ func TestInjectedBugsAreDetected(t *testing.T) {
 			}
 
 			for run := 0; run < maxRunsPerBug && slices.ContainsFunc(b.detectedBy, missedBug); run++ {
-				// A cluster stops when its test ends, which frees its network names for the next cluster.
+				// A cluster stops when its test ends, so a subtest frees the network namespace names for the next run.
 				t.Run(fmt.Sprint("run ", run+1), func(t *testing.T) {
 					res := Run(t, Plan{
 						Name: planted, Kinds: b.kinds, EachFaultOnce: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(injectedBugs)), Heartbeat: lanHeartbeat, Bug: b.bug,

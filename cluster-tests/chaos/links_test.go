@@ -18,7 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// Visitors use only the surviving nodes, because a node that dies between counting a click and responding consumes that click.
+// Visitors connect only to the nodes that are not killed. If a node died after counting a click but before responding, the click would
+// be used up without a redirect.
 func TestClickLimitIsExactWhenLeaderIsKilled(t *testing.T) {
 	testenv.Slow(t)
 	const limit, visitors, earlyVisitors = 100, 200, 90
@@ -78,8 +79,8 @@ func TestClickLimitIsExactWhenLeaderIsKilled(t *testing.T) {
 		return false
 	}
 
-	// The first response triggers the kill of the leader while other clicks are in flight. The early visitors cannot reach the
-	// limit, so the next leader decides the last clicks.
+	// The first response triggers the kill of the leader while other clicks are in flight. There are fewer early
+	// visitors than the limit allows, so the limit is reached under the next leader.
 	killed := make(chan struct{})
 	kill := sync.OnceFunc(func() { leader.Kill(); close(killed) })
 	var visiting sync.WaitGroup
@@ -118,9 +119,9 @@ func TestShortCodesStayUniqueInNearlyFullCodeSpaceAcrossKills(t *testing.T) {
 	}
 
 	var (
-		targets          sync.Map // by code
+		targets          sync.Map // short code -> long URL
 		created, unknown atomic.Int64
-		faults           sync.Mutex // one node is down at a time
+		faults           sync.Mutex // ensures that at most one node is down at a time
 		working          sync.WaitGroup
 	)
 

@@ -27,7 +27,7 @@ const (
 	slowWork  = 20 * time.Millisecond
 )
 
-// slow gives a node a tenth of a CPU.
+// slow lets a node run for only a tenth of the time, by pausing and resuming its process.
 func (r *run) slow(n *Node) (func() error, error) {
 	r.describe(fmt.Sprintf("%s runs for %v, then stops for %v, and so on", n.Name, slowWork, slowPause), n)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -95,7 +95,7 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 	r.describe(fmt.Sprintf("%s has %d file descriptors and cannot open more", n.Name, len(open)), n)
 	n.expectExit()
 
-	// Only the soft limit changes, because any process may raise that again.
+	// Lower only the soft limit, because raising the hard limit again would need privileges.
 	limit := func(files string) error {
 		return shell("prlimit", "--pid", strconv.Itoa(n.pid()), "--nofile="+files+":")
 	}
@@ -128,8 +128,8 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 // corruptionStride is the distance between corrupted bytes in a file.
 const corruptionStride = 4096
 
-// corruptState simulates bit rot in the stored state of a stopped node. The node must detect and report the corruption and exit, at the
-// latest when replicas compare checksums. Its data is then deleted, and it rejoins as a new node.
+// corruptState simulates bit rot in the stored state of a stopped node. No later than the next checksum comparison
+// between replicas, the node must report the corruption and exit. Its data is then deleted, and it rejoins as a new node.
 func (r *run) corruptState() (func() error, error) {
 	n := r.c.Nodes[r.rng.IntN(len(r.c.Nodes))]
 	r.describe("bits rot on "+n.Name, n)
@@ -200,8 +200,8 @@ func (r *run) wipeOne(n *Node) (func() error, error) {
 }
 
 // rejoinEmpty restarts a node with an empty data directory. The node joins through another node, even if it originally
-// bootstrapped the cluster. replace checks that it gets a new ID, that it takes the old node's place, and that a client
-// which knows only its address is served.
+// bootstrapped the cluster. rejoinEmpty checks that the node gets a new ID, that it replaces its old member entry, and that it serves
+// a client that knows no other address.
 func (r *run) rejoinEmpty(n *Node) error {
 	r.replaced++
 	identity := filepath.Join(n.data, "node.json")
@@ -246,7 +246,7 @@ func (r *run) rejoinEmpty(n *Node) error {
 	if err != nil {
 		return fmt.Errorf("reach the cluster through the new %s: %w", n.Name, err)
 	}
-	r.t.Cleanup(func() { _ = cl.Close() }) // not earlier: at the end, every SDK must have the latest flags
+	r.t.Cleanup(func() { _ = cl.Close() }) // keep it open: the final check expects every SDK to have the latest flags
 
 	for _, part := range r.w.loads {
 		by := r.w.process(fmt.Sprint("through replacement ", r.replaced), cl, rand.New(rand.NewPCG(r.plan.Seed, uint64(r.replaced))))
@@ -256,14 +256,15 @@ func (r *run) rejoinEmpty(n *Node) error {
 	return err
 }
 
-// awaitResponse runs random workload steps until a shard has responded to one, and returns an error if a step was not served. A
-// rejection counts as a response, because a step may use an item that has expired or changed. The history's checks decide whether
-// the rejection was correct.
+// awaitResponse calls step, which runs a random workload operation, and returns an error unless a shard responded. ErrNotFound and
+// ErrConflict are valid responses, because the operation may use an item that has expired or changed. Whether such a response was
+// correct is verified later, with the rest of the history.
 func awaitResponse(step func() error) error {
 	const maxSteps = 10
 	err := step()
 
-	// "Exhausted" proves nothing: a shard returns it for a user with too many sessions, but so does a node that sheds load.
+	// Retry after ErrExhausted, which is ambiguous: it can come from a shard (a user has too many sessions), or from a node that sheds
+	// load without contacting the shard.
 	for steps := 1; steps < maxSteps && errors.Is(err, client.ErrExhausted); steps++ {
 		err = step()
 	}
@@ -293,10 +294,11 @@ func (r *run) join() (func() error, error) {
 	return n.Start, nil
 }
 
-// shortLogEntries is how many entries the logs keep in histories in which nodes fall behind.
+// shortLogEntries is the number of entries that a Raft log keeps after truncation, in histories that make a node fall behind.
 const shortLogEntries = 64
 
-// leaveBehind stops a node until the entries it needs next are truncated from all logs, so it must catch up from snapshots.
+// leaveBehind kills a node and keeps it down until the other nodes have truncated the Raft entries that it needs next. The node must
+// then catch up from snapshots.
 func (r *run) leaveBehind(n *Node) (func() error, error) {
 	before := r.countTruncations(r.others(r.indexOf(n)))
 	received := r.countInLogs("raft: Installed remote snapshot", r.indexOf(n))
@@ -333,7 +335,8 @@ func (r *run) leaveBehind(n *Node) (func() error, error) {
 // raftLog is one node's log of one shard.
 type raftLog struct{ node, shard int }
 
-// countTruncations counts the truncations of each log on the given nodes. A busy log may be truncated twice before another is truncated once.
+// countTruncations counts the truncations of each Raft log on the given nodes. A total would not show that all logs were truncated,
+// because a busy log may be truncated twice before another is truncated once.
 func (r *run) countTruncations(nodes []int) map[raftLog]int {
 	all := make(map[raftLog]int)
 	for _, i := range nodes {

@@ -28,10 +28,10 @@ import (
 )
 
 const (
-	// targetMemory is the default of --memory in a container with 1 GiB, in MiB. memoryBound follows from it; see
-	// docs/operations/capacity.md.
+	// targetMemory is the --memory setting of the attacked node, in MiB. It is the default in a 1 GiB container.
 	targetMemory = 256
-	memoryBound  = 2*targetMemory + 384
+	// memoryBound is the documented maximum resident memory for that setting, in MiB; see docs/operations/capacity.md.
+	memoryBound = 2*targetMemory + 384
 
 	attackConnections = 64
 	attackTime        = 2 * time.Second
@@ -103,11 +103,11 @@ func TestMaliciousClientCannotExhaustMemoryOrStarveOtherTenants(t *testing.T) {
 	t.Logf("%d rows were backed up and restored", len(rows))
 }
 
-// attackVariable names the environment variable that turns the test binary into an attacker. Its value contains the addresses,
+// attackVariable is the environment variable that turns the test binary into an attacker. Its value contains the addresses,
 // the key and the name of the attack.
 const attackVariable = "HOLDFAST_TEST_ATTACK"
 
-// publicVariable names the environment variable that carries the attacker's publicAccess.
+// publicVariable is the environment variable that carries the attacker's publicAccess.
 const publicVariable = "HOLDFAST_TEST_PUBLIC"
 
 // startAttacker runs an attack in a separate process, so that it does not slow down the other tenant's SDK.
@@ -142,7 +142,7 @@ func runAttacker(t *testing.T, spec []string) {
 	running.Wait()
 }
 
-// target is one client's view of a node that requires API keys.
+// target holds the addresses of the attacked node, and the credentials with which one client calls it.
 type target struct {
 	pid                   int
 	http, grpc, beanstalk string
@@ -150,7 +150,7 @@ type target struct {
 	public                publicAccess
 }
 
-// startTarget starts a single node with authentication and all listeners enabled, and returns the admin's view of it.
+// startTarget starts a single node with authentication and all listeners enabled, and returns a target with the admin key.
 func startTarget(t *testing.T) target {
 	binaryPath, err := binary()
 	if err != nil {
@@ -197,7 +197,7 @@ func startTarget(t *testing.T) target {
 
 // peakMemory returns the node's peak resident memory in MiB.
 func (n target) peakMemory(t *testing.T) int {
-	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.pid)) // without the process, there is no match
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.pid)) // if the process has exited, the match below fails
 	found := regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)
 	if found == nil {
 		t.Fatal("the node's process has exited")
@@ -254,7 +254,7 @@ func (n target) sdk(t *testing.T) *client.Client {
 	return c
 }
 
-// asTenant creates an API key for the tenant and returns a view of the node that uses this key.
+// asTenant creates an API key for the tenant and returns a copy of n that uses this key.
 func (n target) asTenant(t *testing.T, tenant string) target {
 	var created struct{ Secret string }
 	if err := json.Unmarshal(n.must(t, "POST", "keys", fmt.Sprintf(`{"name": %q, "grants": ["admin:*:%s/*"]}`, tenant, tenant)), &created); err != nil {

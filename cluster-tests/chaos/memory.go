@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// memoryCgroups is where the kernel limits the memory of groups of processes (cgroup v1, controller "memory").
+	// memoryCgroups is the mount point of the cgroup v1 memory controller.
 	memoryCgroups = "/sys/fs/cgroup/memory"
 	// memoryHeadroomBytes is how much more memory a node may allocate. The cgroup does not count memory that was allocated earlier.
 	memoryHeadroomBytes = 8 << 20
@@ -55,7 +55,7 @@ func (g cgroup) set(file string, value int) error {
 	return os.WriteFile(filepath.Join(string(g), file), []byte(strconv.Itoa(value)), 0)
 }
 
-// addProcess moves a process into the group.
+// addProcess moves a process into the cgroup.
 func (g cgroup) addProcess(pid int) error { return g.set("cgroup.procs", pid) }
 
 // oomKills returns the number of processes in the cgroup that the OOM killer has killed.
@@ -70,7 +70,7 @@ func (g cgroup) oomKills() (n int, err error) {
 	return n, err
 }
 
-// close removes the group. Its processes go back to the parent group.
+// close moves the cgroup's processes to the parent cgroup, and removes the cgroup.
 func (g cgroup) close() error {
 	pids, err := os.ReadFile(filepath.Join(string(g), "cgroup.procs"))
 	if err != nil {
@@ -85,7 +85,7 @@ func (g cgroup) close() error {
 	return os.Remove(string(g))
 }
 
-// missingForMemory returns why the memory of nodes cannot be limited on this machine, or nil if it can.
+// missingForMemory returns an error if this machine cannot limit the memory of a node.
 func missingForMemory() error {
 	g, err := newCgroup(memoryHeadroomBytes)
 	if err != nil {
@@ -103,13 +103,13 @@ func (r *run) starveMemory(n *Node) (func() error, error) {
 	}
 
 	r.describe(fmt.Sprintf("%s gets %d MiB more memory than it has", n.Name, memoryHeadroomBytes>>20), n)
-	ended := n.expectExit()
+	exited := n.expectExit()
 	if err := g.addProcess(n.pid()); err != nil {
 		return nil, errors.Join(err, g.close())
 	}
 
 	select {
-	case <-ended:
+	case <-exited:
 		r.faults[len(r.faults)-1].From = r.w.now() // the pause in writes begins here
 	case <-time.After(oomKillTimeout):
 		if err := errors.Join(g.close(), n.revive()); err != nil {

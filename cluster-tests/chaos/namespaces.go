@@ -17,14 +17,14 @@ import (
 // packetLossRate is the packet loss rate of an impaired link.
 const packetLossRate = 0.15
 
-// namespaces gives each node a network namespace of its own with one interface. A bridge in one more namespace connects
-// them with each other and with this process. Rules that drop packets are in the receiver's raw table, before
-// connection tracking.
+// namespaces gives each node a network namespace of its own with one interface. A bridge in an additional namespace connects
+// the nodes with each other and with this process. Packets are dropped by rules in the receiver's iptables raw table, which is
+// evaluated before connection tracking.
 type namespaces struct {
 	id     string
 	subnet string // the first three bytes of all addresses
 	nodes  int
-	secret string // file with the join secret, without which no node on another machine may join
+	secret string // path of the join secret, which nodes need because they do not join over loopback
 }
 
 func newNamespaces(nodes int, dir string) (_ *namespaces, err error) {
@@ -91,7 +91,7 @@ func removeOrphans() {
 				_ = syscall.Kill(node, syscall.SIGKILL)
 			}
 		}
-		_ = shell("ip", "netns", "del", name) // another process may do the same
+		_ = shell("ip", "netns", "del", name) // another test process may have deleted it first
 	}
 }
 
@@ -147,8 +147,8 @@ func (n *namespaces) heal() error {
 }
 
 func (n *namespaces) close() error {
-	// The kernel removes the interface with its namespace, but only after a while, and the next history uses the same
-	// name.
+	// Delete the interface explicitly. The kernel would remove it together with its namespace, but asynchronously, and the next
+	// history reuses the name.
 	errs := []error{shell("ip", "link", "del", n.id+"v")}
 	for i := range n.nodes {
 		errs = append(errs, shell("ip", "netns", "del", n.name(i)))

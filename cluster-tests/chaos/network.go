@@ -8,13 +8,13 @@ import (
 	"strings"
 )
 
-// clients is the network index of this process, in which the clients run. Most faults leave its links intact, because a
-// partitioned node must not return wrong results to clients that can still reach it.
+// clients is the pseudo node index of this process, in which the clients run. Most faults leave the clients' links intact, to test
+// that a partitioned node returns no wrong results to clients that can still reach it.
 const clients = -1
 
 // network connects the nodes of a cluster and simulates faults. Nodes are numbered from 0.
 type network interface {
-	// environment returns where and how a node runs.
+	// environment returns the addresses and command-line additions of a node.
 	environment(node int) environment
 	// ownAddr returns the IP address at which nodes reach this process.
 	ownAddr() string
@@ -29,7 +29,7 @@ type network interface {
 	String() string
 }
 
-// environment is where and how a node runs.
+// environment holds the addresses and command-line additions that place a node in a network.
 type environment struct {
 	wrap                             []string // prefix of the node's command line
 	flags                            []string // additional flags of the node
@@ -52,7 +52,7 @@ func newNetwork(opts Options, pid func(node int) int, logf func(string, ...any))
 	return newProxies(opts.Nodes, pid)
 }
 
-// missingForNamespaces returns why nodes cannot have network namespaces on this machine, or nil if they can.
+// missingForNamespaces returns an error if this machine cannot give each node its own network namespace.
 func missingForNamespaces() error {
 	if os.Getenv("CHAOS_NETWORK") == "loopback" {
 		return errors.New("CHAOS_NETWORK=loopback")
@@ -80,7 +80,7 @@ func missingForNamespaces() error {
 // shell runs a command. If the command fails, the error includes its output.
 func shell(name string, args ...string) error { return shellWithInput("", name, args...) }
 
-// shellWithInput is shell with a standard input.
+// shellWithInput is like shell, but passes input to the command's standard input.
 func shellWithInput(input, name string, args ...string) error {
 	cmd := exec.Command(name, args...)
 	cmd.Stdin = strings.NewReader(input)

@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	peakFrames        = 6                // in flight per shard at peak throughput
+	peakFrames        = 6                // frames in flight per shard when measuring the peak
 	peakTime          = 30 * time.Second // long, because the speed of the machine varies
 	overloadFactor    = 3
-	minSentRatio      = 2.5 // multiple of the peak; any less is not an overload
+	minSentRatio      = 2.5 // minimum send rate for a valid overload, as a multiple of the peak
 	overloadTime      = 60 * time.Second
-	minGoodputRatio   = 0.8 // of the mean of the peaks before and after
-	minRecoveredRatio = 0.7 // of the peak before; otherwise a lasting slowdown would lower the goal
+	minGoodputRatio   = 0.8 // minimum goodput, relative to the mean of the peaks before and after
+	minRecoveredRatio = 0.7 // minimum peak after / peak before; a lasting slowdown must not lower the goodput goal
 	maxRecoveryTime   = 10 * time.Second
 	recoveryWatchTime = 2 * maxRecoveryTime
 )
@@ -35,8 +35,8 @@ func cpuTime() time.Duration {
 }
 
 // Under overload, the cluster sheds the excess load and keeps its goodput near the peak. It returns to normal soon afterwards.
-// Machine speed varies by more than the margins of these goals, so a majority of at least two runs must meet them. The test
-// repeats until its time is up.
+// Machine speed varies by more than the margins of these goals, so the test makes at least two runs, and a majority of the
+// runs must meet the goals. If CHAOS_KINDS selects only this test, it repeats for CHAOS_MINUTES.
 func TestOverload(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || !s.wants(overloaded) {
@@ -44,7 +44,7 @@ func TestOverload(t *testing.T) {
 	}
 
 	end := time.Now()
-	if len(s.kinds) == 1 { // otherwise the other kinds need the time
+	if len(s.kinds) == 1 { // use all of CHAOS_MINUTES only if no other kind was requested
 		end = end.Add(time.Duration(s.minutes * float64(time.Minute)))
 	}
 
@@ -146,7 +146,7 @@ type overload struct {
 	p99                    time.Duration
 	rejected, late, unsent int           // numbers of requests rejected, failed or timed out, and never sent
 	recoveryTime           time.Duration // how long it took until latency was normal again, -1 if it never was
-	generatorCPU           float64       // share of all CPUs that the load generator used
+	generatorCPU           float64       // fraction of all CPUs that the load generator used
 }
 
 // ofPeak returns goodput as a fraction of peak throughput. Machine speed changes from minute to minute, so the peak is the mean

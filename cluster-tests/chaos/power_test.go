@@ -13,7 +13,8 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 )
 
-// The simulation cannot cover the catalog's log, because BoltDB needs real files. The cluster has one node, so no other
+// The simulation tests cannot cut power to the catalog's Raft log, because it is stored in BoltDB, which needs real files.
+// The cluster has one node, so no other
 // replica can hide a lost write.
 func TestCatalogWritesSurvivePowerCutsOnRealFileSystem(t *testing.T) {
 	s := readSettings(t)
@@ -50,7 +51,7 @@ func TestCatalogWritesSurvivePowerCutsOnRealFileSystem(t *testing.T) {
 		})
 
 		time.Sleep(500*time.Millisecond + rand.N(500*time.Millisecond))
-		n.Pause() // a machine without power sees no errors
+		n.Pause() // pause first, so that the node cannot react to I/O errors, as in a real power cut
 		err := n.disk.cutPower()
 		n.Kill()
 		stop()
@@ -75,7 +76,8 @@ func TestCatalogWritesSurvivePowerCutsOnRealFileSystem(t *testing.T) {
 // failoverKills is the number of kills. With this many samples, the 99th percentile is the slowest failover.
 const failoverKills = 50
 
-// The goal is 500 ms at the 99th percentile, which depends on the machine. The test fails if elections wait for timeouts.
+// The failover goal is 500 ms at the 99th percentile, but meeting it depends on the machine. The test therefore fails only if the 90th
+// percentile reaches the heartbeat timeout, which means that followers did not notice the crash before that timeout.
 func TestWritesResumeSoonAfterLeaderIsKilled(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || len(s.kinds) > 0 {

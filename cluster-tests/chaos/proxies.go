@@ -21,8 +21,8 @@ const impairDelay = 60 * time.Millisecond
 // 127.0.0.1; all of 127.0.0.0/8 is loopback. Gossip and HTTP have no proxy, so the nodes serve them on proxyHost.
 const proxyHost = "127.0.0.2"
 
-// proxies runs the nodes on loopback, each behind a proxy to which the other nodes connect. TCP would send lost data
-// again, so during a cut the proxies hold data back instead of dropping it.
+// proxies runs the nodes on loopback, each behind a proxy to which the other nodes connect. While a link is cut, the
+// proxies buffer its data instead of dropping it, which mimics TCP retransmission after a real partition heals.
 type proxies struct {
 	pid          func(node int) int
 	environments []environment
@@ -96,7 +96,8 @@ func newLoopback(nodes int) (*proxies, error) {
 	return p, err
 }
 
-// reserve returns a free address on host that stays free while its node is down. The port is below Linux's ephemeral range,
+// reserve returns a free address on host, and ensures that no other process takes it while its node is down.
+// The port is below Linux's ephemeral range,
 // and a listener on the same port of 127.0.0.3 keeps other test clusters from choosing it.
 func (p *proxies) reserve(host string) (addr string, err error) {
 	for range 100 {
@@ -211,14 +212,14 @@ func (p *proxies) copy(dst, src net.Conn, dir direction) {
 		}
 	}
 
-	_ = src.Close() // this also ends the other direction and the reader
+	_ = src.Close() // this also stops the reader goroutine and the copy in the other direction
 	_ = dst.Close()
 
-	for range chunks { // until the reader has ended
+	for range chunks { // drain until the reader goroutine has exited
 	}
 }
 
-// waitForLink waits until the link is open, and until data of the given age has been delayed long enough.
+// waitForLink blocks while the link is cut, and then for the rest of the link's delay. age is how long the data has already waited.
 func (p *proxies) waitForLink(dir direction, age time.Duration) error {
 	for {
 		p.mu.Lock()
@@ -245,7 +246,8 @@ func (p *proxies) waitForLink(dir direction, age time.Duration) error {
 	}
 }
 
-// owner returns the node whose process owns the TCP connection with the given local port, or clients if no node does.
+// owner returns the node whose process owns the TCP connection with the given local port. If no node does, it returns
+// the index of the test process.
 func (p *proxies) owner(port int) int {
 	inode := socketOf(port)
 	if inode == "" {
@@ -269,7 +271,7 @@ func (p *proxies) owner(port int) int {
 	return clients
 }
 
-// socketOf returns the inode of the TCP socket with a local port. It skips listeners, which have no peer.
+// socketOf returns the inode of the TCP socket with the given local port. It skips listeners, which have no peer.
 func socketOf(port int) string {
 	f, err := os.Open("/proc/net/tcp")
 	if err != nil {

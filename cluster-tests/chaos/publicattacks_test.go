@@ -24,7 +24,7 @@ type publicAccess struct {
 	// Video, Share and Upload are the paths of a public file, of a share link and of an unfinished upload.
 	Video, Share, Upload  string
 	WriteKey, AccessKeyID string
-	// The tickets belong to different users.
+	// Each list has one ticket (a short-lived signed token) per user.
 	FileTickets, InboxTickets, SuggestTickets []string
 }
 
@@ -54,7 +54,7 @@ func pathOf(t *testing.T, link string) string {
 	return u.Path
 }
 
-// publishSite sets up the site of the tenant shop, and hands out one of each public credential.
+// publishSite creates the public resources of the tenant "shop", and returns a credential of each kind that its visitors can obtain.
 func publishSite(t *testing.T, admin target) publicAccess {
 	p := admin.public
 	p.WriteKey = admin.field(t, "write_key", "PUT", "activity/shop%2Fweb", "{}")
@@ -99,8 +99,8 @@ func noise(size int) string {
 	return base64.StdEncoding.EncodeToString(raw)
 }
 
-// publicAttacks returns the attacks that use no credential or a public one. Each connection claims a different client address
-// through a trusted proxy.
+// publicAttacks returns the attacks that use no credential or a public one. Each connection poses as a trusted proxy and
+// sends a different client address in X-Forwarded-For.
 func publicAttacks() []attack {
 	const unfinished = "Content-Length: 4000000\r\n\r\n"
 	spaces := strings.Repeat(" ", 300_000)
@@ -179,7 +179,8 @@ func holdConnections(name string, connections int, request func(p publicAccess, 
 	}}
 }
 
-// mustReachHandler fails the attacker if the node rejects a request for its path or its credential. Such an attack would test nothing.
+// mustReachHandler panics if the node responds with a 40x status. An attack with a wrong path or credential would never reach the
+// handler that it is meant to test.
 func mustReachHandler(conn net.Conn, route string) {
 	status := make([]byte, len("HTTP/1.1 200"))
 	_, _ = io.ReadFull(conn, status) // an unfinished request gets no response
@@ -196,7 +197,7 @@ func toSQS(a attack) attack {
 	}}
 }
 
-// wrongSignature returns headers that the node can only reject once it has the whole body.
+// wrongSignature returns SigV4 headers with an invalid signature. The node must read the whole body before it can detect that.
 func wrongSignature(accessKeyID string) string {
 	date := time.Now().UTC().Format("20060102T150405Z")
 	return fmt.Sprintf("X-Amz-Date: %s\r\nX-Amz-Target: AmazonSQS.SendMessage\r\n"+

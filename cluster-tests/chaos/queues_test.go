@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// The nodes restart in turn for as long as the benchmark runs, which is CHAOS_SECONDS in make chaos.
+// The nodes restart in turn for as long as the benchmark runs. Under `make chaos`, CHAOS_SECONDS sets that duration.
 func TestBenchQueueLosesNoTaskInRollingRestart(t *testing.T) {
 	testenv.Slow(t)
 	length := 4 * time.Second
@@ -61,7 +61,7 @@ func TestBenchQueueLosesNoTaskInRollingRestart(t *testing.T) {
 	}
 }
 
-// This runs one history after another until TASKS tasks have been checked.
+// This test runs histories until it has checked the number of tasks given by the environment variable TASKS.
 func TestManyTasks(t *testing.T) {
 	want, err := strconv.Atoi(os.Getenv("TASKS"))
 	if err != nil {

@@ -36,7 +36,7 @@ type tally struct {
 	Healing                                                        time.Duration // the longest recovery
 
 	Gaps   map[string][]time.Duration // by kind of fault
-	Looked map[string]int             // what the data types' own checks examined
+	Looked map[string]int             // totals of Result.Examined
 	Shares models.OpCounts
 	ByType map[string]int // operations that were compared with the models, by data type
 }
@@ -48,88 +48,88 @@ func newTally() *tally {
 	}
 }
 
-func (y *tally) add(r *Result) {
-	y.Network = cmp.Or(r.Network, y.Network)
-	y.Heartbeat = r.Heartbeat
-	y.Histories++
-	y.Faults += len(r.Faults)
-	y.Definite += r.Definite
-	y.Unknown += r.Unknown
-	y.Failed += r.Failed
-	y.Dropped += r.Dropped
-	y.Replayed += r.Replayed
-	y.Sampled += r.Sampled
-	y.Unsampled += r.Unsampled
-	y.Entries += r.Entries
-	y.Sums += r.Checksums
-	y.Elected += r.Elections
-	y.Received += r.Received
+func (totals *tally) add(r *Result) {
+	totals.Network = cmp.Or(r.Network, totals.Network)
+	totals.Heartbeat = r.Heartbeat
+	totals.Histories++
+	totals.Faults += len(r.Faults)
+	totals.Definite += r.Definite
+	totals.Unknown += r.Unknown
+	totals.Failed += r.Failed
+	totals.Dropped += r.Dropped
+	totals.Replayed += r.Replayed
+	totals.Sampled += r.Sampled
+	totals.Unsampled += r.Unsampled
+	totals.Entries += r.Entries
+	totals.Sums += r.Checksums
+	totals.Elected += r.Elections
+	totals.Received += r.Received
 
 	for what, n := range r.Examined {
-		y.Looked[what] += n
+		totals.Looked[what] += n
 	}
 
 	for name, n := range r.ByType {
-		y.ByType[name] += n
+		totals.ByType[name] += n
 	}
 
-	y.Shares.Add(r.Shares)
-	y.Violations += len(r.Violations)
+	totals.Shares.Add(r.Shares)
+	totals.Violations += len(r.Violations)
 
 	for kind, gaps := range r.Gaps {
-		y.Gaps[kind] = append(y.Gaps[kind], gaps...)
+		totals.Gaps[kind] = append(totals.Gaps[kind], gaps...)
 	}
 
 	for _, f := range r.Faults {
-		y.Healing = max(y.Healing, f.Healing())
+		totals.Healing = max(totals.Healing, f.Healing())
 		switch f.Kind {
 		case "kill-all":
-			y.Kills += r.Nodes
+			totals.Kills += r.Nodes
 		case "kill-leader", "kill-follower", "out-of-memory", "wipe", "fall-behind", "join":
-			y.Kills++
+			totals.Kills++
 		default:
 			continue
 		}
 
 		if len(f.Led) > 0 {
-			y.LeaderKills++
+			totals.LeaderKills++
 		}
 	}
 }
 
-// sum adds up the figures of all kinds.
+// sum adds up the totals of all kinds of history.
 func (f figures) sum() (all tally) {
 	all.Looked = make(map[string]int)
 	all.ByType = make(map[string]int)
 	all.Shares = make(models.OpCounts)
-	for _, y := range f {
-		all.Histories += y.Histories
-		all.Faults += y.Faults
-		all.Kills += y.Kills
-		all.LeaderKills += y.LeaderKills
-		all.Definite += y.Definite
-		all.Unknown += y.Unknown
-		all.Failed += y.Failed
-		all.Dropped += y.Dropped
-		all.Replayed += y.Replayed
-		all.Sampled += y.Sampled
-		all.Unsampled += y.Unsampled
-		all.Entries += y.Entries
-		all.Sums += y.Sums
-		all.Elected += y.Elected
-		all.Received += y.Received
+	for _, totals := range f {
+		all.Histories += totals.Histories
+		all.Faults += totals.Faults
+		all.Kills += totals.Kills
+		all.LeaderKills += totals.LeaderKills
+		all.Definite += totals.Definite
+		all.Unknown += totals.Unknown
+		all.Failed += totals.Failed
+		all.Dropped += totals.Dropped
+		all.Replayed += totals.Replayed
+		all.Sampled += totals.Sampled
+		all.Unsampled += totals.Unsampled
+		all.Entries += totals.Entries
+		all.Sums += totals.Sums
+		all.Elected += totals.Elected
+		all.Received += totals.Received
 
-		for what, n := range y.Looked {
+		for what, n := range totals.Looked {
 			all.Looked[what] += n
 		}
 
-		for name, n := range y.ByType {
+		for name, n := range totals.ByType {
 			all.ByType[name] += n
 		}
 
-		all.Shares.Add(y.Shares)
-		all.Violations += y.Violations
-		all.Healing = max(all.Healing, y.Healing)
+		all.Shares.Add(totals.Shares)
+		all.Violations += totals.Violations
+		all.Healing = max(all.Healing, totals.Healing)
 	}
 
 	return all
@@ -143,9 +143,9 @@ func line(b *strings.Builder, cells ...any) {
 	b.WriteString("|\n")
 }
 
-func (y *tally) line(b *strings.Builder, name, from string) {
-	line(b, name, y.Histories, y.Faults, y.Elected, y.Definite, y.Unknown, y.Failed, y.Dropped, y.Replayed, y.Sampled, y.Unsampled, y.Sums, y.Entries,
-		y.Healing.Round(10*time.Millisecond), y.Violations, from)
+func (totals *tally) line(b *strings.Builder, name, from string) {
+	line(b, name, totals.Histories, totals.Faults, totals.Elected, totals.Definite, totals.Unknown, totals.Failed, totals.Dropped, totals.Replayed, totals.Sampled, totals.Unsampled, totals.Sums, totals.Entries,
+		totals.Healing.Round(10*time.Millisecond), totals.Violations, from)
 }
 
 // page renders the Markdown section of the results page.
@@ -161,9 +161,9 @@ func (f figures) page() string {
 
 	var machines []string
 	for _, name := range slices.Sorted(maps.Keys(f)) {
-		y := f[name]
-		y.line(&b, name, y.Date+", "+y.Commit)
-		if m := y.Machine + "; " + y.Network; !slices.Contains(machines, m) {
+		totals := f[name]
+		totals.line(&b, name, totals.Date+", "+totals.Commit)
+		if m := totals.Machine + "; " + totals.Network; !slices.Contains(machines, m) {
 			machines = append(machines, m)
 		}
 	}
@@ -193,13 +193,13 @@ func (f figures) page() string {
 // Kinds of histories that are not named after one fault.
 const (
 	mixed = "mixed"
-	// lan kills and moves leaders with the heartbeat for one data centre.
+	// lan kills leaders and transfers leadership in a cluster that uses lanHeartbeat.
 	lan = "lan"
 	// boltdb kills nodes that keep their Raft logs in BoltDB.
 	boltdb = "boltdb"
 )
 
-// allKinds returns the kinds of histories: one for each fault, and the others.
+// allKinds returns the kinds of histories: one for each fault that splits no shard, followed by those that combine several faults.
 func allKinds() []string {
 	var kinds []string
 	for _, n := range nemeses {
@@ -239,15 +239,15 @@ func (f figures) gaps(b *strings.Builder) {
 			}
 
 			p99 := "too few"
-			judged := slices.Max(gaps)
+			comparedPause := slices.Max(gaps)
 			if len(gaps) >= minP99Samples {
-				judged = quantile(gaps, 0.99)
-				p99 = judged.Round(time.Millisecond).String()
+				comparedPause = quantile(gaps, 0.99)
+				p99 = comparedPause.Round(time.Millisecond).String()
 			}
 
 			goal := ""
 			if bound := goals[n.name][heartbeat]; bound > 0 {
-				goal = fmt.Sprintf("p99 ≤ %v: %s", bound, verdict(judged <= bound))
+				goal = fmt.Sprintf("p99 ≤ %v: %s", bound, verdict(comparedPause <= bound))
 			}
 
 			line(b, n.name, cmp.Or(heartbeat, time.Second), len(gaps), quantile(gaps, 0.5).Round(time.Millisecond), p99,
@@ -258,7 +258,7 @@ func (f figures) gaps(b *strings.Builder) {
 
 // publish replaces the totals of one kind of history. The totals of all kinds are kept in a JSON file next to the page, and
 // the page's section is regenerated from that file.
-func publish(page, kind string, y *tally) error {
+func publish(page, kind string, totals *tally) error {
 	data := strings.TrimSuffix(page, ".md") + ".json"
 	all := make(figures)
 	old, err := os.ReadFile(data)
@@ -272,9 +272,9 @@ func publish(page, kind string, y *tally) error {
 		}
 	}
 
-	all[kind] = y
+	all[kind] = totals
 	var b bytes.Buffer
-	for i, name := range slices.Sorted(maps.Keys(all)) { // one line for each kind, so that versions are easy to compare
+	for i, name := range slices.Sorted(maps.Keys(all)) { // one line for each kind, so that diffs are easy to read
 		text, err := json.Marshal(all[name])
 		if err != nil {
 			return err

@@ -32,10 +32,10 @@ type Result struct {
 	Failed   int `json:"failed"`
 	// Shares counts the operations by data type.
 	Shares models.OpCounts `json:"shares"`
-	// Dropped counts the operations that failed or have an unknown outcome, except those of clients with a deliberately
-	// short timeout and those that the workload allows to fail. Excused counts the dropped operations that overlapped a loss
-	// of quorum.
+	// Dropped counts the operations that failed or have an unknown outcome. It excludes clients with a deliberately short timeout,
+	// and operations that the workload allows to fail.
 	Dropped int `json:"dropped"`
+	// Excused counts the dropped operations that overlapped a loss of quorum.
 	Excused int `json:"excused"`
 	// Errors counts the errors of failed and unknown operations, by text.
 	Errors map[string]int `json:"errors,omitempty"`
@@ -45,18 +45,16 @@ type Result struct {
 	// Gaps holds the pauses in writes by kind of fault, for shards whose leader was affected or transferred.
 	Gaps      map[string][]time.Duration `json:"gaps"`
 	Elections int                        `json:"elections"`
-	// Entries counts the log entries compared between replicas, and Checksums the checksum comparisons among all replicas of a shard.
-	// Replayed counts the results compared with the models. Sampled counts the operations that porcupine checked, and Unsampled
-	// those that it had to skip.
-	Entries      int `json:"entries"`
-	Checksums    int `json:"sums"`
-	Replayed     int `json:"replayed"`
-	Unverifiable int `json:"unclear"` // queries whose results the models could not predict
-	Sampled      int `json:"sampled"`
-	Unsampled    int `json:"unsampled"`
+	// How much was verified.
+	Entries      int `json:"entries"`   // Raft log entries compared between replicas
+	Checksums    int `json:"sums"`      // checksum comparisons among all replicas of a shard
+	Replayed     int `json:"replayed"`  // results compared with the models
+	Unverifiable int `json:"unclear"`   // queries whose results the models could not predict
+	Sampled      int `json:"sampled"`   // operations that porcupine checked for linearizability
+	Unsampled    int `json:"unsampled"` // operations that porcupine had to skip
 	// Received counts the snapshots that replicas received because the entries they needed had been truncated.
 	Received int `json:"received,omitempty"`
-	// Splits counts shard splits, and Moved the operations that a shard rejected as moved.
+	// Splits counts shard splits, and Moved the operations that a shard rejected because a split had moved their key.
 	Splits int `json:"splits,omitempty"`
 	Moved  int `json:"moved,omitempty"`
 
@@ -64,10 +62,10 @@ type Result struct {
 	// inconclusive is set if there are violations, but all of them only say that too little was checked.
 	inconclusive bool
 
-	// LeaseDecisions counts the checked decisions that were made from leases. Examined counts what the data types' own checks examined.
+	// LeaseDecisions counts the verified decisions that SDKs made locally from leased rate-limit tokens.
 	LeaseDecisions int            `json:"lent"`
 	ByType         map[string]int `json:"by_type,omitempty"` // Replayed and LeaseDecisions by data type
-	Examined       map[string]int `json:"looked"`
+	Examined       map[string]int `json:"looked"`            // items examined by the data types' own checks, by description
 }
 
 // minOpsPerSecond is the minimum rate of successful operations, in ops/s. A history below it is inconclusive.
@@ -76,7 +74,7 @@ const minOpsPerSecond = 30
 // minDefinite is the minimum number of successful operations. It applies instead of minOpsPerSecond if Plan.TailSteps is set.
 const minDefinite = 1000
 
-// newResult returns a result with the plan's parameters and no counts.
+// newResult returns a result with the plan's parameters filled in and all statistics zero.
 func (r *run) newResult() *Result {
 	return &Result{
 		Name: r.plan.Name, Nodes: r.plan.Nodes, Seed: r.plan.Seed, Heartbeat: r.plan.Heartbeat,
@@ -92,7 +90,7 @@ func (r *run) failedStartResult(err error) *Result {
 		return res
 	}
 
-	// A call fails as soon as its node closes the connection, which is before the process's exit is observed.
+	// If a node crashed, wait for its exit to be recorded. A call to the node fails before that, as soon as the connection closes.
 	time.Sleep(time.Second)
 	for _, n := range r.c.Nodes {
 		res.Violations = append(res.Violations, n.UnexpectedExits()...)
@@ -136,12 +134,12 @@ func (r *run) finish(within time.Duration) *Result {
 		r.violate("no fault was applied")
 	}
 
-	least := int(minOpsPerSecond * res.Length.Seconds())
+	minSucceeded := int(minOpsPerSecond * res.Length.Seconds())
 	if r.plan.TailSteps > 0 { // the length depends on the machine
-		least = minDefinite
+		minSucceeded = minDefinite
 	}
-	if res.Definite < least {
-		r.recordShortfall("only %d operations succeeded, a history needs %d", res.Definite, least)
+	if res.Definite < minSucceeded {
+		r.recordShortfall("only %d operations succeeded, a history needs %d", res.Definite, minSucceeded)
 	}
 	if n := res.Dropped - res.Excused; n > 0 {
 		r.violate("%d operations of patient clients did not succeed although a majority was available: %v", n, res.Errors)
@@ -219,7 +217,7 @@ func (r *run) checkFinalState(within time.Duration) (settled map[uint32]uint64) 
 	return settled
 }
 
-// checkRestore backs up the cluster, and compares a restored one with the backup.
+// checkRestore backs up the cluster, restores the backup into a new cluster, and compares that cluster's rows with the backup.
 func (r *run) checkRestore() {
 	const timeout = 10 * time.Minute
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)

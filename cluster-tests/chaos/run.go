@@ -16,9 +16,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// Plan describes one history.
+// Plan describes one history: a test run in which clients use a cluster while faults are injected.
 type Plan struct {
-	// Name is the kind of the history, usually that of its only fault.
+	// Name labels the history. It is usually the name of the only kind of fault in Kinds.
 	Name  string
 	Kinds []string // names of the faults; see nemeses
 	// EachFaultOnce injects every fault once, in order. Otherwise, random faults are injected one after another for Length.
@@ -30,16 +30,17 @@ type Plan struct {
 	ThinkTime     time.Duration // mean think time between a client's steps; 0 means the default
 	BalanceTypes  bool          // varies ThinkTime, so that all Types get about the same number of operations
 	FaultInterval time.Duration // minimum interval between two faults; 0 means the default
-	Dir           string        // for the artefacts; if empty, they are kept only if the test fails
-	Bench         bool          // holdfast bench runs beside the other clients
+	Dir           string        // directory for the artefacts; if empty, they are kept only if the test fails
+	Bench         bool          // also run "holdfast bench", concurrently with the other clients
 	RaftLog       string        // type of the nodes' Raft logs; empty means the default
 	Bug           inject.Bug    // injected into the nodes for the checks to detect
 	ShortLogs     bool          // truncate logs, so lagging replicas need snapshots; such logs cannot be replayed
 	Types         []models.Type // data types that clients use; nil lets the seed choose
 	Release       Release       // the binary that the nodes run initially
-	// TailSteps is the mean number of steps that each client takes after the last fault. They take longer on a slow machine.
+	// TailSteps is the mean number of steps that each client takes after the last fault. It counts steps rather than time,
+	// so that a slow machine still produces enough operations to check.
 	TailSteps int
-	// OldRules means that Release is below fsm.RulesLevel.
+	// OldRules means that Release has a feature level below fsm.RulesLevel, the level at which several data types changed behaviour.
 	OldRules bool
 }
 
@@ -60,7 +61,7 @@ type Fault struct {
 	Serving bool `json:"serving"`
 }
 
-// Lasted returns how long the fault lasted, and Healing how long the cluster then needed to recover.
+// Lasted returns how long the fault lasted. Healing returns how long the cluster then needed to recover.
 func (f Fault) Lasted() time.Duration  { return f.To - f.From }
 func (f Fault) Healing() time.Duration { return f.Recovered - f.To }
 
@@ -102,7 +103,7 @@ func (r *run) violate(format string, args ...any) {
 	r.violations = append(r.violations, fmt.Sprintf(format, args...))
 }
 
-// recordShortfall records that a check had too little to examine. Unlike other violations, that can be due to chance or to a slow
+// recordShortfall records that a check had too little data to be conclusive. Unlike other violations, that can be due to chance or to a slow
 // machine.
 func (r *run) recordShortfall(format string, args ...any) {
 	r.violate(format, args...)
@@ -131,7 +132,7 @@ func (r *run) history() *Result {
 	within := recoveryTimeout
 	if err := r.work(); err != nil {
 		r.violate("%v", err)
-		within = 5 * time.Second // it already had time to recover
+		within = 5 * time.Second // the cluster has already had time to recover
 	}
 	return r.finish(within)
 }
@@ -261,8 +262,8 @@ func (r *run) recover(within time.Duration) error {
 	return r.c.WaitHealthy(within)
 }
 
-// settle waits until every replica has applied everything that was committed at the time of the call. It returns the
-// index of the last such entry by shard.
+// settle waits until every replica has applied everything that was committed at the time of the call. It returns, for
+// each shard, the index of the last committed log entry.
 func (r *run) settle() (map[uint32]uint64, error) {
 	applied := make(map[uint32]uint64)
 	err := r.c.wait(30*time.Second, "replica that is up to date", func() error {
@@ -273,7 +274,7 @@ func (r *run) settle() (map[uint32]uint64, error) {
 
 		for _, shard := range s.Shards {
 			id := shard.Info.Shard
-			if id == 0 { // the catalog, which changes by itself
+			if id == 0 { // skip the catalog, whose log grows even without clients
 				continue
 			}
 
@@ -296,7 +297,8 @@ func (r *run) settle() (map[uint32]uint64, error) {
 	return applied, err
 }
 
-// describe records what the current fault is. It is called right before the fault takes effect.
+// describe records the current fault's description, its start time and the shards that its victims lead. It is called right before
+// the fault takes effect.
 func (r *run) describe(what string, victims ...*Node) {
 	leads, err := r.c.Leaders(context.Background())
 	if err != nil {

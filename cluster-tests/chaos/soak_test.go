@@ -70,12 +70,12 @@ func TestSoakIdleNodesStaySmall(t *testing.T) {
 func TestSoakNoDataLossOrResourceLeak(t *testing.T) {
 	minutes, err := strconv.Atoi(os.Getenv("SOAK_MINUTES"))
 	must(t, "read SOAK_MINUTES", err)
-	// The SDK warns of each change that a killed node has not confirmed.
+	// Silence the SDK, which logs a warning for each change that a killed node has not confirmed.
 	defer slog.SetLogLoggerLevel(slog.SetLogLoggerLevel(slog.LevelError))
-	// Caches of the default size would be filling for the whole run, which looks like a leak.
+	// Limit the nodes' memory. Caches of the default size would keep filling for the whole run, which would look like a leak.
 	memory := os.Getenv("SOAK_MEMORY")
 	t.Setenv("HOLDFAST_MEMORY", memory)
-	// Near its limit, the garbage collector would work harder, and so hide a leak.
+	// Disable Go's memory limit. Near that limit, the garbage collector would run more often and hide a leak.
 	t.Setenv("GOMEMLIMIT", "off")
 	c := startUsual(t)
 	cl, err := c.Dial(recoveryTimeout)
@@ -131,7 +131,7 @@ func TestSoakNoDataLossOrResourceLeak(t *testing.T) {
 	publishSoak(t, "soak", page.String())
 }
 
-// event is a fault or maintenance operation, such as a kill or a backup. It runs after the usage sample with the index step.
+// event is a fault or maintenance operation, such as a kill or a backup. It runs right after usage sample number step.
 type event struct {
 	step int
 	name string
@@ -178,7 +178,7 @@ func (c *Cluster) restartAll() error {
 }
 
 // checkLevels compares each gauge's peak in the last quarter of the run with its peak in the second quarter, and adds a table of
-// both to page. A value that grows linearly from 0 doubles between the two.
+// both peaks to the report in page. A steady leak that starts from 0 would double the peak, which is well above maxGrowth.
 func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Builder) {
 	const maxGrowth = 1.3
 	quarter := len(samples) / 4
@@ -197,7 +197,8 @@ func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Bui
 	}
 }
 
-// checkRaftWAL checks the Raft log's write-ahead files, which the disk gauge counts only in part, and adds their peak to page.
+// checkRaftWAL checks the total size of the Raft log's write-ahead files, and adds its peak to the report in page. They need a check
+// of their own because the disk gauge counts at most three of them.
 func checkRaftWAL(t *testing.T, samples [][]usage, page *strings.Builder) {
 	peak := 0.0
 	for _, u := range slices.Concat(samples...) {

@@ -29,7 +29,8 @@ import (
 
 const (
 	soakName = "soak"
-	// probeAge is the time between a write and its check. Each fault falls between many such pairs.
+	// probeAge is the time between a write and its check. It is long enough that many items are written before a fault
+	// and checked after it.
 	probeAge = 30 * time.Second
 	// retention is how long counters and completed tasks are kept.
 	retention = 2 * time.Minute
@@ -48,7 +49,7 @@ type probe struct {
 // verify checks an item, and returns an error if it is lost or has changed.
 type verify func(ctx context.Context) error
 
-// run writes until ctx ends, and then checks the remaining items. It returns how many items it has checked, and how many writes had an
+// run writes until ctx is done, and then checks the remaining items. It returns how many items it has checked, and how many writes had an
 // unknown outcome.
 func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 	type item struct {
@@ -122,8 +123,8 @@ func prepareProbes(ctx context.Context, c *client.Client) error {
 	)
 }
 
-// probes returns a probe for each data type. Probes use the long interval where data is retained for days: audit records of
-// deletions, events and samples.
+// probes returns a probe for each data type. A probe uses the long interval if it leaves behind data that is retained for days:
+// audit records of its deletions, activity events or metric samples.
 func probes(c *client.Client) []probe {
 	const shortInterval, longInterval = 20 * time.Millisecond, 500 * time.Millisecond
 	w := writer{c}
@@ -134,7 +135,7 @@ func probes(c *client.Client) []probe {
 	}
 }
 
-// writer has a method for each probe.
+// writer provides the write function of each probe. Each method writes one item and returns the function that verifies it.
 type writer struct{ *client.Client }
 
 func (w writer) limit(ctx context.Context, id string) (verify, error) {
@@ -213,7 +214,7 @@ func (w writer) file(ctx context.Context, id string) (verify, error) {
 	}, err
 }
 
-// event tracks an activity event. The event is never deleted, nor are metric samples: the shortest retention is a day.
+// event tracks an activity event. Like a metric sample, the event outlives the test, because the shortest retention is a day.
 func (w writer) event(ctx context.Context, id string) (verify, error) {
 	project := w.Activity(soakName)
 	at := time.Now()

@@ -18,13 +18,13 @@ import (
 // usage is a sample of a node's resource usage. Sizes are in bytes.
 type usage struct {
 	resident, disk, goroutines, files, cpuSeconds float64
-	// raftWAL is the part of disk in the write-ahead files of the Raft log.
+	// raftWAL is the total size of the Raft log's write-ahead files. It is included in disk.
 	raftWAL float64
 }
 
-// The Raft log recycles fixed-size write-ahead files. It has the current file, the previous one and a spare, and keeps any extra
-// file that it has needed since the node started. The maximum is the spare, four files for memtables, and five that await
-// recycling.
+// The Raft log recycles fixed-size write-ahead files. It has at least three: the current file, the previous one and a spare.
+// It also keeps any extra file that it has needed since the node started, up to ten in total: the spare, four files for memtables,
+// and five that await recycling.
 const (
 	walFileBytes = 32 << 20
 	leastRaftWAL = 3 * walFileBytes
@@ -44,7 +44,7 @@ func (c *Cluster) usage(t *testing.T) (all []usage) {
 	return all
 }
 
-// plainMetrics returns a node's samples, keyed by metric name and labels.
+// plainMetrics returns the samples from a node's /metrics endpoint, keyed by metric name and labels.
 func (n *Node) plainMetrics(t *testing.T) (map[string]float64, error) {
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+n.env.http+"/metrics", nil)
 	if err != nil {
@@ -89,7 +89,7 @@ func sizeOfRaftWAL(data string) (size float64) {
 	return size
 }
 
-// gauge is a quantity that must level off.
+// gauge is a measure of resource usage that must stop growing during the soak test.
 type gauge struct {
 	name  string
 	value func(usage) float64
@@ -112,7 +112,7 @@ func (g gauge) series(samples [][]usage, node int) (values []float64) {
 	return values
 }
 
-// soakChart returns an SVG with a panel for each gauge, a line for each node, and a mark for each event.
+// soakChart returns an SVG with a panel for each gauge, a line for each node, and a vertical line for each event.
 func soakChart(samples [][]usage, events []event, minutes int) []byte {
 	const margin, stepWidth, panel, gap = 50, 3, 100, 40
 	colors := []string{"#0072b2", "#e69f00", "#009e73"}

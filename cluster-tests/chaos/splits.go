@@ -10,10 +10,10 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// The kinds of histories in which shards split.
+// The names of the two test plans (see Plan.Name) in which shards split.
 const splitting, splittingBehind = "splits", "splits-behind"
 
-// widest returns one of the shards with the most slots, so that every shard is eventually split.
+// widest returns one of the shards with the largest range of hash slots, so that every shard is eventually split.
 func (r *run) widest() (uint32, error) {
 	s, err := r.c.Status(context.Background())
 	if err != nil {
@@ -42,7 +42,7 @@ func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
 
 	err = r.c.wait(recoveryTimeout, fmt.Sprint("shard ", child), func() error {
 		s, err := r.c.Status(context.Background())
-		if err == nil && len(s.Shards) <= child { // the catalog is one of them
+		if err == nil && len(s.Shards) <= child { // s.Shards includes the catalog, so it needs child+1 elements
 			err = fmt.Errorf("there are %d shards", len(s.Shards)-1)
 		}
 		return err
@@ -50,7 +50,7 @@ func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
 	return child, took, err
 }
 
-// splitAlone splits a shard without another fault.
+// splitAlone splits a shard while no other fault is active.
 func (r *run) splitAlone() (func() error, error) {
 	shard, err := r.widest()
 	if err != nil {
@@ -64,7 +64,7 @@ func (r *run) splitAlone() (func() error, error) {
 	return func() error { return nil }, err
 }
 
-// duringSplit applies a fault to a shard's leader at a random moment of the shard's split.
+// duringSplit wraps strike so that it starts a shard split first, and hits that shard's leader at a random moment of the split.
 func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
 	return func(r *run) (func() error, error) {
 		shard, err := r.widest()
@@ -102,7 +102,7 @@ func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (fun
 	}
 }
 
-// splitDuring splits a shard while a fault lasts.
+// splitDuring wraps strike so that it injects the fault first, and then splits a shard while the fault is active.
 func splitDuring(strike func(*run) (func() error, error)) func(*run) (func() error, error) {
 	return func(r *run) (func() error, error) {
 		shard, err := r.widest()

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 )
 
-// This test runs histories until OPS operations have been checked. By default, all data types get about the same number of
-// operations. If BURST is set, most operations are rate-limit checks, sent in bursts of that size.
+// This test runs histories until $OPS operations have been checked. By default, all data types get about the same number of
+// operations. If $BURST is set, most operations are rate-limit checks, sent in bursts of that size.
 func TestManySplits(t *testing.T) {
 	want, err := strconv.Atoi(os.Getenv("OPS"))
 	if err != nil {
@@ -28,30 +28,30 @@ func TestManySplits(t *testing.T) {
 	moved := 0
 
 	faults := make(map[string]int)
-	shares := make(models.OpCounts)
-	for seed := s.seed; shares.Total() < want && !t.Failed(); seed++ {
+	opCounts := make(models.OpCounts)
+	for seed := s.seed; opCounts.Total() < want && !t.Failed(); seed++ {
 		name := fmt.Sprint("splits-", seed)
 		t.Run(name, func(t *testing.T) {
 			p := s.plan(splitting, cmp.Or(s.nodes, 3))
 			p.Seed, p.Dir = seed, artefacts(t, s.dir, name)
 			p.Types = all.InBursts(cmp.Or(s.burst, all.SmallBurst))
 			p.BalanceTypes = s.burst == 0
-			p.ThinkTime, p.FaultInterval = 100*time.Millisecond, 2500*time.Millisecond // leaves the CPUs to the bursts
+			p.ThinkTime, p.FaultInterval = 100*time.Millisecond, 2500*time.Millisecond // slower pace, so the bursts get enough CPU time
 			res := Run(t, *p)
 			res.failOnViolations(t)
 			splits += res.Splits
 			moved += res.Moved
-			shares.Add(res.Shares)
+			opCounts.Add(res.Shares)
 
 			for _, f := range res.Faults {
 				faults[f.Kind]++
 			}
 		})
-		t.Logf("so far %d operations, %d splits, %d moved operations; faults: %v", shares.Total(), splits, moved, faults)
+		t.Logf("so far %d operations, %d splits, %d moved operations; faults: %v", opCounts.Total(), splits, moved, faults)
 	}
 
-	t.Log("\n" + shares.Table())
-	if names := shares.Underrepresented(all.Types()); s.burst == 0 && len(names) > 0 {
+	t.Log("\n" + opCounts.Table())
+	if names := opCounts.Underrepresented(all.Types()); s.burst == 0 && len(names) > 0 {
 		t.Errorf("data types %q each got less than 5 percent of the operations", names)
 	}
 }

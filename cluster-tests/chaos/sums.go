@@ -60,16 +60,16 @@ func (n *Node) metrics() (map[string]map[uint32]float64, error) {
 // differences. A comparison takes two log entries: the first triggers the checksum and the second carries its result. No
 // further checksum entries follow until the state changes.
 func (r *run) compareStates() {
-	last := make(map[uint32]uint64) // the last entry of the history, by shard
+	last := make(map[uint32]uint64) // by shard: the log index of the last acknowledged write
 	for _, o := range r.w.history.Ops() {
 		if o.Outcome == history.Definite && !o.Trace.Query {
 			last[o.Shard()] = max(last[o.Shard()], o.Trace.Index)
 		}
 	}
 
-	last[0] = 0 // any comparison of the catalog will do
+	last[0] = 0 // for the catalog, any completed comparison is recent enough
 
-	// Sweeps and deliveries also add entries, so the index alone does not show whether a checksum entry is the first or the
+	// Expiry sweeps and deliveries also add log entries, so the index alone does not show whether a checksum entry is the first or the
 	// second of its pair. It is taken to be the second if no other follows within three checksum intervals.
 	first := make(map[uint32]uint64)
 	seen := make(map[uint32]time.Time)
@@ -82,12 +82,12 @@ func (r *run) compareStates() {
 
 			at := m["holdfast_shard_checksum_index"]
 			for shard, index := range last {
-				have := uint64(at[shard])
-				if have > index && first[shard] == 0 {
-					first[shard], seen[shard] = have, time.Now()
+				checksumIndex := uint64(at[shard])
+				if checksumIndex > index && first[shard] == 0 {
+					first[shard], seen[shard] = checksumIndex, time.Now()
 				}
-				if have < max(index+2, first[shard]) || (have == first[shard] && time.Since(seen[shard]) < 3*checksumInterval) {
-					pending = fmt.Errorf("shard %d: %s has last compared its state at entry %d, but an operation was executed at %d", shard, n.Name, have, index)
+				if checksumIndex < max(index+2, first[shard]) || (checksumIndex == first[shard] && time.Since(seen[shard]) < 3*checksumInterval) {
+					pending = fmt.Errorf("shard %d: %s has last compared its state at entry %d, but an operation was executed at %d", shard, n.Name, checksumIndex, index)
 				}
 			}
 		}

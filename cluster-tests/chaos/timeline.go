@@ -28,7 +28,7 @@ const (
 // bucket is one slice of time, with the durations of the operations that returned in it.
 type bucket struct{ took []time.Duration }
 
-// timeline is the data of the page. Coordinates are in pixels.
+// timeline is the data for the HTML template. Coordinates are in pixels.
 type timeline struct {
 	*Result
 	Width, Height float64
@@ -40,7 +40,7 @@ type timeline struct {
 	MostOps       int
 	MostTook      time.Duration
 	Seconds       []mark
-	Decades       []mark // X is the distance from the top
+	Decades       []mark // latency axis ticks at powers of ten; here X is the vertical distance from the top
 	Unknowns      []mark
 	Failures      []mark
 	Errors        []string
@@ -67,18 +67,19 @@ type span struct {
 
 type bar struct{ X, Y, W, H float64 }
 
+// mark is a labelled position on a chart axis.
 type mark struct {
 	X    float64
 	Text string
 }
 
-// colours of nodes, readable on white.
+// colours has one colour for each node. All are readable on a white background.
 var colours = []string{"#4e79a7", "#f28e2b", "#59a14f", "#b07aa1", "#9c755f"}
 
 // LeadersHeight returns the height of the chart of leaders.
 func (t timeline) LeadersHeight() float64 { return 22 * float64(len(t.Leaders)) }
 
-// writeTimeline writes a page that shows a history.
+// writeTimeline writes an HTML page that charts a history's faults, shard leaders, throughput and latency.
 func writeTimeline(path string, res *Result, ops []history.Op, changes []leaderChange) error {
 	t := timeline{Result: res, Width: chartWidth, Height: chartHeight, Bucket: max(100*time.Millisecond, (res.Length / 300).Round(50*time.Millisecond))}
 	scale := chartWidth / float64(res.Length)
@@ -100,7 +101,7 @@ func writeTimeline(path string, res *Result, ops []history.Op, changes []leaderC
 		case history.Definite:
 			b := &buckets[min(int(o.Return/t.Bucket), len(buckets)-1)]
 			b.took = append(b.took, o.Return-o.Call)
-		case history.Unknown: // it returns at the end of the history
+		case history.Unknown: // drawn at its call time, because Return is the end of the history
 			t.Unknowns = append(t.Unknowns, mark{x(o.Call), text})
 		case history.Failed:
 			t.Failures = append(t.Failures, mark{x(o.Return), text})
@@ -158,7 +159,7 @@ func (t *timeline) chart(buckets []bucket, x func(time.Duration) float64) {
 	t.P50, t.P99, t.Max = lines[0].String(), lines[1].String(), lines[2].String()
 }
 
-// decades is how many powers of ten the scale of durations covers.
+// decades is how many powers of ten the latency axis covers.
 const decades = 5.3
 
 // logScale maps a latency to its position on the chart's logarithmic axis, from 0 to 1.

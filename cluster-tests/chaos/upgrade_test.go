@@ -74,8 +74,8 @@ func (c *Cluster) waitUpgraded() error {
 	})
 }
 
-// switchReleaseNemesis returns a nemesis that restarts one node of release from with release to. It picks the node that leads
-// the most shards if leader is true, and otherwise the node that leads the fewest.
+// switchReleaseNemesis returns a nemesis that restarts one node, switching it from the release "from" to the release "to".
+// It picks the node that leads the most shards if leader is true, and otherwise the node that leads the fewest.
 func switchReleaseNemesis(name string, from, to Release, leader bool) nemesis {
 	return nemesis{name: name, minDuration: upgradeStepTime, keepsQuorum: true, inject: func(r *run) (func() error, error) {
 		leads, err := r.leads()
@@ -139,7 +139,7 @@ func startBench(t *testing.T, c *Cluster, binaryPath, workload string) (stop fun
 		err := cmp.Or(cmd.Process.Signal(os.Interrupt), cmd.Wait(), json.Unmarshal(stdout.Bytes(), &got))
 		t.Logf("bench %s: %+v\n%s", workload, got, &stderr)
 		if err != nil || got.Ops == 0 || got.Errors+got.Unknown > 0 {
-			t.Errorf("bench %s: got %+v and error %v, want only calls that succeed", workload, got, err)
+			t.Errorf("bench %s: got %+v and error %v, want every call to succeed", workload, got, err)
 		}
 		return got
 	}
@@ -171,7 +171,7 @@ func TestUpgradeCausesNoFailedCalls(t *testing.T) {
 	}
 
 	time.Sleep(upgradeStepTime)
-	if levelOf(t, old) == fsm.Level { // only a higher level makes the upgrade final
+	if levelOf(t, old) == fsm.Level { // a rollback is possible only if the feature level has not changed
 		installAll(old)
 	}
 
@@ -224,7 +224,7 @@ func TestUpgradeRejectsOnlyReleasesWithLowerFeatureLevel(t *testing.T) {
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
 }
 
-// The new node executes the logs from their start, including the entries of the bootstrap.
+// A node of the new release can join an old cluster. It replays the Raft logs from the start, including the bootstrap entries.
 func TestUpgradeByAddingNode(t *testing.T) {
 	c, err := Start(t, Options{Nodes: 2, InitialNodes: 1, Replicas: 1, Shards: 2, Release: previousRelease(t)})
 	if err != nil {
@@ -279,7 +279,7 @@ func TestUpgradeCanBeHeldUntilItIsFinalized(t *testing.T) {
 	install(held, c.Nodes...)
 	expect("the upgrade is final", "cluster", "finalize")
 
-	// The flag may stay, and does not lower the level again.
+	// Leaving --hold-upgrade set after finalizing does not lower the feature level again.
 	install(held, c.Nodes[0])
 	if err := c.waitUpgraded(); err != nil {
 		t.Error(err)

@@ -86,8 +86,8 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 	}).Wrap(mux)
 }
 
-// Browsers log in and out in parallel while the node that leads most shards gets SIGKILL. No request fails, copies of
-// cookies are worthless after a logout, and the rate limit counts every request once.
+// Browsers log in and out in parallel while the node that leads most shards gets SIGKILL. No request fails, a cookie
+// copied before a logout is invalid after it, and the rate limit counts every request once.
 func TestWebApplicationsSurviveKilledNode(t *testing.T) {
 	testenv.Slow(t)
 	const rounds, requestsPerRound = 6, 4

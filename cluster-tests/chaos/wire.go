@@ -28,7 +28,7 @@ type wire struct {
 
 	mu        sync.Mutex
 	streams   map[streamKey]*wireStream
-	streamErr error // why a stream ended
+	streamErr error // the error of a stream that closed unexpectedly
 }
 
 // streamKey identifies a stream: the node, and the simulated service that calls it.
@@ -43,7 +43,7 @@ type wireShard struct {
 	shard uint32
 	free  chan *sender
 	mu    sync.Mutex
-	addr  string // of the leader
+	addr  string // address of the shard's leader
 }
 
 // sender is one client of the cluster, with at most one frame in flight.
@@ -53,15 +53,15 @@ type sender struct {
 }
 
 const (
-	frameOps        = 512         // per shard
+	frameOps        = 512         // checks in each frame
 	wireSenders     = 1024        // in each shard
 	overloadTimeout = time.Second // how long each client waits for its response
 	services        = 32          // simulated client processes; each has a stream to each node
-	checkType       = 1           // see data.proto
+	checkType       = 1           // with checkMethod, identifies a rate limit check; see data.proto
 	checkMethod     = 1
 )
 
-// newWire prepares load on a resource. It uses cl to find out in which shards the counters are.
+// newWire prepares frames of rate limit checks on resource. It uses cl to find out which shard stores each rate-limit counter.
 func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, error) {
 	w := &wire{streams: make(map[streamKey]*wireStream)}
 	w.ctx, w.stop = context.WithCancel(ctx)
@@ -158,21 +158,21 @@ func (w *wire) close() {
 }
 
 // streamTo returns a service's stream to a node.
-func (w *wire) streamTo(end streamKey) *wireStream {
+func (w *wire) streamTo(key streamKey) *wireStream {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
-	s := w.streams[end]
+	s := w.streams[key]
 	if s == nil {
 		s = &wireStream{queue: make(chan *corepb.PackedFrame, 8*wireSenders), waiting: make(map[uint64]func(*corepb.FrameResponse))}
-		w.streams[end] = s
+		w.streams[key] = s
 
 		w.work.Go(func() {
-			err := s.run(w.ctx, end.addr)
+			err := s.run(w.ctx, key.addr)
 			w.mu.Lock()
 			defer w.mu.Unlock()
 			if w.ctx.Err() == nil { // frames for this node can no longer be sent
-				w.streamErr = fmt.Errorf("a stream to %s has ended: %w", end.addr, err)
+				w.streamErr = fmt.Errorf("a stream to %s has ended: %w", key.addr, err)
 			}
 		})
 	}
@@ -186,7 +186,7 @@ type wireStream struct {
 
 	mu      sync.Mutex
 	last    uint64
-	waiting map[uint64]func(*corepb.FrameResponse) // nil when the stream has ended
+	waiting map[uint64]func(*corepb.FrameResponse) // response callbacks by frame ID; nil once the stream has closed
 }
 
 func (s *wireStream) send(frame *corepb.PackedFrame, done func(*corepb.FrameResponse)) {
@@ -271,8 +271,8 @@ type loadStats struct {
 	mu                              sync.Mutex
 	due, unsent                     int // checks scheduled, and those not sent because no sender was free
 	good, rejected, late, responded int
-	took                            []time.Duration // latency of the good ones
-	length                          time.Duration   // until the last response
+	took                            []time.Duration // latency of each frame that was served in time
+	length                          time.Duration   // time from the start of the run to the last response
 }
 
 func (o *loadStats) note(resp *corepb.FrameResponse, took time.Duration) {
@@ -313,7 +313,7 @@ func (w *wire) runClosedLoop(depth int, length time.Duration) float64 {
 						o.note(resp, took)
 						responded <- struct{}{}
 					}) {
-						return // depth is less than wireSenders
+						return // unreachable, because depth is less than wireSenders
 					}
 				}
 			})

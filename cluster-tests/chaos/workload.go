@@ -16,12 +16,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// defaultThinkTime is the time between two steps of a client, on average.
+// defaultThinkTime is a client's mean pause between two steps. A step is one operation or a few related ones; see models.Caller.
 const defaultThinkTime = 8 * time.Millisecond
 
-// workload is what clients do during a history, with all data types.
+// workload runs the clients of all data types during a history, and records their operations.
 type workload struct {
-	oldRules bool // see models.Process
+	oldRules bool // the cluster starts below feature level fsm.RulesLevel; see models.Process.OldRules
 	begin    time.Time
 	history  *history.History
 	clients  []*client.Client
@@ -70,7 +70,7 @@ func newWorkload(c *Cluster, types []models.Type, oldRules bool) (*workload, err
 // now returns the time since the beginning of the history.
 func (w *workload) now() time.Duration { return time.Since(w.begin) }
 
-// process returns a simulated client that uses its SDK's timeout.
+// process returns a simulated client that calls the cluster through cl, with the timeout that cl was configured with.
 func (w *workload) process(name string, cl *client.Client, rng *rand.Rand) *models.Process {
 	return &models.Process{Name: name, Client: cl, Rand: rng, History: w.history, OldRules: w.oldRules}
 }
@@ -88,8 +88,8 @@ func (w *workload) await(n int) {
 func (w *workload) run(ctx context.Context, plan *Plan) {
 	var working sync.WaitGroup
 	n := uint64(0)
-	for number, part := range w.loads {
-		for _, caller := range part.Callers() {
+	for loadIndex, load := range w.loads {
+		for _, caller := range load.Callers() {
 			n++
 			w.callers.Add(1)
 
@@ -98,16 +98,16 @@ func (w *workload) run(ctx context.Context, plan *Plan) {
 				name = hastyPrefix + name
 			}
 
-			by := w.process(name, cl, rand.New(rand.NewPCG(plan.Seed, n)))
+			proc := w.process(name, cl, rand.New(rand.NewPCG(plan.Seed, n)))
 			working.Go(func() {
 				for ctx.Err() == nil {
-					_ = caller.Step(by) // the history records errors
+					_ = caller.Step(proc) // the history records errors
 					w.steps.Add(1)
 					think := cmp.Or(plan.ThinkTime, defaultThinkTime)
 					if plan.BalanceTypes {
-						think = w.loads.Pace(number, w.history.Counts(), think)
+						think = w.loads.Pace(loadIndex, w.history.Counts(), think)
 					}
-					_ = sleep.For(ctx, time.Duration(by.Rand.ExpFloat64()*float64(think))) // the loop ends with ctx
+					_ = sleep.For(ctx, time.Duration(proc.Rand.ExpFloat64()*float64(think))) // the loop condition handles cancellation
 				}
 			})
 		}

@@ -2,7 +2,7 @@
 //
 // Replay checks every operation in linear time. The log gives the order in which commands were executed, so each response
 // can be compared with the reference model's result, and the order itself with real time. Replay trusts the log position
-// reported in a response only if the log has the operation there. Porcupine checks linearizability without any log
+// reported in a response only if the operation really is at that position. Porcupine checks linearizability without any log
 // positions, which is so expensive that it can only check samples.
 package check
 
@@ -22,7 +22,7 @@ import (
 // Entry is a committed entry of a shard's log, as one replica has it.
 type Entry struct {
 	Index, Term uint64
-	// Type is the type of the entry in Raft, a command by default.
+	// Type is the Raft log entry type. The zero value is raft.LogCommand.
 	Type raft.LogType
 	Data []byte
 	// CommittedBy is a time by which the entry had certainly been committed, on the history's clock. It precedes every response to
@@ -52,7 +52,7 @@ const (
 	KindDurability      = "durability"      // synced data is gone after a crash
 	KindHealth          = "health"          // a cluster without faults does not recover
 	KindAvailability    = "service"         // operations failed although a majority was available
-	KindNode            = "node"            // a node cannot start, go on or stop
+	KindNode            = "node"            // a node fails to start, to keep running or to stop
 	KindLinearizability = "linearizability" // the history is not linearizable
 )
 
@@ -62,17 +62,17 @@ type Violation = models.Violation
 // Report is the result of Replay.
 type Report struct {
 	Violations []Violation
-	// Checked is how many responses were compared with the model's. Definite, Failed and Unknown count all operations by
-	// outcome.
+	// Checked is how many responses were compared with the model's results. Definite, Failed and Unknown count all operations
+	// by outcome.
 	Checked, Definite, Failed, Unknown int
 	// Executed is how many operations of unknown outcome are in the logs.
 	Executed int
-	// Local counts the operations that no shard received, and LeaseDecisions those of them that were checked against leases, caches or
-	// events. Queries counts the operations that a shard served without a log entry.
+	// Local counts the operations that no shard received. LeaseDecisions counts the local operations that were checked against
+	// leases, caches or events. Queries counts the operations that a shard served without a log entry.
 	Local, LeaseDecisions, Queries int
 	// Splits is how many shards split, and Moved how many operations a shard rejected as moved.
 	Splits, Moved int
-	// ByType counts the operations of Checked and LeaseDecisions by data type.
+	// ByType breaks down the sum of Checked and LeaseDecisions by data type.
 	ByType map[string]int
 	// Unverifiable counts the queries that the model could not evaluate because it did not know which limits applied: the client
 	// had never been checked before, or its policies had changed. UnverifiableOps lists those queries.
@@ -80,7 +80,7 @@ type Report struct {
 	UnverifiableOps []*history.Op
 	// Rows has the number of rows of each shard at the end of its log, by data type.
 	Rows map[uint32]map[uint8]int
-	// MaxSweepLag is the longest time that an expired row has waited for a sweep at the end of its log.
+	// MaxSweepLag is the longest time by which the expiry sweep of a row is overdue, measured at the end of each shard's log.
 	MaxSweepLag time.Duration
 }
 
@@ -94,7 +94,7 @@ type replay struct {
 	types          []models.Type
 	shards         map[uint32]*models.Shard
 	positions      []position
-	oneShots       map[[16]byte][]models.Execution // commands executed by one-shot clients, across all shards
+	oneShots       map[[16]byte][]models.Execution // by client ID, across all shards; see fsm.OneShotClientID
 	emptyShard     *models.Shard                   // an empty shard, for checks of a response that need no state
 	hasCommitTimes bool                            // the entries carry commit times (Entry.CommittedBy)
 }
@@ -111,7 +111,8 @@ type position struct {
 const afterEntry = math.MaxInt
 
 // Replay checks all operations of a history against the logs of the shards, which must be complete from the first entry
-// on. The log of a child begins after the split in the log of its parent, which has a lower id.
+// on. The log of a shard that a split created starts at the index after its parent's split entry. A parent always has a lower
+// id than its children.
 //
 // It ignores the catalog, shard 0; see Merge and Watches. Operations of types without a model are skipped.
 func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Report {
@@ -192,7 +193,8 @@ func sortedKeys[V any](m map[uint32]V) []uint32 {
 	return keys
 }
 
-// observeAndQuery passes the operations that were served at the last entry to their models, and checks the queries among them.
+// observeAndQuery passes the operations that were served at the most recently applied log entry to their models, and checks
+// the queries among them.
 func (r *replay) observeAndQuery(s *models.Shard, ops []*history.Op) {
 	for _, op := range ops {
 		observer, ok := s.ModelFor(op).(models.Observer)
@@ -375,7 +377,7 @@ func (r *replay) checkLocal(ops []history.Op) {
 	}
 
 	local := make(map[string][]*history.Op) // by data type
-	clients := make(map[string][16]byte)    // each process has one
+	clients := make(map[string][16]byte)    // the SDK client ID of each process
 	for i := range ops {
 		if ops[i].Trace.Shard == 0 {
 			name := ops[i].Input.DataType()
@@ -385,7 +387,7 @@ func (r *replay) checkLocal(ops []history.Op) {
 		}
 	}
 
-	holder := func(op *history.Op) (client [16]byte, ok bool) {
+	clientOf := func(op *history.Op) (client [16]byte, ok bool) {
 		client, ok = clients[op.Process]
 		return client, ok
 	}
@@ -397,11 +399,11 @@ func (r *replay) checkLocal(ops []history.Op) {
 				continue
 			}
 
-			judged, broken := m.JudgeLocal(id, local[t.Name], holder)
+			judged, violations := m.JudgeLocal(id, local[t.Name], clientOf)
 			r.LeaseDecisions += judged
 			r.ByType[t.Name] += judged
 
-			for _, b := range broken {
+			for _, b := range violations {
 				r.add(b.Kind, nil, "shard %d: %s", id, b.Detail)
 			}
 		}
@@ -410,7 +412,7 @@ func (r *replay) checkLocal(ops []history.Op) {
 
 // executionsOf returns the commands that were executed for an operation. Normally this is the operation's own command in its
 // frame. If that command is a placeholder or was rejected as moved, the result is the steps that a node executed for the
-// operation in other frames. A models.Stepper chooses from both.
+// operation in other frames. If the model is a models.Stepper, it selects the decisive commands from both sources.
 func (r *replay) executionsOf(op *history.Op, own models.Execution, steps []models.Execution) []models.Execution {
 	stepper, stepped := r.emptyShard.ModelFor(op).(models.Stepper)
 	var done []models.Execution
@@ -442,7 +444,7 @@ func (r *replay) checkRealTime() {
 		slices.SortFunc(called, func(a, b position) int { return int(a.op.Call - b.op.Call) })
 		slices.SortFunc(returned, func(a, b position) int { return int(a.op.Return - b.op.Return) })
 
-		var last *position // the last one in the log among those that had returned
+		var last *position // of the operations that returned before p was called, the latest in log order
 		next := 0
 		for i := range called {
 			p := &called[i]

@@ -56,7 +56,7 @@ func TestReplayAcceptsCorrectHistory(t *testing.T) {
 		t.Fatal(r.Violations)
 	}
 	if r.Definite != 29 || r.Unknown != 2 || r.Executed != 1 || r.Failed != 1 || r.Local != 1 || r.Checked != 28 || r.Queries != 7 || r.Unverifiable != 0 {
-		t.Errorf("Replay() = %+v, want 29 definite, 2 unknown (1 executed), 1 failed, 1 local, 28 checked, 7 queries, 0 unclear", r)
+		t.Errorf("Replay() = %+v, want 29 definite, 2 unknown (1 executed), 1 failed, 1 local, 28 checked, 7 queries, 0 unverifiable", r)
 	}
 }
 
@@ -116,7 +116,8 @@ func TestReplayFindsViolations(t *testing.T) {
 			w.markLimited()
 		}},
 		{"a repeated frame that was executed again", "result", func(w *world) {
-			// Without its client's record, the frame is not recognized as a retry. It is counted again, and later responses include it.
+			// Execute the frame again without its client ID, so that the state machine does not recognize the retry and consumes a
+			// second token. The log still shows an ordinary retry, so the next response differs from the model's result.
 			f := fsm.Frame{Client: [16]byte{2}, Seq: 1, Deadline: w.now + 10_000, Calls: []fsm.Call{takeCall("d", 1)}}
 			w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}})
 			again := f
@@ -134,7 +135,7 @@ func TestReplayFindsViolations(t *testing.T) {
 	}
 }
 
-// A client's frame may hold only a placeholder, because the node executed the operation in a separate frame. Replay must find
+// A client's frame may contain only a placeholder, because the node executed the operation in a separate frame. Replay must find
 // the operation in that frame.
 func TestReplayFindsOperationExecutedInAnotherFrame(t *testing.T) {
 	w := newWorld(t)

@@ -24,8 +24,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// policies has one policy for each algorithm, with a resource of its own. The last one counts by IP address, so
-// its counters are often in a different shard from the client's counters.
+// policies has a rate-limit policy for each algorithm, each on its own resource. The last policy limits by IP address, so
+// its rate-limit counters are often in a different shard from those that are keyed by client.
 var policies = []*limitspb.CreatePolicyRequest{
 	{Name: "token", Algorithm: "token_bucket", RateLimit: 50, TimeWindow: 1, BurstCapacity: 20},
 	{Name: "leaky", Algorithm: "leaky_bucket", RateLimit: 40, TimeWindow: 1, BurstCapacity: 10},
@@ -78,7 +78,7 @@ func runOnSingleNode(t *testing.T, load func(ctx context.Context, c *client.Clie
 	return storedLogs(t, filepath.Join(dir, "raft"), 2)
 }
 
-// storedLogs reads the Raft logs of shards 1 to shards from a stopped node's directory.
+// storedLogs reads the Raft logs of the data shards, whose IDs run from 1 through shards, from a stopped node's directory.
 func storedLogs(t *testing.T, dir string, shards uint32) map[uint32][]Entry {
 	t.Helper()
 	store, err := raftlog.Open(raftlog.Options{Dir: dir, Logger: slog.New(slog.DiscardHandler)})
@@ -235,8 +235,8 @@ func TestReplayAcceptsRealNodeHistory(t *testing.T) {
 		t.Error(v)
 	}
 
-	t.Logf("%d operations, %d checked, %d definite, %d failed, %d unknown, %d unclear", len(ops), r.Checked, r.Definite, r.Failed, r.Unknown, r.Unverifiable)
+	t.Logf("%d operations, %d checked, %d definite, %d failed, %d unknown, %d unverifiable", len(ops), r.Checked, r.Definite, r.Failed, r.Unknown, r.Unverifiable)
 	if r.Checked < 1500 || r.Definite < 1500 || r.Unverifiable > r.Queries/8 || r.LeaseDecisions < 50 {
-		t.Errorf("too little was checked: %d of %d queries are unclear, %d decisions from leases were checked", r.Unverifiable, r.Queries, r.LeaseDecisions)
+		t.Errorf("too little was checked: %d of %d queries are unverifiable, %d decisions from leases were checked", r.Unverifiable, r.Queries, r.LeaseDecisions)
 	}
 }

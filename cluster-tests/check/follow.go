@@ -14,7 +14,7 @@ type Follower struct {
 	seen []Change
 }
 
-// Read records the changes since the last call, from a view of the node's catalog.
+// Read records the changes since the last call. view is a view of the node's catalog.
 func (f *Follower) Read(view kv.Reader) error {
 	changes, revision, err := catalog.Changes(catalog.View(view), f.at)
 	switch {
@@ -39,5 +39,5 @@ func (f *Follower) Seen() []Change { return f.seen }
 // Revision returns the revision up to which the follower has seen everything.
 func (f *Follower) Revision() uint64 { return f.at }
 
-// FollowerAt returns a follower that begins after a revision.
+// FollowerAt returns a follower that records only the changes after the given revision.
 func FollowerAt(revision uint64) Follower { return Follower{at: revision} }

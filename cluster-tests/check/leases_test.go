@@ -11,7 +11,7 @@ import (
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// An SDK may spend the tokens of its lease until the lease expires, except those that it returns.
+// An SDK may spend the tokens of its lease until the lease expires, but not the tokens that it has returned to the shard.
 func TestReplayDetectsOverspentLeases(t *testing.T) {
 	for _, test := range []struct {
 		name          string
@@ -58,7 +58,7 @@ func TestReplayDetectsOverspentLeases(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			w := newWorld(t)
-			w.check("a") // shows the model which limit applies
+			w.check("a") // the model learns from this command which limit applies
 			test.act(w)
 
 			r := Replay(all.Types(), map[uint32][]Entry{testShard: SetCommitTimes(w.log, time.UnixMilli(0))}, w.ops)

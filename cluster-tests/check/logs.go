@@ -34,17 +34,17 @@ func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations [
 			}
 
 			prevIndex = e.Index
-			h, seen := first[e.Index]
+			other, seen := first[e.Index]
 			if !seen {
 				first[e.Index] = replicaEntry{e, name}
 				log = append(log, e)
 				continue
 			}
 
-			if h.Term != e.Term || h.Type != e.Type || !bytes.Equal(h.Data, e.Data) {
+			if other.Term != e.Term || other.Type != e.Type || !bytes.Equal(other.Data, e.Data) {
 				violations = append(violations, Violation{Kind: KindAgreement, Detail: fmt.Sprintf(
 					"shard %d: entry %d is of term %d, %d bytes, type %d on %s and of term %d, %d bytes, type %d on %s",
-					shard, e.Index, h.Term, len(h.Data), h.Type, h.by, e.Term, len(e.Data), e.Type, name)})
+					shard, e.Index, other.Term, len(other.Data), other.Type, other.by, e.Term, len(e.Data), e.Type, name)})
 			}
 		}
 	}
@@ -77,12 +77,13 @@ func sortedNames[V any](m map[string]V) []string {
 	return names
 }
 
-// Change is a change that one follower of a feed received.
+// Change is a change that one follower of a change feed, such as a Follower, received.
 type Change struct {
 	Revision uint64
 	// Value describes the change. It is comparable with ==.
 	Value any
-	// FullSnapshot is set if the follower read a full snapshot as of Revision instead, which includes all earlier changes.
+	// FullSnapshot is set if the follower read a full snapshot as of Revision instead of a single change. The snapshot
+	// includes all earlier changes.
 	FullSnapshot bool
 }
 
@@ -124,8 +125,8 @@ func Watches(followers map[string][]Change) (violations []Violation) {
 	return violations
 }
 
-// Sum checks the final value of a counter: it must include every acknowledged operation once. Operations with an
-// unknown outcome may be included once.
+// Sum checks the final value of a counter: it must include every acknowledged operation exactly once, and each operation with
+// an unknown outcome at most once.
 func Sum(what string, counted, definite, unknown uint64) []Violation {
 	var detail string
 	switch {

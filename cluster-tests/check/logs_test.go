@@ -23,20 +23,20 @@ func TestAgreementDetectsDivergentLogs(t *testing.T) {
 
 func TestWatchesDetectsMissedAndWrongChanges(t *testing.T) {
 	c := func(revision uint64, value any) Change { return Change{Revision: revision, Value: value} }
-	whole := func(revision uint64) Change { return Change{Revision: revision, FullSnapshot: true} }
+	snapshot := func(revision uint64) Change { return Change{Revision: revision, FullSnapshot: true} }
 	for _, test := range []struct {
 		name          string
 		followers     map[string][]Change
 		wantViolation bool
 	}{
 		{"all in order", map[string][]Change{"a": {c(1, "x"), c(2, "y")}, "b": {c(2, "y"), c(3, "z")}}, false},
-		{"a complete read, then changes", map[string][]Change{"a": {c(1, "x"), whole(7), c(8, "y")}}, false},
-		{"two complete reads", map[string][]Change{"a": {whole(7), whole(7)}}, false},
+		{"a complete read, then changes", map[string][]Change{"a": {c(1, "x"), snapshot(7), c(8, "y")}}, false},
+		{"two complete reads", map[string][]Change{"a": {snapshot(7), snapshot(7)}}, false},
 		{"a gap", map[string][]Change{"a": {c(1, "x"), c(3, "z")}}, true},
-		{"a gap after a complete read", map[string][]Change{"a": {whole(7), c(9, "z")}}, true},
+		{"a gap after a complete read", map[string][]Change{"a": {snapshot(7), c(9, "z")}}, true},
 		{"the same change twice", map[string][]Change{"a": {c(1, "x"), c(1, "x")}}, true},
 		{"an earlier change", map[string][]Change{"a": {c(1, "x"), c(2, "y"), c(1, "x")}}, true},
-		{"a complete read of an earlier revision", map[string][]Change{"a": {c(4, "x"), whole(3)}}, true},
+		{"a complete read of an earlier revision", map[string][]Change{"a": {c(4, "x"), snapshot(3)}}, true},
 		{"different changes", map[string][]Change{"a": {c(1, "x")}, "b": {c(1, "y")}}, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {

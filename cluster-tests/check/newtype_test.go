@@ -35,7 +35,7 @@ const (
 	registerGet = 64
 )
 
-// number adds the Decode and Append methods that package fsm requires to a protobuf message.
+// number wraps a protobuf message with the Decode and Append methods that package fsm requires.
 type number struct{ wrapperspb.UInt32Value }
 
 func (n *number) Decode(b []byte) error { return proto.Unmarshal(b, &n.UInt32Value) }
@@ -107,7 +107,7 @@ func (m *registerModel) get(at *models.ExecContext, _ *emptypb.Empty) (*wrappers
 	return n, nil
 }
 
-// registerLoad is what test clients do with a register.
+// registerLoad is the workload of the register type.
 type registerLoad struct{}
 
 func (registerLoad) Callers() []models.Caller {
@@ -145,7 +145,7 @@ func (registerLoad) Sequences() models.LinearizabilitySpec {
 	}
 }
 
-// withRegister returns all data types and the new one. This entry is all that is needed to add it.
+// withRegister returns all data types plus the register. Adding a models.Type to this list is all that a new type needs.
 func withRegister() []models.Type {
 	load := func() models.Load { return registerLoad{} }
 	return append(all.Types(), models.Type{Name: "register", ID: registerID, Model: newRegister, Sim: load, Chaos: load})
@@ -215,14 +215,14 @@ func twoTypeWorld(t *testing.T) *world {
 	return w
 }
 
-// All checks work for a new data type as soon as it is in the list, without changes in any other package.
+// All checks work for a new data type as soon as it is in the list of types, without changes in any other package.
 func TestChecksSupportNewDataType(t *testing.T) {
 	w := twoTypeWorld(t)
 	sequences := registerLoad{}.Sequences()
 
 	r := Replay(withRegister(), map[uint32][]Entry{testShard: w.log}, w.ops)
 	if len(r.Violations) > 0 || r.Checked != 18 || r.Queries != 9 || r.Unverifiable != 0 || r.Rows[testShard][registerID] != 1 {
-		t.Errorf("Replay() = %+v, want no violations, 18 checked, 9 queries, 0 unclear and 1 register row", r)
+		t.Errorf("Replay() = %+v, want no violations, 18 checked, 9 queries, 0 unverifiable and 1 register row", r)
 	}
 
 	s := Porcupine(w.ops, Sampling{LinearizabilitySpec: sequences})
@@ -265,7 +265,7 @@ func TestReplayReportsUnknownDataType(t *testing.T) {
 	requireViolations(t, w.replay().Violations, KindLog)
 }
 
-// A history can have operations of any data type, and saves the name of the type.
+// A history can record operations of any data type, and the saved file includes each operation's type name.
 func TestHistoryRecordsAndSavesNewDataType(t *testing.T) {
 	h := history.New()
 	dir := t.TempDir()

@@ -28,8 +28,8 @@ type Sampling struct {
 	Draw bool
 }
 
-// Limits for one key. The time that porcupine needs grows exponentially with the number of concurrent operations, and
-// those of unknown outcome are concurrent with all that follow.
+// Limits for one key. Porcupine's running time grows exponentially with the number of concurrent operations, and
+// an operation with an unknown outcome is concurrent with every later operation.
 const (
 	maxClients          = 10
 	maxKeyOps           = 1000
@@ -40,8 +40,8 @@ const (
 // SamplingResult is the result of Porcupine.
 type SamplingResult struct {
 	Violations []Violation
-	// Keys and Operations count what was checked. Skipped counts the keys that were too large or that their model does not
-	// support. UncheckedOps counts the unchecked operations: those of skipped keys, those beyond the per-key limit, and those
+	// Keys and Operations count what was checked. Skipped counts the keys that were too large or were not supported by their
+	// model. UncheckedOps counts the unchecked operations: those of skipped keys, those beyond the per-key limit, and those
 	// excluded by LinearizabilitySpec.StopAt.
 	Keys, Operations, Skipped, UncheckedOps int
 }
@@ -108,22 +108,22 @@ func Porcupine(ops []history.Op, s Sampling) SamplingResult {
 }
 
 // prefixBefore returns a prefix of a key's operations, in call order, that excludes the first operation for which until is true.
-// The prefix ends at the last earlier moment when no operation was in flight, so none of its operations can depend on
-// later ones.
+// The cut is made at the last moment before that operation when nothing was in flight, so that no operation in the prefix can
+// depend on an excluded one.
 func prefixBefore(ops []*history.Op, until func(op *history.Op) bool) []*history.Op {
 	sorted := slices.SortedStableFunc(slices.Values(ops), func(a, b *history.Op) int { return cmp.Compare(a.Call, b.Call) })
 	if until == nil {
 		return sorted
 	}
 
-	quiet := 0
+	cut := 0
 	var last time.Duration
 	for i, op := range sorted {
 		if last < op.Call {
-			quiet = i
+			cut = i
 		}
 		if until(op) {
-			return sorted[:quiet]
+			return sorted[:cut]
 		}
 		last = max(last, op.Return)
 	}
@@ -171,7 +171,7 @@ func tooLarge(ops []*history.Op) bool {
 	return len(clients) > maxClients || unknown > maxUnknowns+maxClients // truncateOps adds at most one for each client
 }
 
-// check runs porcupine on the operations of one key. Those with an unknown outcome are given the return time last.
+// check runs porcupine on the operations of one key. Operations with an unknown outcome get last as their return time.
 func (s *Sampling) check(key string, model porcupine.Model, ops []*history.Op, last time.Duration) *Violation {
 	clients := make(map[string]int)
 	list := make([]porcupine.Operation, 0, len(ops))

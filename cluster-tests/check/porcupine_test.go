@@ -47,8 +47,8 @@ func TestPorcupineAcceptsCorrectHistory(t *testing.T) {
 	}
 }
 
-// If a counter's first operations have an unknown outcome, their time is unknown too. They count toward the window of the
-// first response.
+// If the first operations on a rate-limit counter have an unknown outcome, their shard time is unknown too. The model assigns
+// them to the rate-limit window of the first operation that got a response.
 func TestPorcupineAllowsLeadingUnknownOutcomes(t *testing.T) {
 	w := mixedOutcomeWorld(t)
 	lost := []*history.Op{w.check("new"), w.check("new")}
@@ -65,7 +65,7 @@ func TestPorcupineAllowsLeadingUnknownOutcomes(t *testing.T) {
 		t.Errorf("Porcupine() = %+v, want 3 operations and no violations", r)
 	}
 
-	// The count cannot exceed the number of operations.
+	// Without one of the lost operations, the response shows more tokens used than there are operations to explain them.
 	if r := Porcupine(ops[1:], samplingByClient(testLimit)); len(r.Violations) != 1 {
 		t.Errorf("Porcupine() = %+v, want 1 violation", r)
 	}
@@ -104,7 +104,7 @@ func TestPorcupineFindsViolations(t *testing.T) {
 	}
 }
 
-// Operations after one that prevents further checking are skipped and counted, as are the operations that overlap it.
+// Checking stops at the operation that StopAt selects. Later operations, and those that overlap it, are counted as unchecked.
 func TestPorcupineCountsUncheckedOperations(t *testing.T) {
 	w := mixedOutcomeWorld(t)
 	ops := w.ops[:len(w.ops)-1]
@@ -137,7 +137,7 @@ func TestPorcupineCountsUncheckedOperations(t *testing.T) {
 	}
 }
 
-// A response without the limit that applies is wrong in any order.
+// A response that omits an applicable limit is a violation, however the operations are ordered.
 func TestPorcupineDetectsResponseThatIgnoresLimit(t *testing.T) {
 	w := mixedOutcomeWorld(t)
 	w.ops = w.ops[:len(w.ops)-1]
@@ -186,7 +186,7 @@ func TestPorcupineWritesVisualizationOnRequest(t *testing.T) {
 	}
 }
 
-// An operation that overlaps a truncated one may have seen its effect, so its outcome must be treated as unknown.
+// An operation that overlaps one that truncateOps removed may have seen its effect, so its outcome must be treated as unknown.
 func TestTruncateOpsMarksOverlappingOperationsUnknown(t *testing.T) {
 	var ops []history.Op
 	for i := range maxKeyOps + 5 {

@@ -31,7 +31,7 @@ func TestRealClusterReplicaChecksumsMatch(t *testing.T) {
 		}
 	}
 
-	// All five groups, including that of the catalog, must have compared states that include the checks above.
+	// Wait until all five Raft groups, including the catalog, have compared checksums taken after the rate limit checks above.
 	applied := make(map[uint32]uint64)
 	for _, s := range c.Node(0).Node.LocalStatus().Groups {
 		applied[s.Group] = s.Applied

@@ -16,12 +16,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// sessionWorld generates a session history for a few users, whose clients use any token that they have ever received.
+// sessionWorld generates a session history for a few users, whose clients present old tokens as well as current ones.
 type sessionWorld struct {
 	*world
 	rand    *rand.Rand
 	known   []*testSession
-	devices map[string]string // by id of session
+	devices map[string]string // device name by session ID
 }
 
 // testSession is a session with the secrets of all tokens that clients have received for it.
@@ -237,7 +237,7 @@ func (w *sessionWorld) end(sess *testSession) {
 	}
 }
 
-// read reads a session, or all sessions that its user has or had.
+// read reads a session, or lists either the current sessions or the session history of its user.
 func (w *sessionWorld) read(sess *testSession) {
 	in := sessions.Op{User: sess.user}
 	if w.rand.IntN(2) == 0 {
@@ -369,7 +369,7 @@ func TestSessionModelMatchesStateMachine(t *testing.T) {
 		w := randomSessionWorld(t, seed, 500)
 		r := w.replay()
 		if len(r.Violations) > 0 || r.Unverifiable > 0 || r.Checked < 150 || r.Queries < 80 {
-			t.Fatalf("seed %d: %d checked, %d queries, %d unclear; %.3v", seed, r.Checked, r.Queries, r.Unverifiable, r.Violations[:min(3, len(r.Violations))])
+			t.Fatalf("seed %d: %d checked, %d queries, %d unverifiable; %.3v", seed, r.Checked, r.Queries, r.Unverifiable, r.Violations[:min(3, len(r.Violations))])
 		}
 
 		it, err := w.store.View().Iter([]byte{fsmsessions.TypeID}, []byte{fsmsessions.TypeID + 1})
@@ -391,7 +391,7 @@ func TestSessionModelMatchesStateMachine(t *testing.T) {
 	}
 }
 
-// Every wrong response about sessions is found.
+// Replay detects a wrong value in each field of a session response.
 func TestReplayDetectsWrongSessionResponses(t *testing.T) {
 	for _, test := range []struct {
 		name, kind string // kind selects the operation to corrupt
@@ -436,7 +436,7 @@ func TestReplayDetectsWrongSessionResponses(t *testing.T) {
 	}
 }
 
-// Responses from an SDK's cache may be as old as the client allows, but not older.
+// Responses from an SDK's cache may be stale by up to the client's MaxStale, but no more.
 func TestReplayEnforcesMaxStaleForCachedSessions(t *testing.T) {
 	for _, test := range []struct {
 		name          string

@@ -20,7 +20,7 @@ var eventKinds = map[fsmsessions.EventKind]sdksessions.EventKind{
 
 var signalTexts = map[fsmsessions.RiskSignal]string{fsmsessions.Burst: "validation_burst"}
 
-// allEvents returns the events of a watch that missed nothing.
+// allEvents returns the events that a watch would receive if it missed none.
 func (w *sessionWorld) allEvents() []sessions.WatchedEvent {
 	events := []sessions.WatchedEvent{{Shard: testShard, Event: sessions.Event{Kind: sdksessions.EventFollowed}}}
 	for _, out := range w.outcomes {
@@ -49,7 +49,7 @@ func (w *sessionWorld) replayWithWatch(events []sessions.WatchedEvent) *Report {
 	return Replay(all.Types(), map[uint32][]Entry{testShard: SetCommitTimes(w.log, time.UnixMilli(0))}, ops)
 }
 
-// The model has the same events as the state machine, in the same order.
+// The model emits the same events as the state machine, in the same order.
 func TestSessionModelEmitsSameEventsAsStateMachine(t *testing.T) {
 	for seed := range uint64(8) {
 		w := randomSessionWorld(t, seed, 500)
@@ -72,8 +72,8 @@ func TestReplayDetectsWrongWatchEvents(t *testing.T) {
 	w := randomSessionWorld(t, 1, 500)
 	events := w.allEvents()
 
-	// isolatedEvent returns the position of an event of the given kind such that it and the next four events all come from
-	// different entries. It skips the first 10 events, so that test cases can cut the list before that position.
+	// isolatedEvent returns the position of an event of the given kind. That event and the next four each come from a
+	// different log entry. The search skips the first 10 events, so that test cases can cut the list before that position.
 	isolatedEvent := func(kind sdksessions.EventKind) int {
 		const after = 4
 		for i := 10; i < len(events)-after; i++ {

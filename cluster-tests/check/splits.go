@@ -32,7 +32,7 @@ func (r *replay) addChildren(parent *models.Shard, logs map[uint32][]Entry) {
 	}
 }
 
-// oneShotOf returns the client id under which nodes execute commands for an operation outside of its frame.
+// oneShotOf returns the one-shot client ID that nodes use when they execute commands for op outside op's own frame.
 func oneShotOf(op *history.Op) [16]byte {
 	return serve.OperationClientID(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, op.Trace.Op)
 }
@@ -45,7 +45,7 @@ func (r *replay) frameOf(op *history.Op) []models.Execution {
 	return nil
 }
 
-// unmodeled reports whether a command is of a type without a model, so that its slots and result are unknown.
+// unmodeled reports whether a command is of a type without a model, in which case its hash slots and result are unknown.
 func unmodeled(x models.Execution) bool { return x.Result.Code == fsm.Skipped && x.Call.Type != 0 }
 
 // forwarded returns the executions, in other shards, of a command that was rejected as moved. There are none if the
@@ -82,15 +82,16 @@ func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []mo
 	return found
 }
 
-// sameSlots reports whether two commands touch the same slots. A shard that has never split does not record them.
+// sameSlots reports whether two commands touch the same slots. A shard that has never split does not record slots, so
+// identical calls also match.
 func sameSlots(a, b models.Execution) bool { return a.Slots == b.Slots || sameCall(a.Call, b.Call) }
 
 func sameCall(a, b fsm.Call) bool {
 	return a.Type == b.Type && a.Op == b.Op && bytes.Equal(a.Body, b.Body)
 }
 
-// checkOnce checks that no other shard executed the command of an operation again. Only the steps of a models.Stepper
-// may repeat.
+// checkOnce checks that an operation's command was not executed in two different shards. Data types whose model is a
+// models.Stepper are exempt, because their operations may send the same command more than once.
 func (r *replay) checkOnce(op *history.Op, own models.Execution, steps []models.Execution) {
 	if _, stepped := r.emptyShard.ModelFor(op).(models.Stepper); stepped || len(steps) == 0 {
 		return
@@ -123,7 +124,7 @@ func (r *replay) addSplits(byShard map[uint32][]position) {
 		}
 
 		if first != nil {
-			resp := &history.Op{Process: first.Process, Return: first.Return, Outcome: history.Definite} // Call is 0: nothing must precede it
+			resp := &history.Op{Process: first.Process, Return: first.Return, Outcome: history.Definite} // Call is 0, so no operation has to precede it
 			byShard[s.Parent.ID] = append(byShard[s.Parent.ID], position{resp, s.Parent.ID, s.SplitIndex, 0})
 		}
 	}

@@ -60,8 +60,8 @@ func TestReplayDetectsCommandExecutedInTwoShards(t *testing.T) {
 	}
 }
 
-// A command of an operation may be executed after the response only if it is the mark of a reservation with a single limit;
-// see models.Marker.
+// An operation's commands must be executed before its response. The only exception is the mark (a command that changes no row;
+// see models.Marker) of a reservation with a single limit.
 func TestReplayAllowsLateMarkOnlyForSingleLimitReservation(t *testing.T) {
 	reserve := func(all ...fsmlimits.Limit) fsm.Call {
 		req := fsmlimits.ReserveRequest{ID: 7, TTL: 60_000, TakeRequest: fsmlimits.TakeRequest{Weight: 1, Limits: all}}
@@ -98,7 +98,7 @@ func TestReplayAllowsLateMarkOnlyForSingleLimitReservation(t *testing.T) {
 
 			done := step(1, test.first)
 			d := w.decision(done.Results[0], done.Time)
-			d.Limits = slices.Repeat(d.Limits, test.limits) // all limits have the same rules
+			d.Limits = slices.Repeat(d.Limits, test.limits) // all limits have the same parameters
 			op.Output = d
 			w.ops = append(w.ops, op)
 			w.check("b")

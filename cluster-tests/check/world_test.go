@@ -15,7 +15,7 @@ import (
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// world generates the log of one shard and the history of its clients, as in a cluster without faults. The real state
+// world is a test fixture that generates the log of one shard and the history of its clients, as in a cluster without faults. The real state
 // machine produces the responses, and tests then corrupt some of them.
 type world struct {
 	t       *testing.T
@@ -115,7 +115,7 @@ func (w *world) check(key string) *history.Op {
 	return &w.ops[len(w.ops)-1]
 }
 
-// markLimited sets Limited in all operations: a limit applies to each request.
+// markLimited sets Limited in all operations, which declares that a limit is known to apply to each request.
 func (w *world) markLimited() {
 	for i := range w.ops {
 		in := w.ops[i].Input.(limits.Op)
@@ -124,7 +124,7 @@ func (w *world) markLimited() {
 	}
 }
 
-// lease requests a lease, in an entry of its own, and returns the result.
+// lease requests a lease of rate-limit tokens, in a log entry of its own, and returns the result.
 func (w *world) lease(key string, want uint32, returns ...fsmlimits.LeaseReturn) fsmlimits.LeaseResult {
 	w.t.Helper()
 	req := fsmlimits.LeaseRequest{Want: want, TTL: 1000, Returns: returns, Limits: limitsOf(key)}

@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// Widths of the window in pixels.
+// Widths of the browser window in pixels: a desktop screen and a phone.
 const wide, narrow = 1280, 390
 
 func startChromium(t *testing.T) context.Context {
@@ -56,7 +56,7 @@ type tab struct {
 	t    *testing.T
 	ctx  context.Context
 	base string // the URL of the console
-	// allowIncomplete makes settle accept pages with missing parts.
+	// allowIncomplete makes the tab accept pages with missing parts instead of reloading them.
 	allowIncomplete bool
 
 	mu      sync.Mutex
@@ -155,7 +155,7 @@ func (b *tab) String() string {
 	return text
 }
 
-// await waits until a condition is true, in this page or in a later one.
+// await waits until a JavaScript condition is true. The tab may navigate to another page in the meantime.
 func (b *tab) await(condition string, values ...any) {
 	b.t.Helper()
 	eventually(b.t, "wait for "+withJSON(condition, values), func() error {
@@ -212,7 +212,7 @@ func (b *tab) open(url string) {
 	b.settle()
 }
 
-// press types keys. Unlike chromedp.KeyEvent, it sends the text with the key, so that a page can suppress it.
+// press types keys. Unlike chromedp.KeyEvent, it sends the text with the keydown event, so that a page can suppress it.
 func (b *tab) press(keys string, modifiers ...chromedp.Modifier) {
 	b.t.Helper()
 	for _, key := range keys {
@@ -249,7 +249,7 @@ func (b *tab) submit(action string, fields ...string) {
 	b.settle()
 }
 
-// logIn requests a page and logs in to reach it.
+// logIn opens url, submits the login form with key, and checks that the console then redirects back to url.
 func (b *tab) logIn(key, url string) *tab {
 	b.t.Helper()
 	b.open(url)

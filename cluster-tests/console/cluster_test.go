@@ -70,7 +70,7 @@ type node struct {
 	process      *os.Process
 }
 
-// cluster has three nodes that need credentials. Tests call n1, put a proxy before n2, and stop or kill n3.
+// cluster has three nodes that require authentication. Tests call n1, put a proxy in front of n2, and stop or kill n3.
 type cluster struct {
 	n1, n2, n3 *node
 	key        string // the admin's API key
@@ -124,7 +124,7 @@ func startNode(t *testing.T, program, name string, flags ...string) *node {
 	return n
 }
 
-// awaitHealth waits until the cluster can lose a node.
+// awaitHealth waits until the cluster is healthy with all three nodes, so that it can tolerate the loss of one.
 func (c *cluster) awaitHealth(t *testing.T) {
 	eventually(t, "wait for a healthy cluster", func() error {
 		var status struct {

@@ -106,7 +106,8 @@ func (s *site) everyView(t *testing.T) {
 	}
 }
 
-// eachPage shows up to n pages of each view, and some responses to forms. Live updates are paused.
+// eachPage opens up to n pages of each view, then a few pages that result from submitting a form, and calls visit on each.
+// Live updates are paused.
 func (s *site) eachPage(b *tab, n int, visit func(name string)) {
 	b.run(`sessionStorage.paused = 'yes'`)
 	for _, d := range examples(s.pages, n) {
@@ -131,7 +132,7 @@ func (s *site) eachPage(b *tab, n int, visit func(name string)) {
 	visit("palette")
 }
 
-// installAxe returns the script of axe-core, or "" without npm.
+// installAxe returns the source of axe-core, an accessibility checker, or "" if npm is not installed.
 func installAxe(t *testing.T) string {
 	if _, err := exec.LookPath("npm"); err != nil {
 		fmt.Println("npm is not installed: the console is not checked with axe-core")
@@ -147,7 +148,8 @@ func installAxe(t *testing.T) string {
 	return string(text)
 }
 
-// removeSimilarRows is a script that keeps only two rows of each structure. Similar rows would take most of axe's time.
+// removeSimilarRows is a script that keeps at most two table or list rows with the same HTML structure. Otherwise axe would
+// spend most of its time on near-identical rows.
 const removeSimilarRows = `for (const list of $$('tbody, ol')) {
 	const kinds = Map.groupBy(list.children, (row) => [row, ...row.querySelectorAll('*')].map((e) => e.tagName + e.classList).join());
 	for (const rows of kinds.values()) for (const row of rows.slice(2)) row.remove();
@@ -170,7 +172,7 @@ func (b *tab) inspect(axe string) (problems []string) {
 	_, err := attempt(b, chromedp.Evaluate[bool](axe+";true"))
 	check(b.t, err)
 	b.run(`for (const d of $$('details')) d.open = true`)
-	audit("dark", narrow, "color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size") // the rules on colors and sizes
+	audit("dark", narrow, "color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size") // axe rules on color and size
 	audit("light", wide, "wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice")
 	return problems
 }
@@ -198,7 +200,7 @@ func (s *site) firstView(t *testing.T) {
 	b.run(`sessionStorage.paused = 'yes'`)
 	b.open("")
 
-	// The shared worker uses the same script, which browsers load from their cache.
+	// The shared worker adds no download: it uses the page's script, which browsers load from their cache.
 	sizes := eval[map[string]int](b, `Object.fromEntries(performance.getEntries().filter((e) => e.transferSize).map((e) => [e.name, e.transferSize]))`)
 	total := 0
 	for _, bytes := range sizes {

@@ -14,15 +14,15 @@ import (
 	"golang.org/x/net/html"
 )
 
-// maxValues is how many values of each parameter of a view the crawler tries.
+// maxValues is the maximum number of values that the crawler tries for each query parameter of a view.
 const maxValues = 10
 
 // document is a page as the server sends it.
 type document struct {
 	url        string
 	links      []string
-	forms      []form          // with the method POST
-	markup     map[string]bool // the kinds of elements
+	forms      []form          // only POST forms
+	markup     map[string]bool // set of element kinds, by parent tag, tag, class and form action
 	text       string
 	incomplete bool // the page warns of missing parts
 }
@@ -120,7 +120,7 @@ func valuesOf(form *html.Node) url.Values {
 	return values
 }
 
-// crawl follows the console's links from the given pages. It returns the pages, and the paths of all responses.
+// crawl follows the console's links from the given pages. It returns the HTML pages, and the set of all paths requested.
 func (c *cluster) crawl(t *testing.T, todo ...string) (pages []*document, paths map[string]bool) {
 	paths = map[string]bool{}
 	tried := map[string][]string{} // values by path and parameter
@@ -158,7 +158,7 @@ func (c *cluster) crawl(t *testing.T, todo ...string) (pages []*document, paths 
 	return pages, paths
 }
 
-// fetch gets a complete page without a browser. For a file, the document is empty.
+// fetch gets a complete page without a browser. If the response is not HTML, the document is empty.
 func (c *cluster) fetch(t *testing.T, at string) (r reply, d *document) {
 	eventually(t, "get "+at, func() (err error) {
 		d = &document{}

@@ -46,11 +46,11 @@ func (b *tab) paste(text string) {
 // find searches for name in the command palette and opens the first hit.
 func (b *tab) find(name string) {
 	b.t.Helper()
-	eventually(b.t, "find "+name, func() error { // a busy node can leave out the hit
+	eventually(b.t, "find "+name, func() error { // retry, because a busy node may return incomplete results
 		b.open("search")
 		b.press("k", kb.ModifierCtrl)
 		b.checkFocus()
-		b.paste(name) // a single search
+		b.paste(name) // pasting triggers one search, not one for each key
 		b.await(`$('#palette :is(.notice, .empty)') || $('#palette a')?.textContent.includes(%s)`, name)
 		return expect(eval[bool](b, `!$('#palette :is(.notice, .empty)')`), "no hit, or parts are missing")
 	})
@@ -61,7 +61,7 @@ func (b *tab) find(name string) {
 func (s *site) keyboardAlone(t *testing.T) {
 	b := s.incognitoTab(t)
 	b.open("")
-	b.run(`sessionStorage.paused = 'yes'`) // a busy-node notice would move the focused element
+	b.run(`sessionStorage.paused = 'yes'`) // pause live updates: a notice about a busy node would move the focused element
 	b.await(`document.activeElement.name === 'key'`)
 	b.paste(s.key)
 	b.enter()

@@ -17,14 +17,15 @@ import (
 	"github.com/chromedp/chromedp/kb"
 )
 
-// addQueue adds a row to the page "queues".
+// addQueue creates a queue by enqueuing a task, which adds a row to the "queues" page.
 func (s *site) addQueue(t *testing.T, name string) {
 	s.call(t, "POST queues/"+name+"/tasks", `{}`)
 }
 
 func (b *tab) awaitLive() { b.await(`$('#live-switch').className === 'ok'`) }
 
-// Browsers open six HTTP/1.1 connections to a host, so a stream for each tab would block the seventh.
+// tenTabs checks that ten tabs all receive live updates. Browsers open at most six HTTP/1.1 connections to a host, so with one
+// event stream per tab, the seventh tab would block.
 func (s *site) tenTabs(t *testing.T) {
 	tabs := []*tab{s.admin(t, "domains")}
 	for len(tabs) < 10 {
@@ -65,7 +66,7 @@ func (s *site) typing(t *testing.T) {
 		Focus, SameRow, Scrolled, InPlace bool
 	}
 
-	// A busy-node notice shifts the field until the notice disappears.
+	// Retry, because a temporary notice about a busy node can shift the field.
 	eventually(t, "compare the page", func() error {
 		got := eval[state](b, `({Text: field.value, Caret: field.selectionStart, Focus: field === document.activeElement, SameRow: row.isConnected,
 		Scrolled: scrollY > 0, InPlace: Math.abs(field.getBoundingClientRect().top - 80) < 2})`)

@@ -58,7 +58,7 @@ func (s *site) otherSites(t *testing.T) {
 
 	evil := strings.NewReplacer("127.0.0.1", "evil.example")
 
-	// From another port of the same host, the browser even sends the cookie.
+	// The second origin is another port of the console's host, so the browser does send the login cookie with its forms.
 	for _, origin := range []string{evil.Replace(attacker.URL), attacker.URL} {
 		for _, target := range targets {
 			b.goTo(origin)
@@ -99,7 +99,7 @@ var formInput = map[string]string{
 	"domain-update":        "code_length=9",
 }
 
-// filledForm returns the values of an admin's form for an action.
+// filledForm returns the values to submit for an action: the defaults of the form that the admin sees, overridden by formInput.
 func (s *site) filledForm(t *testing.T, action string) url.Values {
 	values, err := url.ParseQuery(formInput[action])
 	check(t, err)
@@ -114,7 +114,7 @@ func (s *site) filledForm(t *testing.T, action string) url.Values {
 	return values
 }
 
-// post sends a form by hand, with the cookies of the tab.
+// post submits form values with fetch instead of through the page, using the tab's cookies.
 func (b *tab) post(action string, values url.Values) (status int, d *document) {
 	type response struct {
 		Status int
@@ -146,7 +146,7 @@ func (s *site) readerSendsForms(t *testing.T) {
 			b.post("login", url.Values{"key": {s.newKey(t, "reader-"+a.Path, a.Path, "read")}, "next": {"search"}})
 			values := s.filledForm(t, a.Path)
 			values.Del("_once")
-			values.Set("_back", "search") // another page could be denied too
+			values.Set("_back", "search") // return to a page that readers may see, so that only the action is denied
 
 			status, d := b.post(a.Path, values)
 			if i := slices.IndexFunc(d.forms, func(f form) bool { return f.values.Has("_confirmed") }); i >= 0 {

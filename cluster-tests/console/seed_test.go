@@ -15,7 +15,7 @@ import (
 const (
 	// xssPayload is malicious text that is stored wherever the API accepts it.
 	xssPayload = `<img src=x onerror=alert(1)>`
-	// longName contains no line break opportunity.
+	// longName is a long name that browsers cannot wrap, for testing the layout.
 	longName = "quarterly_revenue_recognition_export_for_all_subsidiaries_v2"
 
 	plainFlag = `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": %s, "description": %s}`
@@ -216,7 +216,8 @@ func (c *cluster) processTask(t *testing.T, queue, verb, fields string) {
 	}
 }
 
-// addDeadTasks lets the only attempt of n tasks expire. n is a multiple of 500.
+// addDeadTasks creates n dead tasks: it enqueues tasks with a single attempt and lets their leases expire. n must be a multiple
+// of 500.
 func (c *cluster) addDeadTasks(t *testing.T, queue, taskType string, n int) {
 	const batch = 500
 	for range n / batch {
@@ -241,7 +242,7 @@ func (c *cluster) seedAccess(t *testing.T) {
 	c.newKey(t, "storefront", "", "write:sessions", "read:flags:shop/*")
 	bob := &cluster{n1: c.n1, key: c.newKey(t, "bob-laptop", "bob", "admin")}
 	c.call(t, "POST protections", `{"kind": "policy", "pattern": "login"}`)
-	bob.try(t, "PATCH policies/login", `{"rate_limit": 50}`) // waits for approval
+	bob.try(t, "PATCH policies/login", `{"rate_limit": 50}`) // creates a pending approval request
 }
 
 // traffic makes some calls of each data type, for charts and rankings.

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// startProgram runs a program until the test ends, and returns its first line.
+// startProgram runs a program until the test ends, and returns the first line of its output.
 func startProgram(t *testing.T, program string, args ...string) string {
 	cmd := exec.CommandContext(t.Context(), program, args...)
 	cmd.Stderr = t.Output()
@@ -57,7 +57,7 @@ func TestExampleShopUsesEveryDataType(t *testing.T) {
 	}
 	sendOrder("not an id", 400)
 	sendOrder("", 200)
-	b.submit("/buy") // the same form again, which must not take a second item
+	b.submit("/buy") // the same form again, which must not reduce the stock a second time
 	shows("/", "Your Espresso Cups is on its way")
 	b.awaitText("Espresso Cups, 18 euros, 1 left")
 	b.follow("Invoice for Espresso Cups")

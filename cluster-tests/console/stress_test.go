@@ -96,7 +96,7 @@ func (s *site) retryAll(t *testing.T) {
 	b.submit("job-start")
 	s.makeN3Leader(t)
 
-	// The leader dies as soon as the job has retried a task.
+	// Kill the leader, n3, as soon as the job has retried a task.
 	b.allowIncomplete = true
 	seen := make(chan queue, 1)
 	go func() {

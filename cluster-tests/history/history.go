@@ -23,11 +23,11 @@ import (
 type Outcome uint8
 
 const (
-	// Unknown: it was executed once or not at all. This includes operations that have not returned.
+	// Unknown: the operation was executed once or not at all. This includes operations that have not returned.
 	Unknown Outcome = iota
-	// Definite: it was executed once, and Output is its response.
+	// Definite: the operation was executed once, and Output is its response.
 	Definite
-	// Failed: it had no effect and will have none.
+	// Failed: the operation had no effect and will have none.
 	Failed
 )
 
@@ -37,7 +37,7 @@ func (o Outcome) String() string { return outcomeNames[o] }
 
 // Input is the request, as the operation's data type defines it. It is saved as JSON.
 type Input interface {
-	// DataType returns the name of the data type. A history may have operations of several.
+	// DataType returns the name of the data type. One history may mix several data types.
 	DataType() string
 	// Describe returns a short human-readable description of the request.
 	Describe() string
@@ -45,12 +45,12 @@ type Input interface {
 
 // Op is one operation of one client.
 type Op struct {
-	// Process names the logical client, which issues one operation at a time.
+	// Process is the name of the logical client, which issues one operation at a time.
 	Process string
 	// Call and Return are on one monotonic clock that starts with the history. If the outcome is unknown, Return is the
 	// end of the history, because the operation may take effect until then.
 	Call, Return time.Duration
-	// Ended is when the call returned to the caller, whatever the outcome; 0 if it did not return.
+	// Ended is when the SDK call actually returned, or 0 if it never did. Unlike Return, it is not extended for an unknown outcome.
 	Ended   time.Duration
 	Outcome Outcome
 	Trace   client.Trace

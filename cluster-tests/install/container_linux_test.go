@@ -174,11 +174,11 @@ func (c *container) start() {
 func (c *container) stop(signal os.Signal) error {
 	cmd := c.process
 	c.process = nil
-	_ = cmd.Process.Signal(signal) // Wait reports an earlier exit
+	_ = cmd.Process.Signal(signal) // if the process has already exited, Wait reports that
 	return cmd.Wait()
 }
 
-// exec repeats a command in c until it succeeds.
+// exec runs a command in c, retries until it succeeds, and returns its output.
 func (c *container) exec(args ...string) (out []byte) {
 	c.network.t.Helper()
 	eventually(c.network.t, func() (err error) {
@@ -210,7 +210,8 @@ func (c *container) awaitClusterID() string {
 	return status.ID
 }
 
-// runDocsSetup runs the first code block under a heading of docs/operations/install.md in a new directory, which it returns.
+// runDocsSetup runs the first code block under the given heading of docs/operations/install.md. It runs the block in a new
+// directory and returns that directory.
 func runDocsSetup(t *testing.T, heading string) string {
 	requireTools(t, "openssl")
 	_, section, _ := strings.Cut(read(t, "../../docs/operations/install.md"), "\n## "+heading+"\n")

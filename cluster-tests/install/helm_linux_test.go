@@ -36,7 +36,7 @@ type manifests struct {
 	}
 }
 
-// render lints the chart and decodes its objects like the API server, which rejects unknown and duplicate fields.
+// render lints the chart and decodes its objects. Like the Kubernetes API server, it rejects unknown and duplicate fields.
 func render(t *testing.T, values ...string) *manifests {
 	requireTools(t, "helm")
 	flags := []string{chart, "--namespace=default", "--kube-version=1.30.0", "--set", strings.Join(append(values, "image.repository=holdfast"), ",")}
@@ -122,12 +122,12 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 	for name, value := range map[string]string{"nodes": "2", "replicaCount": "3", "image.repository": ""} {
 		out, err := exec.Command("helm", "template", chart, "--kube-version=1.30.0", "--set=image.repository=x", "--set="+name+"="+value).CombinedOutput()
 		if err == nil || !strings.Contains(string(out), name) {
-			t.Errorf("%s=%s: got %v, want an error that names it:\n%s", name, value, err, out)
+			t.Errorf("%s=%s: got %v, want an error that mentions the setting:\n%s", name, value, err, out)
 		}
 	}
 }
 
-// addPods emulates the kubelet: it adds a container for each pod of set. The directory secrets has a subdirectory for each Secret.
+// addPods emulates the kubelet: it adds a container for each pod of set. secrets is a directory with one subdirectory per Secret.
 func addPods(n *network, set *apps.StatefulSet, secrets string) {
 	t, pod := n.t, set.Spec.Template.Spec
 	spec, security := pod.Containers[0], pod.SecurityContext
@@ -168,7 +168,7 @@ func addPods(n *network, set *apps.StatefulSet, secrets string) {
 	}
 }
 
-// probe waits until a probe returns the given status.
+// probe waits until the Kubernetes HTTP probe p returns the status code want.
 func (c *container) probe(p *core.Probe, want string) {
 	c.network.t.Helper()
 	url := fmt.Sprintf("%s://%s:%s%s", p.HTTPGet.Scheme, c.ip, &p.HTTPGet.Port, p.HTTPGet.Path)
@@ -189,7 +189,7 @@ func TestPodsRejoinAfterAddressChangeAndVolumeLoss(t *testing.T) {
 	addPods(n, &m.set, runDocsSetup(t, "Kubernetes"))
 	pods, spec := n.containers, m.set.Spec.Template.Spec.Containers[0]
 	for _, c := range pods {
-		c.start() // before its name resolves
+		c.start() // deliberately before the pod's host name resolves
 	}
 	n.updateHosts()
 

@@ -13,7 +13,7 @@ import (
 
 const deploy = "../../deploy/"
 
-// releasePath returns the path of a file that make release wrote.
+// releasePath returns the path of a file that "make release" produced. It skips the test if HOLDFAST_DIST is not set.
 func releasePath(t *testing.T, name string) string {
 	t.Helper()
 	dir := os.Getenv("HOLDFAST_DIST")

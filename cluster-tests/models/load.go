@@ -24,13 +24,13 @@ type Load interface {
 	Callers() []Caller
 }
 
-// ChaosCallers is the number of clients that a workload needs against real processes. There, every step waits for a real
-// disk, so a workload with fewer clients would not reach its share of the operations.
+// ChaosCallers is the number of clients that a workload needs in the chaos tests, which run real processes. Every step
+// there waits for a real disk, so a workload with fewer clients would contribute too few of the history's operations.
 const ChaosCallers = 4
 
 // Caller is a test client that runs one step at a time.
 type Caller struct {
-	// ReadOnly is set if the client is read-only.
+	// ReadOnly is set if the client's steps never write.
 	ReadOnly bool
 	// Step runs one operation, or several related ones, and returns the error of the last one.
 	Step func(proc *Process) error
@@ -68,9 +68,9 @@ type Judge interface {
 
 // UnverifiableCounter is implemented by workloads whose model cannot evaluate every query; see Model.Query.
 type UnverifiableCounter interface {
-	// CountUnexpectedUnverifiable receives the queries that no model could evaluate, and returns how many of them this workload's model was expected
-	// to evaluate.
-	CountUnexpectedUnverifiable(ops []history.Op, unclear []*history.Op) int
+	// CountUnexpectedUnverifiable receives the queries that no model could evaluate, and returns how many of them this
+	// workload's model should have been able to evaluate.
+	CountUnexpectedUnverifiable(ops []history.Op, unverifiable []*history.Op) int
 }
 
 // Sequencer is implemented by workloads that porcupine can check for linearizability, one key at a time.
@@ -100,8 +100,8 @@ type Process struct {
 	History *history.History
 	// CallTimeout returns a random timeout for a call. If it is nil, the SDK's default applies.
 	CallTimeout func(*rand.Rand) time.Duration
-	// OldRules means that the cluster starts at a feature level below fsm.RulesLevel. Checks that do not read the log must
-	// then accept the behaviour of both levels.
+	// OldRules means that the cluster starts at a feature level below fsm.RulesLevel, the level at which several data types
+	// changed behaviour. Checks that do not read the log must then accept both the old and the new behaviour.
 	OldRules bool
 
 	// Serve starts an HTTP server that the nodes can reach and that runs until the history ends. It is set only during
@@ -132,9 +132,9 @@ func (p *Process) Do(in history.Input, call func(ctx context.Context) (any, erro
 // calls make the SDK batch several operations into one frame.
 func (p *Process) Concurrently(n int, step func(proc *Process, i int) error) error {
 	for i := len(p.children); i < n; i++ {
-		helper := *p
-		helper.Name, helper.Rand, helper.children = fmt.Sprint(p.Name, ".", i), rand.New(rand.NewPCG(p.Rand.Uint64(), 0)), nil
-		p.children = append(p.children, &helper)
+		child := *p
+		child.Name, child.Rand, child.children = fmt.Sprint(p.Name, ".", i), rand.New(rand.NewPCG(p.Rand.Uint64(), 0)), nil
+		p.children = append(p.children, &child)
 	}
 
 	errs := make([]error, n)

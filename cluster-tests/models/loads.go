@@ -61,7 +61,7 @@ func (l Loads) Finish(ctx context.Context, proc *Process) (result CheckResult) {
 	return result
 }
 
-// Judge implements the interface Judge.
+// Judge implements the Judge interface by combining the results of all workloads.
 func (l Loads) Judge(ops []history.Op, at ShardTimes) (result CheckResult) {
 	for _, entry := range l {
 		if judge, ok := entry.Load.(Judge); ok {
@@ -71,15 +71,16 @@ func (l Loads) Judge(ops []history.Op, at ShardTimes) (result CheckResult) {
 	return result
 }
 
-// CountUnexpectedUnverifiable implements UnverifiableCounter. If a workload is not an UnverifiableCounter, its model is expected to evaluate every query.
-func (l Loads) CountUnexpectedUnverifiable(ops []history.Op, unclear []*history.Op) (n int) {
+// CountUnexpectedUnverifiable implements UnverifiableCounter. If a workload is not an UnverifiableCounter, its model is
+// expected to evaluate every query.
+func (l Loads) CountUnexpectedUnverifiable(ops []history.Op, unverifiable []*history.Op) (n int) {
 	for _, entry := range l {
 		if e, ok := entry.Load.(UnverifiableCounter); ok {
-			n += e.CountUnexpectedUnverifiable(ops, unclear)
+			n += e.CountUnexpectedUnverifiable(ops, unverifiable)
 			continue
 		}
 
-		for _, op := range unclear {
+		for _, op := range unverifiable {
 			if op.Input.DataType() == entry.dataType.Name {
 				n++
 			}

@@ -13,9 +13,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Messages implements Apply, Query and Compare of Model for types whose commands, queries and results are protobuf messages
-// and whose clients receive the result unchanged. It maps each operation number to a handler made by On. Embed it together
-// with a Table, which provides the rest of Model.
+// Messages implements the Model methods Apply, Query and Compare. It suits data types whose commands, queries and results are
+// protobuf messages, and whose clients receive the result unchanged. It maps each operation number to a handler made by On.
+// Embed it together with a Table, which provides the rest of Model.
 type Messages map[uint8]func(m *ExecContext, request []byte) (fsm.Result, error)
 
 // Message is a pointer to a generated message.
@@ -24,7 +24,7 @@ type Message[T any] interface {
 	proto.Message
 }
 
-// On adapts a function that executes a command or query into an entry of Messages. To reject a request, the function
+// On adapts a function that executes a command or query into a handler for Messages. To reject a request, the function
 // returns an error made by fsm.Errorf, as the state machine does.
 func On[Q any, PQ Message[Q], R proto.Message](execute func(m *ExecContext, req PQ) (R, error)) func(*ExecContext, []byte) (fsm.Result, error) {
 	return func(m *ExecContext, request []byte) (fsm.Result, error) {
@@ -123,8 +123,8 @@ var rejections = map[error]fsm.Code{client.ErrNotFound: fsm.NotFound, client.Err
 
 // Send calls an SDK method and records the operation in the history. A rejection is recorded as a result rather than an
 // error, so the model must reject the request too.
-func Send[Q, R proto.Message](by *Process, typ string, op uint8, req Q, call func(context.Context, Q) (R, error)) error {
-	return by.Do(Request{typ, op, req}, func(ctx context.Context) (any, error) {
+func Send[Q, R proto.Message](proc *Process, typ string, op uint8, req Q, call func(context.Context, Q) (R, error)) error {
+	return proc.Do(Request{typ, op, req}, func(ctx context.Context) (any, error) {
 		resp, err := call(ctx, req)
 		for cause, code := range rejections {
 			if errors.Is(err, cause) {

@@ -22,9 +22,9 @@ type Type struct {
 	// workload checks the responses.
 	ID    uint8
 	Model func() Model
-	// Machine creates the real state machine, and is required for a type that has an ID but no model. It is used only to tell
-	// which commands touch slots that a split has moved.
-	// Retries of those commands take up positions in an entry, which changes the IDs that other types generate.
+	// Machine creates the real state machine, and is required for a type that has an ID but no model. It is used only to
+	// determine which commands touch hash slots that a split has moved. That matters because retries of those commands take up
+	// positions in a log entry, and other types derive IDs from those positions.
 	Machine func() fsm.Type
 	// Sim and Chaos create the workload for simulated clusters and for real processes; nil means none. They may be the same.
 	// Separate workloads are useful when a type needs long waits, which are free in virtual time, whereas a run against real
@@ -51,8 +51,8 @@ func Pick(types []Type, seed uint64) []Type {
 	return Only(types, names)
 }
 
-// Only returns all types, but removes the workload from all except the first type and the named ones. The others stay in
-// the list because nodes issue commands of their own; for example, a file's processing steps are queue tasks.
+// Only returns all types, but removes the workload from all except the first type and the named ones. The others remain
+// in the list because nodes issue commands of their own; for example, a file's processing steps are queue tasks.
 func Only(types []Type, names []string) []Type {
 	kept := slices.Clone(types)
 	for i, t := range kept {
@@ -83,8 +83,8 @@ type Model interface {
 	// Query evaluates a read-only operation against the current state. It returns false if the model lacks information, such
 	// as which limits the server applied.
 	Query(now fsm.Time, op *history.Op) (fsm.Result, bool)
-	// Compare returns an error if the response in op does not match the model's results. done holds the operation's executed
-	// commands, or its query.
+	// Compare returns an error if the response in op does not match the model's results. done contains the operation's executed
+	// commands or, for a read, the evaluated query.
 	Compare(op *history.Op, done []Execution) error
 	// Rows returns how many rows the shard stores.
 	Rows() int
@@ -92,7 +92,7 @@ type Model interface {
 
 // Sweeper is implemented by models whose rows expire.
 type Sweeper interface {
-	// Sweep is called for a key at or after a time that was passed to ExecContext.ScheduleSweep.
+	// Sweep is called for a key once the time that ExecContext.ScheduleSweep scheduled for it has been reached.
 	Sweep(m *ExecContext, key string)
 }
 
@@ -146,7 +146,8 @@ type ExecContext struct {
 	Now         fsm.Time
 	Client      [16]byte      // the client that originally sent the command
 	CommittedBy time.Duration // when the entry was committed, as an offset from the start of the history
-	// OldRules is set if the entry was written at a feature level below fsm.RulesLevel.
+	// OldRules is set if the log entry was written at a feature level below fsm.RulesLevel, so the model must apply the behaviour
+	// of earlier releases.
 	OldRules bool
 	expire   func(key string, at fsm.Time)
 }

@@ -25,7 +25,7 @@ func (s *Servers) Serve(h http.Handler) (url string, _ error) {
 
 	server := &http.Server{Handler: h}
 	s.servers = append(s.servers, server)
-	s.serving.Go(func() { _ = server.Serve(l) }) // Serve always returns an error, after Close
+	s.serving.Go(func() { _ = server.Serve(l) }) // Serve returns http.ErrServerClosed after Close
 	return "http://" + l.Addr().String(), nil
 }
 

@@ -20,7 +20,7 @@ type Shard struct {
 
 	Index uint64   // index of the last applied entry
 	Now   fsm.Time // shard time
-	// OldRules is set if the last entry was written at a feature level below fsm.RulesLevel.
+	// OldRules is set if the last log entry was written at a feature level below fsm.RulesLevel; see ExecContext.OldRules.
 	OldRules bool
 	// CommittedBy is the commit time of the next entry, as an offset from the start of the history. Set it before calling Apply.
 	CommittedBy time.Duration
@@ -39,7 +39,7 @@ type Shard struct {
 
 	types          []Type
 	slots          fsm.SlotRange
-	clients        map[[16]byte]*window    // idempotency records, by client ID
+	clients        map[[16]byte]*window    // client windows, by client ID
 	sweepQueue     dueRows                 // keys that are scheduled for an expiry sweep
 	scheduled      map[dueRow]bool         // the set of rows in sweepQueue
 	executedFrames map[FrameID][]Execution // the executed commands of each frame
@@ -52,7 +52,8 @@ type FrameID struct {
 	Seq    uint64
 }
 
-// window models a client's idempotency record: its most recent frames, indexed by sequence number modulo fsm.MaxWindow.
+// window models a client window: the client's most recent frames, which a shard keeps to deduplicate retries. It is indexed by
+// sequence number modulo fsm.MaxWindow.
 type window [fsm.MaxWindow]fsm.Frame
 
 // NewShard returns an empty shard.
@@ -151,8 +152,8 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 	return nil
 }
 
-// admit reports whether a frame should be executed. Otherwise the real shard rejects the frame, or responds with the results
-// that it stored when it first executed the frame.
+// admit reports whether a frame should be executed. If not, the real shard either rejects the frame, or responds with
+// the results that it stored when it first executed the frame.
 func (s *Shard) admit(f *fsm.Frame) bool {
 	// A frame without a client ID is not deduplicated.
 	if f.Client == [16]byte{} {
@@ -241,7 +242,7 @@ func (s *Shard) execute(f *fsm.Frame, executedBefore, offset int) error {
 	return nil
 }
 
-// expiresAt returns when the client's record may be deleted.
+// expiresAt returns when the client window may be deleted.
 func (w *window) expiresAt() (at fsm.Time) {
 	for i := range w {
 		switch f := &w[i]; {
@@ -263,8 +264,8 @@ func (s *Shard) moment(typeID uint8, op int, client [16]byte) *ExecContext {
 	}
 }
 
-// dueRow is a key that is scheduled for an expiry sweep. A typeID of 0 means that key is the client ID of an idempotency
-// record.
+// dueRow is a key that is scheduled for an expiry sweep. A typeID of 0 means that the row is a client window, and that key
+// is the client ID.
 type dueRow struct {
 	at     fsm.Time
 	typeID uint8
@@ -295,7 +296,7 @@ func (s *Shard) sweep() {
 			continue
 		}
 
-		// Type 0 is a client's idempotency record. Later frames may have extended its lifetime.
+		// Type 0 is a client window. Later frames may have extended its lifetime.
 		id := [16]byte([]byte(row.key))
 		if w := s.clients[id]; w == nil {
 			continue

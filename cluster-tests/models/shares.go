@@ -9,13 +9,13 @@ import (
 	"time"
 )
 
-// minShare is the smallest fraction of the operations that a data type may have in a long test.
+// minShare is the smallest fraction of all operations that each data type must contribute in a long test.
 const minShare = 1.0 / 20
 
 // OpCounts counts operations by data type.
 type OpCounts map[string]int
 
-// Add adds the counts of another history.
+// Add adds the operation counts of another history.
 func (s OpCounts) Add(other OpCounts) {
 	for name, n := range other {
 		s[name] += n
@@ -40,7 +40,7 @@ func (s OpCounts) Underrepresented(types []Type) []string {
 	return slices.DeleteFunc(namesWithLoad(types), func(name string) bool { return s.fraction(name) >= minShare })
 }
 
-// Table returns the shares as a table in Markdown.
+// Table returns a Markdown table with each data type's operation count and its percentage of the total.
 func (s OpCounts) Table() string {
 	var b strings.Builder
 	b.WriteString("| data type | operations | share |\n| --- | ---: | ---: |\n")
@@ -50,8 +50,8 @@ func (s OpCounts) Table() string {
 	return b.String()
 }
 
-// maxSpeedup and maxSlowdown bound the factor by which Pace shortens or lengthens a wait. The slowdown is bounded so that a
-// type that is ahead still runs operations during faults.
+// maxSpeedup and maxSlowdown bound the factor by which Pace shortens or lengthens a client's wait between steps. The slowdown is
+// bounded so that a data type with an above-average operation count still runs operations during faults.
 const maxSpeedup, maxSlowdown = 32, 64
 
 // Pace returns how long a client of workload l[load] should wait between steps so that all data types get about the same

@@ -11,19 +11,19 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Divider is implemented by models that support shard splits. To remain an independent reference, it must not use the state
-// machine's Slot, CallSlots or Inherit.
+// Divider is implemented by models that support shard splits. A model is an independent reference, so an implementation
+// must not call the state machine's Slot, CallSlots or Inherit.
 type Divider interface {
-	// Divide moves the state of all slots >= at to a new model. moved reports whether a key that was passed to
+	// Divide moves the state of all hash slots >= at to a new model. moved reports whether a key that was passed to
 	// ExecContext.ScheduleSweep now belongs to the child.
 	Divide(at uint16) (child Model, moved func(key string) bool)
-	// CommandSlots returns the slots that a shard must have to execute a command.
+	// CommandSlots returns the slots that a shard must own in order to execute a command.
 	CommandSlots(call fsm.Call) []uint16
-	// QuerySlots returns the slots that a shard must have to serve a query.
+	// QuerySlots returns the slots that a shard must own in order to serve a query.
 	QuerySlots(op *history.Op) []uint16
 }
 
-// AllSlots returns the slots that a shard accepts before its first split.
+// AllSlots returns the full slot range. A model shard accepts commands for any slot until its first split.
 func AllSlots() fsm.SlotRange { return fsm.SlotRange{Last: math.MaxUint16} }
 
 // Extract removes the map entries for which moves returns true, and returns them in a new map.
@@ -38,7 +38,7 @@ func Extract[K comparable, V any](from map[K]V, moves func(K, V) bool) map[K]V {
 	return to
 }
 
-// split executes a Split entry. A duplicate entry has no effect, because the shard no longer covers the range.
+// split executes a Split log entry. A duplicate has no effect, because after the first split the shard no longer covers d.Whole.
 func (s *Shard) split(d fsm.SplitSpec) error {
 	if !s.slots.Covers(d.Whole) {
 		return nil
@@ -72,7 +72,8 @@ func (s *Shard) split(d fsm.SplitSpec) error {
 		child.modelsByName[t.Name] = child.Models[t.ID]
 	}
 
-	// Scheduled sweeps follow their rows. Idempotency records of one-shot clients now exist in both shards.
+	// Move the scheduled sweep of each moved row to the child. The idempotency records of one-shot clients (typeID 0) were
+	// copied above, so both shards must sweep them.
 	for _, row := range s.sweepQueue {
 		switch {
 		case row.typeID == 0 && isOneShot([16]byte([]byte(row.key))):
@@ -83,9 +84,9 @@ func (s *Shard) split(d fsm.SplitSpec) error {
 		}
 	}
 
-	for _, half := range []*Shard{s, child} {
-		half.sweepQueue = slices.Collect(maps.Keys(half.scheduled))
-		heap.Init(&half.sweepQueue)
+	for _, shard := range []*Shard{s, child} {
+		shard.sweepQueue = slices.Collect(maps.Keys(shard.scheduled))
+		heap.Init(&shard.sweepQueue)
 	}
 
 	s.Children = append(s.Children, child)
@@ -110,7 +111,8 @@ func (s *Shard) mayExecute(x *Execution) bool {
 	return s.ownsSlots(slots)
 }
 
-// hasMoved reports whether a command of a type without a model touches slots that the shard no longer owns.
+// hasMoved reports whether a command touches slots that the shard no longer owns. It is used for data types that have no
+// model, so it takes the slots from the state machine.
 func (s *Shard) hasMoved(machine *fsm.Type, call fsm.Call) bool {
 	if s.slots == AllSlots() {
 		return false
@@ -136,7 +138,7 @@ func (s *Shard) Includes(x Execution) bool {
 	return false
 }
 
-// hasExecuted reports whether the shard has executed a frame, or has inherited its effects.
+// hasExecuted reports whether the shard has executed a frame, or has inherited the frame's effects from an ancestor in a split.
 func (s *Shard) hasExecuted(id FrameID) bool {
 	for p := s.Parent; p != nil && isOneShot(id.Client); p = p.Parent {
 		if slices.ContainsFunc(p.executedFrames[id], s.Includes) {

@@ -2,8 +2,8 @@ package models
 
 import "github.com/holdfastdb/holdfast/fsm"
 
-// Table holds the rows of a model, some of which may expire. It is the reference for the state machines' tables. Embedding
-// it gives a model the methods Rows and Sweep.
+// Table holds the rows of a model, some of which may expire. It is the reference model of a state machine's table.
+// Embedding it gives a model the methods Rows and Sweep.
 type Table[R any] struct {
 	// ExpiresAt returns when a row expires, or 0 for never. If ExpiresAt is nil, no row expires.
 	ExpiresAt func(R) fsm.Time
@@ -42,7 +42,7 @@ func (t *Table[R]) Put(m *ExecContext, key string, row R) {
 // Delete removes a row.
 func (t *Table[R]) Delete(key string) { delete(t.rows, key) }
 
-// MoveTo moves the rows whose keys satisfy moves into child, which must be empty. It helps to implement Divider.Divide.
+// MoveTo moves the rows whose keys satisfy moves into child, which must be empty. Models use it to implement Divider.Divide.
 func (t *Table[R]) MoveTo(child *Table[R], moves func(key string) bool) {
 	child.rows = Extract(t.rows, func(key string, _ R) bool { return moves(key) })
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// CheckResult is the result of a check.
+// CheckResult reports the violations that a correctness check found, and how many items it examined.
 type CheckResult struct {
 	Violations []Violation
 	Examined   map[string]int // number of items examined, by description; a count of 0 means that the check was vacuous
@@ -57,8 +57,8 @@ const (
 	KindOverAdmission = "promise" // a limit admitted more than it guarantees
 	KindPolicy        = "policy"  // an acknowledged change of a policy is missing
 	KindSession       = "session" // a revoked or expired session is accepted, or a valid one is rejected
-	KindLink          = "link"    // a link is lost or stale, has two codes, or shares its code
-	KindFlag          = "flag"    // the flags of an SDK or node differ from the writes up to their revision, or the revision decreases
+	KindLink          = "link"    // a link is lost or stale, has two codes, or has the same code as another link
+	KindFlag          = "flag"    // the flags of an SDK or node do not match the writes up to its revision, or that revision decreases
 	KindLease         = "lease"   // an SDK served a result that its lease or cache did not cover
 	KindWatch         = "watch"   // a watcher missed an event, or got a wrong one
 )
@@ -68,8 +68,8 @@ func Violationf(kind, format string, args ...any) Violation {
 	return Violation{Kind: kind, Detail: fmt.Sprintf(format, args...)}
 }
 
-// Bounds is the allowed range of a sum. An acknowledged operation raises both bounds; an operation with an unknown outcome
-// raises only Max.
+// Bounds is the range of values that a sum of increments may have. An acknowledged operation raises both bounds; an
+// operation with an unknown outcome raises only Max.
 type Bounds struct{ Min, Max uint64 }
 
 // Contains reports whether n is in the range.

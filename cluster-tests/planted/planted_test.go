@@ -42,30 +42,31 @@ type scenario struct {
 var (
 	// retries: responses are lost and replicas restart.
 	retries = scenario{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
-	// withQueues: the faults of retries, while clients use task queues.
+	// withQueues: the same faults as retries, while clients use task queues.
 	withQueues = scenario{"withQueues", retries.faults, 4096, retries.seeds, time.Minute}
-	// withNotifications: the faults of retries, while clients send notifications.
+	// withNotifications: the same faults as retries, while clients send notifications.
 	withNotifications = scenario{"withNotifications", retries.faults, 4096, retries.seeds, time.Minute}
-	// withFiles: the faults of retries, while clients upload files.
+	// withFiles: the same faults as retries, while clients upload files.
 	withFiles = scenario{"withFiles", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// withActivity: the faults of retries, while clients send activity events and erase users.
+	// withActivity: the same faults as retries, while clients send activity events and erase users.
 	withActivity = scenario{"withActivity", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// withMetrics: the faults of retries, while clients send and query samples.
+	// withMetrics: the same faults as retries, while clients send and query samples.
 	withMetrics = scenario{"withMetrics", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// withSuggest: the faults of retries, while clients import, ban and delete phrases, and report searches.
+	// withSuggest: the same faults as retries, while clients import, ban and delete phrases, and report searches.
 	withSuggest = scenario{"withSuggest", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// lostResponses: clients of limits and task queues retry many frames that were already executed. The retries scenario has
-	// only a few such frames.
+	// lostResponses: rate-limit and task-queue clients retry many frames that were already executed. The retries scenario
+	// produces only a few such frames.
 	lostResponses = scenario{"lostResponses", []string{"responses lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// staleLeader: leaders are replaced without noticing.
 	staleLeader = scenario{"staleLeader", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
 	// partitions: leaders are partitioned from their followers.
 	partitions = scenario{"partitions", []string{"partition", "leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4}, 0}
-	// withFlags: the faults of partitions, while clients also use feature flags.
+	// withFlags: the same faults as partitions, while clients also use feature flags.
 	withFlags = scenario{"withFlags", partitions.faults, 4096, partitions.seeds, 0}
 	// transfers: leaders become followers that lag behind.
 	transfers = scenario{"transfers", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
-	// hotKeys: the faults of transfers, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
+	// hotKeys: the same faults as transfers, with many calls on few keys. Porcupine can detect a stale read only if it closely
+	// follows a write to the same key.
 	hotKeys = scenario{"hotKeys", transfers.faults, 4096, transfers.seeds, 0}
 	// restarts: replicas restart after the log was compacted. Checksums are rare, because computing one flushes the
 	// state to disk, which would hide the bug.
@@ -76,12 +77,12 @@ var (
 	powerCuts = scenario{"powerCuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
 	// splits: shards split, and clients retry frames from before the split.
 	splits = scenario{"splits", []string{"split while responses are lost"}, 4096, []uint64{1, 2}, time.Minute}
-	// allFaults: all faults, as in the simulation itself.
+	// allFaults: every kind of fault, as in a regular simulation run.
 	allFaults = scenario{"allFaults", nil, 64, []uint64{1, 2, 3}, 0}
 )
 
-// bugs lists, for each bug, the scenario that exposes it and the checks of which at least one must detect it. Porcupine
-// uses only what clients observed.
+// bugs lists, for each bug, the scenario that exposes it and a list of checks. At least one of those checks must detect the
+// bug. Rows named "found by porcupine" require detection from the clients' observations alone.
 var bugs = []struct {
 	bug      inject.Bug
 	name     string
@@ -233,7 +234,7 @@ func run(t *testing.T, opts sim.Options) (*sim.Report, error) {
 	var err error
 	synctest.Test(t, func(*testing.T) { report, err = sim.Run(opts) })
 
-	for _, v := range report.CheckLinearizability("", false).Violations { // porcupine runs after the simulation, so err lacks these
+	for _, v := range report.CheckLinearizability("", false).Violations { // porcupine runs after the simulation, so err lacks its violations
 		err = errors.Join(err, errors.New(v.String()))
 	}
 	return report, err
@@ -328,7 +329,7 @@ func TestNothingIsFoundWithoutABug(t *testing.T) {
 
 				report, err := run(t, opts)
 				if report.OnlyLacksCoverage() {
-					t.Logf("a longer run follows: %v", err)
+					t.Logf("retrying with a longer run to reach the required coverage: %v", err)
 					opts.Duration *= 2
 					report, err = run(t, opts)
 				}

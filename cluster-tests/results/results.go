@@ -1,4 +1,4 @@
-// Package results writes measurements into a documentation page, between markers.
+// Package results writes benchmark results into sections of a Markdown page. HTML comments mark where a section begins and ends.
 package results
 
 import (

@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// The SDK's examples connect to a node on localhost, and a "Prints:" comment documents their output. This test turns those into
-// checked output comments with a build overlay, and runs the examples against a real cluster.
+// The SDK's examples connect to a node on localhost, and a "Prints:" comment documents their output. This test uses a build overlay
+// to turn each such comment into an output comment that go test verifies, and runs the examples against a real cluster.
 func TestExamplesPrintDocumentedOutput(t *testing.T) {
 	testenv.Slow(t)
 	for clientID, quota := range map[string]uint32{"alice": 2, "bob": 10, "carol": 1000, "dave": 1000, "erin": 1000, "key-1": 1, "key-2": 1} {

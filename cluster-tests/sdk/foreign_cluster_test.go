@@ -19,8 +19,8 @@ import (
 func TestNodeRejectsRequestsForAnotherCluster(t *testing.T) {
 	foreign := holdfasttest.Start(t, 1)
 
-	// The configured address leads to the right cluster. The member addresses that the client learns there lead to a foreign
-	// cluster.
+	// The dialer connects the configured address to the right cluster, but redirects the member addresses that the client
+	// then discovers to a different cluster.
 	const configured = "configured:7400"
 	targets := map[string]string{
 		configured:                 cluster.Addrs()[0],

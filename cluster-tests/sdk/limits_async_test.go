@@ -60,7 +60,8 @@ func TestLeasesAcrossClientsNeverExceedLimit(t *testing.T) {
 		}
 	}
 
-	// Allowed and remaining tokens must add up to the limit, unless a lease has expired, which takes about a second.
+	// Allowed and remaining tokens must add up to the limit. The sum may be lower if the test ran long enough (about a
+	// second) for a token lease to expire.
 	took := time.Since(began)
 	if sum := passed + int(remaining(t, admin, req)); sum > 300 || (sum < 300 && took < 800*time.Millisecond) {
 		t.Errorf("allowed = %d, allowed + remaining = %d after %v, want a sum of 300", passed, sum, took)
@@ -71,7 +72,7 @@ func TestCloseReturnsUnusedLeasedTokens(t *testing.T) {
 	admin, _ := dialCluster(t, 0)
 	req := createPolicy(t, yearlyPolicy(10_000))
 
-	// If the lease expires before Close, there are no tokens to return, so the attempt is repeated.
+	// If the lease expires before Close, there are no tokens to return, so the test tries again with a new client.
 	eventually(t, "a close in time", func() bool {
 		before := remaining(t, admin, req)
 		c, _ := dialCluster(t, 0)
@@ -151,7 +152,8 @@ func awaitAllowed(t *testing.T, c *client.Client, req limits.Request) {
 	})
 }
 
-// forceFallback lets the client cache the policy of req, cuts its network, and waits until the fallback makes the decisions.
+// forceFallback lets the client cache the policy of req, cuts the client's network, and waits until Async uses the fallback
+// (the policy's on_unavailable mode).
 func forceFallback(t *testing.T, c *client.Client, n *network, req limits.Request) {
 	t.Helper()
 	awaitAllowed(t, c, req)
@@ -172,7 +174,7 @@ func TestFallbackAppliesWhileClusterIsUnreachable(t *testing.T) {
 		return &limitspb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: rate, TimeWindow: 1, OnUnavailable: mode}
 	}
 
-	// decide counts the fallback's decisions until enough returns true.
+	// decide calls Async repeatedly and counts how often the fallback allows and denies req, until enough(allowed, denied) is true.
 	decide := func(t *testing.T, c *client.Client, req limits.Request, enough func(allowed, denied int) bool) (allowed, denied int) {
 		t.Helper()
 		eventually(t, "enough decisions", func() bool {

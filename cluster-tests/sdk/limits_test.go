@@ -140,7 +140,7 @@ func TestEachScopeHasSeparateCounter(t *testing.T) {
 			p.Scope = scope
 			createPolicy(t, p)
 
-			// Scopes other than client apply to assigned clients. Here, all clients are assigned.
+			// Scopes other than client apply only to clients that are assigned to the policy, so assign all clients.
 			if _, err := policies.AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{"*"}}); err != nil {
 				t.Fatal(err)
 			}
@@ -245,7 +245,7 @@ func TestRecordChargesBeyondLimit(t *testing.T) {
 	}
 
 	if d, err := c.Limits().Check(t.Context(), req); err != nil || d.Allowed {
-		t.Errorf("check with 25 of 10 used: got %+v, %v; want it denied", d, err)
+		t.Errorf("check with 25 tokens used and a limit of 10: got %+v, %v; want it denied", d, err)
 	}
 	if _, err := c.Limits().Record(t.Context(), req, -20); err != nil {
 		t.Fatal(err)
@@ -351,7 +351,7 @@ func TestReleaseFreesConcurrencySlot(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Slots cannot be leased. Async does a normal check instead, and its slot can be freed too.
+	// Concurrency slots cannot be leased, so Async behaves like Check, and the slot that it acquires can be released too.
 	d, err := l.Async(t.Context(), req)
 	if err != nil || !d.Allowed || d.ReleaseToken == "" {
 		t.Errorf("Async() after Release = %+v, %v, want allowed with a release token", d, err)
@@ -365,7 +365,7 @@ func TestReleaseFreesConcurrencySlot(t *testing.T) {
 	}
 }
 
-// limitAllClients creates a policy of n tokens for all clients, counted by scope.
+// limitAllClients creates a policy of n tokens that applies to all clients, with one counter per value of scope, such as per IP address.
 func limitAllClients(t *testing.T, scope string, n uint32, shadow bool) {
 	t.Helper()
 	p := yearlyPolicy(n)
@@ -396,8 +396,8 @@ func usedByScope(t *testing.T, c *client.Client, req limits.Request) map[string]
 	return all
 }
 
-// multiShardRequests returns requests from eight clients that share an IP address and a region. With that many, some clients'
-// counters are in the same shard as the shared counters, and some are not.
+// multiShardRequests returns requests from eight clients that share an IP address and a region. Eight is enough for some
+// per-client counters to be in the same shard as the IP and region counters, and for others to be in a different shard.
 func multiShardRequests(t *testing.T) (list []limits.Request) {
 	for i := range 8 {
 		list = append(list, limits.Request{Client: fmt.Sprintf("%s-%d", t.Name(), i), IP: "192.0.2.7", Region: "eu", Resource: t.Name()})
@@ -486,7 +486,7 @@ func TestMultiShardReservationSettlesInAllShards(t *testing.T) {
 	}
 }
 
-// Without a limit nothing is reserved, so there is nothing to settle.
+// If no policy applies, Reserve reserves no tokens, so Commit and Refund succeed without any effect.
 func TestSettlingReservationWithoutPolicyIsNoop(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	reserve := func() *limits.Reservation {

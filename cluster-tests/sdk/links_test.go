@@ -61,7 +61,7 @@ func TestLinksBatchCreateSearchAndErase(t *testing.T) {
 	}
 
 	if r, err := l.CreateBatch(ctx, batch); err != nil || r.Succeeded != 7 || r.Results[0].Error.GetReason() != "INVALID" {
-		t.Fatalf("got %v, %v, want an invalid link and 7 good ones", r, err)
+		t.Fatalf("got %v, %v, want 1 link rejected and 7 created", r, err)
 	}
 
 	for link, err := range l.Search(ctx, &links.SearchRequest{UserId: t.Name(), PageSize: 2}) {

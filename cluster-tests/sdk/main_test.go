@@ -39,8 +39,8 @@ func dialCluster(t *testing.T, timeout time.Duration) (*client.Client, *network)
 	return c, n
 }
 
-// createPolicy creates a policy and assigns it to one client, both named after the test unless p has a name. It returns a request
-// from that client. It opens its own connection, because the test may cut its client's network.
+// createPolicy creates the policy p, assigns it to the client ID that equals the policy's name, and returns a request with that
+// client ID. The name defaults to the test's name. createPolicy uses its own connection, because the test may cut its SDK's network.
 func createPolicy(t *testing.T, p *limitspb.CreatePolicyRequest) limits.Request {
 	t.Helper()
 	if p.Name == "" {
@@ -71,7 +71,7 @@ func yearlyPolicy(n uint32) *limitspb.CreatePolicyRequest {
 	return &limitspb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: n, Calendar: "year"}
 }
 
-// network connects one SDK with the cluster and can be cut.
+// network tracks the connections from one SDK to the cluster, so that a test can cut them to simulate an outage.
 type network struct {
 	mu    sync.Mutex
 	down  bool

@@ -32,8 +32,8 @@ func readmeProgram(t *testing.T) string {
 // serverPackage matches the import paths that only the server should need.
 var serverPackage = regexp.MustCompile(`^github.com/(hashicorp/raft|cockroachdb/pebble|holdfastdb/holdfast/(node|console|rpc|fsm|storage))(/|$)`)
 
-// The test runs go mod tidy as a user would. That also resolves the test dependencies of every imported package, and ignores the
-// replace directives in our go.mod.
+// The test runs go mod tidy as a user would. That command also resolves the test dependencies of every imported package, and
+// ignores the replace directives in Holdfast's go.mod.
 func TestSDKDoesNotDependOnServerPackages(t *testing.T) {
 	testenv.Slow(t)
 	root, err := filepath.Abs("../..")

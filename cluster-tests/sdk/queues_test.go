@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/queues"
 )
 
-// newQueue returns the API and the name of an unused queue.
+// newQueue returns a queues client and a queue name that is not in use.
 func newQueue(t *testing.T) (*queues.Queues, string) {
 	return cluster.ClientFor(t).Queues(), "sdk/" + rand.Text()
 }
@@ -81,7 +81,7 @@ func TestQueuesReturnTypedErrors(t *testing.T) {
 
 	_, err := q.Enqueue(ctx, unique)
 	if d, ok := errors.AsType[*queues.DuplicateError](err); !ok || d.Holder != task.ID || !errors.Is(err, client.ErrConflict) {
-		t.Errorf("a duplicate: got %v, want a conflict with the holder %s", err, task.ID)
+		t.Errorf("a duplicate: got %v, want a conflict that reports task %s as the holder of the unique key", err, task.ID)
 	}
 
 	if _, err := q.Release(ctx, task, time.Hour); err != nil {
@@ -136,7 +136,7 @@ func TestQueuesCanBeManaged(t *testing.T) {
 
 	err = q.Resume(ctx, name, "")
 	if queue, _ := q.Queue(ctx, name); queue.GetPaused() || queue.GetBacklog() != 1 {
-		t.Errorf("Resume: got %v, %v, want no pause and a backlog of 1", queue, err)
+		t.Errorf("Resume: got %v, %v, want an unpaused queue with a backlog of 1", queue, err)
 	}
 
 	if err := q.DeleteQueue(ctx, name); !errors.Is(err, client.ErrConflict) {
@@ -163,7 +163,7 @@ func TestQueuesManageSchedules(t *testing.T) {
 	}
 
 	if s, err := q.ResumeSchedule(ctx, name); err != nil || s.Paused {
-		t.Errorf("ResumeSchedule: got %v, %v, want no pause", s, err)
+		t.Errorf("ResumeSchedule: got %v, %v, want an unpaused schedule", s, err)
 	}
 	if err := q.DeleteSchedule(ctx, name); err != nil {
 		t.Fatal(err)

@@ -25,7 +25,7 @@ func TestLogoutTokensAreValidWithEitherKey(t *testing.T) {
 	const issuer = "https://id.example.com"
 	var (
 		verifier atomic.Pointer[oidc.IDTokenVerifier] // nil while the receiver is down
-		accepted sync.Map                             // users by session
+		accepted sync.Map                             // session ID -> user ID, for each verified logout token
 	)
 	receiver := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		v := verifier.Load()

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
-// The flash is gone even if the browser keeps its first cookie (gorilla/sessions#243).
+// Once read, a flash message must not reappear, even if the browser keeps sending its original cookie (gorilla/sessions#243).
 func TestFlashMessageIsShownOnce(t *testing.T) {
 	store := gorillastore.New(cluster.ClientFor(t).Sessions().Saved(), []byte("signing key"))
 	var cookie *http.Cookie

@@ -13,7 +13,7 @@ import (
 // inAMinute returns an expiry time for saved sessions.
 func inAMinute() time.Time { return time.Now().Add(time.Minute) }
 
-// A request that loaded a session before it was dropped or expired must not resurrect it by saving.
+// A session may be dropped or expire after a request has loaded it. That request's Save must not resurrect the session.
 func TestSaveRejectsDroppedOrExpiredSession(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions().Saved()
@@ -58,6 +58,6 @@ func TestSavedSessionSizeLimit(t *testing.T) {
 		t.Errorf("Find() = found %v with %d bytes, %v, want the saved data", found, len(got), err)
 	}
 	if err := s.Save(t.Context(), sessions.KeyOf(t.Name()), append(data, 0), inAMinute()); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("one byte more: got %v, want an ErrInvalid", err)
+		t.Errorf("one byte over the limit: got %v, want an ErrInvalid", err)
 	}
 }

@@ -36,7 +36,7 @@ func TestSessionSearchPagesAcrossSDKAndREST(t *testing.T) {
 	}
 }
 
-// fetch returns the status and the body of a page, or 0 and an error message.
+// fetch sends a GET request and returns the response's status and body. If the request fails, it returns 0 and the error message.
 func fetch(t *testing.T, browser *http.Client, address string) (int, string) {
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, address, nil)
 	if err != nil {

@@ -111,7 +111,7 @@ func TestRefreshedTokenIsCachedOnlyForGracePeriod(t *testing.T) {
 
 	v := validate(t, c, login.Token, sessions.MaxStale(time.Hour))
 	if left := time.Until(v.Session.ExpiresAt); !v.Valid || left > 11*time.Second {
-		t.Errorf("the old token is valid for another %v, want at most the grace of 10s", left)
+		t.Errorf("the old token is valid for another %v, want at most the grace period of 10s", left)
 	}
 }
 
@@ -327,7 +327,8 @@ func TestRevokeMatchingEndsAndCountsSessions(t *testing.T) {
 	}
 }
 
-// startWatch runs a watch until the test ends. next returns the next event, or false if there is none within a minute.
+// startWatch runs a watch until the test ends. The returned function waits for the next event, and returns false if none
+// arrives within a minute.
 func startWatch(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)) {
 	t.Helper()
 	ctx, stop := context.WithCancel(t.Context())
@@ -362,9 +363,9 @@ func TestWatchReceivesCreatedAndEndedEvents(t *testing.T) {
 	for followed := map[uint32]bool{}; len(followed) < 2; {
 		e, ok := next()
 		if !ok {
-			t.Fatalf("timed out with the watch following shards %v, want 2 shards", followed)
+			t.Fatalf("timed out: the watch subscribed to shards %v, want 2 shards", followed)
 		}
-		if e.Kind == sessions.EventFollowed { // a shard may first be reported as lost
+		if e.Kind == sessions.EventFollowed { // skip other events: the watch may report a shard as lost before it subscribes to it
 			followed[e.Shard] = true
 		}
 	}

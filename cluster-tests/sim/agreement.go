@@ -47,8 +47,8 @@ func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*replicaState,
 	return agreed, errors.Join(errs...)
 }
 
-// compare compares the replicas of a group and returns their common state. retry is set with an error if they may still
-// converge, for example because one is lagging.
+// compare compares the replicas of a group and returns their common state. On an error, retry reports whether the replicas
+// may still converge, for example because one is lagging.
 func (c *Cluster) compare(group uint32) (first *replicaState, retry bool, err error) {
 	count := 0
 	for _, s := range c.list() {
@@ -110,7 +110,7 @@ func readState(server string, g *shard.Group) (_ *replicaState, err error) {
 	return st, it.Err()
 }
 
-// checkInvariants lets each data type check its rows in one replica of each shard, for example that no blob lacks an owner.
+// checkInvariants runs each data type's consistency check, such as that every blob has an owner, on one replica of each shard.
 func (c *Cluster) checkInvariants() error {
 	var errs []error
 	checked := make(map[uint32]bool)
@@ -151,12 +151,12 @@ func checkRows(id uint32, g *shard.Group) error {
 	return nil
 }
 
-// checkRestore compares the cluster with its backup, and the backup with a cluster restored from it.
+// checkRestore takes a backup, and verifies that it matches both the cluster and a new cluster restored from the backup.
 func (c *Cluster) checkRestore(l *load, r *Report) error {
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 
-	// Sweeps and leader jobs keep changing rows, so the backup is compared with the states just before and after it.
+	// Expiry sweeps and leader jobs keep changing rows, so the backup is compared with the states just before and after it.
 	before, err := c.rows()
 	if err != nil {
 		return err

@@ -24,7 +24,7 @@ import (
 	format "github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// chain is a fixture that creates numbered links across all shards, each after the previous link was acknowledged. A
+// chain is a fixture that creates numbered short links across all shards, each after the previous link was acknowledged. A
 // consistent backup must therefore contain links 1 to n without a gap.
 type chain struct {
 	*Cluster
@@ -58,7 +58,7 @@ func withChain(t *testing.T, encrypted bool, test func(*testing.T, *chain)) {
 	})
 }
 
-// extend creates the next link of the chain, with padding extra bytes in its URL.
+// extend creates the next link of the chain, and pads its URL with the given number of bytes.
 func (c *chain) extend(padding int) {
 	n := c.length.Load() + 1
 	req := &links.CreateRequest{Alias: fmt.Sprint("link", n), LongUrl: fmt.Sprintf("https://example.com/chain%d/%s", n, strings.Repeat("x", padding))}
@@ -70,7 +70,8 @@ func (c *chain) extend(padding int) {
 
 var chainLink = regexp.MustCompile(`/chain(\d+)/`)
 
-// backUp makes a backup, checks it, and returns the length of the chain in it.
+// backUp takes a backup and returns the number of the last link in it. It fails the test if the backup's chain has a gap or lacks
+// a link that was acknowledged before the backup began.
 func (c *chain) backUp(o backup.Options) (last int, _ error) {
 	ctx := c.t.Context()
 	before := int(c.length.Load())
@@ -153,7 +154,7 @@ func TestBackupUnderLoadIsConsistentAcrossShards(t *testing.T) {
 func TestBackupSurvivesLeaderChangesButFailsIfAllNodesStop(t *testing.T) {
 	testenv.Slow(t)
 	withChain(t, false, func(t *testing.T, c *chain) {
-		const length = 240 // more than a page in a shard
+		const length = 240 // enough that a shard's backup takes more than one page of rows
 		for range length {
 			c.extend(8000)
 		}
@@ -173,7 +174,7 @@ func TestBackupSurvivesLeaderChangesButFailsIfAllNodesStop(t *testing.T) {
 
 		_, err = c.backUp(onFirstProgress(func() {
 			for _, s := range c.list() {
-				if err := s.stop(); err != nil { // fails if a view is still open
+				if err := s.stop(); err != nil { // fails if the backup has left a storage view open
 					t.Error(err)
 				}
 			}

@@ -19,7 +19,7 @@ import (
 
 // opCost is the cost of one operation across three nodes and the SDK. None of it depends on the speed of the machine.
 type opCost struct {
-	// Measured with many callers, whose operations share entries.
+	// Measured with many callers, whose operations are batched into shared Raft log entries.
 	allocations float64
 	logBytes    float64
 	reads       float64 // from Pebble: single keys and iterators
@@ -33,14 +33,14 @@ type opCost struct {
 type budgetedOp struct {
 	name       string
 	budget     opCost
-	sequential bool // only one caller at a time makes sense
+	sequential bool // measure with a single caller instead of many concurrent ones
 	do         func(ctx context.Context, n int) error
 }
 
 // budgets lists the main operations of each data type. Each budget is about 20% above the actual cost, which the test logs
 // with -v. Before raising a budget, run make bench-against, and give the reason in the commit message.
 func (o *operator) budgets() []budgetedOp {
-	var tokens, codes sync.Map // by the number of the call that made them
+	var tokens, codes sync.Map // session tokens and short codes, keyed by the n of the call that created them
 	lookup := func(values *sync.Map, n int) string {
 		value, _ := values.Load(n % budgetCallers)
 		return value.(string)
@@ -119,7 +119,7 @@ func errorOf[T any](_ T, err error) error { return err }
 const budgetCallers = 128
 
 func TestMainOperationsStayWithinTheirBudgets(t *testing.T) {
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // with more processors, fewer operations share an entry
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // with more processors, batches (Raft log entries) are smaller
 	operate(t, Options{Nodes: 3, Shards: 1, Checksum: time.Hour, NoPolling: true}, func(o *operator) {
 		time.Sleep(10 * time.Second) // until leadership is stable
 		for _, op := range o.budgets() {
@@ -161,8 +161,8 @@ func (p opCost) overBudget(budget opCost) string {
 	return strings.Join(over, "; ")
 }
 
-// measureCost runs op from concurrent callers, callsEach times per caller, and returns the average cost of a call. next holds the
-// next unused call number.
+// measureCost runs op from concurrent callers, callsEach times per caller, and returns the average cost of a call. *next is the
+// first unused call number, and is advanced past the calls made.
 func (o *operator) measureCost(op budgetedOp, next *int, callers, callsEach int) opCost {
 	o.flushReplicas()
 	before := o.totalCost()
@@ -196,7 +196,7 @@ func (o *operator) measureCost(op budgetedOp, next *int, callers, callsEach int)
 func (o *operator) flushReplicas() {
 	leader, _ := o.leader(1).running().Node.Group(1)
 	last := leader.Applied().Index
-	leader.ProposeNoop() // it tells the followers what is committed
+	leader.ProposeNoop() // replicating the no-op sends the latest commit index to the followers
 
 	for _, s := range o.list() {
 		g, _ := s.running().Node.Group(1)

@@ -47,15 +47,15 @@ func TestCheckShardTimesReportsSkew(t *testing.T) {
 		{"before the wrong clock led", op(time.Hour, false), []wrongLead{{at: begin.Add(time.Hour), ahead: time.Hour}}, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			judged, excused, found := checkShardTimes([]history.Op{test.op}, begin, test.leads)
-			if judged != 1 || (len(found) > 0) != test.found || (excused > 0) != (test.leads != nil && !test.found) {
-				t.Errorf("checkShardTimes() = %d checked, %d tolerated, violations %v; want the outcome in the test table", judged, excused, found)
+			checked, tolerated, found := checkShardTimes([]history.Op{test.op}, begin, test.leads)
+			if checked != 1 || (len(found) > 0) != test.found || (tolerated > 0) != (test.leads != nil && !test.found) {
+				t.Errorf("checkShardTimes() = %d checked, %d tolerated, violations %v; want the outcome in the test table", checked, tolerated, found)
 			}
 		})
 	}
 }
 
-// While at most one server has a fault, no caller waits for long.
+// While at most one server has a fault, no operation may take longer than maxWait.
 func TestCheckAvailabilityReportsLongWaitsWithQuorum(t *testing.T) {
 	begin := time.Unix(1_700_000_000, 0)
 	faultSpan := func(from, to time.Duration, oneServer bool) span {
@@ -91,7 +91,7 @@ func TestCheckAvailabilityReportsLongWaitsWithQuorum(t *testing.T) {
 	}
 }
 
-// Once at most one server has had a fault for a while, operations with long timeouts must succeed.
+// An operation with a long timeout must succeed, unless a fault on several servers is active or ended only recently.
 func TestCheckAvailabilityReportsFailuresWithQuorum(t *testing.T) {
 	begin := time.Unix(1_700_000_000, 0)
 	opWith := func(outcome history.Outcome, took time.Duration) history.Op {
@@ -126,11 +126,11 @@ func TestCheckAvailabilityReportsFailuresWithQuorum(t *testing.T) {
 	}
 }
 
-// Errors that stop a node are excused only if its disk has rejected writes.
+// A fatal error on a node is expected only if it is a disk error and the simulated disk has actually failed a write.
 func TestIsInjectedFailureAcceptsOnlyDiskErrors(t *testing.T) {
 	l := &processRun{disk: disk.New().Reopen(nil)}
 	if l.isInjectedFailure(disk.EIO) {
-		t.Error("the disk has rejected nothing, but its error is excused")
+		t.Error("a disk error was treated as injected, although the disk has not failed any write")
 	}
 
 	l.disk.Fail(disk.EIO)
@@ -138,7 +138,7 @@ func TestIsInjectedFailureAcceptsOnlyDiskErrors(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !l.isInjectedFailure(fmt.Errorf("apply: %w", disk.EIO)) || !l.isInjectedFailure(fmt.Errorf("%w for 21s", node.ErrDiskStalled)) || l.isInjectedFailure(errors.New("the states differ")) {
-		t.Error("an error of the disk is not excused, or another error is")
+		t.Error("want disk errors, and no other errors, to be treated as injected")
 	}
 }
 
@@ -216,7 +216,7 @@ func TestOnlyLacksCoverageIsFalseIfRunHasOtherProblems(t *testing.T) {
 	}
 }
 
-// A run in which some check had nothing to examine fails, because it proves nothing.
+// A simulation run must fail if any correctness check had no data to examine, because that check would pass vacuously.
 func TestCheckCoverageFailsIfRunChecksTooLittle(t *testing.T) {
 	good := func() *Report {
 		return &Report{

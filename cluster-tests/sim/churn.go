@@ -22,7 +22,7 @@ type churn struct {
 	down chan struct{} // a semaphore of one: send before taking a server down
 }
 
-// The cluster grows and shrinks between these sizes.
+// minServers and maxServers bound the number of servers during churn.
 const minServers, maxServers = 3, 6
 
 // changeTimeout is the time limit for one membership change, which takes seconds if nothing fails.
@@ -104,7 +104,7 @@ func (h *churn) waitReplicated(ctx context.Context) error {
 	return h.retry(ctx, nil, func(_ context.Context, p *process.Process) error { return checkReplicated(p, len(h.c.list())) })
 }
 
-// maybeKillOther sometimes kills another server during a change, and starts it again.
+// maybeKillOther sometimes kills and restarts a server other than except, in the background of a membership change.
 func (h *churn) maybeKillOther(except *server) {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
@@ -187,8 +187,8 @@ func (h *churn) drain(ctx context.Context) error {
 	return nil
 }
 
-// replace destroys a machine and its disk, and starts a replacement. The replacement either reuses the name, which needs
-// no further action, or has a new name, in which case the old node is removed explicitly.
+// replace destroys a machine and its disk, and starts a replacement. If the replacement reuses the old node's name,
+// no further action is needed. If it has a new name, replace removes the old node explicitly.
 func (h *churn) replace(ctx context.Context) error {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
@@ -233,7 +233,7 @@ func (h *churn) setNodeState(ctx context.Context, s *server, id string, state ca
 	return nil
 }
 
-// retire removes a server from the cluster for good.
+// retire permanently removes a server from the simulation.
 func (c *Cluster) retire(s *server) {
 	s.mu.Lock()
 	s.retired = true

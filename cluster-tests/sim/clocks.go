@@ -17,17 +17,17 @@ import (
 // other.
 const clockTolerance = 500 * time.Millisecond
 
-// wrongClocks records when nodes logged that they lead with a wrong clock because no other node can lead. Only then may
-// shard time jump with that clock.
+// wrongClocks records when nodes logged that they lead with a wrong clock because no other node can lead. Shard time may
+// follow a wrong clock only after such a message.
 type wrongClocks struct {
 	mu    sync.Mutex
 	leads []wrongLead
 }
 
-// wrongLead is one such log message.
+// wrongLead records one "leading with a wrong clock" log message.
 type wrongLead struct {
 	at            time.Time
-	ahead, behind time.Duration // the largest error of all nodes' clocks
+	ahead, behind time.Duration // the largest clock skew of any node at that time, in each direction
 }
 
 // clockHandler is a log handler that records when a node says that it leads with a wrong clock.
@@ -69,16 +69,16 @@ func (h *clockHandler) WithGroup(name string) slog.Handler {
 }
 
 // checkShardTimes compares the shard time in each response with the true time. A command is timestamped between its call and
-// its response; a query returns the time of the preceding command. judged counts the responses checked, and excused those
-// whose wrong time is explained by a leader that had logged that its clock is wrong.
-func checkShardTimes(ops []history.Op, begin time.Time, leads []wrongLead) (judged, excused int, violations []check.Violation) {
+// its response; a query returns the time of the preceding command. checked is the number of responses compared. tolerated is
+// the number with a wrong time that is explained by a leader's warning about its clock.
+func checkShardTimes(ops []history.Op, begin time.Time, leads []wrongLead) (checked, tolerated int, violations []check.Violation) {
 	for i := range ops {
 		op := &ops[i]
 		if op.Outcome != history.Definite || op.Trace.Index == 0 {
 			continue
 		}
 
-		judged++
+		checked++
 		shardTime := op.Trace.Time
 		latest := begin.Add(op.Return + clockTolerance)
 		earliest := begin.Add(op.Call - clockTolerance)
@@ -94,24 +94,25 @@ func checkShardTimes(ops []history.Op, begin time.Time, leads []wrongLead) (judg
 
 		explained := false
 		for _, lead := range leads {
-			// A leader's clock explains the deviation if it was already leading and its skew is at least as large. Shard
-			// time that is ahead stands still until the true time catches up, and it never lags more than the leader's
-			// clock.
+			// A leader's clock explains the deviation if it was already leading and its skew is at least as large. The skew
+			// is an upper bound in both directions: shard time that has jumped ahead pauses until the true time catches up,
+			// and shard time never lags by more than the leader's clock does.
 			withinSkew := ahead <= lead.ahead && behind <= lead.behind
 			explained = explained || (!lead.at.After(latest) && withinSkew)
 		}
 
 		if explained {
-			excused++
+			tolerated++
 			continue
 		}
 		violations = append(violations, check.Violation{Kind: check.KindTime, Op: op, Detail: "shard time is " + shardTime.Sub(begin).String() + " after the history began, which no correct clock can have shown"})
 	}
 
-	return judged, excused, violations
+	return checked, tolerated, violations
 }
 
-// shardTimes returns a function that bounds the shard time at any moment of the history, or nil if a node led with a wrong clock.
+// shardTimes returns a function that gives the earliest and latest possible shard time at an offset from begin. It returns nil
+// if a node was leader with a wrong clock, because those bounds then do not apply.
 func (c *Cluster) shardTimes(begin time.Time) models.ShardTimes {
 	c.wrongClocks.mu.Lock()
 	defer c.wrongClocks.mu.Unlock()

@@ -32,18 +32,18 @@ type Options struct {
 	// Nodes is the final number of nodes. InitialNodes is the initial number (default: Nodes); the others join during the run.
 	Nodes, InitialNodes int
 	Shards              uint32
-	// SplitTo adds faults that split shards, until there are this many.
+	// SplitTo is the number of shards to reach by injecting shard splits as faults; 0 means no such faults.
 	SplitTo uint32
 	// Duration is how long faults and load last.
 	Duration time.Duration
-	// ThinkTime is the mean think time of a client between two steps.
+	// ThinkTime is the mean pause of a client between two steps of its workload.
 	ThinkTime time.Duration
 	// BalanceTypes adjusts the think time per data type, so that all Types get about the same number of operations.
 	BalanceTypes bool
 	// TrailingEntries is how many entries the nodes keep in their logs after a snapshot.
 	TrailingEntries uint64
-	// Checksum is how often replicas compare their states, 5 s by default. A comparison writes the state to disk, so
-	// with frequent ones a crash loses less.
+	// Checksum is how often replicas compare their states, 5 s by default. A comparison flushes the state to disk, so
+	// frequent comparisons leave less unflushed state for a crash to discard.
 	Checksum time.Duration
 	// Faults names the faults to inject; nil means all. FaultInterval is the longest interval between two faults, 25 s by default.
 	Faults        []string
@@ -54,11 +54,11 @@ type Options struct {
 	Encrypted bool
 	// Churn replaces the usual faults with continuous membership changes.
 	Churn bool
-	// NoPolling turns off the polling of catalogs and hashes, whose cost would distort a measurement.
+	// NoPolling stops the simulation from polling the nodes' catalogs and state hashes. The polling would distort cost measurements.
 	NoPolling bool
-	// Zones has the zone of each node, as one letter. Further nodes have none.
+	// Zones assigns a zone to each node, one letter per node, as in "aabbcc". Nodes beyond the end of the string have no zone.
 	Zones string
-	// Memory is node.Config.Memory.
+	// Memory is the approximate size of each node's caches in bytes; see node.Config.Memory.
 	Memory int
 	Logger *slog.Logger
 }
@@ -160,7 +160,7 @@ func (c *Cluster) list() []*server {
 	return c.servers
 }
 
-// leader returns the server that leads a group, or nil unless exactly one server claims leadership.
+// leader returns the server that leads a group, or nil if no server or more than one considers itself the leader.
 func (c *Cluster) leader(group uint32) (found *server) {
 	for _, s := range c.list() {
 		if p := s.running(); p != nil {
@@ -189,7 +189,7 @@ func (c *Cluster) fail(err error) {
 	c.errs = append(c.errs, err)
 }
 
-// violate records a violation.
+// violate records a violation of a correctness property, to be listed in the run's report.
 func (c *Cluster) violate(kind, format string, args ...any) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -241,8 +241,8 @@ func (c *Cluster) checkHealth() error {
 	return nil
 }
 
-// checkReplicated returns an error unless, in p's view of the topology, the given number of nodes is active, no shard is splitting, and
-// every shard is fully replicated.
+// checkReplicated returns nil if, in p's view of the topology, exactly the given number of nodes is active, every shard is fully
+// replicated, and no shard is splitting.
 func checkReplicated(p *process.Process, nodes int) error {
 	t := p.Node.Topology()
 	members := 0
@@ -296,7 +296,7 @@ func (c *Cluster) grow(ctx context.Context, n *nemesis, at []time.Duration) {
 		}
 	}
 
-	n.recordSpan("the cluster grows", begin, true) // an overlapping fault may cost the quorum: a group of two voters needs both
+	n.recordSpan("the cluster grows", begin, true) // recorded as a fault, because a group of two voters loses quorum if either fails
 }
 
 // Dial connects an SDK that runs on a machine of its own.
@@ -309,7 +309,7 @@ func (c *Cluster) Dial(ctx context.Context, ip string) (*client.Client, error) {
 	return client.Dial(ctx, cfg)
 }
 
-// Stop stops all servers and waits for everything that was started.
+// Stop stops all servers and waits for the simulation's goroutines to exit.
 func (c *Cluster) Stop() error {
 	var mu sync.Mutex
 	var errs []error

@@ -39,7 +39,7 @@ func TestBoundedCounterDecrementsExactlyOnceAcrossLeaderKillsAndSplit(t *testing
 		}
 
 		var mu sync.Mutex
-		var remaining []int64 // after each sale
+		var remaining []int64 // the counter's value after each successful decrement
 		var done atomic.Int64
 		var calling sync.WaitGroup
 		for i := range callers {
@@ -65,7 +65,7 @@ func TestBoundedCounterDecrementsExactlyOnceAcrossLeaderKillsAndSplit(t *testing
 				time.Sleep(time.Millisecond)
 			}
 		}
-		// The leader executes calls whose responses never arrive, so their retries must be recognized by the next leader.
+		// The leader executes calls but its responses are dropped, so the next leader must deduplicate the retries.
 		killLeader := func() {
 			shard, _ := s.list()[0].running().Node.ShardOf(key)
 			leader := s.leader(shard)
@@ -92,7 +92,7 @@ func TestBoundedCounterDecrementsExactlyOnceAcrossLeaderKillsAndSplit(t *testing
 
 		slices.Sort(remaining)
 		if len(remaining) != stock || len(slices.Compact(slices.Clone(remaining))) != stock || remaining[0] != 0 || remaining[stock-1] != stock-1 {
-			s.t.Errorf("got %d sales, want %d that leave each value from 0 to %d once", len(remaining), stock, stock-1)
+			s.t.Errorf("got %d successful decrements, want %d, returning each value from 0 to %d exactly once", len(remaining), stock, stock-1)
 		}
 		if c, err := s.consumer.Counters().Get(ctx, key); err != nil || c.Value != 0 {
 			s.t.Errorf("got %d and %v at the end, want 0", c.Value, err)

@@ -43,7 +43,7 @@ func TestNodeWithRolledBackDiskStopsBeforeLosingWrites(t *testing.T) {
 				snapshot := all[2].currentDisk().Crash(100, o.random())
 				all[2].start()
 				o.awaitHealthy()
-				time.Sleep(time.Second) // so that the node's greeting reaches the other follower
+				time.Sleep(time.Second) // so that the other follower hears from the node after the snapshot was taken
 				if !restart {
 					o.writeFor(12*time.Second, func() {})
 				}
@@ -52,7 +52,7 @@ func TestNodeWithRolledBackDiskStopsBeforeLosingWrites(t *testing.T) {
 				o.must(errors.Join(all[0].stop(), all[2].stop()))
 
 				all[1].start()
-				for range 20 { // a supervisor starts it again
+				for range 20 { // simulate a supervisor that keeps restarting the node
 					if err := o.replaceDisk(all[2], snapshot); !errors.Is(err, node.ErrStaleDataDir) {
 						t.Fatalf("the node stopped with %v, want ErrStaleDataDir", err)
 					}
@@ -77,7 +77,7 @@ func TestWipedBootstrapNodeStopsDespiteClockSkew(t *testing.T) {
 
 		all[0].skew.Store(int64(-day))
 		if err := o.replaceDisk(all[0], disk.New()); !errors.Is(err, node.ErrSecondCluster) {
-			t.Errorf("the founder stopped with %v, want ErrSecondCluster", err)
+			t.Errorf("the bootstrap node stopped with %v, want ErrSecondCluster", err)
 		}
 	})
 }
@@ -88,7 +88,7 @@ func TestWipedBootstrapNodeStopsAndClusterKeepsServing(t *testing.T) {
 		all := o.list()
 		o.must(all[0].stop())
 		if err := o.replaceDisk(all[0], disk.New()); !errors.Is(err, node.ErrSecondCluster) {
-			t.Fatalf("the founder stopped with %v, want ErrSecondCluster", err)
+			t.Fatalf("the bootstrap node stopped with %v, want ErrSecondCluster", err)
 		}
 
 		o.must(all[1].stop())

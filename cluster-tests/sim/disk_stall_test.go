@@ -7,8 +7,8 @@ import (
 )
 
 // A leader whose disk hangs still sends heartbeats, so in plain hashicorp/raft no other node takes over (issue #503). In
-// Holdfast, another node must lead within 10 s, and the old leader becomes a follower when its disk recovers. The test stalls
-// the disk until there is a new leader, because the old leader could otherwise be re-elected.
+// Holdfast, another node must lead within 10 s, and the old leader becomes a follower when its disk recovers. The test keeps
+// the disk stalled until there is a new leader, because the old leader could otherwise be re-elected.
 func TestRaft503LeaderWithStalledDiskIsReplacedWithinTenSeconds(t *testing.T) {
 	underLoad(t, func(ctx context.Context, c *Cluster) {
 		for _, group := range []uint32{0, 1} {

@@ -57,7 +57,8 @@ func crash(s *server, stop func(*server) bool, downtime time.Duration) func(cont
 // longAbsence kills a server for long enough that it is likely to need snapshots to catch up.
 func longAbsence(n *nemesis) func(context.Context) bool {
 	longest := 2 * time.Minute
-	// A cluster of one or two nodes can neither serve nor grow without one of them, so a short run would check almost nothing.
+	// A cluster of one or two nodes can neither serve nor grow while a node is down. Limit the downtime, or else a short
+	// run would verify almost nothing.
 	if n.c.opts.InitialNodes < 3 {
 		longest = min(longest, n.c.opts.Duration/4)
 	}
@@ -123,7 +124,7 @@ func cut(n *nemesis, links []network.Link, d time.Duration) func(context.Context
 	}
 }
 
-// blockedAttempts returns the total number of attempts that cuts have blocked on links.
+// blockedAttempts returns how many times traffic has been blocked on the given network links because they were cut.
 func (n *nemesis) blockedAttempts(links []network.Link) (sum int) {
 	for _, l := range links {
 		sum += n.c.net.BlockedCount(l)
@@ -232,8 +233,8 @@ func resets(n *nemesis) func(context.Context) bool {
 	}
 }
 
-// responsesLost makes clients retry frames that were already executed. A connection reset alone rarely does so, because it
-// must hit the connection to the leader between a request and its response.
+// responsesLost makes clients retry frames that were already executed. A connection reset alone rarely causes such a retry,
+// because it must hit the connection to the leader between a request and its response.
 func responsesLost(n *nemesis) func(context.Context) bool {
 	d := n.between(100*time.Millisecond, 1500*time.Millisecond)
 	return func(ctx context.Context) bool {
@@ -265,8 +266,8 @@ func (c *Cluster) dropResponses() (restore func()) {
 	}
 }
 
-// together overlaps two faults, injecting second 1 s after first. The first slows the cluster down, so that
-// more work is in flight when the second strikes.
+// together overlaps two faults, starting the second one a second after the first. The first fault slows the cluster down, so
+// that more work is in flight when the second begins.
 func together(first, second func(*nemesis) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		injectFirst := first(n)
@@ -339,7 +340,7 @@ func failingDisk(err error) func(*nemesis) func(context.Context) bool {
 	}
 }
 
-// transfers moves leadership faster than the cluster can settle.
+// transfers returns a fault that transfers the leadership of random groups in quick succession, before the cluster can stabilize.
 func transfers(n *nemesis) func(context.Context) bool {
 	type move struct {
 		group uint32
@@ -377,7 +378,7 @@ func clockSkew(maxSkew time.Duration) func(*nemesis) func(context.Context) bool 
 		d := n.between(5*time.Second, 60*time.Second)
 		return func(ctx context.Context) bool {
 			if len(n.c.list()) < 3 {
-				return false // with two clocks, nobody can tell which one is wrong
+				return false // with fewer than three clocks, the nodes cannot determine which one is wrong
 			}
 
 			up := s.running() != nil
@@ -457,7 +458,7 @@ func staleLeader(n *nemesis) func(context.Context) bool {
 				err := p.Node.Transfer(attemptCtx, group, next.running().Node.ID())
 				cancel()
 
-				// The old leader hears of the new one late, so it often reports an error although the transfer worked.
+				// The old leader learns about its successor late, so Transfer often returns an error even though it succeeded.
 				done = done || err == nil || next.leads(group)
 			}
 		}
@@ -472,7 +473,7 @@ func staleLeader(n *nemesis) func(context.Context) bool {
 	}
 }
 
-// leads reports whether the server runs and leads a group.
+// leads reports whether the server is running and is the leader of the given group.
 func (s *server) leads(group uint32) bool {
 	p := s.running()
 	if p == nil {

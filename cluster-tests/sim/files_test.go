@@ -43,10 +43,10 @@ func withBrowser(t *testing.T, test func(b *browser)) {
 	})
 }
 
-// send makes a tus request to a node and returns the response status and headers. The status is 0 if there is no complete
-// response. header holds alternating names and values.
+// send sends a tus (resumable upload protocol) request to a node and returns the response status and headers. The status
+// is 0 if there is no complete response. header lists the request headers as alternating names and values.
 func (b *browser) send(to *server, method, target string, body []byte, header ...string) (status int, _ http.Header) {
-	u, _ := url.Parse(target) // it comes from a node
+	u, _ := url.Parse(target) // the URLs in these tests are always valid
 	req, _ := http.NewRequestWithContext(b.t.Context(), method, fmt.Sprintf("http://%s:%d%s", to.ip, httpPort, u.Path), bytes.NewReader(body))
 	req.Header.Set("Tus-Resumable", "1.0.0")
 
@@ -144,7 +144,7 @@ func TestDelayedUploadDoesNotResurrectDeletedFile(t *testing.T) {
 		}
 		var delayed bytes.Buffer
 		var reading sync.WaitGroup
-		reading.Go(func() { _, _ = delayed.ReadFrom(testEnd) }) // until the SDK gives up
+		reading.Go(func() { _, _ = delayed.ReadFrom(testEnd) }) // returns when the SDK abandons the connection
 		sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprint(node, ":", grpcPort)}, Dial: dial})
 		b.must(err)
 		defer sdk.Close()
@@ -167,7 +167,7 @@ func TestDelayedUploadDoesNotResurrectDeletedFile(t *testing.T) {
 		if resp.StatusCode != http.StatusPreconditionFailed {
 			b.t.Errorf("the late request got the status %d, want 412", resp.StatusCode)
 		}
-		uploadAndDelete() // a new call can use the key at once
+		uploadAndDelete() // a new upload can reuse the key immediately
 	})
 }
 

@@ -68,7 +68,7 @@ func (w *flagSite) put(jsonFields string) {
 	}
 }
 
-// ofrep evaluates the flag on a node, which must respond immediately.
+// ofrep evaluates the flag on a node through OFREP, the OpenFeature Remote Evaluation Protocol. The node must respond immediately.
 func (w *flagSite) ofrep(s *server, user string) (on bool, etag string) {
 	w.t.Helper()
 	ctx, cancel := context.WithTimeout(w.t.Context(), maxShortTimeout)
@@ -104,7 +104,7 @@ func (w *flagSite) expectFlag(want bool, nodes ...*server) string {
 }
 
 func TestPartitionedNodeServesLastKnownFlags(t *testing.T) {
-	for i := range 3 { // one of them leads the catalog
+	for i := range 3 { // isolate each node in turn, to cover the catalog's leader
 		t.Run(fmt.Sprint("n", i+1), func(t *testing.T) {
 			withFlags(t, func(w *flagSite, nodes []*server) {
 				isolated := nodes[i]
@@ -164,7 +164,7 @@ func TestNodeRestartedWithoutQuorumServesLastKnownFlags(t *testing.T) {
 }
 
 func TestFlagsCanBeChangedRightAfterAnyNodeLosesPower(t *testing.T) {
-	for i := range 3 { // the SDK calls one of them first
+	for i := range 3 { // try each node in turn, to cover the one that the SDK calls first
 		withFlags(t, func(w *flagSite, nodes []*server) {
 			w.put(`"defaultVariant": "on"`)
 			nodes[i].powerCut(0)
@@ -174,7 +174,8 @@ func TestFlagsCanBeChangedRightAfterAnyNodeLosesPower(t *testing.T) {
 	}
 }
 
-// enabled returns the users among the first 40 for whom the flag is on, by node and for the SDK.
+// enabled evaluates the flag for users 0 to 39 on each node and in the SDK. It returns the users for whom the flag is on, keyed by
+// node name or "SDK".
 func (w *flagSite) enabled() map[string][]int {
 	users := map[string][]int{"SDK": nil}
 	for _, s := range w.list() {
@@ -197,7 +198,7 @@ func (w *flagSite) enabled() map[string][]int {
 	return users
 }
 
-// In thomaspoignant/go-feature-flag#4630, a rollout went on growing after its end.
+// In thomaspoignant/go-feature-flag#4630, a rollout's percentage kept growing after its end time.
 func TestFlagRolloutStopsGrowingAfterLastStep(t *testing.T) {
 	testenv.Slow(t)
 	withFlags(t, func(w *flagSite, nodes []*server) {

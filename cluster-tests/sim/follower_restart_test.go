@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// After failed appends, Raft's replication backs off exponentially, up to ten seconds (hashicorp/raft, replication.go). A
-// returning follower must not have to wait out this backoff. Otherwise, if the other follower dies in the meantime, the
+// After failed appends, Raft's replication backs off exponentially, up to ten seconds (hashicorp/raft, replication.go). The
+// leader must skip this backoff when a follower restarts. Otherwise, if the other follower dies in the meantime, the
 // shard accepts no writes although a majority of its replicas is alive.
 func TestRestartedFollowerSkipsReplicationBackoff(t *testing.T) {
 	testenv.Slow(t)
@@ -32,14 +32,14 @@ func TestRestartedFollowerSkipsReplicationBackoff(t *testing.T) {
 			return g.Applied().Index
 		}
 
-		away := followers[0]
+		restarted := followers[0]
 		other := followers[1]
 		for range 3 {
-			away.kill()
+			restarted.kill()
 			time.Sleep(7 * time.Second)
-			away.start()
+			restarted.start()
 
-			for away.running() == nil || away.running().Node.Ready() != nil {
+			for restarted.running() == nil || restarted.running().Node.Ready() != nil {
 				time.Sleep(10 * time.Millisecond)
 			}
 
@@ -65,7 +65,7 @@ func TestRestartedFollowerSkipsReplicationBackoff(t *testing.T) {
 			if now := c.leader(1); now != leader {
 				t.Fatalf("%s no longer leads", leader.name)
 			}
-			away, other = other, away
+			restarted, other = other, restarted
 		}
 	})
 }

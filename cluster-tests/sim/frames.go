@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// MessageFaults configures faults for the Raft messages of all nodes. Connections deliver bytes in order, so individual messages
-// can only be dropped, duplicated and reordered at this level.
+// MessageFaults configures faults for the Raft messages of all nodes. These faults are injected above the simulated
+// network, whose connections deliver bytes in order and so cannot drop, duplicate or reorder a single message.
 type MessageFaults struct {
 	// Loss, Duplicate and Delay are the percentages of messages that are dropped, duplicated, and delayed by up to MaxDelay.
 	Loss, Duplicate, Delay int
@@ -15,7 +15,7 @@ type MessageFaults struct {
 
 type frameStats struct{ lost, repeated, late atomic.Uint64 }
 
-// tamper drops, duplicates or delays one Raft message according to c.frames. It is the Tamper hook of raftnet's Config.
+// tamper drops, duplicates or delays one Raft message according to the current MessageFaults. It is the Tamper hook of raftnet's Config.
 func (c *Cluster) tamper(_ string, send func()) {
 	f := c.frames.Load()
 	if f == nil {

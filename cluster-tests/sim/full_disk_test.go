@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// With two full disks, the third node leads and rejects writes on behalf of its followers.
+// If two of the three nodes have full disks, the third becomes the leader, and must reject writes because its followers' disks are full.
 func TestFullDisksRejectNewDataAndAcceptDeletes(t *testing.T) {
 	for _, full := range []int{2, 3} {
 		t.Run(fmt.Sprint(full), func(t *testing.T) {
@@ -73,7 +73,7 @@ func fullDisks(s *workerFixture, nodes []*server) {
 	before := countAuditRecords()
 	must(c.Flags("shop").Kill(ctx, &flags.KillRequest{Key: "f", Variant: "off"}))
 	if countAuditRecords() <= before {
-		t.Error("Kill of a flag left no audit record")
+		t.Error("Flags.Kill wrote no audit record")
 	}
 	tasks, err := c.Queues().Lease(ctx, queues.LeaseRequest{Queue: "q", Max: 20})
 	if len(tasks) != 20 {

@@ -71,16 +71,16 @@ func TestWhatHealthSaysMayFailMayFail(t *testing.T) {
 		t.Run(fmt.Sprintf("%d nodes with SIM_SEED=%d", opts.Nodes, opts.Seed), func(t *testing.T) {
 			operate(t, opts, func(o *operator) {
 				rng := rand.New(rand.NewPCG(opts.Seed, uint64(opts.Nodes)))
-				checkedClaims := 0
+				verifiedScenarios := 0
 				for round := range int(rounds) {
-					checkedClaims += o.checkFaultTolerance(rng, min(round, 1+rng.IntN(2))) // the first round has no fault
+					verifiedScenarios += o.checkFaultTolerance(rng, min(round, 1+rng.IntN(2))) // the first round has no fault
 				}
 
-				if checkedClaims == 0 {
+				if verifiedScenarios == 0 {
 					t.Error("health never said that a node may fail")
 				}
 
-				t.Logf("verified the reported fault tolerance in %d of %v scenarios", checkedClaims, rounds)
+				t.Logf("verified the reported fault tolerance in %d of %v scenarios", verifiedScenarios, rounds)
 			})
 		})
 	}
@@ -88,7 +88,7 @@ func TestWhatHealthSaysMayFailMayFail(t *testing.T) {
 
 // checkFaultTolerance injects random faults, stops as many nodes as the health report says may fail, and checks that writes succeed. It
 // returns 1 if it stopped any node, and otherwise 0.
-func (o *operator) checkFaultTolerance(rng *rand.Rand, faults int) (checkedClaims int) {
+func (o *operator) checkFaultTolerance(rng *rand.Rand, faults int) (verifiedScenarios int) {
 	servers := slices.Clone(o.list())
 	shuffle := func() { rng.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] }) }
 	shuffle()
@@ -127,7 +127,7 @@ func (o *operator) checkFaultTolerance(rng *rand.Rand, faults int) (checkedClaim
 			}
 
 			reverts = append(reverts, s.start)
-			checkedClaims = 1
+			verifiedScenarios = 1
 		}
 
 		if err := o.writeEveryType(); err != nil {
@@ -141,19 +141,20 @@ func (o *operator) checkFaultTolerance(rng *rand.Rand, faults int) (checkedClaim
 
 	o.await("the cluster is healthy", func() bool {
 		h := o.health()
-		// Two wrong clocks that agree move shard time. Health then asks for a reset, which is repeated if it fails.
+		// Two wrong clocks that agree move shard time. The health report then asks for ResetTime; a failed call is retried
+		// on the next poll.
 		if slices.ContainsFunc(h.GetFindings(), func(f *pb.HealthFinding) bool { return f.Kind == "shard_time" }) && wrongClocks > 1 {
 			_, _ = o.api.ResetTime(o.t.Context(), &pb.ResetTimeRequest{})
 		}
 		return h.GetHealthy()
 	})
-	return checkedClaims
+	return verifiedScenarios
 }
 
 func TestZoneOutageCausesNoFailedCalls(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 9, InitialNodes: 3, Shards: 9, Zones: "aaabbbccc"}, func(o *operator) {
-		for range 6 { // in this order, the first five nodes are a bad choice of voters
+		for range 6 { // the first five nodes to join are all in zones a and b, so they are a bad choice of voters
 			o.addServer().start()
 			o.must(o.WaitHealthy(o.t.Context()))
 		}
@@ -217,14 +218,15 @@ func TestOnlyPossiblyPartitionedNodeReportsNotReady(t *testing.T) {
 		}
 
 		time.Sleep(30 * time.Second)
-		staysReady(all[:2]...) // the catalog has no majority either, but there is no better node to use
+		staysReady(all[:2]...) // the catalog has lost its majority too, but clients have no healthier node to switch to
 	})
 }
 
-// The SDK retries an expensive read only if the first node fails a health check. A partitioned node stays ready for a while.
+// The SDK retries an expensive read only if the first node fails a health check. That must work even though a partitioned
+// node still reports itself as ready for a while.
 func TestExpensiveReadFailsOverFromPartitionedNode(t *testing.T) {
 	testenv.Slow(t)
-	const readTimeout = 8 * time.Second // enough for an election with a split vote, and less than a node stays ready
+	const readTimeout = 8 * time.Second // allows for a split vote, but expires while the partitioned node still reports ready
 
 	partitions := []struct {
 		name               string
@@ -235,7 +237,7 @@ func TestExpensiveReadFailsOverFromPartitionedNode(t *testing.T) {
 		for role, leads := range map[string]bool{"leads the catalog": true, "follows": false} {
 			t.Run(p.name+", "+role, func(t *testing.T) {
 				operate(t, Options{Nodes: 5, Shards: 2}, func(o *operator) {
-					o.awaitReady() // until its first successful check, a node is not ready without a leader
+					o.awaitReady() // a node tolerates a missing leader only after it has been ready once
 					first, other := o.preferredServer()
 					leader := other.running().Node
 					if leads {
@@ -258,7 +260,7 @@ func TestExpensiveReadFailsOverFromPartitionedNode(t *testing.T) {
 	}
 }
 
-// expectThoroughCheckPasses fails the test unless the node that the SDK asks first passes a thorough health check.
+// expectThoroughCheckPasses fails the test unless the SDK's preferred node passes a health check with pb.HeaderThorough set.
 func (o *operator) expectThoroughCheckPasses() {
 	ctx := metadata.AppendToOutgoingContext(o.t.Context(), pb.HeaderThorough, "yes")
 	health, err := grpc_health_v1.NewHealthClient(o.sdk.Conn()).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
@@ -267,8 +269,8 @@ func (o *operator) expectThoroughCheckPasses() {
 	}
 }
 
-// preferredServer returns the server to which the SDK first sends calls that do not use frames, and another server that votes in
-// the catalog.
+// preferredServer returns the server that the SDK tries first for plain gRPC calls (those not batched into frames), and another
+// server that is a voter in the catalog group.
 func (o *operator) preferredServer() (first, other *server) {
 	var asked peer.Peer
 	o.ok(pb.NewDataClient(o.sdk.Conn()).ClusterMap(o.t.Context(), &pb.ClusterMapRequest{}, grpc.Peer(&asked)))

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// largePayload returns 128 KiB that depend on n, and that cannot be compressed.
+// largePayload returns 128 KiB of incompressible pseudorandom data, seeded with n.
 func largePayload(n int) []byte {
 	payload := make([]byte, 128<<10)
 	_, _ = rand.NewChaCha8([32]byte{byte(n), byte(n >> 8)}).Read(payload) // never fails
@@ -29,7 +29,7 @@ func (o *operator) enqueueLarge(ids []string, tasks int) []string {
 	return ids
 }
 
-// logLength returns the number of entries that a server keeps for the first shard.
+// logLength returns the number of Raft log entries that a server retains for the first shard.
 func (o *operator) logLength(s *server) uint64 {
 	g, _ := s.running().Node.Group(1)
 	status := g.Status()
@@ -54,14 +54,14 @@ func TestLargeEntriesAreTruncatedEarlyUnlessReplicaLags(t *testing.T) {
 
 		for _, s := range o.list()[:2] {
 			if n := o.logLength(s); n < tasks {
-				t.Errorf("%s keeps %d entries while a replica is away, want the %d that it lacks", s.name, n, tasks)
+				t.Errorf("%s keeps %d entries while a replica is down, want the %d that it lacks", s.name, n, tasks)
 			}
 		}
 	})
 }
 
-// The logs keep only the last few tasks, so the state machines must have all earlier tasks on disk. Each round cuts the power
-// a little later after a log truncation.
+// The Raft logs retain only the last few tasks, so the state machines must have all earlier tasks on disk. Each round lengthens
+// the delay between a log truncation and the power cut.
 func TestLargeTasksSurvivePowerCutsOfAllNodes(t *testing.T) {
 	testenv.Slow(t)
 	for _, survivingPercent := range []int{0, 50} {

@@ -15,7 +15,7 @@ import (
 func TestNodeWithFullDiskNeverLeads(t *testing.T) {
 	testenv.Slow(t)
 	underLoad(t, func(ctx context.Context, c *Cluster) {
-		time.Sleep(10 * time.Second) // until leadership is where the placement wants it
+		time.Sleep(10 * time.Second) // until leadership is balanced
 		full := c.leader(1)
 		if full == nil {
 			t.Fatal("no leader")
@@ -63,7 +63,8 @@ func TestNodeWithSkewedClockServesButNeverLeads(t *testing.T) {
 					}
 				}
 
-				// With only two nodes, a comparison cannot show which clock is wrong. The node must use its stored verdict.
+				// With only two nodes, a comparison cannot show which clock is wrong. The skewed node must remember
+				// across the restart that its own clock is the wrong one.
 				for _, s := range c.list() {
 					if err := s.stop(); err != nil {
 						t.Error(err)

@@ -87,7 +87,7 @@ func TestLeaderPlacementFollowsTransferDrainAndLeaderZone(t *testing.T) {
 			o.ok(o.api.TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: group, Node: "n2"}))
 		}
 		if time.Sleep(time.Minute); o.groupsLed(all[1]) != 4 {
-			t.Fatalf("n2 leads %d groups a minute after it got all 4", o.groupsLed(all[1]))
+			t.Fatalf("n2 leads %d groups one minute after all 4 were transferred to it", o.groupsLed(all[1]))
 		}
 
 		o.ok(o.api.Drain(ctx, &pb.DrainRequest{Node: "n2", Leaders: true}))
@@ -158,7 +158,7 @@ func TestFlakyLinkCausesNoElection(t *testing.T) {
 		follower := o.list()[(slices.Index(o.list(), leader)+1)%3]
 		link := network.Link{From: follower.ip, To: leader.ip}
 		for round := range 40 {
-			o.net.Refuse(link, round%2 == 0) // like a firewall, which makes the leader look dead to one follower
+			o.net.Refuse(link, round%2 == 0) // reject connections as a firewall does, so one follower thinks the leader is dead
 			o.net.Reset(follower.ip, leader.ip)
 			o.writeFor(time.Second, func() {})
 		}
@@ -169,7 +169,7 @@ func TestFlakyLinkCausesNoElection(t *testing.T) {
 	})
 }
 
-// The figures that this test logs are those in docs/operations/regions.md.
+// The latencies in docs/operations/regions.md come from this test's log output.
 func TestLatenciesBetweenRegions(t *testing.T) {
 	testenv.Slow(t)
 	const roundTrip = 70 * time.Millisecond
@@ -196,7 +196,7 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 		measure := func(what string, sdk *client.Client) (write time.Duration) {
 			var writes, reads time.Duration
 			const keys = 60
-			for i := range 2 * keys { // the first half opens the connections
+			for i := range 2 * keys { // the first pass over the keys only opens the connections, and is not measured
 				begin := time.Now()
 				o.ok(sdk.Counters().Add(ctx, fmt.Sprint("k", i%keys), 1))
 				written := time.Now()

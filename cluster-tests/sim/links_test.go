@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// staleBound is how long a node may use a copy of a link that was changed.
+	// staleBound is how long a node may keep serving its cached copy of a link after the link has changed.
 	staleBound = time.Second
 	oldTarget  = "https://old.example/"
 )
@@ -122,7 +122,7 @@ func TestLinkClickLimitAndExpiryUpdatesApplyOnEveryNode(t *testing.T) {
 }
 
 func TestPartitionedNodeStopsRedirectingAfterTakedown(t *testing.T) {
-	for i := range 3 { // one of them leads the shard
+	for i := range 3 { // isolate each node in turn, to cover the shard's leader
 		t.Run(fmt.Sprint("n", i+1), func(t *testing.T) {
 			withLink(t, func(w *site, nodes []*server) {
 				isolated := nodes[i]
@@ -143,7 +143,7 @@ func TestPartitionedNodeStopsRedirectingAfterTakedown(t *testing.T) {
 					})
 				}
 
-				w.expect(http.StatusFound, oldTarget, isolated) // from its copy
+				w.expect(http.StatusFound, oldTarget, isolated) // served from its cache
 				if wasLeader {
 					time.Sleep(5 * time.Second) // for an election
 				}

@@ -40,7 +40,7 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 				}
 			})
 		}
-		for shard := range uint32(3) { // each split moves /docs to the child
+		for shard := range uint32(3) { // each split moves the link /docs to the newly created shard
 			w.warm(nodes...)
 			w.warm(nodes...)
 			if _, err := nodes[0].running().Node.Split(ctx, shard+1, "test"); err != nil {
@@ -62,7 +62,7 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 		}
 		want := slices.Sorted(slices.Values(slices.Concat(created...)))
 		if slices.Sort(got); len(want) == 0 || !slices.Equal(got, want) {
-			t.Errorf("the %d links found are not the %d created", len(got), len(want))
+			t.Errorf("Search returned %d links, which differ from the %d links that were created", len(got), len(want))
 		}
 		if n, err := sdk.Links().EraseUser(ctx, "alice"); err != nil || n != len(want) {
 			t.Errorf("erased %d links with error %v, want %d", n, err, len(want))

@@ -17,7 +17,7 @@ import (
 // writes learns of a new leader too quickly to expose stale reads.
 var clientIPs = []string{"10.0.1.1", "10.0.1.2", "10.0.1.3", "10.0.1.4"}
 
-// sinkIP is the address of the HTTP servers that workloads start to receive requests from the nodes.
+// sinkIP is the address of the workloads' own HTTP servers, which receive outgoing requests from the nodes.
 const sinkIP = "10.0.1.20"
 
 // load runs the workloads of all data types and records their history.
@@ -56,7 +56,8 @@ func (l *load) process(name string, cl *client.Client, rng *rand.Rand) *models.P
 	return &models.Process{Name: name, Client: cl, Rand: rng, History: l.history, CallTimeout: randomTimeout}
 }
 
-// maxShortTimeout is the upper bound of the short timeouts that some calls get in order to produce unknown outcomes.
+// maxShortTimeout is the upper bound of a short timeout. Some calls get a short timeout on purpose, so that the history contains
+// operations with an unknown outcome.
 const maxShortTimeout = 500 * time.Millisecond
 
 // randomTimeout returns a random timeout for a call. One call in twenty gets a short one.
@@ -106,10 +107,10 @@ func (l *load) run(ctx context.Context) {
 	working.Wait()
 }
 
-// hurriedSteps is how many steps clients run in quick succession after wakeClients.
+// hurriedSteps is how many workload steps each client runs in quick succession after wakeClients.
 const hurriedSteps = 4
 
-// wakeClients wakes all clients. Without it, few operations would overlap an event that lasts only milliseconds.
+// wakeClients interrupts the think time of all clients. Without this, few operations would overlap an event that lasts only milliseconds.
 func (c *Cluster) wakeClients() { close(*c.wake.Swap(new(make(chan struct{})))) }
 
 // wakeChan returns a channel that the next call of wakeClients closes.

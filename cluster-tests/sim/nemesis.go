@@ -46,7 +46,7 @@ func newNemesis(c *Cluster) *nemesis {
 // faultPauseMax is the longest time between two faults.
 const faultPauseMax = 25 * time.Second
 
-// run applies faults until ctx ends. When it returns, all faults have been undone.
+// run applies faults until ctx is done. When run returns, all faults have been reverted.
 func (n *nemesis) run(ctx context.Context) {
 	defer n.work.Wait()
 	kinds := faults
@@ -103,10 +103,10 @@ func (n *nemesis) run(ctx context.Context) {
 }
 
 // recordSpan records the time span of a fault that has just ended.
-func (n *nemesis) recordSpan(kind string, begin time.Time, few bool) {
+func (n *nemesis) recordSpan(kind string, begin time.Time, singleServer bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.spans = append(n.spans, span{kind, begin, time.Now(), few})
+	n.spans = append(n.spans, span{kind, begin, time.Now(), singleServer})
 }
 
 func (n *nemesis) count(kind string) {
@@ -141,7 +141,8 @@ func (n *nemesis) shuffled() []*server {
 	return list
 }
 
-// hold waits for d, or until ctx ends. It reports whether it waited for all of d, or at least for a second.
+// hold waits for d, or until ctx is done. It reports whether the wait was long enough for a fault to take effect, meaning
+// all of d or at least one second.
 func hold(ctx context.Context, d time.Duration) bool {
 	begin := time.Now()
 	return sleep.For(ctx, d) == nil || time.Since(begin) >= time.Second

@@ -58,7 +58,7 @@ func TestFrequencyCapHoldsAcrossNodesAndLeaderKill(t *testing.T) {
 			sending.Go(func() {
 				time.Sleep(time.Duration(i) * 2 * time.Millisecond)
 
-				// With a key, the call goes to the SDK's own node instead of to the leader.
+				// Every other call has an idempotency key, so the SDK sends it to the node that it dialed instead of to the leader.
 				if _, err := sdk.Notifications().Send(ctx, notifications.Message{Template: "note", Key: []string{"", fmt.Sprint(i)}[i%2]}, "ann"); err != nil {
 					s.t.Error(err)
 				}
@@ -115,7 +115,7 @@ func TestBulkSendReachesEachUserOnceAcrossLeaderKillAndSplit(t *testing.T) {
 
 		recipientsBeforeFaults := status().TotalRecipients
 		var splitting sync.WaitGroup
-		splitting.Go(func() { // the job is in the first shard now
+		splitting.Go(func() { // split the first shard, which the bulk send is currently working through
 			if _, err := s.list()[0].running().Node.Split(ctx, 1, "test"); err != nil {
 				s.t.Log("Split returned:", err)
 			}
@@ -161,7 +161,7 @@ func TestJobCanBeCancelledWhileAnyNodeIsCutOff(t *testing.T) {
 			job, err := api.Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(time.Hour)}, "ann", "bob")
 			s.must(err)
 
-			// The SDK begins with the node that is then cut off.
+			// Connect the SDK through the node that is about to be isolated.
 			sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprintf("%s:%d", isolated.ip, grpcPort)}, Dial: s.net.Host("10.0.2.1").Dial})
 			s.must(err)
 			defer sdk.Close()

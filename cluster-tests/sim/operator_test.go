@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 )
 
-// operator is a fixture with a cluster without background load, an SDK and a client for the cluster API.
+// operator is a test fixture. It has an idle cluster (no background load), an SDK, and a client for the cluster API.
 type operator struct {
 	*Cluster
 	t      *testing.T
@@ -82,7 +82,7 @@ func (o *operator) health() *pb.ClusterHealth {
 	return h
 }
 
-// await polls done until it returns true, and fails the test after two minutes. what describes the condition.
+// await polls done() until it returns true. After two minutes, it fails the test with a message that includes the description what.
 func (o *operator) await(what string, done func() bool) {
 	o.t.Helper()
 	for begin := time.Now(); !done(); time.Sleep(500 * time.Millisecond) {
@@ -97,8 +97,8 @@ func (o *operator) awaitHealthy() {
 	o.await("the cluster is healthy", func() bool { return o.health().GetHealthy() })
 }
 
-// awaitReady waits until each node has been ready once. Before that point, even an ordinary leader change delays a node's
-// readiness.
+// awaitReady waits until each node has been ready once. A node tolerates a leader change without reporting "not ready"
+// only after it has been ready for the first time.
 func (o *operator) awaitReady() {
 	o.t.Helper()
 	for _, s := range o.list() {
@@ -109,7 +109,7 @@ func (o *operator) awaitReady() {
 	}
 }
 
-// awaitIssue waits until the cluster reports a health issue, and returns the health.
+// awaitIssue waits until the cluster reports a health issue of the given kind, and returns that health report.
 func (o *operator) awaitIssue(kind string) (h *pb.ClusterHealth) {
 	o.t.Helper()
 	o.await("health has the finding "+kind, func() bool {
@@ -191,7 +191,7 @@ func (o *operator) cutOff(s *server, incoming, outgoing bool) (heal func()) {
 	}
 }
 
-// terms returns the sum of the terms of all groups, which grows with each election.
+// terms returns the sum of the Raft terms of all groups. The sum grows with each election.
 func (o *operator) terms() (sum uint64) {
 	status, err := o.api.Status(o.t.Context(), &pb.ClusterStatusRequest{})
 	o.must(err)

@@ -43,7 +43,7 @@ func TestManyTasks(t *testing.T) {
 	t.Log("\n" + sum.page())
 }
 
-// Workers complete their tasks within 20 ms of the end of the lease, and the leader is killed twice.
+// Workers complete their tasks within 20 ms before or after the lease expires, and the leader is killed twice.
 func TestLeaseCompletionAndExpiryAreMutuallyExclusive(t *testing.T) {
 	testenv.Slow(t)
 	const total, workers, batch = 10_000, 10, 100
@@ -65,7 +65,7 @@ func TestLeaseCompletionAndExpiryAreMutuallyExclusive(t *testing.T) {
 		all := make([]queues.NewTask, total)
 		for i := range all {
 			all[i].MaxAttempts = 1000
-			// Workers stop when they find nothing for three seconds, so an expired lease must be retried at once.
+			// Workers stop when they find nothing for three seconds, so a task whose lease expires must be ready again at once.
 			all[i].Backoff = &queues.Backoff{Initial: -1}
 		}
 
@@ -75,7 +75,7 @@ func TestLeaseCompletionAndExpiryAreMutuallyExclusive(t *testing.T) {
 
 		var (
 			mu               sync.Mutex
-			leased, accepted = make(map[string]int), make(map[string]int) // the last attempt, by task
+			leased, accepted = make(map[string]int), make(map[string]int) // attempt numbers by task ID
 			rejected         int
 			working          sync.WaitGroup
 		)

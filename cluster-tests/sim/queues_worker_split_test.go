@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// moveQueue splits the shard of the queue "q". The queue's slot is high enough to move to the new shard in two consecutive
-// splits.
+// moveQueue splits the shard of the queue "q". The queue's hash slot is high enough that each of two consecutive splits
+// moves the queue to the new shard.
 func (s *workerFixture) moveQueue() {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
@@ -39,11 +39,11 @@ func TestWorkerKeepsItsLeasesAndRunsEachTaskOnceAcrossSplits(t *testing.T) {
 
 		long := s.enqueue(queues.NewTask{Queue: "q", Type: "long"})
 		time.Sleep(time.Second)
-		s.moveQueue() // while the worker waits
+		s.moveQueue() // while the worker is waiting for new tasks
 		s.expect(s.enqueue(queues.NewTask{Queue: "q"}), queues.Completed, 1, 3*time.Second)
 
 		last := s.fill("q", 300)
-		s.moveQueue() // while it works
+		s.moveQueue() // while the worker is processing the backlog
 		s.expect(last, queues.Completed, 1, 30*time.Second)
 
 		s.expect(long, queues.Completed, 1, 30*time.Second)

@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// workerFixture is a fixture with a cluster and two SDKs on different hosts: a producer and a consumer, which runs the workers.
+// workerFixture is a fixture with a cluster and two SDKs on different hosts: a producer and a consumer. Workers use the consumer.
 type workerFixture struct {
 	*Cluster
 	t        *testing.T
@@ -117,7 +117,7 @@ func (s *workerFixture) expect(id string, state queues.State, attempt int, withi
 	}
 }
 
-// disconnect silently cuts the worker off from a server.
+// disconnect drops all traffic between the worker's host and a server, without closing their connections.
 func (s *workerFixture) disconnect(from *server) {
 	s.net.Cut(network.Link{From: clientIPs[1], To: from.ip})
 	s.net.Cut(network.Link{From: from.ip, To: clientIPs[1]})
@@ -131,7 +131,7 @@ func sleepingHandler(d time.Duration) queues.Handler {
 	return func(ctx context.Context, _ *queues.Task) error { return sleep.For(ctx, d) }
 }
 
-// blockingHandler returns a handler that waits for its context, and a function that checks why the context has ended.
+// blockingHandler returns a handler that blocks until its context is canceled, and a function that checks the cause of cancellation.
 func (s *workerFixture) blockingHandler() (h queues.Handler, expectCause func(error)) {
 	var cause atomic.Pointer[error]
 	cause.Store(new(error))

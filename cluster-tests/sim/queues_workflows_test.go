@@ -46,7 +46,7 @@ func withTwoSDKs(t *testing.T, test func(ctx context.Context, t *testing.T, c *C
 	})
 }
 
-// killLeaderOf kills the leader of the shard with a routing key, and starts it again after an election.
+// killLeaderOf kills the leader of the shard that owns the routing key, and restarts that node after an election.
 func killLeaderOf(c *Cluster, key string) {
 	for ; ; time.Sleep(time.Millisecond) {
 		if s := c.leader(1 + uint32(routing.Slot(key))*c.opts.Shards>>16); s != nil {
@@ -143,7 +143,7 @@ func TestWorkflowsAndFollowUpsSurviveLeaderKills(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			time.Sleep(time.Duration(i) * 2 * time.Millisecond) // for different steps of the delivery
+			time.Sleep(time.Duration(i) * 2 * time.Millisecond) // so that each kill interrupts the follow-up's delivery at a different point
 			killLeaderOf(c, name)
 		}
 

@@ -13,12 +13,12 @@ import (
 )
 
 // record collects the entries that replicas apply and checks Raft's state machine safety: at each index, every replica must
-// apply the same entry as the first one did. Mismatches are collected in conflicts.
+// apply the same entry as the first replica to reach that index. Mismatches are collected in conflicts.
 type record struct {
 	mu           sync.Mutex
 	groups       map[uint32]map[uint64]*raft.Log
-	firstApplied map[*raft.Log]time.Time // when the first replica applied it
-	lastApplied  map[replica]uint64      // the newest entry that a replica has applied
+	firstApplied map[*raft.Log]time.Time // when each entry was first applied by any replica
+	lastApplied  map[replica]uint64      // the highest index that each replica has applied
 	maxGroup     uint32                  // highest group ID seen
 	observers    []observer
 	installs     int // snapshot installs, inferred from skipped entries
@@ -43,8 +43,8 @@ func newRecord() *record {
 	return &record{groups: make(map[uint32]map[uint64]*raft.Log), firstApplied: make(map[*raft.Log]time.Time), lastApplied: make(map[replica]uint64)}
 }
 
-// minSnapshotGap is the smallest number of skipped entries that indicates a snapshot install. A replica may skip fewer entries
-// without one: those that Raft itself writes at the start of a term.
+// minSnapshotGap is the smallest number of skipped entries that indicates a snapshot install. Smaller gaps occur without a
+// snapshot, because the entries that Raft itself writes at the start of a term are never applied.
 const minSnapshotGap = 8
 
 // committed records the entries that a process is about to apply to its replica of group.

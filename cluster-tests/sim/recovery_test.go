@@ -157,7 +157,7 @@ func TestRecoveryFromOneSurvivorLeavesNoTraceOfLostWrites(t *testing.T) {
 		d.recoverWith(survivor)
 		check := func(when string) {
 			if !site.sdk.Bool(d.ctx, "ramp", false, flags.Context{}) {
-				t.Errorf("%s: the SDK has the flag of a lost revision", when)
+				t.Errorf("%s: the SDK still serves a flag value that was lost in the recovery", when)
 			}
 
 			for token, want := range map[string]bool{keptLogin.Token: true, lostLogin.Token: false} {
@@ -171,13 +171,13 @@ func TestRecoveryFromOneSurvivorLeavesNoTraceOfLostWrites(t *testing.T) {
 			t.Errorf("leased task %s with fence %d, want %s with more than %d", got.ID, got.Fence, keptTask, lostLease.Fence)
 		}
 		if _, err := d.sdk.Queues().Complete(d.ctx, lostLease); err == nil {
-			t.Error("a lost lease completed its task")
+			t.Error("Complete succeeded with a lease that was lost in the recovery")
 		}
 		if _, id := d.enqueue(1); id == lostTask {
 			t.Errorf("the id %s of a lost task was used again", id)
 		}
 
-		// The lost nodes form their old majority, and for a while the SDK reaches only them.
+		// The two lost nodes come back and form a majority of the old cluster. For a while, the SDK can reach only those two.
 		survivor.kill()
 		for _, s := range lost {
 			defer s.kill()
@@ -194,7 +194,7 @@ func TestRecoveryFromOneSurvivorLeavesNoTraceOfLostWrites(t *testing.T) {
 		d.growBack()
 		time.Sleep(30 * time.Second)
 		if lost[0].up() && lost[1].up() {
-			t.Error("the old majority still runs")
+			t.Error("both nodes of the old cluster are still running")
 		}
 		d.cutPower(survivor)
 		check("on the new nodes")
@@ -232,13 +232,13 @@ func TestRecoveryUsesMostRecentSurvivingReplicaOfEachShard(t *testing.T) {
 
 				plan := d.recoverWith(surviving...)
 				if got := plan.Groups[0].Loss; (got == recovery.LossNone) != (survivors == 3) {
-					t.Errorf("with %d of 5 voters, the catalog may lose: %s", survivors, got)
+					t.Errorf("with %d of 5 voters surviving, the plan reports an unexpected loss for the catalog: %s", survivors, got)
 				}
 
 				d.growBack()
 				for _, g := range plan.Groups[1:] {
 					if want := []recovery.Loss{recovery.LossAll, recovery.LossRecent, recovery.LossNone}[min(copies[g.ID], 2)]; g.Loss != want {
-						t.Errorf("shard %d may lose %s, want %s", g.ID, g.Loss, want)
+						t.Errorf("shard %d: the plan reports the loss %s, want %s", g.ID, g.Loss, want)
 					}
 					_, id := d.enqueue(g.ID)
 					if _, used := wantKept[id]; used {

@@ -30,7 +30,7 @@ func withIdleCluster(t *testing.T, nodes int, test func(t *testing.T, ctx contex
 	})
 }
 
-// killPermanently kills a server permanently, without draining it first.
+// killPermanently kills a server without draining it, prevents it from restarting, and returns its node id.
 func killPermanently(c *Cluster, s *server) (nodeID string) {
 	nodeID = s.running().Node.ID()
 	c.retire(s)
@@ -38,7 +38,7 @@ func killPermanently(c *Cluster, s *server) (nodeID string) {
 	return nodeID
 }
 
-// eventually fails the test if ok does not become true in time.
+// eventually fails the test if ok does not return true within d. what describes the condition in the failure message.
 func eventually(t *testing.T, d time.Duration, what string, ok func() bool) {
 	t.Helper()
 	for begin := time.Now(); !ok(); time.Sleep(100 * time.Millisecond) {
@@ -69,7 +69,7 @@ func TestWipedNodesAreReplacedUnderTheirNames(t *testing.T) {
 	})
 }
 
-// Clients see nothing worse than an election while nodes join, drain, leave and are replaced, and other nodes are killed meanwhile.
+// While nodes join, drain, leave and are replaced, and other nodes are killed, no call may fail or take much longer than an election.
 func TestNoCallFailsDuringMembershipChurn(t *testing.T) {
 	testenv.Slow(t)
 	withIdleCluster(t, 3, func(t *testing.T, ctx context.Context, c *Cluster) {
@@ -92,7 +92,7 @@ func TestNoCallFailsDuringMembershipChurn(t *testing.T) {
 	})
 }
 
-// Machines that are lost for good, one after another, are replaced without an operator.
+// When machines are permanently lost, one after another, the cluster rebuilds their replicas on other nodes without an operator.
 func TestClusterReplacesReplicasOfLostNodes(t *testing.T) {
 	testenv.Slow(t)
 	const repairAfter = 40 * time.Second
@@ -106,7 +106,7 @@ func TestClusterReplacesReplicasOfLostNodes(t *testing.T) {
 			id := killPermanently(c, c.list()[len(c.list())-1])
 			time.Sleep(repairAfter / 2)
 			if placement.ReplicaCount(topology(c), id) == 0 {
-				t.Fatal("its replicas were moved although the node may still come back")
+				t.Fatal("the lost node's replicas were moved before the repair delay had passed")
 			}
 
 			eventually(t, 2*time.Minute, "no replica on the lost node, and all elsewhere", func() bool {
@@ -116,7 +116,7 @@ func TestClusterReplacesReplicasOfLostNodes(t *testing.T) {
 	})
 }
 
-// hasIncompleteShard reports whether a shard has too few or too many replicas, or some that do not vote.
+// hasIncompleteShard reports whether a shard has too few or too many replicas, or a replica that is not a voter.
 func hasIncompleteShard(t *catalog.Topology) bool {
 	for _, s := range t.Shards {
 		if len(s.Replicas) != t.Cluster.Replicas {
@@ -132,7 +132,7 @@ func hasIncompleteShard(t *catalog.Topology) bool {
 	return false
 }
 
-// A node that comes back after its replicas were replaced gives up the old ones and gets new ones.
+// A node that comes back after its replicas were replaced deletes its old replicas and is assigned new ones.
 func TestNodeReturningAfterRepairGetsNewReplicas(t *testing.T) {
 	testenv.Slow(t)
 	withIdleCluster(t, 4, func(t *testing.T, ctx context.Context, c *Cluster) {
@@ -154,7 +154,7 @@ func TestNodeLostWhileJoiningDoesNotBlockLaterJoins(t *testing.T) {
 		lost.start()
 
 		for len(topology(c).Nodes) < 2 && ctx.Err() == nil {
-			time.Sleep(time.Millisecond) // not longer: soon it has votes in shards, and then both nodes are needed
+			time.Sleep(time.Millisecond) // poll often: once the new node is a voter, losing it would break the quorum
 		}
 
 		c.retire(lost)

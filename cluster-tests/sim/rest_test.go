@@ -90,7 +90,7 @@ func TestTopAggregatesAllNodesAndListsMissingNodes(t *testing.T) {
 	withREST(t, func(ctx context.Context, s restShop) {
 		file := "{domain: edge, descriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 0}}]}"
 		mustValue(limitspb.NewPoliciesClient(s.sdk.Conn()).ImportEnvoy(ctx, &limitspb.ImportEnvoyRequest{Yaml: file}))(s.t)
-		time.Sleep(time.Second) // until each node has the file
+		time.Sleep(time.Second) // until each node has the imported Envoy configuration
 
 		for _, node := range s.list() {
 			s.request(http.StatusTooManyRequests, node, "POST", "/json", `{"domain":"edge","descriptors":[{"entries":[{"key":"user","value":"eve"}]}]}`)

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// Each node is stopped as soon as the previous node is ready again, even though the previous node may still lack entries. The
+// Each node is stopped as soon as the previous node is ready again, even though it may still lack Raft log entries. The
 // leader is stopped last, and the restarted replicas must then form a majority.
 func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 	testenv.Slow(t)
@@ -49,7 +49,7 @@ func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 	}
 }
 
-// SDKs keep their streams open. A node that stops closes them, so it does not need its whole grace period of two seconds.
+// SDKs keep their streams open. A stopping node closes those streams itself, instead of waiting for its two-second grace period to expire.
 func TestOpenStreamsDoNotDelayStop(t *testing.T) {
 	underLoad(t, func(ctx context.Context, c *Cluster) {
 		s := c.leader(1)

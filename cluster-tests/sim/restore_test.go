@@ -116,10 +116,10 @@ func (s shop) populate(ctx context.Context) (list []customer) {
 	return list
 }
 
-// noteDelay makes a notification due after the backup.
+// noteDelay is the delay of the scheduled notification. It is long enough that the notification is still pending during the backup.
 const noteDelay = 20 * time.Second
 
-// deliverNote checks that an overdue notification is delivered only after deliveries are resumed.
+// deliverNote checks that a restored cluster delivers an overdue notification only after deliveries are resumed.
 func (s shop) deliverNote(ctx context.Context, c customer) {
 	items := func() int { return len(mustValue(s.sdk.Notifications().Inbox(ctx, c.name, ""))(s.t).Items) }
 	time.Sleep(noteDelay)
@@ -131,7 +131,7 @@ func (s shop) deliverNote(ctx context.Context, c customer) {
 
 const clicksPerLink = 12
 
-// click visits the customers' links from long referrers, so that the visits are folded into rows of their own.
+// click visits the customers' links with long Referer headers, so that the click data grows enough to be compacted into separate rows.
 func (s shop) click(ctx context.Context, list []customer) {
 	host := s.net.Host("10.0.1.8")
 	browser := &http.Transport{DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }}
@@ -148,7 +148,7 @@ func (s shop) click(ctx context.Context, list []customer) {
 	}
 }
 
-// startCrossShardWrites renames a link and submits workflows until ctx ends. Both span shards.
+// startCrossShardWrites starts goroutines that rename a link and submit workflows until ctx is done. Both kinds of write span shards.
 func (s shop) startCrossShardWrites(ctx context.Context, working *sync.WaitGroup, c customer) {
 	working.Go(func() {
 		for i, code := 0, c.name; sleep.For(ctx, time.Millisecond) == nil; i++ {
@@ -167,7 +167,7 @@ func (s shop) startCrossShardWrites(ctx context.Context, working *sync.WaitGroup
 				name := fmt.Sprint("step", step)
 				chain, earlier = append(chain, queues.NewTask{Name: name, Queue: name, Payload: []byte(id), DependsOn: earlier}), append(earlier, name)
 			}
-			_, _ = s.sdk.Queues().Submit(ctx, id, chain) // the log says which ones the backup must have
+			_, _ = s.sdk.Queues().Submit(ctx, id, chain) // errors do not matter: the expected workflows are derived from the Raft logs
 		}
 	})
 }
@@ -252,7 +252,8 @@ func (s shop) verifyCustomer(ctx context.Context, c customer) {
 	}
 }
 
-// finishWorkflows checks that queues are paused, and that afterwards each step of each workflow in the backup runs once.
+// finishWorkflows checks that the restored queues are paused, resumes them, and checks that each step of each restored workflow runs
+// exactly once.
 func (s shop) finishWorkflows(ctx context.Context, want contents) {
 	t, q := s.t, s.sdk.Queues()
 	s.expect("tasks before the resume", len(mustValue(q.Lease(ctx, queues.LeaseRequest{Queue: "step0"}))(t)), 0)
@@ -283,7 +284,7 @@ func (s shop) resolveLinks(ctx context.Context, want contents) {
 	for _, value := range want[table{false, linkrows.TypeID, 'l'}] {
 		var l links.Link
 		mustValue(0, l.UnmarshalVT([]byte(value)))(s.t)
-		if l.ShortCode != "" { // otherwise a pointer
+		if l.ShortCode != "" { // a row without a short code only points to another link
 			s.expect("target of "+l.ShortCode, mustValue(s.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: l.ShortCode}))(s.t).LongUrl, l.LongUrl)
 		}
 	}
@@ -324,7 +325,7 @@ func TestBackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 			s.expect("exposures and conversions", results, slices.Repeat([]int{customers / 2}, 4))
 			s.deliverNote(ctx, list[0])
 			s.finishWorkflows(ctx, want)
-			s.contentsAt(t, func(group uint32) uint64 { return uint64(len(s.record.entries(group))) }) // checks slots and invariants
+			s.contentsAt(t, func(group uint32) uint64 { return uint64(len(s.record.entries(group))) }) // called only for its checks of row placement and invariants
 		}
 
 		withShop(ctx, t, 4, 5, restored)

@@ -60,7 +60,7 @@ func (c *Cluster) stateAt(t *testing.T, group uint32, index uint64, types []fsm.
 	return store.Keys
 }
 
-// restoredAt returns the index of the entry that ended a restore in a group.
+// restoredAt returns the index of the log entry that committed the latest restore in a Raft group, or 0 if there is none.
 func (c *Cluster) restoredAt(group uint32) uint64 {
 	for _, e := range slices.Backward(c.record.entries(group)) {
 		entry, _ := fsm.DecodeEntry(e.Data)
@@ -87,7 +87,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 
 	types, inCatalog := serve.StateMachines(all.Types)
 
-	// Policies with their names, clients and history; flags with their versions.
+	// The catalog rows to compare: policies with their names, clients and history, and flags with their versions.
 	catalogPrefixes := map[byte]string{catalog.TypeID: "pmabh", usage.TypeID: "iv"}
 	for key, value := range c.stateAt(t, 0, index(0), append(inCatalog, catalog.Type(all.Types.SettingOwners()...))) {
 		if strings.IndexByte(catalogPrefixes[key[0]], key[1]) >= 0 {
@@ -124,7 +124,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 
 const pageHeads, metricRows = 'H', 'm'
 
-// Tables of queues.
+// Key prefixes of rows of the queues data type.
 const (
 	outboxMessages = 0xE1
 	scheduleRows   = 0xE4
@@ -151,7 +151,8 @@ func (c contents) pause(t *testing.T) {
 	}
 }
 
-// missing returns the required tables that are empty. A comparison without them would cover too little.
+// missing returns the tables that the load should have filled but that are empty. Comparing an empty table would prove nothing about
+// the restore.
 func (c contents) missing() (empty []table) {
 	for tbl, prefixes := range map[table][]byte{
 		{typeID: limits.TypeID}:          {0, expiryPrefix},

@@ -29,15 +29,16 @@ type Report struct {
 	SnapshotInstalls   int            // snapshots sent to replicas that were too far behind
 	Entries            int
 	Splits             int
-	Moved              int            // operations that a shard rejected as moved
+	Moved              int            // operations that a shard rejected because a split had moved their key
 	Checked            int            // responses compared with the models
-	LeaseDecisions     int            // decisions from leases that were compared with the leases
-	ByType             map[string]int // of Checked and LeaseDecisions, by data type
-	Examined           map[string]int // what the data types' own checks examined
+	LeaseDecisions     int            // client-side rate-limit decisions that were checked against the client's leased tokens
+	ByType             map[string]int // Checked plus LeaseDecisions, by data type
+	Examined           map[string]int // number of items that the type-specific checks examined, by kind of item
 	TimesChecked       int            // responses whose shard time was compared with the true time
-	// ExpectedTimeSkews counts the responses whose wrong shard time is explained by a leader that had logged that its clock is wrong.
+	// ExpectedTimeSkews counts the responses whose shard time was wrong, but which are not violations because the leader had logged a
+	// warning about its clock.
 	ExpectedTimeSkews int
-	Queries           int // responses from a shard without a log entry
+	Queries           int // reads, which a shard serves without appending a log entry
 	Unverifiable      int // queries that the models should have been able to evaluate but could not
 	CatalogChanges    int // catalog changes that nodes observed
 	Checksums         int // state checksums that were compared with another replica's
@@ -47,7 +48,7 @@ type Report struct {
 	MessageFaults uint64
 	history       []history.Op // for CheckLinearizability
 	workloads     models.Loads // for CheckLinearizability
-	// Violations lists the violated guarantees. Each names the check that found it.
+	// Violations lists the violated guarantees. The Kind of each violation identifies the check that found it.
 	Violations []check.Violation
 }
 
@@ -60,7 +61,7 @@ func (r *Report) addViolations(kind string, errs ...error) {
 	}
 }
 
-// err returns the violations as an error that describes the first ones.
+// err returns an error that describes the first maxReportedViolations violations, or nil if there are none.
 func (r *Report) err() error {
 	var errs []error
 	for _, v := range r.Violations[:min(maxReportedViolations, len(r.Violations))] {
@@ -123,7 +124,8 @@ const (
 	settleDelay = 2 * time.Minute
 )
 
-// Run simulates a cluster inside a synctest bubble and returns an error if something is wrong with it.
+// Run simulates a cluster inside a synctest bubble and returns the report. The error is non-nil if a guarantee was violated or the
+// run checked too little.
 func Run(opts Options) (*Report, error) {
 	c := New(opts)
 	r := &Report{Seed: opts.Seed}
@@ -268,7 +270,7 @@ func (c *Cluster) checkFinalState(l *load, r *Report) error {
 	}
 
 	time.Sleep(settleDelay)
-	judged := l.workloads.Finish(ctx, l.process("end", l.clients[0], c.random())) // before the states are compared, because watches make logs grow
+	judged := l.workloads.Finish(ctx, l.process("end", l.clients[0], c.random())) // must precede checkAgreement, because watches keep appending to the logs
 	agreed, err := c.checkAgreement(ctx)
 	r.addViolations(check.KindAgreement, err)
 	r.addViolations(check.KindRows, c.checkInvariants())

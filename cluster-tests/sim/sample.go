@@ -6,7 +6,7 @@ import (
 )
 
 // CheckLinearizability checks a run's operations with porcupine. Call it after the run, outside virtual time. If dir is set,
-// visualizations of non-linearizable histories are written there, or of all histories if draw is set.
+// visualizations of the non-linearizable histories are written there. If draw is also set, all histories are visualized.
 func (r *Report) CheckLinearizability(dir string, draw bool) (all check.SamplingResult) {
 	for _, sequences := range r.workloads.Sequences() {
 		s := check.Porcupine(r.history, check.Sampling{LinearizabilitySpec: sequences, Dir: dir, Draw: draw})

@@ -45,7 +45,7 @@ type scaleRun struct {
 	connections, mapBytes, lostReplicas, mostLeads int
 }
 
-// meter reads the costs of a cluster.
+// meter measures the resources that a cluster consumes.
 type meter struct {
 	*Cluster
 	t     *testing.T
@@ -117,7 +117,7 @@ func (m meter) leads() (maxLed int, terms uint64) {
 	return maxLed, terms
 }
 
-// loads returns the number of replicas by node id.
+// loads returns the number of replicas on each node, by node id.
 func (m meter) loads() map[string]int {
 	loads := make(map[string]int)
 	for _, s := range m.list()[0].running().Node.Topology().Shards {
@@ -128,7 +128,8 @@ func (m meter) loads() map[string]int {
 	return loads
 }
 
-// unbalanced returns an error until all replicas vote and are spread evenly over the servers that are up.
+// unbalanced returns nil if all replicas are voters and are spread evenly over the running servers. Otherwise its error describes the
+// imbalance.
 func (m meter) unbalanced() error {
 	up := slices.DeleteFunc(slices.Clone(m.list()), func(s *server) bool { return !s.up() })
 	for _, s := range up {
@@ -152,7 +153,7 @@ func (m meter) unbalanced() error {
 	return nil
 }
 
-// quietTime is how long terms must stay unchanged for leadership to count as stable. It is longer than a new leader waits
+// quietTime is how long Raft terms must stay unchanged for leadership to count as stable. It exceeds the time a new leader waits
 // before it transfers leadership.
 const quietTime = 7 * time.Second
 
@@ -190,7 +191,7 @@ func (m meter) converge(name string, event func()) cost {
 	return used
 }
 
-// request returns the mean cost of a request after the first, which opens connections.
+// request returns the mean cost of calling f. A first call, which opens the connections, is not measured.
 func (m meter) request(name string, f func() error) cost {
 	const times = 5
 	do := func() {
@@ -200,7 +201,7 @@ func (m meter) request(name string, f func() error) cost {
 	}
 
 	do()
-	runtime.GC() // a collection of all nodes' memory would cost more than the requests
+	runtime.GC() // collect now, because a GC cycle during the measurement would cost more than the requests
 
 	used := m.measure(name, func() {
 		for range times {
@@ -214,7 +215,8 @@ func (m meter) request(name string, f func() error) cost {
 	return used
 }
 
-// measureScale forms a cluster, leaves it idle, sends it requests, adds a node and loses another.
+// measureScale forms a cluster, leaves it idle, sends it requests, adds a node and cuts the power of another. It returns the cost of
+// each phase.
 func measureScale(t *testing.T, nodes, shards int) *scaleRun {
 	r := &scaleRun{nodes: nodes, shards: shards}
 	synctest.Test(t, func(t *testing.T) {

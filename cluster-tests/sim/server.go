@@ -34,19 +34,19 @@ const (
 	gossipPort = 7403
 )
 
-// replicas is how many replicas each shard has, once there are as many servers.
+// replicas is the replication factor. A cluster with fewer servers has fewer replicas per shard.
 const replicas = 3
 
 // joinSecret is the cluster's join secret. The nodes need it because they run on different machines.
 var joinSecret = strings.Repeat("5ec7e7", 11)[:64]
 
-// logBytes is small so that write-ahead logs are constantly rotated and recycled.
+// logBytes is the size of a write-ahead log file. It is small so that the files are constantly rotated and recycled.
 const logBytes = 256 << 10
 
-// largeValueBytes makes the state keep many of its rows in blob files.
+// largeValueBytes is the size from which Pebble stores a value in a blob file. It is small so that many rows are stored that way.
 const largeValueBytes = 64
 
-// server is a machine with a disk. Most of the time, it runs a node.
+// server is a simulated machine with a disk. It runs one node process, except while that process is stopped or has crashed.
 type server struct {
 	c    *Cluster
 	name string // of the machine
@@ -62,7 +62,7 @@ type server struct {
 	mu      sync.Mutex
 	disk    *disk.Disk
 	current *processRun // nil while no process runs
-	retired bool        // it will never run again
+	retired bool        // the server is gone permanently, so start does nothing
 }
 
 // processRun is one incarnation of a server's process, from start to exit.
@@ -128,8 +128,8 @@ func (p *processRun) run(ctx context.Context) {
 			OnCommit: func(group uint32, entries []*raft.Log) {
 				p.disk.CheckDurable(group, entries[len(entries)-1].Index)
 
-				// A killed process may still commit entries by itself if it is the only voter. One that is stopping still
-				// serves clients, so the record needs its entries now, and not when a follower applies them.
+				// Ignore a killed process, which may still commit entries if it is the only voter. A process that is stopping
+				// gracefully still serves clients, so its entries must be recorded now rather than when a follower applies them.
 				if !p.killed.Load() {
 					s.c.record.committed(p, group, entries)
 				}
@@ -176,7 +176,7 @@ func (p *processRun) onDiskError(err error) {
 // onFatal is called instead of exiting when a node hits a fatal error. It records a violation unless the error is expected.
 func (p *processRun) onFatal(err error) {
 	if !p.alive() {
-		return // the goroutines of a killed process still notice that their network is gone
+		return // a killed process's goroutines keep running for a while and fail because their network is gone
 	}
 
 	if expected := p.s.expectedFatal.Load(); expected != nil {
@@ -191,8 +191,8 @@ func (p *processRun) onFatal(err error) {
 	p.s.c.work.Go(p.die)
 }
 
-// isInjectedFailure reports whether an error is a consequence of injected write failures. This includes a stalled log, because
-// storage that cannot write its tables blocks all writes.
+// isInjectedFailure reports whether an error is a consequence of injected write failures. This includes ErrDiskStalled, because
+// Pebble blocks all writes while it cannot flush its sstables.
 func (p *processRun) isInjectedFailure(err error) bool {
 	return p.disk.Failures() > 0 && (errors.Is(err, disk.EIO) || errors.Is(err, disk.ENOSPC) || errors.Is(err, node.ErrDiskStalled))
 }
@@ -210,7 +210,7 @@ func (p *processRun) die() {
 	}
 }
 
-// running returns the process, or nil if there is none.
+// running returns the server's process, or nil if the process is down or still starting.
 func (s *server) running() *process.Process {
 	s.mu.Lock()
 	p := s.current

@@ -8,12 +8,13 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// maxWait is how long an operation may wait while at most one server has a fault. It allows for servers to recover from
+// maxWait is how long an operation may wait while at most one server has a fault. It leaves time for servers to recover from
 // earlier faults, for an election or two, and for clients to discover the new leader.
 const maxWait = 20 * time.Second
 
-// checkAvailability checks availability. While at most one server has a fault, no operation may wait longer than maxWait, and
-// none may fail unless there was a worse fault in the preceding maxWait. It also returns the longest such wait.
+// checkAvailability returns the availability violations. While at most one server has a fault, no operation may wait longer than
+// maxWait. An operation may fail only during a multi-server outage or within maxWait after one. longest is the longest time that an
+// operation waited outside such outages.
 func checkAvailability(ops []history.Op, begin time.Time, spans []span, mayFail func(*history.Op) bool) (longest time.Duration, violations []check.Violation) {
 	var outages [][2]time.Duration // periods in which more than one server may have had a fault
 	for i, a := range spans {

@@ -30,8 +30,8 @@ func artifactDir(seed uint64) (dir string, keep bool, err error) {
 	return dir, false, err
 }
 
-// simulate runs a seed and adds its report to sum. If a check had nothing to examine, the seed runs once more, for twice as
-// long, and fails if that happens again. A violation fails either run. reproCommand is printed with failures.
+// simulate runs a seed and adds its report to sum. If a check had nothing to examine, the seed is run again for twice as
+// long, and the test fails if that happens again. A violation in either run fails the test. reproCommand is printed with failures.
 func simulate(t *testing.T, opts Options, reproCommand string, sum *totals) {
 	r := simulateOnce(t, opts, reproCommand, sum, (*Report).OnlyLacksCoverage)
 	if r.OnlyLacksCoverage() {
@@ -67,9 +67,9 @@ func simulateOnce(t *testing.T, opts Options, reproCommand string, sum *totals, 
 	synctest.Test(t, func(*testing.T) { r, err = Run(opts) })
 	t.Log(r)
 
-	// A failure inside the bubble would end the test before the figures are added.
+	// Report the error outside the bubble. A failure inside it would abort the test before the report is added to sum.
 	if err != nil && !tolerateError(r) {
-		t.Errorf("%s (repeats the faults, and mostly the failure): %v", reproCommand, err)
+		t.Errorf("%s (replays the same faults and usually reproduces the failure): %v", reproCommand, err)
 	}
 
 	sampled := r.CheckLinearizability(dir, keep)
@@ -115,9 +115,9 @@ func processCPUTime() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// This is the simulation of make test: the most common faults, with every data type.
+// This is the simulation that make test runs. It covers every data type under the most common faults.
 func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
-	// As in make sim: on several processors, a simulated cluster spends much CPU on waking threads.
+	// Use one processor, as make sim does. With several, a simulated cluster wastes much CPU time on waking threads.
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 
@@ -128,7 +128,7 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	opts.Duration = 90 * time.Second
 	opts.FaultInterval = 10 * time.Second
 
-	// The rarest checks need many operations to find something to examine.
+	// Use a short think time, because the checks of rare events need many operations before they have anything to examine.
 	opts.ThinkTime = 150 * time.Millisecond
 	sum := newTotals()
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
@@ -137,7 +137,7 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	}
 }
 
-// With this seed, the first fault is a long absence of the only node.
+// With this seed, the first fault takes the only node down for a long time. The run must still complete enough operations to pass.
 func TestLongOutageOfSingleNodeDoesNotConsumeShortRun(t *testing.T) {
 	testenv.Slow(t)
 	opts := FromSeed(1798691026)
@@ -202,12 +202,13 @@ func TestSimulation(t *testing.T) {
 		t.Error("less than 30 minutes and 40 faults were simulated")
 	}
 
-	// Over only a few rounds, a type's share depends too much on which other types run with it.
+	// Check each data type's share of the operations only in long runs. Over a few rounds of seeds, the share depends too much on
+	// which other types run with it.
 	if seeds >= 6*models.SeedsPerRound {
 		sum.wantEveryType(t)
 	}
 
-	// In most counters, what follows an operation of unknown outcome cannot be checked.
+	// Allow some unchecked operations: for most counters, porcupine cannot check the operations that follow one with an unknown outcome.
 	if s := &sum.sampled; !hasSeed && (s.Operations < 500*seeds || s.UncheckedOps*10 > s.Operations+s.UncheckedOps) {
 		t.Errorf("porcupine checked %d operations of %d runs and left out %d", s.Operations, seeds, s.UncheckedOps)
 	}

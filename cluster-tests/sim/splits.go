@@ -13,10 +13,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// splitSteps names the steps of a split. A step is reached when the first replica applies its entry; see beginSplit.
+// splitSteps lists the steps of a shard split, as they appear in fault names. Each step is one Raft log entry, and is reached when
+// the first replica applies that entry; see beginSplit.
 var splitSteps = [...]string{"its beginning", "its entry", "the child's first entry", "its end"}
 
-// splitFaults returns the faults that split a shard, and short versions of all others.
+// splitFaults returns the faults that split a shard, followed by shortened versions of all ordinary faults.
 func splitFaults() []fault {
 	list := []fault{
 		{"split", 10, true, split},
@@ -48,7 +49,7 @@ func splitFaults() []fault {
 	return list
 }
 
-// brief ends a fault early, which leaves time for more splits.
+// brief limits a fault to 8 seconds, to leave time for more splits in the run.
 func brief(plan func(*nemesis) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		apply := plan(n)
@@ -67,10 +68,10 @@ const splitTimeout = 20 * time.Second
 type splitProgress struct {
 	shard   uint32
 	reached [len(splitSteps)]chan struct{}
-	done    chan struct{} // closed when the request has ended
+	done    chan struct{} // closed when the split request has returned or timed out
 }
 
-// beginSplit requests the split of one of the widest shards, so that every shard is split eventually. It returns nil if no
+// beginSplit requests the split of one of the shards with the most slots, so that every shard is split eventually. It returns nil if no
 // server is running or there are already enough shards.
 func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitProgress {
 	var shards []catalog.Shard
@@ -149,7 +150,8 @@ func (sp *splitProgress) has(step int) bool {
 	}
 }
 
-// await waits for a step, and reports whether it was reached before the request ended. sp may be nil.
+// await waits until the split reaches step or the split request returns, and reports whether step was reached. It returns false if sp
+// is nil.
 func (sp *splitProgress) await(step int) bool {
 	if sp == nil {
 		return false
@@ -224,7 +226,7 @@ func splitWhileDown(absence time.Duration) func(*nemesis) func(context.Context) 
 	}
 }
 
-// splitWithLostResponses makes clients retry, after a split, frames that were executed before it.
+// splitWithLostResponses drops responses before and during a split, so that frames executed before the split are retried after it.
 func splitWithLostResponses(n *nemesis) func(context.Context) bool {
 	splitOnce := split(n)
 	before := n.between(300*time.Millisecond, 1500*time.Millisecond)

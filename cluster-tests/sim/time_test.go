@@ -58,7 +58,7 @@ func (o *operator) checkLimitRefills() {
 	}
 }
 
-// With two nodes, no comparison shows which clock is wrong.
+// Only two nodes are running at first, so comparing their clocks cannot show which one is wrong.
 func TestClusterRecoversFromOneSkewedClockAtBoot(t *testing.T) {
 	testenv.Slow(t)
 	for _, ahead := range []time.Duration{day, -day} {
@@ -66,7 +66,7 @@ func TestClusterRecoversFromOneSkewedClockAtBoot(t *testing.T) {
 			all := o.list()
 			login, err := o.sdk.Sessions().Create(o.t.Context(), sessions.Login{UserID: "alice", AbsoluteTimeout: time.Hour})
 			o.must(err)
-			time.Sleep(5 * time.Minute) // idle shards are then far behind
+			time.Sleep(5 * time.Minute) // let the shard time of idle shards fall far behind the real time
 			o.reboot(ahead, all[2])
 
 			all[0].start()
@@ -82,7 +82,7 @@ func TestClusterRecoversFromOneSkewedClockAtBoot(t *testing.T) {
 
 			o.checkLimitRefills()
 			if v, err := o.sdk.Sessions().Validate(o.t.Context(), login.Token); err != nil || !v.Valid {
-				t.Errorf("a session of an hour: got %+v, %v", v, err)
+				t.Errorf("a session with a one-hour timeout: got %+v, %v; want it valid", v, err)
 			}
 		})
 	}
@@ -129,7 +129,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		alive := login(10 * time.Minute)
 		o.ok(users.Revoke(ctx, revoked.SessionID))
 		o.ok(q.Enqueue(ctx, queues.NewTask{Queue: "delayed", Delay: 5 * time.Minute}))
-		for range 6 { // for several steps of a rewind
+		for range 6 { // enough tasks that setting the shard time back takes several steps
 			o.ok(q.EnqueueBatch(ctx, "many", make([]queues.NewTask, 500)))
 		}
 		addIdempotent := func() int64 {
@@ -148,7 +148,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 			_, err := o.api.ResetTime(ctx, &pb.ResetTimeRequest{})
 			return err == nil
 		})
-		o.leader(1).kill() // the next leader must finish it
+		o.leader(1).kill() // the next leader must finish the time reset
 		for _, s := range o.list() {
 			s.start()
 		}
@@ -178,7 +178,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		fired := leaseAll("cron")
 		time.Sleep(11 * time.Minute)
 		if valid(alive) || len(leaseAll("delayed")) != 1 {
-			t.Error("a session of 10 minutes is valid, or a task with a delay of 5 is not ready")
+			t.Error("after 11 minutes, the 10-minute session is still valid, or the task delayed by 5 minutes is not ready")
 		}
 		soon := leaseAll("cron")
 		if len(soon) < 10 {
@@ -203,7 +203,7 @@ func (o *operator) counter(key string) int64 {
 	return c.Value
 }
 
-// keepAdding adds to a counter until stop is called, which returns the number of additions.
+// keepAdding increments a counter in the background until stop is called. stop returns the number of successful increments.
 func (o *operator) keepAdding(key string) (stop func() int64) {
 	stopped := make(chan struct{})
 	total := make(chan int64)
@@ -217,7 +217,7 @@ func (o *operator) keepAdding(key string) (stop func() int64) {
 			}
 
 			if _, err := o.sdk.Counters().Add(o.t.Context(), key, 1); errors.Is(err, client.ErrUnavailable) {
-				added-- // it had no effect
+				added-- // ErrUnavailable guarantees that the increment was not applied
 			} else if err != nil {
 				o.t.Error(err)
 			}

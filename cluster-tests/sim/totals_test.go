@@ -26,7 +26,7 @@ type totals struct {
 	faults           map[string]int
 	ops              map[history.Outcome]int
 	shares           models.OpCounts
-	sum              Report // sums of the numbers
+	sum              Report // the reports' counts added up, and the maxima of their wait and recovery times
 	sampled          check.SamplingResult
 	violationsByKind map[string]int
 	cpuTime          time.Duration // CPU time of all runs
@@ -97,7 +97,7 @@ func (s *totals) faultCount() (sum int) {
 	return sum
 }
 
-// wantEveryType fails the test if a data type has less than a twentieth of the operations.
+// wantEveryType fails the test if a data type has less than 5% of the operations.
 func (s *totals) wantEveryType(t *testing.T) {
 	t.Helper()
 	if names := s.shares.Underrepresented(all.Types()); len(names) > 0 {
@@ -105,7 +105,7 @@ func (s *totals) wantEveryType(t *testing.T) {
 	}
 }
 
-// goalSpeed is how many virtual minutes should take one minute of CPU time.
+// goalSpeed is the target speed of the simulation, in virtual minutes per minute of CPU time.
 const goalSpeed = 100
 
 // page renders the totals as the simulation's section of the results page.

@@ -70,7 +70,7 @@ func (c *Cluster) neverLeads(t *testing.T, s *server) {
 	t.Helper()
 	for begin := time.Now(); time.Since(begin) < time.Minute; time.Sleep(20 * time.Millisecond) {
 		if c.leadsAny(s) {
-			t.Fatalf("%s leads after %v", s.name, time.Since(begin))
+			t.Fatalf("%s became a leader after %v", s.name, time.Since(begin))
 		}
 	}
 }

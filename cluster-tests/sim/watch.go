@@ -13,7 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// checksumInterval is how often replicas compare their states by default. watchInterval is how often each node is observed.
+// checksumInterval is how often replicas compare their states by default. watchInterval is how often each node's catalog and state
+// hashes are polled.
 const (
 	checksumInterval = 5 * time.Second
 	watchInterval    = 4 * time.Second
@@ -45,7 +46,7 @@ type observedChecksum struct {
 	by   string
 }
 
-// follow observes a node's copy of the catalog and the hashes of its replicas while the node runs.
+// follow polls a node's copy of the catalog and the state hashes of its replicas until ctx is done.
 func (p *processRun) follow(ctx context.Context) {
 	c := p.s.c
 	c.watch.mu.Lock()
@@ -53,7 +54,7 @@ func (p *processRun) follow(ctx context.Context) {
 	c.watch.runs = append(c.watch.runs, run)
 	c.watch.mu.Unlock()
 
-	compared := make(map[uint32]uint64) // last observed entry, by group
+	compared := make(map[uint32]uint64) // log index of the last compared hash, by Raft group
 	for sleep.For(ctx, watchInterval) == nil {
 		view := p.process.Node.CatalogView()
 		err := errors.Join(run.follower.Read(view), view.Close())

@@ -50,7 +50,8 @@ func (c *serverConfig) checkAddresses() error {
 		}
 	}
 
-	// Reject a --join list that names only this node. Other machines may use the same gossip port, so the host matters too.
+	// Reject a --join list that contains only this node. Compare the host as well as the port, because other machines may use the
+	// same gossip port.
 	selfJoins := 0
 	for _, addr := range c.join {
 		if err := checkPort(address{"join", addr}); err != nil {
@@ -125,7 +126,7 @@ func (c *serverConfig) startError(err error) error {
 	}
 
 	var dns *net.DNSError
-	switch text := err.Error(); { // gossip's error has no type
+	switch text := err.Error(); { // match on the text, because errors from the gossip library are untyped
 	case strings.Contains(text, syscall.EADDRINUSE.Error()):
 		return fmt.Errorf("--%s %s: the address is already in use: stop it or choose another port (0 for any free one)", a.flag, a.addr)
 	case strings.Contains(text, syscall.EADDRNOTAVAIL.Error()):

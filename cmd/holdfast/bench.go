@@ -31,11 +31,11 @@ type benchRun struct {
 	cached           time.Duration // maximum age of a cached session validation
 
 	stderr io.Writer
-	tls    *tls.Config // for visits of short links
+	tls    *tls.Config // for HTTP requests to short links
 	tasks  *queueBench // set by workloads that use queues
 }
 
-// benchResult is the JSON output of bench. Scripts depend on the names.
+// benchResult is the JSON output of bench. Scripts depend on the JSON field names.
 type benchResult struct {
 	Workload  string  `json:"workload"`
 	Clients   int     `json:"clients"`
@@ -51,7 +51,7 @@ type benchResult struct {
 	*TaskCounts
 }
 
-// workload prepares the cluster and returns the operation to measure. cleanup deletes what it created.
+// workload prepares the cluster and returns the operation to measure. cleanup deletes the data that the workload created.
 type workload func(ctx context.Context, cl *client.Client, r *benchRun) (do load.OpFunc, cleanup func(context.Context) error, err error)
 
 // workloads contains all workloads and their defaults for --keys.
@@ -158,7 +158,7 @@ func (r *benchRun) resolveFlags(name string, keysGiven bool) error {
 func isAbove(x, bound float64) bool { return x > bound && !math.IsInf(x, 1) }
 
 func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err error) {
-	defer holdBallast(maxBallast)() // gives the benchmark the GC frequency of a service with a realistic heap
+	defer holdBallast(maxBallast)() // so that GC runs only as often as in a service with a realistic heap
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
@@ -237,7 +237,7 @@ func resultTable(name string, r *benchRun, measured load.Result) *cli.Table {
 	return t
 }
 
-// benchMixed makes each client cycle through the workloads.
+// benchMixed makes each client cycle through the queue, limit-check, session-validate, link-redirect and flag-eval workloads.
 func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	r.tasks = newQueueBench(cl, min(r.keys, benchQueues), r.stderr)
 	works := []load.OpFunc{r.tasks.lifecycle}
@@ -266,7 +266,7 @@ func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFun
 	}, cleanupAll, nil
 }
 
-// benchPolicy creates a policy that never denies and returns its resource. If given is not empty, it returns
+// benchPolicy creates a rate-limit policy that never denies and returns its resource. If given is not empty, it returns
 // that resource instead and creates nothing.
 func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource string, cleanup func(context.Context) error, err error) {
 	if given != "" {

@@ -11,10 +11,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-// benchProject is the same for all runs, because a project's flag set persists after its last flag is deleted.
+// benchProject is the project that contains the benchmark's flag. All runs share it, because a project's flag set persists after its
+// last flag is deleted, so a project per run would leave garbage behind.
 const benchProject = "holdfast-bench"
 
-// benchFlagEval evaluates a flag with a rule and a percentage split. The keys of the workload are users.
+// benchFlagEval evaluates a flag with a rule and a percentage split. Each workload key (see --keys) selects a user.
 func benchFlagEval(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	f := cl.Flags(benchProject)
 	key := userNames(1)[0]

@@ -37,7 +37,7 @@ func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.Op
 	}, func(ctx context.Context) error { return eraseLinks(ctx, cl, user) }, nil
 }
 
-// benchRedirect visits links that it creates first. The clients are spread over the HTTP ports of all nodes.
+// benchRedirect creates short links and then measures HTTP requests to them. The clients are spread over the HTTP ports of all nodes.
 func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	status, err := corepb.NewClusterClient(cl.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
 	if err != nil {

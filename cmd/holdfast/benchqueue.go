@@ -27,11 +27,11 @@ const (
 	benchRetryInterval = 100 * time.Millisecond
 )
 
-// TaskCounts is the result of the verification of a run, including its warm-up.
+// TaskCounts reports what happened to the tasks of a benchmark run, including those of the warm-up.
 type TaskCounts struct {
-	Enqueued   int `json:"enqueued"`   // acknowledged
-	Completed  int `json:"completed"`  // at least once, acknowledged or not
-	Lost       int `json:"lost"`       // acknowledged, but never completed
+	Enqueued   int `json:"enqueued"`   // tasks whose enqueue was acknowledged
+	Completed  int `json:"completed"`  // completed at least once, whether or not the enqueue was acknowledged
+	Lost       int `json:"lost"`       // the enqueue was acknowledged, but the task was never completed
 	Duplicates int `json:"duplicates"` // completed more than once
 }
 
@@ -66,7 +66,7 @@ func newQueueBench(cl *client.Client, n int, stderr io.Writer) *queueBench {
 	return &queueBench{api: cl.Queues(), names: userNames(n), stderr: stderr}
 }
 
-// benchQueue runs whole lifecycles of tasks. The keys of the workload are queues.
+// benchQueue enqueues, leases and completes tasks. Each workload key (see --keys) selects a queue.
 func benchQueue(_ context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	r.tasks = newQueueBench(cl, r.keys, r.stderr)
 	return r.tasks.lifecycle, r.tasks.cleanup, nil
@@ -126,7 +126,7 @@ func (b *queueBench) complete(ctx context.Context, t *queues.Task) error {
 	return nil
 }
 
-// verify completes the remaining tasks and counts all of them. Call it after the load has ended.
+// verify completes the remaining tasks and counts the outcomes of all tasks of the run. Call it after the load has ended.
 func (b *queueBench) verify(ctx context.Context) (*TaskCounts, error) {
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
@@ -157,7 +157,8 @@ func (b *queueBench) verify(ctx context.Context) (*TaskCounts, error) {
 	return &n, nil
 }
 
-// drain completes tasks. It returns nil if no task is unfinished and the outcome of every completion is known.
+// drain leases and completes one batch of tasks from each queue. It returns nil if no task is unfinished and the outcome of every
+// completion is known.
 func (b *queueBench) drain(ctx context.Context) error {
 	// Retry the completions with an unknown outcome. Complete is idempotent, so one that did take effect succeeds again.
 	pending := b.unconfirmed
@@ -166,7 +167,7 @@ func (b *queueBench) drain(ctx context.Context) error {
 		return err
 	}
 
-	return forEachConcurrently(ctx, len(b.names), func(_ context.Context, i int) error { // one queue's error must not interrupt other leases
+	return forEachConcurrently(ctx, len(b.names), func(_ context.Context, i int) error { // use the outer ctx, so that one queue's error does not cancel the other Lease calls
 		tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: b.names[i], Max: setupConcurrency, Duration: benchTaskLease})
 		if err != nil {
 			return err
@@ -184,7 +185,7 @@ func (b *queueBench) drain(ctx context.Context) error {
 	})
 }
 
-// completeAll tries every task, even after an error.
+// completeAll completes the tasks concurrently. It continues after an error, and returns the first error.
 func (b *queueBench) completeAll(ctx context.Context, tasks []*queues.Task) error {
 	var g errgroup.Group
 	g.SetLimit(setupConcurrency)
@@ -194,7 +195,7 @@ func (b *queueBench) completeAll(ctx context.Context, tasks []*queues.Task) erro
 	return g.Wait()
 }
 
-// cleanup deletes the queues. A failure is only a warning, because exit code 1 stands for a failed verification.
+// cleanup deletes the queues. A failure is only a warning, because exit code 1 is reserved for a failed verification.
 func (b *queueBench) cleanup(ctx context.Context) error {
 	if b.keepQueues {
 		fmt.Fprintf(b.stderr, "the benchmark's queues are kept for inspection; the first is %s\n", b.names[0])

@@ -42,7 +42,7 @@ func TestBenchDetectsLostAndDuplicatedTasks(t *testing.T) {
 		}
 	}
 
-	// Task 0 is completed without a response, which is not a violation. Task 1 is duplicated, and task 2 is lost.
+	// Task 0 is completed, but the benchmark never sees the response, which is not a violation. Task 1 is duplicated, and task 2 is lost.
 	if b.unconfirmed, err = b.api.Lease(ctx, queues.LeaseRequest{Queue: "faulty"}); err != nil {
 		t.Fatal(err)
 	}

@@ -69,7 +69,7 @@ func sessionCleanup(api *sessions.Sessions, users []string, hasSession func(i in
 	}
 }
 
-// benchValidate validates sessions that it creates first, one for each user.
+// benchValidate creates one session for each user and then measures their validation.
 func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	users := userNames(r.keys)
 	tokens := make([]string, r.keys)
@@ -100,7 +100,7 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Op
 	}, cleanup, nil
 }
 
-// benchCreate creates sessions. The keys of the workload are users.
+// benchCreate creates sessions. Each workload key (see --keys) selects a user.
 func benchCreate(_ context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	users := userNames(r.keys)
 	attempted := make([]atomic.Bool, r.keys)

@@ -29,17 +29,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// envPrefix starts the environment variable of every flag: --raft-log is HOLDFAST_RAFT_LOG.
+// envPrefix is the prefix of every flag's environment variable. For example, HOLDFAST_RAFT_LOG sets --raft-log.
 const envPrefix = "HOLDFAST_"
 
 // Bounds of --heartbeat. Below the minimum, followers mistake a slow disk or a busy CPU for a dead leader. Above the maximum,
 // elections take longer than clients wait.
 const minHeartbeat, maxHeartbeat = 50 * time.Millisecond, 30 * time.Second
 
-// minSnapshotRate catches a rate without a unit, as in --snapshot-rate 32.
+// minSnapshotRate is the minimum of --snapshot-rate. It rejects a value whose unit was forgotten, as in --snapshot-rate 32.
 const minSnapshotRate = 1 << 20
 
-// minMemory catches a size without a unit, as in --memory 2.
+// minMemory is the minimum of --memory. It rejects a value whose unit was forgotten, as in --memory 2.
 const minMemory = 64 << 20
 
 // minChecksumInterval is the minimum of --checksum-interval. It is this low for the benefit of tests.
@@ -209,7 +209,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	return nil
 }
 
-// canonical normalizes a flag's displayable value for comparison between nodes. The order of list elements is ignored.
+// canonical normalizes shown, a flag's possibly redacted value, for comparison between nodes. Lists are sorted and deduplicated.
 func canonical(f *pflag.Flag, shown string) string {
 	var items []string
 	switch list := f.Value.(type) {
@@ -384,7 +384,7 @@ func (c *serverConfig) check() error {
 	return c.checkTLS()
 }
 
-// checkReachable returns an error if the addresses that the node publishes cannot be reached by others.
+// checkReachable returns an error if the node would advertise an address that clients or other nodes cannot dial.
 func (c *serverConfig) checkReachable() error {
 	for _, a := range []address{{"advertise", c.advertise}, {"peer-advertise", c.peerAdvertise}} {
 		if _, _, err := net.SplitHostPort(a.addr); err == nil || (isWildcard(a.addr) && a.addr != "") {

@@ -72,7 +72,7 @@ func TestNodesCompareAccessControlSettings(t *testing.T) {
 	one := sharedSettings("--oidc-grant a=admin --oidc-grant b=read --anonymous read:cluster,read:flags")
 	other := sharedSettings("--oidc-grant b=read --oidc-grant a=admin --anonymous read:flags,read:cluster")
 	if one != other {
-		t.Errorf("the order of lists matters:\n%s\n%s", one, other)
+		t.Errorf("settings that differ only in list order compare as different:\n%s\n%s", one, other)
 	}
 }
 

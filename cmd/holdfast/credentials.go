@@ -66,7 +66,7 @@ func (c *credentialFlags) load() error {
 	return nil
 }
 
-// printAdminKey prints the first admin key of a cluster that needs one.
+// printAdminKey prints the cluster's first admin key, if the node requires credentials and the key has just been created.
 func printAdminKey(ctx context.Context, c *cli.CLI, p *process.Process) error {
 	if !p.NeedsCredentials() {
 		return nil

@@ -74,7 +74,7 @@ func TestIncompleteCredentialFlagsAreRejected(t *testing.T) {
 	})
 }
 
-// Service managers save standard output, and the join secret gives access to all data.
+// The join secret gives access to all data, so it must not appear on standard output, which service managers save in their logs.
 func TestStartDoesNotPrintJoinSecret(t *testing.T) {
 	const line = "start --bootstrap --auth --shards 1 --grpc 127.0.0.1:0 --http 127.0.0.1:0 --peer 127.0.0.1:0 --gossip 127.0.0.1:0 --data"
 	data := t.TempDir()

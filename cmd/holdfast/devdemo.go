@@ -18,7 +18,7 @@ import (
 // demoDataDir is the default of --data with --demo, so that sample data does not mix with a developer's own.
 const demoDataDir = "./holdfast-demo"
 
-// demoMarkerFile is the file that marks a data directory as the demo's.
+// demoMarkerFile is the file that marks a data directory as created by the demo, and therefore safe to overwrite.
 const demoMarkerFile = "demo"
 
 var errDemoNeedsOpenAccess = errors.New("--demo works only on loopback, and with neither TLS nor --auth")

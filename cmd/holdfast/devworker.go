@@ -17,7 +17,8 @@ import (
 
 type realBinaryKey struct{}
 
-// withRealBinary marks the process as the real holdfast binary, which can re-execute itself. Tests that call run do not set the mark.
+// withRealBinary stores the path of the holdfast executable in ctx, so that dev can start it as a child process. Tests that call run
+// directly have no such path in their context.
 func withRealBinary(ctx context.Context) context.Context {
 	path, err := os.Executable()
 	if err != nil {
@@ -26,7 +27,7 @@ func withRealBinary(ctx context.Context) context.Context {
 	return context.WithValue(ctx, realBinaryKey{}, path)
 }
 
-// startFileWorker runs holdfast file worker on behalf of holdfast dev, starting when the first file space is created. The worker is
+// startFileWorker runs holdfast file worker for holdfast dev, once the first space of the files data type is created. The worker is
 // a separate process, because a malicious file could crash it.
 func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Process, clamd string, log *slog.Logger) (stop func()) {
 	binary, isRealBinary := ctx.Value(realBinaryKey{}).(string)

@@ -17,10 +17,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/crypt"
 )
 
-// Intervals at which a node reloads the key ring. A command runs less often, because it may call a paid service.
+// Intervals at which a node reloads the key ring. A key command is run less often than a key file is read, because the command may
+// call a paid service such as a KMS.
 const keyFileReloadInterval, keyCommandReloadInterval = 5 * time.Second, time.Minute
 
-// keysetVariable holds the key ring itself. It is not a flag, because other users can see command lines.
+// keysetVariable is the environment variable that contains the key ring itself. There is no such flag, because other users can see
+// command lines.
 const keysetVariable = envPrefix + "ENCRYPTION_KEYSET"
 
 // ringSource says where the key ring of the data directory comes from.
@@ -58,7 +60,8 @@ func (s *ringSource) load(ctx context.Context) (ring *keyring.Ring, err error) {
 	return ring, nil
 }
 
-// loadOffline returns the ring for a command that reads a data directory, or nil if neither flags nor environment name one.
+// loadOffline returns the ring for a command that reads a data directory, or nil if no ring is configured by a flag or an environment
+// variable.
 func (s *ringSource) loadOffline(ctx context.Context) (crypt.Ring, error) {
 	if !s.given() {
 		*s = ringSource{os.Getenv(envPrefix + "ENCRYPTION_KEYS"), os.Getenv(envPrefix + "ENCRYPTION_KEYS_COMMAND"), os.Getenv(keysetVariable)}
@@ -69,7 +72,7 @@ func (s *ringSource) loadOffline(ctx context.Context) (crypt.Ring, error) {
 	return s.load(ctx)
 }
 
-// encryption returns the encryption of the node's data directory.
+// encryption returns the encryption settings for the node's data directory.
 func (c *serverConfig) encryption() (e datadir.Encryption) {
 	switch {
 	case !c.ring.given():

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// grantList is a flag with grants, separated by commas.
+// grantList is a pflag.Value for a comma-separated list of access grants.
 type grantList []access.Grant
 
 func (*grantList) Type() string { return "grants" }

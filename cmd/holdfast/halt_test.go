@@ -77,7 +77,7 @@ func TestDamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
 	shortCtx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
 	if _, _, code := s.RunAt(shortCtx, s.Cluster.Addrs()[0], "queue", "lease", "mail"); code == 0 {
-		t.Fatal("the lease of a task without a row has succeeded")
+		t.Fatal("leasing a task whose row is missing succeeded, want an error")
 	}
 
 	// Workers poll the damaged queue until the test ends.

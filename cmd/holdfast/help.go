@@ -91,7 +91,7 @@ func (t topic) has(flag string) bool {
 	})
 }
 
-// groupFlags lists the flags of a server by topic. It leaves out the flags for clients, which all commands inherit.
+// groupFlags makes the help of a server command list its flags by topic. The help omits the client flags that all commands inherit.
 func groupFlags(cmd *cobra.Command) {
 	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
 		var text strings.Builder

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// uniqueKeys renames duplicate keys in a log line, because JSON parsers treat objects with duplicate keys differently.
+// uniqueKeys renames duplicate keys in a log line, because JSON parsers disagree on how to handle duplicate keys.
 type uniqueKeys struct {
 	slog.Handler
 	taken []string // keys that are already used by the handler or by Logger.With
@@ -44,7 +44,7 @@ func (h uniqueKeys) WithAttrs(attrs []slog.Attr) slog.Handler {
 	return uniqueKeys{h.Handler.WithAttrs(attrs), taken}
 }
 
-// WithGroup implements slog.Handler. A group is an object of its own, so its keys may repeat those outside.
+// WithGroup implements slog.Handler. A slog group is a nested object, so it may reuse keys of the enclosing object.
 func (h uniqueKeys) WithGroup(name string) slog.Handler {
 	return uniqueKeys{h.Handler.WithGroup(name), nil}
 }
@@ -94,7 +94,7 @@ func (c *serverConfig) logExitError(logger *slog.Logger, err error) error {
 	return &cli.ExitError{Code: cli.ExitCode(err), Err: err, Logged: true}
 }
 
-// grpcLog writes gRPC's own log messages at debug level. Problems that matter also appear as errors of calls.
+// grpcLog writes gRPC's own log messages at debug level. That level is enough, because important problems also surface as RPC errors.
 type grpcLog struct{ log *slog.Logger }
 
 func (l grpcLog) write(text string) { l.log.Debug("grpc", "detail", strings.TrimSpace(text)) }

@@ -18,7 +18,7 @@ const (
 // that a crash does not lose it. While the output is blocked, lines are buffered up to a limit and then dropped.
 type logQueue struct {
 	out io.Writer
-	// dropped is called with the number of dropped lines when the output works again. It may write to out.
+	// dropped is called with the number of dropped lines once the output is no longer blocked. It may write to out.
 	dropped func(lines int)
 
 	mu      sync.Mutex
@@ -60,7 +60,7 @@ func (q *logQueue) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// writeSome writes what is queued, and reports whether there was anything.
+// writeSome writes the queued lines and reports dropped ones through q.dropped. It returns false if there were neither.
 func (q *logQueue) writeSome() bool {
 	q.mu.Lock()
 	text := q.queued

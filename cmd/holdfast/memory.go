@@ -25,7 +25,7 @@ const fallbackMemory = 4 << 30
 // defaultMemoryDivisor determines the default of --memory: the machine's or container's memory divided by this number.
 const defaultMemoryDivisor = 4
 
-// machineMemory returns how much memory the container has, or the machine if that is less.
+// machineMemory returns the container's memory limit or the machine's memory, whichever is smaller, in bytes.
 func machineMemory() int {
 	least := uint64(0)
 	for _, limit := range []memlimit.Provider{memlimit.FromCgroup, memlimit.FromSystem} {
@@ -78,16 +78,16 @@ func readHeap() heapUsage {
 }
 
 // A process is idle if it allocates less than idleAllocations bytes in idleInterval. Garbage collection is forced only while the
-// live heap is below smallHeap, because it costs too much on a larger one. Even on a small heap it dominates an idle node's CPU
-// use, so the interval is long.
+// live heap is below smallHeap, because it costs too much on a larger one. Even on a small heap, forced collections dominate an idle
+// node's CPU use, so the interval is long.
 const (
 	idleInterval    = 20 * time.Second
 	idleAllocations = 20 << 20
 	smallHeap       = maxBallast + 32<<20
 )
 
-// shrinkWhenIdle calls free regularly while the process is idle and small. Otherwise the ballast would let the garbage of an idle
-// node grow to several times its data.
+// shrinkWhenIdle calls free regularly while the process is idle and its heap is small. Otherwise the ballast would let the garbage of
+// an idle node grow to several times its data.
 func shrinkWhenIdle(read func() heapUsage, free func()) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var watcher sync.WaitGroup
@@ -116,7 +116,7 @@ type memoryShares struct {
 
 // Set implements pflag.Value.
 func (s *memoryShares) Set(text string) error {
-	stateNames := make(map[string]string) // the names of the state machines, by area
+	stateNames := make(map[string]string) // state machine names, by the data type's name as used in the flag
 	for _, t := range all.Types.DataTypes() {
 		stateNames[string(t.Area)] = t.State.Name
 	}

@@ -15,7 +15,7 @@ func envVarOf(flag string) string {
 	return envPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
-// otherVariables are read by nodes or clients, but belong to no flag of a node.
+// otherVariables lists the environment variables, without envPrefix, that are valid although they correspond to no server flag.
 var otherVariables = []string{"SESSION_KEYSET", "ENCRYPTION_KEYSET", "API_KEY", "API_KEY_FILE", "ADDR", "ACTOR", "ALLOW_PLAINTEXT_KEY", "TLS_CA"}
 
 // serviceLink matches the variables that Kubernetes sets for a service whose name begins with holdfast.

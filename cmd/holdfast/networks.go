@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// networks is the value of a flag for IP addresses and networks, separated by commas.
+// networks is a pflag.Value for a comma-separated list of IP addresses and CIDR ranges.
 type networks []netip.Prefix
 
 // String implements pflag.Value.

@@ -16,7 +16,7 @@ func TestNotificationsOnCommandLine(t *testing.T) {
 		stdout, stderr, code := shell.Run(t, strings.Fields("notify "+line)...)
 		return strings.Join(strings.Fields(stdout+stderr), " "), code
 	}
-	// expect waits for the output, because deliveries happen in the background.
+	// expect reruns the command until its output contains want, because deliveries happen in the background.
 	expect := func(line, want string, wantCode int) {
 		t.Helper()
 		got, code := run(line)

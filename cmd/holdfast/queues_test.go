@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// wantQueueOutput runs a subcommand of queue and checks its output, in which any white space counts as one space.
+// wantQueueOutput runs a subcommand of queue and checks that the output contains all wants, after collapsing each run of white space
+// to one space.
 func wantQueueOutput(t *testing.T, line string, wants ...string) {
 	t.Helper()
 	out := shell.Must(t, strings.Fields("queue "+line)...)
@@ -21,7 +22,7 @@ func wantQueueOutput(t *testing.T, line string, wants ...string) {
 	}
 }
 
-// leaseTask returns the id of a task, and the arguments that identify its lease.
+// leaseTask leases one task. It returns the task's id, and the command-line arguments (id and token) that identify the lease.
 func leaseTask(t *testing.T, queue string) (id, lease string) {
 	t.Helper()
 	var r struct{ Tasks []map[string]any }

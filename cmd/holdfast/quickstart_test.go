@@ -49,7 +49,7 @@ func testBinary(t *testing.T) string {
 	return program
 }
 
-// docExample returns the commands in the first block of code after a heading, and the output that it shows.
+// docExample finds the first code block after heading in a documentation page, and returns the block's commands and expected output.
 func docExample(t *testing.T, page, heading string) (script, output string) {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join("..", "..", page))
@@ -95,7 +95,7 @@ func TestFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 				t.Fatalf("%v:\n%s\n%s", err, script, got)
 			}
 
-			// Numbers and shortened ids differ from run to run.
+			// Compare only words, because numbers and abbreviated ids differ from run to run.
 			for _, word := range regexp.MustCompile(`[A-Za-z_]{3,}…?`).FindAllString(output, -1) {
 				if !strings.HasSuffix(word, "…") && !strings.Contains(string(got), word) {
 					t.Errorf("the page shows %q, but the output is:\n%s", word, got)

@@ -28,16 +28,16 @@ const runAsHoldfastEnv = "TEST_AS_HOLDFAST"
 type server struct {
 	http, grpc string
 	cmd        *exec.Cmd
-	log        *bytes.Buffer // complete after stop
+	log        *bytes.Buffer // the process's standard error; complete only after stop has returned
 	done       chan error
 }
 
-// startServer runs holdfast start with a limit on open files, and waits until the node is ready.
-func startServer(t *testing.T, files int, args ...string) *server {
+// startServer runs holdfast start with at most maxOpenFiles open files, and waits until the node is ready.
+func startServer(t *testing.T, maxOpenFiles int, args ...string) *server {
 	t.Helper()
 	args = append([]string{"start", "--bootstrap", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--heartbeat", "250ms", "--shards", "1"}, args...)
 	s := &server{log: new(bytes.Buffer), done: make(chan error, 1)}
-	s.cmd = exec.Command("sh", append([]string{"-c", fmt.Sprintf(`ulimit -n %d; exec "$0" "$@"`, files), os.Args[0]}, args...)...)
+	s.cmd = exec.Command("sh", append([]string{"-c", fmt.Sprintf(`ulimit -n %d; exec "$0" "$@"`, maxOpenFiles), os.Args[0]}, args...)...)
 	s.cmd.Env = append(os.Environ(), runAsHoldfastEnv+"=1")
 	s.cmd.Stderr = s.log
 	out, err := s.cmd.StdoutPipe()
@@ -69,11 +69,11 @@ func (s *server) stop(t *testing.T) string {
 	select {
 	case err := <-s.done:
 		if err != nil {
-			t.Errorf("the process ended with %v\n%s", err, s.log)
+			t.Errorf("the process exited with %v\n%s", err, s.log)
 		}
 		return s.log.String()
 	case <-time.After(30 * time.Second):
-		t.Fatal("the process does not stop")
+		t.Fatal("the process did not exit after SIGTERM")
 		return ""
 	}
 }
@@ -230,9 +230,9 @@ func TestNodeStopsWhenItsDataDirectoryIsMovedAway(t *testing.T) {
 	select {
 	case err := <-s.done:
 		if err == nil || (!strings.Contains(s.log.String(), "no such file") && !strings.Contains(s.log.String(), "was deleted or moved")) {
-			t.Errorf("the process ended with %v\n%s", err, s.log)
+			t.Errorf("the process exited with %v\n%s", err, s.log)
 		}
 	case <-time.After(time.Minute):
-		t.Error("the process does not stop")
+		t.Error("the process did not exit after its data directory was moved")
 	}
 }

@@ -18,7 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// newCluster adds recover, which needs the server's packages, to the cluster commands.
+// newCluster returns the cluster command with the recover subcommand added. recover is defined here, and not in package cluster,
+// because it needs the server's packages.
 func newCluster(c *cli.CLI) *cobra.Command {
 	cmd := cluster.New(c)
 	cmd.AddCommand(newRecover(c))
@@ -75,6 +76,8 @@ See docs/operations/recovery.md.`,
 	return cmd
 }
 
+// runRecovery builds a recovery plan from the report files, or from localReport if there are none, and prints it. It applies the plan
+// only if confirm is the plan's code.
 func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, localReport recovery.Report, files []string, confirm string, skipFailing bool) error {
 	if confirm != "" && confirm == clusterid.Parse(localReport.Cluster).Plan {
 		t := &cli.Table{}

@@ -83,7 +83,7 @@ func TestRecoverEncryptedDirectoryWithBoltLogs(t *testing.T) {
 
 	a = start("a", 1)
 	if got := a.Node.Topology().Cluster.ID; got != plan.Cluster {
-		t.Errorf("the cluster is %s, want %s", got, plan.Cluster)
+		t.Errorf("the cluster id is %s, want %s", got, plan.Cluster)
 	}
 	must(a.Close(ctx))
 }

@@ -27,8 +27,9 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// releaseCommands lists the commands that write sample data to a release and read it back. $name is "stored" in the first
-// round of TestRecordARelease and "logged" in the second. Other variables are fields of earlier responses.
+// releaseCommands lists the commands that write sample data to a server running a released version, and read it back. $name expands to
+// "stored" in the first round of TestRecordARelease and to "logged" in the second. Any other variable expands to the field of that
+// name in an earlier response.
 var releaseCommands = []struct{ writes, reads []string }{
 	{
 		[]string{"policy create --name $name --algorithm fixed_window --rate 100 --calendar month", "policy assign $name $name", "limit check $name --weight 7"},
@@ -68,16 +69,17 @@ var releaseCommands = []struct{ writes, reads []string }{
 
 func sampleFile(name string) string { return filepath.Join("testdata", "releases", "samples", name) }
 
-// volatileFields are the fields of responses that change with the port, or when a key or a session is used.
+// volatileFields are the response fields that comparisons skip, because they depend on the server's port or change whenever an API key
+// or a session is used.
 var volatileFields = []string{"short_url", "last_used_at", "last_seen_at", "expires_at", "url"}
 
 // recording holds a release's responses to the read commands, and the time when they were recorded.
 type recording struct {
 	Time    time.Time
-	Answers map[string]any // by command line
+	Answers map[string]any // responses, keyed by command line
 }
 
-// releaseFile returns the path of a golden file. The archive of a release has the folders data and backup.
+// releaseFile returns the path of a golden file. A release's .zip file contains two folders, "data" and "backup".
 func releaseFile(name, extension string) string {
 	return filepath.Join("testdata", "releases", name+extension)
 }
@@ -191,11 +193,12 @@ func featureLevelOf(t *testing.T, addr string) int {
 	return level
 }
 
-// upgradedRelease names the golden files of a cluster that began at feature level 1, and that commit b01553cd upgraded. Its logs
-// still have old entries.
+// upgradedRelease is the base name of the golden files of a cluster that was created at feature level 1 and later upgraded to commit
+// b01553cd. Its Raft logs still contain entries from before the upgrade.
 const upgradedRelease = "inherited"
 
-// eachRelease runs a test for the golden files of each release, and for those with the given names.
+// eachRelease runs test as a subtest on the golden files of each supported release. names lists the base names of additional golden
+// files to run it on.
 func eachRelease(t *testing.T, test func(t *testing.T, dir string, recorded recording), names ...string) {
 	for level := fsm.MinLevel; level <= fsm.Level; level++ {
 		names = append(names, levelName(level))
@@ -257,7 +260,7 @@ func TestBackupOfEveryReleaseReturnsRecordedResponses(t *testing.T) {
 	}, upgradedRelease)
 }
 
-// describeFiles returns the mode, the time of the last change and a hash of everything in a directory, by path.
+// describeFiles maps the path of each file and folder under dir to its mode, modification time and content hash.
 func describeFiles(t *testing.T, dir string) map[string]string {
 	t.Helper()
 	files := make(map[string]string)
@@ -287,7 +290,8 @@ func TestDataThatIsTooOldIsRejectedUntouched(t *testing.T) {
 	})
 }
 
-// checkRejectedUntouched tries each command that opens a data directory, on a new copy.
+// checkRejectedUntouched checks that each command that opens a data directory rejects the data as too old and modifies no file. Each
+// command gets a fresh directory from newCopy.
 func checkRejectedUntouched(t *testing.T, newCopy func() (dir string)) {
 	ring := filepath.Join(t.TempDir(), "ring.json")
 	shell.Must(t, "encryption", "create", ring)
@@ -314,9 +318,9 @@ func checkRejectedUntouched(t *testing.T, newCopy func() (dir string)) {
 	}
 }
 
-// startNodeAtTime starts a node, and returns its address once the catalog has the node's current address and level. An empty
-// directory gets a new cluster.
-// The node's clock continues from the given time, so that nothing has expired.
+// startNodeAtTime starts a node on dir, and returns its gRPC address once the catalog has the node's current address and feature
+// level. If dir is empty, the node bootstraps a new cluster. The node's clock starts at recordedAt, so that none of the recorded data
+// has expired.
 func startNodeAtTime(t *testing.T, dir string, recordedAt time.Time) (addr string) {
 	t.Helper()
 	age := time.Since(recordedAt)
@@ -342,7 +346,7 @@ func startNodeAtTime(t *testing.T, dir string, recordedAt time.Time) (addr strin
 	return p.GRPCAddr()
 }
 
-// checkIncludes compares two JSON values. The objects in got may have more fields.
+// checkIncludes checks that the JSON value got equals want, ignoring volatileFields and any object fields that only got has.
 func checkIncludes(t *testing.T, path string, got, want any) {
 	t.Helper()
 	switch want := want.(type) {

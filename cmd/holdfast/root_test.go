@@ -122,7 +122,7 @@ func TestExamplesInHelpAreValid(t *testing.T) {
 
 		if cmd.Parent() == nil || cmd.Parent().Name() != "completion" {
 			for line := range strings.Lines(cmd.Example) {
-				line, _, _ = strings.Cut(strings.TrimSpace(line), " # ") // an explanation must be a comment for the shell
+				line, _, _ = strings.Cut(strings.TrimSpace(line), " # ") // explanatory text must be written as a shell comment
 				if strings.Contains(strings.TrimSpace(line), "   ") {
 					t.Errorf("%q has an explanation without #", line)
 				}

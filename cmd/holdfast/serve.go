@@ -109,7 +109,7 @@ func checkLayout(data string, nodes int) error {
 	return nil
 }
 
-// runDev runs the nodes until ctx ends.
+// runDev starts dev.nodes nodes in this process, and runs them until ctx is done.
 func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, logger *slog.Logger) (err error) {
 	nodes := dev.nodes
 	stopRecorder, err := cfg.startRecorder()
@@ -200,7 +200,8 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 	return nil
 }
 
-// addrFlag returns the flag that commands need to reach a node, with a leading space, or "" if they need none.
+// addrFlag returns the --addr flag, with a leading space, that CLI commands need to reach p. It returns "" if p listens on the default
+// address.
 func addrFlag(p *process.Process) string {
 	if p.GRPCAddr() == "127.0.0.1:7400" {
 		return ""
@@ -250,8 +251,8 @@ func (c *serverConfig) readyLine(p *process.Process) string {
 	return line
 }
 
-// replicate puts a replica of each shard on every node. The data directory may be from a run with another number of
-// nodes.
+// replicate sets the cluster's replica count to nodes, so that every node gets a replica of each shard. The stored count can differ if
+// the data directory was created by a run with a different number of nodes.
 func replicate(ctx context.Context, n *node.Node, nodes int) error {
 	for n.Topology().Cluster.Replicas != nodes {
 		err := n.Configure(ctx, catalog.SetCluster{Replicas: nodes, Reason: fmt.Sprintf("holdfast dev --nodes %d", nodes)})
@@ -387,7 +388,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 
 // ignoreHangups keeps the process running after SIGHUP, and when its log pipe is closed.
 func ignoreHangups(logger *slog.Logger) (stop func()) {
-	// signal.Ignore would also apply to the commands that the node starts.
+	// Use signal.Notify rather than signal.Ignore, because subprocesses of the node would inherit an ignored signal.
 	hangUps := make(chan os.Signal, 1)
 	brokenPipes := make(chan os.Signal, 1)
 	signal.Notify(hangUps, syscall.SIGHUP)
@@ -418,7 +419,8 @@ func exportSpans(ctx context.Context, logger *slog.Logger) *otlp.Exporter {
 	return e
 }
 
-// joinSecret returns the contents of --join-secret-file.
+// joinSecret returns the contents of --join-secret-file, which defaults to the join secret in --tls-dir. It returns "" if there is no
+// such file to read.
 func (c *serverConfig) joinSecret() (string, error) {
 	if c.joinSecretFile == "" {
 		c.joinSecretFile = c.joinSecretOfTLSDir()
@@ -440,7 +442,7 @@ func (c *serverConfig) joinSecret() (string, error) {
 func (c *serverConfig) timing() shard.Timing {
 	t := shard.Timing{Heartbeat: c.heartbeat, Checksum: c.checksumInterval}
 	if c.checksumInterval == 0 {
-		t.Checksum = -1 // never
+		t.Checksum = -1 // a negative interval disables checksums
 	}
 	return t
 }

@@ -91,7 +91,7 @@ func TestDevAdjustsReplicasOfExistingData(t *testing.T) {
 		}
 
 		if code := stop(); code != cli.ExitOK {
-			t.Errorf("%s ended with exit code %d", tt.line, code)
+			t.Errorf("%s exited with code %d", tt.line, code)
 		}
 	}
 }

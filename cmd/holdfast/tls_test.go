@@ -33,7 +33,7 @@ import (
 type tlsCluster struct {
 	t     *testing.T
 	dir   string
-	nodes []map[string]string // the addresses of each node, by listener
+	nodes []map[string]string // for each node, its addresses keyed by listener name
 }
 
 func newTLSCluster(t *testing.T) *tlsCluster {
@@ -102,7 +102,8 @@ func (c *tlsCluster) files(name string) client.TLSFiles {
 	return client.TLSFiles{CA: filepath.Join(dir, "ca.crt"), Cert: filepath.Join(dir, "client.crt"), Key: filepath.Join(dir, "client.key")}
 }
 
-// config returns a TLS configuration with the named client's current certificate, or without one if name is empty.
+// config returns a TLS configuration with the current certificate of the given client. If name is empty, the configuration has no
+// client certificate.
 func (c *tlsCluster) config(name string) *tls.Config {
 	roots, err := certs.LoadBundle(filepath.Join(c.dir, "ca.crt"))
 	c.must(err)
@@ -266,7 +267,7 @@ func TestAllListenersUseTLS(t *testing.T) {
 			c.runAsAdmin("key revoke worker --certificate")
 			_ = conn.SetReadDeadline(time.Now().Add(time.Minute))
 			if in.Scan() || errors.Is(in.Err(), os.ErrDeadlineExceeded) {
-				t.Error("the beanstalk connection has outlived its revoked certificate")
+				t.Error("the beanstalk connection is still open after its certificate was revoked")
 			}
 		}
 		_ = conn.Close()
@@ -367,7 +368,7 @@ func TestEachPublicListenerServesItsOwnCertificate(t *testing.T) {
 		"--redirect 127.0.0.1:0 --redirect-cert DIR/nodes/links/node.crt --redirect-key DIR/nodes/links/node.key " +
 		"--public 127.0.0.1:0 --public-cert DIR/nodes/routes/node.crt --public-key DIR/nodes/routes/node.key")
 
-	// Without a name in the handshake, the listener's first certificate is the default.
+	// The client sends no server name (SNI), so each listener presents its default certificate, which is its first one.
 	for listener, want := range map[string]string{"redirect": "go.example", "public": "notify.example"} {
 		conn, err := tls.Dial("tcp", c.nodes[0][listener], c.config(""))
 		c.must(err)

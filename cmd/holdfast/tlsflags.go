@@ -55,7 +55,7 @@ func namesOf(listeners []serve.Listener) (names []string) {
 	return names
 }
 
-// check validates the flags. It receives the names of the listeners that are allowed to serve plaintext.
+// check validates the TLS flags. names lists the listener names that --plaintext accepts.
 func (t *tlsFlags) check(names []string) error {
 	enabled := t.dir != "" || t.cert != ""
 	switch {
@@ -97,8 +97,8 @@ func (t *tlsFlags) addACME(listeners []serve.Listener) {
 			continue
 		}
 
-		// If the domains could be meant for --redirect alone, --public stays plaintext where that is allowed, because a proxy in
-		// front of it expects plaintext.
+		// If --redirect can use the ACME domains, they may be meant for it alone. In that case, leave --public on plaintext if it is
+		// on loopback or --insecure is set, because a proxy in front of it expects plaintext.
 		mayBePlain := !exposed(l.Addr) || t.insecure
 		if l.Public.Routes && hasRedirect && mayBePlain {
 			continue
@@ -107,7 +107,7 @@ func (t *tlsFlags) addACME(listeners []serve.Listener) {
 	}
 }
 
-// tlsConfig converts the flags that have passed tlsFlags.check.
+// tlsConfig converts the TLS flags to a process.TLS. The flags must already have passed tlsFlags.check.
 func (c *serverConfig) tlsConfig() process.TLS {
 	t := &c.tls
 	files := servertls.Config{Node: servertls.Pair{Cert: t.cert, Key: t.key}, ClientCA: t.clientCA}
@@ -146,11 +146,13 @@ func (c *serverConfig) checkTLS() error {
 	return cmp.Or(errs...)
 }
 
-// usesTLS reports whether a listener for clients uses TLS.
+// usesTLS reports whether the client-facing listener with the given name uses TLS.
 func (c *serverConfig) usesTLS(listener string) bool {
 	return (&process.Config{TLS: c.tlsConfig(), Listeners: c.listeners()}).UsesTLS(listener)
 }
 
+// checkSecured returns an error if the listener configured by flag would serve plaintext to other machines without explicit
+// permission. advice completes the error message with the alternatives to --tls-dir.
 func (c *serverConfig) checkSecured(flag, addr, advice string) error {
 	if exposed(addr) && !c.usesTLS(flag) && !c.tls.insecure && !slices.Contains(c.tls.plaintext, flag) {
 		return cli.UsageErrorf("--%s %s would serve plain text to other machines: add --tls-dir (see holdfast cert), or %s", flag, addr, advice)
@@ -168,8 +170,8 @@ func (c *serverConfig) checkPublic(l serve.Listener) error {
 	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy terminates TLS", l.Name))
 }
 
-// checkForeign validates a listener for a third-party protocol whose clients send no credentials and instead act with the listener's
-// API key. If other machines can reach it, it must require client certificates, unless --NAME-open is set.
+// checkForeign validates a listener for a third-party protocol. Its clients send no credentials, and act with the listener's own API
+// key. A listener that other machines can reach must therefore require client certificates, unless --NAME-open is set.
 func (c *serverConfig) checkForeign(l serve.Listener) error {
 	verifiesClients := c.usesTLS(l.Name) && c.tlsConfig().ClientCA != ""
 	if l.ThirdParty != nil && exposed(l.Addr) && !l.ThirdParty.AllowRemote && !verifiesClients {
@@ -199,8 +201,8 @@ func (t *tlsFlags) warn(log *slog.Logger, listeners []serve.Listener) {
 	}
 }
 
-// joinSecretOfTLSDir returns the path of the join secret in --tls-dir, or "". A node that has a secret keeps it, so that
-// an existing cluster can begin to use --tls-dir.
+// joinSecretOfTLSDir returns the path of the join secret in --tls-dir, or "" if the node should not use one from there. A secret that
+// is already in the data directory takes precedence, so that an existing cluster can adopt --tls-dir.
 func (c *serverConfig) joinSecretOfTLSDir() string {
 	path := filepath.Join(c.tls.dir, cert.JoinSecretFile)
 	_, tlsDirErr := os.Stat(path)

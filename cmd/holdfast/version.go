@@ -14,7 +14,7 @@ import (
 type version struct {
 	Version  string `json:"version"`
 	Commit   string `json:"commit"`
-	Modified bool   `json:"modified"` // there were uncommitted changes
+	Modified bool   `json:"modified"` // whether the build included uncommitted changes
 	Go       string `json:"go"`
 	Level    int    `json:"feature_level"`
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// name is the name of the shop's policy, queue, space, project and index.
+// name is the name of the shop's rate-limit policy, queue, file space, activity project and autocomplete index.
 const name = "webshop"
 
 type shop struct {

@@ -57,7 +57,7 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 		}
 	}
 
-	if err := ignoreConflict(err); err != nil { // a form may be sent twice
+	if err := ignoreConflict(err); err != nil { // a conflict means that this order was already submitted
 		return err
 	}
 

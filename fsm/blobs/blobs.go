@@ -2,9 +2,9 @@
 // stored either in the shard, in blocks, or in a bucket.
 //
 // A blob starts in the phase STAGED, before its content is written, and expires unless a command of the owning data type commits it
-// with Keep. A crash therefore leaves no orphans, and garbage collection never has to list the bucket. Drop deletes a kept blob
-// after a grace period. If the blob has an object in the bucket, the object is then added to the trash, from which the shard's
-// leader deletes it. Package rpc/blobs writes and reads the content.
+// with Keep. A crash therefore leaves no orphans, and garbage collection never has to list the bucket. Drop deletes a committed
+// ("kept") blob after a grace period. If the content is an object in the bucket, that object is then added to the trash, a
+// queue of objects that the shard's leader will delete from the bucket. Package rpc/blobs writes and reads the content.
 //
 // To use the package, a data type adds Ops to its own operations, and delegates the keys for which Owns is true to the functions
 // here.
@@ -31,7 +31,7 @@ const (
 
 // Sizes in bytes.
 const (
-	// IDSize is the size of a blob id. Its first two bytes are the slot.
+	// IDSize is the size of a blob id. The first two bytes of an id are its hash slot.
 	IDSize    = 16
 	BlockSize = 128 << 10
 	// MaxSize limits new blobs. Releases below fsm.IsolationLevel stored larger ones.
@@ -48,7 +48,7 @@ const (
 // TrashEvent is emitted when an object is added to the trash.
 const TrashEvent = "T"
 
-// The key prefixes are capital letters, so the owning data type must not use capital letters for its own tables.
+// The key prefixes are capital letters, so the owning data type must not use capital letters as prefixes of its own tables.
 var (
 	records = message.Table[state.Record, *state.Record]{Prefix: 'B'}       // keyed by blob id
 	trash   = message.Table[state.Discarded, *state.Discarded]{Prefix: 'T'} // see trashKey
@@ -179,11 +179,11 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 	return true, nil
 }
 
-// Drop deletes a kept blob after a grace period for its readers. Its object, if any, then goes into the trash.
+// Drop deletes a kept blob after a grace period for its readers. Its object in the bucket, if any, is then added to the trash.
 func Drop(tx *fsm.Tx, id []byte) error { return DropFor(tx, id, "") }
 
-// DropFor drops a blob like Drop, and charges it to account as a pending deletion. The owner must already have added the blob's size to
-// account with AddPending. The size is subtracted when the content is physically deleted.
+// DropFor drops a blob like Drop, and charges it to account as a pending deletion. The owning data type must already have added
+// the blob's size to account with AddPending. The size is subtracted when the content is physically deleted.
 func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	r, err := records.GetNoCopy(tx, string(id))
 	if r.GetPhase() == state.Record_KEPT {
@@ -194,7 +194,8 @@ func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	return err
 }
 
-// Discard schedules a staged blob for immediate deletion. The owner calls it instead of Keep. It ignores blobs in other phases.
+// Discard schedules a staged blob for immediate deletion. The owning data type calls it instead of Keep. It ignores blobs in
+// other phases.
 func Discard(tx *fsm.Tx, id []byte) error {
 	r, err := records.GetNoCopy(tx, string(id))
 	if r != nil && r.Phase == state.Record_STAGED {
@@ -208,7 +209,7 @@ func Discard(tx *fsm.Tx, id []byte) error {
 func Sweep(tx *fsm.Tx, key []byte) error {
 	id := key[1:]
 	r, err := records.GetNoCopy(tx, string(id))
-	// Every change of Until adds its own entry to the expiry index, so an early call need not reschedule.
+	// Every change of Until adds its own entry to the expiry index, so a sweep that comes before Until need not schedule another.
 	if err != nil || r.GetUntil() == 0 || r.Until > int64(tx.Now()) {
 		return err
 	}
@@ -219,7 +220,8 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 
 	if r.InBucket {
 		object := &state.Object{Blob: id}
-		// No backup can need an object that was never kept. Its Since stays 0, which skips the retention period.
+		// Backups refer only to blobs that were committed with Keep. For any other blob, leave Since at 0, so that its object
+		// is deleted without a retention period.
 		if r.WasKept {
 			object.Since = int64(tx.Now())
 		}

@@ -51,8 +51,8 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return err
 	}
 
-	// Older releases could write blobs above MaxSize, but reject them on restore. Below fsm.IsolationLevel this replica must reject
-	// them too, so that all replicas agree.
+	// Older releases accept a write of a blob larger than MaxSize, but reject such a blob in a restore. Below
+	// fsm.IsolationLevel this replica must reject them too, so that all replicas agree.
 	isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
 	if isTooLarge || !isConsistent(r) {
 		return message.ErrUnknownKey
@@ -62,7 +62,7 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	return nil
 }
 
-// Reference identifies an object in a bucket that a row refers to.
+// Reference is a row's reference to an object in a bucket.
 type Reference struct {
 	Folder string
 	ID     []byte
@@ -98,8 +98,8 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return records.Rewind(tx, key, func(record *state.Record) { fsm.RewindTimes(r.Deadline, &record.Until) })
 }
 
-// Check verifies the package's invariants: the kept blobs are exactly those in owned, which maps ids to sizes, and the number of
-// blocks in the shard matches the records.
+// Check verifies the package's invariants: the kept blobs are exactly those in owned, and the number of blocks in the shard
+// matches the blobs' records. owned maps the id of each blob that the data type refers to, to its size.
 func Check(v *fsm.View, owned map[string]int64) error {
 	var problem error
 	kept := 0

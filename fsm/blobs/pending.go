@@ -6,12 +6,12 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// A dropped blob is retained for its readers, and its object in the bucket is retained for backups. A data type whose clients can
-// delete data tracks these pending deletions per account. Otherwise, a client could store any amount within its quota by uploading
-// and deleting in a loop.
+// Dropping a blob does not free its space immediately: the blob is retained for reads in progress, and its object in the bucket
+// is retained for backups. A data type whose clients can delete data tracks these pending deletions per account. Otherwise, a
+// client could store any amount within its quota by uploading and deleting in a loop.
 
-// PendingPrefix is the key prefix of the per-account totals, followed by the account. These rows have no slot, and Owns is false for
-// them.
+// PendingPrefix is the key prefix of the per-account totals of pending deletions. The rest of the key is the account. These
+// rows have no slot, and Owns is false for them.
 const PendingPrefix = 'D'
 
 var pending = message.Table[state.PendingBytes, *state.PendingBytes]{Prefix: PendingPrefix}
@@ -62,7 +62,8 @@ func discarded(r *state.Record) *state.Discarded {
 	return row
 }
 
-// deleteRows deletes the record and the blocks of a blob. An object in the bucket stays pending until OpForget.
+// deleteRows deletes the record and the blocks of a blob. If the content is in the bucket, its size still counts as a pending
+// deletion until OpForget.
 func deleteRows(tx *fsm.Tx, id []byte, r *state.Record) error {
 	for index := range r.Blocks {
 		tx.Delete(blockKey(id, index))

@@ -5,7 +5,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
 )
 
-// The numbers of the operations that free disk space early. They need fsm.IsolationLevel.
+// The numbers of the operations that free the disk space of dropped blobs before their grace period ends. They need
+// fsm.IsolationLevel.
 const (
 	OpPurge       = 60  // Purge → Nothing
 	OpListDropped = 123 // ListDropped → Dropped
@@ -19,7 +20,7 @@ func isPurgeable(r *state.Record) bool {
 	return r.GetPhase() == state.Record_DROPPED && r.Blocks > 0
 }
 
-// listDropped scans one page of records, and returns the ids of the purgeable blobs and the cursor for the next page.
+// listDropped scans up to droppedPageSize blob records, and returns the ids of the purgeable blobs and the cursor for the next page.
 func listDropped(v *fsm.View, req *state.ListDropped) (*state.Dropped, error) {
 	found := &state.Dropped{}
 	scanned := 0

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Assign assigns clients to a policy, or changes their assignments.
+// Assign is the command that assigns clients to a rate-limit policy, or changes their assignments.
 type Assign struct {
 	Policy   string // id or name
 	Clients  []string
@@ -36,7 +36,7 @@ func (a *Assign) AssignmentFor(policy uint32, client string) Assignment {
 	}
 }
 
-// MaxAssign is the maximum number of clients in a command.
+// MaxAssign is the maximum number of clients in one Assign command.
 const MaxAssign = 1000
 
 // assignmentKey returns the key of an Assignment. Keys sort by client, so that a client's assignments are adjacent.
@@ -121,7 +121,7 @@ func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 	})
 }
 
-// assignedAmong returns the given clients that are assigned to a policy.
+// assignedAmong returns the subset of clients that are assigned to the policy.
 func assignedAmong(r kv.Reader, policy uint32, clients []string) (assigned []string, err error) {
 	for _, client := range clients {
 		_, found, err := get[Empty](r, clientKey(policy, client))
@@ -193,8 +193,8 @@ func AnyAssigned(r kv.Reader) (bool, error) {
 	return false, nil
 }
 
-// ClientsOf returns up to limit clients of a policy whose ids sort after from, in order. more reports whether further
-// clients follow. r is a view of the catalog's keys.
+// ClientsOf returns up to limit of the clients assigned to a policy, in order, starting after the client id from. more reports
+// whether further clients follow. r is a view of the catalog's keys.
 func ClientsOf(r kv.Reader, policy uint32, from string, limit int) (clients []string, more bool, err error) {
 	prefix := numberedKey(prefixClients, policy)
 	lower := prefix

@@ -1,4 +1,4 @@
-// Package catalog is the state machine of group 0, of which every node has a replica. It stores the members of the
+// Package catalog is the state machine of Raft group 0, which has a replica on every node. It stores the members of the
 // cluster, the replicas of each shard, and the configuration that every node needs: rate-limit policies with their
 // assignments, session policies, and the settings of other data types.
 //
@@ -58,7 +58,7 @@ const (
 	OpEvents       = 69
 )
 
-// Type returns the catalog's data type. kinds names the owner of each kind of Setting, and must be the same on all
+// Type returns the catalog's data type. kinds lists the data type that owns each kind of Setting, and must be the same on all
 // replicas.
 func Type(kinds ...SettingOwner) fsm.Type {
 	owners := SettingOwners(kinds)
@@ -142,13 +142,13 @@ func Decode[T any](text []byte) (T, error) {
 const (
 	keyCluster       = "c"
 	prefixNode       = "n" // node id
-	prefixShard      = "s" // number
-	prefixPolicy     = "p" // number
+	prefixShard      = "s" // shard number
+	prefixPolicy     = "p" // policy number
 	prefixName       = "m" // name of a policy; the value is its number
 	prefixAssignment = "a" // client, 0, policy number
 	prefixClients    = "b" // policy number, client; no value
 	prefixChange     = "f" // index in the ring buffer of changes
-	prefixHistory    = "h" // policy number, entry number
+	prefixHistory    = "h" // policy number, audit entry number
 	prefixDomain     = "e" // domain of Envoy's rate limit service
 
 	prefixSessionPolicy = "t" // session type
@@ -158,7 +158,7 @@ const (
 	prefixSetting     = "g" // kind, 0, name
 	prefixSettingKind = "k" // kind
 
-	prefixTotal = "l" // common prefix of the keys of a List
+	prefixTotal = "l" // common prefix of the keys of a List; the value is the list's length
 )
 
 // numberedKey returns prefix followed by n in big-endian order, so that keys sort numerically.

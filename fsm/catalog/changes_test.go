@@ -8,7 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// A reader that is at most MaxChanges changes behind gets the changes. Otherwise the error says that it is behind.
+// A reader that is at most MaxChanges changes behind gets the changes. A reader that is further behind gets an error that
+// satisfies IsBehind.
 func TestChangesReachBackExactlyChangesKept(t *testing.T) {
 	c := setUp(t, 1)
 	c.OpenOnce = true
@@ -52,7 +53,7 @@ func TestChangesReachBackExactlyChangesKept(t *testing.T) {
 	}
 }
 
-// If the ring has a gap, for example after a storage error, readers must read all records again.
+// If the ring buffer of changes has a gap, for example after a storage error, readers must read all records again.
 func TestChangesReportAGapInTheRing(t *testing.T) {
 	c := setUp(t, 1)
 	for i := range 5 {
@@ -87,9 +88,9 @@ func TestUnknownFieldIsAnError(t *testing.T) {
 	}
 }
 
-// The check must notice records without their counterpart in the other index.
+// Type.Check must detect a record without its index key, and an index key without its record.
 func TestCheckFindsInconsistentIndexes(t *testing.T) {
-	for name, spoil := range map[string]func(c *cat){
+	for name, corrupt := range map[string]func(c *cat){
 		"assignment without client": func(c *cat) { withRecord(c, assignmentKey("y", 1), Assignment{Policy: 1, Client: "y"}) },
 		"client without assignment": func(c *cat) { withRecord(c, clientKey(1, "y"), Empty{}) },
 		"name without policy":       func(c *cat) { withRecord(c, []byte(prefixName+"b"), uint32(2)) },
@@ -112,9 +113,9 @@ func TestCheckFindsInconsistentIndexes(t *testing.T) {
 			c.assignMany("a", []string{"x"})
 			c.Check()
 
-			spoil(c)
+			corrupt(c)
 			if err := Type().Check(c.View(), c.Now); err == nil {
-				t.Error("check does not notice it")
+				t.Error("Check did not detect the inconsistency")
 			}
 		})
 	}

@@ -15,7 +15,7 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files again")
 
-// format is the encoding of one type in the log, in the store or in a response.
+// format is a sample of one Go type that appears in the log, the store or a response, with its encoding and codec functions.
 type format struct {
 	text   []byte // encoding of the sample
 	sample any
@@ -185,7 +185,7 @@ func TestDecodeFailsForInvalidText(t *testing.T) {
 	}
 }
 
-// The numbers are stored in the log, and the names are used on dashboards.
+// Operation numbers are stored in the log, and the names are used on dashboards.
 func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 	typ := Type()
 	if typ.ID != 2 || typ.Name != "catalog" {
@@ -222,7 +222,8 @@ func TestAppendPanicsForValuesWithoutJSON(t *testing.T) {
 	Body[func()]{func() {}}.Append(nil)
 }
 
-// Text from the log must either fail to decode, or decode to a value that survives encoding and decoding.
+// Text from the log must either fail to decode, or decode to a value that is unchanged by a further round trip of encoding and
+// decoding.
 func FuzzDecode(f *testing.F) {
 	all := formats()
 	for _, sample := range all {

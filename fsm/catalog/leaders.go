@@ -2,7 +2,8 @@ package catalog
 
 import "github.com/holdfastdb/holdfast/fsm"
 
-// The commands in this file record the operators' leader preferences. They are not constraints: any voter can be elected.
+// The commands in this file record the operators' leader preferences. The preferences are not enforced: any voter can still be
+// elected.
 
 // SetLeaderZone changes Cluster.LeaderZone.
 type SetLeaderZone struct{ Zone, Reason string }
@@ -74,7 +75,7 @@ func pinLeader(tx *fsm.Tx, req *Body[PinLeader]) (none Body[Empty], _ error) {
 	case !found:
 		return none, fsm.Errorf(fsm.NotFound, "no shard %d", req.V.Shard)
 	default:
-		s.Leader = req.V.Node // the shard's epoch does not change, because planned replica changes are still valid
+		s.Leader = req.V.Node // keep the shard's epoch, so that replica changes planned at this epoch remain valid
 		set(tx, numberedKey(prefixShard, s.ID), s)
 	}
 
@@ -94,7 +95,7 @@ func putCluster(tx *fsm.Tx, c Cluster, e Event) {
 	set(tx, []byte(keyCluster), c)
 }
 
-// PinnedLeader returns the id of the node that an operator has chosen to lead a group, or "". Group 0 is the catalog.
+// PinnedLeader returns the id of the node that an operator has chosen to lead a Raft group, or "". Group 0 is the catalog.
 func (t *Topology) PinnedLeader(group uint32) string {
 	if group == 0 {
 		return t.Cluster.CatalogLeader

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// model is a simple implementation of the documented behavior, with plain maps. Each method first checks whether the
+// model is a reference implementation of the catalog's documented behavior, built on plain maps. Each method first checks whether the
 // command is accepted and then changes the state.
 type model struct {
 	topology    Topology

@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// SetNode changes the state of a member.
+// SetNode is the command that changes the state of a member to Active, Draining or Removed.
 type SetNode struct {
 	Node  string // id
 	State NodeState
@@ -99,7 +99,7 @@ func setCluster(tx *fsm.Tx, req *Body[SetCluster]) (Body[Cluster], error) {
 	return Body[Cluster]{c}, nil
 }
 
-// Event records a change of nodes or replicas with the reason for it.
+// Event is an entry in the cluster's event log. It records a change to nodes, replicas or settings, and the reason for the change.
 type Event struct {
 	Number uint64
 	At     fsm.Time

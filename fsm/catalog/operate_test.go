@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// joiningNode returns a node of this build that asks to join.
+// joiningNode returns the record with which a node at this build's feature level requests to join.
 func joiningNode(id, name string) Node {
 	return Node{ID: id, Name: name, Peer: id, Key: "key of " + id, Level: fsm.Level}
 }
@@ -31,7 +31,7 @@ func TestNewNodeIsJoiningUntilItIsActivated(t *testing.T) {
 	mustApply[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
 }
 
-// Knowing the id of a member is not enough to take its place.
+// Knowing the id of a member is not enough to impersonate it.
 func TestKeyOfAMemberCannotChange(t *testing.T) {
 	c := setUp(t, 1)
 	mustApply[Cluster](c, OpPutNode, joiningNode("n2", "two"))
@@ -65,7 +65,7 @@ func TestRemovedNodeCannotReturn(t *testing.T) {
 
 func TestLastActiveNodeCannotLeave(t *testing.T) {
 	c := setUp(t, 1)
-	mustApply[Cluster](c, OpPutNode, joiningNode("n2", "two")) // a joining node does not count
+	mustApply[Cluster](c, OpPutNode, joiningNode("n2", "two")) // a joining node does not count as active
 	mustReject(c, OpSetNode, SetNode{Node: "n1", State: Draining}, fsm.Conflict)
 	mustReject(c, OpSetNode, SetNode{Node: "n1", State: Removed}, fsm.Conflict)
 }

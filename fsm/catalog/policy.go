@@ -21,7 +21,7 @@ type Policy struct {
 	Rate          uint32
 	WindowMS      fsm.Millis
 	Burst         uint32 `json:",omitempty"` // 0 for the algorithm's default
-	BurstGiven    bool   `json:",omitempty"` // Burst was set by a user
+	BurstGiven    bool   `json:",omitempty"` // true if a user set Burst explicitly
 	Active        bool
 	Shadow        bool   `json:",omitempty"`
 	Rollout       uint32 // percent
@@ -29,7 +29,7 @@ type Policy struct {
 	Scope         string
 	Resource      string `json:",omitempty"`
 	Calendar      string `json:",omitempty"`
-	TimeZone      string `json:",omitempty"` // of Calendar, UTC if empty
+	TimeZone      string `json:",omitempty"` // the time zone of Calendar; UTC if empty
 	OnUnavailable string
 	Description   string `json:",omitempty"`
 	Created       fsm.Time
@@ -90,7 +90,8 @@ const MaxAuditEntries = 1000
 // have this name.
 const DomainHistory = "@domains"
 
-// domainNumber is the number under which the history of domains is stored. Policy numbers start at 1.
+// domainNumber is the number under which the audit history of Envoy domains is stored. It cannot collide with a policy's
+// number, because those start at 1.
 const domainNumber = 0
 
 // AuditEntry is an entry in the history of a policy, of all domains, or of all session policies.
@@ -180,13 +181,14 @@ func (e *edit) putPolicy(p Policy) {
 	e.recordChange(Change{Policy: p.Number})
 }
 
-// PolicyEdit creates or changes a policy. The state machine sets Number, Created, Updated and Revision.
+// PolicyEdit is the request to create or update a policy. The state machine sets Number, Created, Updated and Revision.
 type PolicyEdit struct {
 	Policy Policy
 	// Expected is the revision that the client last read (compare-and-swap), or 0 to update unconditionally.
 	Expected uint32 `json:",omitempty"`
 	Actor    string
-	// ExpectedHistory, if not nil, must be the number of the last entry in the policy's history.
+	// ExpectedHistory, if not nil, makes the update fail with a conflict unless it equals the number of the last entry in the
+	// policy's audit history. Unlike Expected, it also detects changed assignments.
 	ExpectedHistory *uint32 `json:",omitempty"`
 }
 

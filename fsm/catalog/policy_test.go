@@ -27,20 +27,20 @@ func TestPolicyIDHasOneSpelling(t *testing.T) {
 
 func TestCreateAndUpdatePolicies(t *testing.T) {
 	c := setUp(t, 1)
-	made := c.create("a")
+	created := c.create("a")
 	want := samplePolicy("a")
 	want.Number = 1
 	want.Revision = 1
 	want.Created = c.Now
 	want.Updated = c.Now
-	equal(t, "created", made, want)
+	equal(t, "created", created, want)
 	mustReject(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.Conflict)
 	b := c.create("b")
 	equal(t, "number of the second", b.Number, 2)
 
 	c.Now += 5
-	edit := made
-	edit.Rate, edit.Created, edit.Updated, edit.Revision = 7, 1, 2, 99 // the caller can only set the rate
+	edit := created
+	edit.Rate, edit.Created, edit.Updated, edit.Revision = 7, 1, 2, 99 // of these fields, the update must change only Rate
 	want.Rate = 7
 	want.Revision = 2
 	want.Updated = c.Now
@@ -124,7 +124,7 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 	for i := range MaxAuditEntries + 50 {
 		p.Rate = uint32(i + 1)
 		mustApply[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: p, Actor: "tester"})
-		if i == MaxAuditEntries-2 { // plus the creation
+		if i == MaxAuditEntries-2 { // with the entry for the creation, the history is now full
 			equal(t, "the oldest when full", auditHistory(c, "a")[MaxAuditEntries-1].Action, "create")
 		}
 	}
@@ -134,7 +134,7 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 
 	for i := range audit {
 		if want := uint32(MaxAuditEntries + 51 - i); audit[i].Revision != want || audit[i].Policy.Rate != want-1 {
-			t.Fatalf("line %d: %+v", i, audit[i])
+			t.Fatalf("audit entry %d: %+v", i, audit[i])
 		}
 	}
 
@@ -146,7 +146,7 @@ func auditHistory(c *cat, policy string) []AuditEntry {
 	return query[[]AuditEntry](c, OpHistory, PolicyRef{Policy: policy})
 }
 
-// oddClients are ids that are prefixes of others or contain bytes with a meaning in keys.
+// oddClients are ids that are prefixes of others or contain bytes that have a special meaning in stored keys.
 var oddClients = []string{
 	"a", "a\x01", "ab", "a\x01b", "\x01", "\x7f", "é", "\U0010ffff", "*a", "**", " ", "a ", "<&>\u2028", `"\`, "a\x00\x01",
 }
@@ -188,7 +188,7 @@ func TestAssignAndUnassign(t *testing.T) {
 	c.Check()
 }
 
-// A client that is named twice in a command counts once.
+// A client that is listed twice in a command counts once.
 func TestDuplicateClientsInACommandCountOnce(t *testing.T) {
 	c := setUp(t, 1)
 	c.create("a")

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// follower keeps a copy of the policies up to date by reading the changes, as nodes do.
+// follower keeps a copy of the policies up to date by reading the change feed, as nodes do. It is unrelated to Raft followers.
 type follower struct {
 	revision uint64
 	seen     policySnapshot
@@ -89,7 +89,7 @@ type steps struct {
 	c         *cat
 	m         *model
 	followers []*follower
-	ids       map[string]string // node of each replica id that was ever used, by shard
+	ids       map[string]string // for each shard and replica generation ever used: the node that had it
 }
 
 func draw[T any](s *steps, name string, from ...T) T { return rapid.SampledFrom(from).Draw(s.t, name) }
@@ -336,8 +336,8 @@ func (s *steps) check(*rapid.T) {
 }
 
 // The catalog and the model must agree after any sequence of commands, many of which conflict with each other.
-// catalogtest.Shard also verifies that a rejected command writes nothing, and that a machine that is opened again for
-// each entry has the same state.
+// catalogtest.Shard also verifies that a rejected command writes nothing, and that a second machine, which is reopened for each
+// log entry, reaches the same state.
 func TestCatalogMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := &steps{t: t, c: newCat(t), m: newModel(), ids: make(map[string]string)}

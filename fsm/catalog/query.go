@@ -13,7 +13,8 @@ import (
 // errBehind is returned when the requested changes are no longer in the ring buffer.
 var errBehind = errors.New("catalog: the requested changes are no longer kept")
 
-// IsBehind reports whether err means that a reader of changes must read all records again.
+// IsBehind reports whether err means that the caller of Changes has fallen too far behind the change feed and must reload all
+// records.
 func IsBehind(err error) bool { return errors.Is(err, errBehind) }
 
 // Changes returns the changes after revision since, in order, and the latest revision. r is a view of the catalog's keys.
@@ -155,7 +156,7 @@ func historyNumber(v *fsm.View, policy string) (uint32, error) {
 	switch {
 	case err == nil:
 		return p.Number, nil
-	case !isID || n >= sessionPolicyNumber || !errors.As(err, &rejection): // these numbers are reserved or would overflow
+	case !isID || n >= sessionPolicyNumber || !errors.As(err, &rejection): // ids from sessionPolicyNumber up are not policies
 		return 0, err
 	}
 

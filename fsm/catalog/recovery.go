@@ -21,11 +21,11 @@ func OfflineType(kinds ...SettingOwner) fsm.Type {
 type Recover struct {
 	ClusterID string
 	Survivors []string // node ids
-	Shards    []Shard  // replace all shards in the catalog
+	Shards    []Shard  // the new shard records, which replace all existing ones
 }
 
-// A recovery skips the epochs and policy numbers that lost entries may have used. SDKs prefer the shard map with the
-// highest epoch, and shards key their counters by policy number.
+// A recovery skips the epochs and policy numbers that lost log entries may have used. Reusing them would be unsafe, because
+// SDKs prefer the shard map with the highest epoch, and shards key their rate-limit counters by policy number.
 const skippedEpochs, skippedPolicies = 1 << 20, 1 << 16
 
 func recoverCluster(tx *fsm.Tx, req *Body[Recover]) (none Body[Empty], _ error) {
@@ -37,7 +37,7 @@ func recoverCluster(tx *fsm.Tx, req *Body[Recover]) (none Body[Empty], _ error) 
 	c := t.Cluster
 	for _, n := range t.Nodes {
 		if slices.Contains(req.V.Survivors, n.ID) {
-			n.State, n.Level = Active, tx.Level() // the recovery writes with the formats of this level
+			n.State, n.Level = Active, tx.Level() // the recovery writes records in the formats of this feature level
 		} else if n.State != Removed {
 			n.State = Removed
 			recordEvent(tx, &c, Event{Node: n.ID, What: "node removed", Reason: "the cluster was recovered without it"})

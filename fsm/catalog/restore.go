@@ -16,7 +16,7 @@ const (
 	auditID    = 8
 )
 
-// SettingOwner names the data type that owns a kind of setting. The settings are restored together with that type.
+// SettingOwner identifies the data type that owns a kind of setting. The settings are restored together with that type.
 type SettingOwner struct {
 	Kind   string
 	TypeID uint8
@@ -39,7 +39,7 @@ func span(prefix string) fsm.KeyRange {
 	return fsm.KeyRange{Lower: prefix, Upper: string(prefixEnd([]byte(prefix)))}
 }
 
-// shared tells fsm which key ranges of the catalog belong to each data type, for restores.
+// shared returns the catalog's restore hooks, which include the catalog key ranges that belong to each data type.
 func (owners SettingOwners) shared() *fsm.RestoreHooks {
 	sessionHistory := string(numberedKey(prefixHistory, sessionPolicyNumber))
 	spans := map[uint8][]fsm.KeyRange{
@@ -75,7 +75,8 @@ func SettingKind(key []byte) (kind string, ok bool) {
 	return kind, ok
 }
 
-// RestoredWith returns the data type with which a record is restored, or 0 if it describes the cluster itself.
+// RestoredWith returns the id of the data type whose restore includes the record under key, or 0 if the record describes the
+// cluster itself.
 func (owners SettingOwners) RestoredWith(key []byte) uint8 {
 	switch string(key[:min(len(key), 1)]) {
 	case prefixSetting:
@@ -112,7 +113,7 @@ func (owners SettingOwners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) er
 		return loadCluster(tx, value)
 	}
 
-	// Fence returns an error for exactly the data types that are being restored. Records of other types must not be
+	// CheckFence returns an error for exactly the data types that are being restored. Records of other types must not be
 	// loaded.
 	owner := owners.RestoredWith(key)
 	if owner == 0 || tx.CheckFence(owner) == nil {
@@ -159,7 +160,8 @@ func (owners SettingOwners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) er
 // ClusterKey is the full key of the Cluster record, including the data type's prefix. Every restore loads it.
 const ClusterKey = string(rune(TypeID)) + keyCluster
 
-// loadCluster copies the fields that the restored data types need from the cluster record of the backup.
+// loadCluster copies fields from the backup's cluster record into this cluster's record, but only those that the restored data
+// types need.
 func loadCluster(tx *fsm.Tx, value []byte) error {
 	source, err := Decode[Cluster](value)
 	if err != nil {

@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// rewind implements fsm.Type.Rewind. Events and histories keep the times that they have recorded.
+// rewind implements fsm.Type.Rewind. The timestamps of events and audit entries are left unchanged.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	switch string(key[:1]) {
 	case prefixAssignment:

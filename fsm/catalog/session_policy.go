@@ -13,7 +13,7 @@ type SessionPolicy struct {
 	Idle     fsm.Millis `json:",omitempty"`
 	Absolute fsm.Millis
 	Refresh  fsm.Millis
-	// Grace is how long exchanged tokens stay valid. 0 means the default.
+	// Grace is how long the old tokens stay valid after a refresh. 0 means the default.
 	Grace     fsm.Millis `json:",omitempty"`
 	Sessions  uint32     `json:",omitempty"`
 	Devices   uint32     `json:",omitempty"`
@@ -33,7 +33,7 @@ type SessionPolicy struct {
 // SessionPolicyHistory is passed instead of a policy id to query the audit history that all session policies share.
 const SessionPolicyHistory = "@session-policies"
 
-// sessionPolicyNumber is the number under which SessionPolicyHistory is stored. No real policy reaches it.
+// sessionPolicyNumber is the number under which SessionPolicyHistory is stored. Rate-limit policy numbers never get this high.
 const sessionPolicyNumber = math.MaxUint32 - 1
 
 // putSessionPolicy replaces the policy of a session type. A non-zero revision in the request must match the stored one.

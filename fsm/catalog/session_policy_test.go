@@ -71,7 +71,7 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 	c.Check()
 }
 
-// Session policies have their own history, separate from those of policies and domains.
+// Session policies have their own history, separate from those of rate-limit policies and Envoy domains.
 func TestSessionPoliciesHaveTheirOwnHistory(t *testing.T) {
 	c := setUp(t, 1)
 	equal(t, "entries in an empty history", len(auditHistory(c, SessionPolicyHistory)), 0)

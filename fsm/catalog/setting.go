@@ -14,8 +14,8 @@ type Setting struct {
 	Actor    string `json:",omitempty"`
 	Updated  fsm.Time
 	Revision uint64 // never repeated within a kind, not even after a deletion
-	// Rewound accumulates the rewinds of shard time since Value was stored. Readers must convert the times in Value with
-	// its methods, so that expired items stay expired.
+	// Rewound accumulates the rewinds of shard time since Value was stored. Readers must convert the times in Value with the
+	// methods of fsm.Rewind, so that expired items stay expired.
 	Rewound fsm.Rewind `json:",omitzero"`
 }
 
@@ -25,10 +25,11 @@ type SettingEdit struct {
 	Name   string
 	Value  []byte `json:",omitempty"`
 	Delete bool   `json:",omitempty"`
-	// Expected is the revision that the setting must have; 0 means that it must not exist. nil accepts any.
+	// Expected is the revision that the setting must have; 0 means that it must not exist. nil disables the check.
 	Expected *uint64 `json:",omitempty"`
 	Actor    string  `json:",omitempty"`
-	// ExpectedKind is the SettingsRevision that the kind must have, for edits that depend on other settings.
+	// ExpectedKind, if not nil, must equal the current SettingsRevision of Kind. Use it for an edit that depends on other
+	// settings of the same kind.
 	ExpectedKind *uint64 `json:",omitempty"`
 }
 

@@ -9,15 +9,15 @@ import (
 
 func TestASettingChangesOnlyFromTheExpectedRevision(t *testing.T) {
 	c := setUp(t, 1)
-	at := func(revision uint64) SettingEdit { return SettingEdit{Kind: "k", Name: "a", Expected: &revision} }
-	mustReject(c, OpEditSetting, at(1), fsm.Conflict)
-	equal(t, "first revision", mustApply[Setting](c, OpEditSetting, at(0)).Revision, 1)
-	mustReject(c, OpEditSetting, at(0), fsm.Conflict)
-	equal(t, "second revision", mustApply[Setting](c, OpEditSetting, at(1)).Revision, 2)
-	mustReject(c, OpEditSetting, at(1), fsm.Conflict)
+	editAtRevision := func(revision uint64) SettingEdit { return SettingEdit{Kind: "k", Name: "a", Expected: &revision} }
+	mustReject(c, OpEditSetting, editAtRevision(1), fsm.Conflict)
+	equal(t, "first revision", mustApply[Setting](c, OpEditSetting, editAtRevision(0)).Revision, 1)
+	mustReject(c, OpEditSetting, editAtRevision(0), fsm.Conflict)
+	equal(t, "second revision", mustApply[Setting](c, OpEditSetting, editAtRevision(1)).Revision, 2)
+	mustReject(c, OpEditSetting, editAtRevision(1), fsm.Conflict)
 	mustApply[Setting](c, OpEditSetting, SettingEdit{Kind: "k", Name: "a", Delete: true})
 	mustReject(c, OpEditSetting, SettingEdit{Kind: "k", Name: "a", Delete: true}, fsm.NotFound)
-	equal(t, "revision after a deletion", mustApply[Setting](c, OpEditSetting, at(0)).Revision, 4)
+	equal(t, "revision after a deletion", mustApply[Setting](c, OpEditSetting, editAtRevision(0)).Revision, 4)
 }
 
 func TestKindsOfSettingsAreSeparate(t *testing.T) {

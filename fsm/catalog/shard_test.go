@@ -65,7 +65,7 @@ func decodeResult[A any](c *cat, r fsm.Result) (a A, code fsm.Code) {
 	return a, fsm.OK
 }
 
-// read runs one of the package's functions on the catalog's keys.
+// read calls f with a view of the catalog's keys and returns its result. It fails the test on an error.
 func read[A any](c *cat, f func(kv.Reader) (A, error)) A {
 	c.T.Helper()
 	v := c.View()

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Split is a split in progress. It cannot be cancelled, because its entry may already be in the shard's log.
+// Split is a split in progress. It cannot be cancelled, because the fsm.Split entry may already be in the shard's Raft log.
 type Split struct {
 	Child uint32
 	// At is the child's first slot.
@@ -85,7 +85,8 @@ func beginSplit(tx *fsm.Tx, req *Body[BeginSplit]) (none Body[Shard], _ error) {
 	return putShard(tx, s, Event{What: "split begun", Reason: req.V.Reason})
 }
 
-// FinishSplit records both halves, after the child has committed an entry. The response is the child's Shard.
+// FinishSplit updates the shard map with the parent and the child, after the child has committed its first log entry. The
+// response is the child's Shard.
 type FinishSplit struct{ Shard, Child uint32 }
 
 func finishSplit(tx *fsm.Tx, req *Body[FinishSplit]) (none Body[Shard], _ error) {

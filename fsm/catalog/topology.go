@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Cluster has the settings and counters of the cluster.
+// Cluster is the catalog record with the cluster-wide settings and sequence numbers.
 type Cluster struct {
 	ID       string
 	Shards   uint32
@@ -26,7 +26,7 @@ type Cluster struct {
 	RepairAfter fsm.Millis `json:",omitempty"`
 	// Events is the number of events so far, including those that are no longer kept.
 	Events uint64 `json:",omitempty"`
-	// RestoredSessions is true if the cluster has sessions whose tokens name another cluster.
+	// RestoredSessions is true if sessions were restored from a backup, so that their tokens may carry the id of another cluster.
 	RestoredSessions bool `json:",omitempty"`
 	// AuditOrigin is the id of the cluster in which the audit log was started, if the log was restored from a backup.
 	AuditOrigin string `json:",omitempty"`
@@ -49,7 +49,7 @@ type Node struct {
 	Key string `json:",omitempty"`
 	// Level is the feature level of the node's build; see fsm.Level.
 	Level int `json:",omitempty"`
-	// NoLeaders is true if the node should lead a group only while no other voter can.
+	// NoLeaders is true if the node should lead a Raft group only while no other voter is able to.
 	NoLeaders bool `json:",omitempty"`
 }
 
@@ -90,8 +90,9 @@ type Replica struct {
 	Node string
 	Gen  uint32
 	Role Role
-	// Instead is the dead node whose replica must leave the group before this replica becomes a voter. Otherwise a group
-	// of three would have four voters, one of them dead, and could not tolerate another failure.
+	// Instead is the id of the dead node whose replica this one replaces. That replica must leave the Raft group before this
+	// one becomes a voter. Otherwise a group of three would have four voters, one of them dead, and could not tolerate another
+	// failure.
 	Instead string `json:",omitempty"`
 }
 
@@ -105,7 +106,7 @@ func ReplicaID(node string, gen uint32) string { return fmt.Sprintf("%s/%d", nod
 type Shard struct {
 	ID          uint32
 	First, Last uint16
-	// Epoch increases with each change of the record. A change must name the epoch that it is based on (compare-and-swap).
+	// Epoch increases with each change of the record. A change must specify the epoch that it is based on (compare-and-swap).
 	Epoch    uint64
 	Gens     uint32 // highest Gen that was ever used
 	Replicas []Replica
@@ -384,9 +385,9 @@ func (t *Topology) Level() int {
 	return level
 }
 
-// ReadTopology reads the topology. r is a view of the catalog's keys. found is false before the bootstrap. known is an
-// earlier topology or nil: its unchanged nodes and shards are reused, because every node reads the topology after every
-// change. Neither topology may be modified.
+// ReadTopology reads the topology. r is a view of the catalog's keys. found is false before the bootstrap. known is an earlier
+// result, or nil. Nodes and shards that have not changed since then are reused instead of decoded again, which matters because
+// every node reads the topology after every change. The result therefore shares memory with known, and neither may be modified.
 func ReadTopology(r kv.Reader, known *Topology) (t Topology, found bool, err error) {
 	if t.Cluster, found, err = get[Cluster](r, []byte(keyCluster)); err != nil || !found {
 		return t, found, err

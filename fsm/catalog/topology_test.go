@@ -13,7 +13,7 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 		t.Errorf("topology before the bootstrap: %+v", got)
 	}
 	valid := Bootstrap{ClusterID: "c1", Shards: 3, Replicas: 3, Node: firstNode}
-	for name, spoil := range map[string]func(*Bootstrap){
+	for name, invalidate := range map[string]func(*Bootstrap){
 		"no id":           func(b *Bootstrap) { b.ClusterID = "" },
 		"no shards":       func(b *Bootstrap) { b.Shards = 0 },
 		"too many shards": func(b *Bootstrap) { b.Shards = MaxShards + 1 },
@@ -22,19 +22,19 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			req := valid
-			spoil(&req)
+			invalidate(&req)
 			mustReject(c, OpBootstrap, req, fsm.Invalid)
 		})
 	}
 	req := valid
 	req.Node.State, req.Node.Joined = Removed, 7 // ignored: the state machine sets them
-	made := mustApply[Cluster](c, OpBootstrap, req)
-	equal(t, "cluster", made, Cluster{ID: "c1", Shards: 3, Replicas: 3, Created: c.Now, Epoch: 1})
+	created := mustApply[Cluster](c, OpBootstrap, req)
+	equal(t, "cluster", created, Cluster{ID: "c1", Shards: 3, Replicas: 3, Created: c.Now, Epoch: 1})
 	node := firstNode
 	node.State = Active
 	node.Joined = c.Now
 	first := Replica{Node: "n1", Gen: 1, Role: Voter}
-	want := Topology{Cluster: made, Nodes: []Node{node}, Shards: []Shard{
+	want := Topology{Cluster: created, Nodes: []Node{node}, Shards: []Shard{
 		{ID: 1, First: 0, Last: 21844, Epoch: 1, Gens: 1, Replicas: []Replica{first}},
 		{ID: 2, First: 21845, Last: 43689, Epoch: 1, Gens: 1, Replicas: []Replica{first}},
 		{ID: 3, First: 43690, Last: 65535, Epoch: 1, Gens: 1, Replicas: []Replica{first}},
@@ -44,7 +44,7 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 	c.Now += 1000
 	req.Shards = 8
 	req.Node.ID = "n9"
-	equal(t, "the second bootstrap", mustApply[Cluster](c, OpBootstrap, req), made)
+	equal(t, "the second bootstrap", mustApply[Cluster](c, OpBootstrap, req), created)
 	req.ClusterID = "c2"
 	mustReject(c, OpBootstrap, req, fsm.Conflict)
 	equal(t, "topology", c.topology(), want)
@@ -168,7 +168,8 @@ func TestReplicasChangeOnlyFromTheCurrentEpoch(t *testing.T) {
 	equal(t, "the shard", got.Shards[0], s)
 }
 
-// If the epoch is known, nodes and shards are not read again, even if other records have changed.
+// If the cluster's epoch equals that of the topology passed as known, ReadTopology does not read nodes and shards again, even
+// if other records have changed.
 func TestTopologyOfAKnownEpochIsReused(t *testing.T) {
 	c := setUp(t, 2)
 	read := func(known *Topology) Topology {
@@ -184,7 +185,7 @@ func TestTopologyOfAKnownEpochIsReused(t *testing.T) {
 	}
 
 	first := read(nil)
-	withRecord(c, []byte(prefixNode+"x"), Node{ID: "x", Peer: "h"}) // without a new epoch, which no command does
+	withRecord(c, []byte(prefixNode+"x"), Node{ID: "x", Peer: "h"}) // unlike a command, this does not increment the epoch
 	equal(t, "nodes of a known epoch", len(read(&first).Nodes), len(first.Nodes))
 	c.create("p")
 

@@ -7,7 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// List identifies a list of records whose count (its total) is stored. The zero value is the list of policies.
+// List identifies a list of records whose length (its total) is stored in the catalog: the clients of one policy, the Envoy
+// domains or, for the zero value, the policies.
 type List struct {
 	ClientsOf uint32 `json:",omitempty"` // number of a policy
 	Domains   bool   `json:",omitempty"`
@@ -46,10 +47,11 @@ func Total(r kv.Reader, l List) (n int, err error) {
 	return n, it.Err()
 }
 
-// addToTotal changes the total of a list. Call it before adding or deleting the records.
+// addToTotal adds delta to the total of a list. Call it before adding or deleting the records, because it counts the existing
+// keys if no total is stored yet.
 func addToTotal(tx *fsm.Tx, l List, delta int) error {
 	_, _, key := l.keys()
-	if tx.Level() == 0 { // entries without a feature level never create a total; see fsm.Entry.Level
+	if tx.Level() == 0 { // log entries without a feature level only update an existing total; see fsm.Entry.Level
 		if _, stored, err := get[int](tx, key); !stored {
 			return err
 		}

@@ -6,7 +6,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// The log switches between entries with and without a feature level, in both directions and after every possible step.
+// Each run switches once between log entries with a feature level and entries without one. The test tries both directions, and
+// makes the switch after each of the steps in turn.
 func TestTotalsStayCorrectAcrossFeatureLevels(t *testing.T) {
 	steps := []struct {
 		op   uint8

@@ -64,14 +64,14 @@ func GoldenFile(t *testing.T, name, text string) {
 	}
 }
 
-// CheckTruncated checks that Decode returns ErrCorrupt for every truncated encoding and for trailing bytes. A truncated
-// encoding may be valid if only an optional part at the end is missing.
+// CheckTruncated checks that Decode returns ErrCorrupt for every truncated encoding and for trailing bytes. As an exception, a
+// truncated encoding may decode successfully if it lacks only an optional part at the end.
 func CheckTruncated[E Encoder](t *testing.T, codecs map[string]Codec[E]) {
 	for kind, c := range codecs {
 		for name, sample := range c.Samples {
 			whole := sample.Append(nil)
 			for n := range whole {
-				if less, err := c.Decode(whole[:n]); !errors.Is(err, wire.ErrCorrupt) && (err != nil || !bytes.Equal(less.Append(nil), whole[:n])) {
+				if decoded, err := c.Decode(whole[:n]); !errors.Is(err, wire.ErrCorrupt) && (err != nil || !bytes.Equal(decoded.Append(nil), whole[:n])) {
 					t.Errorf("%s_%s truncated to %d of %d bytes: got error %v, want ErrCorrupt", kind, name, n, len(whole), err)
 				}
 			}
@@ -83,8 +83,8 @@ func CheckTruncated[E Encoder](t *testing.T, codecs map[string]Codec[E]) {
 	}
 }
 
-// Fuzz decodes arbitrary bytes. If they are valid, encoding and decoding the value again must not change it. Then it
-// calls use, which does what the state machine would do with the value and must not panic.
+// Fuzz decodes arbitrary bytes with c. If they are valid, it checks that the value survives a round trip of encoding and
+// decoding, and then passes the value to use. use should process the value as the state machine would, and must not panic.
 func Fuzz[E Encoder](f *testing.F, c Codec[E], use func(E)) {
 	for _, sample := range c.Samples {
 		f.Add(sample.Append(nil))

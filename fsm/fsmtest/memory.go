@@ -13,7 +13,7 @@ import (
 // MemoryStore is the store of one shard, kept in a map. It is slow to iterate but simple.
 type MemoryStore struct {
 	Keys map[string][]byte
-	// Child is the store that the last Split made.
+	// Child is the store of the child shard that the last Split created.
 	Child *MemoryStore
 }
 

@@ -74,7 +74,8 @@ func appendText(dst []byte, text string) []byte {
 
 func decodeText(d *wire.Decoder) string { return string(d.Bytes(d.Count(1))) }
 
-// ListQuery declares the query with which serve.List reads a table in all shards. It skips expired rows.
+// ListQuery declares the query that returns a range of a table's rows. serve.List sends it to every shard to list the whole
+// table. It skips expired rows.
 func ListQuery[T any, P Pointer[T]](number uint8, name string, t Table[T, P]) fsm.Op {
 	return fsm.QueryOp(number, name, func(v *fsm.View, req *ListRequest) (ListResponse, error) {
 		var resp ListResponse

@@ -63,11 +63,12 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 	expiry := t.until(m)
 	scheduled := false
 
-	if expiry != 0 { // each ExpireAt stores an index entry until that time, so avoid needless ones
+	if expiry != 0 { // each ExpireAt call adds an entry to the expiry index, so avoid redundant calls
 		old, err := tx.Row(key, decode[T, P])
 		if err == nil && old != nil {
 			oldExpiry := t.until(old.(body[T, P]).m)
-			scheduled = oldExpiry != 0 && oldExpiry <= expiry // a sweep is already scheduled by then, and will reschedule itself for the later time
+			// If the old row expires no later than the new one, its sweep will reschedule itself for the new time.
+			scheduled = oldExpiry != 0 && oldExpiry <= expiry
 		}
 	}
 
@@ -100,7 +101,7 @@ func (t Table[T, P]) Preload(r Reader, keys []string) error {
 }
 
 // PutNoCopy stores m under key k. Unlike Put, it neither copies m nor schedules an expiry. The command may keep modifying m
-// until it returns or iterates over rows.
+// until the command returns or opens an iterator, because m may be encoded from then on.
 func (t Table[T, P]) PutNoCopy(tx *fsm.Tx, k string, m P) { tx.PutRow(t.key(k), body[T, P]{m}) }
 
 // Delete deletes a row.
@@ -197,7 +198,7 @@ func (t Table[T, P]) Load(tx *fsm.Tx, key, value []byte) error {
 	return LoadRow(tx, key, value, decode[T, P])
 }
 
-// LoadRow validates value with decode and stores the row. It replaces Table.Load for rows that are not protobuf messages.
+// LoadRow validates value with decode and stores the row. Use it instead of Table.Load for rows that are not protobuf messages.
 func LoadRow(tx *fsm.Tx, key, value []byte, decode func([]byte) (fsm.Row, error)) error {
 	row, err := decode(value)
 	if err == nil {

@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Timestamp converts a shard time to a Timestamp, or 0 to nil.
+// Timestamp converts a shard time to a protobuf Timestamp. It returns nil if t is 0.
 func Timestamp(t fsm.Time) *timestamppb.Timestamp {
 	if t == 0 {
 		return nil

@@ -1,4 +1,4 @@
-// Package ordered stores ordered sets as B+trees whose pages are rows of a state machine.
+// Package ordered stores ordered sets as B+trees. Each tree node (a page) is one row of a state machine.
 //
 // The key-value store is ordered too, but its iterators are a poor fit for a queue: opening an iterator flushes all dirty
 // rows, and finding the head means skipping the tombstones of everything that was dequeued before. Pages are found by key
@@ -36,7 +36,7 @@ func SetOf(rowKey []byte) Set { return Set(rowKey[:len(rowKey)-8]) }
 
 const (
 	rootPage = 0
-	// maxKeys is the size above which a page is split. Replicas must agree on it.
+	// maxKeys is the number of keys above which a page is split. Replicas must agree on it.
 	maxKeys = 128
 )
 
@@ -50,7 +50,7 @@ type page struct {
 
 func (p *page) leaf() bool { return len(p.children) == 0 }
 
-// find returns the position of k in a leaf, or the index of the child that covers k.
+// find returns the position of k if p is a leaf, and otherwise the index of the child whose range includes k.
 func (p *page) find(k Key) (i int, found bool) {
 	switch n := len(p.keys); { // queues mostly add at the end and take from the start
 	case n == 0 || p.keys[n-1].Compare(k) < 0:
@@ -127,8 +127,8 @@ type step struct {
 	at     int // position of the child or key
 }
 
-// descend appends the pages from the root to the leaf for k to path. found reports whether the set contains k. The path is
-// empty if the set is empty.
+// descend walks from the root to the leaf where k belongs, and appends each page that it visits to path. found reports whether
+// the set contains k. The path is empty if the set is empty.
 func (s Set) descend(r message.Reader, k Key, path []step) (_ []step, found bool, err error) {
 	for number := uint64(rootPage); ; {
 		p, err := s.load(r, number)
@@ -185,8 +185,8 @@ func (s Set) Insert(tx *fsm.Tx, k Key) error {
 	return nil
 }
 
-// split moves the upper half of p to a new page, and returns it with its lower bound. With atEnd it moves as little as
-// possible, so that ascending keys leave full pages behind.
+// split moves the upper half of p to a new page, and returns it with its lower bound. If atEnd is true, meaning that the new
+// key is the largest in the set, it moves only the last key, so that inserting keys in ascending order produces full pages.
 func (p *page) split(atEnd bool) (bound Key, right *page) {
 	at := maxKeys / 2
 	if atEnd {

@@ -13,13 +13,14 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 )
 
-// empty is a request and a response.
+// empty is an empty message, used as both request and response.
 type empty struct{}
 
 func (*empty) Decode([]byte) error      { return nil }
 func (*empty) Append(dst []byte) []byte { return dst }
 
-// newShard returns a shard and a function that runs f as a command in it. f runs twice, because the shard has two machines.
+// newShard returns a shard and a function that runs f as a command in it. f runs twice, because messagetest.Shard applies each
+// log entry to two state machines.
 func newShard(t *testing.T) (s *messagetest.Shard, inTx func(f func(*fsm.Tx) error)) {
 	var run func(*fsm.Tx) error
 	s = messagetest.New(t, fsm.Type{ID: 1, Name: "sets", Ops: []fsm.Op{

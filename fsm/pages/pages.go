@@ -14,7 +14,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/pages/pagestate"
 )
 
-// OpRead is the number of the query in the owner's type: Read → Pages.
+// OpRead is the operation number of the query that reads pages (Read → Pages). It shares the number space of the owning data type.
 const OpRead = 125
 
 // Sizes in bytes.
@@ -26,8 +26,9 @@ const (
 	numberSize = 8
 )
 
-// The prefixes are capital letters, which the tables of the owner must not use.
-var heads = message.Table[state.Head, *state.Head]{Prefix: 'H'} // partition
+// heads stores each partition's head: the range of its page numbers. This package's key prefixes are capital letters, so the
+// owning data type must not use capital letters as prefixes of its own tables.
+var heads = message.Table[state.Head, *state.Head]{Prefix: 'H'} // keyed by partition id
 
 // pagePrefix is the prefix of page keys, followed by the partition id and the page number. Pages bypass the row cache, where they
 // would only evict other rows.
@@ -56,7 +57,7 @@ func SlotOf(partition []byte) uint16 {
 	return binary.BigEndian.Uint16(partition)
 }
 
-// Op returns the query.
+// Op returns the OpRead query, which the owning data type adds to its own operations.
 func Op() fsm.Op { return message.Scan(OpRead, "read_pages", read) }
 
 // Head returns the head of a partition, which the caller must not change, or nil if it never had a page.
@@ -151,7 +152,7 @@ func read(v *fsm.View, q *state.Read) (*state.Pages, error) {
 	return found, it.Err()
 }
 
-// Owns reports whether a key belongs to this package. The id of its partition follows the first byte.
+// Owns reports whether a key belongs to this package. In such a key, the partition id follows the one-byte prefix.
 func Owns(key []byte) bool {
 	switch len(key) - 1 - IDSize {
 	case 0:
@@ -180,7 +181,8 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return message.ErrUnknownKey
 	}
 
-	// Start a new era, because the source cluster may have used the following numbers for different pages.
+	// Start a new era (epoch of page numbers). After the backup, the source cluster may have given the next page numbers to
+	// other pages, so numbers from before the restore must not be compared with new ones.
 	head.Era = max(head.Era+1, uint64(tx.Now()))
 	heads.PutNoCopy(tx, string(key[1:]), head)
 	return nil

@@ -14,7 +14,7 @@ type Line struct {
 	Address, User string
 	Time          time.Time
 	Method        string
-	// Path includes the query.
+	// Path includes the query string.
 	Path                string
 	Status              int
 	Referrer, UserAgent string
@@ -29,7 +29,7 @@ var ErrFormat = errors.New("not in Combined Log Format")
 //
 //	host ident user [time] "request" status bytes "referer" "user-agent"
 //
-// The last two may be missing (Common Log Format).
+// The last two fields are optional, so Common Log Format is accepted too.
 func Parse(line string) (Line, error) {
 	var l Line
 	var ok bool

@@ -1,6 +1,6 @@
 // Package certs loads certificates from PEM files and reloads them when they change.
 //
-// Changes are found by comparing contents, not by events or modification times. That works however a file is replaced:
+// Changes are found by comparing contents, not by events or modification times. This works no matter how a file is replaced:
 // in place, by a rename, or by a new symbolic link as in Kubernetes.
 package certs
 
@@ -21,7 +21,7 @@ import (
 // ReloadInterval is how often nodes and clients call Reload.
 const ReloadInterval = time.Second
 
-// ExpiryWarning is how long before a certificate expires its node begins to warn.
+// ExpiryWarning is the remaining lifetime of a certificate below which a node warns about its expiry.
 const ExpiryWarning = 30 * 24 * time.Hour
 
 // Files holds the value that was parsed from the last valid contents of a set of files.
@@ -151,7 +151,7 @@ func Pool(list []*x509.Certificate) *x509.CertPool {
 	return pool
 }
 
-// Expiry returns the earliest expiry in a list that is not empty.
+// Expiry returns the earliest expiry of the certificates in list, which must not be empty.
 func Expiry(list []*x509.Certificate) time.Time {
 	return slices.MinFunc(list, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }).NotAfter
 }

@@ -14,8 +14,8 @@ const (
 	windowSize = 16
 
 	// While a frame is in flight, another may follow it if at least largeFrame operations are waiting, up to a total of
-	// maxInflightFrames. Fewer and larger frames cost the shard less, but add latency. Neither limit applies when a response
-	// is overdue.
+	// maxInflightFrames. Fewer and larger frames cost the shard less, but add latency. Both conditions are waived when a response is
+	// overdue.
 	maxInflightFrames = 6
 	largeFrame        = 32
 
@@ -44,9 +44,9 @@ type batcher struct {
 
 	mu              sync.Mutex
 	waiting         []*operation        // not yet in a frame, oldest first
-	inflight        map[uint64]struct{} // sequence numbers of the frames that have not ended
+	inflight        map[uint64]struct{} // sequence numbers of the frames that have not completed
 	seq             uint64              // sequence number of the newest frame
-	avgFrameLatency time.Duration       // moving average of the time from packing a frame to its end
+	avgFrameLatency time.Duration       // moving average of the time from packing a frame to its completion
 	overdueTimer    *time.Timer         // calls markOverdue; restarted for each new frame
 	overdue         bool                // the response to the newest frame is overdue, so the next frame need not wait for it
 	wakePending     bool                // run has been signaled but has not yet taken mu
@@ -143,15 +143,15 @@ func (b *batcher) canSend() bool {
 		return true
 	}
 
-	// Every unacknowledged frame occupies a slot in the shard's window. Large frames may use only half of the slots, which
-	// leaves the rest for getting past an overdue response.
+	// Every unacknowledged frame occupies one place in the client window on the shard. Pipelined frames may use only half of the
+	// window, which leaves the rest for frames that overtake an overdue one.
 	unacked := b.seq - b.ackUpTo()
 	canPipeline := len(b.inflight) < maxInflightFrames && len(b.waiting) >= largeFrame && unacked < windowSize/2
 	canOvertake := b.overdue && unacked < windowSize-1
 	return canPipeline || canOvertake
 }
 
-// ackUpTo returns the highest sequence number up to which all frames have ended. The client never resends those frames, so
+// ackUpTo returns the highest sequence number up to which all frames have completed. The client never resends those frames, so
 // the shard may discard their results. The caller must hold b.mu.
 func (b *batcher) ackUpTo() uint64 {
 	acked := b.seq
@@ -226,7 +226,7 @@ func (b *batcher) willMissDeadline(o *operation, now time.Time) bool {
 	return waited > b.avgFrameLatency/4 && o.deadline.Sub(now) < needed
 }
 
-// latestDeadline returns the time until which some caller waits for ops, capped at limit.
+// latestDeadline returns the latest deadline among ops, capped at limit. An operation without a deadline counts as limit.
 func latestDeadline(ops []*operation, limit time.Time) time.Time {
 	var latest time.Time
 	for _, o := range ops {
@@ -287,7 +287,7 @@ func (b *batcher) markOverdue() {
 	b.signal()
 }
 
-// close fails the queued operations with ErrClosed. Frames in flight end when their streams do.
+// close fails the queued operations with ErrClosed. Frames in flight fail when their streams are closed.
 func (b *batcher) close() {
 	b.mu.Lock()
 	b.closed = true

@@ -30,7 +30,7 @@ func requestForShard(shard uint32) limits.Request {
 	}
 }
 
-// waiting is a context that closes the channel on at the first call of Done. A call does that once it has queued its
+// waiting is a context that closes w.on when Done is first called. An SDK call first calls Done once it has queued its
 // operation and starts to wait for the response.
 type waiting struct {
 	context.Context
@@ -62,7 +62,7 @@ func start(do func() (limits.Decision, error)) *asyncCall {
 	return s
 }
 
-// startCheck starts a check and returns when its operation is queued.
+// startCheck starts a rate limit check and returns when its operation is queued.
 func startCheck(ctx context.Context, c *client.Client, req limits.Request) *asyncCall {
 	w := newWaiting(ctx)
 	s := start(func() (limits.Decision, error) { return c.Limits().Check(w, req) })
@@ -81,8 +81,8 @@ func (s *asyncCall) wait(t *testing.T) (limits.Decision, error) {
 	return s.d, s.err
 }
 
-// sameFrame returns an error if b is not a retry of a. The id, which belongs to the stream, and the deadline, which the
-// first node sets, may differ.
+// sameFrame returns an error if b is not a retry of a. It ignores the request id, which is new for each attempt, and the deadline,
+// which is assigned by the first node to respond.
 func sameFrame(a, b fake.Frame) error {
 	switch {
 	case a.Seq != b.Seq:
@@ -125,7 +125,7 @@ func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 	running.Wait()
 
 	if len(numbers) != callers*each || f.ExecutedCount() != callers*each {
-		t.Errorf("%d responses and %d effects for %d calls", len(numbers), f.ExecutedCount(), callers*each)
+		t.Errorf("%d distinct responses and %d executed commands for %d calls", len(numbers), f.ExecutedCount(), callers*each)
 	}
 
 	frames := f.ReceivedFrames()
@@ -272,8 +272,8 @@ func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 	}
 }
 
-// While one frame is in flight, all later frames stay in the shard's window. Large frames must not fill the window,
-// because then no other frame could be sent until the response arrives.
+// While one frame is in flight, no later frame can be acknowledged, so they all stay in the client window. Large frames must not fill
+// the window, because then no other frame could be sent until the response arrives.
 func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")

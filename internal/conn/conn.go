@@ -53,7 +53,7 @@ type Conn struct {
 	routes       atomic.Pointer[routes]
 	unresponsive unresponsiveNodes
 	received     receivedMaps
-	excluded     sync.Map     // set of the addresses of nodes that a cluster recovery has left behind
+	excluded     sync.Map     // set of addresses of nodes that were excluded by a recovery from quorum loss
 	polls        atomic.Int32 // number of LongPoll calls in progress
 	isChecking   atomic.Bool  // whether checkInBackground is running
 	operations   sync.Pool    // of *operation; not global, because their channels must stay in one synctest bubble
@@ -65,8 +65,8 @@ type Conn struct {
 	stop       context.CancelFunc
 	goroutines sync.WaitGroup
 
-	// refreshing is a mutex that can be awaited with a context. It is held (full) while a goroutine fetches the cluster map,
-	// and guards the two fields below it.
+	// refreshing is a mutex that can be awaited with a context. It is locked by sending to it, is held while a goroutine fetches the
+	// cluster map, and guards the two fields below it.
 	refreshing     chan struct{}
 	fetches        int             // round-robin position of nextFetchTargets
 	foreignOrigins map[string]bool // origin IDs of other clusters that were seen running at the same time as this one
@@ -149,7 +149,8 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 }
 
 // waitForCluster fetches the cluster map, with exponential backoff, until a node returns it or rejects the credential.
-// A positive limit bounds the wait, and a negative one leaves that to ctx. Zero means defaultDialTimeout unless ctx has a deadline.
+// A positive limit is the timeout. With a negative limit, only ctx bounds the wait. Zero means defaultDialTimeout unless ctx has a
+// deadline.
 func (c *Conn) waitForCluster(ctx context.Context, limit time.Duration) error {
 	if _, hasDeadline := ctx.Deadline(); limit == 0 && !hasDeadline {
 		limit = defaultDialTimeout

@@ -216,7 +216,7 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 		}
 
 		f.SetReaction("n1", fake.Always(fake.NoResponse))
-		f.SetReaction("n2", fake.Always(fake.CloseStream)) // most of the time, its frame is between two attempts
+		f.SetReaction("n2", fake.Always(fake.CloseStream)) // the frame for n2 spends most of its time in retry backoff
 		base := len(f.ReceivedFrames())
 		first := startCheck(t.Context(), c, requestForShard(1))
 		f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == base+1 })
@@ -335,8 +335,8 @@ func TestUnaryCallsTryTheNextNodeIfOneIsUnreachable(t *testing.T) {
 		return &limitspb.Policy{Name: req.Name}, nil
 	}
 
-	// A call that was sent just before the client noticed the broken connection has an unknown outcome. Later calls do
-	// not.
+	// A call that was sent just before the client noticed the broken connection has an unknown outcome, so repeat the call until its
+	// outcome is known.
 	call := func() (err error) {
 		eventually(t, "the client notices the broken connection", func() bool {
 			_, err = limitspb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{Name: "api"})
@@ -405,7 +405,7 @@ func eventually(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// connect returns a client that is closed at the end of the test. Without addresses, it knows the first node.
+// connect returns a client that is closed at the end of the test. If addrs is empty, the first node is its only seed address.
 func connect(f *fake.Cluster, timeout time.Duration, addrs ...string) *client.Client {
 	f.T.Helper()
 	c, err := client.Dial(f.T.Context(), client.Config{Addrs: f.Seeds(addrs...), Timeout: timeout, Dial: f.Dial})

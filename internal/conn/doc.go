@@ -5,18 +5,18 @@
 //
 // A Conn picks a random 16-byte client ID when it is created. For each shard, a batcher packs concurrent commands into frames
 // and gives the frames consecutive sequence numbers. A frame's client ID, shard, sequence number and operations never change,
-// however often and to whichever node it is resent. The shard stores the results of a client's last 16 frames (the client's
+// no matter how often or to which node the frame is resent. The shard stores the results of a client's last 16 frames (the client's
 // window) in its replicated state, so any leader recognizes a retry and returns the stored results instead of executing it
-// again. This is the scheme of Ongaro, "Consensus: Bridging Theory and Practice", section 6.3. The client's side of it is:
+// again. This is the scheme of Ongaro, "Consensus: Bridging Theory and Practice", section 6.3. The client contributes the following:
 //
 //   - Each frame carries AckUpTo, the sequence number up to which the client will send no more retries. The shard may overwrite
 //     only acknowledged results, so a batcher never runs a full window ahead of its oldest unfinished frame.
 //   - The first leader that responds assigns the frame a deadline in shard time, and retries repeat that deadline. The shard
 //     never executes a frame after its deadline, which is what allows it to forget idle clients.
-//   - A frame tracks whether a leader may have received it. If it times out after that, its commands fail with
+//   - A frame tracks whether a leader may have received it. If such a frame times out, its commands fail with
 //     ErrOutcomeUnknown. ErrUnavailable means that they were not executed.
 //
-// The story continues in rpc/frames, which receives the frames, and ends in fsm/execute.go and fsm/window.go.
+// On the server, rpc/frames receives the frames, and fsm/execute.go and fsm/window.go execute and deduplicate them.
 //
 // # Reads
 //
@@ -27,8 +27,8 @@
 // # Routing and splits
 //
 // The routing table is an immutable snapshot built from the cluster maps of several nodes. It is refreshed periodically, before
-// most retries, and when a node reports a change. A stale table costs time but not correctness. After a split, a frame is still
-// retried at the shard that it names, because only that shard has its window, and the node forwards the operations whose keys
+// most retries, and when a node reports a change. A stale table adds latency but does not affect correctness. After a split, a frame is
+// still retried at its original shard, because only that shard has the client window. The node then forwards the operations whose keys
 // have moved. Responses carry the number of shards, which prompts the client to refresh its table.
 //
 // # Goroutines and locking
@@ -37,8 +37,8 @@
 // stream, and short-lived goroutines for retries, map fetches and health checks. Close cancels them and waits for them.
 //
 // Conn, batcher, frame, operation and stream each have a mutex for the fields declared below it. A batcher makes the first
-// attempt of a frame with batcher.mu held, so batcher.mu comes before the other four, which are never nested. A stream invokes
-// its callbacks without holding a lock. Conn.refreshing serializes map fetches and is acquired before Conn.mu.
+// attempt of a frame with batcher.mu held, so in the lock order batcher.mu comes before the other four mutexes, which are never nested.
+// A stream invokes its callbacks without holding a lock. Conn.refreshing serializes map fetches and is acquired before Conn.mu.
 //
 // # Files
 //

@@ -8,7 +8,7 @@ import (
 	"net/http"
 )
 
-// Download streams the content at an HTTP path, which must be immutable. The caller must close the reader, and ctx also applies
+// Download streams the content at an HTTP path. The content must be immutable. The caller must close the reader, and ctx also applies
 // to its reads. After a failure the download resumes, on any node, and gives up only after Config.Timeout without progress.
 func (c *Conn) Download(ctx context.Context, path string) (io.ReadCloser, error) {
 	d := &download{ctx: ctx, transfer: c.NewTransfer(), path: path}
@@ -29,7 +29,7 @@ type download struct {
 	err    error
 }
 
-// connect requests the content from d.offset on. The content is immutable, so it continues the bytes that were already read.
+// connect requests the content from d.offset on. The content is immutable, so the response is consistent with the bytes already read.
 func (d *download) connect() error {
 	header := make(http.Header)
 	if d.offset > 0 {

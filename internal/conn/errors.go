@@ -41,7 +41,7 @@ var resultErrors = map[codes.Code]error{
 
 // RejectedError is an error that a node returned for an operation. It wraps one of the sentinel errors above.
 type RejectedError struct {
-	// Reason and Holder are as in holdfast.v1.OpResult.
+	// Reason and Holder are copied from the holdfast.v1.OpResult fields of the same names.
 	Reason, Holder string
 
 	kind    error
@@ -87,7 +87,7 @@ func resultError(result *pb.OpResult) error {
 	}
 
 	if err := resultErrors[code]; err != nil {
-		message := strings.TrimPrefix(result.Message, "token not accepted: ") // ErrToken says so already
+		message := strings.TrimPrefix(result.Message, "token not accepted: ") // ErrToken's text already has this prefix
 		return &RejectedError{Reason: result.Reason, Holder: result.Holder, kind: err, message: message}
 	}
 	return errors.New("holdfast: " + result.Message)

@@ -16,7 +16,7 @@ const (
 )
 
 // Subscribe keeps a subscription to a shard's leader alive. It calls listen with a connection to the leader, and whenever listen
-// returns true, it backs off, refreshes the routes and calls listen again. Subscribe returns when listen returns false, ctx ends
+// returns true, Subscribe backs off, refreshes the routes and calls listen again. Subscribe returns when listen returns false, ctx ends
 // or c is closed.
 func (c *Conn) Subscribe(ctx context.Context, shard uint32, listen func(ctx context.Context, leader grpc.ClientConnInterface) (again bool)) {
 	ctx, stop := context.WithCancel(ctx)

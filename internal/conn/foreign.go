@@ -11,7 +11,7 @@ import (
 
 var errForeignCluster = errors.New("fetch the cluster map: only nodes of another cluster responded")
 
-// originOf returns the part of a map's cluster ID that stays the same across recoveries.
+// originOf returns the part of a cluster map's cluster ID that stays the same across recoveries.
 func originOf(m *pb.ClusterMapResponse) string { return clusterid.Parse(m.ClusterId).Origin }
 
 // isOwn reports whether a map belongs to the client's cluster, before or after a recovery. A client that has not yet seen a
@@ -40,7 +40,7 @@ func (c *Conn) confirmReplacement(ctx context.Context, foreign []*pb.ClusterMapR
 		return nil, err
 	}
 
-	c.received.take() // the old cluster's maps must not mark it as foreign, or the client could never return to it
+	c.received.take() // discard the old cluster's maps: they would get it marked as foreign, and the client could never return
 	return foreign, nil
 }
 

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// twoClusters holds two clusters and a client of the cluster own. While foreignReachable is set, one of the client's addresses
-// leads to the cluster foreign.
+// twoClusters holds two clusters, "own" and "foreign", and a client of "own". While foreignReachable is set, one of the client's seed
+// addresses connects to a node of "foreign".
 type twoClusters struct {
 	own, foreign     *fake.Cluster
 	foreignReachable atomic.Bool
@@ -43,7 +43,7 @@ func startTwoClusters(t *testing.T, members ...string) *twoClusters {
 	return c
 }
 
-// expectWrite makes a write, and compares the numbers of writes that the clusters have executed.
+// expectWrite makes one write, then checks the total number of writes that each cluster has executed.
 func (c *twoClusters) expectWrite(t *testing.T, own, foreign int) {
 	t.Helper()
 	_, err := c.sdk.Limits().Check(t.Context(), requestForShard(1))
@@ -111,7 +111,7 @@ func TestAClientMovesToAClusterThatHasReplacedItsOwn(t *testing.T) {
 func TestAClientReturnsToItsFirstClusterIfTheReplacementIsUndone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startTwoClusters(t, "n1", "n2")
-		slowDown(c.own, time.Second, "n2") // so that a late map is left over
+		slowDown(c.own, time.Second, "n2") // n2's cluster map arrives after the fetch returns, and stays buffered
 		time.Sleep(25 * time.Second)
 		c.own.Nodes["n1"].Stop()
 		c.own.Nodes["n2"].Stop()

@@ -17,14 +17,14 @@ import (
 //
 // Each attempt ends in one of these ways:
 //
-//	results, or a permanent rejection       the frame ends
+//	results, or a permanent rejection       the frame completes
 //	not sent, or a temporary rejection      retry
 //	stream broke, or outcome unknown        set maybeReceived and retry
 //	no response, and the leader changed     set maybeReceived and retry
 //
 // These events can race. The first one increments generation (see endAttempt), so the later ones are ignored. Independently,
-// timeoutTimer can end the frame at any point. If a leader may have received the frame by then, the outcome is unknown. That is
-// the case while sent is true, and permanently once maybeReceived is set.
+// timeoutTimer can fail the frame at any point. The outcome is then unknown if a leader may have received the frame, that is, if sent
+// or maybeReceived is set.
 type frame struct {
 	// Set by batcher.pack and constant afterwards.
 	batcher       *batcher
@@ -34,7 +34,7 @@ type frame struct {
 	retryDeadline time.Time   // no attempt starts after this: the callers' latest deadline, capped by Config.Timeout
 	timeoutTimer  *time.Timer // calls giveUp after Config.Timeout
 
-	// Owned by the goroutine that starts an attempt, and then by the one that wins endAttempt.
+	// Owned by the goroutine that starts an attempt, and then by the one for which endAttempt returns true.
 	request *pb.FrameRequest // template for each attempt; only DeadlineMs changes
 	retries int
 
@@ -44,7 +44,7 @@ type frame struct {
 	leaderCheckTimer *time.Timer // calls checkLeader for the current attempt
 	sent             bool        // an attempt is in progress
 	maybeReceived    bool        // a leader may have received the frame in an earlier attempt
-	rerouted         bool        // the frame was retried, other than after a server's retry-after delay
+	rerouted         bool        // the frame was retried; retries with a server's retry-after delay do not set this
 	lastErr          error       // why the last attempt failed
 }
 
@@ -177,8 +177,8 @@ func (f *frame) handleResponse(resp *pb.FrameResponse, err error) {
 	}
 }
 
-// handleDenied fails a frame because the node rejected the stream's credential. That says nothing about earlier attempts, so
-// the outcome of commands is unknown if one of them may have arrived.
+// handleDenied fails a frame because the node rejected the stream's credential. The rejection applies only to this attempt, so the
+// outcome of commands is unknown if an earlier attempt may have arrived.
 func (f *frame) handleDenied(err error) {
 	f.mu.Lock()
 	if f.maybeReceived && !f.batcher.query {
@@ -201,8 +201,8 @@ func (f *frame) handleRejection(resp *pb.FrameResponse) {
 	case pb.FrameError_REASON_NOT_LEADER:
 		b := f.batcher
 		hint := resp.Error.LeaderHint
-		namesNewLeader := hint != "" && hint != b.conn.routes.Load().leaders[b.shard]
-		if namesNewLeader {
+		hasNewLeader := hint != "" && hint != b.conn.routes.Load().leaders[b.shard]
+		if hasNewLeader {
 			b.conn.setLeader(b.shard, hint)
 			f.retry(err, immediately)
 			return
@@ -212,7 +212,7 @@ func (f *frame) handleRejection(resp *pb.FrameResponse) {
 		f.markMaybeReceived()
 		f.retry(err, 0)
 	case pb.FrameError_REASON_EXPIRED:
-		// The shard checks the window before the deadline, so this proves that no earlier attempt was executed.
+		// The shard looks in the client window before it checks the deadline, so this proves that no earlier attempt was executed.
 		f.fail(fmt.Errorf("%w: not executed in time", ErrUnavailable))
 	case pb.FrameError_REASON_INVALID:
 		f.fail(fmt.Errorf("%w: %w", ErrInvalid, err))
@@ -306,7 +306,7 @@ func (f *frame) giveUp() {
 	f.failOps(err)
 }
 
-// succeed ends the frame and delivers each operation's result.
+// succeed completes the frame and delivers each operation's result.
 func (f *frame) succeed(resp *pb.FrameResponse) {
 	if !f.close() {
 		return

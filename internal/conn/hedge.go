@@ -76,7 +76,7 @@ func (c *Conn) isUnhealthy(ctx context.Context, addr string) bool {
 		return true
 	}
 
-	// A plain check is not enough: a partitioned node keeps passing it for longer than the default timeout.
+	// Request a thorough health check, because a partitioned node keeps passing the plain one for longer than the default timeout.
 	ctx, cancel := context.WithTimeout(WithHeader(ctx, pb.HeaderThorough, "yes"), healthCheckInterval)
 	defer cancel()
 
@@ -85,10 +85,10 @@ func (c *Conn) isUnhealthy(ctx context.Context, addr string) bool {
 	return isUnreachable || health.GetStatus() == grpc_health_v1.HealthCheckResponse_NOT_SERVING
 }
 
-// hedge makes one attempt of Call as a hedged request, so call must be safe to run concurrently with itself. Each time trigger
+// hedge runs one of Call's attempts as a hedged request. The function call must be safe to run concurrently with itself. Each time trigger
 // fires, hedge also sends the call to another node, because a node that has lost power or is partitioned would not respond before
 // the deadline. Earlier calls keep running, since they may only be slow. The first conclusive result wins and cancels the rest.
-func hedge[R any](ctx context.Context, c *Conn, effect RetryPolicy, trigger hedgeTrigger, call func(context.Context) (R, error)) (R, error) {
+func hedge[R any](ctx context.Context, c *Conn, policy RetryPolicy, trigger hedgeTrigger, call func(context.Context) (R, error)) (R, error) {
 	type result struct {
 		from *destination
 		resp R
@@ -143,7 +143,7 @@ func hedge[R any](ctx context.Context, c *Conn, effect RetryPolicy, trigger hedg
 			err, _ := unaryError(res.err)
 
 			// If one node rejects the credential, a write may still succeed on another node.
-			isInconclusive := errors.Is(err, ErrUnavailable) || (IsAuthError(err) && effect.writes())
+			isInconclusive := errors.Is(err, ErrUnavailable) || (IsAuthError(err) && policy.writes())
 			if errors.Is(err, ErrOutcomeUnknown) {
 				unknownOutcomeErr = res.err
 			} else if !isInconclusive {

@@ -94,7 +94,7 @@ func TestExpensiveCallIsHedgedOnlyIfNodeIsUnhealthy(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			asked, err := askTwoNodes(t, healthy, call)
 			if isLate := errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown); asked != 1 || !isLate {
-				t.Errorf("%s at a healthy node: got %v from %d nodes, want the end of the time at one", name, err, asked)
+				t.Errorf("%s at a healthy node: got %v from %d nodes, want a timeout from a single node", name, err, asked)
 			}
 		})
 	}

@@ -74,7 +74,7 @@ func TestTheMapOfAnIsolatedNodeIsIgnored(t *testing.T) {
 	}
 }
 
-// If the other nodes report a node as down, the client does not even try it first.
+// If the other nodes report a node as down, the client does not call that node at all.
 func TestUnaryCallsTryAnotherNodeIfOneIsIsolated(t *testing.T) {
 	for name, noticed := range map[string]bool{"not noticed": false, "noticed": true} {
 		t.Run(name, func(t *testing.T) {
@@ -152,7 +152,7 @@ func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeRespondsMuchSooner(t *testing.
 				c := connect(f, 0)
 				for range 3 {
 					if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
-						t.Errorf("n1 believes in %q, and the others respond after %v: %v", believedLeader, delay, err)
+						t.Errorf("n1 reports %q as the leader, and the others respond after %v: %v", believedLeader, delay, err)
 					}
 					time.Sleep(time.Minute)
 				}

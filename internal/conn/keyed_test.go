@@ -52,8 +52,8 @@ func keysOfAttempts(t *testing.T, call func(*client.Client) error) (keys []strin
 	return keys
 }
 
-// The first attempt may still be pending on its node. Without an idempotency key, it could execute late and undo what the
-// caller does after the retry.
+// The first attempt may still be pending on its node. Without an idempotency key, it could execute late and overwrite a write that the
+// caller makes after the retry has succeeded.
 func TestOrderSensitiveWritesAreRetriedWithSameIdempotencyKey(t *testing.T) {
 	ctx := context.Background()
 	errorOf := func(_ any, err error) error { return err }

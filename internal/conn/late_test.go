@@ -32,7 +32,7 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 			}
 		}
 
-		// The batcher continues, and acknowledges the first frame, because no caller waits for it any more.
+		// The next frame acknowledges the first one, because no caller is waiting for the first one any more.
 		f.SetReaction("n1", f.Execute)
 		if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 			t.Fatal(err)
@@ -101,7 +101,7 @@ func TestFrameUsesLatestCallerDeadline(t *testing.T) {
 		for _, tt := range []struct {
 			name        string
 			callTimeout time.Duration
-			want        time.Duration // of the frame
+			want        time.Duration // the frame's timeout
 		}{{"no deadline", 0, timeout}, {"a deadline of a second", time.Second, time.Second}, {"a deadline after the timeout", time.Minute, timeout}} {
 			ctx := t.Context()
 			if tt.callTimeout > 0 {
@@ -137,8 +137,8 @@ func TestFrameUsesLatestCallerDeadline(t *testing.T) {
 	})
 }
 
-// The connection to a node stays open when the node is suspended, hangs or disappears. The client must not wait until
-// it breaks.
+// The connection to a node stays open when the node is suspended, hangs or disappears. The client must look for a new leader without
+// waiting for the connection to break.
 func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, query := range []bool{false, true} {
@@ -179,7 +179,7 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 	})
 }
 
-// These callers give up before the client looks for a new leader. The client must do so anyway.
+// These callers give up before the client looks for a new leader. The client must still find it, so that later calls succeed.
 func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
@@ -207,7 +207,7 @@ func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 	})
 }
 
-// The time that a frame needs to find the leader must not count as the normal duration of a frame. Otherwise the batcher
+// The time that a frame needs to find the leader must not be included in the average frame latency. Otherwise the batcher
 // would drop later operations.
 func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

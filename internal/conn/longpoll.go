@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// maxPollMapAge replaces maxMapAge during long polls. Only the cluster map can tell a node that has nothing to report from one
-// that has lost power.
+// maxPollMapAge replaces maxMapAge during long polls. A dead node looks the same as one that has nothing to report, so the client
+// relies on a fresh cluster map to detect the failure.
 const maxPollMapAge = 5 * time.Second
 
 // maxPolls limits concurrent long polls. A node accepts 256 streams per connection, and other calls need some of them.

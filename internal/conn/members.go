@@ -21,8 +21,8 @@ const (
 	minWatchBackoff = 200 * time.Millisecond
 )
 
-// watchNodes watches the cluster's membership through a stream to one node, until ctx ends. The client has to learn new addresses
-// before all those that it knows are gone.
+// watchNodes watches the cluster's membership through a stream to one node, until ctx ends. When nodes are replaced, the client must
+// learn the new addresses while at least one known address still works.
 func (c *Conn) watchNodes(ctx context.Context) {
 	for pause := watchDelay; sleep.For(ctx, pause) == nil; {
 		start := time.Now()

@@ -8,7 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// noShard is a placeholder that owns all slots until the first cluster map arrives. Operations sent to it fail with errOffline.
+// noShard is a placeholder shard that owns all hash slots until the first cluster map arrives. Operations sent to it fail with errOffline.
 const noShard = math.MaxUint32
 
 var errOffline = fmt.Errorf("%w: no node has responded since the client was created", ErrUnavailable)

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 )
 
-// Op identifies an operation by its data type's number and its number within that type; see holdfast.v1.Op. Operations
+// Op identifies an operation by the number of its data type and by a number that is unique within that type; see holdfast.v1.Op. Operations
 // numbered 64 and above are queries, and the rest are commands.
 type Op struct{ Type, Number uint32 }
 
@@ -179,7 +179,8 @@ type operation struct {
 	forwarded   *pb.Forwarded // set together with index; nil unless another shard executed the operation
 }
 
-// reset prepares an operation from the pool for a new call. The fields that it leaves alone are written before they are read.
+// reset prepares an operation from the pool for a new call. The other fields need no reset, because they are always written before they
+// are read.
 func (o *operation) reset(op Op, traceparent string) {
 	o.op = op
 	o.traceparent = traceparent
@@ -192,7 +193,8 @@ func (o *operation) reset(op Op, traceparent string) {
 }
 
 // assign records the operation's place in a frame. It returns false if the caller has abandoned the operation, which then must
-// not be sent. Because assign and abandon take the same lock, a caller that gives up always knows which of them came first.
+// not be sent. Because assign and abandon take the same lock, a caller that gives up always knows whether the operation was already put
+// in a frame.
 func (o *operation) assign(seq uint64, position int) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// routed is a request for a data type without a package in the SDK.
+// routed adds a routing key to a request, to stand in for a data type that has no SDK package.
 type routed struct{ *limitspb.CheckRequest }
 
 func (req routed) RoutingKey() string { return "client:" + req.ClientId }

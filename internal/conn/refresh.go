@@ -59,7 +59,7 @@ func (c *Conn) refresh(ctx context.Context) error {
 	}
 
 	if len(maps) == 0 {
-		if ctx.Err() == nil { // the caller's short deadline is not the nodes' fault
+		if ctx.Err() == nil { // do not mark nodes as unresponsive if the caller canceled or timed out
 			for _, addr := range addrs {
 				c.unresponsive.add(addr) // so that the next fetch asks others
 			}
@@ -132,7 +132,8 @@ func (c *Conn) refreshLoop(ctx context.Context) {
 }
 
 // fetchMaps asks several nodes for the cluster map in parallel, because any single node may be partitioned and have a stale one.
-// The error is never nil and is meaningful only if no usable map is returned. A rejected credential takes precedence in it.
+// The error is never nil, and is meaningful only if no usable map is returned. An authentication or permission error takes precedence
+// over other errors.
 func (c *Conn) fetchMaps(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, fetchErr error) {
 	results := make(chan mapResult, len(addrs))
 	for _, addr := range addrs {
@@ -182,8 +183,8 @@ type mapResult struct {
 	err  error
 }
 
-// fetchFromNode asks one node for the cluster map and stores the response in c.received. It outlives ctx, because the only nodes
-// that know the new leader may be too distant to respond within the fetch.
+// fetchFromNode asks one node for the cluster map and stores the response in c.received. The request continues after ctx is canceled,
+// because the only nodes that know the new leader may be too distant to respond within the fetch.
 func (c *Conn) fetchFromNode(ctx context.Context, addr string) mapResult {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), mapTimeout)
 	defer cancel()
@@ -198,7 +199,7 @@ func (c *Conn) fetchFromNode(ctx context.Context, addr string) mapResult {
 		err = denial
 	case err != nil:
 		err = fmt.Errorf("%s: %w", addr, c.explain(err))
-	case c.isOwn(m) || c.ClusterID() == before: // otherwise it is from the cluster that the client has just left
+	case c.isOwn(m) || c.ClusterID() == before: // otherwise m is from the cluster that the client has just left
 		c.received.put(addr, m)
 	}
 
@@ -241,7 +242,7 @@ func (c *Conn) withLateMaps(fresh []*pb.ClusterMapResponse) []*pb.ClusterMapResp
 			c.foreignOrigins[originOf(r.m)] = true
 			c.unresponsive.add(r.addr)
 		case !isStale && !slices.Contains(maps, r.m):
-			maps = slices.Insert(maps, 0, r.m) // at the front, because within a term the last map decides the leader
+			maps = slices.Insert(maps, 0, r.m) // at the front, because for equal Raft terms the last map in the list wins
 		}
 	}
 	return maps

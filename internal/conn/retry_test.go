@@ -41,7 +41,7 @@ func TestAFrameIsExecutedOnceIfItsResponseIsLost(t *testing.T) {
 		}
 	}
 
-	// The next frame has a new number.
+	// The next frame has a new sequence number.
 	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
@@ -272,7 +272,7 @@ func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 
 	d, err := c.Limits().Check(t.Context(), requestForShard(1))
 	if err != nil || d.Remaining != 1 || f.ExecutedCount() != 1 {
-		t.Fatalf("%+v, %v, %d effects", d, err, f.ExecutedCount())
+		t.Fatalf("%+v, %v, %d executed commands", d, err, f.ExecutedCount())
 	}
 
 	log := f.ReceivedFrames()
@@ -360,8 +360,8 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 				f.SetReaction("n1", fake.Always(fake.NoResponse))
 				c := connect(f, 0)
 
-				// The first command is sent and may be executed. The second one waits in the queue. The query has no effect
-				// anyway.
+				// The first command is sent and may be executed. The second one waits in the queue. The query is sent too, but has no
+				// side effects, so its outcome is never unknown.
 				ctx := &manualContext{Context: t.Context(), done: make(chan struct{}), err: ended}
 				first := startCheck(ctx, c, requestForShard(1))
 				f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == 1 })

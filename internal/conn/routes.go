@@ -33,7 +33,7 @@ type routes struct {
 	leaders   map[uint32]string // leaders' addresses by shard
 }
 
-// shardAt returns the shard of a slot.
+// shardAt returns the shard that owns a hash slot.
 func (r *routes) shardAt(slot uint16) uint32 {
 	i, found := slices.BinarySearchFunc(r.shards, slot, func(s *pb.ShardInfo, slot uint16) int { return int(s.FirstSlot) - int(slot) })
 	if !found {
@@ -59,10 +59,11 @@ func (c *Conn) ShardOf(routingKey string) uint32 {
 	return c.ShardAt(routing.Slot(routingKey))
 }
 
-// ShardAt returns the shard of a slot.
+// ShardAt returns the shard that owns a hash slot.
 func (c *Conn) ShardAt(slot uint16) uint32 { return c.routes.Load().shardAt(slot) }
 
-// usableAddrs returns the candidates without the nodes that a recovery has excluded, which would serve stale data.
+// usableAddrs returns the addresses to try, in order (see candidates). It omits nodes that a recovery has excluded, because they would
+// serve stale data.
 func (c *Conn) usableAddrs() []string {
 	members := c.routes.Load().addrs
 	return slices.DeleteFunc(c.candidates(members), func(addr string) bool {
@@ -101,7 +102,7 @@ func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
 
 // updateRoutes builds a new routing table from several nodes' maps. The node list comes from the map with the highest epoch, with
 // ties going to the one with the most live nodes. Each shard's leader comes from the map with the highest Raft term for that
-// shard. Known splits are kept even if no map has them.
+// shard. Splits that the client already knows of are kept, even if none of the maps shows them.
 func (c *Conn) updateRoutes(maps []*pb.ClusterMapResponse) {
 	m := slices.MaxFunc(maps, func(a, b *pb.ClusterMapResponse) int {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
@@ -166,7 +167,7 @@ func (r *routes) setShards(maps []*pb.ClusterMapResponse, old *routes) {
 
 	r.shards = mergeShards(slices.Concat(old.shards, reported))
 	for _, s := range r.shards {
-		// Guess the leaders that no map names. A shard created by a split usually elects its parent's leader, and a shard
+		// If no map reports a leader for the shard, guess one. A shard created by a split usually elects its parent's leader, and a shard
 		// that these nodes have not heard of keeps the leader that it had.
 		before := old.shardAt(uint16(s.FirstSlot))
 		isNew := before != s.Shard

@@ -8,8 +8,9 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// mergeShards combines the shards from several maps of one cluster, sorted by slot. Nodes learn of splits in different orders,
-// but a shard is never removed and always keeps its first slot. The union of the first slots therefore reflects every known split.
+// mergeShards combines the shard lists that several nodes of one cluster reported, and sorts the result by hash slot. Nodes learn of
+// splits in different orders, but a shard is never removed and always keeps its first slot. The union of the first slots therefore
+// reflects every known split.
 func mergeShards(all []*pb.ShardInfo) (merged []*pb.ShardInfo) {
 	ids := make(map[uint32]uint32) // by first slot
 	for _, s := range all {

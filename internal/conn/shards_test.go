@@ -30,7 +30,7 @@ func withConn(t *testing.T, test func(*testing.T, *fake.Cluster, *conn.Conn)) {
 	})
 }
 
-// showSplit makes the cluster map show the split of one shard, and no other. The child has no leader yet.
+// showSplit makes the cluster map show that parent has split, and hides any split shown earlier. The child has no leader yet.
 func showSplit(f *fake.Cluster, parent, child uint32) {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()

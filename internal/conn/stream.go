@@ -126,7 +126,7 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 }
 
 // streamError returns the error for the pending frames of a stream that ended with err. A node sends its headers before it reads
-// any frame, so a rejection without headers proves that no frame was executed. A rejection after the headers counts as a broken
+// any frame, so a rejection without headers proves that no frame was executed. A rejection after the headers is treated as a broken
 // stream: the frames are retried on a new stream, which carries the current token.
 func streamError(st grpc.ClientStream, err error) error {
 	if denial := AsAuthError(err); denial != nil || status.Code(err) == codes.ResourceExhausted {

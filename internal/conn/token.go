@@ -51,7 +51,7 @@ func (c *Conn) checkPlaintext(addr, host string) error {
 // bearer adds the key or the current token to each call and stream for one node.
 type bearer struct {
 	cfg          *Config
-	plaintextErr error // from checkPrivate; the cluster map may have addresses that Dial has not checked
+	plaintextErr error // from checkPrivate; needed because Dial checks only the configured addresses, not discovered ones
 }
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
@@ -74,5 +74,5 @@ func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (_ map[stri
 	return map[string]string{"authorization": "Bearer " + token}, nil
 }
 
-// RequireTransportSecurity implements credentials.PerRPCCredentials. It returns false because checkPrivate enforces this instead.
+// RequireTransportSecurity implements credentials.PerRPCCredentials. It returns false because checkPrivate decides whether TLS is required.
 func (bearer) RequireTransportSecurity() bool { return false }

@@ -92,7 +92,7 @@ func TestFramesWhenTheKeyStopsBeingValid(t *testing.T) {
 				_, err = c.Limits().Check(t.Context(), limits.Request{Client: "alice"})
 				if (err != nil) != test.denied || errors.Is(err, client.ErrUnauthenticated) != test.denied ||
 					errors.Is(err, client.ErrOutcomeUnknown) != test.unknown || k.ExecutedCount() != test.effects {
-					t.Errorf("got %v and %d effects, want %+v", err, k.ExecutedCount(), test)
+					t.Errorf("got %v and %d executed commands, want %+v", err, k.ExecutedCount(), test)
 				}
 			})
 		})
@@ -131,7 +131,7 @@ func TestAPIKeyIsNotSentInPlaintextToDiscoveredNodes(t *testing.T) {
 
 		_, err = c.Limits().Check(t.Context(), limits.Request{Client: "alice"})
 		if err == nil || !strings.Contains(err.Error(), "plain text") || len(f.ReceivedFrames()) > 0 {
-			t.Errorf("got %v and %d frames, want a rejection to send the key", err, len(f.ReceivedFrames()))
+			t.Errorf("got %v and %d frames, want a plain-text error and no frames", err, len(f.ReceivedFrames()))
 		}
 	})
 }

@@ -6,7 +6,7 @@ import (
 )
 
 // Trace describes where an operation was executed. It is zero if the operation was not sent to a shard, for example
-// because limits.Async decided it from leased tokens.
+// because limits.Async served it locally from leased tokens.
 type Trace struct {
 	// Shard is the shard to which the operation was sent.
 	Shard uint32

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// With the frame number, the shard's log shows whether the operation was executed.
+// With the frame's sequence number, one can look up in the shard's log whether the operation was executed.
 func TestTraceOfAnUnknownOutcomeIdentifiesTheFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "a")
@@ -43,7 +43,7 @@ func TestTraceOfAnUnsentOperationIsZero(t *testing.T) {
 		f.SetReaction("a", func(*pb.FrameRequest) fake.Reaction { return fake.NoResponse })
 
 		blocked, stop := context.WithCancel(t.Context())
-		first := startCheck(blocked, c, requestForShard(1)) // the next call waits for its response
+		first := startCheck(blocked, c, requestForShard(1)) // never completes, so the next call stays queued
 		f.Await("a frame", func() bool { return len(f.ReceivedFrames()) == 1 })
 
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)

@@ -33,7 +33,7 @@ func (c *Conn) Traceparent(ctx context.Context) string {
 func (c *Conn) executeTraced(ctx context.Context, shard uint32, op Op, req proto.Message) (Result, error) {
 	ctx, end := c.cfg.Tracer.Start(ctx, strings.TrimSuffix(string(proto.MessageName(req)), "Request"))
 	parent := c.Traceparent(ctx)
-	if parent != "" && !strings.Contains("13579bdf", parent[traceparentBytes-1:]) { // the lowest bit of the flags means sampled
+	if parent != "" && !strings.Contains("13579bdf", parent[traceparentBytes-1:]) { // an odd last digit means sampled
 		parent = ""
 	}
 

@@ -20,10 +20,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// A request stalls, and is canceled, if the node neither accepts nor sends a byte for this long.
+// A request is considered stalled, and is canceled, if no bytes are sent or received for one of these timeouts.
 const (
-	// firstStallTimeout applies if there is another node to try and none has stalled since the last progress. It detects a node
-	// that has lost power or is partitioned, and is longer than an election.
+	// firstStallTimeout applies if there is another node to try and no node has stalled since bytes were last transferred. It detects a
+	// node that has lost power or is partitioned, and is longer than an election.
 	firstStallTimeout = 6 * time.Second
 	// laterStallTimeout applies otherwise, because the whole cluster may be slow. It is longer than a command's deadline.
 	laterStallTimeout = 25 * time.Second
@@ -118,7 +118,7 @@ type Transfer struct {
 	c       *Conn
 	baseURL string
 
-	// Failures since the last progress.
+	// Failures since bytes were last transferred; see RecordProgress.
 	failed       []string // base URLs that the next attempt avoids
 	sawStall     bool
 	failingSince time.Time

@@ -20,7 +20,7 @@ import (
 // send it to a second node while the first has not responded.
 type RetryPolicy uint8
 
-// The effects of a call.
+// The retry policies.
 const (
 	NotIdempotent RetryPolicy = iota // never retried once it may have been executed
 	Idempotent                       // retried, but not hedged
@@ -40,29 +40,29 @@ const (
 func (e RetryPolicy) writes() bool { return e != ReadOnly && e != CheapRead }
 
 // Call makes a unary gRPC call, for operations that do not belong to a single shard and so cannot use frames. method must be a
-// method of a generated client that was created on c. Call retries only if the failed attempt had no effect or effect says that
-// a second execution is harmless. It gives up after Config.Timeout, with ErrOutcomeUnknown if a write may have been executed.
-func Call[Q, R any](ctx context.Context, c *Conn, effect RetryPolicy, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
-	return LongCall(ctx, c, 0, effect, method, req)
+// method of a generated client that was created on c. Call retries only if the failed attempt was certainly not executed, or if the
+// RetryPolicy allows a second execution. It gives up after Config.Timeout, with ErrOutcomeUnknown if a write may have been executed.
+func Call[Q, R any](ctx context.Context, c *Conn, policy RetryPolicy, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
+	return LongCall(ctx, c, 0, policy, method, req)
 }
 
 // LongCall is like Call, for a method that may legitimately take up to wait. Attempts start only within Config.Timeout, but may
 // run until Config.Timeout plus wait has passed.
-func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect RetryPolicy, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, err error) {
+func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, policy RetryPolicy, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, err error) {
 	if c == nil {
 		return resp, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
 	}
-	if effect == Deduplicated {
+	if policy == Deduplicated {
 		ctx = WithHeader(ctx, "idempotency-key", rand.Text())
 	}
 
 	send := func(ctx context.Context) (R, error) { return method(ctx, req) }
-	err = c.retry(ctx, wait, effect, func(ctx context.Context) (err error) {
-		switch effect {
+	err = c.retry(ctx, wait, policy, func(ctx context.Context) (err error) {
+		switch policy {
 		case CheapRead, Deduplicated, ReplaySafe:
-			resp, err = hedge(ctx, c, effect, awaitDelay, send)
+			resp, err = hedge(ctx, c, policy, awaitDelay, send)
 		case ReadOnly, ExpensiveReplaySafe:
-			resp, err = hedge(ctx, c, effect, c.awaitUnhealthy, send)
+			resp, err = hedge(ctx, c, policy, c.awaitUnhealthy, send)
 		case NotIdempotent, Idempotent: // not hedged: a delayed copy could undo a later write
 			resp, err = send(ctx)
 		}
@@ -82,8 +82,9 @@ func WithHeader(ctx context.Context, name, value string) context.Context {
 	return metadata.NewOutgoingContext(ctx, md)
 }
 
-// retry runs call with exponential backoff until it succeeds, fails in a way that effect does not allow to retry, or times out.
-func (c *Conn) retry(ctx context.Context, wait time.Duration, effect RetryPolicy, call func(context.Context) error) error {
+// retry runs call with exponential backoff until it succeeds, fails with an error that policy does not allow retrying, or
+// times out.
+func (c *Conn) retry(ctx context.Context, wait time.Duration, policy RetryPolicy, call func(context.Context) error) error {
 	attemptCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout+wait)
 	defer cancel()
 
@@ -100,14 +101,14 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, effect RetryPolicy
 	maybeExecuted := false // an earlier attempt may have had an effect
 	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, time.Second) {
 		err, message := unaryError(call(attemptCtx))
-		if maybeExecuted && effect.writes() && IsAuthError(err) {
+		if maybeExecuted && policy.writes() && IsAuthError(err) {
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
 
 		outcomeUnknown := errors.Is(err, ErrOutcomeUnknown)
 		retriable := errors.Is(err, ErrUnavailable)
 		if outcomeUnknown {
-			retriable = effect != NotIdempotent
+			retriable = policy != NotIdempotent
 		}
 		if !retriable {
 			return err
@@ -120,7 +121,7 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, effect RetryPolicy
 		}
 
 		kind := ErrUnavailable
-		if maybeExecuted && effect.writes() {
+		if maybeExecuted && policy.writes() {
 			kind = ErrOutcomeUnknown
 		}
 		return fmt.Errorf("%w: %w: %s", kind, ctx.Err(), message)

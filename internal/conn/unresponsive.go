@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// unresponsiveTTL is the age after which an entry is dropped when another is added. By then the cluster map shows a dead node as down.
+// unresponsiveTTL is the age after which add drops a node from the list. By then the cluster map shows a dead node as down.
 const unresponsiveTTL = 30 * time.Second
 
 // unresponsiveNodes remembers which nodes recently failed to respond, so that they are tried last. There can be several, for

@@ -46,8 +46,8 @@ func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(conn.RetryP
 	f.Mu.Unlock()
 
 	c := connect(f, 0).Conn().(*conn.Conn)
-	return func(effect conn.RetryPolicy) error {
-		_, err := conn.Call(t.Context(), c, effect, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
+	return func(policy conn.RetryPolicy) error {
+		_, err := conn.Call(t.Context(), c, policy, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
 		return err
 	}
 }
@@ -95,7 +95,7 @@ func TestHedgedCallSkipsSeveralUnresponsiveNodes(t *testing.T) {
 		f.Mu.Unlock()
 
 		c := connect(f, 0).Conn().(*conn.Conn)
-		for _, maxDuration := range []time.Duration{8 * time.Second, time.Second} { // the second call remembers all three
+		for _, maxDuration := range []time.Duration{8 * time.Second, time.Second} { // the second call skips all three silent nodes
 			begin := time.Now()
 			_, err := conn.Call(t.Context(), c, conn.Deduplicated, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
 			if took := time.Since(begin); err != nil || took > maxDuration {
@@ -105,9 +105,9 @@ func TestHedgedCallSkipsSeveralUnresponsiveNodes(t *testing.T) {
 	})
 }
 
-// behindDeadAddresses returns a client that is configured with many dead addresses. It makes one call to each node in late
-// time out, so that the client tries those nodes only after the dead addresses. late must name the first nodes of the
-// cluster. failDial simulates dialing a dead address.
+// behindDeadAddresses returns a client that is configured with many dead addresses. It first lets one call time out on each node listed
+// in late, so that the client tries those nodes only after the dead addresses. late must list the first nodes of the cluster. failDial
+// simulates dialing a dead address.
 func behindDeadAddresses(t *testing.T, f *fake.Cluster, failDial func(context.Context) error, late ...string) *client.Client {
 	f.Mu.Lock()
 	for _, name := range late {
@@ -144,7 +144,7 @@ func behindDeadAddresses(t *testing.T, f *fake.Cluster, failDial func(context.Co
 	return c
 }
 
-// mapWithLeader returns a function that makes a map name one leader for all shards.
+// mapWithLeader returns a function that sets the leader and the term of all shards in a cluster map.
 func mapWithLeader(leader string, term uint64) func(*corepb.ClusterMapResponse) {
 	return func(m *corepb.ClusterMapResponse) {
 		for _, s := range m.Shards {

@@ -9,7 +9,7 @@ type Bug uint8
 const (
 	None                Bug = iota
 	SkipDedup               // a frame that was already executed is executed again
-	ApplyTwice              // the stored position is older than the state, so a restart applies entries again
+	ApplyTwice              // the persisted applied index lags behind the state, so a restart applies entries again
 	ReadUnconfirmed         // a leader serves queries without confirming its leadership
 	FollowerReads           // a follower serves queries
 	TruncateEarly           // the log is truncated before the changes of its entries are on disk
@@ -22,15 +22,15 @@ const (
 	VoteUnsynced            // a vote is sent before it is on disk
 	NonAtomicVote           // the term and the candidate of a vote are written separately (hashicorp/raft #661)
 	LogUnsynced             // an entry is acknowledged before it is on disk
-	CountUnsynced           // a leader counts itself for the quorum before the entry is on its disk
+	CountUnsynced           // a leader counts itself toward the quorum before the entry is on its disk
 	OverSpend               // the holder of a lease does not count the tokens that it spends
 	SpendExpiredLease       // a lease is used after it has expired
 	AllowOverLimit          // a limit without remaining quota allows requests
-	FailOpen                // some checks return a result without applying their limits
+	FailOpen                // some rate limit checks return a result without applying their limits
 	WrongClock              // a leader's entry timestamps are seconds ahead
 	MissChange              // a node misses some changes of the catalog
 	DropPolicyChange        // a policy change is acknowledged but not applied
-	RejectExecuted          // some frames that were executed are rejected as too late
+	RejectExecuted          // some frames that were executed are rejected as expired
 	KeepRevoked             // revoking a session is acknowledged but has no effect
 	AcceptReusedToken       // a refresh token that was exchanged long ago is accepted again
 	NoTombstone             // a saved session that was deleted can be saved again
@@ -48,17 +48,17 @@ const (
 	IgnoreUniqueKey         // a unique key is never reserved
 	SkipDelay               // a task becomes ready before its delay has passed
 	SkipParents             // a task does not wait for its dependencies
-	SkipGroup               // a task does not wait for its group
-	SkipLabeledTasks        // a lease overlooks the tasks that require labels, if there are others
+	SkipGroup               // a task does not wait for the earlier tasks of its task group
+	SkipLabeledTasks        // a lease request skips tasks that require labels if other tasks are ready
 	StaleToken              // the token of an earlier lease of a task is accepted
 	SplitLosesDedup         // the child of a split does not inherit the deduplication windows of one-shot clients
 	AcceptMoved             // the parent of a split executes calls for the slots of its child
 	KeepMoved               // the parent of a split keeps the rows of its child
-	IgnoreCap               // a notification is started although its user's cap is reached
+	IgnoreCap               // a notification is started although its user's frequency cap is reached
 	IgnoreOptOut            // a notification is started although its user has opted out
 	IgnoreJobCancel         // the notifications of a cancelled multi-user job are still started
 	IgnoreAck               // a notification escalates although it was acknowledged
-	ReplaceResult           // a later report of a file's step replaces the first result
+	ReplaceResult           // a second result for a file's processing step replaces the first
 	LosePart                // a part of a file is acknowledged, but its blob is discarded
 	OrphanBlob              // the blobs of a deleted file are not deleted
 	FlushUnread             // a flush to Parquet advances one page further than the leader has read
@@ -66,7 +66,7 @@ const (
 	KeepAnonymousEvents     // user erasure leaves the user's anonymous events behind
 	CompactUnread           // compaction advances one page further than the leader has read
 	LaterWriteWins          // of two samples with the same timestamp, the later write wins
-	SilentDeletion          // the deletion of a phrase is not recorded in any page
+	SilentDeletion          // the deletion of an autocomplete phrase is missing from the change log
 	SkipReportDedup         // a retried search report is counted again
 	IgnoreAnnouncement      // a node ignores the announcement of a ban or a deletion
 )

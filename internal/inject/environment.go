@@ -8,7 +8,7 @@ import (
 	"strconv"
 )
 
-// Environment names the environment variable that holds the number of the bug to activate, for tests that start processes.
+// Environment is the name of the environment variable that selects a bug by number. Tests use it to inject a bug into a subprocess.
 const Environment = "HOLDFAST_PLANTED"
 
 func init() {

@@ -12,7 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// OpFunc executes one operation. caller is from 0 to Workload.Concurrency-1, and key from 0 to Workload.Keys-1.
+// OpFunc executes one operation. caller is the index of the calling goroutine, in [0, Workload.Concurrency), and key is in [0,
+// Workload.Keys).
 type OpFunc func(ctx context.Context, caller, key int) error
 
 // Workload describes the load to generate. By default it is a closed loop: each caller, a goroutine, starts its next operation when the
@@ -151,7 +152,7 @@ func (l Workload) keyGenerator(caller int) func() int {
 	}
 }
 
-// histogram counts latencies. Each power of two has 32 buckets, so the error of a quantile is at most about 3 %.
+// histogram counts latencies. Each range between two powers of two has 32 buckets, so the error of a quantile is at most about 3 %.
 type histogram struct{ buckets [64 * 32]atomic.Uint64 }
 
 // maxHistograms is the maximum number of histograms. One per caller would not fit in the CPU caches, and a single shared one

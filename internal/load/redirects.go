@@ -16,8 +16,8 @@ const (
 	visitTimeout = 10 * time.Second
 )
 
-// Redirects returns work that requests /codes[key] over HTTP/1.1 and expects status 302. Each caller keeps a connection
-// to one of addrs until stop is called. It does not use http.Client, which needs more CPU time than the server.
+// Redirects returns an OpFunc that requests the short link codes[key] over HTTP/1.1 and expects status 302. Each caller keeps a connection
+// to one of addrs until stop is called. It avoids http.Client, which would use more CPU time than the server under test.
 //
 // Like a load balancer, a caller moves to the next address if its connection fails or the status is 503.
 func Redirects(addrs, codes []string, callers int) (work OpFunc, stop func()) {

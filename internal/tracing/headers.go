@@ -16,7 +16,7 @@ func parse(traceparent string) trace.SpanContext {
 }
 
 const (
-	// callersHeader carries the trace ID and span ID of each of the ParentSpans in a peer RPC.
+	// callersHeader is the gRPC metadata key in which calls between nodes carry the trace ID and span ID of each parent span.
 	callersHeader = "holdfast-callers-bin"
 	traceIDBytes  = len(trace.TraceID{})
 	callerBytes   = traceIDBytes + len(trace.SpanID{})

@@ -37,7 +37,7 @@ func (t *Tracer) Request(ctx context.Context) *Request {
 	return r
 }
 
-// Begin starts the span of the context's request, and returns the context for its steps. Only the first call for a
+// Begin starts the span of the context's request, and returns the context in which to start child spans. Only the first call for a
 // request has an effect.
 func (t *Tracer) Begin(ctx context.Context, operation string) context.Context {
 	r := t.Request(ctx)

@@ -15,7 +15,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// MaxParentSpans limits the number of ParentSpans in a context and the number of span links of an entry.
+// MaxParentSpans limits the number of ParentSpans in a context and the number of span links of a Raft log entry.
 const MaxParentSpans = 128
 
 const (
@@ -41,7 +41,7 @@ type ParentSpans []trace.SpanContext
 
 type callersKey struct{}
 
-// Context returns a context for work on behalf of the callers. Without callers, it returns ctx.
+// Context returns a context that carries c as its parent spans. If c is empty, it returns ctx.
 func (c ParentSpans) Context(ctx context.Context) context.Context {
 	if len(c) == 0 {
 		return ctx
@@ -58,7 +58,7 @@ func (t *Tracer) ParentSpans(ctx context.Context) ParentSpans {
 	return c
 }
 
-// Step is a part of the work, with a span for each caller. It is nil if there are no callers.
+// Step is one stage of request processing, recorded as one span under each parent span. It is nil if there are no parent spans.
 type Step []trace.Span
 
 // StartStep starts a span with the given name and shard under each of the ParentSpans in ctx.
@@ -75,7 +75,7 @@ func contextWithParent(parent trace.SpanContext) context.Context {
 	return trace.ContextWithSpanContext(context.Background(), parent)
 }
 
-// Context returns a context whose steps are children of this one.
+// Context returns a context in which newly started steps become children of s.
 func (s Step) Context(ctx context.Context) context.Context {
 	var c ParentSpans
 	for _, span := range s {
@@ -98,7 +98,8 @@ func endSpan(span trace.Span, failed bool) {
 	span.End()
 }
 
-// Entry describes a log entry on its leader. If the entry was not applied, Index, Committed and Applied are zero.
+// Entry describes a Raft log entry, as seen by the leader that proposed it. If the entry was not applied, Index, Committed and Applied
+// are zero.
 type Entry struct {
 	Shard                        uint32
 	Index                        uint64

@@ -4,7 +4,7 @@
 //	node-key.pem    the private key with which the node proves its identity
 //	join-secret     the secret that other machines need to join the cluster
 //	clock.json      the last known offset of the node's clock
-//	lineage.json    progress marks of this node and its peers, to detect a rolled-back directory
+//	lineage.json    how far this node and its peers have progressed, to detect a rolled-back directory
 //	recovery.json   the node's report from before its last recovery
 //	state/          the state of all groups, in Pebble
 //	raft/           the Raft logs of the shards
@@ -88,7 +88,7 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 		return nil, err
 	}
 
-	if o.FS == nil { // other file systems have no owners and modes
+	if o.FS == nil { // only the real file system has owners and modes
 		if err := d.protect(); err != nil {
 			return nil, err
 		}

@@ -21,7 +21,7 @@ type Encryption struct {
 	Reload time.Duration
 }
 
-// encryptedFiles are the names in the data directory that are encrypted. The node's key is first, because
+// encryptedFiles lists the files and subdirectories of the data directory that are encrypted. The node's key is first, because
 // readKeys checks it to tell whether anything is encrypted.
 var encryptedFiles = []string{keyFile, keyFile + ".new", secretFile, secretFile + ".new", stateDir, raftDir, catalogDir}
 
@@ -109,7 +109,7 @@ func (d *Dir) WatchKeyRing(ctx context.Context) {
 // Keys returns the keys with which the databases are encrypted, or nil if they are not.
 func (d *Dir) Keys() *crypt.Keys { return d.keys }
 
-// EncryptionKey returns the id of the ring key that encrypts the data keys. The directory needs no other key of the ring.
+// EncryptionKey returns the id of the ring key that encrypts the data keys. That key alone is enough to open the directory.
 // ok is false if the directory is not encrypted.
 func (d *Dir) EncryptionKey() (id uint32, ok bool) {
 	if d.keys == nil {

@@ -18,7 +18,7 @@ func replaceFile(filesystem vfs.FS, dir, name string, b []byte) error {
 		return err
 	}
 
-	// If the process stops here, the .new file stays until the next call replaces it.
+	// If the process stops here, the .new file is left behind until the next call overwrites it.
 	if err := filesystem.Rename(path+".new", path); err != nil {
 		return err
 	}

@@ -28,7 +28,7 @@ type identity struct {
 	RaftLog string `json:"raft_log,omitempty"`
 	// Key is the public key for the private key in keyFile.
 	Key string `json:"key,omitempty"`
-	// Level is the highest feature level at which this node has seen its cluster. For 0, see checkNotTooOld.
+	// Level is the highest feature level at which this node has seen its cluster. It may be 0 in old directories; see checkNotTooOld.
 	Level int `json:"level,omitempty"`
 	// MinLevel is the fsm.MinLevel of the last binary that verified that the directory contains no older data.
 	MinLevel int `json:"min_level,omitempty"`
@@ -103,8 +103,8 @@ type identityWithChecksum struct {
 	Checksum string `json:"checksum,omitempty"`
 }
 
-// checksumOf returns the CRC-32C of all fields except the checksum, as JSON without blanks and sorted by name. It
-// includes fields that only later versions know.
+// checksumOf returns the CRC-32C of all fields except the checksum, encoded as compact JSON with sorted keys. It also covers unknown
+// fields written by later versions.
 func checksumOf(b []byte) (string, error) {
 	var fields map[string]any
 	if err := json.Unmarshal(b, &fields); err != nil {

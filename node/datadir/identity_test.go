@@ -58,7 +58,7 @@ func TestADamagedIdentityIsRejected(t *testing.T) {
 	if sum, err := checksumOf(later); err != nil || sum == "" {
 		t.Fatal(err)
 	} else if got, err := parseIdentity(bytes.Replace(later, []byte("{"), []byte(`{"checksum": "`+sum+`", `), 1)); err != nil || got != want {
-		t.Errorf("of a later version: %+v, %v", got, err)
+		t.Errorf("identity file of a later version: got %+v, %v; want it accepted", got, err)
 	}
 
 	for name, text := range map[string]string{

@@ -20,7 +20,7 @@ import (
 // StoredLog is the Raft log of one group in the data directory of a stopped node.
 type StoredLog struct {
 	Group uint32
-	// Applied is the position of the stored state. Entries after it may or may not be committed, because the state is
+	// Applied is the last log entry that the stored state includes. Entries after it may or may not be committed, because the state is
 	// written later than the log, except on a clean shutdown.
 	Applied fsm.Applied
 	// First and Last are the bounds of the log, 0 if it is empty.
@@ -59,7 +59,7 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 		return nil, err
 	}
 
-	registry, err := fsm.New() // only the machine's own rows are read, so no data type is needed
+	registry, err := fsm.New() // only the state machine's internal rows are read, so no data type is needed
 	if err != nil {
 		return nil, err
 	}

@@ -18,7 +18,7 @@ func TestTheKeyNeverChanges(t *testing.T) {
 	id := identity{NodeID: NewID()}
 	key, changed, err := id.openKey(disk, "data")
 	if err != nil || !changed || id.Key != publicKey(key) {
-		t.Fatalf("made %v, %v, %v", id.Key, changed, err)
+		t.Fatalf("openKey: public key %v, changed %v, error %v; want a new key", id.Key, changed, err)
 	}
 
 	left := disk.CrashClone(vfs.CrashCloneCfg{})
@@ -52,7 +52,7 @@ func TestForeignMissingOrCorruptKeyIsRejected(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, _, err := owner.openKey(disk, ""); err == nil || !strings.Contains(err.Error(), "is damaged") {
-		t.Errorf("half a key: %v", err)
+		t.Errorf("truncated key file: %v", err)
 	}
 }
 

@@ -53,14 +53,15 @@ func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (verified bool, _
 	case err != nil && id.Level < fsm.MinLevel:
 		return false, fmt.Errorf("read the feature level of data directory %s: %w", d.options.Path, err)
 	case err != nil:
-		return false, nil //nolint:nilerr // the start reports the cause with advice, or completes an interrupted encryption
+		return false, nil //nolint:nilerr // startup later reports the cause with advice, or completes an interrupted encryption
 	case !found:
 		return false, nil // a node that has stored no topology has no replica of a shard either
 	case t.Level() < fsm.MinLevel:
 		return false, errTooOld(d.options.Path)
 	}
 
-	// A node would stop at an old entry in its log, and so would every new replica that receives the entry from it.
+	// Check the logs too: a node would stop at a log entry from before fsm.MinLevel, and so would every new replica that receives the
+	// entry from it.
 	hasOld, err := d.hasOldEntries(ctx, id, &t)
 	if hasOld {
 		return false, errTooOld(d.options.Path)
@@ -89,7 +90,7 @@ func (d *Dir) hasOldEntries(ctx context.Context, id identity, t *catalog.Topolog
 	return d.anyBeginsTooOld(Database{Path: d.path(raftDir), Bolt: id.RaftLog == logBolt}, keys, shards)
 }
 
-// anyBeginsTooOld opens the log database at where read-only, and reports whether beginsTooOld is true for any of the
+// anyBeginsTooOld opens the given log database read-only, and reports whether beginsTooOld is true for any of the
 // groups.
 func (d *Dir) anyBeginsTooOld(where Database, keys *crypt.Keys, groups []uint32) (found bool, err error) {
 	var logs raftlog.Provider

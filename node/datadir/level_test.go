@@ -42,7 +42,8 @@ func TestOlderBinariesRejectADirectoryOnceTheLevelHasRisen(t *testing.T) {
 	}
 }
 
-// The build from commit b01553cd leaves such a directory if it stops before it has read the topology.
+// The build from commit b01553cd leaves a directory with a cluster id, but no feature level or topology, if it stops before it has
+// read the topology.
 func TestAMemberWithoutALevelAndATopologyIsAccepted(t *testing.T) {
 	o := Options{Path: "data", FS: vfs.NewMem(), AllowNew: true}
 	d, err := Open(t.Context(), o)

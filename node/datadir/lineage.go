@@ -12,7 +12,8 @@ import (
 // LineageFile is the name of the file with the lineage.Record.
 const LineageFile = "lineage.json"
 
-// SaveLineage persists the node's lineage record: its own history and the last marks seen from its peers.
+// SaveLineage persists the node's lineage record: its own history and the latest progress that it has seen from each peer. Nodes use
+// it to detect a rolled-back data directory.
 func (d *Dir) SaveLineage(r lineage.Record) error {
 	b, err := json.Marshal(r)
 	if err != nil {

@@ -16,10 +16,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// The parts of a data directory belong together: the logs hold the votes and entries that the node in the identity file
-// has promised to keep, and the state is derived from the logs. A missing part must not be recreated under the same
-// identity. Otherwise the node could vote twice in a term, and acknowledged entries could be lost even though a quorum is
-// up.
+// The identity file and the databases are only valid together: the Raft logs contain the votes and entries that this node id has
+// promised to keep, and the state is derived from the logs. A missing part must not be recreated under the same identity. Otherwise
+// the node could vote twice in a term, and acknowledged entries could be lost even though a quorum is up.
 
 // Database is a database inside the data directory.
 type Database struct {
@@ -30,7 +29,7 @@ type Database struct {
 
 const stateDir, raftDir, catalogDir = "state", "raft", "catalog"
 
-// catalogGroup is the number of the catalog's Raft group.
+// catalogGroup is the id of the catalog's Raft group.
 const catalogGroup = 0
 
 // State returns the location of the state database, which all groups share.

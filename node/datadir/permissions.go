@@ -9,7 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/crypt"
 )
 
-// ownFiles are the names at the top of a node's data directory. A file that is being replaced ends with .new.
+// ownFiles lists the files and subdirectories that are expected at the top level of a data directory. A file that is being replaced
+// ends with .new.
 var ownFiles = []string{
 	stateDir, raftDir, catalogDir, identityFile, clockFile, keyFile, secretFile, crypt.KeysFile,
 	identityFile + ".new", clockFile + ".new", keyFile + ".new", secretFile + ".new", crypt.KeysFile + ".new", "lost+found",

@@ -14,7 +14,7 @@ import (
 // reportFile holds the node's report from before its last recovery, so that a retry computes the same plan.
 const reportFile = "recovery.json"
 
-// OpenStopped opens the directory of a stopped member of a cluster, and changes nothing. It checks that the directory
+// OpenStopped opens the data directory of a stopped cluster member without modifying it. It checks that the directory
 // is complete and not in use. Of the options, it uses Path, FS and Encryption.
 func OpenStopped(ctx context.Context, o Options) (_ *Dir, err error) {
 	d := newDir(o)

@@ -10,7 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// secretFile has the cluster's join secret, as hexadecimal digits. Any machine that knows it may join the cluster.
+// secretFile contains the cluster's join secret, as hexadecimal digits. Any machine that knows it may join the cluster.
 const secretFile = "join-secret"
 
 // secretDigits is the length of a join secret: 32 bytes in hexadecimal.

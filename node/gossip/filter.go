@@ -36,9 +36,9 @@ const (
 const (
 	// encryptionVersion is the first byte of an encrypted payload. An encrypted packet has no other header.
 	encryptionVersion = 1
-	// maxStreamBytes limits a stream. It is enough for the leaders of the maximum number of shards and over 1,000 nodes.
+	// maxStreamBytes limits a stream. It fits a leader announcement for every possible shard, plus over 1,000 nodes.
 	maxStreamBytes = 1 << 20
-	// maxStreamNodes limits the node count that a header may declare. Fewer nodes than that fit into maxStreamBytes.
+	// maxStreamNodes limits the node count that a header may declare. A valid stream reaches maxStreamBytes first.
 	maxStreamNodes = 8192
 )
 

@@ -91,7 +91,8 @@ func checkStillWorks(t *testing.T, g *Gossip) {
 	})
 }
 
-// downgradedError returns a genuine message of the node with the encryption version 0, as a peer without the key can make it.
+// downgradedError obtains a genuine encrypted error from the node and sets its encryption version to 0, as an attacker without the key
+// could.
 func downgradedError(t *testing.T, g *Gossip) []byte {
 	t.Helper()
 	const length = 64
@@ -112,7 +113,7 @@ func TestAStreamWithAChangedEncryptionVersionDoesNotCrashANode(t *testing.T) {
 		t.Errorf("got a response of %d bytes, want the connection closed", len(response))
 	}
 
-	// It can also be the response to a node that calls the wrong address.
+	// The forged message can also arrive as a response, if the node dials an attacker's address.
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -197,7 +198,7 @@ func TestAStreamWithoutTheKeyTakesLittleMemory(t *testing.T) {
 	checkStillWorks(t, g)
 }
 
-// maxAllocated is for one message, in bytes. At most maxStreams streams are open at a time.
+// maxAllocated is how many bytes a node may allocate for one message. At most maxStreams streams are open at a time.
 const maxAllocated = 8 << 20
 
 func allocatedBy(f func()) uint64 {
@@ -217,7 +218,7 @@ func encoded(t *testing.T, kind byte, fields map[string]any) []byte {
 	return message.Bytes()
 }
 
-// compressed returns a message that expands to a number of zeros.
+// compressed returns a message that decompresses to the given number of zero bytes.
 func compressed(t *testing.T, size int) []byte {
 	t.Helper()
 	var data bytes.Buffer

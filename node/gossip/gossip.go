@@ -48,7 +48,7 @@ type Config struct {
 	// Key is the AES key (16, 24 or 32 bytes) that encrypts and authenticates the traffic. It is ignored on a loopback
 	// address, where gossip is unencrypted, and required on any other.
 	Key []byte
-	// Join lists seed addresses. While nodes are missing, they are contacted in addition to the addresses from SetKnownPeers,
+	// Join lists seed addresses. While any node is missing, the seeds are contacted in addition to the addresses from SetKnownPeers,
 	// which may all be stale. Host names are resolved on every attempt.
 	Join []string
 	// Transport replaces the UDP and TCP sockets in tests.
@@ -334,7 +334,7 @@ func (g *Gossip) aliveCount() int {
 	return max(alive, 1)
 }
 
-// notify calls OnChange outside of memberlist's callbacks, which must not block.
+// notify calls OnChange from its own goroutine, because memberlist's callbacks must not block.
 func (g *Gossip) notify(ctx context.Context) {
 	defer g.wg.Done()
 	for {

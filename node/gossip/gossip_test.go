@@ -64,7 +64,7 @@ func await(t *testing.T, what string, changed <-chan string, ok func() bool) {
 		case <-changed:
 		case <-poll.C:
 		case <-deadline:
-			t.Fatalf("never: %s", what)
+			t.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
@@ -98,7 +98,7 @@ func TestNodesSeeEachOtherTheirDataAndTheirLeads(t *testing.T) {
 	await(t, "a sees b leave", changed, func() bool { m, _ := a.Member("b"); return !m.Alive })
 }
 
-// Otherwise a node that restarts would consider them dead until the next rejoinInterval.
+// If a restarted node did not contact its known peers at once, it would consider them dead until the next rejoinInterval.
 func TestKnownNodesAreContactedImmediately(t *testing.T) {
 	before := rejoinInterval
 	t.Cleanup(func() { rejoinInterval = before }) // after the nodes are closed
@@ -126,7 +126,7 @@ func TestNodesOfAnotherClusterAreNotAccepted(t *testing.T) {
 	}
 }
 
-// This happens if the first node has lost its data and is started with --bootstrap again. It then serves an empty
+// Two clusters meet if the first node loses its data and is started with --bootstrap again. That node then serves an empty
 // cluster at an address that clients know.
 func TestContactBetweenTwoClustersIsLoggedOnce(t *testing.T) {
 	var clusters [2]*Gossip
@@ -145,7 +145,7 @@ func TestContactBetweenTwoClustersIsLoggedOnce(t *testing.T) {
 
 	for range 3 {
 		if err := clusters[0].Join([]string{clusters[1].Addr()}); err == nil {
-			t.Error("the clusters have joined")
+			t.Error("Join succeeded between different clusters")
 		}
 	}
 
@@ -167,7 +167,7 @@ func (l lines) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Without its data, a node would be invisible to the others and to itself.
+// A node whose metadata is too large to be gossiped would be missing from every member list, including its own.
 func TestDataThatIsTooLongForGossipIsRejectedAtTheStart(t *testing.T) {
 	for _, length := range []int{200, 320, 600} { // the second address is too long once combined with the cluster's id
 		g, err := Start(Config{NodeID: "n", Bind: "127.0.0.1:0", Identity: keyOf("n"), KeyOf: noCatalog, Meta: metaOf("n", "", strings.Repeat("x", length)), Logger: slog.New(slog.DiscardHandler)})
@@ -180,7 +180,7 @@ func TestDataThatIsTooLongForGossipIsRejectedAtTheStart(t *testing.T) {
 	}
 }
 
-// If memberlist gets a name, it listens on all interfaces.
+// If memberlist is given a host name instead of an IP address, it listens on all interfaces.
 func TestAHostNameIsResolvedBeforeListening(t *testing.T) {
 	for _, key := range [][]byte{nil, make([]byte, 32)} {
 		g, err := Start(Config{NodeID: "a", Bind: "localhost:0", Identity: keyOf("a"), KeyOf: noCatalog, Meta: metaOf("a", "", ""), Key: key, Logger: slog.New(slog.DiscardHandler)})
@@ -256,7 +256,7 @@ func TestTheFormatOfMessagesIsPinned(t *testing.T) {
 	}
 }
 
-// No message may replace a lead with one of an older term.
+// No message may replace a leader announcement with one from an older term.
 func FuzzMessages(f *testing.F) {
 	f.Add([]byte(`{"g":3,"t":7,"n":"b"}`))
 	f.Add([]byte(`{"g":3,"t":4,"n":"b"}`))
@@ -284,7 +284,7 @@ func TestLeaderAnnouncementIsRebroadcastOnce(t *testing.T) {
 		leads: map[uint32]LeaderAnnouncement{3: {Group: 3, Term: 5, NodeID: "a"}},
 	}
 
-	tell := func(term uint64) {
+	announce := func(term uint64) {
 		lead := LeaderAnnouncement{Group: 3, Term: term, NodeID: "b"}
 		lead.Signature = g.sign(lead.signedBytes())
 		message, err := json.Marshal(lead)
@@ -299,15 +299,15 @@ func TestLeaderAnnouncementIsRebroadcastOnce(t *testing.T) {
 		term   uint64
 		queued int
 	}{{4, 0}, {5, 0}, {6, 1}} {
-		tell(tt.term)
+		announce(tt.term)
 		if got := g.queue.NumQueued(); got != tt.queued {
-			t.Errorf("after news of term %d, %d messages wait to be sent, want %d", tt.term, got, tt.queued)
+			t.Errorf("after an announcement for term %d, %d broadcasts are queued, want %d", tt.term, got, tt.queued)
 		}
 	}
 
 	g.queue.Reset()
-	if tell(6); g.queue.NumQueued() != 0 {
-		t.Error("a known lead was passed on again")
+	if announce(6); g.queue.NumQueued() != 0 {
+		t.Error("a duplicate announcement was rebroadcast")
 	}
 }
 
@@ -351,10 +351,10 @@ func TestIdleConnectionsAreClosedForNewOnes(t *testing.T) {
 
 	_ = silent[0].SetReadDeadline(time.Now().Add(5 * time.Second)) // memberlist itself waits for ten seconds
 	if _, err := silent[0].Read(make([]byte, 1)); errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Error("the first of many silent connections is still open")
+		t.Error("the first of many idle connections is still open")
 	}
 
 	if err := start(t, "b", "", make(chan string, 100)).Join([]string{g.Addr()}); err != nil {
-		t.Errorf("joining while there are silent connections: %v", err)
+		t.Errorf("joining while there are idle connections: %v", err)
 	}
 }

@@ -13,7 +13,7 @@ import (
 type Meta struct {
 	ClusterID string `json:"c,omitempty"` // empty until the node belongs to a cluster
 	Peer      string `json:"p"`           // address for Raft and other peer traffic
-	Key       string `json:"k"`           // public key, for nodes whose catalog does not contain it yet
+	Key       string `json:"k"`           // the node's public key, for peers that do not have it in their catalog yet
 	DiskFull  bool   `json:"f,omitempty"` // the disk is nearly full
 	DiskLow   bool   `json:"l,omitempty"` // the disk has no space for bulk data; requires fsm.FairShareLevel
 	DiskTight bool   `json:"t,omitempty"` // the disk has no space for public writes; requires fsm.IsolationLevel

@@ -9,15 +9,15 @@ import (
 )
 
 // MissingMember is the message that a cluster sends to the gossip address of a member that is down. If the member lost its data
-// and was bootstrapped again as a new cluster, the message lets that process detect the mistake.
+// and was mistakenly bootstrapped as a new cluster, the message lets it detect that it belongs to an existing one.
 type MissingMember struct {
 	ClusterID string `json:"c"` // the sender's cluster
 	Name      string `json:"n"` // name of the missing member
 	Proof     []byte `json:"p"` // proves that the sender knows the join secret
 }
 
-// message is the wire format of both kinds of user message. Older versions, which know only LeaderAnnouncement, decode the other kind
-// as a LeaderAnnouncement of term 0 and ignore it.
+// message is the wire format of memberlist user messages: either a LeaderAnnouncement or a MissingMember. Older versions decode
+// a MissingMember as a LeaderAnnouncement of term 0 and ignore it.
 type message struct {
 	LeaderAnnouncement
 	Missed *MissingMember `json:"missed,omitempty"`

@@ -17,7 +17,7 @@ import (
 // leader announcements. Otherwise, one forged packet with the highest incarnation number could permanently give a member
 // the wrong address.
 
-// maxUnknown is the maximum number of live nodes that are not in the catalog. Only a few nodes join at a time.
+// maxUnknown is the maximum number of live nodes that are not in the catalog. Legitimate ones are still joining, so they are few.
 const maxUnknown = 64
 
 // signedBytes returns the bytes that the metadata's signature covers.
@@ -54,7 +54,7 @@ func (g *Gossip) verifyNode(n *memberlist.Node, meta *Meta) error {
 		return errors.New("its metadata is too long")
 	}
 
-	// Every push/pull repeats the metadata of all nodes. Skip the signature check if it equals the verified, stored copy.
+	// Every memberlist state sync (push/pull) resends all metadata. Skip the signature check if meta equals the copy verified earlier.
 	stored, known := g.members[n.Name]
 	verified := known && reflect.DeepEqual(&stored.Meta, meta)
 	if !verified && !verifySignature(meta.Key, meta.signedBytes(n.Name), meta.Signature) {
@@ -83,8 +83,8 @@ func (g *Gossip) countUnknown() int {
 	return count
 }
 
-// verifyLead reports whether an announcement was signed by the node that it names. The key comes from the catalog, or from
-// gossip while this node has no copy of the catalog.
+// verifyLead reports whether an announcement was signed by the announced leader. The leader's key comes from the catalog, or
+// from gossip while this node has no copy of the catalog.
 func (g *Gossip) verifyLead(lead *LeaderAnnouncement) bool {
 	key, complete := g.cfg.KeyOf(lead.NodeID)
 	if !complete {

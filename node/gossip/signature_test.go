@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// tell delivers gossip with the data of the node called name.
+// tell delivers meta to the node to, as if it had been gossiped by the node called name.
 func tell(t *testing.T, to *Gossip, name string, meta Meta) error {
 	t.Helper()
 	b, err := json.Marshal(meta)
@@ -26,14 +26,14 @@ func tell(t *testing.T, to *Gossip, name string, meta Meta) error {
 	return nil
 }
 
-// signedBy signs the data of the node id with the key of signer.
+// signedBy returns meta, the metadata of node id, signed with the key of the node signer.
 func signedBy(signer, id string, meta Meta) Meta {
 	g := &Gossip{cfg: Config{Identity: keyOf(signer)}}
 	meta.Signature = g.sign(meta.signedBytes(id))
 	return meta
 }
 
-// On loopback any process can send gossip, but only the node itself may say where it is.
+// On loopback any process can send gossip, but a node's address must be accepted only from that node.
 func TestOnlyANodeItselfCanChangeItsAddress(t *testing.T) {
 	known := metaOf("b", "", "").Key
 	catalogs := map[string]func(string) (string, bool){
@@ -58,7 +58,7 @@ func TestOnlyANodeItselfCanChangeItsAddress(t *testing.T) {
 				"of another node":              signedBy("evil", "evil", metaOf("evil", "c1", "evil:1")),
 			} {
 				if err := tell(t, a, "b", forged); err == nil {
-					t.Errorf("accepted data that is %s", what)
+					t.Errorf("accepted forged metadata (%s)", what)
 				}
 			}
 
@@ -69,7 +69,7 @@ func TestOnlyANodeItselfCanChangeItsAddress(t *testing.T) {
 	}
 }
 
-// A forged lead with the highest term could never be corrected.
+// A forged leader announcement with the highest term could never be corrected.
 func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 	a := startWith(t, "a", "c1", make(chan string, 100), func(id string) (string, bool) {
 		return map[string]string{"b": metaOf("b", "", "").Key}[id], true
@@ -78,7 +78,7 @@ func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	hear := func(signer string, lead LeaderAnnouncement) {
+	deliverAnnouncement := func(signer string, lead LeaderAnnouncement) {
 		g := &Gossip{cfg: Config{Identity: keyOf(signer)}}
 		lead.Signature = g.sign(lead.signedBytes())
 		b, err := json.Marshal(lead)
@@ -89,9 +89,9 @@ func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 		(*delegate)(a).NotifyMsg(b)
 	}
 
-	hear("b", LeaderAnnouncement{Group: 1, Term: 5, NodeID: "b"})
-	hear("ghost", LeaderAnnouncement{Group: 1, Term: math.MaxUint64, NodeID: "b"})
-	hear("ghost", LeaderAnnouncement{Group: 1, Term: math.MaxUint64, NodeID: "ghost"})
+	deliverAnnouncement("b", LeaderAnnouncement{Group: 1, Term: 5, NodeID: "b"})
+	deliverAnnouncement("ghost", LeaderAnnouncement{Group: 1, Term: math.MaxUint64, NodeID: "b"})
+	deliverAnnouncement("ghost", LeaderAnnouncement{Group: 1, Term: math.MaxUint64, NodeID: "ghost"})
 	if l, _ := a.Leader(1); l.Term != 5 || l.NodeID != "b" {
 		t.Errorf("the leader is %+v", l)
 	}

@@ -108,7 +108,7 @@ func (s *sockets) StreamCh() <-chan net.Conn { return s.streams }
 
 // Shutdown implements memberlist.Transport.
 func (s *sockets) Shutdown() error {
-	err := s.NetTransport.Shutdown() // needs forwardStreams to keep draining the accepted connections
+	err := s.NetTransport.Shutdown() // must precede close(s.done): it can block unless forwardStreams is still running
 	close(s.done)
 	s.wg.Wait()
 	return err

@@ -16,16 +16,16 @@ import (
 const (
 	// busyUtilization is the state machine utilization at which a shard counts as busy. A state machine runs on one core.
 	busyUtilization = 0.5
-	// coresPerReplica is what a busy replica needs: a core for its state machine, and one for its log and its clients.
+	// coresPerReplica is the number of cores that a busy replica needs: one for its state machine, and one for its log and its clients.
 	coresPerReplica = 2
 	// minHalfFraction is the minimum fraction of the calls, or of the size limit, that each half must have.
 	minHalfFraction = 0.25
 	// minCalls is the minimum sample size for estimating how the load is distributed.
 	minCalls = 16
-	// firstMeasurementDelay leaves time for compactions after a split before the shard's size is measured. measureInterval
-	// limits the cost of measuring a shard that cannot split.
+	// firstMeasurementDelay postpones the first size measurement, so that Pebble can finish compacting after a split.
 	firstMeasurementDelay = 10 * time.Minute
-	measureInterval       = 6 * time.Hour
+	// measureInterval is the time between later size measurements. It limits the cost of measuring a shard that cannot split.
+	measureInterval = 6 * time.Hour
 	// remeasureFactor is the factor by which a shard must grow on disk to be measured again ahead of schedule.
 	remeasureFactor = 1.25
 )
@@ -46,12 +46,12 @@ type History struct {
 	slots     fsm.SlotRange
 	busyFor   time.Duration // how long the shard has been continuously busy, with load in both halves
 	measureIn time.Duration // time left until the next size measurement
-	// limit and onDisk are the size limit and the shard's size on disk at the last measurement, or 0.
+	// limit and onDisk are the size limit and the shard's size on disk at the last measurement. Both are 0 before the first one.
 	limit, onDisk uint64
 }
 
 // Observe records a sampling period. busy is the time that the state machine spent working during the period, and calls
-// holds the slots of a sample of its calls.
+// has the key slot range of each sampled call.
 func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []fsm.SlotRange) {
 	if h.slots != s.Slots() { // the period began before a split, or under another leader
 		*h = History{slots: s.Slots(), measureIn: firstMeasurementDelay}
@@ -66,7 +66,7 @@ func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []
 }
 
 // spansBothHalves reports whether the sample is large enough, and each half of the shard gets at least minHalfFraction of
-// it.
+// the sampled calls.
 func spansBothHalves(calls []fsm.SlotRange, middle uint16) bool {
 	lower := 0
 	upper := 0
@@ -104,7 +104,7 @@ func (h *History) ShouldMeasureSize(t *catalog.Topology, onDisk uint64) bool {
 	return limit > 0 && onDisk >= limit && (h.measureIn <= 0 || outdated)
 }
 
-// Postpone records that the shard was measured and will not be split yet.
+// Postpone records a size measurement that did not lead to a split, and schedules the next measurement.
 func (h *History) Postpone(t *catalog.Topology, onDisk uint64) {
 	h.measureIn, h.limit, h.onDisk = measureInterval, t.Cluster.AutoSplit.SizeThreshold(), onDisk
 }

@@ -8,12 +8,12 @@ import (
 )
 
 const (
-	// periods is the size of a Meter's window, in seconds. Seconds without a sync do not count.
+	// periods is the number of one-second periods in a Meter's window. Seconds without an fsync are skipped.
 	periods = 9
-	// slowThreshold is the sync latency at which clients notice a slow disk. slowFactor is how many times faster another
-	// disk must be to count as better.
+	// slowThreshold is the sync latency at which clients notice a slow disk.
 	slowThreshold = 50 * time.Millisecond
-	slowFactor    = 4
+	// slowFactor is how many times faster another node's disk must be for that node to be a better leader.
+	slowFactor = 4
 )
 
 // Meter measures the typical sync latency of a disk. It is safe for concurrent use, and its zero value is ready to use.
@@ -37,7 +37,7 @@ func (m *Meter) Observe(took time.Duration) {
 	m.fastest[m.current] = min(m.fastest[m.current], took)
 }
 
-// Typical returns the typical sync latency: the median of the fastest syncs of all periods in the window.
+// Typical returns the typical sync latency: it takes the fastest sync of each period in the window, and returns their median.
 func (m *Meter) Typical() time.Duration {
 	m.mu.Lock()
 	sorted := m.fastest

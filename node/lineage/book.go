@@ -13,14 +13,14 @@ import (
 // Record is the lineage state that a node persists.
 type Record struct {
 	Own History `json:"own"`
-	// Seen holds the last mark seen from each peer, by node id. It is valid only for the cluster id in Cluster, because a
-	// recovery, which changes that id, may deliberately use stale copies.
+	// Seen maps each peer's node id to the last Mark seen from it. It is discarded when the cluster id no longer equals Cluster:
+	// recovery from quorum loss changes that id, and may deliberately use stale copies of data directories.
 	Seen    map[string]Mark `json:"seen,omitempty"`
 	Cluster string          `json:"cluster,omitempty"`
 }
 
-// MarkInterval is the interval at which a directory that is being written to gets a new mark. A rollback by less than twice this
-// interval may go undetected.
+// MarkInterval is the interval at which a data directory gets a new Mark while it is being written to. A rollback by less than
+// twice this interval may go undetected.
 const MarkInterval = 5 * time.Second
 
 // Tracker maintains a node's Record. It is safe for concurrent use. A nil Tracker accepts every node.
@@ -99,7 +99,8 @@ func (b *Tracker) Accept(nodeID string, h History) bool {
 }
 
 // Retract removes this process's mark from the stored history after a peer has rejected the node. Otherwise a restart loop
-// would fill the history with new marks, until the mark that the peer expects looked old enough for Includes to accept.
+// would fill the history with new marks. Includes would then assume that the mark that the peer expects had merely been
+// trimmed from the history, and the stale copy would be accepted.
 func (b *Tracker) Retract() {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -14,9 +14,9 @@ import (
 
 // Mark is a logical timestamp that identifies how far a data directory has progressed.
 type Mark struct {
-	// RunID is a random id of the process that used the directory. It has no comma.
+	// RunID is a random id of the process that used the directory. It must not contain a comma, which separates encoded marks.
 	RunID string `json:"start"`
-	// Count increases with each start, and periodically while the directory is being written to.
+	// Count increases each time a process starts, and periodically while the directory is being written to.
 	Count uint64 `json:"count"`
 }
 
@@ -34,7 +34,7 @@ func (h History) Last() Mark {
 	return h[len(h)-1]
 }
 
-// Advance returns a copy of the history with a new mark for the given start.
+// Advance returns a copy of the history with a new mark for the process whose RunID is start.
 func (h History) Advance(start string) History {
 	next := Mark{RunID: start, Count: h.Last().Count + 1}
 	if h.Last().RunID == start {
@@ -44,8 +44,8 @@ func (h History) Advance(start string) History {
 	return append(h[:len(h):len(h)], next)
 }
 
-// Includes reports whether the directory has reached the mark m. A mark that predates the retained starts counts as
-// reached.
+// Includes reports whether the directory has reached the mark m. If the history is full and m is older than all its marks,
+// m is assumed to have been reached and then trimmed.
 func (h History) Includes(m Mark) bool {
 	for _, own := range h {
 		if own.RunID == m.RunID {
@@ -55,7 +55,7 @@ func (h History) Includes(m Mark) bool {
 	return m == Mark{} || (len(h) == maxStarts && m.Count < h[0].Count)
 }
 
-// String encodes the history as comma-separated count:start pairs, the format that Parse reads.
+// String encodes the history as comma-separated Count:RunID pairs, the format that Parse reads.
 func (h History) String() string {
 	marks := make([]string, len(h))
 	for i, m := range h {

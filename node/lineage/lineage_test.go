@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 )
 
-// dir is a stored record.
+// dir is a fake data directory that stores a Record in memory.
 type dir struct {
 	record   Record
 	cluster  string
@@ -35,12 +35,12 @@ func TestStaleCopyIsRejectedAcrossRestarts(t *testing.T) {
 	}
 
 	for start := range 3 * maxStarts {
-		book := older.open()
-		if peer.Accept("n1", book.History()) {
+		tracker := older.open()
+		if peer.Accept("n1", tracker.History()) {
 			t.Fatalf("start %d of the copy was accepted", start+1)
 		}
-		book.Retract()
-		book.save(false)
+		tracker.Retract()
+		tracker.save(false)
 	}
 
 	for range 3 * maxStarts {
@@ -48,21 +48,21 @@ func TestStaleCopyIsRejectedAcrossRestarts(t *testing.T) {
 	}
 
 	if !peer.Accept("n1", Parse(original.open().History().String())) {
-		t.Error("the original was rejected after many starts that the peer has missed")
+		t.Error("the original was rejected after restarting many times without contacting the peer")
 	}
 }
 
 func TestACopyOfARunningNodeIsRejectedOnceTheOriginalHasWritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var original, other dir
-		book := original.open()
+		tracker := original.open()
 		peer := other.open()
 		older := original
 		ctx, stop := context.WithTimeout(t.Context(), 2*MarkInterval)
 		defer stop()
 
-		book.RecordWrite()
-		book.Run(ctx, func() { peer.Accept("n1", book.History()) })
+		tracker.RecordWrite()
+		tracker.Run(ctx, func() { peer.Accept("n1", tracker.History()) })
 		peer.Run(ctx, nil)
 		if other.open().Accept("n1", older.open().History()) {
 			t.Error("the copy was accepted")

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// DryRun applies change to a copy of the topology and returns the steps that would follow if all of
-// them succeeded.
+// DryRun applies change to a copy of the topology and returns all the steps that Plan would then produce, assuming that
+// every step succeeds.
 func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step {
 	next := *t
 	next.Nodes = slices.Clone(t.Nodes)
@@ -66,8 +66,8 @@ func applyStep(t *catalog.Topology, step Step) {
 }
 
 // CheckRemove returns nil if a node can be removed safely, and otherwise an error that says why not. A live node must be
-// drained first, because it stops when it is removed and its votes would be lost. A dead node may still have replicas if
-// force is set, unless a group would be left without a quorum.
+// drained first, because it stops when it is removed and its votes would be lost. A dead node that still has replicas can be
+// removed only if force is set and each of its Raft groups has a quorum without it.
 func CheckRemove(t *catalog.Topology, v View, node string, force bool) error {
 	n, ok := t.Node(node)
 	if !ok || n.State == catalog.Removed {

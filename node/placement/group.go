@@ -23,17 +23,18 @@ const (
 // Change is the next change of a Raft group.
 type Change struct {
 	Action  Action
-	Replica string       // id
-	Node    string       // of the replica
-	Role    catalog.Role // to record
+	Replica string       // replica id
+	Node    string       // id of the replica's node
+	Role    catalog.Role // for UpdateCatalog: the replica's new role in the catalog
 }
 
 // Group is a Raft group from its leader's point of view.
 type Group struct {
 	Self    string          // the leader's replica id
 	Members map[string]bool // by replica id; true for voters
-	// Alive reports whether a node is alive, CaughtUp whether a replica has nearly the whole log.
-	Alive    func(node string) bool
+	// Alive reports whether a node is alive.
+	Alive func(node string) bool
+	// CaughtUp reports whether a replica has nearly the whole Raft log.
 	CaughtUp func(replica string) bool
 }
 
@@ -96,7 +97,7 @@ func (g Group) nextRemovalStep(r catalog.Replica) (Change, bool) {
 	return c, true
 }
 
-// keepsMajority reports whether a majority of the other voters is alive if one replica leaves.
+// keepsMajority reports whether the Raft group would have a live majority of voters after the given replica has left.
 func (g Group) keepsMajority(without string) bool {
 	voters := 0
 	alive := 0
@@ -112,8 +113,8 @@ func (g Group) keepsMajority(without string) bool {
 }
 
 // removeStray returns the next change to remove a stray: a group member that is no longer in the catalog. A leader with a
-// stale catalog may have re-added it. A replica whose generation is newer than this node's copy of the catalog is not a
-// stray.
+// stale catalog may have re-added it. A replica with a higher generation than this node's copy of the catalog knows of is
+// not a stray: it was added after that copy was made.
 func (g Group) removeStray(s *catalog.Shard) (Change, bool) {
 	for id := range g.Members {
 		known := id == g.Self

@@ -8,14 +8,14 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Rank is the operators' preference for a node as the leader of a group. Lower ranks are better.
+// Rank is the operators' preference for a node as the leader of a Raft group. Lower ranks are better.
 type Rank int
 
 const (
 	rankPinned    Rank = iota // an operator has chosen the node
 	rankNormal                // the node is in the leader zone, or no leader zone is set
 	rankOtherZone             // it is in another zone
-	rankUnwanted              // it is drained, or not active
+	rankUnwanted              // the node is drained of leaders (NoLeaders), or is not active
 )
 
 func rankOf(c *catalog.Cluster, n *catalog.Node, pin string) Rank {
@@ -36,7 +36,7 @@ func RankOf(t *catalog.Topology, group uint32, nodeID string) Rank {
 	return rankOf(&t.Cluster, &n, t.PinnedLeader(group))
 }
 
-// candidates returns the nodes with the best rank among the voters of each shard, in the order of t.Shards.
+// candidates returns, for each shard in t.Shards, the nodes that have the best rank among that shard's voters.
 func candidates(t *catalog.Topology) [][]string {
 	nodes := nodesByID(t)
 	all := make([][]string, len(t.Shards))
@@ -87,7 +87,7 @@ type assignment struct {
 	led        map[string][]int // the shards assigned to each node
 }
 
-// balance makes the assignment as even as the candidates allow.
+// balance reassigns shards among their candidate nodes until the number of shards per node is as even as possible.
 func (a *assignment) balance(nodes []catalog.Node) {
 	most := 0
 	for _, shards := range a.led {
@@ -143,8 +143,8 @@ func (a *assignment) offload(queue []string, maxLed int) bool {
 	return false
 }
 
-// LeaderBalancer decides which shards a node transfers to their preferred leaders. Moving one replica can change the preferred
-// leaders of most shards, so a node transfers leadership only if that improves the balance.
+// LeaderBalancer decides when a node transfers the leadership of a shard to the preferred leader. Moving one replica can change
+// the preferred leaders of most shards, so a node transfers leadership only if that improves the balance.
 type LeaderBalancer struct {
 	t           *catalog.Topology
 	nodes       map[string]*catalog.Node

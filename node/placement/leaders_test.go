@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// zoned returns a topology with a node for each letter, which is its zone.
+// zoned returns a topology with one node per letter of zones. The letter is the name of the node's zone.
 func zoned(zones string) *catalog.Topology {
 	t := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}}
 	for i, zone := range zones {
@@ -30,7 +30,7 @@ func TestEveryNodeLeadsOneShardIfThatIsPossible(t *testing.T) {
 			top.Shards = append(top.Shards, catalog.Shard{ID: uint32(i + 1)})
 		}
 
-		for range 3 { // each node gets three replicas, so there is such an assignment
+		for range 3 { // each node gets three replicas, so an assignment of one leader per node exists
 			for i, n := range rapid.Permutation(top.Nodes).Draw(r, "nodes") {
 				top.Shards[i].Replicas = append(top.Shards[i].Replicas, catalog.Replica{Node: n.ID, Role: catalog.Voter})
 			}

@@ -11,8 +11,8 @@ import (
 // Step is one change of a shard's replicas.
 type Step struct {
 	Shard uint32
-	Epoch uint64 // of the shard when the step was planned
-	Node  string // id
+	Epoch uint64 // the shard's epoch when the step was planned
+	Node  string // id of the node that gains or loses a replica
 	// Remove is true if the node's replica is removed, and false if a replica is added to the node.
 	Remove bool
 	// Replaces is the dead node whose replica is replaced, if there is one.
@@ -25,14 +25,14 @@ type planner struct {
 	topology     *catalog.Topology
 	view         View
 	dispositions map[string]disposition
-	load         map[string]int // replicas by node, without those that are leaving
+	load         map[string]int // number of replicas on each node, excluding leaving replicas
 	nodes        map[string]*catalog.Node
-	incoming     map[string]int      // learners by node
+	incoming     map[string]int      // number of learners on each node
 	eligible     map[string][]string // nodes that can receive replicas, by zone
 	sorted       bool                // eligible is ordered by load, then by id
 	steps        []Step
 	changeBudget int  // how many more shards may begin to change
-	moving       int  // shards that are changing
+	moving       int  // number of shards whose replicas are changing
 	allAlive     bool // all nodes with replicas are alive
 }
 
@@ -227,8 +227,8 @@ func (p *planner) removalOrder(s *catalog.Shard) func(a, b catalog.Replica) int 
 	}
 }
 
-// replace adds a replacement for a replica whose node is lost or draining. If no other node is available, it drops the
-// replica without a replacement, but only if its node was removed.
+// replace adds a replacement for a replica whose node is lost or draining. If no other node is available, the
+// replica is kept, unless its node was removed from the cluster.
 func (p *planner) replace(s *catalog.Shard, node string) {
 	n, _ := p.topology.Node(node)
 	target, ok := p.target(s, node)
@@ -255,7 +255,7 @@ func (p *planner) reasonFor(n catalog.Node) string {
 	return fmt.Sprintf("is away for more than %v", RepairAfter(&p.topology.Cluster))
 }
 
-// inZone returns the number of a shard's replicas in a zone, not counting the replica on the node without.
+// inZone returns the number of a shard's replicas in a zone, excluding the one on the node whose id is passed as without.
 func (p *planner) inZone(s *catalog.Shard, zone, without string) (count int) {
 	for _, r := range s.Replicas {
 		if r.Node != without && p.zone(r.Node) == zone {
@@ -294,8 +294,8 @@ func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 	return best, best != ""
 }
 
-// balance moves replicas to nodes that have at least two replicas fewer, or to zones without a replica of the shard. A
-// move adds the new replica first; trim removes the surplus one in a later round.
+// balance moves a replica if the target node has at least two replicas fewer than the source, or if the target zone has
+// no replica of the shard. A move adds the new replica first; trim removes the surplus one in a later round.
 func (p *planner) balance(eligibleCount int) {
 	want := p.topology.Cluster.Replicas
 	var idle []*catalog.Shard
@@ -303,14 +303,14 @@ func (p *planner) balance(eligibleCount int) {
 		s := &p.topology.Shards[i]
 		switch {
 		case s.Split != nil, hasRole(s, catalog.Leaving):
-		case len(s.Replicas) > want: // a move is under way: count its source as it will be afterwards
+		case len(s.Replicas) > want: // a move is under way: subtract the surplus replica from its node's load now
 			p.addLoad(slices.MaxFunc(s.Replicas, p.removalOrder(s)).Node, -1)
 		case len(s.Replicas) == want && !hasRole(s, catalog.Learner):
 			idle = append(idle, s)
 		}
 	}
 
-	// Take replicas from nodes above the mean first. Any other node would have to get a replica back later.
+	// Take replicas from nodes above the mean first. A node at or below the mean would need a replica back later.
 	limit := min(max(maxMovesPerNode, eligibleCount/2), maxChanges)
 	for _, minLoad := range []int{len(p.topology.Shards) * want / max(eligibleCount, 1), 0} {
 		for _, s := range idle {
@@ -337,7 +337,7 @@ func (p *planner) move(s *catalog.Shard, minLoad int) {
 		return
 	}
 
-	// The first candidate may be alone in its zone and unable to move. Try to balance the other zones internally.
+	// The first candidate may be on the only node of its zone, and so cannot move. Try moves within each of the other zones.
 	for _, r := range s.Replicas {
 		if zone := p.zone(r.Node); zone != p.zone(first) {
 			if to, _ := p.target(s, r.Node); p.zone(to) == zone && p.moveIfBetter(s, r.Node, to, minLoad) {

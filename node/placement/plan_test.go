@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// nodes returns active nodes. "a/z1" is in a zone, "a-" is draining, "a!" was removed, "a+" is joining.
+// nodes returns a node for each name: "a" is active, "a/z1" is active in zone z1, "a-" is draining, "a!" was removed, "a+" is joining.
 func nodes(names ...string) []catalog.Node {
 	var list []catalog.Node
 	for _, name := range names {
@@ -31,7 +31,7 @@ func nodes(names ...string) []catalog.Node {
 	return list
 }
 
-// shard returns a shard for text such as "a b? c-": a voter on a, a learner on b, and a replica that leaves c.
+// shard returns a shard for text such as "a b? c-": a voter on a, a learner on b, and a leaving replica on c.
 func shard(id uint32, on string) catalog.Shard {
 	s := catalog.Shard{ID: id, Epoch: 7}
 	for _, name := range strings.Fields(on) {
@@ -217,15 +217,15 @@ func TestForecast(t *testing.T) {
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c", "d"), Shards: shards("a b c", "b c d")}
 	drain := func(t *catalog.Topology) { t.Nodes[2].State = catalog.Draining }
 	if got, want := formatSteps(placement.DryRun(topology, away(), drain)), "1+d 2+a 1-c 2-c"; got != want {
-		t.Errorf("forecast %q, want %q", got, want)
+		t.Errorf("DryRun planned %q, want %q", got, want)
 	}
 	if topology.Nodes[2].State != catalog.Active || len(topology.Shards[0].Replicas) != 3 {
-		t.Error("the forecast changed the topology itself")
+		t.Error("DryRun modified the original topology")
 	}
 }
 
 func TestReplicasMoveOnlyAfterASplit(t *testing.T) {
-	for _, first := range []string{"a-", "a"} { // to drain it, and to balance
+	for _, first := range []string{"a-", "a"} { // replicas must move to drain node a, or to balance the load
 		topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 1}, Nodes: nodes(first, "b"), Shards: shards("a", "a")}
 		for i := range topology.Shards {
 			topology.Shards[i].Split = new(catalog.Split)

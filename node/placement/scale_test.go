@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// balanced returns a cluster whose first nodes have 30 replicas each, followed by empty nodes.
+// balanced returns a cluster of nodes+empty nodes. The last empty nodes have no replicas, and the others have 30 each.
 func balanced(nodes, empty int) *catalog.Topology {
 	t := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}}
 	for i := range nodes + empty {
@@ -66,7 +66,7 @@ func TestAnIdlePlanAllocatesLessThanOncePerShard(t *testing.T) {
 func TestLeadershipMovesOnlyForABetterBalance(t *testing.T) {
 	for name, tt := range map[string]struct {
 		self    string
-		leaders string // of the shards, which prefer a, b, c, a, b, c
+		leaders string // the current leader of each shard; the preferred leaders are "abcabc"
 		want    int
 	}{
 		"even, but not as preferred": {"a", "bcabca", 0},
@@ -88,7 +88,7 @@ func TestLeadershipMovesOnlyForABetterBalance(t *testing.T) {
 		}
 
 		if got != tt.want {
-			t.Errorf("%s: %d shards are handed over, want %d", name, got, tt.want)
+			t.Errorf("%s: %d leadership transfers, want %d", name, got, tt.want)
 		}
 	}
 }

@@ -14,20 +14,20 @@ import (
 const (
 	// DefaultRepairAfter is how long a node may be unreachable before its replicas are replaced.
 	DefaultRepairAfter = 5 * time.Minute
-	// learnerTimeout is how long a non-voting node may be unreachable before it is abandoned.
+	// learnerTimeout is how long a non-voting node may be unreachable before its learner replica, or its join, is cancelled.
 	learnerTimeout = 30 * time.Second
 	// maxIncomingPerNode is how many replicas a node may receive concurrently, and maxMovesPerNode is how many of those
 	// may be for rebalancing. In small clusters, these are also the cluster-wide limits.
 	maxIncomingPerNode = 8
 	maxMovesPerNode    = 2
-	// maxChanges is how many shards may change concurrently in a cluster of any size. One node may lead all of them, and
-	// its snapshot transfers, which share one rate limit, must not stall.
+	// maxChanges is how many shards may change concurrently in a cluster of any size. One node may lead all of them. Its
+	// snapshot transfers share one rate limit, so too many at once would stall.
 	maxChanges = 64
 )
 
 // View is one node's view of the state of the other nodes.
 type View struct {
-	// DownFor is how long each unreachable node has been unreachable. It has no entries for live nodes.
+	// DownFor is how long each unreachable node has been down. Live nodes are not in the map.
 	DownFor map[string]time.Duration
 	// DiskFull contains the nodes whose disks are nearly full.
 	DiskFull map[string]bool
@@ -51,8 +51,8 @@ func RepairAfter(c *catalog.Cluster) time.Duration {
 	return time.Duration(c.RepairAfter) * time.Millisecond
 }
 
-// Partitioned reports whether more than a third of the nodes with replicas or votes are unreachable. That may be a network
-// partition, so no replicas are replaced while it lasts.
+// Partitioned reports whether more than a third of the nodes are unreachable, ignoring unreachable nodes that have neither
+// a replica nor a catalog vote. The cause may be a network partition, so no replicas are replaced while this is true.
 func Partitioned(t *catalog.Topology, v View) bool {
 	all := 0
 	away := 0

@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// maxCatalogVoters limits the number of catalog voters, unless shards have more. Additional voters would only slow it
-// down.
+// maxCatalogVoters limits the number of catalog voters, unless the replication factor is higher. Additional voters would
+// only slow the catalog down.
 const maxCatalogVoters = 5
 
 // CatalogVoters returns the number of catalog voters for a cluster with the given number of nodes. The number is odd: with
@@ -18,8 +18,8 @@ func CatalogVoters(nodes, replicas int) int {
 	return (min(nodes, max(maxCatalogVoters, replicas))-1)/2*2 + 1
 }
 
-// VotersNeeded returns how many voters the catalog's group should have now. Up to three active nodes count even while
-// they are unreachable, because they may come back.
+// VotersNeeded returns how many voters the catalog's Raft group should have now. Nodes that have been unreachable for too long
+// are normally ignored, but never so many that fewer than three active nodes remain, because they may come back.
 func VotersNeeded(t *catalog.Topology, v View) int {
 	dispositionOf := dispositions(t, v)
 	usable := 0
@@ -119,7 +119,7 @@ func NextCatalogChange(t *catalog.Topology, v View, g Group) (Change, bool) {
 	if len(voters) > 0 {
 		toDemote = voters[0]
 	}
-	if dispositionOf[toDemote] != nodeStays { // do not count this voter against a replacement in the same zone
+	if dispositionOf[toDemote] != nodeStays { // this voter is leaving, so its zone has room for a replacement
 		inZone[nodes[toDemote].Zone]--
 	}
 

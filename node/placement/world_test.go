@@ -13,14 +13,14 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// world is a cluster from the placement's point of view: a catalog, the configurations of Raft groups, and which nodes
+// world simulates what package placement sees of a cluster: a catalog, the configurations of Raft groups, and which nodes
 // are alive.
 type world struct {
 	t        *rapid.T
 	top      catalog.Topology
 	old      catalog.Topology           // an earlier copy, which a leader may still have
 	groups   map[uint32]map[string]bool // members by replica id; 0 is the catalog
-	caughtUp map[string]bool            // replicas that have caught up, with their shard
+	caughtUp map[string]bool            // replicas that have caught up, keyed by group id and replica id
 	away     map[string]time.Duration
 	logs     []string
 }
@@ -121,12 +121,12 @@ func (w *world) set(s *catalog.Shard, node string, role catalog.Role) {
 	s.Epoch++
 	if role == catalog.Gone {
 		if len(s.Replicas) == 1 {
-			w.t.Fatalf("shard %d forgets its last replica", s.ID)
+			w.t.Fatalf("the last replica of shard %d was deleted from the catalog", s.ID)
 		}
 
 		id := s.Replicas[i].ID()
 		if w.groups[s.ID][id] {
-			w.t.Fatalf("the catalog forgets %s of group %d, which has a vote", id, s.ID)
+			w.t.Fatalf("%s, a voter of group %d, was deleted from the catalog", id, s.ID)
 		}
 
 		delete(w.caughtUp, fmt.Sprint(s.ID, id)) // its node deletes the data
@@ -208,7 +208,7 @@ func (w *world) applyChange(group uint32, s *catalog.Shard, c placement.Change) 
 		members[c.Replica] = false
 	case placement.Promote:
 		if !w.caughtUp[fmt.Sprint(group, c.Replica)] {
-			w.t.Fatalf("%s of group %d gets a vote without the log", c.Replica, group)
+			w.t.Fatalf("%s of group %d was promoted before it caught up", c.Replica, group)
 		}
 		members[c.Replica] = true
 	case placement.Demote:
@@ -252,7 +252,7 @@ func (w *world) round(stale bool) (steps int) {
 	return steps
 }
 
-// randomEvent changes at random which nodes are alive and what operators want.
+// randomEvent applies one random event: a node fails, recovers or joins, an operator drains or removes a node, or time passes.
 func (w *world) randomEvent() {
 	n := &w.top.Nodes[rapid.IntRange(0, len(w.top.Nodes)-1).Draw(w.t, "node")]
 	switch rapid.SampledFrom([]string{"dies", "dies", "returns", "returns", "joins", "drains", "stays", "removed", "time"}).Draw(w.t, "trouble") {
@@ -278,7 +278,7 @@ func (w *world) randomEvent() {
 		force := rapid.Bool().Draw(w.t, "force")
 		if _, ok := w.leader(0); ok && (n.State != catalog.Active || w.active() > 1) && placement.CheckRemove(&w.top, w.view(), n.ID, force) == nil {
 			n.State = catalog.Removed
-			w.away[n.ID] = max(w.away[n.ID], 1) // it stops when it learns of that
+			w.away[n.ID] = max(w.away[n.ID], 1) // a node exits when it learns of its removal
 		}
 	case "time":
 		for node := range w.away {

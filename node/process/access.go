@@ -44,7 +44,7 @@ func (c *Config) auth(grpc, http net.Listener, ports []*port) (rpc.Auth, error) 
 // NeedsCredentials reports whether clients of the gRPC or HTTP listener need credentials.
 func (p *Process) NeedsCredentials() bool { return p.auth.GRPC || p.auth.HTTP }
 
-// portPrincipal returns a function that looks up the principal of a foreign-protocol port, such as beanstalk's. The
+// portPrincipal returns a function that looks up the principal of a port for a third-party protocol, such as beanstalk. The
 // clients of such a port cannot send credentials, so they all act as this principal.
 func (p *Process) portPrincipal(cfg *Config, foreignPort *port) func(context.Context) (*access.Principal, error) {
 	if foreignPort.ThirdParty.KeyFile != "" {

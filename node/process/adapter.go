@@ -19,7 +19,8 @@ type adapter struct {
 	shared bool // other nodes run in this process
 }
 
-// CheckRemove implements cluster.Node. A removed node exits its process, immediately and at every later start.
+// CheckRemove implements cluster.Node. It rejects the removal if nodes share this process, because a removed node
+// makes its process exit, immediately and at every later start.
 func (a adapter) CheckRemove(id string, force bool) error {
 	if a.shared {
 		return fsm.Errorf(fsm.Conflict, "the nodes of holdfast dev share one process and cannot be removed: use holdfast start to try removals")
@@ -47,7 +48,7 @@ func (a adapter) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 }
 
 // checkSpace rejects the writes of public clients while disk space is low; see serve.CheckPublicWrite. Catalog commands
-// and essential commands are exempt.
+// are exempt, and so are commands that must succeed even on a full disk; see Node.AllEssential.
 func (a adapter) checkSpace(ctx context.Context, group uint32, calls []fsm.Call) error {
 	err := serve.CheckPublicWrite(ctx, a)
 	if err == nil || group == serve.CatalogGroup || a.AllEssential(calls) {

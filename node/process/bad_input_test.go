@@ -96,7 +96,7 @@ func TestBadInput(t *testing.T) {
 		t.Errorf("POST to a path that only supports GET: got %d %v, want 405", code, problem)
 	}
 
-	// The gateway only forwards ASCII headers, so these requests would be executed without their keys.
+	// The gateway forwards only ASCII headers. Unless these requests are rejected, they would run without their idempotency keys.
 	for _, key := range []string{"a\xff", "schlüssel", "a\tb"} {
 		code, _, problem := r.do("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", key)
 		if code != http.StatusBadRequest || problem["reason"] != "INVALID" || !strings.Contains(fmt.Sprint(problem["detail"]), "printable ASCII") {
@@ -149,6 +149,6 @@ func TestDataAfterBodyIsRejected(t *testing.T) {
 	}
 
 	if got := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`); got["remaining_quota"] != json.Number("4") {
-		t.Errorf("got %v, want 4 tokens left because the others took none", got)
+		t.Errorf("got %v, want 4 tokens left because the rejected requests took none", got)
 	}
 }

@@ -30,7 +30,7 @@ import (
 const canary, canaryIP, canaryNumber = "canary", "203.0.113.77", "770077007700"
 
 // canaryRequests has one request per line: method, path, body and, if an error is expected, a prefix of the status code.
-// $NAME is replaced by the most recent value of that field in a response.
+// $NAME is replaced by the value of the field NAME in the most recent response that had one.
 const canaryRequests = `POST /api/v1/flags/shop/none/guard {"message":"canary"} 404
 PUT /api/v1/flag-webhooks/shop/chat {"url":"http://127.0.0.1:1/canary?token=canary","secret":"whsec_canarycanarycanarycanarycanaryAA"}
 PUT /api/v1/logout-receivers/chat {"url":"http://127.0.0.1:1/canary?token=canary"}
@@ -108,8 +108,8 @@ var publicFields = strings.Fields(`action algorithm alias area audience backup_i
 	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
 	time_zone to_env type types variant who zone`)
 
-// publicNotificationFields and the lists below are public in one service only. Elsewhere, these fields may hold personal
-// data.
+// publicNotificationFields and the next four lists are fields that are safe to show in one service only. In other services,
+// fields with the same names may hold personal data.
 var publicNotificationFields = strings.Fields(`category channel channels filter_type from hosts local_time platform provider route template_id version`)
 
 var publicFileFields = strings.Fields(`clear format space steps storage_class`)
@@ -302,7 +302,7 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 		`"limits.Check"`, `"OFREP"`, `"frame"`, `"grpc"`, `"apply"`,
 	} {
 		if !strings.Contains(all, part) {
-			t.Errorf("the output lacks %q", part)
+			t.Errorf("the logs, metrics, audit records and spans lack %q", part)
 		}
 	}
 

@@ -62,10 +62,10 @@ func TestRevokeKeyListsAndPausesResourcesCreatedByKey(t *testing.T) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	if effects := revoked.Effects; !effects.Incomplete || !strings.Contains(effects.Error, "key child") {
-		t.Errorf("got the error %q, want one that names the key that still works", effects.Error)
+		t.Errorf("got the error %q, want one that mentions the child key, which is still valid", effects.Error)
 	}
 	if got := revoked.Effects.FreedRecords; got < 4 {
-		t.Errorf("freed %d records, want at least two for each request of the key and of its child", got)
+		t.Errorf("freed %d idempotency records, want at least two for each request of the key and of its child", got)
 	}
 	for name, want := range map[string]bool{"shop/a": true, "bank/a": false} {
 		s, err := queuespb.NewSchedulesClient(g.local).GetSchedule(t.Context(), &queuespb.ScheduleRequest{Name: name})

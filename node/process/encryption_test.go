@@ -31,11 +31,11 @@ type encryptedNode struct {
 	dir          string
 	bolt         bool
 	ring         atomic.Pointer[storagetest.Ring]
-	acknowledged atomic.Int64 // number of acknowledged values
+	acknowledged atomic.Int64 // number of values whose write was acknowledged
 }
 
-// run starts the node, checks all acknowledged values, calls f while more are written, and stops the node. It returns
-// the error from process.Start.
+// run starts the node, checks that every acknowledged write is still readable, calls f while more values are written, and
+// stops the node. It returns the error from process.Start.
 func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) error {
 	t := n.t
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)

@@ -23,14 +23,14 @@ func checkFiles(limit, nodes int, log *slog.Logger) error {
 }
 
 // fileBudget divides the process's file descriptors among its components, so that none can starve another. The remainder
-// is for the logs of the databases, connections to other nodes, and gossip.
+// is for the write-ahead logs of the databases, connections to other nodes, and gossip.
 type fileBudget struct {
-	tables           int // open tables of each of the two databases
-	grpc, http, peer int // busy connections
+	tables           int // open SSTables in each of the two Pebble databases (state and Raft log)
+	grpc, http, peer int // busy connections of each listener
 	foreign          int // open connections of all third-party protocols
 }
 
-// minTables is the minimum that Pebble needs, and maxTables is enough for databases of any size.
+// minTables is the smallest number of open SSTables that Pebble supports, and maxTables is enough for databases of any size.
 const minTables, maxTables = 64, 1000
 
 // newFileBudget returns the budget for the given number of file descriptors.

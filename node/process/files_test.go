@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// otherFiles is the number of other files that a node has open, including its connections to other nodes.
+// otherFiles is the number of descriptors that a node uses outside its fileBudget, including its connections to other nodes.
 const otherFiles = 50
 
 func TestFileDescriptorBudgetFitsWithinLimit(t *testing.T) {
@@ -14,7 +14,7 @@ func TestFileDescriptorBudgetFitsWithinLimit(t *testing.T) {
 	for _, limit := range []int{256, 1024, 4096, 65536, 1 << 20} {
 		s := newFileBudget(limit)
 		if sum := 2*s.tables + s.grpc + s.http + s.peer + healthCheckConns + otherFiles; sum > limit || min(s.tables, s.grpc, s.http, s.peer) < 10 {
-			t.Errorf("limit %d: got %+v, which is too much with %d other files, or a share below 10", limit, s, healthCheckConns+otherFiles)
+			t.Errorf("limit %d: got %+v, want a budget that leaves %d descriptors free and gives each component at least 10", limit, s, healthCheckConns+otherFiles)
 		}
 	}
 }

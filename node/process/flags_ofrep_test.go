@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// closingListener is a listener that closes all connections.
+// closingListener is a listener that closes every connection as soon as it is accepted.
 type closingListener struct{ net.Listener }
 
 func (l closingListener) Accept() (net.Conn, error) {
@@ -35,7 +35,7 @@ func TestNodeWithoutCatalogServesOFREP(t *testing.T) {
 	}
 
 	p, err := process.Start(t.Context(), process.Config{
-		Peer: "deaf", // the leader cannot send it the catalog
+		Peer: "deaf", // the peer port closes all connections, so the leader cannot replicate the catalog to this node
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
 			l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 			if addr == "deaf" {

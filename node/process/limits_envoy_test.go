@@ -59,7 +59,7 @@ descriptors:
   - {key: once, rate_limit: {unit: year, requests_per_unit: 1}}
 `
 
-// A proxy may know the cost of a request only afterwards. It first asks with 0 hits, and reports the cost later.
+// A proxy may know the cost of a request only after serving it. It first checks the limit with 0 hits, and reports the cost later.
 func TestEnvoyCanReportCostAfterRequest(t *testing.T) {
 	e := startEnvoy(t, envoyUsersConfig)
 	for i, want := range []rls.RateLimitResponse_Code{envoyOK, envoyOK, envoyOver, envoyOver} {
@@ -127,7 +127,7 @@ func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
 	}
 }
 
-// Envoy copies the bytes of headers without checking them.
+// Envoy copies header values into descriptors without checking that they are valid UTF-8.
 func TestEnvoyRequestsWithoutUTF8AreLimited(t *testing.T) {
 	e := startEnvoy(t, envoyUsersConfig)
 	valid, err := proto.Marshal(&rls.RateLimitRequest{Domain: "api", Descriptors: []*ratelimit.RateLimitDescriptor{entry("once", "ab")}})

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// TLS says which listeners use TLS. With the zero value, none does.
+// TLS says which listeners use TLS. The zero value disables TLS on all of them.
 type TLS struct {
 	servertls.Config
 	// Optional also accepts gRPC and HTTP without TLS.
@@ -32,7 +32,8 @@ func (c *Config) UsesTLS(listener string) bool {
 	return !slices.Contains(c.TLS.Plaintext, listener) && (c.TLS.Node.Cert != "" || hasOwn)
 }
 
-// The maximum number of unauthenticated connections on the public listener, and on each other listener.
+// maxPublicPreauthConns limits the unauthenticated connections on a public listener.
+// maxPreauthConns limits them on each of the other listeners.
 const maxPublicPreauthConns, maxPreauthConns = 4096, 1024
 
 // useHTTPSResponse is sent to a client that speaks plain HTTP to a TLS port.
@@ -94,7 +95,7 @@ func (p *Process) watchCertificates(g *guard, metrics *rpc.Metrics) {
 	p.wg.Go(func() { g.certs.Run(ctx) })
 }
 
-// protect wraps the listener of a gRPC or HTTP server that may use the given number of file descriptors.
+// protect adds connection limits and TLS to the listener of a gRPC or HTTP server. files is the server's file descriptor budget.
 func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	port := servertls.Port{Optional: g.cfg.TLS.Optional, PlaintextResponse: useHTTPSResponse}
 	maxPreauth := min(max(files/4, 1), maxPreauthConns)
@@ -122,7 +123,7 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		}
 	}
 
-	if name != "grpc" && name != "peer" { // the others serve HTTP/1.1, which has no flow control of its own
+	if name != "grpc" && name != "peer" { // the other listeners serve HTTP/1.1, which has no flow control of its own
 		l = limitUnsent(l)
 	}
 
@@ -156,8 +157,8 @@ func (g *guard) wrapTLS(name string, l net.Listener, port servertls.Port) net.Li
 	return g.certs.Listen(l, port)
 }
 
-// protectForeign wraps the listener of a foreign-protocol server, whose clients act as the principal that portPrincipal
-// returns. A connection counts as unauthenticated only during the handshake.
+// protectForeign wraps the listener of a third-party protocol server, whose clients act as the principal that
+// portPrincipal returns. A connection counts as unauthenticated only during the handshake.
 func (g *guard) protectForeign(p *port, files int, server *rpc.Server, portPrincipal func(context.Context) (*access.Principal, error)) net.Listener {
 	name := p.Name
 	l := g.limitPreauth(name, p.socket, min(max(files/8, 1), maxPreauthConns))
@@ -190,7 +191,8 @@ func (g *guard) protectForeign(p *port, files int, server *rpc.Server, portPrinc
 	return g.wrapTLS(name, l, servertls.Port{Config: g.certs.Private(auth), Admit: admit})
 }
 
-// checkNoEscalation returns an error if a client would gain privileges in an area by acting as the port's principal.
+// checkNoEscalation returns an error if a client would gain privileges in an access area (such as queues) by acting as the
+// port's principal.
 func checkNoEscalation(ctx context.Context, area access.Area, client *access.Principal, portPrincipal func(context.Context) (*access.Principal, error)) error {
 	key, err := portPrincipal(ctx)
 	if err != nil {

@@ -28,7 +28,7 @@ func (l *failOnceListener) Accept() (net.Conn, error) {
 	return l.Listener.Accept()
 }
 
-// logMatcher is a log writer that calls found when a JSON line contains words.
+// logMatcher is a log writer that calls found when a JSON log line contains the substring in its words field.
 type logMatcher struct {
 	words string
 	found context.CancelFunc
@@ -60,7 +60,7 @@ func TestHTTPServerUsesLoggerOfNode(t *testing.T) {
 		},
 	})
 
-	if !errors.Is(ctx.Err(), context.Canceled) { // the node cannot join, so only the log line ends the start
+	if !errors.Is(ctx.Err(), context.Canceled) { // the node cannot join, so Start blocks until logMatcher cancels ctx or it times out
 		t.Errorf("got no log line; Start returned %v", err)
 	}
 }

@@ -8,18 +8,18 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// foreignShutdownTimeout is how long foreign-protocol servers may take at shutdown to release their connections'
-// resources.
+// foreignShutdownTimeout is how long the servers of third-party protocols, such as beanstalk, may take at shutdown to
+// release their connections' resources.
 const foreignShutdownTimeout = 4 * time.Second
 
 // port is an open listener of a data type.
 type port struct {
 	serve.Listener
 	socket net.Listener
-	stop   func(context.Context) // stops the foreign-protocol server; nil until the server has started
+	stop   func(context.Context) // stops the third-party protocol server; nil until the server has started
 }
 
-// openPorts opens the listeners of the data types. After an error, it also returns those that are open.
+// openPorts opens the listeners of the data types. On error, it also returns the ones already opened, for the caller to close.
 func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (ports []*port, _ error) {
 	for _, l := range cfg.Listeners {
 		if l.Addr == "" {
@@ -30,7 +30,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (po
 		if err != nil {
 			return ports, &ListenError{Name: l.Name, Addr: l.Addr, Err: err}
 		}
-		if l.ThirdParty == nil { // a third-party port is protected later, because that needs the node's keys
+		if l.ThirdParty == nil { // a third-party port is protected later, by protectForeign, which needs the API keys
 			socket = g.protect(l.Name, socket, files.http)
 		}
 		ports = append(ports, &port{Listener: l, socket: socket})
@@ -39,7 +39,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (po
 	return ports, nil
 }
 
-// serveForeign starts the foreign-protocol servers, which share one connection limit. Close stops them.
+// serveForeign starts the servers of third-party protocols, which share one connection limit. Close stops them.
 func (p *Process) serveForeign(g *guard, connections int) error {
 	local, err := p.server.Local()
 	if err != nil {
@@ -85,7 +85,8 @@ func (p *Process) CloseThirdPartyServers(ctx context.Context) {
 	}
 }
 
-// publicURL returns the base URL of the public routes. Without --public-url, it points to a port of this node.
+// publicURL returns the base URL of the public routes. Without --public-url, the URL points to a port of this node,
+// and given is false.
 func publicURL(cfg *Config, api net.Listener, ports []*port) (base string, given bool) {
 	for _, l := range cfg.Listeners {
 		if l.Public != nil && l.Public.URL != "" {

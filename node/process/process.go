@@ -38,9 +38,9 @@ type Config struct {
 	Node node.Config
 	// GRPC, HTTP and Peer are the addresses on which to listen. Port 0 means any free port.
 	GRPC, HTTP, Peer string
-	// Options are the settings of data types. A type without any uses its defaults.
+	// Options are the settings of data types. A data type that is not listed uses its defaults.
 	Options []serve.Options
-	// Listeners are the ports of data types. Those without an address stay closed.
+	// Listeners are the ports of data types. A listener with an empty address is not opened.
 	Listeners []serve.Listener
 	// Auth requires credentials on loopback listeners too. All other listeners always require them.
 	Auth bool
@@ -60,7 +60,7 @@ type Config struct {
 	PeerAdvertise string
 	// Listen opens a listener. Default: TCP.
 	Listen func(ctx context.Context, addr string) (net.Listener, error)
-	// Dial connects to the providers of notifications. Default: TCP.
+	// Dial opens connections to notification providers. Default: TCP.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Profiles enables the net/http/pprof endpoints.
 	Profiles bool
@@ -70,7 +70,7 @@ type Config struct {
 	Credentials keys.Options
 	// Console configures the web console.
 	Console console.Options
-	// Monitor configures the history of metrics, and diagnostics.
+	// Monitor configures diagnostics and the metrics history.
 	Monitor monitor.Options
 	// Backup configures backups.
 	Backup backup.Options
@@ -198,7 +198,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 
-	cfg.Node.RequireSecretOnLoopback = p.auth.GRPC && p.auth.HTTP // a cluster member has full access
+	cfg.Node.RequireSecretOnLoopback = p.auth.GRPC && p.auth.HTTP // otherwise a local client could bypass authentication by joining
 	sources := monitor.Sources{Version: cfg.Node.Version, Metrics: metrics.Gatherer(), Slow: &monitor.SlowCalls{}}
 	metrics.SetObserver(sources.Slow.Observe)
 

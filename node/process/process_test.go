@@ -212,7 +212,7 @@ func TestRetryWithIdempotencyKeyHasNoFurtherEffect(t *testing.T) {
 	}
 }
 
-// The counters of the limits are in different shards. If one limit denies, the others must get their tokens back.
+// The three rate limits keep their state in different shards. If one denies the request, the others must refund its tokens.
 func TestCheckOverSeveralShardsIsAtomic(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	r := rest{t, c.URL(0)}
@@ -394,7 +394,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 		}
 	}
 
-	// A denied request takes nothing from its other descriptors.
+	// A request that is denied for one descriptor consumes no quota for its other descriptors.
 	if resp := shouldRateLimit("shop", descriptor("user", "alice"), descriptor("path", "/api/a")); resp.OverallCode != over || resp.Statuses[1].LimitRemaining != 3 {
 		t.Fatalf("one of two descriptors over its limit: got %v, want 3 left for the other", resp)
 	}
@@ -425,7 +425,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 		t.Fatalf("descriptor above the nested rule: got %v, want no limit", resp)
 	}
 
-	// A denied request also takes nothing if its descriptors have different numbers of hits.
+	// A denied request consumes no quota even if its descriptors have different numbers of hits.
 	withHits := func(n uint64, d *ratelimit.RateLimitDescriptor) *ratelimit.RateLimitDescriptor {
 		d.HitsAddend = wrapperspb.UInt64(n)
 		return d

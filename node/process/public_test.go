@@ -36,7 +36,7 @@ func (d sizedDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return vfs.DiskUsage{TotalBytes: total, AvailBytes: d.free.Load(), UsedBytes: total - d.free.Load()}, nil
 }
 
-// expect sends a request to the API listener and checks the status. It returns the response body followed by the Location header.
+// expect sends a request to the API listener and checks the status code. It returns the response body followed by the Location header.
 func (g *authNode) expect(status int, route, body string, header ...string) string {
 	g.t.Helper()
 	method, path, _ := strings.Cut(route, " ")

@@ -56,7 +56,7 @@ func TestQuotaAppliesToItsKeyOverAllProtocols(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := g.countOverloadRejections(tt.key); got != tt.want {
-			t.Errorf("shop quota %d/s, using the shop key %v: got %d rejections, want %d", tt.perSecond, tt.key == shop, got, tt.want)
+			t.Errorf("shop quota %d/s (sent with the shop key: %v): got %d rejections, want %d", tt.perSecond, tt.key == shop, got, tt.want)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
-// createPolicyForAll creates a policy for every client. rules holds further request fields, as JSON.
+// createPolicyForAll creates one policy and assigns it to all clients. rules holds further request fields, as JSON.
 func (r rest) createPolicyForAll(name, rules string) {
 	r.t.Helper()
 	r.ok("POST", "/api/v1/policies", fmt.Sprintf(`{"name":%q,%s}`, name, rules))

@@ -10,7 +10,7 @@ import (
 )
 
 func TestSDKRetriesQueriesWhenResponseFrameIsFull(t *testing.T) {
-	const logins, lists = 100, 64 // together, the responses have 12 MB
+	const logins, lists = 100, 64 // the List responses total 12 MB
 	all := holdfasttest.Start(t, 1).Client().Sessions()
 	for range logins {
 		if _, err := all.Create(t.Context(), sessions.Login{UserID: "ann", Device: map[string]any{"agent": strings.Repeat("x", 2000)}}); err != nil {

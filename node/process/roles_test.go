@@ -211,7 +211,7 @@ func (g *authNode) overHTTP(route, key string, header ...string) string {
 	return admitted
 }
 
-// operations returns the registered operations, plus the HTTP routes and gRPC methods that are served outside that table.
+// operations returns the registered operations, plus the HTTP routes and gRPC methods that are served without being registered.
 func (g *authNode) operations() []serve.Info {
 	ops := g.local.Operations()
 	for area, routes := range map[access.Area][]string{
@@ -243,7 +243,7 @@ func routesOf(op serve.Info) (routes []string) {
 
 	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(op.Method, "/"), "/", ".")))
 	if err != nil {
-		return nil // only in frames
+		return nil // the operation has no gRPC method and can be called only in a frame
 	}
 
 	first, _ := proto.GetExtension(d.Options(), annotations.E_Http).(*annotations.HttpRule)
@@ -257,8 +257,8 @@ func routesOf(op serve.Info) (routes []string) {
 	return routes
 }
 
-// verdicts calls an operation with each key over each transport (gRPC, HTTP, frame). It maps each distinct row of verdicts
-// to the transports that produced it.
+// verdicts calls an operation with each key over each transport (gRPC, HTTP, frame). It formats a transport's verdicts as
+// one table row, with a column per key, and maps each distinct row to the transports that produced it.
 func (g *authNode) verdicts(op serve.Info, keys ...string) map[string][]string {
 	transports := make(map[string][]string)
 	try := func(transport string, call func(key string) string) {
@@ -310,7 +310,7 @@ func TestEveryOperationRespondsToEveryRoleAsListed(t *testing.T) {
 
 		if op.Role != 0 && op.Scope == serve.WholeArea {
 			if got := g.verdicts(op, g.key("admin:*:shop/*")); len(got) != 1 || got["403   "] == nil {
-				t.Errorf("%s needs the whole area, but a tenant got %v", name, got)
+				t.Errorf("%s needs a grant for the whole area, but a tenant-scoped key got %v", name, got)
 			}
 		}
 
@@ -469,7 +469,7 @@ func TestBeanstalkReloadsKeyFile(t *testing.T) {
 
 	_, err := process.Start(t.Context(), process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Listeners: beanstalkAt("0.0.0.0:0", "")})
 	if err == nil || !strings.Contains(err.Error(), "--beanstalk-key-file") {
-		t.Errorf("beyond loopback without a key file: got %v, want advice", err)
+		t.Errorf("non-loopback address without a key file: got %v, want an error that mentions --beanstalk-key-file", err)
 	}
 }
 

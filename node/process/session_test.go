@@ -131,7 +131,7 @@ func TestDeviceIDsMustBeStrings(t *testing.T) {
 	r.login("bob", `,"device":{"fingerprint":null,"id":"a"}`)
 }
 
-// Many users switch between IPv4 and IPv6 all the time. This must not be suspicious.
+// Many users switch between IPv4 and IPv6 all the time. That must not flag the session as suspicious.
 func TestSessionTracksIPv4AndIPv6AddressSeparately(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
 	login := r.login("ann", `,"ip":"192.0.2.7"`)
@@ -176,7 +176,7 @@ func TestSessionTracksIPv4AndIPv6AddressSeparately(t *testing.T) {
 	}
 }
 
-// eventually waits for a change that nodes store shortly after a request.
+// eventually polls until condition is true. It is for changes that a node stores asynchronously, after it has responded.
 func eventually(t *testing.T, what string, condition func() bool) {
 	t.Helper()
 	for end := time.Now().Add(time.Minute); !condition(); time.Sleep(50 * time.Millisecond) {
@@ -202,14 +202,14 @@ func TestAnyTokenCanLogOut(t *testing.T) {
 		p := r.login("ann", `,"absolute_timeout":1`)
 		req := "{" + token(p) + "}"
 		if got := r.ok("POST", "/api/v1/sessions/logout", req); got["revoked"] != json.Number("1") {
-			t.Errorf("%s: got %v, want 1 ended session", name, got)
+			t.Errorf("%s: got %v, want 1 revoked session", name, got)
 		}
 
 		if got := r.ok("GET", "/api/v1/sessions/"+p.id, ""); got["ended"] != "logged_out" {
 			t.Errorf("%s, after the logout: got %v, want logged_out", name, got)
 		}
 		if got := r.ok("POST", "/api/v1/sessions/logout", req); got["revoked"] != json.Number("0") {
-			t.Errorf("%s, second logout: got %v, want 0 ended sessions", name, got)
+			t.Errorf("%s, second logout: got %v, want 0 revoked sessions", name, got)
 		}
 	}
 

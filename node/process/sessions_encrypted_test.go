@@ -111,8 +111,8 @@ func aead(t *testing.T, ring *keyring.Ring) fieldcrypt.AEAD {
 	return a
 }
 
-// With keys, session data must not be found in any file. Without keys, the same search must find all of it, which shows
-// that the search works. Secrets of tokens must never be found.
+// With encryption keys, no file may contain session data in plain text. Without keys, the same search must find all of the
+// data, which shows that the search works. Token secrets must not be found in either case.
 func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 	canaries := map[string]string{
 		"user":             "canary-user-Zk3vQ8sLw2",
@@ -155,7 +155,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				// A use on another device flags the session, which then also stores that device.
+				// Validating the token from another device flags the session as suspicious, which stores that device too.
 				for flagged := false; !flagged; {
 					v, err := api.Validate(ctx, tokens.Token, sessions.OnDevice(map[string]any{"fingerprint": canaries["device later"]}))
 					if err != nil || !v.Valid {

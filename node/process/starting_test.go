@@ -22,8 +22,8 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// The node cannot join its cluster. It serves health checks and metrics, and rejects all other requests with the
-// reason.
+// The node cannot join its cluster. It serves health checks and metrics, and rejects all other requests with an
+// error that says why it is unavailable.
 func TestWaitingNodeServesHealthChecks(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	listening := make(chan string, 3)

@@ -37,7 +37,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// collector is an OTLP receiver, and an exporter that sends to it.
+// collector is an OTLP receiver that keeps the spans in memory. It embeds an exporter that sends to this receiver.
 type collector struct {
 	export.UnimplementedTraceServiceServer
 	*otlp.Exporter
@@ -51,7 +51,7 @@ type span struct {
 	node string // empty for the SDK
 }
 
-// setOTEL replaces all OTEL_ variables. Settings have the form NAME=value, without that prefix.
+// setOTEL replaces all OTEL_ variables. Settings have the form NAME=value, where NAME omits the OTEL_ prefix.
 func setOTEL(t *testing.T, settings ...string) {
 	for _, s := range os.Environ() {
 		if name, _, _ := strings.Cut(s, "="); strings.HasPrefix(name, "OTEL_") {
@@ -157,7 +157,7 @@ func (s span) linksTo(p span) bool {
 	return slices.ContainsFunc(s.Links, func(l *tracepb.Span_Link) bool { return bytes.Equal(l.SpanId, p.SpanId) })
 }
 
-// text returns all spans that have ended, one in each line.
+// text waits until all finished spans have been exported, and returns them, one per line.
 func (c *collector) text() string {
 	last := newTraceparent()
 	recordTestSpan(c.t.Context(), c.Tracer("", ""), last)

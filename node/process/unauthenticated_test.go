@@ -43,7 +43,7 @@ import (
 
 var publicPaths = []string{"/healthz", "/readyz", "/.well-known/jwks.json"}
 
-// publicPages are the login and the assets of the console.
+// publicPages are the console's login pages and static assets.
 var publicPages = []string{"login", "login-provider", "login-callback", "console.css", "console.js"}
 
 const publicService = "/grpc.health.v1.Health/"
@@ -71,7 +71,7 @@ func bypassAttempts(route string) (requests []string) {
 	return requests
 }
 
-// wantHTTPRejected fails unless a request is rejected, or redirected to its clean path.
+// wantHTTPRejected fails the test unless the request is rejected or redirected, or is for a path that needs no credential.
 func wantHTTPRejected(t *testing.T, h http.Handler, request string) {
 	r, err := http.ReadRequest(bufio.NewReader(strings.NewReader(request)))
 	if err != nil {
@@ -82,7 +82,7 @@ func wantHTTPRejected(t *testing.T, h http.Handler, request string) {
 	r.RemoteAddr = "127.0.0.1:1"
 	h.ServeHTTP(w, r)
 	var resp struct{ Reason, ErrorCode string }
-	_ = json.Unmarshal(w.Body.Bytes(), &resp) // the pages for visitors of links are not JSON
+	_ = json.Unmarshal(w.Body.Bytes(), &resp) // error pages for short links are not JSON
 
 	switch w.Code {
 	case http.StatusUnauthorized, http.StatusForbidden, http.StatusMisdirectedRequest, http.StatusTooManyRequests, http.StatusTemporaryRedirect:

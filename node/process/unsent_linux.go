@@ -11,12 +11,12 @@ import (
 const maxUnsent = 32 << 10
 
 // limitUnsent returns a listener that sets TCP_NOTSENT_LOWAT on its connections. Without it, the kernel buffers megabytes
-// for each client that does not read. A few hundred such clients would exhaust the kernel's TCP memory, and it would drop
+// for each client that does not read. A few hundred such clients would exhaust the kernel's TCP memory, and the kernel would drop
 // the packets of all other connections.
 func limitUnsent(l net.Listener) net.Listener { return unsentLimiter{l} }
 
-// unsentLimiter sets the option on each accepted connection. Connections would not inherit it from Go's listeners, which
-// use Multipath TCP.
+// unsentLimiter sets TCP_NOTSENT_LOWAT on each accepted connection. Setting it once on the listener would not work: Go's
+// listeners use Multipath TCP, and their connections do not inherit the option.
 type unsentLimiter struct{ net.Listener }
 
 // Accept implements net.Listener.

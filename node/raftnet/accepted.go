@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// Anyone who can reach the peer port can connect to it. Until the remote end has authenticated as a cluster member, the
-// number of connections, their lifetime, the bytes read from them and their concurrent calls are therefore limited.
+// Anyone who can reach the peer port can connect to it. These limits therefore apply until the remote end has
+// authenticated as a cluster member. They cover the number of connections, their lifetime, bytes read and concurrent calls.
 const (
 	// handshakeTimeout bounds a TLS handshake, and maxHandshakes the number of concurrent handshakes.
 	handshakeTimeout = 5 * time.Second
@@ -75,7 +75,8 @@ type acceptedConn struct {
 func newAcceptedConn(conn, raw net.Conn, limit *connLimit) *acceptedConn {
 	c := &acceptedConn{Conn: conn, raw: raw, limit: limit, budget: maxUnauthBytes, admitted: make(chan struct{}), closed: make(chan struct{})}
 
-	// The callback reads c.expiry through Close, so the real timeout is set only after the field has been assigned.
+	// The callback reads c.expiry through Close, so the timer must not fire before that field is assigned. Start it with a
+	// placeholder duration, and then reset it to the real timeout.
 	c.expiry = time.AfterFunc(time.Hour, func() {
 		if !c.isMember() {
 			_ = c.Close()

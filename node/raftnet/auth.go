@@ -26,10 +26,10 @@ const (
 	headerRun     = "holdfast-run" // see run.go
 	headerAddr    = "holdfast-address"
 	headerHistory = "holdfast-history" // history of the sender's data directory; see package lineage
-	headerSeen    = "holdfast-seen"    // the latest mark that the sender has seen of the receiver's data directory
+	headerSeen    = "holdfast-seen"    // the receiver's latest lineage.Mark that the sender has seen
 )
 
-// withIdentity returns a context with the headers that identify this node to the node to.
+// withIdentity returns a context with this node's identity headers, for a request to the given node.
 func (n *Net) withIdentity(ctx context.Context, to string) context.Context {
 	return metadata.AppendToOutgoingContext(ctx,
 		headerNode, n.cfg.NodeID,
@@ -174,8 +174,8 @@ func (n *Net) logRejection(nodeID string, err error) {
 	n.log.Log(context.Background(), level, "rejected a peer request", "peer", nodeID, "error", err, "refused", count)
 }
 
-// checkExpelled calls Config.OnExpelled if err is a status that tells this process to stop. A peer's status can be
-// trusted because the peer's key was verified in the TLS handshake.
+// checkExpelled calls Config.OnExpelled if err is a gRPC status meaning that this node was removed, has a stale data directory
+// or is running twice. A peer's status can be trusted because the peer's key was verified in the TLS handshake.
 func (n *Net) checkExpelled(err error) {
 	var reason error
 	switch s := status.Convert(err); s.Code() {

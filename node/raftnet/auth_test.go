@@ -62,7 +62,7 @@ func sendEachRequestKind(t *testing.T, from *node, to string) map[string]error {
 }
 
 // Non-members get the same error for every request, whatever the reason. Only nodes that are not in any cluster can
-// call methods of HandleNonMember.
+// call the methods registered with HandleNonMember.
 func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	c := startNode(t, b, "c", inCluster("one"))
@@ -83,7 +83,7 @@ func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 		t.Errorf("call by a member: %v", err)
 	}
 
-	other := &addressBook{addrs: map[string]string{}} // has c, but c does not know the nodes in it
+	other := &addressBook{addrs: map[string]string{}} // nodes in this address book know c, but c does not know them
 	other.newKey(t, "c")
 	other.keys["c"], _ = b.keyOf("c")
 	addr, _ := b.find("c")
@@ -109,9 +109,9 @@ func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 				}
 			}
 
-			if from.cfg.NodeID != "c" { // calls to the own id do not use the network
+			if from.cfg.NodeID != "c" { // a node's calls to its own id do not use the network
 				if _, err := from.Call(t.Context(), "c", "join", nil); (err == nil) != (from.cfg.ClusterID() == "") {
-					t.Errorf("open method: got error %v", err)
+					t.Errorf("method for non-members: got error %v", err)
 				}
 			}
 		})
@@ -166,7 +166,7 @@ func TestStreamEndsWhenNodeIsRemoved(t *testing.T) {
 	}
 }
 
-// A removed node can still authenticate with its key, so it is told the reason.
+// A removed node can still authenticate with its key, so, unlike other non-members, it gets the reason for the rejection.
 func TestRemovedNodeIsInformed(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	expelled := make(chan error, 10)
@@ -203,7 +203,7 @@ func TestRemovedNodeIsInformed(t *testing.T) {
 	}
 }
 
-// Members can send large requests, even as their first one.
+// The size limit does not affect members, even if the first request on their connection is large.
 func TestUnauthenticatedClientsCanSendOnlySmallRequests(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	c := startNode(t, b, "c", Config{})

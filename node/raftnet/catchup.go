@@ -3,14 +3,14 @@ package raftnet
 import "github.com/hashicorp/raft"
 
 // The Raft library can leave a follower behind in two cases: after a failed request, and after a pipelined request that
-// hit MaxAppendEntries, because a pipeline sends only one request each time new entries are appended. The remaining
-// entries then wait for the next write or for the commit timeout, which is long in idle groups. If the group needs that
+// was capped at MaxAppendEntries (a pipeline sends only one request each time new entries are appended). The unsent
+// log entries then wait for the next write or for the commit timeout, which is long in idle groups. If the group needs that
 // follower for its quorum, nothing commits in the meantime.
 //
 // The transport works around this in two steps. It closes the pipeline, because non-pipelined replication continues until
 // the follower has caught up, and it proposes a no-op entry to trigger replication.
 
-// hasBacklog reports whether req holds the maximum number of entries and the leader's log has more after them.
+// hasBacklog reports whether req is full (MaxAppendEntries) and the leader's log has further entries to send.
 func (g *GroupTransport) hasBacklog(req *raft.AppendEntriesRequest) bool {
 	state := g.state()
 	if state == nil || len(req.Entries) < g.net.cfg.MaxAppendEntries {

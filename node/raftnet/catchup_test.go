@@ -11,9 +11,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// inVirtualTime runs a test with three nodes. Their commit timeout is an hour, so that Raft does not send missing
-// entries because of it.
-func inVirtualTime(t *testing.T, scene func(t *testing.T, b *addressBook, leader, away, other *node)) {
+// inVirtualTime runs scenario on a three-node group under synctest. The commit timeout is an hour, so that it never
+// triggers replication and hides a follower that was left behind.
+func inVirtualTime(t *testing.T, scenario func(t *testing.T, b *addressBook, leader, away, other *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
 		var nodes []*node
@@ -30,7 +30,7 @@ func inVirtualTime(t *testing.T, scene func(t *testing.T, b *addressBook, leader
 		i := slices.Index(nodes, l)
 		apply(t, l, 3)
 		time.Sleep(time.Second) // until pipelines to both followers are used
-		scene(t, b, l, nodes[(i+1)%3], nodes[(i+2)%3])
+		scenario(t, b, l, nodes[(i+1)%3], nodes[(i+2)%3])
 	})
 }
 
@@ -68,7 +68,7 @@ func within(t *testing.T, d time.Duration, what string, ok func() bool) {
 
 func TestReturnedReplicaGetsAllEntriesWithoutNewWrites(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, b *addressBook, l, away, other *node) {
-		for i := range 5 { // return at different times between two attempts to connect
+		for i := range 5 { // vary when the follower restarts, relative to the leader's reconnection attempts
 			away.close()
 			apply(t, l, 5*maxAppendEntries)
 			time.Sleep(5 * time.Second) // until appends wait for the unreachable replica
@@ -84,7 +84,7 @@ func TestReturnedReplicaGetsAllEntriesWithoutNewWrites(t *testing.T) {
 	})
 }
 
-// The leader did not notice the restart, because it had nothing to send. So the first entry fails in the old pipeline.
+// The idle leader does not notice that a follower has restarted, so it sends the next entry on the old pipeline, where it fails.
 func TestFirstEntryAfterRestartIsReplicatedImmediately(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, b *addressBook, l, away, other *node) {
 		away.close()
@@ -102,7 +102,7 @@ func TestFirstEntryAfterRestartIsReplicatedImmediately(t *testing.T) {
 	})
 }
 
-// A pipeline sends only one request for each new entry. The entries that do not fit would wait for the next one.
+// A pipeline sends only one request per write. If it stayed open, the entries that do not fit would wait for the next write.
 func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
@@ -129,13 +129,13 @@ func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 
 		noopRequests = 0
 		if _, err := p.AppendEntries(full, &raft.AppendEntriesResponse{}); !errors.Is(err, tc.want) || noopRequests != 1 {
-			t.Errorf("log with %d entries: got error %v and %d requests for a new entry, want %v and 1", tc.last, err, noopRequests, tc.want)
+			t.Errorf("log with %d entries: got error %v and %d ProposeNoop calls, want %v and 1", tc.last, err, noopRequests, tc.want)
 		}
 	}
 }
 
 // hashicorp/raft #612: after a rejected append, Raft does not read more responses from the pipeline. An append that
-// waits for a slot would block forever.
+// waits for room in the pipeline would block forever.
 func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()

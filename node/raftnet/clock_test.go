@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// The time since the reading is measured with the monotonic clock, so changes of the local wall clock do not matter.
+// The time since a peer's clock was sampled is measured with the monotonic clock, so changes of the local wall clock do not matter.
 func TestClockIsExtrapolated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		reported := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)

@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// The node that was away gets more entries than fit into a message. The node that joins gets a snapshot.
+// The node "late" starts late and must catch up on more entries than fit into one message. The node "joiner" needs a snapshot.
 func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
@@ -37,7 +37,7 @@ func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 		joiner := startNode(t, b, "joiner", Config{})
 		defer joiner.close()
 		joiner.startRaft(t)
-		// The leader can change at any time, so each step looks for it again.
+		// The leader can change at any time, so every attempt below looks it up again.
 		for _, n := range []*node{a, c, late} {
 			if err := n.raft.Snapshot().Error(); err != nil {
 				t.Fatal(err)
@@ -92,7 +92,7 @@ func TestPipelineRejectsLargeAppends(t *testing.T) {
 	}
 }
 
-// A heartbeat with a newer term must wait for the main loop.
+// The transport acknowledges a heartbeat of the current term by itself. One with a newer term must wait for Raft's main loop.
 func TestHeartbeatsAreAcknowledgedWhileMainLoopIsBusy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
@@ -118,7 +118,7 @@ func TestHeartbeatsAreAcknowledgedWhileMainLoopIsBusy(t *testing.T) {
 		}
 
 		if resp, err := beat(5); !errors.Is(err, errTimeout) {
-			t.Fatalf("with a full queue of the main loop: got %+v, error %v; want a timeout", resp, err)
+			t.Fatalf("main loop's queue is full: got %+v, error %v; want a timeout", resp, err)
 		}
 		if resp, err := beat(6); !errors.Is(err, errTimeout) {
 			t.Fatalf("newer term: got %+v, error %v; want a timeout", resp, err)

@@ -51,8 +51,8 @@ func (f *frame) append(dst []byte) []byte {
 	return append(append(dst, h...), f.body...)
 }
 
-// readFrames calls visit for each frame in the message b, and stops at the first error. It does not return a slice,
-// because a slice of tiny frames could need many times the memory of the message. The frames' bodies alias b.
+// readFrames calls visit for each frame in the message b, and stops at the first error. It uses a callback
+// because a slice of all frames, if they are tiny, could need many times the memory of the message. The frames' bodies alias b.
 func readFrames(b []byte, visit func(*frame) error) error {
 	d := wire.NewDecoder(b)
 	if version := d.Byte(); version != formatVersion && !d.Failed() {
@@ -182,7 +182,7 @@ func decodeLog(d *wire.Decoder) raft.Log {
 	return l
 }
 
-// checkLog validates an entry that is expected at the given index. The Raft library trusts its peers, and can panic on a
+// checkLog validates a Raft log entry that is expected at the given index. The Raft library trusts its peers, and can panic on a
 // malformed entry.
 func checkLog(l *raft.Log, index uint64) error {
 	switch l.Type {

@@ -13,8 +13,8 @@ import (
 // contact tracks whether a peer responds to heartbeats and term queries. It complements gossip, which uses a different
 // port and detects failures more slowly.
 type contact struct {
-	// firstFailure and lastFailure are the times at which the first and the latest request failed since the last
-	// response. Both are zero while the peer responds.
+	// firstFailure and lastFailure are the times of the first and the latest failed request since the peer last
+	// responded. Both are zero while the peer responds.
 	firstFailure, lastFailure time.Time
 	// lastAbsence is like lastFailure, but a response does not clear it. Failures before the peer's first response are
 	// ignored, because a node that is still joining has not had an outage.
@@ -22,7 +22,7 @@ type contact struct {
 	responded   bool // the peer has responded at least once
 }
 
-// contactTTL is how long a peer counts as unresponsive after a failed request if no further request is sent to it.
+// contactTTL is how long a failed request marks a peer as unresponsive, unless the peer responds in the meantime.
 const contactTTL = 10 * time.Second
 
 // recordContact records the outcome of a request to a peer. Errors other than timeouts and broken streams are ignored.
@@ -69,7 +69,8 @@ func (n *Net) Unresponsive() map[string]time.Duration {
 	return silent
 }
 
-// WasUnresponsive reports whether a peer that had responded before has been unresponsive at any point in the given past period.
+// WasUnresponsive reports whether a request to the peer has failed within the given duration before now. Failures before the
+// peer's first response are ignored.
 func (n *Net) WasUnresponsive(nodeID string, within time.Duration) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -104,8 +105,8 @@ func (n *Net) ConnectionRefused(ctx context.Context, nodeID string) bool {
 	return errors.Is(err, syscall.ECONNREFUSED)
 }
 
-// probe checks in the background whether a peer whose stream has broken refuses connections, and calls Config.OnPeerExit if
-// it does. It makes several attempts, because an exiting process may close its listener last.
+// probe checks in the background whether connecting to a peer fails with ECONNREFUSED, and if so calls Config.OnPeerExit. It
+// is called when the peer's stream has broken. It makes several attempts, because an exiting process may close its listener last.
 func (n *Net) probe(nodeID string) {
 	n.mu.Lock()
 	running := n.probing[nodeID]

@@ -16,7 +16,7 @@ type disk struct {
 	pending time.Time     // when the first waiting write began
 }
 
-func (d *disk) hang() (again func()) {
+func (d *disk) hang() (resume func()) {
 	hung := make(chan struct{})
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -60,8 +60,8 @@ func (l slowLogs) StoreLogs(logs []*raft.Log) error {
 	return l.InmemStore.StoreLogs(logs)
 }
 
-// The leader's main loop hangs in a write. Its other goroutines still try to send appends, here 15 times in a heartbeat
-// timeout. These must not prevent the followers from electing a new leader.
+// The leader's main loop hangs in a write. Its other goroutines still try to send appends, in this test 15 per heartbeat
+// timeout. Those appends must not prevent the followers from electing a new leader.
 func TestRaft503LeaderWithHangingDiskIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()

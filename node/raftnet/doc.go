@@ -15,7 +15,7 @@
 //     goroutine (hashicorp/raft #695), so it is never called.
 //   - A follower acknowledges entries only once they are on its disk, and a leader never advertises a commit index
 //     beyond its own disk. The log may therefore sync asynchronously; see Durability.
-//   - Requests that arrive on one stream from one replica reach Raft in order, except that heartbeats may overtake.
+//   - Requests that arrive on one stream from one replica reach Raft in order, except that heartbeats may overtake other requests.
 //   - Nothing blocks forever: every request has a timeout, and every queue is bounded.
 //
 // # Writes, reads and splits
@@ -25,10 +25,10 @@
 //
 // Linearizable reads use a read index (section 6.4 of Ongaro's thesis, "Consensus: Bridging Theory and Practice").
 // Before package node/shard serves a read, it checks through ConfirmTerms that a quorum is still in the leader's term.
-// Responses are matched to requests by id, so a response to a query sent before the read arrived is never counted. On an idle
-// shard, the leader commits a no-op entry instead and does not call ConfirmTerms.
+// Responses are matched to requests by id, so a read is never confirmed by a term query that was sent before the read arrived.
+// On an idle shard, the leader commits a no-op entry instead and does not call ConfirmTerms.
 //
-// A split needs no special support here. The new shard is another group, whose replicas register with Net.Group and
+// A shard split needs no special support here. The new shard is another group, whose replicas register with Net.Group and
 // share the existing streams. Requests for a replica that is not registered yet fail, and Raft retries them.
 //
 // # Goroutines and locking
@@ -39,8 +39,8 @@
 // before it returns.
 //
 // Each mutex guards the fields declared after it. peer.mu may be held while acquiring Net.mu, never the reverse; the
-// package's other mutexes are leaves. None is held while waiting for a response or for Raft. Config.Resolve,
-// Config.ClusterID and Config.Lineage are used with peer.mu held.
+// package's other mutexes are never held while acquiring another. No mutex is held while waiting for a response or for Raft.
+// Config.Resolve, Config.ClusterID and Config.Lineage are used with peer.mu held.
 //
 // # Files
 //

@@ -38,7 +38,7 @@ func (d *manualDisk) callbackFor(index uint64) func(error) {
 	return d.waiting[index]
 }
 
-// accept responds to all requests as Raft does once StoreLogs has returned.
+// accept responds to every append immediately, with the given success, as Raft does when StoreLogs returns before the sync.
 func accept(t *testing.T, g *GroupTransport, success bool) {
 	done := make(chan struct{})
 	t.Cleanup(func() { close(done) })
@@ -55,7 +55,7 @@ func accept(t *testing.T, g *GroupTransport, success bool) {
 	}()
 }
 
-// appendOneEntry sends an entry. The channel gets nil if the follower accepts it, or an error.
+// appendOneEntry sends an entry. The returned channel receives nil if the follower accepts the entry, and an error otherwise.
 func appendOneEntry(g *GroupTransport, index uint64) <-chan error {
 	result := make(chan error, 1)
 	go func() {
@@ -177,7 +177,7 @@ func TestLeaderAdvertisesNoCommitBeyondItsDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 		if req.LeaderCommitIndex != test.commit {
-			t.Errorf("%+v: the request of the Raft library was changed", test)
+			t.Errorf("%+v: the transport modified the caller's request", test)
 		}
 	}
 }

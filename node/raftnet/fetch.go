@@ -17,7 +17,7 @@ import (
 // FetchHandler serves a Fetch request by writing the response to w.
 type FetchHandler func(req []byte, w io.Writer) error
 
-// Fetch sends req to a peer's Config.OnFetch and streams the response to w. Unlike the response to a Call, it can be of
+// Fetch sends req to a peer's Config.OnFetch and streams the response to w. Unlike the response to a Call, this response can be of
 // any size, and it counts against the peer's Config.SnapshotRate. Fetch fails if the first bytes take more than ten
 // minutes to arrive, or if the transfer then stalls. After an error, w may have received part of the response.
 func (n *Net) Fetch(ctx context.Context, nodeID string, req []byte, w io.Writer) error {

@@ -32,7 +32,7 @@ const (
 var installStallTimeout = 15 * time.Second
 
 // InstallSnapshot implements raft.Transport. It streams the snapshot over the bulk connection. If the target is known to
-// be unreachable, it discards the snapshot, waits for the target to return, and then fails so that Raft tries again.
+// be unreachable, it discards the snapshot, waits until it is reachable, and then fails so that Raft tries again.
 func (g *GroupTransport) InstallSnapshot(
 	id raft.ServerID, _ raft.ServerAddress, req *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader,
 ) error {
@@ -47,7 +47,8 @@ func (g *GroupTransport) InstallSnapshot(
 	return nil
 }
 
-// postponeInstall releases a snapshot and waits for its unreachable target. It always returns an error.
+// postponeInstall closes the snapshot and waits until the target is reachable again. It always returns an error, so that Raft
+// retries with a new snapshot.
 func (g *GroupTransport) postponeInstall(id raft.ServerID, req *raft.InstallSnapshotRequest, data io.Reader) error {
 	// Holding the snapshot while waiting would pin disk space, and it would be outdated by the time the replica returns.
 	if c, ok := data.(io.Closer); ok {
@@ -152,7 +153,7 @@ func (t *transfer) send(st grpc.ClientStream, header []byte, data io.Reader) ([]
 	return resp, err
 }
 
-// checksPerTimeout is how many times a polling loop wakes up within the timeout that it is based on.
+// checksPerTimeout sets the interval of this package's polling loops: each divides its timeout by this number.
 const checksPerTimeout = 8
 
 // watch cancels the transfer if it stalls or times out, if this replica loses leadership, or if the transport is closed.
@@ -283,7 +284,7 @@ func (r *snapshotReader) receive(st grpc.ServerStream) {
 			return
 		}
 		if len(b) == 0 {
-			continue // must not count as progress
+			continue // an empty chunk must not reset the stall timeout
 		}
 
 		select {

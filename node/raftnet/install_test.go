@@ -113,8 +113,8 @@ func TestInstall(t *testing.T) {
 	}
 }
 
-// delayedErrorReader returns an error after the receiver has started. An earlier error would cancel the request, which might
-// then never arrive.
+// delayedErrorReader returns an error after the receiver has started. An earlier error could cancel the request before
+// it reaches the receiver.
 type delayedErrorReader struct {
 	err   error
 	after <-chan struct{}
@@ -133,7 +133,7 @@ type fixedRoleState struct {
 
 func (s fixedRoleState) State() raft.RaftState { return s.state }
 
-// Raft waits for its transfers when it shuts down. So they must end even if the other side does not respond.
+// Raft waits for its transfers when it shuts down. A transfer must therefore be aborted even if the receiver never responds.
 func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		defer func(d time.Duration) { installStallTimeout = d }(installStallTimeout)
@@ -179,11 +179,11 @@ func TestCloseEndsWaitingRequests(t *testing.T) {
 	to.Attach(fixedState{term: 1})
 
 	done := make(chan error, 1)
-	ask := func() {
+	sendAppend := func() {
 		done <- from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}, &raft.AppendEntriesResponse{})
 	}
 
-	go ask()
+	go sendAppend()
 	<-to.Consumer()
 	if err := from.Close(); err != nil {
 		t.Fatal(err)
@@ -194,7 +194,7 @@ func TestCloseEndsWaitingRequests(t *testing.T) {
 	}
 
 	from.Attach(fixedState{term: 1})
-	go ask()
+	go sendAppend()
 
 	eventually(t, "the append is sent", func() bool { // it does not reach the Consumer, because the sender's worker is still waiting for the first response
 		p, err := a.peer("c")

@@ -226,8 +226,8 @@ func (n *Net) HandleNonMember(method string, h NonMemberHandler) {
 	n.openHandlers[method] = h
 }
 
-// push enqueues a frame by calling the given function. If Config.InjectFaults is set, it decides when and how often that
-// happens, and errors are dropped.
+// push enqueues a frame by calling the given function. If Config.InjectFaults is set, that hook decides when and how
+// often the function is called, and the function's errors are ignored.
 func (n *Net) push(to string, f *frame, push func(*frame) error) error {
 	if n.cfg.InjectFaults == nil {
 		return push(f)
@@ -236,7 +236,8 @@ func (n *Net) push(to string, f *frame, push func(*frame) error) error {
 	return nil
 }
 
-// handler looks up a method among those registered with Handle if member is true, and with HandleNonMember otherwise.
+// handler returns the handler for a method. If member is true, it searches the handlers registered with Handle. Otherwise it
+// searches those registered with HandleNonMember.
 func (n *Net) handler(method string, member bool) (NonMemberHandler, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -321,7 +322,7 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, req []byte) ([]by
 // clockReading is a sample of a peer's wall clock.
 type clockReading struct {
 	wall time.Time // the peer's time
-	at   time.Time // the local time of the sample; only its monotonic part is used, so local clock steps have no effect
+	at   time.Time // the local time of the sample; only its monotonic part is used, so local wall clock changes have no effect
 }
 
 // PeerTime estimates the current time on a peer's wall clock by extrapolating from the last sample that ConfirmTerms took.

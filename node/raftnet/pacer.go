@@ -36,7 +36,7 @@ func (p *pacer) wait(ctx context.Context, n int) {
 	}
 }
 
-// minChunksPerSecond bounds the size of a chunk relative to the rate.
+// minChunksPerSecond limits the size of a chunk to the bytes that the rate allows in 1/minChunksPerSecond seconds.
 const minChunksPerSecond = 16
 
 // chunkSize returns how many bytes to send at a time, at most limit. Chunks are small at a low rate, so that concurrent

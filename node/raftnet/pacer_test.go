@@ -22,10 +22,10 @@ func (zeros) Read(b []byte) (int, error) {
 func TestSnapshotsShareRate(t *testing.T) {
 	const rate = 512 << 10
 	for _, tc := range []struct {
-		states, size int
-		want         time.Duration
+		snapshots, size int
+		want            time.Duration
 	}{{1, 10 * rate, 10 * time.Second}, {2, 10 * rate, 20 * time.Second}, {1, 200 * rate, 200 * time.Second}} {
-		t.Run(fmt.Sprintf("%d of %d bytes", tc.states, tc.size), func(t *testing.T) {
+		t.Run(fmt.Sprintf("%d of %d bytes", tc.snapshots, tc.size), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b := inProcess()
 				a := startNode(t, b, "a", Config{SnapshotRate: rate})
@@ -35,7 +35,7 @@ func TestSnapshotsShareRate(t *testing.T) {
 
 				var sending sync.WaitGroup
 				begin := time.Now()
-				for i := range tc.states {
+				for i := range tc.snapshots {
 					from := a.Group(uint32(i), "a/1", nil)
 					to := c.Group(uint32(i), "c/1", nil)
 					to.Attach(fixedState{term: 9})
@@ -119,7 +119,7 @@ func TestManyTransfersMakeConstantProgress(t *testing.T) {
 					begin := time.Now()
 					p.wait(t.Context(), p.chunkSize(chunkBytes))
 					if took := time.Since(begin); took > installStallTimeout {
-						t.Errorf("a step took %v, want at most %v", took, installStallTimeout)
+						t.Errorf("waiting to send one chunk took %v, want at most %v", took, installStallTimeout)
 					}
 				}
 			})

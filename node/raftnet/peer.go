@@ -30,13 +30,13 @@ type peer struct {
 
 // Indexes of the connections to a peer. Traffic is separated so that large messages do not delay heartbeats.
 const (
-	entryConn   = iota // stream for the entries of all groups
+	entryConn   = iota // stream for the log entries of all Raft groups
 	controlConn        // stream for heartbeats, votes and term queries
 	callConn           // unary calls
 	bulkConn           // snapshots and fetches
 	numConns
 
-	numStreams = callConn // only the connections before callConn carry a stream of frames
+	numStreams = callConn // only entryConn and controlConn carry a stream of frames
 )
 
 // gRPC flow control windows, in bytes. Fixed windows disable gRPC's bandwidth estimation, which would send a ping with
@@ -206,7 +206,7 @@ func (s *stream) run(log *slog.Logger) {
 		log.Error("cannot decode a message from another node", "error", reason)
 	}
 
-	// Close the queue first: a concurrent send then either fails or has already registered its call.
+	// Close the queue first, so that no call is missed: a concurrent send either fails, or has already added its call to s.calls.
 	s.queue.close()
 	s.mu.Lock()
 	calls := s.calls
@@ -315,8 +315,8 @@ func (c *call) finish(f *frame) {
 	close(c.done)
 }
 
-// wait returns the body of the response. It abandons the call with errTimeout after timeout, or with ErrClosed when stop
-// or closed is closed.
+// wait returns the body of the response. It abandons the call with errTimeout after timeout, or with ErrClosed as soon as
+// either of the two channels is closed.
 func (c *call) wait(timeout time.Duration, stop, closed <-chan struct{}) ([]byte, error) {
 	t := time.NewTimer(timeout)
 	defer t.Stop()

@@ -91,7 +91,7 @@ func (p *pipeline) append(req *raft.AppendEntriesRequest, resp *raft.AppendEntri
 		return nil, errTooLarge
 	}
 
-	// Raft also works through a backlog only outside of a pipeline; see catchup.go.
+	// Close the pipeline for a backlog too, because only non-pipelined replication sends all missing entries; see catchup.go.
 	if p.g.hasBacklog(req) {
 		_ = p.Close()
 		return nil, errBehind
@@ -114,10 +114,10 @@ func (p *pipeline) append(req *raft.AppendEntriesRequest, resp *raft.AppendEntri
 	return f, nil
 }
 
-// send enqueues an append for which the caller holds a slot.
+// send enqueues an append for which the caller has acquired the p.slots semaphore.
 //
-// In an idle group, Raft keeps sending empty appends that repeat the commit index. Such an append is deferred to the next
-// tick, but only if no other is in flight. Otherwise deferred appends could occupy every slot and delay a real entry.
+// In an idle group, Raft keeps sending empty appends that repeat the commit index. Such an append is deferred to the send
+// queue's next tick, but only if no other append is in flight. Otherwise deferred appends could occupy every slot and delay a real entry.
 func (p *pipeline) send(req *raft.AppendEntriesRequest) (*call, error) {
 	req = p.g.capCommitIndex(req)
 	redundant := len(req.Entries) == 0 && req.LeaderCommitIndex == p.lastCommit

@@ -28,7 +28,7 @@ func TestOnlyRedundantAppendsAreDeferred(t *testing.T) {
 	entry := &raft.Log{Index: 41, Term: 9}
 	for _, c := range []struct {
 		name    string
-		durable uint64 // during the first append, whose commit index is 39
+		durable uint64 // the leader's durable index during the first append, whose commit index is 39
 		then    appends
 		wait    time.Duration
 	}{

@@ -33,12 +33,12 @@ const (
 	// maxBody is the maximum size of a frame's body, in bytes.
 	maxBody = maxQueued - 64<<10
 	// maxMessage is gRPC's receive limit in bytes, which must cover a full queue plus one frame. An oversized message
-	// would close the stream, and Raft would resend the same data on the next one.
+	// would close the stream, and Raft would resend the same data and close each new stream too.
 	maxMessage = 2 * maxQueued
 )
 
-// ticksPerHeartbeat is how many times deferred frames are flushed per Config.Heartbeat. Raft sleeps for up to a fifth of
-// that timeout between heartbeats, so on a fast network the next heartbeat is ready in time for the next tick.
+// ticksPerHeartbeat is how many times deferred frames are flushed per Config.Heartbeat. Raft waits at most a fifth of
+// Config.Heartbeat between heartbeats, which is less than one tick, so on a fast network a heartbeat is sent on every tick.
 const ticksPerHeartbeat = 4
 
 func newQueue(tick time.Duration) *queue {

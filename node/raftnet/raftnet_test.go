@@ -170,7 +170,7 @@ func (w *recordingFSM) Apply(l *raft.Log) any {
 	return len(w.list)
 }
 
-// equal reports whether both have applied the same entries.
+// equal reports whether w and other have applied the same entries.
 func (w *recordingFSM) equal(other *recordingFSM) bool {
 	other.mu.Lock()
 	list := slices.Clone(other.list)
@@ -321,7 +321,7 @@ func TestGroupSurvivesLossOfLeader(t *testing.T) {
 		l2 := leader(t, alive...)
 		apply(l2, 500)
 
-		// The old leader comes back. The log no longer has the entries that it lacks, so it gets a snapshot.
+		// The old leader comes back. The entries that it missed have been compacted away, so it gets a snapshot.
 		if err := l2.raft.Snapshot().Error(); err != nil {
 			t.Fatal(err)
 		}
@@ -487,7 +487,7 @@ func TestHeartbeatIsAcknowledgedOnlyIfMainLoopGetsIt(t *testing.T) {
 	}
 
 	if resp := g.respondToHeartbeat(beat); resp != nil {
-		t.Fatalf("with a full queue of the main loop: got %+v, want no response", resp)
+		t.Fatalf("main loop's queue is full: got %+v, want no response", resp)
 	}
 	if resp := g.respondToHeartbeat(&raft.AppendEntriesRequest{Term: 4}); resp == nil || resp.Success || resp.Term != 5 {
 		t.Fatalf("older term: got %+v, want a rejection with term 5", resp)
@@ -503,7 +503,7 @@ func TestHeartbeatIsAcknowledgedOnlyIfMainLoopGetsIt(t *testing.T) {
 	}
 
 	if isHeartbeat(&raft.AppendEntriesRequest{LeaderCommitIndex: 1}) || isHeartbeat(&raft.AppendEntriesRequest{PrevLogEntry: 1}) {
-		t.Fatal("isHeartbeat returns true for an append with other data")
+		t.Fatal("isHeartbeat returns true for an append with a commit index or log position")
 	}
 }
 
@@ -536,8 +536,8 @@ func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
 	}
 }
 
-// The follower does not respond and then closes the connection. The waiting append must fail, and no future may be
-// returned.
+// The follower does not respond and then closes the connection. The blocked append must fail, and the pipeline must not
+// deliver a future to Raft.
 func TestPipelineEndsWithConnection(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})

@@ -19,7 +19,7 @@ const callRun = "run"
 // runQueryTimeout bounds a call of callRun to a previous address. It is short because that machine is often gone.
 const runQueryTimeout = time.Second
 
-// run describes the most recently seen process of a peer.
+// run describes the most recently seen process of a peer. A "run" lasts from the start of a process until its exit.
 type run struct {
 	id, addr string        // run id and advertised address, from the request headers
 	checked  chan struct{} // closed once the fields below are set; they are immutable afterwards
@@ -36,8 +36,8 @@ func (e *DuplicateNodeError) Error() string {
 	return fmt.Sprintf("raftnet: another process with the identity of this node runs at %s", e.Addr)
 }
 
-// checkRun returns a gRPC status error if the peer's process, which has the given run id and address, duplicates another
-// live process. The first request of a new run performs the check, and later requests wait for and reuse its result.
+// checkRun returns a gRPC status error if another live process has the same node identity as the sender, whose run id and address
+// are given. The first request with a new run id performs the check. Later requests wait for its result and reuse it.
 func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 	n.mu.Lock()
 	last := n.runs[nodeID]
@@ -110,10 +110,10 @@ func (n *Net) locate(nodeID string) (addr string, ok bool) {
 	return addr, ok
 }
 
-// Ping sends a peer a no-op call, whose headers tell the peer the history of this node's data directory. It is best
-// effort.
+// Ping sends a peer a no-op call, so that the peer learns the current lineage.History of this node's data directory from the
+// request headers. It is best effort.
 func (n *Net) Ping(ctx context.Context, nodeID string) {
-	_, _ = n.Call(ctx, nodeID, callRun, nil) // later calls carry the same headers
+	_, _ = n.Call(ctx, nodeID, callRun, nil) // a failure is harmless: later calls carry the same headers
 }
 
 // runAt returns the run id of the node's process at addr, or "" if the call fails.

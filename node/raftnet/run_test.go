@@ -31,20 +31,20 @@ func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 		return n, reasons
 	}
 
-	for _, by := range []string{"heard", "never"} {
+	for _, receiver := range []string{"heard", "never"} {
 		second, reasons := startDuplicate()
-		if _, err := second.Call(t.Context(), by, "echo", nil); err == nil {
-			t.Errorf("%s: the second process is accepted", by)
+		if _, err := second.Call(t.Context(), receiver, "echo", nil); err == nil {
+			t.Errorf("%s: the second process is accepted", receiver)
 		}
 
 		var duplicateErr *DuplicateNodeError
 		if reason := <-reasons; !errors.As(reason, &duplicateErr) || duplicateErr.Addr != at {
-			t.Errorf("%s: the second process got reason %v, want a DuplicateNodeError with %s", by, reason, at)
+			t.Errorf("%s: the second process got reason %v, want a DuplicateNodeError with %s", receiver, reason, at)
 		}
 
 		second.close()
-		if _, err := first.Call(t.Context(), by, "echo", nil); err != nil {
-			t.Errorf("%s: the first process is rejected: %v", by, err)
+		if _, err := first.Call(t.Context(), receiver, "echo", nil); err != nil {
+			t.Errorf("%s: the first process is rejected: %v", receiver, err)
 		}
 	}
 
@@ -52,9 +52,9 @@ func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
 	moved, _ := startDuplicate()
 	defer moved.close()
 
-	for _, by := range []string{"heard", "never"} {
-		if _, err := moved.Call(t.Context(), by, "echo", nil); err != nil {
-			t.Errorf("%s: the second process is rejected after the first has stopped: %v", by, err)
+	for _, receiver := range []string{"heard", "never"} {
+		if _, err := moved.Call(t.Context(), receiver, "echo", nil); err != nil {
+			t.Errorf("%s: the second process is rejected after the first has stopped: %v", receiver, err)
 		}
 	}
 

@@ -170,11 +170,11 @@ type inboundRequest struct {
 const senderQueueLength = 64
 
 // maxSenderQueues bounds the queues, and thus the goroutines, of a stream. Queues of deleted replicas are never removed,
-// so a long-lived stream can reach the limit. The stream is then closed, and its replacement starts with none.
+// so a long-lived stream can reach the limit. The stream is then closed, and the new stream starts with no queues.
 const maxSenderQueues = 4096
 
-// dispatch responds to a request or queues it for Raft, without waiting for Raft. If only this request fails, the peer
-// gets a failure frame. A returned error closes the whole stream.
+// dispatch responds to a request or queues it for Raft, without waiting for Raft. An error that affects only this
+// request is sent to the peer as a failure frame. dispatch returns an error only to close the whole stream.
 func (in *inbound) dispatch(f *frame) error {
 	if nodeOf(f.from) != in.from {
 		return fmt.Errorf("%w: frame of replica %q from node %q", wire.ErrCorrupt, f.from, in.from)
@@ -236,7 +236,7 @@ func (in *inbound) dispatch(f *frame) error {
 	return nil
 }
 
-// run is the worker for one sender. It delivers the queued requests to Raft one at a time.
+// run is the worker for one sending replica. It delivers the queued requests to Raft one at a time.
 func (in *inbound) run(queue chan inboundRequest) {
 	for {
 		select {

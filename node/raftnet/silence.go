@@ -7,8 +7,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// unreachableTimeout is how long an append waits for an unreachable replica before it fails. Each failure increases
-// Raft's backoff, which therefore takes about an hour to reach its maximum.
+// unreachableTimeout is how long an append waits for an unreachable replica before it fails. Raft's backoff grows
+// with each failure, so with failures this far apart it takes about an hour to reach its maximum.
 const unreachableTimeout = 5 * time.Minute
 
 // unreachableSet tracks, for one term of leadership, the followers whose last append or snapshot failed and that have not
@@ -78,15 +78,15 @@ func (s *unreachableSet) recovered(id raft.ServerID, term uint64) <-chan struct{
 	return s.replicas[id]
 }
 
-// deposed reports whether this replica is known not to be the leader of the given term.
+// deposed reports whether this replica has lost the leadership of the given term. If the state is unknown, it returns false.
 func (g *GroupTransport) deposed(term uint64) bool {
 	state := g.state()
 	return !g.mayLead() || (state != nil && state.CurrentTerm() > term)
 }
 
-// awaitReachable returns immediately unless the replica is marked as unreachable. In that case it sends heartbeat
-// periodically, until the replica responds to it or to one of Raft's heartbeats. It gives up after unreachableTimeout, or
-// when this replica loses leadership or is closed, because Raft waits for its appends when it shuts down.
+// awaitReachable returns immediately unless the replica is marked as unreachable. In that case it periodically sends the
+// given heartbeat, until the replica responds to that or to one of Raft's own heartbeats. It gives up after unreachableTimeout.
+// It also gives up when this replica loses leadership or is closed, because Raft waits for its appends when it shuts down.
 func (g *GroupTransport) awaitReachable(id raft.ServerID, heartbeat *raft.AppendEntriesRequest) error {
 	term := heartbeat.Term
 	recovered := g.unreachable.recovered(id, term)
@@ -115,7 +115,7 @@ func (g *GroupTransport) awaitReachable(id raft.ServerID, heartbeat *raft.Append
 			if g.deposed(term) {
 				return errNotLeader
 			}
-			_ = g.AppendEntries(id, "", heartbeat, &raft.AppendEntriesResponse{}) // a response closes recovered
+			_ = g.AppendEntries(id, "", heartbeat, &raft.AppendEntriesResponse{}) // on success, AppendEntries closes the channel
 		}
 	}
 }

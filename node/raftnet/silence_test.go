@@ -18,7 +18,7 @@ func TestAppendToUnreachableReplicaWaits(t *testing.T) {
 	newerTermLeader := RaftState(fixedRoleState{fixedState: fixedState{term: 2}, state: raft.Leader})
 	appendReq := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}
 	for name, tc := range map[string]struct {
-		end  func(n *Net, g *GroupTransport) // after 700 ms
+		end  func(n *Net, g *GroupTransport) // called after 700 ms, to interrupt the wait
 		want error
 		took time.Duration
 	}{
@@ -65,7 +65,8 @@ func TestAppendToUnreachableReplicaWaits(t *testing.T) {
 	}
 }
 
-// The snapshot must not be kept until the replica responds. Then the transfer fails, so that Raft makes a new snapshot.
+// The snapshot must be closed while the transfer waits for the replica. Once the replica responds, the transfer must fail, so that
+// Raft makes a new snapshot.
 func TestSnapshotForUnreachableReplicaIsClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New(Config{NodeID: "a", Resolve: func(string) (string, bool) { return "", false }})
@@ -150,8 +151,8 @@ func TestHeartbeatResponseMarksReplicaReachable(t *testing.T) {
 	}
 }
 
-// Heartbeats are normally deferred so that they can be batched. If the replica is unreachable, an append waits for
-// the response.
+// Heartbeats are normally deferred so that they can be batched. One to an unreachable replica must not be, because an
+// append is blocked until its response arrives.
 func TestHeartbeatToUnreachableReplicaIsSentImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout = 3 * time.Second
@@ -186,7 +187,7 @@ func TestHeartbeatToUnreachableReplicaIsSentImmediately(t *testing.T) {
 			t.Error("the replica is still unreachable after it has responded")
 		}
 		if took := beat(); took < tick {
-			t.Errorf("to another replica: got a response after %v, want at least %v", took, tick)
+			t.Errorf("to a reachable replica: got a response after %v, want at least %v", took, tick)
 		}
 	})
 }
@@ -222,7 +223,7 @@ func TestDeposedLeaderSendsNoAppends(t *testing.T) {
 		select {
 		case rpc := <-to.Consumer():
 			t.Errorf("the follower got a %T", rpc.Command)
-		case <-time.After(200 * time.Millisecond): // longer than heartbeats wait for each other
+		case <-time.After(200 * time.Millisecond): // longer than a heartbeat can be deferred for batching
 		}
 	})
 }

@@ -59,9 +59,9 @@ const (
 	clockReadingTTL = 15 * time.Second
 )
 
-// recordClock stores a sample of a peer's clock if it is accurate enough. A sample faster than fastRoundTrip is always
-// stored, and one slower than slowRoundTrip never. One in between, as is normal across regions, is stored only if the
-// previous sample is stale or the peer's clock has been stepped.
+// recordClock stores a sample of a peer's clock if it is accurate enough. If rtt is below fastRoundTrip, the sample is
+// always stored. If it is above slowRoundTrip, the sample is dropped. Between the two, which is normal across regions, it is
+// stored only if the previous sample is stale or the peer's clock has jumped.
 func (n *Net) recordClock(nodeID string, r clockReading, rtt time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -55,7 +55,7 @@ func (n *Net) tlsConfig() *tls.Config {
 	return &tls.Config{
 		MinVersion:                  tls.VersionTLS13,
 		SessionTicketsDisabled:      true, // a session ticket would stay valid after its node was removed
-		DynamicRecordSizingDisabled: true, // small records only help browsers
+		DynamicRecordSizingDisabled: true, // small TLS records only help browsers
 		GetCertificate:              func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return n.certificate() },
 		GetClientCertificate:        func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return n.certificate() },
 	}
@@ -79,7 +79,7 @@ func (n *Net) dialCreds(nodeID string) credentials.TransportCredentials {
 }
 
 // serverCreds accepts any client key and applies the limits of accepted.go. Net.authenticate later checks the key against
-// the node id that each call or stream claims.
+// the node id in the headers of each call or stream.
 type serverCreds struct {
 	credentials.TransportCredentials
 	net *Net

@@ -37,7 +37,7 @@ type GroupTransport struct {
 	net         *Net
 	group       uint32
 	replica     string
-	log         Durability                // nil if the log syncs before it returns
+	log         Durability                // nil if the log syncs before StoreLogs returns
 	consumer    chan raft.RPC             // incoming requests for Raft's main loop
 	attached    atomic.Pointer[RaftState] // nil before Attach and after Close
 	unreachable unreachableSet
@@ -310,7 +310,8 @@ func (g *GroupTransport) isLearner(id raft.ServerID) bool {
 	return slices.ContainsFunc(servers, func(s raft.Server) bool { return s.ID == id && s.Suffrage != raft.Voter })
 }
 
-// splitAppend splits req into consecutive, valid appends of at most limit bytes each. A larger entry gets a part of its own.
+// splitAppend splits req into consecutive, valid appends of at most limit bytes each. An entry larger than limit is sent in
+// an append of its own.
 func splitAppend(req *raft.AppendEntriesRequest, limit int) []*raft.AppendEntriesRequest {
 	var parts []*raft.AppendEntriesRequest
 	rest := *req
@@ -321,11 +322,11 @@ func splitAppend(req *raft.AppendEntriesRequest, limit int) []*raft.AppendEntrie
 			part := rest
 			last := rest.Entries[i-1]
 			part.Entries = rest.Entries[:i:i]
-			// Do not commit past this part: the follower's log may still hold another leader's entries there.
+			// Cap the commit index at this part's last entry: after it, the follower's log may still have an earlier leader's entries.
 			part.LeaderCommitIndex = min(req.LeaderCommitIndex, last.Index)
 			parts = append(parts, &part)
 
-			// Continue with the remainder, whose first entry is the one of size n.
+			// Continue with the remainder, whose first entry is the one that did not fit.
 			rest.Entries = rest.Entries[i:]
 			rest.PrevLogEntry = last.Index
 			rest.PrevLogTerm = last.Term

@@ -100,7 +100,7 @@ func TestForgedCountsAreRejected(t *testing.T) {
 	forged := append(h, 1, 0, 0, 0)
 	forged = binary.AppendUvarint(forged, 1<<20)
 
-	forged = append(forged, make([]byte, minLogBytes<<20)...) // as many empty entries as announced
+	forged = append(forged, make([]byte, minLogBytes<<20)...) // enough zero bytes for the declared number of entries
 	if _, err := decodeRequest(kindAppend, forged); !errors.Is(err, wire.ErrCorrupt) {
 		t.Fatalf("entries: got error %v, want ErrCorrupt", err)
 	}
@@ -118,7 +118,7 @@ func TestForgedCountsAreRejected(t *testing.T) {
 	}
 }
 
-// sendFrames sends frames on a new stream and returns the error with which it ends.
+// sendFrames sends frames on a new stream and returns the error with which the stream closes.
 func sendFrames(t *testing.T, from *node, to string, frames ...frame) error {
 	t.Helper()
 	p, err := from.peer(to)
@@ -183,7 +183,7 @@ func TestForgedFramesEndStream(t *testing.T) {
 	}
 }
 
-// The stream must continue with other requests.
+// An invalid term query must fail without closing the stream, so that later requests still work.
 func TestInvalidTermQueryIsRejected(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
@@ -210,8 +210,8 @@ func TestInvalidTermQueryIsRejected(t *testing.T) {
 	}
 }
 
-// The node accepts connections but never responds. Requests to it must end at their own deadlines and not wait for each
-// other.
+// The node accepts connections but never responds. Requests to it must time out concurrently, not one after
+// another.
 func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()

@@ -2,7 +2,7 @@
 //
 // Each surviving node is stopped and describes its replicas in a Report. The Plan depends only on the reports, so all
 // machines compute the same plan without communicating. The plan makes the most up-to-date replica of each group its only
-// voter. Once the cluster runs again, it adds the other replicas in the usual way.
+// voter. Once the cluster runs again, normal replica placement restores the replication factor.
 package recovery
 
 import (
@@ -22,10 +22,10 @@ import (
 
 // Report describes the data directory of a survivor. It contains no secrets and no user data.
 type Report struct {
-	Level   int    `json:"level"` // of the binary that wrote the report
+	Level   int    `json:"level"` // feature level of the binary that wrote the report
 	Cluster string `json:"cluster_id"`
 	Node    string `json:"node_id"`
-	// ClusterLevel, Epoch, Members, Shards and Splits come from the node's catalog. Members has names by node id.
+	// ClusterLevel, Epoch, Members, Shards and Splits come from the node's catalog. Members maps node ids to names.
 	ClusterLevel int                `json:"cluster_level"`
 	Epoch        uint64             `json:"epoch"`
 	Members      map[string]string  `json:"members"`
@@ -34,15 +34,15 @@ type Report struct {
 	Replicas     map[uint32]Replica `json:"replicas"` // by group
 }
 
-// Replica describes a replica as of its last entry, which may not be committed.
+// Replica describes a replica as of its last Raft log entry, which may not be committed.
 type Replica struct {
 	Gen    uint32   `json:"generation"`
 	Index  uint64   `json:"index"`
 	Term   uint64   `json:"term"`
 	Time   fsm.Time `json:"time_ms"`
 	Voters []string `json:"voters"` // replica ids
-	// Splits holds the last split in the applied state, and all later splits in the log. LastChild is the child created by
-	// the split in the state.
+	// Splits holds the last split in the applied state, and all later splits in the log. LastChild is the id of the shard
+	// created by the last applied split.
 	Splits    []fsm.SplitSpec `json:"splits,omitempty"`
 	LastChild uint32          `json:"last_child,omitempty"`
 }
@@ -53,7 +53,7 @@ type Loss string
 // The kinds of loss.
 const (
 	LossNone   Loss = "nothing"    // a majority of the voters survived
-	LossRecent Loss = "recent"     // writes after the last entry
+	LossRecent Loss = "recent"     // writes after the last surviving log entry may be lost
 	LossAll    Loss = "everything" // no replica survived, and the shard starts empty
 )
 
@@ -62,11 +62,11 @@ type Plan struct {
 	// Code is a hash of the reports. It is part of Cluster, so nodes with different plans reject each other.
 	Code      string   `json:"code"`
 	Cluster   string   `json:"new_cluster_id"`
-	Survivors []string `json:"survivors"` // names
-	Removed   []string `json:"removed"`   // names
+	Survivors []string `json:"survivors"` // names of the surviving nodes
+	Removed   []string `json:"removed"`   // names of the lost nodes, which the recovery removes
 	Groups    []Group  `json:"shards"`    // the catalog is first
-	// PreviousLevel is the cluster's previous feature level if the recovery raises that level, which rules out a downgrade.
-	// Otherwise it is 0.
+	// PreviousLevel is 0 unless the recovery raises the cluster's feature level. In that case it is the old level, and the
+	// cluster can no longer be downgraded to it.
 	PreviousLevel int `json:"ends_level,omitempty"`
 	// Skipped describes the commands that Rewrite could not apply.
 	Skipped []string `json:"skipped,omitempty"`
@@ -79,7 +79,7 @@ type Plan struct {
 // Group is the plan for a shard or the catalog.
 type Group struct {
 	ID uint32 `json:"shard"`
-	// Node and Name identify the survivor that gets the only vote.
+	// Node and Name identify the survivor whose replica becomes the group's only voter.
 	Node      string    `json:"node_id"`
 	Name      string    `json:"node"`
 	Voters    int       `json:"voters"`
@@ -98,8 +98,8 @@ type Group struct {
 // ReplicaID returns the id of the group's only voter.
 func (g *Group) ReplicaID() string { return catalog.ReplicaID(g.Node, g.gen) }
 
-// skippedTerms is added to each group's Raft term, so that the new term exceeds any that lost nodes may still announce in
-// gossip.
+// skippedTerms is added to each group's Raft term, so that the new term is higher than any term that the lost nodes may still
+// announce in gossip.
 const skippedTerms = 1 << 24
 
 // ErrNotNeeded means that the survivors can continue without a recovery.

@@ -65,9 +65,9 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 	}
 
 	replica := Replica{Index: applied.Index, Term: applied.Term, Time: applied.Time}
-	if half := applied.LastSplit; half.Index != 0 { // the state knows only its last split
-		replica.Splits = []fsm.SplitSpec{half.SplitSpec}
-		replica.LastChild = half.Child
+	if lastSplit := applied.LastSplit; lastSplit.Index != 0 { // the state stores only its most recent split
+		replica.Splits = []fsm.SplitSpec{lastSplit.SplitSpec}
+		replica.LastChild = lastSplit.Child
 	}
 
 	configuration := applied.Configuration
@@ -76,7 +76,7 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 		replica.Term = entry.Term
 
 		switch entry.Type {
-		case raft.LogConfiguration: // in Raft, the newest one applies, committed or not
+		case raft.LogConfiguration: // in Raft, the newest configuration takes effect, committed or not
 			configuration = entry.Data
 		case raft.LogCommand:
 			return replica.addCommand(entry.Data)
@@ -121,9 +121,10 @@ func votersOf(configuration []byte) (voters []string) {
 }
 
 // Rewrite applies a replica's whole log, because any entry may have been acknowledged, and makes the replica the only
-// voter. It is idempotent. The caller must then sync the state, empty the log and store the returned term. A command that
-// cannot be applied is skipped and added to Plan.Skipped if SkipFailing is set or no other surviving replica could apply
-// it.
+// voter. It is idempotent. The caller must then sync the state, empty the log and store the returned term.
+//
+// A command that cannot be applied makes Rewrite fail, unless SkipFailing is set or the group has no other surviving voter.
+// In those cases the command is skipped and added to Plan.Skipped.
 func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state Store, log raft.LogStore) (term uint64, err error) {
 	m, err := fsm.Open(types, parentStore{state, p, g.Node})
 	if err != nil {
@@ -144,7 +145,7 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 		return 0, err
 	}
 
-	// On a retry the state already includes these indexes, so the state machine skips both entries.
+	// If Rewrite is being retried, the state may already include these two entries, and the state machine then skips them.
 	if _, err := m.Apply(p.firstEntries(g)); err != nil {
 		return 0, err
 	}
@@ -164,8 +165,8 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 
 	// First pass: register the Skip entries, which come later in the log than the commands that they skip.
 	err := eachCommand(func(e fsm.LogEntry) error {
-		if place, ok := fsm.SkippedPosition(e); ok {
-			m.Skip(place)
+		if position, ok := fsm.SkippedPosition(e); ok {
+			m.Skip(position)
 		}
 		return nil
 	})
@@ -195,8 +196,8 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 	return faults, err
 }
 
-// firstEntries returns the two entries with which a group continues: one that moves the state to its new index, and the
-// configuration with a single voter.
+// firstEntries returns a group's first two log entries after the recovery. The first advances the applied index to firstIndex,
+// and the second is the Raft configuration with a single voter.
 func (p *Plan) firstEntries(g *Group) []fsm.LogEntry {
 	first := fsm.Entry{Kind: fsm.NoopEntry}
 	if g.ID == 0 { // the catalog also records the new cluster and where its shards are
@@ -212,13 +213,13 @@ func (p *Plan) firstEntries(g *Group) []fsm.LogEntry {
 	}
 }
 
-// firstIndex returns the log index at which a group continues.
+// firstIndex returns the index of a group's first log entry after the recovery.
 //
 // Lost replicas may have had entries beyond the survivor's last one, and clients may hold ids derived from those indexes.
-// The index space is therefore divided into strides of fsm.RecoveryStride, each larger than a group can fill, and the
+// The index space is therefore divided into ranges (strides) of fsm.RecoveryStride indexes, more than a group can ever use. The
 // group continues at the start of a stride that no replica can have reached.
 func (p *Plan) firstIndex(g *Group) uint64 {
-	// Usually, the cluster's nth recovery uses the nth stride. That holds even if this survivor has missed an earlier one.
+	// Usually, the cluster's nth recovery uses the nth stride. This works even if the survivor has missed an earlier recovery.
 	byCluster := clusterid.Parse(p.Cluster).Recoveries
 
 	// In any case the index must grow, or the machine would skip the entries.
@@ -226,7 +227,7 @@ func (p *Plan) firstIndex(g *Group) uint64 {
 	return max(byCluster, afterSurvivor) * fsm.RecoveryStride
 }
 
-// catalogCall returns the command that tells the catalog the result of the recovery.
+// catalogCall returns the command that records the result of the recovery in the catalog.
 func (p *Plan) catalogCall() fsm.Call {
 	req := catalog.Recover{ClusterID: p.Cluster}
 	for _, r := range p.reports {

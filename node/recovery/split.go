@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// A split may have reached only some of the survivors. A recovery completes every split that a survivor's catalog records
-// as finished or that a replica has in its log or state. It cancels all other splits.
+// A split may have reached only some of the survivors. A recovery completes a split if a survivor's catalog records it
+// as finished, or if any surviving replica has it in its log or state. All other splits are cancelled.
 
 // Splits reconstructs the finished splits that produced a topology, by merging each child back into its parent.
 func Splits(t *catalog.Topology) (splits []fsm.SplitSpec) {
@@ -29,7 +29,7 @@ func Splits(t *catalog.Topology) (splits []fsm.SplitSpec) {
 	return splits
 }
 
-// planGroups plans the catalog, the shards created at bootstrap and all shards split off from them, ordered by number.
+// planGroups fills p.Groups in order of group id: the catalog, the shards created at bootstrap, and all shards split off from them.
 func (p *Plan) planGroups(newest *Report) error {
 	initialShards := uint32(max(len(newest.Shards)-len(newest.Splits), 0))
 	p.Groups = []Group{planGroup(0, p.reports)}
@@ -81,8 +81,8 @@ type Store interface {
 	fsm.Splitter
 }
 
-// parentStore wraps the store of a shard that applies a split during the recovery. It discards the child's rows unless the
-// plan relies on this split to create the child's only replica.
+// parentStore wraps the store of a shard that applies a split during the recovery. It keeps the child shard's rows only if the
+// plan puts the child on this node and the node has no replica of the child yet.
 type parentStore struct {
 	Store
 	plan *Plan
@@ -101,7 +101,7 @@ func (g *Group) completeSplits(m *fsm.Machine) error {
 	for _, d := range g.splits {
 		if a := m.Applied(); a.LastSplit.Slots().Covers(d.Whole) {
 			e := fsm.Entry{Kind: fsm.Split, Split: d}
-			// Use the new term, so that a retry does not mistake entries of the old log for ones that follow this entry.
+			// Use the new term. If the recovery is retried, forEachUnapplied then sees that the old log no longer matches the state.
 			if _, err := m.Apply([]fsm.LogEntry{{Index: a.Index + 1, Term: g.term, Data: e.Append(nil)}}); err != nil {
 				return err
 			}

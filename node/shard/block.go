@@ -7,8 +7,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// blockFor is how long after a skip the leader rejects commands with the same target as the skipped one. Otherwise a client
-// that polls would halt the shard again before an operator's pause reaches the log.
+// blockFor is how long the leader rejects similar commands after an operator has skipped a failing command (see halt.go).
+// Similar means that they have the same target (fsm.CommandClass). Without this, a polling client would halt the shard again
+// before the operator could pause whatever causes the failure.
 const blockFor = 5 * time.Minute
 
 // blocklist holds the targets of recently skipped commands. It is immutable and not replicated: each replica keeps its own,

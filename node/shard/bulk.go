@@ -13,8 +13,8 @@ const (
 	bulkCallBytes  = 1 << 10
 	// bulkThrottleWindow is how long bulk entries stay throttled after the last small frame was proposed.
 	bulkThrottleWindow = time.Second
-	// maxBulkCooldown caps the delay after a bulk entry. A slow entry mostly waits for the network, which does not delay
-	// other entries.
+	// maxBulkCooldown caps the delay after a bulk entry. An entry that takes longer spends most of its time waiting for the
+	// network, and that wait does not delay other entries.
 	maxBulkCooldown = 20 * time.Millisecond
 )
 
@@ -22,10 +22,11 @@ func isBulk(f *fsm.Frame, size int) bool {
 	return size >= max(bulkFrameBytes, bulkCallBytes*len(f.Calls))
 }
 
-// bulkQueue is the low-priority part of a frameQueue. It holds large frames, which small frames of other clients overtake.
+// bulkQueue is the low-priority part of a frameQueue. It holds large frames, so that the small frames of other clients
+// can be proposed first.
 //
-// While there is small traffic, bulk traffic is throttled: only one bulk entry is in flight, and it is followed by a cooldown
-// of twice its duration. Bulk clients are therefore the first to slow down when the nodes are busy.
+// While small frames are being proposed, bulk frames are throttled: only one log entry of bulk frames is in flight, followed by
+// a cooldown of twice its duration. Bulk clients are therefore the first to slow down when the nodes are busy.
 //
 // frameQueue.mu guards all fields.
 type bulkQueue struct {
@@ -35,8 +36,8 @@ type bulkQueue struct {
 	lastSmall time.Time        // when a small frame was last proposed
 }
 
-// accepts reports whether f belongs in this queue. That includes a small frame whose client already has frames here, because
-// it must not overtake them.
+// accepts reports whether f belongs in this queue. A small frame does too if its client already has frames waiting here,
+// because a client's frames must stay in order.
 func (q *bulkQueue) accepts(f *fsm.Frame, size int) bool {
 	return isBulk(f, size) || q.clients[f.Client] > 0
 }

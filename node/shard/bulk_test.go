@@ -18,7 +18,7 @@ func frameOf(client byte, seq uint64, body int) *fsm.Frame {
 	return &fsm.Frame{Client: [16]byte{client}, Seq: seq, Calls: []fsm.Call{{Body: make([]byte, body)}}}
 }
 
-// nextClients returns the clients of the frames of the next entry.
+// nextClients dequeues the frames for the next log entry and returns their client IDs.
 func nextClients(q *frameQueue) (clients []byte) {
 	taken, _ := q.next()
 	for _, w := range taken {
@@ -70,7 +70,7 @@ func TestFullBulkQueueStillAcceptsSmallFrames(t *testing.T) {
 
 		time.Sleep(2 * standingQueueAfter)
 		if small := offer(q, frameOf(2, 1, smallBody)); !errors.Is(err, fsm.ErrOverloaded) || small != nil {
-			t.Errorf("bulk ended with %v and a small frame got %v, want ErrOverloaded and no error", err, small)
+			t.Errorf("the last bulk frame got %v and a small frame got %v, want ErrOverloaded and no error", err, small)
 		}
 	})
 }

@@ -14,8 +14,8 @@ import (
 
 // Replicas that apply the same log must reach the same state. To verify this, the leader periodically proposes a Checksum
 // entry, at which every replica hashes its state. Before the next Checksum entry the leader collects the hashes, and puts the
-// majority's hash into that entry. A replica with a different hash stops its node, even if it is the leader, because only the
-// majority can tell which replica is wrong.
+// majority's hash into that entry. A replica with a different hash stops its node, even if it is the leader: the majority,
+// not the leader, decides which state is correct.
 //
 // Hashing runs in the background on a view of the state and is throttled, so commands continue. An idle group stops proposing
 // Checksum entries once its last change has been compared.
@@ -27,8 +27,8 @@ const (
 	// Hashing pauses after every hashBurst bytes, so that it runs for 1/hashShare of the time.
 	hashBurst = 256 << 10
 	hashShare = 4
-	// checksumIntervalFactor stretches the interval for a large state, to this multiple of the last hash's duration. It
-	// applies only if the result exceeds checksumEvery.
+	// checksumIntervalFactor makes checksums of a large state less frequent. If this factor times the duration of the last hash
+	// exceeds checksumEvery, that product becomes the minimum interval.
 	checksumIntervalFactor = 50
 	// statusTimeout limits how long a replica waits for the status of the others.
 	statusTimeout = 5 * time.Second
@@ -60,8 +60,8 @@ type checksummer struct {
 	closed       bool
 	lastDuration time.Duration // duration of the last hash, including pauses
 
-	// diverged counts the replicas that were found to differ. The count comes from the log, because the leader that found a
-	// difference may itself have been wrong and stopped.
+	// diverged counts the replicas that were found to differ. Every replica sums it from the Checksum entries, because the
+	// leader that found a difference may be the diverged replica, and then stops.
 	diverged atomic.Uint64
 }
 
@@ -75,7 +75,7 @@ func (c *checksummer) onChecksumEntry(index uint64, e *fsm.Entry, view kv.View) 
 	}
 
 	err := c.compare()
-	startHash := !c.hashing && !c.closed // otherwise this state is not compared
+	startHash := !c.hashing && !c.closed // if the previous hash is still running, skip this comparison
 	if startHash {
 		c.hashing = true
 		c.g.wg.Go(func() { c.hash(index, view) })
@@ -219,7 +219,7 @@ func (g *Group) proposeChecksum() {
 	}
 
 	agreed, differ := g.majoritySum(own)
-	_ = g.machine.flushInSteps() // applying the entry flushes the rest while commands wait, and reports errors
+	_ = g.machine.flushInSteps() // shortens the blocking flush at the Checksum entry, which also reports any error
 	err := g.appendEntry(&fsm.Entry{Kind: fsm.Checksum, MajorityHash: agreed, DivergedReplicas: differ}, payloadEntryBytes).Error()
 	if err != nil && g.ctx.Err() == nil {
 		g.log.Info("could not propose a checksum", "error", err)

@@ -32,7 +32,7 @@ func (r *replica) corruptState() {
 	}
 }
 
-// write adds 1 and retries until that is acknowledged.
+// write adds 1 to the replicated sum, and retries until the write is acknowledged.
 func (c *cluster) write(seq uint64) {
 	c.t.Helper()
 	c.eventually("a write", func() bool {
@@ -71,7 +71,7 @@ func TestReplicasAtSameIndexHaveSameChecksum(t *testing.T) {
 
 			first := c.replicas[0].Status().Sum
 			if first.Index <= before.Index || first.Hash == before.Hash {
-				t.Errorf("sum %+v after %+v", first, before)
+				t.Errorf("got checksum %+v after %+v, want a higher index and a different hash", first, before)
 			}
 
 			for _, r := range c.replicas {
@@ -82,7 +82,7 @@ func TestReplicasAtSameIndexHaveSameChecksum(t *testing.T) {
 			before = first
 		}
 
-		// When the client's record has expired and the last hashes are compared, there are no more entries.
+		// Once the client's deduplication window has expired and the last hashes are compared, an idle group must append no more entries.
 		time.Sleep(10 * time.Minute)
 		last := c.replicas[0].Applied().Index
 		time.Sleep(10 * time.Minute)
@@ -134,8 +134,8 @@ func TestAReplicaThatDivergedStops(t *testing.T) {
 	}
 }
 
-// While one of three replicas is offline, the other two cannot tell which of them is wrong. When it is back, the wrong one
-// stops.
+// While one of three replicas is offline, the other two cannot tell which of them is wrong. When the third is back, the
+// diverged replica stops.
 func TestChecksumMismatchWithoutMajorityStopsNoReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, checksumTiming, checksumTiming, checksumTiming)
@@ -214,6 +214,6 @@ func TestNoHashingBeginsWhenTheGroupCloses(t *testing.T) {
 	a.onChecksumEntry(7, &fsm.Entry{}, view)
 	g.wg.Wait()
 	if own, _ := a.last(); !view.closed || own != (fsm.StateHash{}) {
-		t.Errorf("view closed %v, sum %+v", view.closed, own)
+		t.Errorf("got view closed = %v and checksum %+v, want a closed view and no checksum", view.closed, own)
 	}
 }

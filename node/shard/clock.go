@@ -11,12 +11,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// maxJump is how far a leader may advance shard time without confirmation from another node. Shard time does not go back, so
-// if the leader's clock was ahead, shard time later stands still for at most this long.
+// maxJump is how far a leader may advance shard time without confirmation from another node. Shard time never goes back, so after
+// a leader with a fast clock it stands still until real time catches up. maxJump bounds that pause.
 const maxJump = fsm.Time(time.Minute / time.Millisecond)
 
 // clock provides the timestamps of entries. It reads the wall clock at an election and follows the monotonic clock from then
-// on, so changing the wall clock does not affect a leader. It may be behind shard time, which then stands still.
+// on, so changing the wall clock does not affect a leader. While the clock is behind shard time, shard time does not advance.
 type clock struct {
 	wall func() time.Time
 
@@ -54,7 +54,7 @@ func (c *clock) set() {
 	}
 }
 
-// isHeld reports whether the last start did not trust the wall clock.
+// isHeld reports whether the last call to start used the trusted time because the wall clock was too far ahead.
 func (c *clock) isHeld() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -82,10 +82,10 @@ func (g *Group) trustedTime(ask bool) fsm.Time {
 		return fsm.Time(g.cfg.Clock().UnixMilli())
 	}
 
-	vouched, ok := g.cfg.ConfirmedTime(ask)
+	confirmed, ok := g.cfg.ConfirmedTime(ask)
 	switch {
 	case ok:
-		return max(state, fsm.Time(vouched.UnixMilli()))
+		return max(state, fsm.Time(confirmed.UnixMilli()))
 	case state == 0: // the group is new
 		return fsm.Time(g.cfg.Clock().UnixMilli())
 	}
@@ -114,8 +114,8 @@ func (g *Group) catchUpClock() {
 // errRewinding wraps fsm.ErrClosed, so that clients back off and retry.
 var errRewinding = fmt.Errorf("%w while its time is being set back", fsm.ErrClosed)
 
-// ResetTime sets shard time to this leader's wall clock, forward or backward. A rewind continues in the background after
-// ResetTime has returned, even if the leader changes.
+// ResetTime sets shard time to this leader's wall clock, forward or backward. Setting it back (a rewind) continues in the
+// background after ResetTime has returned, even if the leader changes.
 func (g *Group) ResetTime(ctx context.Context) error {
 	switch {
 	case !g.IsLeader():

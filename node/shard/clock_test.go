@@ -12,7 +12,7 @@ import (
 
 func realTime() fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
 
-// Shard time begins with the leader's clock at its election, so a replica with a wrong clock must not begin a term.
+// A new leader takes shard time from its wall clock, so a replica with a wrong clock must not serve as leader.
 func TestAReplicaWithAWrongClockDoesNotBeginATerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, threeReplicas()...)
@@ -33,7 +33,7 @@ func TestAReplicaWithAWrongClockDoesNotBeginATerm(t *testing.T) {
 			wrong := c.others(c.leader(c.replicas...))[0]
 			wrong.skew.Store(int64(skew))
 
-			for range 3 { // it can win any election
+			for range 3 { // the replica with the wrong clock can still win an election
 				l := c.leader(c.replicas...)
 				if l != wrong && !l.TransferAttempted(string(wrong.id)) {
 					_ = l.TransferLeadership(t.Context(), string(wrong.id))
@@ -90,7 +90,8 @@ func TestTheOnlyReplicaLeadsDespiteAWrongClock(t *testing.T) {
 	})
 }
 
-// The state on disk is older than the log. A new leader's time must not be before that of the newest entry in its log.
+// After a power cut, the persisted state lags behind the log. A new leader's time must still be at least the timestamp of the
+// newest entry in its log.
 func TestNewLeaderTimeIsNotBeforeLastLogEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})

@@ -23,8 +23,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// The tests run real Raft and real Pebble on file systems in memory and in virtual time: each test is a
-// testing/synctest bubble. The data type is a single number to which commands add.
+// The tests run real Raft and real Pebble, on in-memory file systems and in virtual time: each test is a
+// testing/synctest bubble. The state machine stores a single number, the sum, and each command adds to it.
 
 const (
 	sumType = 9
@@ -89,9 +89,9 @@ type link struct {
 
 	mu   sync.Mutex
 	held chan struct{} // if set, responses to appends wait for a receive from it
-	seen int           // responses that wait
+	seen int           // number of responses that were blocked on held
 	cut  bool
-	late map[raft.ServerID]chan struct{} // by target: appends with entries wait until it is closed
+	late map[raft.ServerID]chan struct{} // by target: appends with entries wait until the channel is closed
 }
 
 var errCut = errors.New("the link is cut")
@@ -200,7 +200,8 @@ type replica struct {
 	*Group
 	serving sync.RWMutex
 	stopped bool
-	// reachable is the Group for other replicas, whose goroutines run while start replaces it. It is nil while the replica is stopped.
+	// reachable points to the same Group, for other replicas' goroutines, which may read it while start replaces the embedded field.
+	// It is nil while the replica is stopped.
 	reachable atomic.Pointer[Group]
 
 	t      *testing.T
@@ -215,10 +216,10 @@ type replica struct {
 	full   atomic.Bool  // whether its disk is full
 	skew   atomic.Int64 // offset of its clock in nanoseconds; the clock counts as wrong unless this is 0
 
-	delay atomic.Int64 // of each write to the log, in nanoseconds
+	delay atomic.Int64 // latency of each write to the Raft log, in nanoseconds
 
 	buggy    atomic.Bool  // see traps
-	attached atomic.Int32 // Raft instances so far
+	attached atomic.Int32 // number of Raft instances started so far
 }
 
 type cluster struct {
@@ -435,7 +436,7 @@ func (c *cluster) eventually(what string, ok func() bool) {
 		time.Sleep(100 * time.Millisecond)
 	}
 
-	c.t.Fatalf("not in a minute: %s", what)
+	c.t.Fatalf("timed out after a minute waiting for: %s", what)
 }
 
 // leader waits until one of the given replicas leads.

@@ -8,9 +8,9 @@
 // with the leader's time and passes it to Raft. Once the entry is committed and on the local disk, each replica applies it,
 // and the leader passes each frame's outcome to its callback.
 //
-// This package does not deduplicate writes. Its part in exactly-once execution is to classify failures correctly:
+// This package does not deduplicate writes. It supports exactly-once execution by classifying failures:
 // fsm.ErrOutcomeUnknown means that the frame may be in the log, and any other error means that this attempt had no effect.
-// The client then resends the frame with the same client ID and sequence number, possibly to another leader, so the log can
+// In either case the client resends the frame with the same client ID and sequence number, possibly to another leader, so the log can
 // contain a frame twice. Package fsm recognizes the duplicate and returns the stored results.
 //
 // # Reads
@@ -18,13 +18,13 @@
 // [Group.Query] is linearizable, and on a busy shard it does not write to the log. The leader records its commit index,
 // confirms with a quorum that no newer term exists, waits until it has applied that index, and reads its local state. This is
 // Raft's read index protocol; reader.go explains why it is correct. On an idle shard, the leader commits a no-op entry
-// instead, which proves that it still leads and also advances shard time.
+// instead. The commit proves that it is still the leader, and it also advances shard time.
 //
 // # Splits
 //
 // A split is one entry in the parent's log, so all replicas divide the same state at the same index. The group proposes that
-// entry, asks the node to reserve the child before applying it, and sends no snapshots until a majority has the child's
-// state. split.go describes each step. Package node drives the split, and packages fsm and storage divide the rows.
+// entry, asks the node to reserve the child shard before the entry is applied, and sends no snapshots until a majority has the
+// child's state. split.go describes each step. Package node drives the split, and packages fsm and storage divide the rows.
 //
 // # Invariants
 //

@@ -38,7 +38,7 @@ func (g *Group) ReportLeaderExit(replicaID string, order []string) {
 		return
 	}
 
-	// This replica now grants votes. It stands for election only if it could keep the leadership.
+	// This replica now grants votes. It starts an election itself only if it is healthy enough to lead.
 	if g.unfit() {
 		return
 	}
@@ -57,13 +57,13 @@ func (g *Group) ReportLeaderExit(replicaID string, order []string) {
 		if g.preVote(ctx, term+1, order) && undecided() {
 			g.log.Info("the leader's process has exited: starting an election", "leader", replicaID, "term", term+1)
 			g.earlyTerm.Store(term + 1)
-			_ = g.cfg.DeliverLocal(ctx, &raft.TimeoutNowRequest{RPCHeader: anonymous}) // otherwise the usual timeout starts one
+			_ = g.cfg.DeliverLocal(ctx, &raft.TimeoutNowRequest{RPCHeader: anonymous}) // on failure, the heartbeat timeout starts the election
 			return
 		}
 	}
 }
 
-// unfit reports whether this replica would hand leadership over at once.
+// unfit reports whether this replica is too unhealthy to lead, so that it would transfer leadership as soon as it was elected.
 func (g *Group) unfit() bool {
 	return g.HasHalted() || g.clockWrong() || g.diskFull()
 }
@@ -99,18 +99,18 @@ func (g *Group) preVote(ctx context.Context, term uint64, voters []string) bool 
 		}()
 	}
 
-	missing := len(g.voters(r))/2 + 1
+	votesNeeded := len(g.voters(r))/2 + 1
 	for range voters {
 		select {
 		case granted := <-responses:
 			if granted {
-				missing--
+				votesNeeded--
 			}
 		case <-ctx.Done():
 			return false
 		}
 
-		if missing == 0 {
+		if votesNeeded == 0 {
 			return true
 		}
 	}

@@ -64,7 +64,8 @@ type Config struct {
 	// Sync makes everything that was committed to the state durable.
 	Sync func() error
 	Log  Log
-	// Durability may be nil if entries are on disk when Log returns. Otherwise Transport must also wait for it.
+	// Durability may be nil if entries are on disk when Log.StoreLogs returns. If it is set, Transport must also use it, to
+	// acknowledge entries only once they are on disk.
 	Durability Durability
 	Transport  Transport
 	// DeliverLocal delivers a Raft request to this replica as if it had arrived through Transport. Only ReportLeaderExit uses it.
@@ -90,11 +91,11 @@ type Config struct {
 	Tracer     *tracing.Tracer // may be nil
 	// Clock is the node's wall clock; nil means time.Now.
 	Clock func() time.Time
-	// ClockSkewed reports whether this node's clock disagrees with most other nodes; nil means never. Such a replica leads only
-	// if no other one can, because shard time would jump or stand still.
+	// ClockSkewed reports whether this node's clock disagrees with most other nodes; nil means never. A replica with a
+	// skewed clock would make shard time jump or stand still, so it leads only if no other replica can.
 	ClockSkewed func() bool
-	// ConfirmedTime returns a time that another node confirms has been reached, or false if there is none. If ask is true, it may
-	// wait briefly for other nodes. If the function is nil, Clock is trusted.
+	// ConfirmedTime returns a lower bound for the current time that another node's clock confirms, or false if there is none.
+	// If ask is true, it may wait briefly for other nodes. If the function is nil, Clock is trusted.
 	ConfirmedTime func(ask bool) (_ time.Time, ok bool)
 	// CPUTime returns the CPU time of the calling thread. If it is nil, load is measured as elapsed time.
 	CPUTime func() time.Duration
@@ -103,7 +104,7 @@ type Config struct {
 	// QuorumDiskFull reports whether so many of the group's disks are full that no majority has free space. If it is nil, no command
 	// is rejected for lack of space.
 	QuorumDiskFull func() bool
-	// QuorumDiskLow is like QuorumDiskFull, but applies the larger reserve that bulk data must leave free. It may be nil.
+	// QuorumDiskLow is like QuorumDiskFull, but for bulk data, whose writes must leave more disk space free. It may be nil.
 	QuorumDiskLow func() bool
 	// CanLead reports whether another replica is able to lead: its node is alive, its clock is correct and its log is up to date.
 	// If the function is nil, every replica qualifies.
@@ -115,7 +116,8 @@ type Config struct {
 	// OnLeadershipChange is called when this replica starts or stops serving as the leader of a term. It runs on a goroutine of the group
 	// and must not block.
 	OnLeadershipChange func(leading bool, term uint64)
-	// OnApplied is called after each state change, except for the commands of quiet types (see fsm.Type). It must not block.
+	// OnApplied is called after each state change, except for the commands of data types that are marked Quiet (see fsm.Type).
+	// It must not block.
 	OnApplied func(fsm.Applied)
 	// OnCommit is called with committed entries before they are applied, including entries that are replayed after a restart.
 	// It runs on the apply goroutine, and must neither block nor modify the entries.
@@ -151,13 +153,14 @@ type Group struct {
 	restartCh chan string       // restart the Raft instance, for the given reason
 	installCh chan fetchedState // install a fetched state
 
-	// declined records since when this replica has been declining to lead a term. Only supervise uses it.
+	// declined is the term that this replica won but does not serve, because its clock is wrong, and when it first declined that
+	// term; see declineLeadership. Only supervise uses it.
 	declined struct {
 		term  uint64
 		since time.Time
 	}
 
-	rebuilding   atomic.Bool // this replica is fetching a state; see rebuild.go
+	rebuilding   atomic.Bool // this replica is fetching another replica's state; see rebuild.go
 	sendingState atomic.Bool // this replica is sending its state to a halted one
 
 	neededFrom atomic.Uint64 // compaction may delete all entries before this index; see TruncateLog
@@ -222,7 +225,7 @@ func Open(cfg Config) (*Group, error) {
 		meter:        &m.meter,
 		tracer:       cfg.Tracer,
 		groupID:      cfg.Group,
-		inflight:     make(chan batch, maxInflight-1), // complete holds one more
+		inflight:     make(chan batch, maxInflight-1), // proposer.complete takes one more batch out while it waits
 	}
 
 	if err := g.checkLog(); err != nil {

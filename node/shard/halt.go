@@ -14,7 +14,7 @@ import (
 )
 
 // A replica that cannot apply an entry halts instead of crashing the node. It rolls back to the state before that entry and
-// applies nothing more, but it still stores entries and votes, so the group keeps its quorum. It resumes when it has fetched
+// applies nothing more, but it keeps storing entries and voting, so the group keeps its quorum. It resumes when it has fetched
 // the state of a replica that did apply the entry (rebuild.go), or when a Skip entry for the failed command is committed.
 
 var errHalted = errors.New("the replica has halted")
@@ -38,7 +38,7 @@ func (m *machine) halt(f *fsm.Fault) error {
 			return err
 		})
 
-		// The replay can fail at an earlier entry, if a row that was cached the first time is missing or corrupt on disk.
+		// The replay can fail at an earlier entry, if a row that the original run read from the cache is missing or corrupt on disk.
 		earlier, again := errors.AsType[*fsm.Fault](err)
 		if again {
 			f = earlier
@@ -78,16 +78,16 @@ func (m *machine) eachEntry(last uint64, f func(*raft.Log) error) error {
 // applyWhileHalted ignores every entry except a Skip entry. For a Skip entry, it resumes and applies the backlog up to that
 // entry, which may halt the machine again.
 func (m *machine) applyWhileHalted(l *raft.Log) error {
-	place, ok := fsm.SkippedPosition(logEntry(l))
+	skipped, ok := fsm.SkippedPosition(logEntry(l))
 	if !ok {
 		return nil
 	}
 
 	m.stateMu.Lock()
-	m.Skip(place)
+	m.Skip(skipped)
 	m.stateMu.Unlock()
 
-	if fault := m.halted.Load(); fault != nil && fault.LogPosition == place {
+	if fault := m.halted.Load(); fault != nil && fault.LogPosition == skipped {
 		m.block(fault)
 	}
 
@@ -119,8 +119,8 @@ func (g *Group) onHalt(f *fsm.Fault) {
 // leader. gone reports whether a replica's node was permanently removed. All other replicas must confirm that they halted at
 // the same command, because one that does not respond may have applied it.
 //
-// Commands with the same target that are already in the log are skipped too if they fail, subject to the same checks. New ones
-// are blocked; see blockFor.
+// Later commands that are already in the log and have the same target (fsm.CommandClass) are skipped too if they fail, subject
+// to the same checks. New commands with that target are rejected for a while; see blockFor.
 func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
 	first := g.Halted()
 	last := g.raft().LastIndex()
@@ -129,8 +129,8 @@ func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID stri
 	}
 
 	// The requested skip has succeeded, so the rest is best effort. If it fails, cluster health reports the next halt.
-	const patience = 3 * time.Second
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	const skipTimeout = 3 * time.Second
+	ctx, cancel := context.WithTimeout(ctx, skipTimeout)
 	defer cancel()
 	for next := g.Halted(); next != nil && next.Index <= last && haveSameTarget(first, next); next = g.Halted() {
 		if err := g.skipRepetition(ctx, next.Index, gone); err != nil {
@@ -159,7 +159,7 @@ func (g *Group) skipRepetition(ctx context.Context, index uint64, gone func(repl
 			return err
 		}
 		if sleep.For(ctx, pause) != nil {
-			return err // names the replica, unlike the context's error
+			return err // unlike the context's error, this one says which replica has not halted
 		}
 	}
 }

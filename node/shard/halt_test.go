@@ -49,7 +49,7 @@ func (r *replica) traps() fsm.Type {
 // trapFrame returns a frame that adds 10, runs the given trap commands, and then adds 100.
 func trapFrame(ops ...uint8) *fsm.Frame {
 	f := frame(2, 1, 10)
-	f.Retention = fsm.MaxRetention // the results outlast the halt
+	f.Retention = fsm.MaxRetention // keep the results for the retry after the halt
 
 	for _, op := range ops {
 		f.Calls = append(f.Calls, fsm.Call{Type: trapType, Op: op, Body: []byte{0}})
@@ -81,7 +81,7 @@ func trapped(t *testing.T, buggy []int, ops ...uint8) *cluster {
 	return c
 }
 
-// local returns the sum in a replica's state, and whether a trap has left its row.
+// local returns the sum in a replica's state, and whether the row that the trap commands write exists.
 func (r *replica) local() (sum number, trapped bool) {
 	r.t.Helper()
 	results, _, err := r.ReadLocal([]fsm.Call{call(opRead, 0), {Type: trapType, Op: opTraps, Body: []byte{0}}})
@@ -227,9 +227,9 @@ func TestReplicasHaltedAtDifferentEntriesConvergeOnLatest(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		time.Sleep(time.Second) // for the other follower
+		time.Sleep(time.Second) // let the other follower apply the entry
 
-		// The state must be stored, or a halt would apply the first trap again, and now fail there.
+		// Persist the state. Otherwise the next halt would replay the first trap command, which fails once buggy is set.
 		for _, r := range c.others(early) {
 			if err := r.raft().Snapshot().Error(); err != nil {
 				t.Fatal(err)

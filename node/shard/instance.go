@@ -20,7 +20,8 @@ import (
 type instance struct {
 	raft     *raft.Raft
 	observer *raft.Observer
-	// stuckSince is when a leadership transfer was first suspected of blocking entries, or nil if entries are accepted.
+	// stuckSince is when Raft was first suspected of rejecting log entries because of an unfinished leadership transfer.
+	// It is nil while Raft accepts entries.
 	stuckSince atomic.Pointer[time.Time]
 
 	mu      sync.Mutex // guards waiting and closing
@@ -106,7 +107,7 @@ func within(d time.Duration, done <-chan struct{}) bool {
 }
 
 // wait blocks until future completes or ctx is done. The caller must have called acquire. wait calls release when the future
-// completes, even if it has returned by then.
+// completes, even if wait itself has already returned because ctx is done.
 func (in *instance) wait(ctx context.Context, future raft.Future) error {
 	result := make(chan error, 1)
 	go func() { // stop waits for this goroutine
@@ -177,7 +178,7 @@ func (g *Group) ProposeNoop() {
 	go func() { // stop waits for this goroutine
 		defer in.release()
 		e := fsm.Entry{Kind: fsm.NoopEntry}
-		_ = in.raft.Apply(e.Append(nil), enqueueTimeout).Error() // if it fails, Raft sends the rest after its commit timeout
+		_ = in.raft.Apply(e.Append(nil), enqueueTimeout).Error() // on failure, Raft's commit timeout triggers replication
 	}()
 }
 
@@ -231,15 +232,16 @@ func (g *Group) startRaft() error {
 
 func (g *Group) raft() *raft.Raft { return g.current.Load().raft }
 
-// restart replaces the Raft instance, which discards its in-memory state. It calls between while no instance is running.
-func (g *Group) restart(reason string, between func()) {
+// restart replaces the Raft instance, which discards its in-memory state. It calls whileStopped after the old instance
+// has stopped and before the new one starts.
+func (g *Group) restart(reason string, whileStopped func()) {
 	g.log.Warn("restarting the Raft instance", "reason", reason)
 	if err := g.current.Load().stop(); err != nil {
 		g.fatal(fmt.Errorf("stop Raft of group %d: %w", g.cfg.Group, err))
 		return
 	}
 
-	between()
+	whileStopped()
 	if err := g.clearStaleLog(); err != nil {
 		g.fatal(err)
 		return

@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// keepBusy proposes frames, each from a new client, until stop is called. stop returns how many frames were executed,
-// were rejected and had an unknown outcome. Each frame must get exactly one result.
+// keepBusy proposes frames, each from a new client, until stop is called. stop returns the numbers of executed frames,
+// rejected frames, and frames with an unknown outcome. Each frame must get exactly one result.
 func (r *replica) keepBusy(t *testing.T) (stop func() (done, rejected, unknown int)) {
 	responses := make(chan error, 10_000)
 	stopped := make(chan struct{})
@@ -99,7 +99,7 @@ func TestProposalsContinueAcrossRaftRestart(t *testing.T) {
 
 		done, _, unknown := stop()
 		if done == 0 || unknown != 0 {
-			t.Errorf("%d frames were executed, %d unknown", done, unknown)
+			t.Errorf("got %d executed frames and %d with an unknown outcome, want some executed and none unknown", done, unknown)
 		}
 
 		r.delay.Store(0)

@@ -13,8 +13,8 @@ import (
 // sweepEvery is how often a leader checks for expired rows.
 const sweepEvery = 500 * time.Millisecond
 
-// sweepBehind is how far sweeps may fall behind, in milliseconds, before they stop yielding to commands. Until then the delay
-// is harmless: expired rows only take up disk space.
+// sweepBehind is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
+// A shorter delay is harmless: expired rows only take up disk space.
 const sweepBehind = 5000
 
 // supervise runs until the group closes. It starts each term that this replica wins, deletes expired rows, and restarts the
@@ -43,7 +43,7 @@ func (g *Group) supervise() {
 	}
 }
 
-// sweepExpired deletes expired rows while this replica leads, for about one sweepEvery at most.
+// sweepExpired deletes expired rows while this replica leads, and stops after about sweepEvery has elapsed.
 func (g *Group) sweepExpired() {
 	deadline := time.Now().Add(sweepEvery)
 	for g.IsLeader() && time.Now().Before(deadline) {
@@ -75,7 +75,7 @@ func (g *Group) reconcileLeadership() {
 	term := r.CurrentTerm()
 
 	if r.State() != raft.Leader {
-		g.current.Load().stuckSince.Store(nil) // a later term is judged afresh
+		g.current.Load().stuckSince.Store(nil) // do not carry a suspected stuck transfer over to a later term
 		g.setServingTerm(0)
 		return
 	}
@@ -109,7 +109,7 @@ func (g *Group) startTerm(term uint64) {
 	case err == nil:
 		g.setServingTerm(term)
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipLost), errors.Is(err, raft.ErrRaftShutdown):
-	case errors.Is(err, raft.ErrLeadershipTransferInProgress): // either another replica takes over, or endStuckTransfer steps in
+	case errors.Is(err, raft.ErrLeadershipTransferInProgress): // either another replica takes over, or endStuckTransfer restarts Raft
 	default:
 		g.log.Warn("could not begin the term", "term", term, "error", err)
 	}
@@ -166,8 +166,8 @@ func (g *Group) endStuckTransfer() {
 		return
 	}
 
-	// Probe with an entry, which clears the suspicion if it is accepted. If the term has not started, reconcileLeadership has
-	// just made such an attempt.
+	// Propose a no-op entry as a probe: if Raft accepts it, stuckSince is cleared. A replica that does not serve the term yet needs
+	// no probe, because reconcileLeadership has just proposed a TermStart entry.
 	if g.IsLeader() {
 		_ = g.appendEntry(&fsm.Entry{Kind: fsm.NoopEntry}, smallEntryBytes).Error()
 	}
@@ -188,8 +188,8 @@ func (g *Group) sweep() (more bool) {
 	return err == nil && g.sweepDue()
 }
 
-// yield gives commands as much time as the last sweep took, up to a limit. It returns at once during a rewind, or if sweeps
-// are more than sweepBehind late. That happens when many rows that were created together expire together.
+// yield sleeps for as long as the last sweep took, up to a limit, so that commands can run. It does not sleep while shard time
+// is being set back, or if sweeps are more than sweepBehind late, which happens when many rows expire at once.
 func (g *Group) yield(took time.Duration) {
 	next := g.machine.NextExpiry()
 	if g.Applied().Rewinding() {

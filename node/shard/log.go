@@ -8,7 +8,7 @@ import (
 )
 
 // The log must match the state: it either contains the last applied entry or begins right after it. After a snapshot is
-// installed, the old log may no longer match. Its entries may never have been committed, so it is deleted.
+// installed, the old log may no longer match. Such a log is deleted, because its entries may never have been committed.
 
 // logMatch describes how the log relates to the state.
 type logMatch int
@@ -77,7 +77,7 @@ func (g *Group) checkLog() error {
 // afterRestore is called after a snapshot was installed, while Raft waits for Restore. Raft then compacts the log only up to
 // the snapshot, and keeps trailing entries. That is not enough in two cases:
 //   - If the log ends before the snapshot, the old entries would remain, followed by a gap, and could be replicated later.
-//   - If the log conflicts with the snapshot, Raft would compare new entries with the old log and be sent the same snapshot
+//   - If the log conflicts with the snapshot, Raft would keep rejecting new entries, and the leader would resend the same snapshot
 //     forever (hashicorp/raft #697). The instance must be restarted without that log.
 func (g *Group) afterRestore() error {
 	h, err := g.matchLog()
@@ -122,8 +122,8 @@ func (g *Group) clearStaleLog() error {
 	return nil
 }
 
-// guardedLog checks Raft's deletions. It stops the node if a leader tries to overwrite entries that this replica has applied,
-// which is possible only if another node has lost entries that it had acknowledged. It also limits compactions, to keep the
+// guardedLog checks Raft's deletions. It stops the node if a leader tries to overwrite entries that this replica has applied.
+// That can happen only if another node has lost entries that it had acknowledged. guardedLog also limits compactions, to keep the
 // entries that other replicas may need.
 type guardedLog struct {
 	raft.LogStore

@@ -66,7 +66,7 @@ func TestLogOlderThanInstalledSnapshotIsDeleted(t *testing.T) {
 	})
 }
 
-// After a snapshot has requested a restart, entries can still be stored, acknowledged and applied. The log then
+// After installing a snapshot has triggered a Raft restart request, entries can still be stored, acknowledged and applied. The log then
 // matches the state again, so the restart must keep it, and must not lose changes that are only in memory.
 func TestARestartKeepsALogThatMatchesTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -89,7 +89,7 @@ func TestARestartKeepsALogThatMatchesTheState(t *testing.T) {
 	})
 }
 
-// This happens if the process crashes right after it has installed a snapshot.
+// The log ends before the last applied entry if the process crashes right after it has installed a snapshot.
 func TestAStartRemovesALogThatEndsBeforeTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
@@ -125,8 +125,8 @@ func TestAStartRemovesALogThatEndsBeforeTheState(t *testing.T) {
 	})
 }
 
-// If entries are missing anywhere after the state, the replica can never continue. It must return an error, because
-// hashicorp/raft would panic over a gap.
+// If entries are missing after the applied index, the replica can never continue. checkLog must return an error, because
+// hashicorp/raft would panic on the gap.
 func TestAStartRejectsALogThatMissesEntriesAfterTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)

@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// raftLogger forwards the Raft library's log to slog at lower levels. Its informational messages help only developers, and
+// raftLogger forwards the Raft library's log to slog, with lowered severity. The library's informational messages help only developers, and
 // most of its errors merely say that another node is unreachable.
 type raftLogger struct {
 	hclog.Logger

@@ -48,7 +48,7 @@ type machine struct {
 	// Only the apply goroutine uses these fields.
 	entries    []fsm.LogEntry // reusable buffer
 	largeBytes int            // see countLarge
-	splitErr   error          // a split could not be applied, so no later entry may be
+	splitErr   error          // set if a split could not be applied; all later entries then fail with it
 
 	// stateMu is held during Apply, Query, Flush and Reload, and guards the fields below.
 	stateMu  sync.Mutex
@@ -147,8 +147,8 @@ func logEntry(l *raft.Log) fsm.LogEntry {
 
 func isSplit(l *raft.Log) bool { return l.Type == raft.LogCommand && fsm.IsSplit(l.Data) }
 
-// apply executes logs, which are either a single split or contain no split, and stores their outcomes in responses. An entry
-// that fails halts the machine. An error is fatal to the node.
+// apply executes logs and stores their outcomes in responses. logs must be either a single split entry or free of splits. If an
+// entry fails, the machine halts and apply returns nil. A returned error is fatal to the node.
 func (m *machine) apply(logs []*raft.Log, responses []any) error {
 	if m.splitErr != nil {
 		return m.splitErr
@@ -273,8 +273,8 @@ func (m *machine) flush() error {
 }
 
 // flushFor makes sure that the state database has every change that calls could read. It skips the flush if only other data
-// has changed, so that scanning one data type does not force out the hot rows of another. In that case it returns the applied
-// position for which the database is current; after a flush it returns the zero value.
+// has changed, so that scanning one data type does not flush the frequently written rows of another. If it skips the flush,
+// it returns the applied position at which it checked. If it flushes, it returns the zero value.
 func (m *machine) flushFor(calls []fsm.Call) (fsm.Applied, error) {
 	m.stateMu.Lock()
 	at := m.Applied()

@@ -19,7 +19,7 @@ func (d manualDisk) Durable() uint64 { return 0 }
 
 func (d manualDisk) When(_ uint64, done func(error)) { go func() { done(<-d.on) }() }
 
-// Raft counts this replica for the quorum before the entry is on its disk.
+// Raft counts this replica toward the quorum before the entry is on its disk, so the state machine must wait for the disk itself.
 func TestEntryIsNotAppliedUntilLocallyDurable(t *testing.T) {
 	for _, test := range []struct {
 		name               string
@@ -62,7 +62,7 @@ func TestEntryIsNotAppliedUntilLocallyDurable(t *testing.T) {
 					t.Errorf("applied is %t, want %t", got, test.applied)
 				}
 				if (fatalErr != nil) != test.wantFatal {
-					t.Errorf("the replica ended with: %v", fatalErr)
+					t.Errorf("got fatal error %v, want one only if the disk fails", fatalErr)
 				}
 			})
 		})

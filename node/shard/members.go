@@ -25,8 +25,8 @@ func (g *Group) Members() []Member {
 	return members
 }
 
-// ConfigCommitted reports whether the configuration that Members returns is committed and applied. Until then a later leader may not
-// have it, and a removed replica may become a voter again.
+// ConfigCommitted reports whether the configuration that Members returns is committed and applied. Until then the change can still be
+// lost in a leader election, which would make a removed replica a voter again.
 func (g *Group) ConfigCommitted() bool {
 	applied := g.machine.Applied().Configuration
 	return len(applied) > 0 &&
@@ -74,7 +74,8 @@ func (g *Group) lockMembers(ctx context.Context) error {
 
 func (g *Group) unlockMembers() { <-g.membersSem }
 
-// changeMembers runs one membership change on the leader and waits until it is applied. what describes it in errors and logs.
+// changeMembers runs one membership change on the leader and waits until it is applied. The parameter what describes the change in errors
+// and logs.
 func (g *Group) changeMembers(ctx context.Context, what string, start func(*raft.Raft) raft.IndexFuture) error {
 	if err := g.lockMembers(ctx); err != nil {
 		return fmt.Errorf("%s: %w", what, err)
@@ -93,7 +94,7 @@ func (g *Group) changeMembers(ctx context.Context, what string, start func(*raft
 	future := start(in.raft)
 	err := in.wait(ctx, future)
 	if err == nil {
-		err = g.WaitApplied(ctx, future.Index()) // so that Group.ConfigCommitted reports the change
+		err = g.WaitApplied(ctx, future.Index()) // so that ConfigCommitted is true when this call returns
 	}
 	if err != nil {
 		return fmt.Errorf("%s: %w", what, err)

@@ -10,9 +10,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// The leader is lost when only it and one new voter know of the promotion. Only the new voter has the newest log and
-// can be elected, but the other replica still takes it for a learner. That replica is either an old voter, or a new one
-// that does not know of its own promotion.
+// The leader promotes a learner, and fails when only that new voter has received the promotion entry. Only the new voter has the newest
+// log and can be elected, but the other replica still considers it a learner. That replica is either an old voter, or a new one that does
+// not know of its own promotion.
 func TestNewVoterIsElectedByPeerUnawareOfItsPromotion(t *testing.T) {
 	for name, old := range map[string]bool{"by an old voter": true, "by a voter that does not know of its promotion": false} {
 		synctest.Test(t, func(t *testing.T) {
@@ -74,8 +74,8 @@ func (c *cluster) promote(r *replica) {
 	}
 }
 
-// A leader uses a new configuration before it is committed, and the next leader may never learn of it. A node may
-// delete a replica's data only when this is impossible.
+// A leader uses a new configuration before it is committed, and the next leader may never learn of it. A node may therefore delete a
+// removed replica's data only once the removal is committed.
 func TestConfigCommittedIsFalseUntilChangeCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 3)...)
@@ -83,7 +83,7 @@ func TestConfigCommittedIsFalseUntilChangeCommits(t *testing.T) {
 
 		leader := c.leader(c.replicas[0])
 		if !leader.ConfigCommitted() {
-			t.Error("not settled before the change")
+			t.Error("ConfigCommitted is false before the change")
 		}
 
 		late := make(chan struct{})
@@ -98,10 +98,10 @@ func TestConfigCommittedIsFalseUntilChangeCommits(t *testing.T) {
 			t.Fatal("removed without a majority")
 		}
 		if !leader.IsLeader() || len(leader.Members()) != 2 {
-			t.Fatalf("the test needs a leader that knows more than the others: members %v", leader.Members())
+			t.Fatalf("the test needs a leader with an uncommitted configuration: members %v", leader.Members())
 		}
 		if leader.ConfigCommitted() {
-			t.Error("settled before the others have the change")
+			t.Error("ConfigCommitted is true before the followers have received the change")
 		}
 
 		close(late)

@@ -11,10 +11,10 @@ import (
 )
 
 const (
-	// sampleEvery is the sampling rate: on average, one call in sampleEvery is decoded to find its slots.
+	// sampleEvery is the sampling rate: on average, one call in sampleEvery is decoded to find the hash slots that it touches.
 	sampleEvery = 16
 	maxSamples  = 256
-	// maxDraws limits the cost of sampling a large entry.
+	// maxDraws limits the sampling attempts per log entry, so that a large entry is cheap to sample.
 	maxDraws = 8 * sampleEvery
 )
 
@@ -59,7 +59,7 @@ func (m *meter) sampleEntry(frames []fsm.Frame) {
 	}
 }
 
-// sample records the slots of a random one of calls, with probability 1/sampleEvery.
+// sample picks one of the calls at random and records its slots. It does so with probability 1/sampleEvery.
 func (m *meter) sample(calls []fsm.Call) {
 	if len(calls) == 0 || rand.N(sampleEvery) != 0 {
 		return

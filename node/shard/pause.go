@@ -10,12 +10,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// maxPause limits the duration of a Pause. After a longer one, the waiting frames would count as overload.
+// maxPause limits the duration of a Pause. After a longer pause, overloadEstimator would mistake the backlog of frames for overload.
 const maxPause = standingQueueAfter
 
 var errPauseEnded = errors.New("the pause ended before the state was pinned")
 
-// Pause holds back new frames, so that a backup can take a consistent cut across several groups. Reads and sweeps continue.
+// Pause holds back new frames, so that a backup can take a consistent cut across several groups. Reads and expiry sweeps continue.
 type Pause struct {
 	g     *Group
 	term  uint64
@@ -47,8 +47,8 @@ func (p *Pause) End() {
 }
 
 // Pin ends the pause and returns a view of the state. The view includes everything that was committed before Pin was called,
-// and no frame that arrived after the pause began. It stays valid after the replica closes, but must be closed before the
-// state database.
+// and no frame that arrived after the pause began. It stays valid after the replica closes, but must be closed before the state database
+// is closed.
 func (p *Pause) Pin(ctx context.Context) (kv.View, error) {
 	defer p.End()
 	if err := p.g.readBarrier(ctx); err != nil {

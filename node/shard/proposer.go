@@ -82,7 +82,7 @@ func (g *Group) appendFrames(frames []fsm.Frame, size int) entryFuture {
 // It batches without a timer. A single frame on an idle shard is proposed at once. Under load, frames accumulate while
 // maxInflight entries are in flight, so entries grow with the load.
 //
-// The fields do not change after Open. The goroutines run and complete communicate through inflight.
+// The fields do not change after Open. The methods run and complete each have a goroutine, and communicate through inflight.
 type proposer struct {
 	queue        *frameQueue
 	appendFrames func(frames []fsm.Frame, size int) entryFuture
@@ -91,7 +91,7 @@ type proposer struct {
 	tracer       *tracing.Tracer // may be nil
 	groupID      uint32
 
-	// inflight passes entries from run to complete in log order. run blocks when it is full, which provides backpressure.
+	// inflight passes entries from run to complete in log order. run blocks when the channel is full, which provides backpressure.
 	inflight chan batch
 }
 
@@ -217,7 +217,7 @@ func (s *proposalStats) recordEntry(frames, commands int) {
 	s.frames.Add(uint64(frames))
 }
 
-// totals returns the counters. They are read one at a time, so they may disagree by the entries being proposed.
+// totals returns the counters. They are read one at a time, so an entry that is being proposed may be included in only some of them.
 func (s *proposalStats) totals() (entries, frames, commands uint64) {
 	return s.entries.Load(), s.frames.Load(), s.commands.Load()
 }

@@ -53,7 +53,7 @@ type frameQueue struct {
 	mu       sync.Mutex // guards the fields below
 	small    proposalList
 	bulk     bulkQueue
-	overload overloadEstimator // observes only the small frames
+	overload overloadEstimator // measures only the list of small frames
 	arrivals uint64            // number of frames submitted so far
 	pauses   int               // number of active Pauses; no frame leaves while it is positive
 	closed   bool
@@ -117,7 +117,7 @@ func (q *frameQueue) next() (proposals []proposal, bulk bool) {
 	return proposals, false
 }
 
-// bulkDone reports that a bulk entry has completed after the given time. The entry counts as in flight until its cooldown
+// bulkDone reports that a bulk entry has completed, and how long it took. The entry counts as in flight until its cooldown
 // has passed; see bulkQueue.
 func (q *frameQueue) bulkDone(took time.Duration) {
 	q.mu.Lock()

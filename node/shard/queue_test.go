@@ -46,7 +46,7 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 
 		_ = submit()
 		if err := submit(); !errors.Is(err, fsm.ErrOverloaded) {
-			t.Errorf("a queue that has not been empty for long: error %v, want fsm.ErrOverloaded", err)
+			t.Errorf("a queue that has been non-empty for a long time: error %v, want fsm.ErrOverloaded", err)
 		}
 	})
 }

@@ -18,7 +18,7 @@ import (
 // partitioned or paused leader may not know that it has been replaced, and that its successor has acknowledged writes. So
 // readBarrier takes these steps, none of which relies on clocks for safety:
 //
-//   1. Check that this replica leads and has applied the TermStart entry of its term. Until a new leader has committed an
+//   1. Check that this replica is the leader and has applied the TermStart entry of its term. Until a new leader has committed an
 //      entry of its own, its commit index may be behind writes that earlier leaders acknowledged.
 //   2. Record the commit index as the read index. It covers every write acknowledged in this or an earlier term.
 //   3. Confirm that a majority of the voters knows no newer term. A voter persists a term before it votes in it, and any two
@@ -57,8 +57,8 @@ func (g *Group) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 		return g.machine.query(calls)
 	}
 
-	// Scans can be long, so they run on a view of the database and do not block writes. The changes that they could read must
-	// be flushed first.
+	// Scans can be long, so they run on a view of the database and do not block writes. In-memory changes that a scan could read must be
+	// flushed to the database first.
 	at, err := g.machine.flushFor(calls)
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("read group %d: %w", g.cfg.Group, err)
@@ -184,7 +184,8 @@ func (g *Group) proposeNoops() {
 // leading returns r's current term, and whether this replica serves as the leader of that term: it has applied the term's
 // TermStart entry and has not halted.
 func (g *Group) leading(r *raft.Raft) (uint64, bool) {
-	// Raft cannot report the state and the term atomically. If the term is the same before and after, the state belongs to it.
+	// Raft cannot report the state and the term atomically. If the term is the same before and after reading the state, the state belongs
+	// to that term.
 	before := r.CurrentTerm()
 	state := r.State()
 	term := r.CurrentTerm()

@@ -52,7 +52,7 @@ func TestTheQueueIsBoundedByBytes(t *testing.T) {
 			break
 		}
 		if n*len(body) > maxWaitingBytes {
-			t.Fatalf("%d frames of %d bytes were taken", n, len(body))
+			t.Fatalf("%d frames of %d bytes were accepted", n, len(body))
 		}
 	}
 
@@ -64,7 +64,7 @@ func TestTheQueueIsBoundedByBytes(t *testing.T) {
 	}
 }
 
-// A leader with a nearly full disk rejects frames with an error that means that they had no effect. It still serves
+// A leader with a nearly full disk rejects frames with an error that is safe to retry. It still serves
 // queries.
 func TestLeaderWithFullDiskRejectsFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -14,11 +14,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage"
 )
 
-// A halted replica rebuilds itself by fetching the state of a replica that did apply the entry. Only the state is replaced.
-// The replica keeps its own term and vote, because otherwise it could vote twice in one term. All halted replicas choose the
-// same source, which serves one at a time.
+// A halted replica rebuilds itself by fetching the state of a replica that was able to apply the failed log entry. Only the state is
+// replaced. The replica keeps its own term and vote, because otherwise it could vote twice in one term. All halted replicas choose the
+// same source replica, which serves them one at a time.
 
-// rebuildRetryInterval is the time between attempts.
+// rebuildRetryInterval is the time between two rebuild attempts.
 const rebuildRetryInterval = time.Second
 
 var errSendingState = errors.New("another replica is being rebuilt")
@@ -54,15 +54,15 @@ func (g *Group) handleHalt(fault *fsm.Fault) {
 	})
 }
 
-// fetchState fetches a state that includes the failed entry and passes it to supervise. It does nothing if no replica has one.
+// fetchState fetches a state that includes the failed entry and passes it to supervise. It does nothing if no replica has such a state.
 func (g *Group) fetchState(fault *fsm.Fault) error {
 	ctx, cancel := context.WithTimeout(g.ctx, statusTimeout)
 	others := g.otherReplicas()
 	statuses := g.cfg.FetchStatus(ctx, others)
 	cancel()
 
-	// Prefer a healthy source. One that halted at a later entry also helps, because a skip requires all replicas to have
-	// halted at the same entry.
+	// Prefer a healthy source. A source that halted at a later entry is also useful, because an entry can be skipped only once all
+	// replicas have halted at it.
 	source := slices.IndexFunc(others, func(id string) bool { return statuses[id].Halted == nil && statuses[id].Applied >= fault.Index })
 	if source < 0 {
 		source = slices.IndexFunc(others, func(id string) bool { return statuses[id].Applied >= fault.Index })

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage"
 )
 
-// retainLogFor is how long compaction stays disabled after a snapshot was sent, so that the receiver can catch up.
+// retainLogFor is how long log compaction stays disabled after a snapshot was sent, so that the receiver can catch up.
 const retainLogFor = time.Minute
 
 var errSending = errors.New("the log must be kept for a replica that is receiving the state")

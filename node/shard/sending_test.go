@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// A snapshot that takes long to send is useless without the entries appended in the meantime.
+// A snapshot that takes a long time to send is useless without the log entries appended in the meantime.
 func TestLogIsRetainedDuringSnapshotTransfer(t *testing.T) {
 	for name, tc := range map[string]struct {
 		read      int64 // how much of the state is read before it is closed

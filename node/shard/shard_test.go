@@ -89,7 +89,7 @@ func TestAcknowledgedWritesSurviveClusterPowerLoss(t *testing.T) {
 				t.Fatalf("after power cut %d the sum is %d, %v; %d was acknowledged", round, n, err, sum)
 			}
 
-			// A retry of the last frame finds its result: the exactly-once window was in the log, too.
+			// A retry of the last frame finds its result: the client window is also rebuilt from the log.
 			if n, replayed, err := l.add(frame(2, seq, number(seq))); err != nil || !replayed || n != sum {
 				t.Fatalf("after power cut %d the last frame again: %d, replayed %v, %v", round, n, replayed, err)
 			}
@@ -161,7 +161,7 @@ func fastFollowerTimings() []Timing {
 // our own reader.
 func TestStaleAcknowledgementDoesNotConfirmRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		for range 20 { // the timing of elections is random: not each attempt gets there before the old leader steps down
+		for range 20 { // the timing of elections is random: in some attempts the old leader steps down before the read
 			c := newCluster(t, fastFollowerTimings()...)
 			old, release := staleAcknowledgement(t, c)
 			c.confirm = func(r *replica, _ context.Context, _ TermCheck) error {
@@ -199,7 +199,7 @@ func TestStaleAcknowledgementDoesNotConfirmRead(t *testing.T) {
 
 			n, err := old.read()
 			if !errors.Is(err, fsm.ErrNotLeader) && !errors.Is(err, fsm.ErrOutcomeUnknown) && !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("the old leader returned %d, %v; want that it does not lead", n, err)
+				t.Errorf("the old leader returned %d, %v; want an error because it is no longer the leader", n, err)
 			}
 
 			old.link.setCut(false)
@@ -249,7 +249,7 @@ func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 
 		last, err := old.log.LastIndex()
 		if err != nil || last < successor.Applied().Index+100 {
-			t.Fatalf("the cut leader's log ends at %d, %v: it has no conflicting entry", last, err)
+			t.Fatalf("the isolated leader's log ends at %d, %v: it has no conflicting entry", last, err)
 		}
 
 		if n, _, err := successor.add(frame(4, 2, 41)); err != nil || n != 42 {
@@ -262,7 +262,7 @@ func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 			t.Errorf("the Raft instance was not replaced: the test did not reach the case that it is for")
 		}
 
-		// The old leader takes part again, so the group does without one of the others.
+		// The old leader takes part again, so the group can commit without one of the other replicas.
 		away := c.others(successor)[0]
 		if away == old {
 			away = c.others(successor)[1]
@@ -287,7 +287,7 @@ func TestAFollowerRejectsAndNamesTheLeader(t *testing.T) {
 		l := c.leader(c.replicas...)
 		for _, r := range c.others(l) {
 			if _, _, err := r.add(frame(5, 1, 1)); !errors.Is(err, fsm.ErrNotLeader) {
-				t.Errorf("%s took a write: %v", r.id, err)
+				t.Errorf("follower %s did not reject a write: %v", r.id, err)
 			}
 			if _, err := r.read(); !errors.Is(err, fsm.ErrNotLeader) {
 				t.Errorf("%s responded to a read: %v", r.id, err)
@@ -387,14 +387,14 @@ func TestRepeatedLeadershipTransferDoesNotWedgeLeader(t *testing.T) {
 			return leader.TransferLeadership(ctx, string(target.id))
 		}
 		if err := try(); err == nil || errors.Is(err, ErrTransferAttempted) {
-			t.Errorf("the first offer: %v", err)
+			t.Errorf("the first transfer: %v", err)
 		}
 
 		if err := try(); !errors.Is(err, ErrTransferAttempted) {
-			t.Errorf("the second offer: %v", err)
+			t.Errorf("the second transfer: %v", err)
 		}
 
-		// The leader steps down while Raft still works on the first offer.
+		// The leader steps down while Raft is still working on the first transfer.
 		leader.link.setCut(true)
 		c.eventually("another leader", func() bool { return !leader.IsLeader() })
 		leader.link.setCut(false)
@@ -407,7 +407,7 @@ func TestRepeatedLeadershipTransferDoesNotWedgeLeader(t *testing.T) {
 	})
 }
 
-// A change that waits for another one stops waiting when its context ends.
+// A membership change that waits for another one stops waiting when its context is done.
 func TestMembershipChangesAreSerialized(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})

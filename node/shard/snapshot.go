@@ -21,8 +21,8 @@ import (
 // index, so there is no second copy that could disagree with it after a crash.
 //
 // Taking a local snapshot only makes the state durable. Sending one exports the state. A received snapshot is staged
-// separately, until machine.Restore atomically replaces the state with it; List reports the old position before that step and
-// the new one after it.
+// separately, until machine.Restore atomically replaces the state with it; List reports the old applied index until then, and the new one
+// afterwards.
 type snapshotStore struct {
 	group *Group
 	mu    sync.Mutex // guards count

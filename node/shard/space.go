@@ -5,14 +5,14 @@ import (
 )
 
 // withinSpace applies admission control for disk space. It returns the frame to propose in place of f, without the commands
-// for which the group has no space, or an error if the whole frame is rejected.
+// for which the Raft group has no disk space, or an error if the whole frame is rejected.
 func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 	switch {
 	case g.cfg.QuorumDiskFull == nil:
 	case g.cfg.QuorumDiskFull():
 		return g.cfg.Registry.OnlyEssential(f)
 	case g.diskFull() && !g.cfg.Registry.AllEssential(f):
-		return nil, fsm.ErrDiskFull // this leader is handing over, and the client retries with the next one
+		return nil, fsm.ErrDiskFull // leadership is being transferred, and the client retries on the next leader
 	case g.LowOnSpace():
 		return g.cfg.Registry.WithoutBulk(f)
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// A split moves the upper slots of a shard, the parent, to a new shard, the child, on the same nodes. Package node records
+// A split moves the upper hash slots of a shard (the parent) to a new shard (the child) on the same nodes. Package node records
 // the intent in the catalog and freezes the parent's membership (node/split.go). The parent's group then does the following:
 //
 //  1. Each replica flushes its state in the background (PrepareSplit), so that the split itself blocks commands only briefly.
@@ -47,7 +47,7 @@ var ErrSplitBlocked = errors.New("a backup, a restore or the previous split is s
 
 var errChildFirst = errors.New("the new shard of the last split must be replicated first")
 
-// childPoll is how often a replica checks whether others have opened a new shard.
+// childPoll is how often a replica checks whether the other nodes have opened the child.
 const childPoll = 4 * time.Millisecond
 
 // Split proposes a Split entry and waits until this replica has applied it. It must be called on the leader, and is
@@ -146,8 +146,8 @@ func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 // awaitChild waits until it is safe to send a snapshot of a shard whose latest split is h. It returns errChildFirst after two
 // heartbeat timeouts, or when the group closes.
 //
-// A replica that installs the parent's snapshot skips the Split entry, and so loses its copy of the child's rows. Before a
-// majority has the child's state, that could leave this replica with the only copy.
+// A replica that installs the parent's snapshot skips the Split entry, and so loses its copy of the child's rows. If that happened before
+// a majority has the child's state, the sender could be left with the only copy.
 func (g *Group) awaitChild(h fsm.SplitState) error {
 	end := time.Now().Add(2 * g.cfg.Timing.Heartbeat)
 	isParent := h.Index != 0 && !h.Upper
@@ -187,9 +187,9 @@ func (g *Group) retryPreVote() bool {
 
 // childLog fills in the entry at the split index, which is in the parent's log but not in the child's.
 //
-// A follower checks each append against the preceding entry. If it already has later entries and cannot find the one at the
-// split index, it rejects the append and is sent the same snapshot forever. So while the child's state ends at the split,
-// childLog returns a no-op entry for that index. The entry is never replicated, because its own predecessor is missing.
+// A follower checks each append against the preceding entry. If the follower already has later entries but cannot find the entry at the
+// split index, it rejects the append and is sent the same snapshot forever. So while the child's state ends at the split, childLog
+// returns a no-op entry for that index. The entry is never replicated, because its own predecessor is missing.
 type childLog struct {
 	raft.LogStore
 	applied func() fsm.Applied

@@ -41,10 +41,10 @@ func (a *transferAttempts) add(term uint64, replicaID string) {
 	a.to[replicaID] = true
 }
 
-// ErrTransferAttempted is wrapped in the error of a second leadership transfer to the same replica in one term.
+// ErrTransferAttempted is returned, wrapped, for a second leadership transfer to the same replica in one term.
 var ErrTransferAttempted = errors.New("it did not take leadership earlier in this term: wait for another leader")
 
-// TransferLeadership transfers leadership to a voter, which the caller must have checked to be caught up. It fails with
+// TransferLeadership transfers leadership to a voter. The caller must first check that the voter is caught up. It fails with
 // fsm.ErrNotLeader on a follower, and with ErrTransferAttempted if that voter was already tried in this term.
 func (g *Group) TransferLeadership(ctx context.Context, replicaID string) error {
 	if err := g.lockMembers(ctx); err != nil {
@@ -84,7 +84,7 @@ func (g *Group) transfer(ctx context.Context, replicaID string) error {
 	return nil
 }
 
-// handOverTimeout limits how long a replica looks for another one to lead.
+// handOverTimeout limits how long TransferToBestVoter spends looking for a successor.
 const handOverTimeout = 10 * time.Second
 
 // TransferToBestVoter tries the voters that are able to lead, best first, until one takes over leadership. It does nothing on a follower.

@@ -16,10 +16,10 @@ func (c *cluster) stopInRealTime() {
 	}
 }
 
-// This is how hashicorp/raft #696 happens: the target of a transfer is slow, the transfer times out, a second one hangs
-// on what the first one left behind, and then the leader loses its term. When it leads again, it rejects all entries,
-// unless the first transfer was cleaned up in time. Group never transfers to a replica twice in a term, so the test
-// calls the library directly. It does not run in a bubble, because the library leaves two goroutines behind.
+// This is how hashicorp/raft #696 happens: the target of a transfer is slow, the transfer times out, a second one hangs because of a
+// goroutine that the first one left behind, and then the leader loses its term. When it leads again, it rejects all entries, unless the
+// first transfer was cleaned up in time. Group never transfers to a replica twice in a term, so the test calls the library directly. It
+// does not run in a bubble, because the library leaves two goroutines behind.
 func TestALeaderThatRejectsAllEntriesIsReplaced(t *testing.T) {
 	for range 10 {
 		if rejectingLeader(t) {
@@ -30,7 +30,7 @@ func TestALeaderThatRejectsAllEntriesIsReplaced(t *testing.T) {
 }
 
 // rejectingLeader tries once to produce a leader that rejects entries, and checks that it is replaced and accepts a
-// write. It returns false if the leader accepted entries in its next term, or had none.
+// write. It returns false if the leader accepted entries in its next term, or was never elected again.
 func rejectingLeader(t *testing.T) (rejected bool) {
 	fast := Timing{Heartbeat: 100 * time.Millisecond, Commit: 20 * time.Millisecond}
 	c := newCluster(t, fast, fast, fast)
@@ -126,10 +126,10 @@ func TestNewTermResetsLeadershipTransferAttempts(t *testing.T) {
 		}
 
 		if !l.IsLeader() {
-			t.Fatal("the term ended while leadership was offered to the others")
+			t.Fatal("the term ended during the failed leadership transfers")
 		}
 		if !l.TransferToBestVoter(t.Context()) {
-			t.Error("TransferToBestVoter does not report that all voters had their attempt")
+			t.Error("TransferToBestVoter does not report that the voters were already tried in this term")
 		}
 
 		l.ForceElection("test")

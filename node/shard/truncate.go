@@ -38,7 +38,7 @@ func (m *machine) countLarge(logs []*raft.Log) {
 	}
 }
 
-// truncateLoop compacts the log whenever countLarge asks for it, until the group closes.
+// truncateLoop compacts the log each time it is signaled on truncateCh, until the group closes.
 func (g *Group) truncateLoop() {
 	for {
 		select {
@@ -87,9 +87,9 @@ func (g *Group) TruncateLog(index uint64) error {
 	return nil
 }
 
-// firstKept returns the oldest index that a compaction must keep in a log that ends at last. Raft can only count back from the
-// end of the log, which moves while a snapshot is taken. So Raft is configured to keep one entry, and guardedLog applies this
-// limit instead.
+// firstKept returns the oldest index that a compaction must keep in a log that ends at last. Raft's own setting is a number of entries
+// before the end of the log, and that end moves while a snapshot is taken. So Raft is configured to keep one entry, and guardedLog
+// applies this limit instead.
 func (g *Group) firstKept(last uint64) uint64 {
 	return max(last-min(last, g.cfg.TrailingEntries)+1, g.neededFrom.Load())
 }

@@ -37,7 +37,7 @@ func (v voteTransport) RequestVote(id raft.ServerID, addr raft.ServerAddress, re
 	unnamed := *req
 	unnamed.ID = nil
 
-	// TimeoutNow marks an election as a leadership transfer, which overrides a voter's loyalty to its current leader. No
+	// TimeoutNow marks an election as a leadership transfer, in which replicas vote even if they still hear from a leader. No
 	// leader asked for an election that ReportLeaderExit started, so voters that still have a leader must be able to reject it.
 	if req.Term == v.earlyTerm.Load() {
 		unnamed.LeadershipTransfer = false
@@ -45,9 +45,9 @@ func (v voteTransport) RequestVote(id raft.ServerID, addr raft.ServerAddress, re
 	return v.Transport.RequestVote(id, addr, &unnamed, resp)
 }
 
-// RequestPreVote cannot omit the ID. If the receiver rejects the candidate, the request is repeated with the ID of each other
-// voter, at least one of which the receiver knows. This is safe: a pre-vote changes no state at the receiver, and the other
-// reasons to reject it depend on the address and the log, not on the ID.
+// RequestPreVote cannot omit the ID. If the receiver rejects the candidate, the request is repeated with the ID of each of the other
+// voters in turn; the receiver knows at least one of them as a voter. This is safe: a pre-vote changes no state at the receiver, and the
+// other reasons to reject it depend on the address and the log, not on the ID.
 func (v voteTransport) RequestPreVote(id raft.ServerID, addr raft.ServerAddress, req *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
 	err := v.Transport.RequestPreVote(id, addr, req, resp)
 	for err != nil && v.retry() {

@@ -12,11 +12,11 @@ type watcher struct {
 }
 
 // Watch calls f, in log order, for each entry applied from now on whose commands emit events. f runs before the entry becomes
-// visible to queries, so it has seen the events of everything that a Query returns. f runs with the state machine locked and
+// visible to queries, so by the time a Query returns a change, f has seen that change's events. f runs with the state machine locked and
 // must not block.
 //
-// A call without events signals a gap. That happens when the replica installs a snapshot, whose events it never sees, and at a
-// split, after which it sees no events for the upper slots.
+// A call without events signals a gap. That happens when the replica installs a snapshot, because it skips the entries that the snapshot
+// covers. It also happens at a split, after which f gets no events for the upper hash slots.
 func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func()) {
 	m := g.machine
 	w := &watcher{f}
@@ -32,7 +32,7 @@ func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (st
 	}
 }
 
-// notifyGap tells the watchers that events are missing, after reporting the latest split to the node. The caller holds
+// notifyGap reports the latest split to the node, and then notifies the watchers that they have missed events. The caller holds
 // stateMu.
 func (m *machine) notifyGap() {
 	a := m.Applied()

@@ -12,7 +12,7 @@ import (
 // Set holds the watchers of a node. The zero value is empty. It is safe for concurrent use.
 type Set struct {
 	mu   sync.Mutex
-	next map[*watcher]chan struct{} // closed when the watcher's next call, which has not started yet, returns
+	next map[*watcher]chan struct{} // per watcher: closed when its next callback (not the one now running) returns
 }
 
 type watcher struct {
@@ -48,7 +48,7 @@ func (s *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop fu
 	}
 }
 
-// beginCall returns the channel for the call that begins now, and creates the channel for the next call.
+// beginCall returns the channel to close when the callback that starts now has returned, and creates the channel for the next call.
 func (s *Set) beginCall(w *watcher) chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()

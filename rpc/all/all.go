@@ -28,7 +28,7 @@ import (
 // Types lists the data types.
 var Types = With(keys.Options{}, backup.Options{})
 
-// With returns Types for a node with the given options.
+// With is like Types, but with the given options for API keys and backups.
 func With(credentials keys.Options, backups backup.Options) serve.Types {
 	types := serve.Types{
 		limits.Type,

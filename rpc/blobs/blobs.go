@@ -128,7 +128,7 @@ func (s *Store) directoryOf(record *state.Record) (directory, error) {
 	return s.buckets.open(layout.dir(record.Folder))
 }
 
-// NewID returns a random id in a slot.
+// NewID returns a random blob id that belongs to the given hash slot.
 func NewID(slot uint16) []byte {
 	id := make([]byte, machine.IDSize)
 	_, _ = rand.Read(id) // never fails
@@ -138,8 +138,8 @@ func NewID(slot uint16) []byte {
 
 func checksum(block []byte) uint32 { return crc32.Checksum(block, crc32.MakeTable(crc32.Castagnoli)) }
 
-// Put stages a blob of between 1 and blobs.MaxSize bytes in a slot, and returns its id. class is an S3 storage class, or "" for the
-// default. The blob expires unless a command commits it with blobs.Keep. Put can be retried after an error.
+// Put stages a blob of between 1 and blobs.MaxSize bytes in the given hash slot, and returns its id. class is an S3 storage class, or ""
+// for the default. The blob expires unless a command commits it with blobs.Keep. Put can be retried after an error.
 func (s *Store) Put(ctx context.Context, slot uint16, data []byte, class string) (id []byte, _ error) {
 	if !s.HasBucket() {
 		return s.PutInCluster(ctx, slot, data)
@@ -335,8 +335,8 @@ func checksumsMatch(data []byte, checksums []uint32) bool {
 	return true
 }
 
-// find reads a blob's record and the requested blocks, from the local replica if possible. A kept blob is immutable, so a stale
-// replica that shows the blob as kept has the right bytes.
+// find reads a blob's record and the requested blocks, from the local replica if possible. A blob is immutable once it is committed
+// (phase KEPT), so even a stale replica has the right bytes if it shows that phase.
 func (s *Store) find(ctx context.Context, req *state.Read) (*state.Blocks, error) {
 	shard, err := serve.ShardAt(s.node, machine.SlotOf(req.Blob))
 	if err != nil {
@@ -361,8 +361,8 @@ func (s *Store) find(ctx context.Context, req *state.Read) (*state.Blocks, error
 // Values of the metric label "cause".
 const causePut, causeGet, causeDelete, causeDamaged = "put", "get", "delete", "damaged"
 
-// recordOutcome records the outcome of a bucket request or a read in the health state, the metrics and the log. It returns an error that
-// can be shown to clients, since tenants must not see the bucket's address or responses. It returns nil if err is nil.
+// recordOutcome updates the health state, the metrics and the log with the outcome of a bucket request or a blob read. It returns an
+// error that can be shown to clients, since tenants must not see the bucket's address or responses. It returns nil if err is nil.
 func (s *Store) recordOutcome(ctx context.Context, cause string, id []byte, err error) error {
 	switch {
 	case errors.Is(ctx.Err(), context.Canceled):

@@ -38,8 +38,8 @@ type Dir struct {
 // Dial opens a network connection.
 type Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-// Buckets caches S3 clients for the default bucket, and for the buckets that a restored cluster has inherited. All of them use the
-// credentials in the AWS_ variables. It is safe for concurrent use.
+// Buckets caches S3 clients for the default bucket, and for the buckets that a restored cluster has inherited from the cluster that was
+// backed up. All of them use the credentials in the AWS_ variables. It is safe for concurrent use.
 type Buckets struct {
 	defaultBucket string
 	dial          Dial
@@ -158,7 +158,7 @@ func (c *client) put(ctx context.Context, key string, body *io.SectionReader, cl
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 
-	// The record has checksums, so the signature need not cover the bytes.
+	// The blob's record has checksums, so the S3 request signature need not cover the body.
 	options := minio.PutObjectOptions{StorageClass: class, DisableContentSha256: true}
 	_, err := c.s3.PutObject(ctx, c.name, key, body, body.Size(), "", "", options)
 	return err

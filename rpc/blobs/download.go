@@ -26,11 +26,12 @@ const (
 
 // Downloads bounds the memory used to send blobs to clients, which may read very slowly. It is safe for concurrent use.
 //
-// Blobs are fetched in blocks, which are too large for thousands of downloads to hold one each. Fetched bytes therefore go into a
-// shared LRU cache of fixed size. A fast client reads them from there; for a slow client, they may be evicted and fetched again.
+// Blobs are fetched in blocks, and holding one block for each of thousands of downloads would take too much memory. Fetched bytes
+// therefore go into a shared LRU cache of fixed size. A fast client reads them from there; for a slow client, they may be evicted and
+// fetched again.
 type Downloads struct {
 	store *Store
-	// These limit the bytes of fetches in flight. They are separate so that clients with an API key never queue behind public
+	// Semaphores that limit the bytes being fetched at one time. There are two, so that clients with an API key never queue behind public
 	// clients.
 	apiKeyFetches, publicFetches *semaphore.Weighted
 
@@ -53,7 +54,7 @@ type Download struct {
 	ctx     context.Context
 	fetches *semaphore.Weighted
 
-	// The remaining fields are guarded by parent.mu. blob, start and end describe the last fetch, also after chunk was evicted.
+	// The remaining fields are guarded by parent.mu. blob, start and end describe the last fetch, and stay valid after chunk is evicted.
 	blob       string
 	start, end int64
 	blocks     int
@@ -66,13 +67,13 @@ type Download struct {
 // Open starts a download, and reserves ServeContent's buffer from the memory budget of the request in ctx. It returns budget.ErrFull
 // if the budget is exhausted. Otherwise the caller must call Close.
 func (ds *Downloads) Open(ctx context.Context) (*Download, error) {
-	claim := budget.FromContext(ctx)
-	if err := claim.Reserve(ctx, copyBufferSize); err != nil {
+	reservation := budget.FromContext(ctx)
+	if err := reservation.Reserve(ctx, copyBufferSize); err != nil {
 		return nil, err
 	}
 
 	d := &Download{parent: ds, ctx: ctx, fetches: ds.apiKeyFetches}
-	if claim.Account().Public {
+	if reservation.Account().Public {
 		d.fetches = ds.publicFetches
 	}
 	return d, nil
@@ -147,7 +148,7 @@ func (d *Download) cache(blob []byte, offset int64, blocks int, chunk []byte) {
 	d.end = offset + int64(len(chunk))
 	d.blocks = blocks
 	d.chunk = chunk
-	d.cost = offset%machine.BlockSize + int64(cap(chunk)) // the chunk keeps the start of its first block alive
+	d.cost = offset%machine.BlockSize + int64(cap(chunk)) // the backing array also holds the bytes before offset in the first block
 	d.lruElement = ds.lru.PushBack(d)
 	ds.cached += d.cost
 

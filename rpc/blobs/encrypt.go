@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Objects use envelope encryption. Each object has its own AES-256-GCM data key, which is encrypted with the session keys and stored
-// in the blob's record. Blocks are encrypted separately, with their index as the nonce, so that a range can be read and
+// Objects use envelope encryption. Each object has its own AES-256-GCM data key, which is encrypted with the node's --session-keys and
+// stored in the blob's record. Blocks are encrypted separately, with their index as the nonce, so that a range can be read and
 // authenticated on its own.
 const (
 	dataKeySize = 32
@@ -46,7 +46,7 @@ func newObjectCipher(keys *fieldcrypt.Cipher, id []byte) (_ objectCipher, sealed
 	return c, sealedKey, err
 }
 
-// openObjectCipher returns the cipher for a record's encrypted data key. The key is empty for an unencrypted object.
+// openObjectCipher returns the cipher for a record's encrypted data key. sealedKey is empty for an unencrypted object.
 func openObjectCipher(keys *fieldcrypt.Cipher, id, sealedKey []byte) (objectCipher, error) {
 	if len(sealedKey) == 0 {
 		return objectCipher{}, nil

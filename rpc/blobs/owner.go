@@ -46,7 +46,7 @@ func LayoutOf(n serve.Node, typeID uint8, typeName string) (Layout, error) {
 	return Layout{typeName, clusterid.Parse(topology.Cluster.ID).Origin, restored, inherited.Sources}, nil
 }
 
-// home returns the folder to which the cluster writes new objects. The cluster owns it without a takeover.
+// home returns the folder to which the cluster writes new objects. The cluster owns this folder by default.
 func (l Layout) home() string {
 	if l.restored {
 		return "clusters/" + l.cluster
@@ -54,7 +54,7 @@ func (l Layout) home() string {
 	return ""
 }
 
-// source returns what the restore has recorded about a folder. It is zero for the home folder.
+// source returns the origin of an inherited folder, as recorded by the restore. It returns the zero value for the home folder.
 func (l Layout) source(folder string) fsm.ObjectSource {
 	i := slices.IndexFunc(l.sources, func(s fsm.ObjectSource) bool { return s.Folder == folder })
 	if i < 0 {
@@ -144,7 +144,7 @@ func (b *Buckets) takeOver(ctx context.Context, l Layout, folder string, req *pb
 		return err
 	}
 
-	// A cluster restored from a staging copy must not take over the folders that the copy inherited from production.
+	// A cluster restored from a staging copy must not take over the folders that the copy inherited from production, unless req.All is set.
 	url := d.url(d.path) + "/"
 	if via := l.source(folder).Via; via != "" && via != takenBy && !req.All {
 		resp.Skipped = append(resp.Skipped, url)

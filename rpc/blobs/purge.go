@@ -30,7 +30,7 @@ func (s *Store) PurgeWhenLowOnSpace(ctx context.Context, _ uint32, r serve.Repli
 			s.log.Debug("could not delete dropped blobs early; will retry", "error", err)
 		}
 
-		// A pass scans all records, so pause in proportion to its duration.
+		// Each pass scans all blob records, so limit the load by pausing for as long as the pass took.
 		_ = sleep.For(ctx, time.Since(start)) // the loop ends with ctx
 	}
 }

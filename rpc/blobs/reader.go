@@ -51,7 +51,7 @@ func (r *ReaderAt) ReadAt(p []byte, offset int64) (n int, _ error) {
 	return n, nil
 }
 
-// fetch replaces the cached chunk with blocks that cover pos and, as far as blocksPerRead allows, the wanted bytes after it.
+// fetch replaces the cached chunk with blocks that cover wanted bytes starting at pos, but with at most blocksPerRead blocks.
 func (r *ReaderAt) fetch(pos, wanted int64) error {
 	start := pos / machine.BlockSize * machine.BlockSize
 	if r.size <= blocksPerRead*machine.BlockSize { // fetch a small blob in a single call

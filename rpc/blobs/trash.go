@@ -26,7 +26,8 @@ const (
 // trashKey is the only key in a collector's work queue, so passes never overlap.
 const trashKey = "trash"
 
-// collector is the garbage collector for the bucket. It deletes the objects in one shard's trash while this node leads the shard.
+// collector is the garbage collector for the bucket. It deletes the objects in one shard's trash (the list of objects whose blobs have
+// been deleted) while this node leads the shard.
 type collector struct {
 	*Store
 	replica serve.Replica
@@ -80,7 +81,8 @@ func (s *Store) hasForeignTrash() bool {
 
 // collectPage processes one page of the trash, and returns the delay until the next pass.
 func (c *collector) collectPage(ctx context.Context) (time.Duration, error) {
-	// Reset the cursor periodically. Objects that were never kept enter the trash with timestamp 0, so they sort before the cursor.
+	// Reset the cursor periodically. Objects of blobs that were never committed enter the trash with timestamp 0, so they sort before the
+	// cursor.
 	if time.Since(c.cursorResetAt) >= maxTrashWait {
 		c.cursor.Store(nil)
 		c.cursorResetAt = time.Now()

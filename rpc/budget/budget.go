@@ -2,11 +2,12 @@
 // stream holds a Reservation, and reserves memory on it before allocating.
 //
 // An account's usage may not exceed the memory that remains free. A single account can therefore use half of the budget, two
-// accounts a third each, and some memory is always left for a newcomer. This is the dynamic threshold of Choudhury and
+// accounts can use a third each, and some memory is always left for a newcomer. This is the dynamic threshold of Choudhury and
 // Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches".
 //
-// All public accounts together count as one account, limited to a third of the budget, and divide that pool by the same
-// rule. When the pool is full, requests that are only waiting for their clients are evicted; see evict.go.
+// Public accounts are those of clients without an API key. Together they count as one account, which is limited to a third of the budget.
+// That third, the public pool, is divided among them by the same threshold. When the pool is full, requests that are only waiting for
+// their clients are evicted; see evict.go.
 //
 // One mutex per Budget guards the budget and all its reservations.
 package budget
@@ -58,11 +59,12 @@ type memoryUse struct {
 	lasting int64 // the part of used that streams have reserved with TryReserveLongLived
 }
 
-// requestBytes returns the usage without the streams' long-lived reservations, which have their own threshold. Otherwise
-// other accounts' streams could leave an account that has streams with no memory for requests.
+// requestBytes returns the usage without the streams' long-lived reservations, which have their own threshold. If they were included, an
+// account's own streams could put it over the threshold once other accounts' streams fill the pool, and it could make no more requests.
 func (u *memoryUse) requestBytes() int64 { return u.used - u.lasting }
 
-// pool is memory that is divided by the dynamic threshold. Its parties are accounts, or all public accounts taken as one.
+// pool is memory that is divided by the dynamic threshold. A party is whatever competes for it: one account or, in the total pool, all
+// public accounts taken as one.
 type pool struct {
 	memoryUse
 	size int64
@@ -86,7 +88,7 @@ func (p *pool) fitsLasting(party *memoryUse, n int64) bool {
 	return party.lasting+n <= max(p.guaranteedBytes, p.size/3*2-(p.lasting+n))
 }
 
-// share is the usage of one account.
+// share is the memory usage of one account.
 type share struct {
 	memoryUse
 	account       access.Account
@@ -144,8 +146,8 @@ func (b *Budget) Usage() Usage {
 	return u
 }
 
-// Reservation is the memory reserved by one request or stream. It is safe for concurrent use. On a nil or ended Reservation, every
-// reservation succeeds and nothing is counted.
+// Reservation is the memory reserved by one request or stream. It is safe for concurrent use. If it is nil or has been released, every
+// attempt to reserve memory succeeds and nothing is counted.
 type Reservation struct {
 	budget  *Budget
 	share   *share
@@ -282,8 +284,8 @@ func (c *Reservation) TryReserveOptional(n int64) error {
 	return nil
 }
 
-// TryReserveLongLived reserves n more bytes that a stream holds until its reservation ends. It returns ErrFull instead of waiting. Such
-// reservations share two thirds of the budget by the dynamic threshold, so that idle streams cannot starve requests.
+// TryReserveLongLived reserves n more bytes that a stream holds until its reservation is released. It returns ErrFull instead of waiting.
+// Such reservations share two thirds of the budget by the dynamic threshold, so that idle streams cannot starve requests.
 func (c *Reservation) TryReserveLongLived(n int64) error {
 	if !c.lock() {
 		return nil
@@ -371,7 +373,8 @@ func (c *Reservation) enqueue(n int64) (*waiter, error) {
 	return w, nil
 }
 
-// lock acquires the budget's mutex and returns true. If the reservation is nil or has ended, it returns false without the mutex.
+// lock acquires the budget's mutex and returns true. If the reservation is nil or has been released, it returns false and does not hold
+// the mutex.
 func (c *Reservation) lock() (locked bool) {
 	if c == nil {
 		return false
@@ -417,7 +420,8 @@ func (b *Budget) maxClaim(s *share) int64 {
 	return b.total.largeLimit() / 2
 }
 
-// fits applies the dynamic threshold. A public account must pass it within the public pool, and that pool within the budget.
+// fits applies the dynamic threshold. For a public account it applies twice: to the account within the public pool, and to that pool
+// within the whole budget.
 func (b *Budget) fits(s *share, n int64) bool {
 	if s.account.Public {
 		return b.public.fits(&s.memoryUse, n) && b.total.fits(&b.public.memoryUse, n)

@@ -106,14 +106,14 @@ func TestReserveBoundsWaiterCountAndWaitTime(t *testing.T) {
 func TestGrowingClaimsDoNotDeadlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
-		claims := make([]*Reservation, 20)
-		for i := range claims { // create all reservations first, or an early Reserve would succeed without waiting
-			claims[i] = b.NewReservation(access.Account{Name: "shop"})
-			claims[i].ForceReserve(5 * mib)
+		reservations := make([]*Reservation, 20)
+		for i := range reservations { // create all reservations first, or an early Reserve would succeed without waiting
+			reservations[i] = b.NewReservation(access.Account{Name: "shop"})
+			reservations[i].ForceReserve(5 * mib)
 		}
 
 		var all sync.WaitGroup
-		for _, c := range claims {
+		for _, c := range reservations {
 			all.Go(func() {
 				defer c.Release()
 				for range 10 {
@@ -124,7 +124,7 @@ func TestGrowingClaimsDoNotDeadlock(t *testing.T) {
 				}
 
 				if got := b.Usage().Used; got > 140*mib {
-					t.Errorf("%d MiB are in use, want at most one claim to exceed the share", got/mib)
+					t.Errorf("%d MiB are in use, want at most one reservation to exceed the share", got/mib)
 				}
 			})
 		}
@@ -139,7 +139,7 @@ func TestGrowingClaimsDoNotDeadlock(t *testing.T) {
 func TestReserveRejectsOversizedRequestAsInvalid(t *testing.T) {
 	err := New(size).NewReservation(access.Account{Name: "shop"}).Reserve(t.Context(), size/2)
 	if rejection, ok := errors.AsType[*fsm.Error](err); !ok || rejection.Code != fsm.Invalid {
-		t.Errorf("got %v, want an error that does not invite a retry", err)
+		t.Errorf("got %v, want a non-retryable error with the code fsm.Invalid", err)
 	}
 }
 
@@ -202,6 +202,6 @@ func TestMoveToChargesNewAccount(t *testing.T) {
 
 	viewer.MoveTo(access.Account{Name: "admin"})
 	if err := viewer.TryReserve(1 << 20); err != nil || b.Usage().LargestAccount != 96<<20 {
-		t.Errorf("got %v and %+v, want success, and nothing left in the first share", err, b.Usage())
+		t.Errorf("got %v and %+v, want success, and nothing left on the previous account", err, b.Usage())
 	}
 }

@@ -17,8 +17,8 @@ const (
 	stallTimeout     = 500 * time.Millisecond
 	minProgressBytes = 4 << 10
 
-	// slowBodyTimeout is how long a body that is making progress is protected from eviction by smaller accounts. One part of an
-	// upload normally takes less.
+	// slowBodyTimeout is how long a body that is making progress is protected from eviction by accounts that use less memory. One part of
+	// an upload normally takes less.
 	slowBodyTimeout = 6 * time.Second
 )
 
@@ -27,11 +27,11 @@ type clientState struct {
 	interrupt context.CancelFunc
 	// blocked is the number of response writes and Reservation.MarkIdle calls in progress.
 	blocked int
-	// busy is the number of calls of Reservation.MarkBusy that have not been resumed.
+	// busy is the number of Reservation.MarkBusy calls whose resume function has not been called yet.
 	busy int
 	// receiving is true while the body is being read, from the first read until EOF or an error.
 	receiving bool
-	// receivingSince is when the request last started waiting for its client, as opposed to the node.
+	// receivingSince is when the request began to read its body, or last resumed reading it after MarkBusy.
 	receivingSince time.Time
 	// progressAt is when the body last made progress, and received is the number of bytes since then.
 	progressAt time.Time
@@ -123,7 +123,8 @@ func (c *Reservation) mayEvict(other *Reservation, n int64, now time.Time) bool 
 		return other.client.blocked > 0 || other.client.isSlow(now)
 	}
 
-	// The other account is not clearly larger, so only an account with very low usage may evict its stalled requests.
+	// The other account does not use clearly more memory than c's. Its request may be evicted only if it has stalled and c's account uses
+	// very little.
 	return other.client.isStalled(now) && c.share.used <= guaranteedBytes
 }
 
@@ -211,8 +212,8 @@ func (c *Reservation) MarkIdle() (resume func()) {
 	return func() { _ = c.update(func(cl *clientState) { cl.blocked-- }) }
 }
 
-// MarkBusy marks a request as waiting for the node in the middle of its body, until resume is called. The body does not count as
-// stalled meanwhile, because its client cannot send what the handler does not read.
+// MarkBusy marks a request as waiting for the node, not for its client, while its body is only partly read. The mark lasts until resume
+// is called. The body does not count as stalled meanwhile, because its client cannot send what the handler does not read.
 func (c *Reservation) MarkBusy() (resume func()) {
 	// An evicted request finds out on its next read.
 	_ = c.update(func(cl *clientState) { cl.busy++ })

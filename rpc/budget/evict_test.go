@@ -16,7 +16,8 @@ import (
 
 func public(name any) access.Account { return access.Account{Name: fmt.Sprint(name), Public: true} }
 
-// fillPublic reserves step bytes for one new public account after another until the pool is full, and calls each with every reservation.
+// fillPublic reserves step bytes for one new public account after another until the pool is full, and passes every reservation to the
+// callback each.
 func fillPublic(b *Budget, step int64, each func(*Reservation)) {
 	for i := int64(0); i < b.public.size/step-1; i++ {
 		c := b.NewReservation(public(i))
@@ -103,10 +104,10 @@ func TestEvictionPicksStalledBodyOverProgressingBody(t *testing.T) {
 				}
 				_ = newcomer.TryReserve(1)
 				if first.isEvicted() || !second.isEvicted() {
-					t.Errorf("evicted: the moving body %v, the stalled one %v; want only the stalled one", first.isEvicted(), second.isEvicted())
+					t.Errorf("evicted: the progressing body %v, the stalled one %v; want only the stalled one", first.isEvicted(), second.isEvicted())
 				}
 				if err := stalled.TryReserve(1); !errors.Is(err, ErrFull) {
-					t.Errorf("an evicted claim got %v for more memory, want ErrFull", err)
+					t.Errorf("an evicted reservation got %v for more memory, want ErrFull", err)
 				}
 			})
 		})
@@ -141,7 +142,7 @@ func TestOnlySmallerAccountEvictsIdleStream(t *testing.T) {
 			c.MarkIdle()
 		}
 		if err := b.NewReservation(public("eve")).TryReserve(MaxSmallReservation); err == nil {
-			t.Error("a larger account has displaced smaller ones")
+			t.Error("a larger account has evicted smaller ones")
 		}
 		if err := b.NewReservation(public("ann")).TryReserve(64 << 10); err != nil || !streams[0].isEvicted() || b.Usage().Evicted != 1 {
 			t.Errorf("got %v and %d evictions, want success after evicting the oldest stream", err, b.Usage().Evicted)

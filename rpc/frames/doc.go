@@ -4,12 +4,12 @@
 // # Commands
 //
 // The stream's reader validates a frame, applies admission control and has each operation's data type turn it into a call for
-// the state machine (rpc/serve). It proposes all calls as one fsm.Frame (node/shard) and reads on without waiting. When the
+// the state machine (rpc/serve). It proposes all calls as one fsm.Frame (node/shard) and continues reading without waiting. When the
 // entry has been applied, a callback turns the results into a response and queues it for the stream's writer.
 //
 // This package keeps no record of past frames. It treats a retry like a first attempt, and the state machine recognizes the
-// client ID and sequence number and returns the stored results (fsm/execute.go). That works from any leader, and relies on
-// these rules here:
+// client ID and sequence number and returns the stored results (fsm/execute.go). That works on any leader, as long as this package follows
+// these rules:
 //
 //   - Operation i is always call i. An operation that is rejected, or has nothing to do in this shard, becomes a no-op call,
 //     so stored results line up with a retry even if permissions or settings have changed in between.
@@ -31,7 +31,7 @@
 //
 // Each stream has a reader and a writer goroutine, which Server.Wait waits for. Each frame of queries runs on a goroutine of its
 // own, which the reader waits for. The outcome of a frame of commands is handled in the shard's callback, which must not block,
-// so any remaining work moves to a goroutine that is bounded by serve.RequestTimeout (completeAsync). A frame's work and reply
+// so any remaining work moves to a goroutine that is bounded by serve.RequestTimeout (completeAsync). A frame's work and reply structs
 // belong to one of these goroutines at a time and need no lock. The owner may fan out to more goroutines, which work on
 // disjoint operations, and waits for them. stream.mu guards the queue of responses, and is acquired before the memory
 // budget's lock.

@@ -16,13 +16,13 @@ import (
 
 // This file forwards operations that a split has moved to another shard, without losing the exactly-once guarantee.
 //
-// A client always retries a frame at the shard that the frame names, and that shard's window records which operations had moved
-// and which slots they touch. The client ID of a forwarded command is derived only from the frame's identity and these stored
+// A client always retries a frame at the shard that it was first sent to. That shard's client window records which operations had moved
+// and which hash slots they touch. The client ID of a forwarded command is derived only from the frame's identity and these stored
 // results, never from the current topology or from how one attempt planned the operation. Every attempt therefore finds the same
-// idempotency record, in the shard that owns the first of the slots. If that shard splits too, both halves inherit the record.
+// idempotency record, in the shard that owns the first of the slots. If that shard splits too, both resulting shards keep the record.
 
-// forwardWindow is how long after a frame's execution its commands may still be forwarded, in milliseconds. It is longer than
-// SDKs keep retrying, and shorter than shards keep the idempotency records of forwarded commands.
+// forwardWindow is how long after a frame's execution its commands may still be forwarded, in milliseconds. It is longer than the SDKs'
+// retry period, and shorter than the retention of the forwarded commands' idempotency records.
 const forwardWindow = fsm.MaxDeadline + 2*maxSkew
 
 // part is a group of a frame's moved operations that touch the same slots. They are forwarded together, which preserves the order
@@ -66,8 +66,8 @@ func (w *work) parts(req *pb.PackedFrame) (parts []*part) {
 			parts = append(parts, p)
 		}
 
-		// If this attempt rejected the operation or planned it for other slots, forward a no-op in its place. The no-op either gets
-		// the result of an earlier attempt or ensures that there never is one.
+		// If this attempt rejected the operation or planned it for other slots, forward a no-op in its place. If an earlier attempt was
+		// executed, the no-op gets its result. Otherwise the no-op prevents that attempt from executing later.
 		call := fsm.Noop()
 		if o.err == nil {
 			if touched, ok := o.dataType.TouchedSlots(w.frame.Calls[i]); ok && touched == slots {

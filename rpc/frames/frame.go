@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// handleFrame validates a frame and starts executing it. It runs on the reader and does not wait for the result.
+// handleFrame validates a frame and starts executing it. It runs on the stream's reader goroutine and does not wait for the result.
 func (s *stream) handleFrame(req *pb.PackedFrame) {
 	start := time.Now()
 
@@ -51,7 +51,8 @@ func (s *stream) handleFrame(req *pb.PackedFrame) {
 
 	s.scratchOp.Reset() // it refers to the frame's memory, which the stream must not keep alive
 
-	// The owner is 0 below a certain feature level. The level can rise while the stream is open, so ask again.
+	// serve.OwnerOf returns 0 until the cluster's feature level supports frame owners. The level can rise while the stream is open, so a
+	// result of 0 is not cached.
 	if s.owner == 0 {
 		s.owner = serve.OwnerOf(s.server.node, s.principal)
 	}
@@ -132,7 +133,7 @@ func (s *stream) admit(req *pb.PackedFrame, replica serve.Replica) bool {
 	}
 
 	// A deadline this far ahead was assigned before shard time was reset. The frame may have been executed, so the shard must still
-	// see it. Marked as expired, it gets its stored results if there are any, and is not executed otherwise.
+	// see it. Mark it as expired: the shard then returns its stored results if there are any, but never executes it.
 	if req.DeadlineMs > now+fsm.MaxDeadline+maxSkew {
 		req.DeadlineMs = 1
 	}
@@ -159,8 +160,8 @@ func fingerprint(req *pb.PackedFrame) uint64 {
 	return max(sum, 1)
 }
 
-// rejectWithError rejects a frame that could not be proposed or queried. Any error that is not known to leave the frame
-// unexecuted is reported as an unknown outcome.
+// rejectWithError rejects a frame that could not be proposed or queried. The outcome is reported as unknown, unless the error proves that
+// the frame was not executed.
 func (s *stream) rejectWithError(req *pb.PackedFrame, w *work, err error) {
 	reason := pb.FrameError_REASON_UNKNOWN_OUTCOME
 	switch {
@@ -207,8 +208,8 @@ func (s *stream) handleOutcome(req *pb.PackedFrame, w *work, out fsm.FrameOutcom
 		return
 	}
 
-	claim, err := s.reserveResponse(out.Results)
-	defer claim.Release()
+	reservation, err := s.reserveResponse(out.Results)
+	defer reservation.Release()
 	if err != nil { // the frame was executed, and a retry will get the stored results
 		s.abandon(req, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
 		return
@@ -266,17 +267,17 @@ func (s *stream) completeAsync(req *pb.PackedFrame, w *work, r *reply, start tim
 			return
 		}
 
-		claim := s.server.budget.NewReservation(s.account)
-		defer claim.Release()
+		reservation := s.server.budget.NewReservation(s.account)
+		defer reservation.Release()
 
-		w.completeDeferred(budget.NewContext(ctx, claim), deferred, r.Results, false)
+		w.completeDeferred(budget.NewContext(ctx, reservation), deferred, r.Results, false)
 		s.server.recordResponse(req.Shard, w, r, start)
 		s.respond(req, r)
 	}()
 }
 
-// handleQueries executes a frame of queries and responds to it. All queries for this shard read one consistent view of it. The
-// others are sent to the leaders of their shards.
+// handleQueries executes a frame of queries and responds to it. All queries for this shard read one consistent view of it. Queries for
+// other shards are sent to those shards' leaders.
 func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Replica, start time.Time) {
 	timeout := serve.RequestTimeout
 	if req.TimeoutMs != 0 {
@@ -286,8 +287,8 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 	ctx, cancel := context.WithTimeout(s.ctx, timeout)
 	defer cancel()
 
-	listClaim, err := s.reserveLists(ctx, w)
-	defer listClaim.Release()
+	listReservation, err := s.reserveLists(ctx, w)
+	defer listReservation.Release()
 	if err != nil {
 		s.rejectWithError(req, w, err)
 		return
@@ -315,9 +316,9 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 	}
 
 	// A reservation for lists already covers the response.
-	if listClaim == nil {
-		claim, err := s.reserveResponse(results)
-		defer claim.Release()
+	if listReservation == nil {
+		reservation, err := s.reserveResponse(results)
+		defer reservation.Release()
 		if err != nil {
 			s.rejectWithError(req, w, err)
 			return
@@ -348,9 +349,9 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 
 	deferred := w.finish(s.ctx, r)
 	if len(deferred) > 0 {
-		deferredClaim := s.server.budget.NewReservation(s.account)
-		defer deferredClaim.Release()
-		w.completeDeferred(budget.NewContext(ctx, deferredClaim), deferred, r.Results, true)
+		deferredReservation := s.server.budget.NewReservation(s.account)
+		defer deferredReservation.Release()
+		w.completeDeferred(budget.NewContext(ctx, deferredReservation), deferred, r.Results, true)
 	}
 
 	s.server.recordResponse(req.Shard, w, r, start)

@@ -19,7 +19,8 @@ import (
 // frames are rejected immediately. A frame is charged for its request until the response is queued, and then for the response
 // until that is sent.
 const (
-	// maxStreamMemory is enough for all frames that an SDK sends to eight shards at the same time.
+	// maxStreamMemory is the memory limit of one stream, in bytes. It is enough for all frames that an SDK sends to eight shards at the
+	// same time.
 	maxStreamMemory = 32 << 20
 	// opMemory and resultMemory estimate the overhead of one operation and of one result, in bytes, on top of their contents.
 	opMemory     = 1 << 10
@@ -65,27 +66,27 @@ func (s *stream) addMemory(n int64) {
 }
 
 // reserveLists reserves memory for the response to a frame that contains list queries, waiting if the budget is full. The caller
-// must end the claim, even after an error. The claim is nil if the frame has no list queries.
+// must release the reservation, even after an error. The reservation is nil if the frame has no list queries.
 func (s *stream) reserveLists(ctx context.Context, w *work) (*budget.Reservation, error) {
 	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.dataType.IsList(o.method) }) {
 		return nil, nil
 	}
-	claim := s.server.budget.NewReservation(s.account)
+	reservation := s.server.budget.NewReservation(s.account)
 
 	// The last list query may start just below the result limit and add a whole page to it.
-	return claim, claim.Reserve(ctx, responseCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
+	return reservation, reservation.Reserve(ctx, responseCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
 }
 
-// listPages is a semaphore for a frame's concurrent list queries, each of which can return a whole page.
+// listPages is a semaphore for a frame's concurrent list queries, each of which can return a whole page of results.
 type listPages struct {
 	claim    *budget.Reservation
 	reserved chan struct{} // one concurrency slot, whose memory reserveLists has reserved
 	extra    chan struct{} // more slots, usable only while the budget has memory to spare
 }
 
-func newListPages(claim *budget.Reservation) listPages {
+func newListPages(reservation *budget.Reservation) listPages {
 	const maxExtra = 3
-	return listPages{claim: claim, reserved: make(chan struct{}, 1), extra: make(chan struct{}, maxExtra)}
+	return listPages{claim: reservation, reserved: make(chan struct{}, 1), extra: make(chan struct{}, maxExtra)}
 }
 
 // acquire waits for a concurrency slot. It never waits for the budget, because frames that already hold memory could deadlock there.
@@ -112,7 +113,7 @@ func (p listPages) acquire() (release func()) {
 }
 
 // reserveResponse reserves memory for encoding the results of commands, or of queries other than lists. It fails instead of waiting,
-// because the results are already in memory. The caller must end the claim, which is nil if the results are small.
+// because the results are already in memory. The caller must release the reservation, which is nil if the results are small.
 func (s *stream) reserveResponse(results []fsm.Result) (*budget.Reservation, error) {
 	var size int64
 	for _, r := range results {
@@ -123,8 +124,8 @@ func (s *stream) reserveResponse(results []fsm.Result) (*budget.Reservation, err
 		return nil, nil
 	}
 
-	claim := s.server.budget.NewReservation(s.account)
-	return claim, claim.TryReserve(responseCopies * size)
+	reservation := s.server.budget.NewReservation(s.account)
+	return reservation, reservation.TryReserve(responseCopies * size)
 }
 
 // waitForMemory blocks until the stream holds less than maxStreamMemory. It returns false if the stream ends first.

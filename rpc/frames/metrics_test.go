@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Operations are counted by data type. Unknown data types and methods share a label, so that clients cannot create
-// labels.
+// Operations are counted by data type. Unknown data types and methods share a label, so that clients cannot increase the metrics'
+// cardinality.
 func TestFramesAreCountedByDataType(t *testing.T) {
 	node := &leader{now: 1}
 	s := newServer(t, node)

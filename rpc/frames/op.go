@@ -110,7 +110,8 @@ func (w *work) finish(ctx context.Context, r *reply) (deferred []int) {
 }
 
 // rejection returns the error for an operation that this attempt rejected before the proposal. Its call was a no-op, so any result
-// other than fsm.Skipped comes from an earlier attempt that accepted the operation. The client must not be told that it failed.
+// other than fsm.Skipped comes from an earlier attempt that accepted the operation. In that case the operation may have succeeded, so its
+// outcome is reported as unknown.
 func (o *op) rejection(done serve.StepResult) error {
 	if done.Code != fsm.Skipped && !errors.Is(o.err, fsm.ErrOutcomeUnknown) {
 		return fmt.Errorf("%w: the first attempt was accepted, but the retry was rejected: %s", fsm.ErrOutcomeUnknown, o.err.Error())
@@ -119,8 +120,8 @@ func (o *op) rejection(done serve.StepResult) error {
 }
 
 // clientError returns the error to send to the client, and reports err to the data type if it is an access denial. A denial in a
-// retry becomes an unknown outcome: the first attempt may have had more permissions, and the stored result does not show what it
-// went on to execute in other shards.
+// retry becomes an unknown outcome: the first attempt may have had more permissions, and the stored result does not show what that
+// attempt then executed in other shards.
 func (o *op) clientError(ctx context.Context, done serve.StepResult, err error) error {
 	if !serve.IsDenial(err) {
 		return err
@@ -136,15 +137,15 @@ func (o *op) clientError(ctx context.Context, done serve.StepResult, err error) 
 var errFrameFull = fsm.Errorf(fsm.Exhausted, "%s", fsm.FrameFull)
 
 // completeDeferred concurrently completes the operations that are slow or need other shards, and fills in their results. Each
-// result is charged to the claim in ctx as soon as it is built. For queries, the caller must have called reserveLists.
+// result is charged to the reservation in ctx as soon as it is built. For queries, the caller must have called reserveLists.
 //
 // As in a shard, the remaining queries fail with errFrameFull once the results reach fsm.MaxResultBytes, and the SDK resubmits them.
 func (w *work) completeDeferred(ctx context.Context, indexes []int, results []*pb.OpResult, isQuery bool) {
 	var running sync.WaitGroup
 	var size atomic.Int64
-	claim := budget.FromContext(ctx)
+	reservation := budget.FromContext(ctx)
 	slots := make(chan struct{}, maxConcurrentOps)
-	pages := newListPages(claim)
+	pages := newListPages(reservation)
 
 	for _, i := range indexes {
 		o := &w.ops[i]
@@ -163,7 +164,7 @@ func (w *work) completeDeferred(ctx context.Context, indexes []int, results []*p
 
 			m, err := o.batch.SlowPath(o.trace.ParentSpans().Context(ctx), i, o.done)
 			setResult(results[i], m, o.clientError(ctx, o.done, err))
-			claim.ForceReserve(int64(len(results[i].Response)))
+			reservation.ForceReserve(int64(len(results[i].Response)))
 			size.Add(int64(len(results[i].Response)))
 		})
 	}

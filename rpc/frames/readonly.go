@@ -5,8 +5,9 @@ import (
 	"time"
 )
 
-// A shard keeps a client's window for about three minutes after a frame of commands, even if every operation in it was denied.
-// At this rate, read-only principals can fill less than a third of fsm.MaxClients. Their only legitimate commands report flag usage.
+// The rate limit for frames of commands from read-only principals. A shard keeps a client window for about three minutes after a frame of
+// commands, even if every operation in it was denied. At this rate, read-only principals can fill less than a third of fsm.MaxClients.
+// The only commands that they legitimately send are reports of feature flag usage.
 const (
 	readOnlyInterval = 10 * time.Millisecond
 	readOnlyBurst    = 500

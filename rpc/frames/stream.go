@@ -53,12 +53,12 @@ const (
 	// maxFrames is the maximum number of frames in flight on a stream. At the limit the server stops reading, and gRPC's flow
 	// control pushes back on the client.
 	maxFrames = 512
-	// maxConcurrentOps limits how many operations of one frame are forwarded or completed in other groups at the same time.
+	// maxConcurrentOps limits how many operations of one frame are forwarded or completed in other Raft groups at the same time.
 	maxConcurrentOps = 64
 	// defaultFrameTimeout and maxFrameTimeout are the default and the maximum of a frame's timeout, in milliseconds.
 	defaultFrameTimeout = 10_000
 	maxFrameTimeout     = fsm.MaxDeadline
-	// maxSkew is how far ahead the clock of the node that set a frame's deadline may be, in milliseconds.
+	// maxSkew is the tolerated clock skew, in milliseconds: a frame's deadline may have been set by a node whose clock is this far ahead.
 	maxSkew = 10_000
 	// clientIDBytes is the length of a client ID.
 	clientIDBytes = 16
@@ -163,7 +163,7 @@ func (s *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 			return nil
 		}
 
-		// Enter counts the operations even if it fails, and respond always calls Leave.
+		// Quota.Enter counts the operations even when it returns an error, so respond always calls Quota.Leave.
 		quotaErr := s.principal.Quota.Enter(len(req.Ops))
 		if err := cmp.Or(quotaErr, budgetErr); err != nil {
 			s.reject(req, pb.FrameError_REASON_OVERLOADED, err.Error())

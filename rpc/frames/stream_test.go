@@ -24,7 +24,7 @@ type fakeStream struct {
 	grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]
 	ctx       context.Context
 	frames    chan *pb.PackedFrame
-	responses chan *pb.FrameResponse // if not read, the client does not read its responses
+	responses chan *pb.FrameResponse // a test leaves it unread to simulate a stalled client
 	got       int                    // number of frames that the server has received
 }
 
@@ -179,8 +179,8 @@ func (l leaderReplica) ProposeAsync(_ context.Context, f *fsm.Frame, done func(f
 	return nil
 }
 
-// If the clock of this node is behind, a frame with a deadline from another node must not be rejected, because it may
-// have been executed.
+// A frame's deadline may have been set by a node whose clock is ahead of this one. The frame must still reach the shard, because an
+// earlier attempt may have been executed.
 func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 	const now = 1_700_000_000_000
 	for deadline, accepted := range map[int64]bool{

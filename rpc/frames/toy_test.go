@@ -16,7 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// The data type of these tests has a command for the shard, and a query for another shard that has no leader.
+// The toy data type has two operations. toyWait is a command for the local shard. toyAsk is a query for another shard, which has no
+// leader, so it blocks until its timeout.
 const (
 	toyType = 200
 	toyWait = 1

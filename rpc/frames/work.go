@@ -10,7 +10,7 @@ import (
 )
 
 // work is the state of a frame while it is being executed. Like reply, it is pooled across all streams, because allocating both
-// for every frame would dominate a leader's garbage.
+// for every frame would cause most of a leader's garbage collection work.
 type work struct {
 	ops     []op
 	frame   fsm.Frame
@@ -36,7 +36,8 @@ func (srv *Server) acquireWork(n int) *work {
 	return w
 }
 
-// batchOf returns the frame's batch for a data type, beginning it on first use. Almost all frames have only one.
+// batchOf returns the frame's batch for a data type, creating it on first use. A linear search is enough, because almost all frames have
+// only one data type.
 func (w *work) batchOf(t *serve.Operations) serve.Batch {
 	for i := range w.batches {
 		if w.batches[i].dataType == t {

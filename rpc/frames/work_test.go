@@ -58,7 +58,7 @@ func TestReusedReplyIsEmpty(t *testing.T) {
 	}
 }
 
-// Small frames must not keep the memory of large ones, because it is not counted for them.
+// A small frame must not reuse the buffer of a large one, because that memory would not be charged to the budget.
 func TestBuffersOfLargeResponsesAreNotReused(t *testing.T) {
 	s := &Server{}
 	r := s.acquireReply(1, maxPooledBuffer+1)

@@ -13,8 +13,8 @@ type Catalog interface {
 	WatchCatalog(f func()) (stop func())
 }
 
-// OnFirstUse calls start once, as soon as a setting of the given kind has ever been stored in the catalog. This way an unused
-// data type runs no goroutines. start must not block, and is not called after stop returns.
+// OnFirstUse calls start once, when the first setting of the given kind is stored in the catalog, or immediately if one has been stored
+// before. This way an unused data type runs no goroutines. start must not block, and is not called after stop returns.
 func OnFirstUse(n Catalog, kind string, start func()) (stop func()) {
 	var mu sync.Mutex
 	done := false

@@ -2,7 +2,8 @@
 //
 // In the usual pattern, a command stores a row and emits an event. The leader processes events through a Queue, and scans the
 // rows when the job starts or after missing events, for example after a split. A deposed leader may still be working when its
-// successor starts, so every step must be idempotent. Calls to external services wait for serve.AwaitDeliveries.
+// successor starts, so every step must be idempotent. Before it calls an external service, a job must call serve.AwaitDeliveries, because
+// deliveries are paused after a restore.
 package leaderjob
 
 import (
@@ -20,7 +21,7 @@ type Job func(ctx context.Context, group uint32, r serve.Replica)
 
 // Options selects the groups that jobs run for, and how quickly a leadership change is noticed.
 type Options struct {
-	// Catalog selects the catalog's group instead of the shards.
+	// Catalog runs the jobs on the catalog's leader instead of on the shards' leaders.
 	Catalog bool
 	// Interval is how often the node polls its in-memory state for the groups that it leads.
 	Interval time.Duration

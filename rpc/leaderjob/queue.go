@@ -31,7 +31,7 @@ type Queue struct {
 
 // item is the state of a key that is ready, being processed, or waiting for its timer.
 type item struct {
-	active  bool          // in ready, or being worked on
+	active  bool          // the key is in Queue.ready or is being processed
 	dirty   bool          // Add was called after the current work began
 	backoff time.Duration // current retry delay; 0 after a success
 	timer   *time.Timer

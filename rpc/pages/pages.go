@@ -1,5 +1,5 @@
-// Package pages batches small items from many requests into pages, so that they share frames and compress well. Package fsm/pages
-// stores the pages.
+// Package pages batches small items from many requests into pages, so that they share frames and compress well. A page is the items that
+// one command appends to one partition. Package fsm/pages stores the pages.
 package pages
 
 import (
@@ -138,8 +138,8 @@ func (c *Batcher[T]) enqueue(ctx context.Context, items []Item[T], done chan<- e
 	return nil
 }
 
-// queueOf returns the queue of a partition. It adds a new queue to its shard's round robin, and starts the shard's goroutine if
-// needed.
+// queueOf returns the queue of a partition. If there is none yet, it creates one, adds it to the shard's round-robin list, and starts
+// the shard's goroutine if needed.
 func (c *Batcher[T]) queueOf(partition string) (*queue[T], error) {
 	if q := c.queues[partition]; q != nil {
 		return q, nil

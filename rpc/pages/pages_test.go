@@ -14,7 +14,7 @@ import (
 )
 
 // slowShard is a node with one shard, which takes 10 ms for each frame. The tests' encoder stores the
-// number of items of a page in Call.Op.
+// number of items in each page in Call.Op.
 type slowShard struct {
 	serve.Node
 	frames [][]fsm.Call

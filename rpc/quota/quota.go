@@ -74,7 +74,7 @@ type Container struct {
 	Measure func(context.Context) (Usage, error)
 }
 
-// Deleted data does not count against the quota, or deleting would not free any of it. A second limit, storedFactor times the
+// Deleted data does not count against the quota, so that a deletion frees quota immediately. A second limit, storedFactor times the
 // quota, covers all stored bytes including pending deletions. Public clients have the lower publicStoredFactor, so that they cannot
 // block clients with an API key.
 const publicStoredFactor, storedFactor = 2, 3
@@ -89,8 +89,8 @@ const (
 	// A node admits writes based on a measurement up to maxAge old. Before rejecting a write, it refreshes a measurement older than
 	// maxAgeToReject, so that deletions take effect quickly.
 	maxAge, maxAgeToReject = 10 * time.Second, 250 * time.Millisecond
-	// refreshIntervalFactor throttles the refreshes for a large container that is full: the interval between them is at least this multiple of
-	// a measurement's duration.
+	// refreshIntervalFactor throttles measurements of a large container that is full: the interval between two of them is at least this
+	// multiple of the time that the last one took.
 	refreshIntervalFactor = 20
 	// measureTimeout is short, because a shard without a leader must not block writes to the other shards.
 	measureTimeout = 2 * time.Second
@@ -110,7 +110,7 @@ type Tracker struct {
 // estimate is this node's view of a container's usage, in bytes.
 type estimate struct {
 	Usage
-	// inFlight is the part of Used that may not have reached the shards yet. reserved is the running total of all reservations.
+	// inFlight is the part of Used that belongs to unfinished writes. reserved is the running total of all reservations.
 	inFlight, reserved int64
 
 	measuredAt      time.Time
@@ -219,7 +219,7 @@ func (t *Tracker) measure(ctx context.Context, c Container, e *estimate) {
 		e.isMeasuring = false
 		e.measuredAt = time.Now()
 		if err == nil {
-			// The result may lack the reservations that were not settled when the measurement began.
+			// The measurement may have missed writes that were in flight when it began or were admitted since, so add them.
 			usage.Used += e.reserved - settled
 			e.Usage = usage
 			e.measureDuration = time.Since(began)

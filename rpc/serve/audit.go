@@ -20,11 +20,11 @@ const (
 	ConfigChange
 )
 
-// AuditGetter names the method that reads the target of a ConfigChange. The audit log calls it before and after the change
+// AuditGetter identifies the method that reads the target of a ConfigChange. The audit log calls it before and after the change
 // to record a diff.
 type AuditGetter struct {
-	// Method is a full gRPC method name. The fields that identify the target are copied from the change's request into
-	// its request.
+	// Method is a full gRPC method name. The fields that identify the target are copied from the change's request into this method's
+	// request.
 	Method string
 	// List is the repeated response field that contains the target, if the method returns a list.
 	List protoreflect.Name
@@ -44,7 +44,7 @@ func (o Op) WithAuditDiffInList(method string, list protoreflect.Name) Op {
 }
 
 // WithPlainNames returns a copy of o which declares that its resource names (the names that grants match) are not
-// personal data, so the audit log may show them. It is for requests that have no marked fields, such as those of
+// personal data, so the audit log may show them. It is for requests whose fields have no audit option, such as those of
 // third-party protocols.
 func (o Op) WithPlainNames() Op {
 	o.plainNames = true

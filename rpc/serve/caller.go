@@ -45,7 +45,7 @@ type Caller struct {
 	// returns the stored result of a call that an earlier attempt has executed.
 	Idempotent bool
 	// IsRetry reports whether the idempotency key has been seen before. It can be a false positive if the key's shard
-	// split during the first attempt. It is always false for an operation in a frame, and in the result of ForItem.
+	// split during the first attempt. It is always false for an operation in a frame, and for a Caller that ForItem returned.
 	IsRetry bool
 	// Propose executes one command in a group. id must be unique among the request's calls to that group, and the same
 	// on every attempt. Use SingleResult to extract the result.
@@ -68,7 +68,7 @@ func (c Caller) ForItem(n Node, i int) Caller {
 
 // CallID identifies a call among those that one request sends to one group.
 type CallID struct {
-	// Number is the call's sequence number, starting at 1. A shard keeps at most fsm.MaxWindow records per request, so
+	// Number is the call's sequence number, starting at 1. A shard keeps at most fsm.MaxWindow idempotency records per request, so
 	// a request cannot use more numbers than that in one group.
 	Number uint64
 	// Choice distinguishes mutually exclusive alternatives, such as confirming and canceling a reservation. Of the calls
@@ -127,8 +127,8 @@ func IdempotencyKey(ctx context.Context) string {
 const privateKeyPrefix = "\x01"
 
 // ScopedClientID returns the client ID for the hash of a principal-scoped idempotency key. XXH3 is invertible, so a
-// malicious client can craft a frame or an unauthenticated key that maps to any result of fsm.OneShotClientID. The lowest bit
-// of those IDs is always set. It is clear in private IDs, so a crafted hash cannot reach their records.
+// malicious client can craft a frame or an unauthenticated key that maps to any result of fsm.OneShotClientID. The lowest bit of those
+// IDs is always 1, and that of a scoped ID is always 0, so a crafted hash cannot reach the idempotency records of a scoped key.
 func ScopedClientID(hash [16]byte) [16]byte {
 	id := fsm.OneShotClientID(hash)
 	id[len(id)-1] = id[len(id)-1]&^1 | 2 // bit 1 keeps the ID nonzero, because zero means no client
@@ -232,15 +232,15 @@ func fingerprintOf(req proto.Message) (uint64, error) {
 	return max(xxh3.HashSeed(encoded, seed), 1), nil
 }
 
-// OwnerOf returns the fsm.Frame.Owner for a principal's frames. It determines whose fair share of a shard's idempotency
-// records they count against. It is 0 for a nil principal, for access.LocalName and access.NodeName, and until the
-// cluster has reached fsm.FairShareLevel.
+// OwnerOf returns the fsm.Frame.Owner for a principal's frames. A shard charges a frame's idempotency record to the fair share of its
+// owner. The result is 0 for a nil principal, for access.LocalName and access.NodeName, and until the cluster has reached
+// fsm.FairShareLevel.
 func OwnerOf(n Node, p *access.Principal) uint64 {
 	if p == nil || p.Name == access.LocalName || p.Name == access.NodeName || !AllHaveLevel(n, fsm.FairShareLevel) {
 		return 0
 	}
 
-	// All public clients have one share together. Otherwise each new ticket could take half of the remaining capacity.
+	// All public clients use a single fair share. Otherwise each new ticket could take half of the remaining capacity.
 	share := p.AccountName()
 	if p.Public {
 		share = access.AnonymousName
@@ -271,7 +271,7 @@ func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprin
 			return out, nil
 		}
 
-		// A no-op has no slot, so the shard accepts it even if a split has moved the key. In that case, record the key
+		// A no-op has no hash slot, so the shard accepts it even if a split has moved the key. In that case, record the key
 		// in its new shard too.
 		next, err := NextShard(ctx, n, shard, slot)
 		if err != nil {
@@ -319,7 +319,7 @@ func keyedProposer(n Node, owner uint64, key string, hash xxh3.Uint128, fingerpr
 }
 
 // NonIdempotentCaller returns a Caller without a stable identity. It ignores CallID, and a retry of the request executes its
-// commands again. The name is unrelated to authentication.
+// commands again.
 func NonIdempotentCaller(n Node) Caller {
 	return Caller{ID: rand.Uint64(), Propose: func(ctx context.Context, group uint32, _ CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		return n.Do(ctx, group, []fsm.Call{call})

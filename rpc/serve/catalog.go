@@ -104,12 +104,12 @@ func ExecuteInCatalog[R any, P message.Pointer[R]](ctx context.Context, n Node, 
 	return resp, resp.UnmarshalVT(body)
 }
 
-// founderSeparator separates the name of an API key from the name of the tenant that created it, in the result of Author.
+// founderSeparator joins the two parts of an Author result: the name of an API key, and the name of the tenant that created the key.
 const founderSeparator = " of "
 
 // Author returns the principal's name, to be stored with a resource that the request creates. It returns "" until the
 // cluster has reached fsm.FairShareLevel, because older nodes cannot read the stored name. For an API key that a tenant
-// created, the result also names the tenant, which could otherwise hide its resources by revoking the key.
+// created, the result also includes the tenant's name. Otherwise the tenant could hide that it created a resource by revoking the key.
 func Author(ctx context.Context, n Node) string {
 	p := access.From(ctx)
 	switch {

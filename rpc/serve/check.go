@@ -33,8 +33,7 @@ func CheckLongText(name, value string, maxBytes int) error {
 // MaxTimestampMillis is the latest time that a protobuf Timestamp can hold, the end of the year 9999, in Unix milliseconds.
 const MaxTimestampMillis = 253_402_300_799_999
 
-// never is the duration that tells a client that waiting will not help, for example because its request exceeds the
-// limit itself.
+// never is the API's value for a wait that would not help, for example because a request asks for more than a rate limit's whole capacity.
 const never = -1
 
 // Seconds converts milliseconds to seconds. A negative value becomes -1, which means "never" in the API.

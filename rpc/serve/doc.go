@@ -18,8 +18,8 @@
 //
 // A unary gRPC or REST request (a "plain call") enters through [Table.Call], which checks the operation's [Rule], runs the
 // [Hook], reserves memory, checks the feature level and executes the operation. The operations of a frame enter through
-// [Operations.Authorize] and a [Batch] instead: package rpc/frames has the batch prepare one call per operation, proposes
-// all calls together, and has the batch convert the results into responses.
+// [Operations.Authorize] and a [Batch] instead: the Batch prepares one call per operation, package rpc/frames proposes all calls
+// together, and the Batch converts the results into responses.
 //
 // # How a retried write takes effect once
 //
@@ -37,7 +37,7 @@
 //   - For a plain call with an Idempotency-Key header, the client ID is a hash of the key. The key is scoped to the principal
 //     if the principal has a credential, and is ignored if the principal is read-only ([IdempotencyKey]). Before any command is
 //     proposed, a fingerprint of the request is stored in the shard that the key hashes to, so that reusing the key for a
-//     different request fails with a conflict ([CallerOf]). The records are kept for 24 hours, except that an essential command
+//     different request fails with a conflict ([CallerOf]). The records are kept for 24 hours. One exception: an essential command
 //     (see fsm.Op.IsEssential) that a shard admits beyond its limit on records gets only the default retention (see
 //     fsm.Frame.Retention).
 //   - A plain call without a key has no identity that outlasts the attempt. If the client sends it again, it is executed again
@@ -63,7 +63,7 @@
 // SDK's frame are forwarded by package rpc/frames instead.
 //
 // A retry finds its result even if the first attempt was executed before the split: the records of one-shot clients are
-// copied to both halves, and those of an SDK's own frames stay in the original shard, where the SDK retries. The helpers in
+// copied to both resulting shards, and those of an SDK's own frames stay in the original shard, where the SDK retries. The helpers in
 // shards.go cover every slot even if shards split while they run. The split itself is in packages node and fsm.
 //
 // # Concurrency

@@ -69,7 +69,7 @@ func Errorf(k Kind, format string, args ...any) error {
 	return &kindError{kind: k, message: fmt.Sprintf(format, args...)}
 }
 
-// DuplicateOf returns a Duplicate error for a unique key that is already taken. holder identifies what holds the key,
+// DuplicateOf returns a Duplicate error for a unique key that is already taken. holder identifies the resource that already uses the key,
 // and is sent to the client in the error's metadata.
 func DuplicateOf(holder, message string) error { return &kindError{Duplicate, message, holder} }
 
@@ -171,7 +171,8 @@ func StatusOf(err error) error {
 		return nil
 	}
 
-	// A wrapped status counts only if it is a StatusError. Any other one describes a different RPC, such as a call to another node.
+	// Keep a wrapped status only if it is a StatusError. Any other wrapped status describes a different RPC, such as a call to another
+	// node.
 	var failure *StatusError
 	_, hasStatus := err.(interface{ GRPCStatus() *status.Status }) //nolint:errorlint // deliberately does not unwrap
 	if hasStatus || errors.As(err, &failure) {

@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Each error has the code, reason and advice of its row in the table.
+// Each error must get the gRPC code, reason and retry information that docs/errors.md lists for it.
 func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 	for name, tt := range map[string]struct {
 		err       error
@@ -74,7 +74,7 @@ func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 	}
 }
 
-// docs/errors.md must have a row for each reason with the same code.
+// docs/errors.md must have a row for each reason, and the row must contain the reason's gRPC code.
 func TestDocumentedErrorTableIsComplete(t *testing.T) {
 	text, err := os.ReadFile("../../docs/errors.md")
 	if err != nil {
@@ -89,8 +89,8 @@ func TestDocumentedErrorTableIsComplete(t *testing.T) {
 			}
 		}
 
-		screaming := strings.ToUpper(k.Code.String())
-		if row == "" || !strings.Contains(strings.ReplaceAll(strings.ToUpper(row), "_", ""), screaming) {
+		upperCode := strings.ToUpper(k.Code.String())
+		if row == "" || !strings.Contains(strings.ReplaceAll(strings.ToUpper(row), "_", ""), upperCode) {
 			t.Errorf("%s %v: the documented row is %q", k.Reason, k.Code, row)
 		}
 	}

@@ -17,7 +17,7 @@ type Hook interface {
 	// Around wraps a request that has passed its operation's Rule. Calling next executes the request. For HTTP
 	// operations and streams, next writes the response itself and returns a nil message.
 	Around(ctx context.Context, c *Call, next func(context.Context) (proto.Message, error)) (proto.Message, error)
-	// Denied is called when a principal is denied access to any operation, watched or not. It must not block.
+	// Denied is called when a principal is denied access to any operation, whatever Intercepts returns. It must not block.
 	Denied(ctx context.Context, c *Call, err error)
 }
 
@@ -35,7 +35,7 @@ type Info struct {
 	Stream, HTTP bool
 	// Audit determines whether and how the audit log records the operation.
 	Audit AuditClass
-	// AuditGetter names the method that reads the target of a change, for the audit diff. It is zero if there is none.
+	// AuditGetter identifies the method that reads the target of a change, for the audit diff. It is zero if there is none.
 	AuditGetter AuditGetter
 	// PlainNames is true if the operation's resource names are not personal data, so the audit log may show them; see
 	// Op.WithPlainNames.
@@ -108,7 +108,7 @@ func (o *operation) guard(ctx context.Context, req any, next func(context.Contex
 	return resp, o.reportDenial(ctx, req, err)
 }
 
-// around calls next with the operation's rule in the context, through the hook if it watches the operation. It converts
+// around calls next with the operation's rule in the context, through the hook if the hook intercepts the operation. It converts
 // a panic into an error.
 func (o *operation) around(ctx context.Context, req any, next func(context.Context) (proto.Message, error)) (_ proto.Message, err error) {
 	defer o.dataType.table.recoverPanic(&err)
@@ -139,8 +139,8 @@ func (t *Table) Observe(ctx context.Context, method, name string, req proto.Mess
 	return o.reportDenial(ctx, req, err)
 }
 
-// ObserveInternal audits an administrative change that the node initiates itself. It calls run to make the change, through the
-// Hook, which sees a ConfigChange operation with the request req.
+// ObserveInternal audits an administrative change that the node initiates itself. run makes the change. It is called through the Hook,
+// as if it were a ConfigChange operation with the request req.
 func (t *Table) ObserveInternal(ctx context.Context, area access.Area, operation string, req proto.Message, run func() error) error {
 	if t.hook == nil {
 		return run()

@@ -65,7 +65,7 @@ func WithTrust(ctx context.Context, f func(*access.Principal) error) context.Con
 }
 
 // Trust exempts the connection from the limits for unauthenticated clients and charges the request to the account of p.
-// It grants no permissions. A public operation in Type.Transfers calls it once it has accepted a request. It returns
+// It grants no permissions. A public operation in Type.Transfers calls Trust after it has accepted a request. It returns
 // fsm.ErrOverloaded if the account has too many connections.
 func Trust(ctx context.Context, p *access.Principal) error {
 	if f, ok := ctx.Value(trustKey{}).(func(*access.Principal) error); ok {

@@ -23,9 +23,9 @@ const maxKeySentinel = "\xff"
 // List reads one page of a table whose keys are resource names, merging the rows of all shards. It calls add for each
 // row in key order, and returns the next page token, or "" after the last page.
 //
-// query has the type and operation numbers of a message.ListQuery. patterns, from tenant.Names, restricts the result to
-// the names that the client may see; nil allows all names. Shards are read independently, so a page is not a consistent
-// snapshot.
+// query must carry the type ID and operation number of a message.ListQuery; List fills in its body. patterns, from tenant.Names,
+// restricts the result to the names that the client may see; nil allows all names. Shards are read independently, so a page is not a
+// consistent snapshot.
 func List[T any, P message.Pointer[T]](ctx context.Context, n Node, query fsm.Call, req ListRequest, patterns []string,
 	add func(key string, row P),
 ) (next string, _ error) {
@@ -108,7 +108,7 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.ListRequ
 func listRange(ctx context.Context, n Node, query fsm.Call, keys message.ListRequest) (merged message.ListResponse, _ error) {
 	query.Body = keys.Append(nil)
 
-	// The merged rows are complete up to this key: neither a shard nor the merge has omitted an earlier row. Returning rows
+	// The merged rows are complete up to this key: no row before it was omitted by a shard or by the merge. Returning rows
 	// beyond it would leave a gap.
 	completeUpTo := maxKeySentinel
 	err := EachPage(ctx, n, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, body []byte) (fsm.Call, bool, error) {

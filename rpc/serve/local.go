@@ -58,7 +58,7 @@ func (Local) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOp
 	return nil, status.Error(codes.Unimplemented, "streams are not available over REST: use gRPC")
 }
 
-// API returns the value of Env.API for a table: an in-process connection whose calls run as the node, with all
+// API returns the connection that services receive as Env.API: an in-process connection whose calls run as the node, with all
 // permissions.
 func API(t *Table) grpc.ClientConnInterface {
 	return nodeConn{Local{t, access.Unrestricted(access.NodeName)}}

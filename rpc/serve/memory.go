@@ -36,9 +36,8 @@ func (ops *Operations) IsList(number uint32) bool {
 
 type copiesKey struct{}
 
-// WithResponseCopies returns a context which declares that encoding the response takes copies times the response's size
-// in memory. Use 0 for in-process calls, whose responses are not charged to the memory budget once the call has
-// returned.
+// WithResponseCopies returns a context that carries how many copies of the response are in memory while the transport encodes it. Use 0
+// for in-process calls, whose responses are not charged to the memory budget once the call has returned.
 func WithResponseCopies(ctx context.Context, copies int64) context.Context {
 	return context.WithValue(ctx, copiesKey{}, copies)
 }
@@ -46,14 +45,14 @@ func WithResponseCopies(ctx context.Context, copies int64) context.Context {
 // executeBudgeted is like execute, but charges the memory for parsing the request and for building and encoding the
 // response to the request's budget.Reservation.
 func (o *operation) executeBudgeted(ctx context.Context, req proto.Message) (proto.Message, error) {
-	claim := budget.FromContext(ctx)
+	reservation := budget.FromContext(ctx)
 	reserved := jsonMemory(req)
 	if o.returnsPage {
 		reserved += PageMemory
 	}
 
 	if reserved > 0 {
-		if err := claim.Reserve(ctx, reserved); err != nil {
+		if err := reservation.Reserve(ctx, reserved); err != nil {
 			return nil, err
 		}
 	}
@@ -61,30 +60,30 @@ func (o *operation) executeBudgeted(ctx context.Context, req proto.Message) (pro
 	resp, err := o.execute(ctx, req)
 	copies, _ := ctx.Value(copiesKey{}).(int64)
 	if err != nil || copies == 0 {
-		claim.ForceReserve(-reserved)
+		reservation.ForceReserve(-reserved)
 		return resp, err
 	}
 
 	// Replace the estimate with the actual size of the response.
 	size := int64(codec.Size(resp))
-	claim.ForceReserve(size - reserved)
+	reservation.ForceReserve(size - reserved)
 
 	encodingBytes := size * (copies - 1)
 	if encodingBytes <= budget.MaxSmallReservation {
-		claim.ForceReserve(encodingBytes)
+		reservation.ForceReserve(encodingBytes)
 		return resp, nil
 	}
 
 	// A read can still be rejected if the budget is full. A write has already taken effect and the client must learn
-	// its result, so it may exceed the budget. So may a read that is too large ever to fit, because the client cannot
+	// its result, so it may exceed the budget. A read that is too large ever to fit may also exceed it, because the client cannot
 	// make it smaller.
-	err = claim.Reserve(ctx, encodingBytes)
+	err = reservation.Reserve(ctx, encodingBytes)
 	isRead := o.Access == Read || o.Audit == DataRead
 	if isRead && errors.Is(err, budget.ErrFull) {
 		return nil, err
 	}
 	if err != nil {
-		claim.ForceReserve(encodingBytes)
+		reservation.ForceReserve(encodingBytes)
 	}
 	return resp, nil
 }

@@ -37,7 +37,7 @@ type Node interface {
 	// Catalog executes a catalog command and then waits, like AwaitCatalogPropagation, until all live nodes have applied it.
 	Catalog(ctx context.Context, call fsm.Call) ([]byte, error)
 	// AwaitCatalogPropagation waits until all live nodes have applied the catalog entry with the given index, or until a short
-	// timeout expires. It is the second half of Catalog, for a command that was proposed through Do or Propose.
+	// timeout expires. Catalog already includes this wait; use this method for a command that was proposed through Do or Propose.
 	AwaitCatalogPropagation(ctx context.Context, index uint64)
 	// CatalogView returns a view of this node's replica of the catalog, which may be stale. The caller must close it.
 	CatalogView() kv.View
@@ -97,8 +97,8 @@ type Replica interface {
 	// not block. The caller must not modify the frame until done is called, and may reuse it afterwards. ctx is only
 	// used for tracing.
 	ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error
-	// Watch calls f, in log order, for each entry that is applied from now on and has events. f must not block. An
-	// entry's events are delivered before a Query can observe its effects. A call without events means that some events
+	// Watch calls f, in log order, for each log entry with events that is applied from now on. f must not block. An
+	// entry's events are delivered before a Query can observe its effects. A call of f with no events means that some events
 	// were missed.
 	Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func())
 	// Query runs linearizable queries. The replica must be the leader.
@@ -135,7 +135,7 @@ func IsPublic(ctx context.Context) bool {
 		return p.Public
 	}
 
-	// The node's background work has no principal either, but unlike a request it has no memory reservation.
+	// The node's background work has no principal either, but unlike a request it has no memory reservation, and so no public account.
 	return budget.FromContext(ctx).Account().Public
 }
 

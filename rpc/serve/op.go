@@ -34,7 +34,7 @@ type Op struct {
 	Audit AuditClass
 	// Level is the feature level that all members of the cluster must have before the operation is accepted.
 	Level int
-	// Repair is called with a request that cannot be decoded, and returns a corrected encoding. It is usually nil.
+	// Repair is called with the bytes of a request that cannot be decoded, and returns a corrected encoding. It is usually nil.
 	Repair func([]byte) []byte
 
 	newRequest      func() proto.Message // returns an empty request for gRPC and REST
@@ -85,7 +85,7 @@ func Direct[Q any, P Request[Q]](method string, number uint8, role Access, class
 // the log of every replica. SDKs do not send larger requests.
 const maxDirectBytes = 192 << 10
 
-// DirectStep returns the step that sends req unchanged to the shard of its routing key, as operation number. A planned
+// DirectStep returns the step that sends req unchanged to the shard of its routing key, as the operation with the given number. A planned
 // operation can call it after filling in its request. It returns an Invalid error if req is too large, has unknown
 // fields or has an invalid routing key.
 func DirectStep[Q any, P Request[Q]](number uint8, req P) (Step, error) {
@@ -174,8 +174,8 @@ func Handled[Q, R any, PQ messageOf[Q], PR messageOf[R]](method string, number u
 	}
 }
 
-// InFrames returns a copy of the handled operation o that is executed as a planned step when it arrives in a frame,
-// where it has its own request type and the given number.
+// InFrames returns a copy of the handled operation o that is executed as a planned step when it arrives in a frame. In frames, the
+// operation has the given number and its own request type.
 func InFrames[Q any, P messageOf[Q]](o Op, number uint8, plan func(P, RequestIdentity) (Step, error)) Op {
 	o.Number = number
 	return planned(o, plan)

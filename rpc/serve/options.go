@@ -18,7 +18,7 @@ type Options interface {
 	// AddFlags registers the type's flags for holdfast start and holdfast dev. Each flag is also a YAML key and an
 	// environment variable.
 	AddFlags(*pflag.FlagSet)
-	// Check validates the options. Its error names the invalid flag.
+	// Check validates the options. Its error must mention the invalid flag.
 	Check() error
 	// Listeners returns the type's ports, including those that are disabled because they have no address.
 	Listeners() []Listener
@@ -64,8 +64,8 @@ type SignedPort struct {
 	Reject func(http.ResponseWriter, error)
 }
 
-// PublicPort is an HTTP port for browsers. It requires no API key, and serves only the Site or only the routes. It uses the
-// node's certificate unless it has its own.
+// PublicPort is an HTTP port for browsers. It requires no API key, and serves either the data type's Site or the Type.Routes of all
+// types, never both. It uses the node's certificate unless it has its own.
 type PublicPort struct {
 	// Routes makes the port serve the Type.Routes of all types instead of the Site.
 	Routes bool
@@ -74,7 +74,7 @@ type PublicPort struct {
 
 	// Certificates are the port's own certificate and key files, if it has any.
 	Certificates []servertls.Pair
-	// ACME configures automatic certificates. The node sets it, not the data type, and all ports that use it share it.
+	// ACME configures automatic certificates. The node sets this field, not the data type. All ports that use ACME share one configuration.
 	ACME servertls.ACME
 }
 

@@ -2,7 +2,7 @@ package serve
 
 import "cmp"
 
-// MaxPageBytes is the soft size limit of a page: once a page has reached it, no more items are added. It leaves
+// MaxPageBytes is the soft size limit of one page of a list response: once a page has reached it, no more items are added. It leaves
 // headroom below the 4 MiB that gRPC clients accept by default.
 const MaxPageBytes = 2 << 20
 

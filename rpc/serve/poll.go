@@ -16,8 +16,8 @@ func WithDeadlineExtender(ctx context.Context, e DeadlineExtender) context.Conte
 }
 
 // LongPoll extends the server's deadline for a request by wait. The returned context is still canceled when the client
-// disconnects or its credential becomes invalid. The request no longer counts as work in progress, so the data type
-// must limit the number of concurrent long polls itself, and end them when Env.Draining is closed.
+// disconnects or its credential becomes invalid. The request counts as idle while it waits, for its connection and for the memory
+// budget, so the data type must limit the number of concurrent long polls itself, and make them return when Env.Draining is closed.
 func LongPoll(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := extend(ctx, wait)
 	ctx, stop := CancelOnRevocation(ctx)

@@ -8,14 +8,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// ReadRestore returns the state of restores according to this node's replica of the catalog.
+// ReadRestore returns the status of the cluster's restore from a backup, according to this node's replica of the catalog.
 func ReadRestore(n Node) (fsm.Restore, error) {
 	view := n.CatalogView()
 	defer view.Close()
 	return fsm.ReadRestore(view)
 }
 
-// AwaitDeliveries blocks until the data type may call external services. After a restore, such calls are held until an
+// AwaitDeliveries blocks until the data type typeID may call external services. After a restore, such calls are suspended until an
 // operator resumes them, because the original cluster may still be running.
 //
 // The caller must drop deliveries that were due before dropBefore, which is 0 unless the operator requested a cutoff.
@@ -43,6 +43,6 @@ type PausedWork struct {
 	Kind, Name string
 	// Waiting is the number of pending tasks or messages, or nil if they are not counted.
 	Waiting *uint32
-	// Due is when the earliest of them is due, or 0 if that is unknown.
+	// Due is when the earliest pending task or message is due, or 0 if that is unknown.
 	Due fsm.Time
 }

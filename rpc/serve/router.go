@@ -36,7 +36,7 @@ func NoForward(ctx context.Context) context.Context {
 	return context.WithValue(ctx, noForwardKey{}, true)
 }
 
-// Do implements Node. The outcome's index and time come from the shard that executed the first call. If forwarding
+// Do implements Node. The outcome's log index and shard time come from the shard that executed the first call. If forwarding
 // fails after some calls were executed, the error is fsm.ErrOutcomeUnknown.
 func (r Router) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	out, err := r.Groups.Do(ctx, group, calls)
@@ -116,8 +116,8 @@ func shouldForward(ctx context.Context, results []fsm.Result) bool {
 	return slices.ContainsFunc(results, isMoved) && ctx.Value(noForwardKey{}) == nil
 }
 
-// forward groups the calls that have moved out of group by their new shard, sends each part with send, and overwrites
-// their entries in results. The argument first tells send whether the part includes calls[0].
+// forward groups the calls that have moved out of group by their new shard, calls send once for each such shard, and
+// replaces those calls' elements of results with the new results. send's argument first is true for the part that includes calls[0].
 func (r Router) forward(ctx context.Context, group uint32, calls []fsm.Call, results []fsm.Result,
 	send func(shard uint32, part []fsm.Call, first bool) ([]fsm.Result, error),
 ) error {

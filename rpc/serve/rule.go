@@ -23,11 +23,11 @@ const (
 // role:area:pattern, and its pattern is matched against these names.
 type Scope uint8
 
-// The scopes.
+// The scopes. Each comment says for which resource names the client needs the role.
 const (
 	WholeArea    Scope = iota // all names in the area; the default
 	Named                     // the names in the request; see On and OnAll
-	Filtered                  // at least one name, and the operation checks the rest; see Op.Filtered
+	Filtered                  // at least one name, and the operation authorizes individual names itself; see Op.Filtered
 	AnyArea                   // any name in any area; see Op.InAnyArea
 	AnyPrincipal              // none, but the client must have a principal; see Op.ForAnyPrincipal
 	Public                    // none, and no credential is needed; see Op.Public
@@ -129,8 +129,8 @@ func (r *Rule) allowsAll(p *access.Principal) bool {
 	return false
 }
 
-// allow returns an error unless p has the rule's role for name. Outside an operation r is nil, and the strictest rule
-// applies.
+// allow returns an error unless p has the rule's role for name. If r is nil, as it is outside an operation,
+// p needs the Admin role in all areas.
 func (r *Rule) allow(p *access.Principal, name string) error {
 	if r == nil {
 		r = &Rule{Area: access.Everything, Role: Admin}
@@ -172,7 +172,7 @@ func WithRule(ctx context.Context, r *Rule) context.Context {
 }
 
 // Allow returns an error unless the client has the current operation's role for the resource name. The error message
-// can contain the name.
+// may include name.
 func Allow(ctx context.Context, name string) error {
 	r, _ := ctx.Value(ruleKey{}).(*Rule)
 	err := r.allow(access.From(ctx), name)

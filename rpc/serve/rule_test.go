@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits"
 )
 
-// The operations of the type in withRules. Each counts its executions.
+// The operation numbers of the toy data type that withRules declares, one for each authorization scope under test.
 const (
 	wholeOp = iota + 1
 	namedOp
@@ -66,7 +66,8 @@ func opOn(typeID, method uint32, name string) *corepb.Op {
 	return &corepb.Op{Type: typeID, Method: method, Request: req}
 }
 
-// wantReasons sends ops as p, always under the same frame identity, and checks each result's error reason (empty for success).
+// wantReasons sends ops as p, and checks each result's error reason (empty for success). It always uses the same client ID
+// and sequence number, so the shard treats a second call as a retry.
 func wantReasons(t *testing.T, c *servetest.Cluster, p *access.Principal, ops []*corepb.Op, want ...string) {
 	t.Helper()
 	resp := c.As(p).Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.ShardForKey("a").ID, Seq: 1, Ops: servetest.Packed(ops...)})[0]
@@ -109,7 +110,7 @@ func TestFrameRetriedWithAnotherAPIKeyIsNotExecutedAgainOrReportedAsFailed(t *te
 		ops := []*corepb.Op{opOn(1, 1, "a"), opOn(9, namedOp, "a"), opOn(9, filteredOp, "a")}
 		wantReasons(t, c, servetest.Principal(t, "old", "write"), ops, "", "", "")
 		wantReasons(t, c, servetest.Principal(t, "new", "write"), ops, "", "", "")
-		wantReasons(t, c, servetest.Principal(t, "narrow", "write:*:b"), ops, "", unknown, unknown) // a check returns its stored result
+		wantReasons(t, c, servetest.Principal(t, "narrow", "write:*:b"), ops, "", unknown, unknown) // the rate limit check is replayed
 		wantReasons(t, c, servetest.Principal(t, "reader", "read"), ops, unknown, unknown, unknown)
 		wantRemaining(t, c.As(c.Conn.Default), 8)
 	})

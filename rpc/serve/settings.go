@@ -31,7 +31,7 @@ type Settings[T any, P messageOf[T]] struct {
 	revision uint64     // revision of the settings in list
 }
 
-// Setting is one element of Settings. Value is shared with other readers and must not be modified.
+// Setting is one named value in a Settings collection. Value is shared with other readers and must not be modified.
 type Setting[P any] struct {
 	Name  string
 	Value P
@@ -171,8 +171,8 @@ func (s *Settings[T, P]) refresh() error {
 func (s *Settings[T, P]) All() []Setting[P] { return *s.list.Load() }
 
 // CheckFairShare returns an fsm.Exhausted error if a tenant has used up its fair share and may not add a setting. That is
-// the case once it owns at least as many settings as can still be added. owns reports whether a setting belongs to the
-// tenant. Pass nil for a client with access to the whole area, which is exempt.
+// the case once the number of its settings reaches the remaining free capacity. owns reports whether a setting belongs to the
+// tenant. Pass a nil owns for a client with access to the whole area, which is exempt.
 func (s *Settings[T, P]) CheckFairShare(owns func(Setting[P]) bool) error {
 	list := s.All()
 	own := 0
@@ -194,8 +194,8 @@ func (s *Settings[T, P]) Cap(name string, limit int64) Cap {
 	return Cap{Name: name, Max: limit, Used: func() int64 { return int64(len(s.All())) }}
 }
 
-// Get returns the named setting from the cache, or the zero value and false. See Await before reporting a miss to a
-// client.
+// Get returns the named setting from the cache, or the zero value and false. The cache may be stale, so call Await
+// first if a miss would be reported to a client.
 func (s *Settings[T, P]) Get(name string) (Setting[P], bool) {
 	list := s.All()
 	i, found := slices.BinarySearchFunc(list, name, func(s Setting[P], name string) int { return strings.Compare(s.Name, name) })
@@ -205,8 +205,8 @@ func (s *Settings[T, P]) Get(name string) (Setting[P], bool) {
 	return list[i], true
 }
 
-// Await returns immediately if the named setting is cached, and otherwise calls CatchUp. Afterwards, Get does not miss
-// a setting that was stored before the call. This matters because the cache is stale after a crash or a network
+// Await returns immediately if the named setting is cached, and otherwise calls CatchUp. Afterwards, Get finds
+// the setting if it was stored before the call. This matters because the cache is stale after a crash or a network
 // partition, and clients do not retry a not-found error.
 func (s *Settings[T, P]) Await(ctx context.Context, name string) error {
 	if _, found := s.Get(name); found {
@@ -270,10 +270,10 @@ func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old 
 	}
 }
 
-// Pause implements Effect.Pause for a setting. mark receives a copy of the value and must mark it as paused. Pause returns
+// Pause implements Effect.Pause for a setting. mark receives a copy of the value and must set its paused field. Pause returns
 // fsm.ErrTooNew until the cluster has reached fsm.IsolationLevel.
 func (s *Settings[T, P]) Pause(ctx context.Context, name string, mark func(P)) error {
-	// An older node would ignore the mark.
+	// An older node would ignore the paused field.
 	if !AllHaveLevel(s.node, fsm.IsolationLevel) {
 		return fmt.Errorf("%w: pausing a %s; delete it instead", fsm.ErrTooNew, s.kind)
 	}
@@ -295,8 +295,8 @@ func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
 	return err
 }
 
-// PutOnce is like Put with AnyRevision, but is deduplicated through c, so a retry does not overwrite a change that was
-// made after the first attempt. It uses CallID number 1 in the catalog group.
+// PutOnce is like Put with AnyRevision, but proposes the write through c, which deduplicates it, so a retry does not overwrite a
+// change that was made after the first attempt. It uses CallID number 1 in the catalog group.
 func (s *Settings[T, P]) PutOnce(ctx context.Context, c Caller, name string, value P) error {
 	b, err := s.encode(value)
 	if err != nil {
@@ -305,14 +305,14 @@ func (s *Settings[T, P]) PutOnce(ctx context.Context, c Caller, name string, val
 	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Value: b})
 }
 
-// DeleteOnce is like Delete, but is deduplicated through c, so a retry returns the original result and deletes nothing.
-// It uses CallID number 1 in the catalog group.
+// DeleteOnce is like Delete, but proposes the deletion through c, which deduplicates it, so a retry returns the original result
+// and deletes nothing. It uses CallID number 1 in the catalog group.
 func (s *Settings[T, P]) DeleteOnce(ctx context.Context, c Caller, name string) error {
 	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Delete: true})
 }
 
-// encode validates and marshals a value. It rejects values that would make a backup impossible to restore, either for
-// this version or for the cluster's oldest member.
+// encode validates and marshals a value. It rejects a value if a backup that contains it could not be restored, either
+// by this version or by the oldest version that runs in the cluster.
 func (s *Settings[T, P]) encode(value P) ([]byte, error) {
 	if s.level > fsm.MinLevel && !AllHaveLevel(s.node, s.level) {
 		return nil, fmt.Errorf("%w: the %s", fsm.ErrTooNew, s.kind)

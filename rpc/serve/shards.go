@@ -28,8 +28,8 @@ func SlotsOf(n Node, shard uint32) (slots fsm.SlotRange, ok bool) {
 	return slots, false
 }
 
-// HasSplit reports whether a shard has taken part in a split. Only such a shard verifies by itself that it owns the
-// slots of a call. HasSplit consults both the topology and the local replica, because the replica of a new leader may
+// HasSplit reports whether a shard has taken part in a split. Only after a split does a shard check that it owns the
+// slots of each call. HasSplit consults both the topology and the local replica, because the replica of a new leader may
 // learn of the split later than the topology.
 func HasSplit(n Node, shard uint32) bool {
 	if t := n.Topology(); t != nil {
@@ -64,9 +64,9 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body
 		return nil, covered, err
 	}
 
-	half, err := fsm.DecodeSplitState(results[1].Body)
-	if err == nil && !half.Slots().Covers(covered) {
-		covered = half.Slots()
+	lastSplit, err := fsm.DecodeSplitState(results[1].Body)
+	if err == nil && !lastSplit.Slots().Covers(covered) {
+		covered = lastSplit.Slots()
 		err = n.CatchUp(ctx, shard)
 	}
 	return results[0].Body, covered, err
@@ -129,7 +129,7 @@ func EachShard(ctx context.Context, n Node, query fsm.Call, add func(shard uint3
 // consumes a page, and returns the next cursor and whether the shard has more pages. query may be called concurrently;
 // calls to add are serialized.
 //
-// If a shard splits between two pages, both halves continue from its cursor, so each row is read once. The first error
+// If a shard splits between two pages, both resulting shards continue from its cursor, so each row is read once. The first error
 // cancels all other reads.
 func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Call,
 	add func(shard uint32, body []byte) (next C, more bool, err error),
@@ -146,7 +146,7 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 		for more := true; more; {
 			body, covered, err := QueryShard(ctx, n, shard, query(cursor))
 			if err == nil && covered.Last < owned.Last {
-				// The shard has split. Read the slots that it gave away, from the same cursor.
+				// The shard has split. Read the slots that moved to the new shard, starting from the same cursor.
 				err = readRange(fsm.SlotRange{First: covered.Last + 1, Last: owned.Last}, cursor)
 			}
 			if err != nil {

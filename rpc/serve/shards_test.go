@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// staleNode has a catalog with one shard, from before a split. It cannot catch up.
+// staleNode is a node whose topology still shows the single shard from before a split, and whose CatchUp always fails.
 type staleNode struct {
 	serve.Node
 	half fsm.Result
@@ -27,8 +27,8 @@ func (n staleNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fsm.R
 func (staleNode) CatchUp(context.Context, uint32) error { return fsm.ErrNotLeader }
 
 func TestQueryShardFailsIfTheNodeCannotCatchUpWithASplit(t *testing.T) {
-	half := fsm.SplitState{Index: 7, SplitSpec: fsm.SplitSpec{Child: 2, At: 0x8000, Whole: fsm.SlotRange{Last: 0xffff}}}
-	n := staleNode{half: fsm.Result{Body: half.Append(nil)}}
+	split := fsm.SplitState{Index: 7, SplitSpec: fsm.SplitSpec{Child: 2, At: 0x8000, Whole: fsm.SlotRange{Last: 0xffff}}}
+	n := staleNode{half: fsm.Result{Body: split.Append(nil)}}
 	if _, covered, err := serve.QueryShard(t.Context(), n, 1, fsm.Call{}); !errors.Is(err, fsm.ErrNotLeader) {
 		t.Errorf("got slots %v and error %v, want %v", covered, err, fsm.ErrNotLeader)
 	}

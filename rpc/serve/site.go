@@ -12,7 +12,7 @@ import (
 type Site interface {
 	// Serve handles a request. public is true on the public listener and false on the API listener.
 	Serve(w http.ResponseWriter, r *http.Request, public bool)
-	// HasHost reports whether a Host header names a domain of the site.
+	// HasHost reports whether the value of a Host header is one of the site's domains.
 	HasHost(host string) bool
 }
 
@@ -27,7 +27,7 @@ type Web struct {
 	// TLS is true if the API listener uses TLS.
 	TLS bool
 	// PublicURL is the base URL, without a trailing slash, of generated links to a Route. PublicURLGiven is true if the
-	// operator has set it with --public-url. Otherwise it points to this node.
+	// operator has set it with --public-url. Otherwise PublicURL points to this node.
 	PublicURL      string
 	PublicURLGiven bool
 }

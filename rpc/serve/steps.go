@@ -15,7 +15,7 @@ import (
 // Type returns the operations of the data type with the given ID, or nil if there is no such type.
 func (t *Table) Type(id uint32) *Operations { return t.types[id] }
 
-// OpName returns an operation's name for use as a metric label. All unknown numbers share one name, so that clients
+// OpName returns an operation's name for use as a metric label. All unknown operation numbers map to "unknown", so that clients
 // cannot inflate the label's cardinality.
 func (ops *Operations) OpName(number uint32) string {
 	if name, ok := ops.names[number]; ok {
@@ -81,7 +81,7 @@ type stepBatch struct {
 type framedStep struct {
 	Step
 	op          *operation
-	hookRequest proto.Message // the request, if the hook watches the operation
+	hookRequest proto.Message // the decoded request if the Hook intercepts the operation, otherwise nil
 }
 
 // Prepare implements Batch.
@@ -110,7 +110,7 @@ func (b *stepBatch) Prepare(i int, number uint32, request []byte, w RequestIdent
 		}
 	}
 
-	// A handled operation puts only a no-op placeholder into the frame. It runs in SlowPath, once the frame has been
+	// An operation declared with Handled puts only a no-op placeholder into the frame. Its handler runs in SlowPath, after the frame is
 	// executed.
 	if o.plan == nil {
 		s.Step = Step{SlowPath: func(ctx context.Context, _ StepResult) (proto.Message, error) {
@@ -160,8 +160,8 @@ func (ops *Operations) TouchedSlots(c fsm.Call) (fsm.SlotRange, bool) {
 	return ops.state.TouchedSlots(c)
 }
 
-// shardChecksSlots reports whether the shard verifies by itself that it owns the slots of a call, and returns fsm.Moved
-// otherwise.
+// shardChecksSlots reports whether the shard will itself check that it owns the slots of c. A shard that does so responds
+// with fsm.Moved to a call for another shard's slots.
 func (ops *Operations) shardChecksSlots(shard uint32, c fsm.Call) bool {
 	_, ok := ops.TouchedSlots(c)
 	return ok && HasSplit(ops.table.node, shard)
@@ -226,7 +226,7 @@ func (b *stepBatch) SlowPath(ctx context.Context, i int, d StepResult) (_ proto.
 			return nil, d.Err()
 		}
 
-		// The result is already the encoded response. Unknown fields carry it through without decoding it.
+		// The result is already the encoded response. Storing it as the unknown fields of an empty message avoids decoding it.
 		resp := new(emptypb.Empty)
 		resp.ProtoReflect().SetUnknown(d.Body)
 		return resp, nil

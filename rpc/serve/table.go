@@ -45,7 +45,7 @@ type operation struct {
 	dataType    *Operations
 	rule        Rule
 	fullName    string      // full gRPC method name, if any
-	returnsPage bool        // see isList
+	returnsPage bool        // whether the response can be as large as a page of a list; see isList
 	watched     atomic.Bool // result of Hook.Intercepts
 }
 
@@ -189,7 +189,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 		t.hook = s.Hook
 	}
 
-	// This covers the operations of all types, because the hook may be added after the types that it watches.
+	// Recompute watched for the operations of all types, because the hook may be added after the types that it intercepts.
 	for _, o := range t.all {
 		o.watched.Store(t.hook != nil && t.hook.Intercepts(o.info()))
 	}
@@ -292,7 +292,7 @@ func (t *Table) AreaOf(method string) access.Area {
 
 func noMethod(method string) error { return fsm.Errorf(fsm.NotFound, "no method %s", method) }
 
-// Admit returns an error if the client could not be authorized for any request to the method, so that it can be rejected
+// Admit returns an error if every request from this client to the method would be denied, so that the client can be rejected
 // before its request is read; see Rule.Admit. Errors have a gRPC status.
 func (t *Table) Admit(ctx context.Context, method string) error {
 	o := t.methods[method]
@@ -324,7 +324,7 @@ func (o *operation) call(ctx context.Context, req proto.Message) (proto.Message,
 	return o.guard(ctx, req, func(ctx context.Context) (proto.Message, error) { return o.executeBudgeted(ctx, req) })
 }
 
-// execute runs a plain call that has been authorized.
+// execute runs an authorized unary gRPC or REST request, as opposed to an operation in a frame.
 func (o *operation) execute(ctx context.Context, req proto.Message) (proto.Message, error) {
 	if err := o.checkAvailable(); err != nil {
 		return nil, err
@@ -469,7 +469,7 @@ func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8
 	return step.FastPath(d)
 }
 
-// call returns the step's call with its type set.
+// call returns the step's call, with Type defaulting to typeID.
 func (s *Step) call(typeID uint8) fsm.Call {
 	c := s.Call
 	if c.Op != 0 && c.Type == 0 {

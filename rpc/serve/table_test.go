@@ -18,7 +18,7 @@ func stub(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, error
 	return &pb.ClusterMapResponse{}, nil
 }
 
-// watchNodes is the method of the service that these tests do not vary.
+// watchNodes returns a valid operation for the Data service's WatchNodes method. Tables need one, but no test exercises it.
 func watchNodes() serve.Op { return serve.Handled("WatchNodes", 3, serve.Read, serve.Traffic, stub) }
 
 func openTable(ops ...serve.Op) (*serve.Table, error) {
@@ -30,7 +30,7 @@ func openTable(ops ...serve.Op) (*serve.Table, error) {
 	})
 }
 
-// upToDateNode is a node in a cluster whose members all have this build.
+// upToDateNode is a node in a cluster whose members all support this build's feature level.
 type upToDateNode struct{ serve.Node }
 
 func (upToDateNode) Topology() *catalog.Topology {

@@ -57,7 +57,7 @@ type Type struct {
 	// rows as paused, as it does for queues. Such a type does not need AwaitDeliveries to hold its calls to external
 	// services.
 	PausesOnRestore bool
-	// Metrics assigns Prometheus metrics to the type, which determines the clients that may see them. Metrics whose names
+	// Metrics lists Prometheus metrics that belong to the type, and so are visible to clients with access to its area. Metrics whose names
 	// start with holdfast_AREA_ belong to the type by default. List a family if it has another prefix, or if tenants may see
 	// the series of their own resources.
 	Metrics []MetricFamily
@@ -120,7 +120,7 @@ type Route struct {
 	// operation, which must be Public and decide for itself what such a client may access.
 	TicketOptional bool
 	// HandlesIdempotency declares that the operation deduplicates requests itself, without storing idempotency records in shards.
-	// The Idempotency-Key header of a request with a ticket is then passed on. Otherwise it is removed, because ticket
+	// The Idempotency-Key header of a request with a ticket is then passed on. Otherwise the header is removed, because ticket
 	// holders could fill shards with records that last 24 hours.
 	HandlesIdempotency bool
 	// AnyOrigin allows cross-origin requests from any web page to a route without Ticket.
@@ -168,7 +168,7 @@ type Service struct {
 
 	// Batch, if set, replaces the default Batch for a frame of n operations, usually to avoid per-operation allocations. The
 	// batch only receives operations that have passed their Rule. It may delegate any of them to fallback, the default batch,
-	// and must delegate those that are Filtered or watched by the Hook.
+	// and must delegate those that are Filtered or intercepted by the Hook.
 	Batch func(n int, fallback Batch) Batch
 	// Hook, if set, intercepts the requests of all types, for auditing and approvals. At most one type may set it.
 	Hook Hook
@@ -191,7 +191,7 @@ type Service struct {
 	Metrics []prometheus.Collector
 	// Caps lists the type's capacity limits that all clients share, if it has any.
 	Caps []Cap
-	// Effects, if set, lists the background activities, such as schedules and webhooks, whose creator's name satisfies by.
+	// Effects, if set, lists the background activities, such as schedules and webhooks, for whose creator by returns true.
 	// Operators use it to find and stop what an API key has left running. On error, it also returns the partial result.
 	Effects func(ctx context.Context, by func(principal string) bool) ([]Effect, error)
 	// PausedWork lists the pending outbound work, such as webhook deliveries, that a restore has put on hold, so that an
@@ -266,15 +266,15 @@ type StepResult struct {
 	Replayed bool
 }
 
-// Executed reports whether a shard executed the step. If not, none ever will: either the step had no call, or its slots
+// Executed reports whether a shard executed the step. If not, it will never be executed: either the step had no call, or its slots
 // now belong to different shards.
 func (d StepResult) Executed() bool { return d.Code != fsm.Skipped && d.Code != fsm.Moved }
 
 // Err returns the step's error, or nil if it succeeded.
 //
-// fsm.Skipped becomes an Unavailable error. It occurs when an operation was rejected on the first attempt of its frame,
-// and so replaced with a no-op, but passes on a retry. The shard replays the no-op's result, so the client must use a
-// new frame.
+// fsm.Skipped becomes an Unavailable error. It occurs when the node rejected an operation on the first attempt of its frame
+// and replaced it with a no-op, but accepts it when the frame is retried. The shard replays the no-op's result, so the client
+// must send the operation in a new frame.
 func (d StepResult) Err() error {
 	if d.Code == fsm.Skipped {
 		return Errorf(Unavailable, "the request was rejected on an earlier attempt and had no effect: send it as a new request")
@@ -305,7 +305,7 @@ type Batch interface {
 	// SlowPath returns the response of an operation that FastPath has deferred, for example because it is slow or needs other
 	// shards. It may block.
 	SlowPath(ctx context.Context, i int, d StepResult) (proto.Message, error)
-	// Release returns the batch to its pool, after which it must not be used. If SlowPath was called, Release is not, and the batch
+	// Release returns the batch to its pool, after which it must not be used. Release is never called after SlowPath; such a batch
 	// is left to the garbage collector.
 	Release()
 }

@@ -15,7 +15,7 @@ import (
 // Types is a list of Type declarations. Its methods derive from them the areas, backup parts, settings and metric families.
 type Types []Type
 
-// ID returns the type ID under which the type's data is stored: that of its state machine, or the catalog's if it has only
+// ID returns the type ID under which the type's data is stored: the ID of its state machine, or catalog.TypeID if the type has only
 // settings. It returns 0 if the type stores nothing.
 func (t *Type) ID() uint8 {
 	id := cmp.Or(t.State.ID, t.Catalog.ID)
@@ -51,7 +51,7 @@ func (all Types) DataAreas() (areas []access.Area) {
 	return areas
 }
 
-// Areas returns all areas that a grant can name, except for *.
+// Areas returns all areas that can appear in a grant, except for the wildcard *.
 func (all Types) Areas() []access.Area {
 	return append(all.DataAreas(), access.Cluster, access.Keys, access.Audit)
 }
@@ -183,7 +183,7 @@ func (all Types) settingLevel(name string) int {
 type MetricFamily struct {
 	// Prefix is the common prefix of the metric names, such as "holdfast_queue_".
 	Prefix string
-	// Label optionally names a label whose values are resource names. A tenant may see the series for the names that
+	// Label is optional. It is the name of a label whose values are resource names. A tenant may see the series for the names that
 	// its grants cover.
 	Label string
 	// Shared reports whether a value of Label, such as "other", aggregates several resources instead of naming one. It may be

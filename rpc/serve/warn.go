@@ -8,7 +8,7 @@ import (
 	"sync"
 )
 
-// Warnings are sent in response headers, which proxies limit to a few KiB.
+// The number and the length of warnings are limited because they are sent in response headers, which proxies limit to a few KiB.
 const maxWarnings, maxWarningBytes = 5, 400
 
 type warningsKey struct{}

@@ -19,7 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// forge returns a frame whose first operation has the client id fsm.OneShotClientID(hash). It runs XXH3 for 32 bytes backwards.
+// forge returns a frame whose first operation has the client id fsm.OneShotClientID(hash). It finds the frame's client id
+// and sequence number by inverting XXH3 for a 32-byte input.
 func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 	var p1, p2, p4 uint64 = 0x9e3779b185ebca87, 0xc2b2ae3d27d4eb4f, 0x85ebca77c2b2ae63
 	const secret0, secret2, secret3 = 0xbe4ba423396cfeb8, 0xdb979083e96dd4de, 0x1f67b3b7a4a44072
@@ -37,7 +38,7 @@ func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 		return h ^ h>>37
 	}
 
-	for sum := unmix(hash.Lo); ; hash.Hi += 1 << 32 { // ids leave out these bits
+	for sum := unmix(hash.Lo); ; hash.Hi += 1 << 32 { // client ids omit these bits, so they may vary
 		rest := unmix(-hash.Hi) - 32*p2 - sum*p4
 		if rest%4 != 0 {
 			continue
@@ -72,7 +73,7 @@ func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 			t.Errorf("got %+v, %v, want no stored result", out, err)
 		}
 
-		id = serve.ScopedClientID(id) // this frame would overwrite the result
+		id = serve.ScopedClientID(id) // if accepted, a frame with this client id would overwrite the stored result
 		c.Frames(&corepb.PackedFrame{Client: id[:], Shard: shard, Seq: 1 + fsm.MaxWindow, AckUpTo: 1, Ops: servetest.Packed(opOn(9, wholeOp, ""))})
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
 	})
@@ -103,7 +104,7 @@ func TestReadOnlyPrincipalsCannotExhaustClientRecords(t *testing.T) {
 
 		ctx := metadata.NewIncomingContext(access.With(t.Context(), reader), metadata.Pairs(serve.HeaderIdempotency, "k"))
 		if caller, err := serve.CallerOf(ctx, c, &limitspb.CheckRequest{}); err != nil || caller.Idempotent {
-			t.Errorf("got named %t, %v, want no record of a reader's idempotency key", caller.Idempotent, err)
+			t.Errorf("got Idempotent = %t, %v, want no record of a reader's idempotency key", caller.Idempotent, err)
 		}
 	})
 }

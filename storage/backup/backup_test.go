@@ -93,7 +93,7 @@ func hasRows(t *testing.T, dir, id string, ring Ring, rows []row) {
 	}
 
 	if !slices.Equal(got, rows) {
-		t.Errorf("%s: got %d rows that differ from the %d written", b.ID, len(got), len(rows))
+		t.Errorf("%s: the %d rows that were read differ from the %d rows that were written", b.ID, len(got), len(rows))
 	}
 	if s := b.Shards[1]; s.Last != 65535 || s.Index != 7 || s.Term != 2 || s.Time != 9 || s.Types[0].Name != "links" || b.Level != 4 {
 		t.Errorf("got the manifest %+v", b.Manifest)
@@ -121,7 +121,7 @@ func TestABackupWritesOnlyWhatHasChanged(t *testing.T) {
 
 		// With encryption, the boundaries of chunks are random.
 		if _, written := write(t, dir, 2, ring, sample(0, 5000)); ring == nil && written > full/4 {
-			t.Errorf("wrote %d of %d bytes after one row was inserted before all others", written, full)
+			t.Errorf("wrote %d of %d bytes after a single row was inserted at the start", written, full)
 		}
 
 		hasRows(t, dir, first.ID, ring, sample(1, 5000))
@@ -323,7 +323,7 @@ func FuzzDecode(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if got, err := c.decode(sha256Hex(rows), b); err == nil && !bytes.Equal(got, rows) {
-			t.Errorf("the chunk was accepted with other rows: %q", got)
+			t.Errorf("a chunk was accepted although its rows do not match its name: %q", got)
 		}
 
 		size := 0
@@ -342,7 +342,7 @@ func FuzzDecode(f *testing.F) {
 		for x := range m.types {
 			for _, name := range x.Chunks {
 				if filepath.Base(chunkPath("d", name)) != name {
-					t.Errorf("chunk %q leaves its directory", name)
+					t.Errorf("the path of chunk %q escapes the chunk directory", name)
 				}
 			}
 		}

@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// A chunk is a sequence of rows, compressed with Zstandard and, if there is a secret, encrypted with AES-256-GCM.
+// A chunk is a sequence of rows, compressed with Zstandard and, in an encrypted backup, encrypted with AES-256-GCM.
 const (
 	// These sizes, in uncompressed bytes, control where chunks end; see isBoundary.
 	minChunk    = 32 << 10
@@ -24,11 +24,11 @@ const (
 
 	// maxRow limits the combined size of a key and its value.
 	maxRow = 32 << 20
-	// maxChunk limits a chunk before and after compression.
+	// maxChunk limits the size of a chunk, both before and after compression.
 	maxChunk = maxRow + 2*fullChunk
 
 	secretBytes = 32
-	// secretAssociatedData is the associated data of an encrypted secret.
+	// secretAssociatedData is the AEAD associated data with which the key ring encrypts a backup's secret.
 	secretAssociatedData = "holdfast backup"
 )
 
@@ -86,7 +86,7 @@ func newCodec(e *Encryption, ring Ring) (c *codec, err error) {
 		c.seed = binary.BigEndian.Uint64(c.derive("boundary", nil))
 	}
 
-	// Neither starts a goroutine, so they need not be closed.
+	// Neither the encoder nor the decoder starts a goroutine, so they need not be closed.
 	if c.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1)); err != nil {
 		return nil, err
 	}

@@ -19,7 +19,7 @@ const (
 
 	// maxManifest limits the size of a manifest file, in bytes.
 	maxManifest = 1 << 30
-	// lockRetry is how often readers and writers check whether Prune has finished.
+	// lockRetry is how often readers and writers retry the directory's lock while Prune holds it.
 	lockRetry = 50 * time.Millisecond
 )
 
@@ -53,7 +53,7 @@ func IDs(dir string) ([]string, error) {
 }
 
 // List returns the backups of a directory, oldest first. If some manifests cannot be read, it returns the others and
-// an error. The manifests are not authenticated.
+// an error. It does not verify the manifests' MACs.
 func List(dir string) ([]*Manifest, error) {
 	ids, failed := IDs(dir)
 	var list []*Manifest

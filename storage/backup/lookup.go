@@ -13,7 +13,7 @@ import (
 // maxCached is the size in bytes above which a lookup clears its chunk cache.
 const maxCached = 256 << 20
 
-// lookup implements kv.Reader over the chunks of one type, loading them on demand.
+// lookup implements kv.Reader over the chunks of one data type in one shard, loading them on demand.
 type lookup struct {
 	backup   *Backup
 	chunks   []string
@@ -23,7 +23,7 @@ type lookup struct {
 	cachedBytes int
 }
 
-// Reader provides random access to the rows of one type in one shard. It assumes that the rows are sorted, so the
+// Reader provides random access to the rows of one data type in one shard. It assumes that the rows are sorted, so the
 // caller must have validated them with Rows first.
 func (b *Backup) Reader(ctx context.Context, t *Type) (kv.Reader, error) {
 	l := &lookup{backup: b, chunks: t.Chunks, cached: make(map[int][]kv.Pair)}

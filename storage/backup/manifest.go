@@ -44,8 +44,8 @@ var (
 // format is the version of manifests and chunks.
 const format = 1
 
-// maxIndex is the highest log index that a manifest may contain. It is half of what a restore accepts, which leaves
-// headroom for the restored cluster, whose log continues from this index.
+// maxIndex is the highest log index that a manifest may contain. It is half of the highest index that a restore accepts. The
+// restored cluster's log continues from the manifest's index, so it needs room to grow.
 const maxIndex = 1 << 52
 
 // Manifest describes a backup.
@@ -54,10 +54,11 @@ type Manifest struct {
 	ID        string    `json:"id"`
 	Created   time.Time `json:"created"`
 	ClusterID string    `json:"clusterId"`
-	// Version is the version of the node that made the backup. Level is the feature level of its cluster.
+	// Version is the Holdfast version of the node that made the backup. Level is the feature level of that node's cluster.
 	Version string `json:"version"`
 	Level   int    `json:"level"`
-	// Bucket is the cluster's --bucket. It is empty if there was none, and in backups of nodes below feature level 14.
+	// Bucket is the cluster's --bucket. It is empty if the cluster had no bucket, or if the backup was made by a node below
+	// feature level 14.
 	Bucket string `json:"bucket,omitempty"`
 	// Encryption is nil for an unencrypted backup.
 	Encryption *Encryption `json:"encryption,omitempty"`
@@ -82,7 +83,8 @@ type Shard struct {
 	Types []Type `json:"types"`
 }
 
-// Type describes the rows of a shard whose keys start with the byte ID. Type 0 is mostly the expiry index of all types.
+// Type describes the rows of one data type in a shard: those whose first key byte equals ID. The rows with ID 0 are mostly
+// the expiry index, which all data types share.
 type Type struct {
 	ID   uint8  `json:"id"`
 	Name string `json:"name"`
@@ -101,7 +103,7 @@ func (m *Manifest) Size() (rows, bytes int64) {
 	return rows, bytes
 }
 
-// types iterates over the types of all shards.
+// types iterates over the data types of all shards.
 func (m *Manifest) types(yield func(*Type) bool) {
 	for _, s := range m.Shards {
 		for i := range s.Types {

@@ -12,11 +12,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
-// Retention is a retention policy. A backup is kept if any rule matches it. The newest backup is always kept.
+// Retention is a retention policy. A backup is kept if either Last or Daily selects it. The newest backup is always kept.
 type Retention struct {
 	// Last keeps this many of the newest backups.
 	Last int
-	// Daily keeps the last backup of each of this many most recent days (UTC). Days without a backup do not count.
+	// Daily is the number of recent days (UTC) for which the day's last backup is kept. Days without a backup are not counted.
 	Daily int
 }
 

@@ -60,8 +60,8 @@ func (b *Backup) load(id string, ring Ring) error {
 	return nil
 }
 
-// Rows calls f for the rows of a type in key order, until f returns an error. Each chunk is verified before f sees its
-// rows. f may keep key and value, but must not change them.
+// Rows calls f for the rows of one data type in one shard, in key order, until f returns an error. Each chunk is verified
+// before f sees its rows. f may keep key and value, but must not change them.
 func (b *Backup) Rows(ctx context.Context, t *Type, f func(key, value []byte) error) error {
 	var last []byte
 	var count, size int64
@@ -96,7 +96,7 @@ func (b *Backup) Rows(ctx context.Context, t *Type, f func(key, value []byte) er
 	return nil
 }
 
-// Verify reads all rows, and returns the first error of each type in each shard. It calls progress with the size of
+// Verify reads all rows, and returns the joined errors, at most one per shard and data type. It calls progress with the size of
 // each row, unless progress is nil.
 func (b *Backup) Verify(ctx context.Context, progress func(bytes int)) error {
 	var errs []error

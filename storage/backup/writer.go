@@ -18,8 +18,8 @@ import (
 )
 
 // MaxSkew is the tolerated clock skew: a new backup may be at most this much older than the newest one in its
-// directory. A backup dated in the future would otherwise shadow the current ones, and Prune would keep it in
-// preference to them.
+// directory. A backup dated in the future would otherwise always be treated as the newest, and Prune would keep it while
+// deleting backups that are really more recent.
 const MaxSkew = 10 * time.Minute
 
 // Writer writes one backup. It is not safe for concurrent use, but several Writers may use one directory.
@@ -34,7 +34,7 @@ type Writer struct {
 	rows       []byte          // the chunk that is being filled
 	dirsToSync map[string]bool // directories to sync before the manifest is written
 	written    int64           // bytes of new chunks
-	err        error           // sticky: set once a row is lost or the Writer is finished
+	err        error           // sticky: set by a failed Add, by Commit and by Close
 }
 
 // Create starts a backup, creating the directory if necessary. The Writer fills in ID, Encryption and Types in its copy
@@ -100,7 +100,7 @@ func (w *Writer) prepare(ring Ring) (err error) {
 	return err
 }
 
-// Newest returns the newest manifest that can be read, or nil. The manifest is not authenticated.
+// Newest returns the newest manifest that can be read, or nil. It does not verify the manifest's MAC.
 func Newest(dir string) *Manifest {
 	ids, _ := IDs(dir)
 	for _, id := range slices.Backward(ids) {
@@ -111,7 +111,7 @@ func Newest(dir string) *Manifest {
 	return nil
 }
 
-// Add adds a row. Shards must come in the order of the manifest, and the keys of each in ascending order.
+// Add adds a row. Shards must be added in the order in which the manifest lists them, and each shard's keys in ascending order.
 func (w *Writer) Add(shard uint32, key, value []byte) error {
 	if w.err == nil {
 		w.err = w.add(shard, key, value)

@@ -20,7 +20,7 @@ import (
 type stage string
 
 const (
-	copying  stage = "copying"  // each plaintext file is replaced by an encrypted copy with copySuffix
+	copying  stage = "copying"  // each plaintext file is replaced by an encrypted copy whose name ends in copySuffix
 	renaming stage = "renaming" // all files are encrypted, and the copies get the original names
 	complete stage = "complete"
 )
@@ -38,9 +38,9 @@ type Options struct {
 	Copy func(k *Keys, from, to string) error
 }
 
-// Open returns the keys of a directory, after rotating it to the ring's primary key. A plaintext directory is encrypted
-// first, which needs enough free space for a copy of its largest file. An interrupted conversion is resumed. The caller
-// must hold the directory's lock.
+// Open returns the keys of a directory, after re-encrypting them with the ring's primary key if necessary. A plaintext
+// directory is encrypted first, which needs enough free space for a copy of its largest file. An interrupted conversion is
+// resumed. The caller must hold the directory's lock.
 func Open(ctx context.Context, o Options) (*Keys, error) {
 	k, err := read(o.FS, o.Dir, o.Ring)
 	if err != nil {
@@ -48,7 +48,7 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 	}
 
 	if k == nil {
-		// Make sure that KeysFile has not merely been lost, or the files would be encrypted a second time.
+		// There is no KeysFile. Check that the files really are plaintext: if KeysFile was lost, they would be encrypted a second time.
 		if err := o.walk(ctx, func(path string) error { return CheckUnencrypted(o.FS, path) }); err != nil {
 			return nil, err
 		}
@@ -169,7 +169,7 @@ func (o Options) walkDir(ctx context.Context, dir string, names []string, visit 
 	return durable.SyncDir(o.FS.OpenDir, dir)
 }
 
-// Copy writes an encrypted, synced copy of a plaintext file, which can be read through FS.
+// Copy writes an encrypted, synced copy of a plaintext file. The copy can be read through FS.
 func (k *Keys) Copy(from, to string) error {
 	f, err := k.disk.Open(from)
 	if err != nil {

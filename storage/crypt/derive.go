@@ -30,7 +30,7 @@ func (k *Keys) newLabel() []byte {
 }
 
 // derive derives a key with HKDF-Expand (RFC 5869) and returns its AES-256 cipher. It also returns a key check value,
-// which may be stored in plaintext and reveals a wrong label or data key.
+// which may be stored in plaintext to detect later that the label or the data key is wrong.
 func (k *Keys) derive(purpose string, label []byte) (block cipher.Block, check []byte, err error) {
 	keys := k.current.Load().keys
 	number := binary.BigEndian.Uint32(label)

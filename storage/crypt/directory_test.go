@@ -77,24 +77,24 @@ func TestConversionAndRotationSurviveAPowerCutAtEveryStep(t *testing.T) {
 		write(mem, path, content)
 	}
 
-	var cuts []vfs.FS
+	var crashedDisks []vfs.FS
 	disk := errorfs.Wrap(mem, errorfs.InjectorFunc(func(errorfs.Op) error {
 		for _, percent := range []int{0, 50, 100} {
-			cuts = append(cuts, mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: percent, RNG: rng}))
+			crashedDisks = append(crashedDisks, mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: percent, RNG: rng}))
 		}
 		return nil
 	}))
 
 	check(must(open(t, disk, ring{1})).Rotate(ring{2, 1}))
-	for i, left := range append(cuts, mem) {
-		keys := must(open(t, left, ring{2, 1}))
+	for i, crashed := range append(crashedDisks, mem) {
+		keys := must(open(t, crashed, ring{2, 1}))
 		for path, want := range files {
-			if got := read(keys.FS(left), path); got != want {
+			if got := read(keys.FS(crashed), path); got != want {
 				t.Fatalf("cut %d: %s has %.30q, want %.30q", i, path, got, want)
 			}
 		}
 
-		if found, names := leaks(left, "/"), must(left.List("/db")); found != nil || len(names) != 3 {
+		if found, names := leaks(crashed, "/"), must(crashed.List("/db")); found != nil || len(names) != 3 {
 			t.Fatalf("cut %d: plain files %v, and %v in db; want no plain file and no copy", i, found, names)
 		}
 	}
@@ -113,37 +113,37 @@ func TestAfterARotationOnlyTheNewKeyIsNeeded(t *testing.T) {
 	check(keys.Rotate(ring{2, 1}))
 	write(keys.FS(disk), "/new", "new")
 
-	left := disk.CrashClone(vfs.CrashCloneCfg{})
-	if _, err := open(t, left, ring{1}); !errors.Is(err, crypt.ErrMissingKey) {
+	crashed := disk.CrashClone(vfs.CrashCloneCfg{})
+	if _, err := open(t, crashed, ring{1}); !errors.Is(err, crypt.ErrMissingKey) {
 		t.Errorf("with the old key: got %v, want ErrMissingKey", err)
 	}
 
-	files := must(open(t, left, ring{2})).FS(left)
+	files := must(open(t, crashed, ring{2})).FS(crashed)
 	if got := read(files, "/old") + read(files, "/new"); got != "oldnew" {
 		t.Errorf("with the new key: got %q, want oldnew", got)
 	}
 
 	if _, err := stolen.FS(disk).Open("/new"); err == nil {
-		t.Error("the data keys from before the rotation open a new file")
+		t.Error("a file written after the rotation can be opened with the old data keys")
 	}
 }
 
 func TestAFailedRotationCanBeRolledBack(t *testing.T) {
 	mem := vfs.NewMem()
-	breaks := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
+	faults := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind == errorfs.OpOpenDir { // after the rename
 			return errorfs.ErrInjected
 		}
 		return nil
 	})}
 
-	keys := must(open(t, errorfs.Wrap(mem, breaks), ring{1}))
-	breaks.On()
+	keys := must(open(t, errorfs.Wrap(mem, faults), ring{1}))
+	faults.On()
 	if err := keys.Rotate(ring{2, 1}); err == nil {
 		t.Fatal("the failure was not reported")
 	}
 
-	breaks.Off()
+	faults.Off()
 	check(keys.Rotate(ring{1}))
 	if _, err := crypt.Read(mem, "/", ring{1}); err != nil {
 		t.Error(err)
@@ -175,7 +175,7 @@ func TestStoredKeysAndValuesStayReadable(t *testing.T) {
 	}
 
 	if _, err := keys.Decrypt(value, []byte("there")); !errors.Is(err, crypt.ErrCorrupt) {
-		t.Errorf("in another place: got %v, want ErrCorrupt", err)
+		t.Errorf("with different associated data: got %v, want ErrCorrupt", err)
 	}
 }
 
@@ -210,14 +210,14 @@ func TestAcknowledgedEntriesSurvivePowerCuts(t *testing.T) {
 	keys := must(open(t, mem, ring{1}))
 	var acknowledged uint64
 
-	cuts := make(map[vfs.FS]uint64)
+	crashedDisks := make(map[vfs.FS]uint64)
 	disk := new(reuseLocked)
 	disk.cut = func(op errorfs.Op) error {
 		if slices.Contains(storagetest.Writes["sync"], op.Kind) {
 			disk.mu.Lock()
 			defer disk.mu.Unlock()
 			if acknowledged > 0 {
-				cuts[mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 50, RNG: rng})] = acknowledged
+				crashedDisks[mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 50, RNG: rng})] = acknowledged
 			}
 		}
 		return nil
@@ -236,11 +236,11 @@ func TestAcknowledgedEntriesSurvivePowerCuts(t *testing.T) {
 
 	check(log.Close(), store.Close())
 	if found := leaks(mem, "/"); disk.reused == 0 || found != nil {
-		t.Errorf("got %d reused logs and the plain files %v, want some and none", disk.reused, found)
+		t.Errorf("got %d reused WALs and the plaintext files %v, want at least one reused WAL and no plaintext file", disk.reused, found)
 	}
 
-	for left, last := range cuts {
-		store := must(openLog(left, must(open(t, left, ring{1, 2}))))
+	for crashed, last := range crashedDisks {
+		store := must(openLog(crashed, must(open(t, crashed, ring{1, 2}))))
 		log := must(store.Open(1))
 		for i := uint64(1); i <= last; i++ {
 			var got raft.Log
@@ -268,7 +268,8 @@ func TestADamagedWriteAheadLogIsRejected(t *testing.T) {
 	}
 }
 
-// A snapshot goes from a plain node to an encrypted one, then to one with other keys, and then to a plain one.
+// A snapshot is sent from an unencrypted node to an encrypted one, then to a node with different keys, and finally to an
+// unencrypted node.
 func TestSnapshotsAreEncryptedOnDisk(t *testing.T) {
 	var stream []byte
 	for _, r := range []ring{nil, {1}, {2}, nil} {

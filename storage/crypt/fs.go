@@ -17,9 +17,9 @@ import (
 // cipher, an append never rewrites synced bytes and corruption does not spread, so Pebble's own checksums and torn-write
 // handling work unchanged. The content is not authenticated.
 //
-// The header consists of the magic string, the label and the key check value. It is padded to a full page, so that
-// content writes never touch it, and is synced before any content is written. A crash can therefore tear only the header
-// of an empty file, and an invalid header in a non-empty file means corruption.
+// The header consists of the magic string, the label of the file's key and the key check value (see derive.go). It is padded
+// to a full disk page, so that content writes never touch it, and is synced before any content is written. A crash can
+// therefore tear only the header of an empty file, and an invalid header in a non-empty file means corruption.
 const (
 	magic       = "HFCRYPT1"
 	headerUsed  = len(magic) + labelBytes + checkBytes
@@ -73,9 +73,9 @@ func (e *filesystem) Create(name string, category vfs.DiskWriteCategory) (vfs.Fi
 	return f, nil
 }
 
-// ReuseForWrite implements vfs.FS. The file gets a fresh key, so its old content decrypts to garbage. The header is
-// replaced before the rename, while the file still has its old name and will never be read again, so a crash cannot
-// leave a torn header under the new name.
+// ReuseForWrite implements vfs.FS. The file gets a fresh key, so its old content decrypts to garbage. The header is replaced
+// before the rename, so that a crash cannot leave a torn header under the new name. Under the old name a torn header is
+// harmless, because that file is never read again.
 func (e *filesystem) ReuseForWrite(from, to string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := e.newFile()
 	if err != nil {

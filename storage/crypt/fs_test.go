@@ -71,9 +71,9 @@ func TestFilesAreReadAsTheyWereWritten(t *testing.T) {
 
 func TestNoKeystreamIsUsedTwice(t *testing.T) {
 	raw := vfs.NewMem()
-	breaks := &errorfs.Toggle{Injector: errorfs.ErrInjected}
+	faults := &errorfs.Toggle{Injector: errorfs.ErrInjected}
 
-	disk := fixedKeys().FS(errorfs.Wrap(raw, breaks))
+	disk := fixedKeys().FS(errorfs.Wrap(raw, faults))
 	seen := make(map[string]bool)
 	for i, open := range []func() (vfs.File, error){
 		func() (vfs.File, error) { return disk.Create("a", "") },
@@ -99,16 +99,16 @@ func TestNoKeystreamIsUsedTwice(t *testing.T) {
 			t.Errorf("WriteAt: got %v, want it rejected", err)
 		}
 
-		breaks.On()
+		faults.On()
 		_, first := f.Write([]byte{1})
-		breaks.Off()
+		faults.Off()
 		if _, second := f.Write([]byte{1}); !errors.Is(second, first) {
-			t.Errorf("a write after one that returned %v: got %v, want the same", first, second)
+			t.Errorf("after a write failed with %v, the next write returned %v, want the same error", first, second)
 		}
 	}
 }
 
-// The golden file was computed with OpenSSL. It has the used part of a header, and the encrypted content.
+// goldenFile returns the header, without its padding, and the encrypted content of a file that was computed with OpenSSL.
 func goldenFile(t testing.TB) (header, content []byte) {
 	t.Helper()
 	text, err := os.ReadFile("testdata/file.golden")
@@ -152,7 +152,7 @@ func FuzzHeader(f *testing.F) {
 		}
 
 		if _, err := fixedKeys().Decrypt(header, nil); !errors.Is(err, ErrCorrupt) {
-			t.Errorf("as a value: got %v, want ErrCorrupt", err)
+			t.Errorf("decrypting the header as a value: got %v, want ErrCorrupt", err)
 		}
 	})
 }

@@ -35,7 +35,7 @@ const KeysFile = "encryption.json"
 const (
 	version  = 1
 	keyBytes = 32
-	// maxDataKeys bounds the size of KeysFile. Further rotations re-encrypt the data keys without adding one.
+	// maxDataKeys bounds the size of KeysFile. Once it is reached, rotations re-encrypt the data keys without adding one.
 	maxDataKeys = 4096
 	maxKeysFile = 1 << 20
 )
@@ -108,7 +108,8 @@ func load(disk vfs.FS, dir string) (*keysFileContent, error) {
 
 // Status describes the encryption of a directory.
 type Status struct {
-	// Encrypted reports whether the directory needs a key. Complete reports that no plaintext files remain.
+	// Encrypted reports whether the directory needs a key. Complete reports whether the conversion has finished, so that no
+	// plaintext files remain.
 	Encrypted, Complete bool
 	// RingKey is the ID of the one ring key that is needed to open the directory.
 	RingKey uint32
@@ -176,7 +177,7 @@ func (k *Keys) Rotate(ring Ring) error {
 		return nil
 	}
 
-	// Add a data key, so that the old ring key and an old copy of KeysFile cannot decrypt future files.
+	// Add a data key, so that an attacker who has the old ring key and an old copy of KeysFile cannot decrypt files written from now on.
 	keys := current.keys
 	if len(keys) < maxDataKeys*keyBytes {
 		keys = slices.Concat(keys, random(keyBytes))

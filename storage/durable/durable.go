@@ -1,4 +1,4 @@
-// Package durable syncs directories, so that changes to their entries survive a power loss.
+// Package durable syncs directories, so that file creations, renames and removals survive a power loss.
 package durable
 
 import "errors"

@@ -41,8 +41,8 @@ type Writer interface {
 type Batch interface {
 	Reader
 	Writer
-	// Next ends this batch and returns its successor, which sees this batch's changes and commits after it. An ended
-	// batch must not be read. It still accepts writes until Commit, except to keys that the successor has changed.
+	// Next returns this batch's successor, which sees this batch's changes and commits after it. After Next, this batch must
+	// not be read. It still accepts writes until Commit, except to keys that the successor has changed.
 	//
 	// At most one commit runs at a time: Next waits for the previous batch's commit, which must have been started, and
 	// returns its error. After an error the store is unusable and the process must exit.
@@ -64,8 +64,8 @@ type View interface {
 }
 
 // DivideFunc assigns a row to the halves of a shard that splits at slot at. stays reports whether the parent keeps the row
-// unchanged. moves reports whether the child gets the row, with the value inherited. Both may be true. DivideFunc must be a
-// pure function, because it can be called for the same row any number of times.
+// unchanged. moves reports whether the child gets the row; if so, inherited is the row's value in the child. stays and moves
+// may both be true. DivideFunc must be a pure function, because it can be called for the same row any number of times.
 type DivideFunc func(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool)
 
 // Pair is a key with its value.
@@ -74,10 +74,10 @@ type Pair struct{ Key, Value []byte }
 // Split describes how the rows of a shard (the parent) are divided between that shard and a new one (the child).
 type Split struct {
 	Child  uint32 // group ID of the new shard
-	At     uint16 // the slot that is passed to DivideFunc
+	At     uint16 // the hash slot at which the shard splits; passed to Divide
 	Divide DivideFunc
 	// Lower is written to the parent and Upper to the child, atomically with the split.
 	Lower, Upper []Pair
-	// Discard drops the rows that would move to the child, and leaves the shard Child untouched.
+	// Discard drops the rows that would move to the child, and leaves the existing content of the child shard untouched.
 	Discard bool
 }

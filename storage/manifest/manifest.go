@@ -1,15 +1,15 @@
 // Package manifest detects truncation and corruption of a Pebble manifest.
 //
 // The manifest lists the tables and write-ahead logs (WALs) of a database. If it is truncated or contains a corrupt
-// record, Pebble assumes a torn write and opens the database with an older list. Data that has since been flushed is
-// then missing, because its WAL has been deleted, while the data in newer WALs is present. In a state database, the
-// applied index then covers entries whose changes are lost, so they are never replayed. In a Raft log, stale entries
-// and votes replace newer ones.
+// record, Pebble assumes a torn write and opens the database with an older list. Data that was flushed after that older list
+// was written is then missing, because its WAL has been deleted, while the data in newer WALs is present. In a state
+// database, Raft entries whose changes are lost then appear to be applied, so they are never replayed. In a Raft log, stale
+// entries and votes replace newer ones.
 //
 // To detect this, the package maintains a seal: a marker file next to the manifest that records the manifest's name,
 // length and CRC-32C. Callers renew the seal after each flush, before Pebble deletes the obsolete WALs, and after each
-// operation that bypasses the WAL, such as an ingest. Records appended after the seal need no protection: they either
-// only rearrange tables, or their data is still in a WAL.
+// operation that bypasses the WAL, such as an ingest. Manifest records appended since the last renewal need no protection:
+// either they only rearrange tables, or their data is still in a WAL.
 package manifest
 
 import (
@@ -41,7 +41,8 @@ const sealMarker = "sealed"
 // wholeFile is the size argument that makes sealOf cover the entire manifest.
 const wholeFile = -1
 
-// Seal is the seal of one database's manifest. Its methods are safe for concurrent use.
+// Seal maintains the marker file that records the length and checksum of one database's manifest. Its methods are safe for
+// concurrent use.
 type Seal struct {
 	fs  vfs.FS
 	dir string
@@ -53,7 +54,7 @@ type Seal struct {
 // New returns the seal of the database in dir. It does not access the disk.
 func New(filesystem vfs.FS, dir string) *Seal { return &Seal{fs: filesystem, dir: dir} }
 
-// Renew syncs the manifest and seals its current content. On failure, the previous seal remains valid for the prefix
+// Renew syncs the manifest and records its current length and checksum. On failure, the previous seal remains valid for the prefix
 // that it covers.
 func (s *Seal) Renew() error {
 	s.mu.Lock()

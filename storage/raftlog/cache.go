@@ -2,7 +2,7 @@ package raftlog
 
 import "github.com/hashicorp/raft"
 
-// cache holds a contiguous run of a group's newest entries, which replication and the state machine will read next.
+// cache holds a contiguous run of a Raft group's newest log entries, which replication and the state machine will read next.
 // Unlike raft.LogCache, it is bounded in bytes and is not cleared when the log is compacted. It is guarded by group.mu.
 type cache struct {
 	limit, size int    // in bytes

@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Durability reports which entries have reached the disk when StoreLogs does not wait for the sync. Raft's guarantees
+// Durability reports which log entries have reached the disk when StoreLogs does not wait for the sync. Raft's guarantees
 // hold only for those entries; see Log.DeferSyncs.
 type Durability interface {
 	// Durable returns an index up to which all entries are on disk, or math.MaxUint64 if the whole log is.
@@ -53,7 +53,7 @@ func (d *deferred) prune() {
 }
 
 // Durable implements Durability. It returns the index just below the lowest unsynced entry. This is conservative: an
-// unsynced entry counts even if it has since been overwritten.
+// unsynced entry lowers the result even if it has since been overwritten.
 func (d *deferred) Durable() uint64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -21,7 +21,7 @@ func commands(term, first, last uint64) []*raft.Log {
 	return logs
 }
 
-// deferredLog opens a deferred log on a disk on which each sync takes a second.
+// deferredLog opens a log with deferred syncs, each of which takes one second.
 func deferredLog(t *testing.T, fs vfs.FS) (raftlog.Log, raftlog.Durability) {
 	t.Helper()
 	s, err := raftlog.Open(raftlog.Options{FS: fs, Dir: "log", BeforeSync: func() { time.Sleep(time.Second) }, OnFatal: func(err error) { t.Error(err) }})
@@ -59,13 +59,13 @@ func TestADeferredLogReportsWhenEntriesAreOnDisk(t *testing.T) {
 			}
 		}
 
-		on := make(map[uint64]time.Duration)
+		durableAt := make(map[uint64]time.Duration)
 		when := func(index uint64) {
 			d.When(index, func(err error) {
 				if err != nil {
 					t.Error(err)
 				}
-				on[index] = time.Since(begin)
+				durableAt[index] = time.Since(begin)
 			})
 		}
 
@@ -95,13 +95,13 @@ func TestADeferredLogReportsWhenEntriesAreOnDisk(t *testing.T) {
 
 		time.Sleep(time.Second)
 		synctest.Wait()
-		if on[2] != time.Second || on[5] != 2*time.Second || d.Durable() != math.MaxUint64 {
-			t.Errorf("entries were reported at %v, want 2 after 1s and 5 after 2s; durable up to %d", on, d.Durable())
+		if durableAt[2] != time.Second || durableAt[5] != 2*time.Second || d.Durable() != math.MaxUint64 {
+			t.Errorf("entries were reported at %v, want 2 after 1s and 5 after 2s; durable up to %d", durableAt, d.Durable())
 		}
 
 		when(5)
-		if on[5] != 2500*time.Millisecond {
-			t.Errorf("an entry that is already on disk was reported after %v, want at once", on[5])
+		if durableAt[5] != 2500*time.Millisecond {
+			t.Errorf("an entry that is already on disk was reported after %v, want at once", durableAt[5])
 		}
 
 		// StoreLogs waits for entries that Raft itself acts on, and for all entries before them.
@@ -134,9 +134,9 @@ func TestAReplacedEntryWaitsForItsOwnSync(t *testing.T) {
 		}
 
 		begin := time.Now()
-		told := make(map[uint64]time.Duration)
+		notified := make(map[uint64]time.Duration)
 		for _, index := range []uint64{4, 5, 6} {
-			d.When(index, func(error) { told[index] = time.Since(begin) })
+			d.When(index, func(error) { notified[index] = time.Since(begin) })
 		}
 
 		time.Sleep(1500 * time.Millisecond)
@@ -146,8 +146,8 @@ func TestAReplacedEntryWaitsForItsOwnSync(t *testing.T) {
 
 		time.Sleep(time.Second)
 		synctest.Wait()
-		if told[4] != time.Second || told[5] != 2*time.Second || told[6] != 2*time.Second {
-			t.Errorf("entries were reported at %v, want 4 after 1s, 5 and 6 after 2s", told)
+		if notified[4] != time.Second || notified[5] != 2*time.Second || notified[6] != 2*time.Second {
+			t.Errorf("entries were reported at %v, want 4 after 1s, 5 and 6 after 2s", notified)
 		}
 	})
 }
@@ -164,7 +164,7 @@ func TestAPowerCutLosesNoEntryThatWasReportedAsDurable(t *testing.T) {
 		}
 
 		d := l.DeferSyncs()
-		promised := make(chan uint64, 1000)
+		durableIndexes := make(chan uint64, 1000)
 		written := uint64(0)
 		for range 1 + rng.IntN(100) {
 			written++
@@ -175,14 +175,14 @@ func TestAPowerCutLosesNoEntryThatWasReportedAsDurable(t *testing.T) {
 			index := written
 			d.When(index, func(err error) {
 				if err == nil {
-					promised <- index
+					durableIndexes <- index
 				}
 			})
 		}
 
-		sure := uint64(0)
-		for len(promised) > 0 {
-			sure = max(sure, <-promised)
+		lastDurable := uint64(0)
+		for len(durableIndexes) > 0 {
+			lastDurable = max(lastDurable, <-durableIndexes)
 		}
 
 		crashed := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 0, RNG: rng})
@@ -197,8 +197,8 @@ func TestAPowerCutLosesNoEntryThatWasReportedAsDurable(t *testing.T) {
 		}
 
 		last, _ := got.LastIndex()
-		if last < sure {
-			t.Errorf("seed %d: %d entries after the power cut, but %d were reported as durable", seed, last, sure)
+		if last < lastDurable {
+			t.Errorf("seed %d: %d entries after the power cut, but %d were reported as durable", seed, last, lastDurable)
 		}
 
 		missing += int(written - last)
@@ -234,18 +234,18 @@ func TestClosingTheLogNotifiesAllWaiters(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		told := make(map[uint64]error)
+		notified := make(map[uint64]error)
 		for _, index := range []uint64{1, 2} {
-			d.When(index, func(err error) { told[index] = err })
+			d.When(index, func(err error) { notified[index] = err })
 		}
 
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
-		if err, ok := told[1]; !ok || err != nil {
+		if err, ok := notified[1]; !ok || err != nil {
 			t.Errorf("entry 1, which the running sync covers: error %v, reported: %t", err, ok)
 		}
-		if _, ok := told[2]; !ok {
+		if _, ok := notified[2]; !ok {
 			t.Error("entry 2 was not reported")
 		}
 	})

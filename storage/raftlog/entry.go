@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A stored entry has these fields:
+// A stored Raft log entry has these fields:
 //
 //	version      1 byte
 //	checksum     4 bytes, little-endian: CRC-32C of the group, the index and all following fields
@@ -25,7 +25,8 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// checksum includes the group and the index, so that an entry stored under the wrong key is detected.
+// checksum returns the CRC-32C of an entry. It also covers the group ID and the index, so that an entry stored under the
+// wrong key is detected.
 func checksum(group uint32, index uint64, rest []byte) uint32 {
 	var where [12]byte
 	binary.BigEndian.PutUint32(where[:], group)

@@ -120,14 +120,14 @@ func TestCacheIsBoundedAndFollowsTheLog(t *testing.T) {
 
 	c.truncateFrom(150)
 	if c.get(200) != nil || c.size != 0 {
-		t.Fatal("a cut entry is still cached")
+		t.Fatal("a truncated entry is still cached")
 	}
 }
 
-// The memory of a node must not grow with the number of its groups. When a group is closed, the others get its share.
+// The memory of a node must not grow with the number of its Raft groups. When a group is closed, the others get its share of the cache.
 func TestTheCachesOfAllGroupsAreBoundedTogether(t *testing.T) {
-	const all, count = 64 << 10, 4
-	s, err := Open(Options{FS: vfs.NewMem(), Dir: "log", CacheBytes: all})
+	const budget, count = 64 << 10, 4
+	s, err := Open(Options{FS: vfs.NewMem(), Dir: "log", CacheBytes: budget})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -156,8 +156,8 @@ func TestTheCachesOfAllGroupsAreBoundedTogether(t *testing.T) {
 		size += g.cache.size
 	}
 
-	if size > all || size < all/2 {
-		t.Errorf("%d groups cache %d bytes, want at most %d and at least half of that", count, size, all)
+	if size > budget || size < budget/2 {
+		t.Errorf("%d groups cache %d bytes, want at most %d and at least half of that", count, size, budget)
 	}
 
 	for _, g := range groups[1:] {
@@ -166,8 +166,8 @@ func TestTheCachesOfAllGroupsAreBoundedTogether(t *testing.T) {
 		}
 	}
 
-	if store(groups[0], 101); groups[0].cache.size > all || groups[0].cache.size < all/2 {
-		t.Errorf("the only open group caches %d bytes, want at most %d and at least half of that", groups[0].cache.size, all)
+	if store(groups[0], 101); groups[0].cache.size > budget || groups[0].cache.size < budget/2 {
+		t.Errorf("the only open group caches %d bytes, want at most %d and at least half of that", groups[0].cache.size, budget)
 	}
 }
 

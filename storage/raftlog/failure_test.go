@@ -38,23 +38,23 @@ func TestALogWhoseBoundsCannotBeReadKeepsThem(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	breaks := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
+	faults := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind == errorfs.OpFileReadAt {
 			return syscall.EIO
 		}
 		return nil
 	})}
 
-	s, l = opened(t, errorfs.Wrap(disk, breaks))
+	s, l = opened(t, errorfs.Wrap(disk, faults))
 	defer s.Close()
 
-	breaks.On()
+	faults.On()
 	err := l.DeleteRange(1, 1)
 	if err == nil {
 		err = l.DeleteRange(2, 10)
 	}
 
-	breaks.Off()
+	faults.Off()
 	first, err1 := l.FirstIndex()
 
 	last, err2 := l.LastIndex()
@@ -77,7 +77,7 @@ func opened(t *testing.T, disk vfs.FS) (*raftlog.Store, raftlog.Log) {
 	return s, l
 }
 
-// Without the list of its files it is unknown whether the log is damaged.
+// If the log's files cannot be listed, the log cannot be checked for corruption.
 func TestALogWhoseFilesCannotBeListedIsNotOpened(t *testing.T) {
 	s, err := raftlog.Open(raftlog.Options{FS: storagetest.NewDisk(1, errorfs.OpList), Dir: "log", OnFatal: func(err error) { t.Error(err) }})
 	if err == nil {
@@ -88,11 +88,11 @@ func TestALogWhoseFilesCannotBeListedIsNotOpened(t *testing.T) {
 	}
 }
 
-// workload simulates a node with three groups, of which the first is deferred. The groups share syncs, write-ahead logs
-// are flushed and use spare and old files, and then the node restarts.
+// workload simulates a node with three Raft groups, of which the first defers its syncs. It exercises shared syncs, memtable
+// flushes, write-ahead logs made from spare and recycled files, and a restart.
 type workload struct {
 	t      *testing.T
-	terms  uint64 // before the restart
+	terms  uint64 // number of Raft terms to run before the restart
 	groups []*storagetest.History
 }
 
@@ -131,12 +131,12 @@ func (l *workload) member(s *raftlog.Store, group uint32, h *storagetest.History
 		return err
 	}
 
-	held, err := contentOf(log)
+	content, err := contentOf(log)
 	if err != nil {
 		return err
 	}
 
-	if err := h.Check(held, h.Acknowledged()); err != nil {
+	if err := h.Check(content, h.Acknowledged()); err != nil {
 		l.t.Errorf("group %d, after opening the log: %v", group, err)
 	}
 
@@ -225,14 +225,14 @@ func store(l raftlog.Log, durable raftlog.Durability, h *storagetest.History, te
 	return nil
 }
 
-func (l *workload) Acknowledged() func(left vfs.FS) error {
+func (l *workload) Acknowledged() func(crashed vfs.FS) error {
 	var acknowledged []int
 	for _, h := range l.groups {
 		acknowledged = append(acknowledged, h.Acknowledged())
 	}
 
-	return func(left vfs.FS) (err error) {
-		s, err := raftlog.Open(raftlog.Options{FS: left, Dir: "log", LogBytes: 64 << 10, OnFatal: func(err error) { panic(err) }})
+	return func(crashed vfs.FS) (err error) {
+		s, err := raftlog.Open(raftlog.Options{FS: crashed, Dir: "log", LogBytes: 64 << 10, OnFatal: func(err error) { panic(err) }})
 		if err != nil {
 			return err
 		}
@@ -244,9 +244,9 @@ func (l *workload) Acknowledged() func(left vfs.FS) error {
 				return err
 			}
 
-			held, err := contentOf(g)
+			content, err := contentOf(g)
 			if err == nil {
-				err = h.Check(held, acknowledged[i])
+				err = h.Check(content, acknowledged[i])
 			}
 			if err != nil {
 				return fmt.Errorf("group %d: %w", i, err)
@@ -259,26 +259,26 @@ func (l *workload) Acknowledged() func(left vfs.FS) error {
 
 // contentOf returns the content of a log: its vote, its term, and its entries by index.
 func contentOf(l raftlog.Log) (map[string]string, error) {
-	held := make(map[string]string)
+	content := make(map[string]string)
 	first, err1 := l.FirstIndex()
 	last, err2 := l.LastIndex()
 	term, err3 := l.GetUint64([]byte("CurrentTerm"))
 	voted, err4 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
 
-	who, err5 := l.Get([]byte(raftlog.KeyVoteCandidate))
+	candidate, err5 := l.Get([]byte(raftlog.KeyVoteCandidate))
 	if err := errors.Join(err1, err2, err3, err4); err != nil {
 		return nil, err
 	}
 
 	switch {
 	case err5 == nil:
-		held["vote"] = fmt.Sprintf("%s in %d", who, voted)
+		content["vote"] = fmt.Sprintf("%s in %d", candidate, voted)
 	case !errors.Is(err5, raftlog.ErrKeyNotFound):
 		return nil, err5
 	}
 
 	if term > 0 {
-		held["term"] = fmt.Sprint(term)
+		content["term"] = fmt.Sprint(term)
 	}
 
 	for i := first; i > 0 && i <= last; i++ {
@@ -286,9 +286,9 @@ func contentOf(l raftlog.Log) (map[string]string, error) {
 		if err := l.GetLog(i, &entry); err != nil {
 			return nil, err
 		}
-		held[fmt.Sprint(i)] = described(&entry)
+		content[fmt.Sprint(i)] = described(&entry)
 	}
-	return held, nil
+	return content, nil
 }
 
 func described(l *raft.Log) string { return fmt.Sprintf("%d bytes of term %d", len(l.Data), l.Term) }

@@ -144,8 +144,8 @@ func (g *group) DeferSyncs() Durability {
 	return &g.deferred
 }
 
-// StoreLogs implements raft.LogStore. The entries are durable when it returns or, if the log is deferred, when
-// Durability reports it.
+// StoreLogs implements raft.LogStore. The entries are durable when it returns or, after DeferSyncs, when Durability reports
+// them as durable.
 func (g *group) StoreLogs(logs []*raft.Log) error {
 	if len(logs) == 0 {
 		return nil
@@ -164,7 +164,7 @@ func (g *group) StoreLogs(logs []*raft.Log) error {
 		return fmt.Errorf("store entries of group %d: %w", g.id, err)
 	}
 
-	// A deferred write is recorded before its entries become readable, so that Durability never reports them too early.
+	// A deferred write is recorded before its entries become readable, so that Durability never reports them as durable too early.
 	if g.deferred.mayDefer(logs) {
 		g.deferred.add(pendingWrite{logs[0].Index, seq})
 	} else if err := g.store.syncer.wait(seq); err != nil {

@@ -12,10 +12,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
-// Without the seal, Pebble mistakes a truncated or damaged manifest for a torn write. Entries would be
-// missing, and the node could return to an older term and vote in it again.
+// Without the checksum that package manifest keeps (the seal), Pebble mistakes a truncated or damaged manifest for a torn
+// write. Entries would be missing, and the node could return to an older term and vote in it again.
 func TestADamagedManifestOfTheLogIsRejectedOrLosesNothing(t *testing.T) {
-	const entries, inTerm = 160, 20
+	const entries, perTerm = 160, 20
 	open := func(fs vfs.FS) (*raftlog.Store, raftlog.Log, error) {
 		s, err := raftlog.Open(raftlog.Options{FS: fs, Dir: "log", LogBytes: 64 << 10, OnFatal: func(err error) { panic(fmt.Sprint(err)) }})
 		if err != nil {
@@ -36,13 +36,13 @@ func TestADamagedManifestOfTheLogIsRejectedOrLosesNothing(t *testing.T) {
 	}
 
 	for i := range uint64(entries) {
-		if i%inTerm == 0 {
-			if err := l.SetUint64([]byte("CurrentTerm"), 1+i/inTerm); err != nil {
+		if i%perTerm == 0 {
+			if err := l.SetUint64([]byte("CurrentTerm"), 1+i/perTerm); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		if err := l.StoreLog(&raft.Log{Index: 1 + i, Term: 1 + i/inTerm, Data: make([]byte, 1500)}); err != nil {
+		if err := l.StoreLog(&raft.Log{Index: 1 + i, Term: 1 + i/perTerm, Data: make([]byte, 1500)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -61,7 +61,7 @@ func TestADamagedManifestOfTheLogIsRejectedOrLosesNothing(t *testing.T) {
 		switch term, err := l.GetUint64([]byte("CurrentTerm")); {
 		case err != nil:
 			return nil, fmt.Errorf("term: %w", err)
-		case term != entries/inTerm:
+		case term != entries/perTerm:
 			return nil, fmt.Errorf("term %d", term)
 		}
 

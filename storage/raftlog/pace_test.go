@@ -39,7 +39,7 @@ func TestTablesAreWrittenSlowlyWhileTheLogIsOpen(t *testing.T) {
 
 		time.Sleep(50 * time.Millisecond)
 		if disk.Writing.Load() == 0 {
-			t.Error("a table whose log took more than a second to fill was written at once")
+			t.Error("a memtable that took more than a second to fill was flushed without pacing")
 		}
 
 		start := time.Now()

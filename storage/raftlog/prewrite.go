@@ -14,7 +14,7 @@ import (
 // allocations.
 //
 // Pebble recycles old WALs for the same reason, but that helps only once they have reached full size: the first WALs
-// are small, and each reuse extends a file only a little. prewriter fills a full-size spare file in the background and
+// are small, and each reuse extends a file only a little. prewriter fills a full-size file, the spare, in the background and
 // renames it into place as the next WAL.
 type prewriter struct {
 	vfs.FS
@@ -134,7 +134,7 @@ func (p *prewriter) fill() (err error) {
 
 	zeros := make([]byte, min(fillBytes, p.size))
 	for written := int64(0); written < p.size; written += int64(len(zeros)) {
-		// Pause even after a slow step, because a slow disk needs the time for the WAL all the more.
+		// Pause even after a slow write: the slower the disk, the more the WAL syncs need it to be idle.
 		if written > 0 && p.closedWithin(fillPause) {
 			return errors.New("closed")
 		}
@@ -149,7 +149,7 @@ func (p *prewriter) fill() (err error) {
 	return f.Sync()
 }
 
-// closedWithin sleeps for wait, and returns true early if the prewriter is closed.
+// closedWithin sleeps for the given duration and returns false. If the prewriter is closed first, it returns true immediately.
 func (p *prewriter) closedWithin(wait time.Duration) bool {
 	t := time.NewTimer(wait)
 	defer t.Stop()

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// Even the spare file of a node that was killed must stay.
+// A read-only open must not even remove the spare WAL file that a killed node left behind.
 func TestOpeningTheLogReadOnlyChangesNothing(t *testing.T) {
 	fs := vfs.NewMem()
 	for _, reading := range []bool{false, true} {
@@ -44,7 +44,7 @@ func TestOpeningTheLogReadOnlyChangesNothing(t *testing.T) {
 	}
 }
 
-// Write-ahead logs made of spare and old files keep all entries, even if the power is cut while a spare is being
+// Write-ahead logs created from spare or recycled files keep all entries, even if the power is cut while a spare is being
 // written.
 func TestPrewrittenWALsSurvivePowerCuts(t *testing.T) {
 	const logBytes = 512 << 10
@@ -53,10 +53,10 @@ func TestPrewrittenWALsSurvivePowerCuts(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 3))
 		fs := vfs.NewCrashableMem()
 		stored := uint64(0)
-		for life := range 4 {
+		for run := range 4 {
 			s, err := raftlog.Open(raftlog.Options{FS: fs, Dir: "log", LogBytes: logBytes, OnFatal: func(err error) { t.Error(err) }})
 			if err != nil {
-				t.Fatalf("seed %d, life %d: %v", seed, life, err)
+				t.Fatalf("seed %d, run %d: %v", seed, run, err)
 			}
 
 			l, err := s.Open(1)
@@ -65,13 +65,13 @@ func TestPrewrittenWALsSurvivePowerCuts(t *testing.T) {
 			}
 
 			if last, err := l.LastIndex(); err != nil || last != stored {
-				t.Fatalf("seed %d, life %d: last entry %d, %v; stored %d", seed, life, last, err, stored)
+				t.Fatalf("seed %d, run %d: last entry %d, %v; stored %d", seed, run, last, err, stored)
 			}
 
 			for index := uint64(1); index <= stored; index++ {
 				var e raft.Log
 				if err := l.GetLog(index, &e); err != nil || !bytes.Equal(e.Data, fmt.Appendf(nil, "%d %s", index, body)) {
-					t.Fatalf("seed %d, life %d: entry %d: %v", seed, life, index, err)
+					t.Fatalf("seed %d, run %d: entry %d: %v", seed, run, index, err)
 				}
 			}
 
@@ -82,8 +82,8 @@ func TestPrewrittenWALsSurvivePowerCuts(t *testing.T) {
 				}
 			}
 
-			if life == 0 && prepared(t, fs, logBytes) == 0 {
-				t.Errorf("seed %d: no log is a prepared file after %d entries", seed, stored)
+			if run == 0 && prepared(t, fs, logBytes) == 0 {
+				t.Errorf("seed %d: no WAL was prewritten to its full size after %d entries", seed, stored)
 			}
 
 			crashed := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: rng.IntN(101), RNG: rng})

@@ -106,8 +106,8 @@ type Store struct {
 	openGroups atomic.Int64
 }
 
-// maxGroupCacheBytes caps the cache of one group. It is enough for the state machine and for slightly lagging
-// followers.
+// maxGroupCacheBytes caps the cache of one group. It is large enough to serve the entries that the state machine and
+// slightly lagging followers read.
 const maxGroupCacheBytes = 4 << 20
 
 // cacheShare returns each group's fair share of the cache, in bytes. A group that exceeds its share evicts entries on
@@ -140,7 +140,7 @@ func Open(opts Options) (*Store, error) {
 	cache := pebble.NewCache(8 << 20)
 	defer cache.Unref()
 
-	// The manifest is sealed after each flush; see package manifest.
+	// The manifest's length and checksum (its seal) are recorded after each flush; see package manifest.
 	var seal *manifest.Seal
 	options := &pebble.Options{
 		FS:                          opts.FS,
@@ -224,7 +224,7 @@ func (s *Store) Close() error {
 	return nil
 }
 
-// Reclaim returns the space of deleted entries to the file system.
+// Reclaim frees the disk space that deleted entries still occupy.
 func (s *Store) Reclaim(ctx context.Context) error {
 	s.paced.Suspend()
 	defer s.paced.Resume()

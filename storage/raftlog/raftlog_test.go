@@ -45,8 +45,8 @@ func TestBolt(t *testing.T) {
 	})
 }
 
-// After a power cut at any moment, all entries and complete votes are there, and a vote never consists of halves of two
-// votes (hashicorp/raft #661).
+// After a power cut at any moment, all stored entries and votes survive, and the term of one vote is never paired with the
+// candidate of another (hashicorp/raft #661).
 func TestRaft661APowerCutLosesNothingThatWasStored(t *testing.T) {
 	for seed := range uint64(30) {
 		fs := vfs.NewCrashableMem()
@@ -71,7 +71,7 @@ func TestRaft661APowerCutLosesNothingThatWasStored(t *testing.T) {
 				}
 			}
 
-			if rng.IntN(2) == 0 { // the first half of the next vote, which must have no effect
+			if rng.IntN(2) == 0 { // set only the term of the next vote, which must have no effect
 				if err := l.SetUint64([]byte(raftlog.KeyVoteTerm), term+1); err != nil {
 					t.Fatal(err)
 				}

@@ -8,7 +8,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Writing the spare must leave the disk mostly idle for WAL syncs, and must stop when the log is closed.
+// Writing the spare (the zero-filled file for the next WAL) must leave the disk mostly idle for WAL syncs, and must stop
+// when the log is closed.
 func TestASpareIsWrittenSlowly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const steps = 100
@@ -54,7 +55,7 @@ func TestASpareIsWrittenSlowly(t *testing.T) {
 		time.Sleep(steps * fillPause)
 		synctest.Wait()
 		if size := create("4.log"); size != p.size {
-			t.Errorf("the log has %d bytes, want %d of the spare", size, p.size)
+			t.Errorf("the WAL has %d bytes, want the spare's size of %d", size, p.size)
 		}
 
 		time.Sleep(3 * fillPause)

@@ -20,22 +20,22 @@ type syncer struct {
 	beforeSync func()
 	onSync     func(time.Duration)
 
-	wake    chan struct{} // signals a new write to run
+	wake    chan struct{} // wakes the sync goroutine after a write
 	stop    chan struct{} // closed by close
 	stopped chan struct{} // closed when run has returned
 
 	mu      sync.Mutex // guards all fields below; never held during I/O or callbacks
 	written uint64     // sequence number of the last write
 	synced  uint64     // sequence number of the last durable write
-	syncs   uint64     // number of syncs started; numbers the sync marks
+	syncs   uint64     // number of syncs started; used as the number of each sync mark (see verify.go)
 	syncing bool
 	waiters []waiter
 	err     error // set when run exits; unsynced writes then fail with it
 
-	// These fields exist only so that pending can detect a stalled disk.
+	// These fields exist only so that the pending method can detect a stalled disk.
 	oldestUnsynced  time.Time            // start of the oldest write that is not durable; zero if there is none
 	oldestUncovered time.Time            // start of the oldest write that the running sync does not cover
-	appending       map[uint64]time.Time // by write ID: start of each WAL append in progress, which can block too
+	appending       map[uint64]time.Time // by write ID: start of each running WAL append; a stalled disk blocks appends too
 	lastWriteID     uint64               // the last write ID that beginWrite returned
 }
 

@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A disk that hangs must be noticed wherever it hangs, and a slow disk must not look like one that hangs.
+// A stalled disk must be detected whether it blocks a WAL append or a sync. A disk that is merely slow must not look stalled.
 func TestSyncPendingReturnsTheAgeOfTheOldestUnfinishedWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, err := Open(Options{FS: vfs.NewMem(), Dir: "log", BeforeSync: func() { time.Sleep(time.Second) }, OnFatal: func(err error) { t.Error(err) }})
@@ -50,7 +50,7 @@ func TestSyncPendingReturnsTheAgeOfTheOldestUnfinishedWrite(t *testing.T) {
 		time.Sleep(time.Second)
 		expect(0, "all is on disk")
 
-		id := s.syncer.beginWrite() // but the write-ahead log does not accept the write
+		id := s.syncer.beginWrite() // simulate an append to the write-ahead log that blocks
 		time.Sleep(time.Minute)
 		expect(time.Minute, "a write hangs before any sync")
 		s.syncer.finishWrite(id)

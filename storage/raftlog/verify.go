@@ -36,7 +36,7 @@ const batchHeader = 8 + 4
 // logDataKind is Pebble's record kind for LogData, which is written to the WAL but not to the memtable.
 const logDataKind = 3
 
-// readMark returns the number of the mark in a record, or 0 if the record is not a mark.
+// readMark returns the sync number stored in a WAL record, or 0 if the record is not a sync mark.
 func readMark(b []byte) uint64 {
 	const size = len(markName) + 8
 	if len(b) != batchHeader+2+size || b[batchHeader] != logDataKind || int(b[batchHeader+1]) != size {
@@ -96,7 +96,7 @@ func newReader[N ~uint64](reader func(io.Reader, N) *record.Reader, r io.Reader,
 	return reader(r, N(number))
 }
 
-// lastMark reads records until the first error, as Pebble's recovery does. It returns the last mark seen, or 0.
+// lastMark reads records until the first error, as Pebble's recovery does. It returns the number of the last sync mark seen, or 0.
 func lastMark(r *record.Reader) uint64 {
 	last := uint64(0)
 	for {
@@ -124,7 +124,7 @@ const (
 
 // countMarksAfter counts the intact marks in b that are numbered higher than last. Record boundaries are unknown after
 // corruption, so it tries every byte offset. A recycled file may still contain records of an older WAL; these are
-// skipped because their log number differs from number.
+// skipped because they do not carry this WAL's file number, which is passed as number.
 func countMarksAfter(b []byte, number uint32, last uint64) int {
 	const checksum, length, kind, log = 0, 4, 6, 7 // offsets in a record's header
 	marks := 0

@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// copyDir copies a directory and lets change modify the named file.
+// copyDir copies a directory and calls change to modify the content of the named file in the copy.
 func copyDir(t *testing.T, from vfs.FS, dir, name string, change func([]byte)) *vfs.MemFS {
 	t.Helper()
 	to := vfs.NewMem()
@@ -62,14 +62,14 @@ func newestLog(t *testing.T, fs vfs.FS, dir string) string {
 	return slices.Max(names)
 }
 
-// After damage to any byte of the newest log, either all acknowledged entries are there or the log is rejected. After a
-// crash, the last syncs are an exception: damage there looks like the effect of the crash.
+// After damage to any byte of the newest WAL, either all acknowledged entries are present or Open fails. The exception is
+// damage to the records of the last two syncs before a crash, which cannot be told from a torn write.
 func TestWALCorruptionIsNotMistakenForATornWrite(t *testing.T) {
 	for _, test := range []struct {
 		name   string
-		lives  int // the first log of a new database has another format
+		lives  int // how often the store is opened; the first WAL of a new database has a different format
 		crash  bool
-		except uint64 // entries that may be missing
+		except uint64 // number of trailing entries that may be missing
 	}{
 		{"after a shutdown", 1, false, 0},
 		{"after a crash", 1, true, 2},
@@ -82,7 +82,7 @@ func TestWALCorruptionIsNotMistakenForATornWrite(t *testing.T) {
 
 			stored := uint64(0)
 			rng := rand.New(rand.NewPCG(1, 1))
-			for life := range test.lives {
+			for run := range test.lives {
 				s := open(t, fs, "log")
 				l, err := s.Open(1)
 				if err != nil {
@@ -98,7 +98,7 @@ func TestWALCorruptionIsNotMistakenForATornWrite(t *testing.T) {
 					}
 				}
 
-				if test.crash && life == test.lives-1 {
+				if test.crash && run == test.lives-1 {
 					disk = fs.CrashClone(vfs.CrashCloneCfg{})
 				}
 				if err := s.Close(); err != nil {
@@ -154,7 +154,7 @@ func reopened(fs vfs.FS) (uint64, error) {
 	return last, errors.Join(err, s.Close())
 }
 
-// A crash can leave any part of the unsynced data, in any order of the disk's blocks.
+// A crash can preserve any subset of the unsynced blocks, regardless of the order in which they were written.
 func TestATornWriteIsNotMistakenForCorruption(t *testing.T) {
 	for seed := range uint64(100) {
 		rng := rand.New(rand.NewPCG(seed, 3))

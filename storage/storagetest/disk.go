@@ -11,7 +11,7 @@ import (
 )
 
 // Disk is an in-memory file system that injects a failure into one operation. As on a real disk, data whose sync failed
-// is never stored: the operating system marks the pages as clean, so the next sync succeeds without writing them
+// is never stored: the operating system marks the cached pages as clean, so the next sync succeeds without writing them
 // (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
 type Disk struct {
 	*errorfs.FS
@@ -82,7 +82,7 @@ func (d *Disk) blockIfExited() {
 	}
 }
 
-// Crash returns a copy of the disk as it would be after a power loss, with or without the unsynced data.
+// Crash returns a copy of the disk as it would be after a power loss, including the unsynced data if unsynced is true.
 func (d *Disk) Crash(unsynced bool) vfs.FS {
 	cfg := vfs.CrashCloneCfg{}
 	if unsynced {

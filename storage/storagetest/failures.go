@@ -27,11 +27,12 @@ var Reads = map[string][]errorfs.OpKind{
 
 // Workload is a sequence of operations on a store, which may include restarts.
 type Workload interface {
-	// Run uses the store with fatal as its OnFatal. It returns the error of the first call that failed.
+	// Run opens the store on disk, with fatal as its OnFatal callback, and performs the operations. It returns the error of the
+	// first call that failed.
 	Run(disk vfs.FS, fatal func(error)) error
-	// Acknowledged returns a function that checks the disk after a power loss. The check fails if a change that has
-	// been acknowledged by now is missing, or if the disk contains anything that was never written.
-	Acknowledged() func(left vfs.FS) error
+	// Acknowledged returns a function that checks the disk after a power loss. The check fails if a change that was
+	// acknowledged before the call to Acknowledged is missing, or if the disk contains anything that was never written.
+	Acknowledged() func(crashed vfs.FS) error
 }
 
 // TestFailures runs a workload repeatedly, failing a different disk operation each time. A failed write or sync must be
@@ -54,12 +55,12 @@ func TestFailures(t *testing.T, operations map[string][]errorfs.OpKind, workload
 func (d *Disk) runWorkload(t *testing.T, workload Workload) bool {
 	t.Helper()
 	var checks []func()
-	powerLoss := func(when string, kept ...bool) {
-		check := workload.Acknowledged() // what is acknowledged before the power loss
-		for _, unsynced := range kept {
-			left := d.Crash(unsynced)
+	powerLoss := func(when string, unsyncedSurvives ...bool) {
+		check := workload.Acknowledged() // capture the changes acknowledged before the power loss
+		for _, unsynced := range unsyncedSurvives {
+			crashed := d.Crash(unsynced)
 			checks = append(checks, func() {
-				if err := check(left); err != nil {
+				if err := check(crashed); err != nil {
 					t.Errorf("power loss %s, unsynced data survives: %t: %v", when, unsynced, err)
 				}
 			})
@@ -104,7 +105,7 @@ func (d *Disk) runWorkload(t *testing.T, workload Workload) bool {
 	return true
 }
 
-// mustBeReported reports whether the failure of op has to surface. Tables and spare files are rewritten after a
+// mustBeReported reports whether the failure of op must reach the caller or OnFatal. Tables and spare WAL files are rewritten after a
 // failure, and a file that cannot be removed is harmless.
 func mustBeReported(op errorfs.Op) bool {
 	written := slices.Contains(Writes["write"], op.Kind) || slices.Contains(Writes["sync"], op.Kind)

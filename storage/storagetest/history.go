@@ -17,14 +17,14 @@ type History struct {
 // NewHistory returns a history without changes.
 func NewHistory() *History { return &History{after: []map[string]string{{}}} }
 
-// Change records a change that is about to be made. Call the returned function when the change is acknowledged, and
-// with it all changes before it.
-func (h *History) Change(how func(map[string]string)) (acknowledge func()) {
+// Change records a change that is about to be made. apply makes the same change to the model's content. Call the returned
+// function once the store has acknowledged the change; all earlier changes then count as acknowledged too.
+func (h *History) Change(apply func(map[string]string)) (acknowledge func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
 	next := maps.Clone(h.after[len(h.after)-1])
-	how(next)
+	apply(next)
 	h.after = append(h.after, next)
 
 	n := len(h.after) - 1
@@ -42,7 +42,7 @@ func (h *History) Acknowledged() int {
 	return h.acknowledged
 }
 
-// Check returns an error unless got is the content after the first atLeast changes or after more of them.
+// Check returns an error unless got equals the content after the first n changes, for some n >= atLeast.
 func (h *History) Check(got map[string]string, atLeast int) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -9,11 +9,11 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// CorruptManifests tests copies of the database in dir whose manifest is truncated at, or has a bit flipped in, one
-// byte. It tries every stride-th byte, counting from the end.
+// CorruptManifests tests copies of the database in dir with a damaged manifest. For every stride-th byte of the manifest,
+// counting from the end, it makes one copy that is truncated there and one with a bit flipped there.
 //
-// try opens a copy. It returns the error from opening it as rejected, or a description of missing data as lost. No copy
-// may lose data, and at least half must be rejected, which shows that the manifest is sealed.
+// try opens a copy. Its result rejected is the error from opening the copy, and lost describes any missing data. No copy may
+// lose data, and at least half must be rejected, which shows that the manifest's checksum is verified.
 func CorruptManifests(t *testing.T, disk vfs.FS, dir string, stride int, try func(vfs.FS) (rejected, lost error)) {
 	t.Helper()
 	found, err := pebble.Peek(dir, disk)
@@ -27,18 +27,18 @@ func CorruptManifests(t *testing.T, disk vfs.FS, dir string, stride int, try fun
 	}
 	defer f.Close()
 
-	whole, err := io.ReadAll(f)
+	intact, err := io.ReadAll(f)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	with := func(text []byte) (rejected, lost error) {
-		own := vfs.NewMem()
-		if _, err := vfs.Clone(disk, own, dir, dir); err != nil {
+	tryManifest := func(text []byte) (rejected, lost error) {
+		clone := vfs.NewMem()
+		if _, err := vfs.Clone(disk, clone, dir, dir); err != nil {
 			t.Fatal(err)
 		}
 
-		w, err := own.Create(found.ManifestFilename, vfs.WriteCategoryUnspecified)
+		w, err := clone.Create(found.ManifestFilename, vfs.WriteCategoryUnspecified)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -49,31 +49,31 @@ func CorruptManifests(t *testing.T, disk vfs.FS, dir string, stride int, try fun
 		if err := w.Close(); err != nil {
 			t.Fatal(err)
 		}
-		return try(own)
+		return try(clone)
 	}
-	if rejected, lost := with(whole); rejected != nil || lost != nil {
+	if rejected, lost := tryManifest(intact); rejected != nil || lost != nil {
 		t.Fatalf("with the intact manifest: rejected %v, lost %v", rejected, lost)
 	}
 
-	count := 0
+	rejections := 0
 	tried := 0
-	for at := len(whole) - 1; at >= 0; at -= stride {
-		flipped := bytes.Clone(whole)
+	for at := len(intact) - 1; at >= 0; at -= stride {
+		flipped := bytes.Clone(intact)
 		flipped[at] ^= 0x40
 
-		for what, text := range map[string][]byte{"cut": whole[:at], "damaged": flipped} {
-			rejected, lost := with(text)
+		for what, text := range map[string][]byte{"cut": intact[:at], "damaged": flipped} {
+			rejected, lost := tryManifest(text)
 			tried++
 			if lost != nil {
-				t.Errorf("%s at %d of %d: %v", what, at, len(whole), lost)
+				t.Errorf("%s at %d of %d: %v", what, at, len(intact), lost)
 			}
 			if rejected != nil {
-				count++
+				rejections++
 			}
 		}
 	}
 
-	if count < tried/2 {
-		t.Errorf("of %d manifests only %d were rejected", tried, count)
+	if rejections < tried/2 {
+		t.Errorf("of %d manifests only %d were rejected", tried, rejections)
 	}
 }

@@ -149,7 +149,7 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 		must(t, l.SetUint64([]byte("CurrentTerm"), 7))
 		must(t, l.SetUint64([]byte(raftlog.KeyVoteTerm), 7))
 		if n, _ := l.GetUint64([]byte(raftlog.KeyVoteTerm)); n != 0 {
-			t.Fatalf("half a vote is visible: term %d", n)
+			t.Fatalf("the term %d of a vote is visible before its candidate is set", n)
 		}
 
 		must(t, l.Set([]byte(raftlog.KeyVoteCandidate), []byte("n1/1")))
@@ -159,10 +159,10 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 		l = group(t, p, 1)
 		term, err1 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
 
-		who, err2 := l.Get([]byte(raftlog.KeyVoteCandidate))
+		candidate, err2 := l.Get([]byte(raftlog.KeyVoteCandidate))
 		current, err3 := l.GetUint64([]byte("CurrentTerm"))
-		if must(t, errors.Join(err1, err2, err3)); term != 7 || string(who) != "n1/1" || current != 7 {
-			t.Fatalf("vote is %q in term %d, current term %d", who, term, current)
+		if must(t, errors.Join(err1, err2, err3)); term != 7 || string(candidate) != "n1/1" || current != 7 {
+			t.Fatalf("vote is %q in term %d, current term %d", candidate, term, current)
 		}
 
 		must(t, errors.Join(l.Close(), p.Close()))
@@ -170,13 +170,13 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 	t.Run("raft 661: the previous vote stays valid until both halves of the next one are stored", func(t *testing.T) {
 		p, reopen := open(t)
 		l := group(t, p, 1)
-		stands := func(want string) {
+		wantVote := func(want string) {
 			t.Helper()
 			term, err1 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
-			who, err2 := l.Get([]byte(raftlog.KeyVoteCandidate))
+			candidate, err2 := l.Get([]byte(raftlog.KeyVoteCandidate))
 			must(t, errors.Join(err1, err2))
 
-			if vote := fmt.Sprintf("%s in %d", who, term); vote != want {
+			if vote := fmt.Sprintf("%s in %d", candidate, term); vote != want {
 				t.Errorf("the vote is %s, want %s", vote, want)
 			}
 		}
@@ -184,14 +184,14 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 		must(t, l.SetUint64([]byte(raftlog.KeyVoteTerm), 4))
 		must(t, l.Set([]byte(raftlog.KeyVoteCandidate), []byte("n1/1")))
 		must(t, l.SetUint64([]byte(raftlog.KeyVoteTerm), 5)) // the candidate is not set yet
-		stands("n1/1 in 4")
+		wantVote("n1/1 in 4")
 		must(t, errors.Join(l.Close(), p.Close()))
 		p = reopen()
 		l = group(t, p, 1)
-		stands("n1/1 in 4") // the node may still vote for another candidate in term 5
+		wantVote("n1/1 in 4") // the node may still vote for another candidate in term 5
 		must(t, l.SetUint64([]byte(raftlog.KeyVoteTerm), 5))
 		must(t, l.Set([]byte(raftlog.KeyVoteCandidate), []byte("n2/1")))
-		stands("n2/1 in 5")
+		wantVote("n2/1 in 5")
 		must(t, errors.Join(l.Close(), p.Close()))
 	})
 	t.Run("behaves like a map", func(t *testing.T) {

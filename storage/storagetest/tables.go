@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/internal/pace"
 )
 
-// Tables is a file system that counts the tables that memtable flushes are currently writing.
+// Tables is a file system that counts, in Writing, the sstables that are currently being written by memtable flushes.
 type Tables struct {
 	vfs.FS
 	Writing atomic.Int64

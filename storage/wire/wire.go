@@ -118,8 +118,8 @@ func (d *Decoder) Count(size int) int {
 	return int(n)
 }
 
-// Finish returns an error that wraps ErrCorrupt if the input was malformed or has unread bytes. what names the decoded
-// object in the error message.
+// Finish returns an error that wraps ErrCorrupt if the input was malformed or has unread bytes. The parameter what describes
+// the decoded object, for the error message.
 func (d *Decoder) Finish(what string) error {
 	if d.bad || len(d.b) != 0 {
 		return fmt.Errorf("%w: %s", ErrCorrupt, what)

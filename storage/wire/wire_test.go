@@ -73,7 +73,7 @@ func TestADecoderDoesNotRecoverFromAFailure(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			d := NewDecoder([]byte(tt.input))
 			if got := tt.read(&d); got != tt.zero || !d.Failed() {
-				t.Errorf("read %v, bad: %t; want %v, bad: true", got, d.Failed(), tt.zero)
+				t.Errorf("read %v, Failed: %t; want %v, Failed: true", got, d.Failed(), tt.zero)
 			}
 
 			d.Skip([]byte("\x01more")) // must not reset the failure

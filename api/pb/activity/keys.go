@@ -1,6 +1,6 @@
 package activity
 
-// TypeID is the number of the data type on disk.
+// TypeID identifies this data type in stored data.
 const TypeID = 13
 
 // The kinds of query.
@@ -24,16 +24,16 @@ const (
 	FormatAccessLog = "access-log"
 )
 
-// MaxImportLines is the number of lines in one call of Import.
+// MaxImportLines is the maximum number of lines in one Import call.
 const MaxImportLines = 10_000
 
-// The cursors that have a name.
+// Predefined cursors for the event stream.
 const (
-	// CursorNow is after the newest event.
+	// CursorNow starts the stream after the newest event.
 	CursorNow = "now"
-	// CursorRecent is a few batches before that.
+	// CursorRecent starts the stream a few batches before the newest event.
 	CursorRecent = "recent"
 )
 
-// HeaderRejected holds the number of rejected events in a batch. It is omitted if there are none.
+// HeaderRejected is the response header with the number of rejected events in a batch. It is omitted if there are none.
 const HeaderRejected = "Holdfast-Rejected"

@@ -1,9 +1,11 @@
 package core
 
-// HeaderThorough is a header for the method Check of grpc.health.v1.Health. With any value, the node only says SERVING if it
-// has also reached the leader of the catalog within the last second. A plain check notices a partition later.
+// HeaderThorough is a request header for grpc.health.v1.Health/Check. If it is set to any value, the node reports SERVING only if it
+// has also reached the catalog leader within the last second. Without it, the health check takes longer to detect a network
+// partition.
 const HeaderThorough = "holdfast-thorough"
 
-// HeaderCluster is a header for requests over gRPC and HTTP. Its value is a cluster id from the cluster map, or empty. A node of
-// another cluster refuses such a request as unavailable, unless it asks for the map. Ids from before a recovery stay valid.
+// HeaderCluster is a header for requests over gRPC and HTTP. Its value is a cluster id from the cluster map, or empty. If the id
+// belongs to a different cluster, the node rejects the request as unavailable, except for requests for the cluster map. Nodes still
+// accept the ids that their cluster had before a recovery from quorum loss.
 const HeaderCluster = "holdfast-cluster-id"

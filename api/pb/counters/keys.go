@@ -1,9 +1,9 @@
 package counters
 
-// TypeID is the number of the data type, in frames and on disk.
+// TypeID identifies this data type in request frames and in stored data.
 const TypeID = 10
 
-// The numbers of the operations, in frames and in the log. Commands begin at 1, and queries at 64.
+// Operation codes, used in request frames and in the Raft log. Commands begin at 1, and queries at 64.
 const (
 	OpAdd    = 1
 	OpSet    = 2
@@ -13,13 +13,13 @@ const (
 )
 
 // RoutingKey returns the key that chooses the shard.
-func (q *AddRequest) RoutingKey() string { return q.GetKey() }
+func (req *AddRequest) RoutingKey() string { return req.GetKey() }
 
 // RoutingKey returns the key that chooses the shard.
-func (q *GetRequest) RoutingKey() string { return q.GetKey() }
+func (req *GetRequest) RoutingKey() string { return req.GetKey() }
 
 // RoutingKey returns the key that chooses the shard.
-func (q *SetRequest) RoutingKey() string { return q.GetKey() }
+func (req *SetRequest) RoutingKey() string { return req.GetKey() }
 
 // RoutingKey returns the key that chooses the shard.
-func (q *DeleteRequest) RoutingKey() string { return q.GetKey() }
+func (req *DeleteRequest) RoutingKey() string { return req.GetKey() }

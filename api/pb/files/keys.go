@@ -1,9 +1,10 @@
 package files
 
-// TypeID is the number of the data type on disk.
+// TypeID identifies this data type in stored data.
 const TypeID = 12
 
-// Queue is the task queue for all steps. A task's type is the name of its step, and its payload is a Task in JSON.
+// Queue is the name of the task queue for all file processing steps, such as virus scans. A task's type is the name of its step, and
+// its payload is a Task in JSON.
 const Queue = "files"
 
 // Task is the payload of a step's task.
@@ -54,16 +55,16 @@ const (
 // HeaderFileID is the header that carries the file id in tus responses.
 const HeaderFileID = "Holdfast-File-Id"
 
-// HeaderReplaces makes a create request with an idempotency key conditional. Its value is the id of the deleted file that had the
-// key, or ReplacesNone. If a different file with the key was deleted recently, the response is 412 with that file's id in
-// HeaderFileID.
+// HeaderReplaces makes a create request with an idempotency key conditional. Its value is the id of the deleted file that was created
+// with the same key, or ReplacesNone if the client knows of no such file. If a different file with the key was deleted recently, the
+// response is 412 with that file's id in HeaderFileID.
 const (
 	HeaderReplaces = "Holdfast-Replaces"
 	ReplacesNone   = "none"
 )
 
-// MaxWords is the number of words that one step can report.
+// MaxWords is the maximum number of words that one processing step can report for a file.
 const MaxWords = 200
 
-// Thumbnail is the name of the derived file that the step image always makes.
+// Thumbnail is the name of the derived file that the Image step always generates.
 const Thumbnail = "thumbnail.jpg"

@@ -2,19 +2,19 @@ package flags
 
 import "cmp"
 
-// MaxServed is the maximum number of counts in a UsageReport.
+// MaxServed is the maximum number of Served messages (evaluation counts per flag and variant) in a UsageReport.
 const MaxServed = 128
 
 // RoutingKey keeps the usage of a flag set in one shard, so that a report is one command.
-func (q *UsageReport) RoutingKey() string { return usageKey(q.Project, q.Env) }
+func (req *UsageReport) RoutingKey() string { return usageKey(req.Project, req.Env) }
 
-// RoutingKey selects the shard that has the set's reports.
-func (q *UsageQuery) RoutingKey() string { return usageKey(q.Project, q.Env) }
+// RoutingKey selects the shard that stores the flag set's usage reports.
+func (req *UsageQuery) RoutingKey() string { return usageKey(req.Project, req.Env) }
 
 func usageKey(project, env string) string { return project + "/" + cmp.Or(env, "default") }
 
-// RoutingKey spreads the units of an experiment over all shards.
-func (q *ExposeRequest) RoutingKey() string { return q.Unit }
+// RoutingKey spreads the units of an experiment, such as users, over all shards.
+func (req *ExposeRequest) RoutingKey() string { return req.Unit }
 
-// RoutingKey selects the shard that has the unit's exposure.
-func (q *ConvertRequest) RoutingKey() string { return q.Unit }
+// RoutingKey selects the shard that recorded which variant the unit was exposed to.
+func (req *ConvertRequest) RoutingKey() string { return req.Unit }

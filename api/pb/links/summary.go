@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// Add merges the summary of other links into s, keeping at most mostVisited entries in s.MostVisited.
+// Add merges other, the summary of a different set of links, into s, keeping at most mostVisited entries in s.MostVisited.
 func (s *Summary) Add(other *Summary, mostVisited int) {
 	s.Links += other.Links
 	s.Clicks += other.Clicks
@@ -16,7 +16,7 @@ func (s *Summary) Add(other *Summary, mostVisited int) {
 	s.MostVisited = s.MostVisited[:min(len(s.MostVisited), mostVisited)]
 }
 
-// addSums returns one sum for each name, ordered by clicks.
+// addSums merges a and b by adding up the sums with the same name. The result is sorted by clicks, highest first.
 func addSums(a, b []*Sum) (sums []*Sum) {
 	byName := make(map[string]*Sum)
 	for _, s := range slices.Concat(a, b) {

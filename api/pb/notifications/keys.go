@@ -1,12 +1,12 @@
 package notifications
 
-// TypeID is the number of the data type, in frames and on disk.
+// TypeID identifies this data type in request frames and in stored data.
 const TypeID = 11
 
 // FrameSend is the operation number of Send in frames. Any shard accepts it.
 const FrameSend = 1
 
-// The channels.
+// The delivery channels.
 const (
 	Push    = "push"
 	Email   = "email"
@@ -22,5 +22,5 @@ func Channels() []string { return []string{Push, Email, SMS, Voice, InApp, Webho
 // Any is the wildcard for the category or the channel of a Preference.
 const Any = "*"
 
-// Critical is the highest priority. It ignores quiet hours, and escalates until it is acknowledged.
+// Critical is the highest priority. A critical notification ignores quiet hours, and escalates until it is acknowledged.
 const Critical = 5

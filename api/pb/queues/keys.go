@@ -1,17 +1,17 @@
-// Package queues has the messages of task queues, and what SDK and server must agree on to route them.
+// Package queues contains the protobuf messages of task queues, and the routing definitions that the SDK and the server share.
 package queues
 
 import "strconv"
 
-// TypeID is the number of the data type in frames.
+// TypeID identifies this data type in request frames.
 const TypeID = 4
 
-// Numbers of the operations in the frames of SDKs. They never change. A frame goes to the shard of the queue's name, which
-// is also the shard of the slot in its tasks' ids.
+// Operation codes in the request frames that SDKs send. They never change. An operation is routed by the hash slot of the queue's
+// name. Task ids embed that slot, so routing by task id selects the same shard.
 const (
 	FrameEnqueue      = 1
 	FrameEnqueueBatch = 2
-	FrameLease        = 3 // of LeaseRequest.Queue alone, without waiting
+	FrameLease        = 3 // leases only from LeaseRequest.Queue, and does not long-poll
 	FrameComplete     = 4
 	FrameFail         = 5
 	FrameExtend       = 6
@@ -24,7 +24,7 @@ const (
 )
 
 // ID identifies a task. It is counter × 65,536 + slot, where slot is the hash slot of the task's queue and each slot has
-// its own counter. So an id leads to its shard however the slots are divided.
+// its own sequence counter. A task's shard can therefore be found from its id alone, even after a split.
 type ID uint64
 
 // ParseID parses the decimal form of an id.

@@ -1,6 +1,6 @@
 package suggest
 
-// TypeID is the number of the data type on disk.
+// TypeID identifies this data type in stored data.
 const TypeID = 15
 
 // The kinds of suggestions.
@@ -19,7 +19,7 @@ const (
 	Converted = "converted"
 )
 
-// The actions of rules.
+// The actions that an index's rules can apply to a phrase.
 const (
 	Ban   = "ban"
 	Pin   = "pin"
@@ -32,5 +32,5 @@ const (
 	Voice = "voice"
 )
 
-// MaxBatch is the number of phrases or events in one request.
+// MaxBatch is the maximum number of phrases or events in one request.
 const MaxBatch = 10_000

@@ -1,5 +1,5 @@
-// Command vtproto is a plugin for protoc. It runs the generator of vtprotobuf for the messages in messages.go only.
-// The generator's own plugin covers whole files, and its code is several times as long as that of protoc-gen-go.
+// Command vtproto is a plugin for protoc. It runs the vtprotobuf generator only for the messages selected in messages.go. The stock
+// vtprotobuf plugin generates code for every message of a file, and its output is several times as long as that of protoc-gen-go.
 package main
 
 import (
@@ -26,7 +26,7 @@ func main() {
 	})
 }
 
-// unlisted returns a group with the files of all folders that messages.go does not mention.
+// unlisted returns a message group for the .proto files whose folder is not mentioned in messages.go.
 func unlisted(plugin *protogen.Plugin) group {
 	folderOf := func(path string) string {
 		folder, _, _ := strings.Cut(path, "/")
@@ -82,7 +82,7 @@ func generate(plugin *protogen.Plugin, g group) error {
 	return nil
 }
 
-// choose returns the messages that a group lists, and the messages in their fields.
+// choose returns the messages that a group lists, and, recursively, the message types of their fields.
 func choose(plugin *protogen.Plugin, g group) (map[*protogen.Message]bool, error) {
 	chosen := make(map[*protogen.Message]bool)
 	var add func(m *protogen.Message)

@@ -1,12 +1,12 @@
 package main
 
-// group is a set of messages that get the same methods. All messages of a file must be in one group.
+// group is a set of messages that get the same generated methods. All messages of a file must be in one group.
 type group struct {
 	// features are the names of vtprotobuf's features.
 	features []string
 	// messages maps a file below api/proto/holdfast to message names. Messages used in their fields are included too.
 	messages map[string][]string
-	// pooled are the Go types that get a pool.
+	// pooled are the Go types for which a sync.Pool is generated.
 	pooled []string
 }
 
@@ -16,7 +16,7 @@ var wholeFile []string
 const pb = "github.com/holdfastdb/holdfast/api/pb/"
 
 // unchosen lists the folders below api/proto/holdfast whose messages need no generated code. A folder that is neither here nor
-// in a group is assumed to belong to a new data type, and all its messages get the code for state machines.
+// in a group is assumed to belong to a new data type, and all its messages are generated with the features in forStateMachines.
 var unchosen = []string{"activity", "backup", "files", "metrics", "monitor", "restore", "suggest"}
 
 // forStateMachines are the features that package fsm/message needs.
@@ -25,7 +25,7 @@ var forStateMachines = []string{"marshal", "size", "unmarshal"}
 // groups lists the messages that need generated code: those that are stored by a state machine, whose bytes must not
 // depend on the version of the protobuf library, and those that are encoded for every call on a hot path.
 var groups = []group{
-	// Frames and their most frequent operations. Decoded strings refer to the frame instead of being copied.
+	// Frames and their most frequent operations. Decoded strings alias the frame's buffer instead of being copied.
 	{
 		features: []string{"marshal", "size", "unmarshal_unsafe", "pool"},
 		messages: map[string][]string{

@@ -14,7 +14,8 @@ type (
 	Protection = pb.Protection
 )
 
-// Approvals manages protections and approval requests. A protection makes changes to a flag or policy wait for a second person.
+// Approvals manages protections and approval requests. Changes to a protected flag or policy take effect only after a second person
+// approves them.
 type Approvals struct {
 	c   *conn.Conn
 	api pb.ApprovalsClient
@@ -23,19 +24,21 @@ type Approvals struct {
 // New returns the approvals API for a connection. Applications use client.Client.Approvals instead.
 func New(c *conn.Conn) *Approvals { return &Approvals{c, pb.NewApprovalsClient(c)} }
 
-// Protect protects a name, or a prefix followed by *. kind is flag, policy, envoy or session-policy.
+// Protect requires approval for changes to the objects that match pattern, which is a name or a prefix followed by *. kind is flag,
+// policy, envoy or session-policy.
 func (a *Approvals) Protect(ctx context.Context, kind, pattern string) error {
 	_, err := conn.Call(ctx, a.c, conn.Idempotent, a.api.Protect, &Protection{Kind: kind, Pattern: pattern})
 	return err
 }
 
-// Unprotect requests the removal of a protection. If the request was stored, the error is client.ErrApprovalRequired.
+// Unprotect requests the removal of a protection. The removal itself needs approval: the error client.ErrApprovalRequired means that
+// the request is now pending.
 func (a *Approvals) Unprotect(ctx context.Context, kind, pattern string) error {
 	_, err := conn.Call(ctx, a.c, conn.Idempotent, a.api.Unprotect, &Protection{Kind: kind, Pattern: pattern})
 	return err
 }
 
-// Protections returns the protections of names that the caller may read.
+// Protections returns the protections, limited to the flags and policies that the caller may read.
 func (a *Approvals) Protections(ctx context.Context) ([]*Protection, error) {
 	resp, err := conn.Call(ctx, a.c, conn.ReadOnly, a.api.ListProtections, &pb.ListProtectionsRequest{})
 	return resp.GetProtections(), err
@@ -47,12 +50,12 @@ func (a *Approvals) List(ctx context.Context, state string) ([]*Approval, error)
 	return resp.GetApprovals(), err
 }
 
-// Get returns a request with its differences.
+// Get returns an approval request, including the Differences that it would apply.
 func (a *Approvals) Get(ctx context.Context, id uint64) (*Approval, error) {
 	return conn.Call(ctx, a.c, conn.ReadOnly, a.api.GetApproval, &pb.ApprovalRef{Id: id})
 }
 
-// Approve applies another person's request. It returns client.ErrConflict if the target has changed since.
+// Approve applies another person's request. It returns client.ErrConflict if the flag or policy has changed since the request was made.
 func (a *Approvals) Approve(ctx context.Context, id uint64, reason string) (*Approval, error) {
 	return conn.Call(ctx, a.c, conn.NotIdempotent, a.api.Approve, &pb.Decision{Id: id, Reason: reason})
 }

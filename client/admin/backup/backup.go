@@ -1,6 +1,6 @@
 // Package backup makes backups of a running cluster. Package storage/backup lists, verifies and prunes them.
 //
-// It is not part of package client, so that other programs do not link the compression library.
+// This package is separate from package client, so that programs that make no backups do not link the compression library.
 package backup
 
 import (
@@ -20,7 +20,8 @@ type (
 	Result  = save.Result
 )
 
-// Create adds a backup to a directory on this machine. conn is the result of Client.Conn, and needs the grant admin:*.
+// Create adds a backup to a directory on this machine. conn is the result of Client.Conn. The client's credential needs the grant
+// admin:*.
 // After an error, earlier backups are intact, and Create can be called again.
 func Create(ctx context.Context, conn grpc.ClientConnInterface, dir string, o Options) (Result, error) {
 	return save.ToDir(ctx, dir, func(ctx context.Context, req *pb.BackupRequest, receive func(*pb.BackupPart) error) error {

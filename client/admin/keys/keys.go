@@ -35,8 +35,8 @@ func (k *Keys) Rotate(ctx context.Context, req *RotateRequest) (*Key, error) {
 	return k.api.RotateKey(ctx, req)
 }
 
-// CreateAccessKey returns the key with a new AccessKeyId and SecretAccessKey for SQS clients. They replace any that were issued
-// since the key's last rotation.
+// CreateAccessKey returns the key with a new AccessKeyId and SecretAccessKey for SQS clients. The new pair replaces any pair that was
+// issued since the key's last rotation.
 func (k *Keys) CreateAccessKey(ctx context.Context, name string) (*Key, error) {
 	return k.api.CreateAccessKey(ctx, &pb.CreateAccessKeyRequest{Name: name})
 }

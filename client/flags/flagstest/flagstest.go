@@ -81,7 +81,7 @@ func (d *Double) SetFor(key, targetingKey string, value any) {
 // Reset removes the overrides of a flag.
 func (d *Double) Reset(key string) { d.change(func() { delete(d.overrides, key) }) }
 
-// Advance moves the clock that rollouts and time-based rules read forward by the given duration.
+// Advance moves the test double's clock forward. Rollouts and time-based targeting rules read this clock.
 func (d *Double) Advance(by time.Duration) { d.change(func() { d.clockOffset += by }) }
 
 // change calls edit and publishes the result as the next revision.

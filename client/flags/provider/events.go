@@ -55,7 +55,7 @@ func emit(f *flags.Flags, lastStatus flags.Status, events chan<- openfeature.Eve
 	}
 }
 
-// eventsOf returns the OpenFeature events for a transition between two statuses in which the given flags changed.
+// eventsOf returns the OpenFeature events for a status transition from before to now. changed lists the keys of the changed flags.
 func eventsOf(before, now flags.Status, changed []string) (events []openfeature.Event) {
 	add := func(t openfeature.EventType, details openfeature.ProviderEventDetails) {
 		details.EventMetadata = map[string]any{"revision": int64(now.Revision)}
@@ -68,7 +68,7 @@ func eventsOf(before, now flags.Status, changed []string) (events []openfeature.
 	if len(changed) > 0 {
 		add(openfeature.ProviderConfigChange, openfeature.ProviderEventDetails{FlagChanges: changed})
 	}
-	if now.Err != nil && (before.Err == nil || len(events) > 0) { // the events above set the state to ready
+	if now.Err != nil && (before.Err == nil || len(events) > 0) { // OpenFeature treats the events above as "ready", so repeat "stale"
 		add(openfeature.ProviderStale, openfeature.ProviderEventDetails{Message: now.Err.Error()})
 	}
 

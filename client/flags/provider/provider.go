@@ -90,9 +90,9 @@ func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback an
 	return resolution(flags.ObjectDetails(ctx, p.flags, key, fallback, evalCtx))
 }
 
-// Track implements openfeature.Tracker. It records an event for the targeting key in the experiment of the flag named by the
-// attribute "flag" of details. The event "exposure" also requires the attribute "variant". Any other event is a conversion
-// for the metric of the same name. Events for a flag without an experiment are ignored.
+// Track implements openfeature.Tracker. It records an experiment event for the targeting key. The "flag" attribute of details selects
+// the flag whose experiment is used. The event "exposure" also requires the attribute "variant". Any other event is a conversion for
+// the metric of the same name. Events for a flag without an experiment are ignored.
 //
 // Track waits for the cluster, so that a conversion cannot overtake its exposure. It logs errors. To handle them, use
 // Expose and Convert of flags.Flags.

@@ -67,8 +67,8 @@ func ExampleLimiter() {
 	_ = c.Close() // now no limit can be checked
 	handler := func(context.Context, any) (any, error) { return "served", nil }
 	for _, method := range []string{"/shop.Orders/List", "/grpc.health.v1.Health/Check"} {
-		answer, err := l.Unary(context.Background(), nil, &grpc.UnaryServerInfo{FullMethod: method}, handler)
-		fmt.Println(method, answer, status.Code(err))
+		resp, err := l.Unary(context.Background(), nil, &grpc.UnaryServerInfo{FullMethod: method}, handler)
+		fmt.Println(method, resp, status.Code(err))
 	}
 	// Prints:
 	// /shop.Orders/List <nil> Unavailable

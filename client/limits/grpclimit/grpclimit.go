@@ -27,7 +27,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits/internal/slots"
 )
 
-// Key returns the request to check for a call. If it returns false, the call is not limited.
+// Key maps a gRPC call to the limits.Request to check. If it returns false, the call is not limited.
 type Key func(ctx context.Context, fullMethod string) (limits.Request, bool)
 
 // ByMetadata returns a Key that identifies clients by a metadata value, such as an API key. Calls without the value are
@@ -47,7 +47,7 @@ func ByMetadata(name string) Key {
 type Limiter struct {
 	Limits *limits.Limits
 	Key    Key
-	// Leased decides locally from leased tokens, which saves most round trips; see limits.Limits.Async.
+	// Leased makes the limiter decide locally from leased tokens, which saves most round trips; see limits.Limits.Async.
 	Leased bool
 	// FailClosed rejects calls while the cluster is unavailable. By default they are allowed (fail open). Errors other
 	// than an outage always reject the call; see limits.IsOutage.
@@ -90,7 +90,7 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 	switch {
 	case err != nil && ctx.Err() != nil: // clients must not bypass the limit by canceling early
 		return status.FromContextError(ctx.Err()).Err()
-	case errors.Is(err, client.ErrInvalid): // or by sending invalid values
+	case errors.Is(err, client.ErrInvalid): // invalid values must not bypass the limit either
 		return status.Errorf(codes.InvalidArgument, "the call cannot be rate limited: %v", err)
 	case err != nil && !limits.IsOutage(err):
 		log.Error("cannot check the rate limit, call rejected", "error", err)

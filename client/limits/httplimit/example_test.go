@@ -26,19 +26,19 @@ func Example() {
 	server := httptest.NewServer(limited)
 	defer server.Close()
 	for range 2 {
-		q, err := http.NewRequest(http.MethodGet, server.URL, nil)
+		req, err := http.NewRequest(http.MethodGet, server.URL, nil)
 		if err != nil {
 			log.Fatal(err)
 		}
 
-		q.Header.Set("X-Api-Key", "key-1")
-		a, err := http.DefaultClient.Do(q)
+		req.Header.Set("X-Api-Key", "key-1")
+		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
 			log.Fatal(err)
 		}
 
-		_ = a.Body.Close()
-		fmt.Println(a.Status, "- has Retry-After:", a.Header.Get("Retry-After") != "")
+		_ = resp.Body.Close()
+		fmt.Println(resp.Status, "- has Retry-After:", resp.Header.Get("Retry-After") != "")
 	}
 	// Prints:
 	// 200 OK - has Retry-After: false

@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
 )
 
-// Key returns the request to check for an HTTP request. If it returns false, the HTTP request is not limited.
+// Key maps an HTTP request to the limits.Request to check. If it returns false, the HTTP request is not limited.
 type Key func(r *http.Request) (limits.Request, bool)
 
 // ByNetwork returns a Key that identifies IPv4 clients by their address, and IPv6 clients by their /64 prefix,
@@ -54,8 +54,8 @@ func ByHeader(name string) Key {
 type Limiter struct {
 	Limits *limits.Limits
 	Key    Key
-	// Leased decides locally from leased tokens, which saves most round trips; see limits.Limits.Async. While the cluster is
-	// unavailable, the on_unavailable setting of a policy then decides.
+	// Leased makes the limiter decide locally from leased tokens, which saves most round trips; see limits.Limits.Async. While the
+	// cluster is unavailable, the on_unavailable setting of a policy then decides.
 	Leased bool
 	// OnError handles a request that cannot be checked because the cluster is unavailable. If it is nil, such requests are
 	// allowed (fail open), so that the service does not depend on the limiter. It is not called for other errors: requests
@@ -90,7 +90,7 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 		case err != nil && r.Context().Err() != nil: // clients must not bypass the limit by disconnecting early
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
-		case errors.Is(err, client.ErrInvalid): // or by sending invalid values
+		case errors.Is(err, client.ErrInvalid): // invalid values must not bypass the limit either
 			l.Logger.Info("request rejected: its values are invalid for a rate limit", "error", err)
 			writeProblem(w, http.StatusBadRequest, map[string]any{"detail": "the request cannot be rate limited: " + err.Error()})
 			return
@@ -157,7 +157,7 @@ func writeDenial(w http.ResponseWriter, d *limits.Decision) {
 	})
 }
 
-// writeProblem responds with an RFC 9457 problem document. It adds status and title to members.
+// writeProblem responds with an RFC 9457 problem document. members are the document's JSON fields; status and title are added to them.
 func writeProblem(w http.ResponseWriter, status int, members map[string]any) {
 	members["status"], members["title"] = status, http.StatusText(status)
 	w.Header().Set("Content-Type", "application/problem+json")

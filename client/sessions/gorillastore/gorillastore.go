@@ -54,20 +54,20 @@ type Store struct {
 	// Serializer encodes the values of a session. The default is securecookie.GobEncoder.
 	Serializer securecookie.Serializer
 	// IgnoreLateSaves makes Save return nil for a session that has ended since it was loaded. Otherwise Save returns a
-	// client.ErrConflict. In both cases the session stays ended, and Save sets no cookie, which could replace the
-	// cookie of a newer login. New sets IgnoreLateSaves.
+	// client.ErrConflict. In both cases the session stays ended, and Save sets no cookie, so that it cannot overwrite the cookie of
+	// a newer login. New sets this field to true.
 	IgnoreLateSaves bool
-	// Users makes sessions belong to users. It is usually client.Client.Sessions. A session belongs to the user whose id
-	// is its value with the key UserKey, a string or a number. Such a session appears in holdfast.Sessions.List, and ends
-	// with RevokeUser and EraseUser, at the latest 400 days after the login. Sessions without that value belong to no
-	// user. Nor do sessions from before the application set Users, until they are saved again.
+	// Users, if set, links sessions to users. It is usually the result of client.Client.Sessions. The user id is read from
+	// session.Values[UserKey], and may be a string or a number. A linked session appears in holdfast.Sessions.List, is revoked by
+	// RevokeUser and EraseUser, and lasts at most 400 days from the login. Sessions without a user id are anonymous. Sessions saved
+	// before the application set Users remain anonymous until they are saved again.
 	Users   *holdfast.Sessions
 	UserKey any
-	// Describe adds details to the session of a user, such as the device, or limits for the user. By default nothing is
-	// added.
+	// Describe fills in details of the Login before a user session is created, such as the device or the user's session limits. By
+	// default nothing is added.
 	Describe func(*http.Request, *holdfast.Login)
-	// MaxStale allows checks from a local cache whether the session of a user has ended; see holdfast.MaxStale. If it is
-	// 0, the cluster is asked each time.
+	// MaxStale allows the check for a revoked user session to use a local cache; see holdfast.MaxStale. If it is 0, every check
+	// queries the cluster.
 	MaxStale time.Duration
 
 	sessions Sessions
@@ -174,7 +174,7 @@ func token(name, id string) string { return name + ":" + id }
 // Renew saves a session under a new id and ends the old one. Call it instead of Save when a user logs in, to prevent session
 // fixation.
 //
-// Call it only after the user has authenticated: unlike Save, it also continues a session that has ended since it was
+// Call it only after the user has authenticated: unlike Save, it succeeds even for a session that has ended since it was
 // loaded.
 func (s *Store) Renew(r *http.Request, w http.ResponseWriter, session *sessions.Session) error {
 	if err := s.end(r, session); err != nil {

@@ -162,7 +162,7 @@ func TestStoreWithoutKeysReturnsError(t *testing.T) {
 	}
 }
 
-// Otherwise an attacker could plant the cookie of an ended session and then know the id of the next one.
+// If the id were reused, an attacker could plant the cookie of an ended session and then know the id of the next one.
 func TestNewSessionAfterLogoutHasNewID(t *testing.T) {
 	s := gorillastore.New(newMemoryStore(), key)
 	resp := login(t, s, "alice")
@@ -192,7 +192,7 @@ func logout(t *testing.T, s sessions.Store, resp *httptest.ResponseRecorder) {
 	}
 }
 
-// Applications often ignore the error of Get.
+// Applications often ignore the error from Get, so a logout must work even if the session failed to load.
 func TestLogoutEndsSessionThatCouldNotBeLoaded(t *testing.T) {
 	m := newMemoryStore()
 	s := gorillastore.New(m, key)
@@ -208,7 +208,7 @@ func TestLogoutEndsSessionThatCouldNotBeLoaded(t *testing.T) {
 	session.Options.MaxAge = -1
 	save(t, r, session)
 	if again := open(t, s, request(resp)); !again.IsNew {
-		t.Errorf("after the logout, the cookie opens %v", again.Values)
+		t.Errorf("after the logout, the cookie loads the values %v", again.Values)
 	}
 }
 
@@ -227,10 +227,10 @@ func TestRenewKeepsValuesUnderNewID(t *testing.T) {
 	}
 
 	if now := open(t, s, request(w)); now.Values["user"] != "visitor" || now.Values["page"] != "cart" {
-		t.Errorf("the new cookie opens %v", now.Values)
+		t.Errorf("the new cookie loads the values %v", now.Values)
 	}
 	if old := open(t, s, request(visitor)); !old.IsNew {
-		t.Errorf("the old cookie opens %v", old.Values)
+		t.Errorf("the old cookie loads the values %v", old.Values)
 	}
 }
 
@@ -259,7 +259,8 @@ func TestSessionsWithDifferentNamesAreSeparate(t *testing.T) {
 	}
 }
 
-// Request 1 loads the session, request 2 logs out, and request 1 saves the session. Many stores restore the session then.
+// Request 1 loads the session, request 2 logs out, and request 1 saves the session. In many other stores, that save resurrects the
+// session.
 func TestLateSaveDoesNotUndoLogout(t *testing.T) {
 	for name, report := range map[string]bool{"by default": false, "as an error": true} {
 		t.Run(name, func(t *testing.T) {
@@ -314,7 +315,7 @@ func TestCookieWithoutMaxAgeLastsUntilBrowserCloses(t *testing.T) {
 	}
 }
 
-// This is how applications change the id of a session at a login.
+// Applications change a session's id at login by ending the session and saving it again in the same request.
 func TestSessionEndedAndSavedInOneRequestGetsNewID(t *testing.T) {
 	s := gorillastore.New(newMemoryStore(), key)
 	resp := login(t, s, "nobody")

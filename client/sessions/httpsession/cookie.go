@@ -21,7 +21,7 @@ func (g *Guard) SetCookie(w http.ResponseWriter, t sessions.Tokens) {
 	}
 
 	g.setCookie(w, g.Cookie, t.Token, secondsUntil(t.ExpiresAt))
-	if t.RefreshToken != "" { // a rotation keeps the refresh token until all nodes are upgraded
+	if t.RefreshToken != "" { // during a rolling upgrade, a rotation may keep the old refresh token and return none
 		g.setCookie(w, g.RefreshCookie, t.RefreshToken, secondsUntil(t.RefreshExpiresAt))
 	}
 }

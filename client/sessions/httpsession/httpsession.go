@@ -73,7 +73,7 @@ type Guard struct {
 	// Logger logs requests that could not be validated. The default is slog.Default().
 	Logger *slog.Logger
 
-	refreshes singleflight.Group // by refresh token and origin
+	refreshes singleflight.Group // deduplicates refreshes, keyed by refresh token, IP address and device
 }
 
 // The default names of the cookies.
@@ -105,9 +105,9 @@ func FromContext(ctx context.Context) (*sessions.Session, bool) {
 	return a.session, ok
 }
 
-// Wrap returns a handler that calls next only for requests with a valid session. If it has refreshed the tokens, the
-// response has new cookies and the header Cache-Control: no-store, which next must not replace. For a WebSocket
-// handshake, which cannot set cookies, it does not refresh tokens.
+// Wrap returns a handler that calls next only for requests with a valid session. If the handler has refreshed the tokens, the
+// response has new cookies and the header Cache-Control: no-store, which next must not replace. Tokens are not refreshed during a
+// WebSocket handshake, because its response cannot set cookies.
 func (g *Guard) Wrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Add("Vary", "Cookie, Authorization")

@@ -235,7 +235,7 @@ func TestAllCookiesWithSameNameAreTried(t *testing.T) {
 func TestLogoutEndsAllSessionsOfRequest(t *testing.T) {
 	for name, tc := range map[string]struct {
 		cookies string
-		left    int // sessions
+		left    int // number of sessions that remain after the logout
 		cleared bool
 	}{
 		"an old cookie and two sessions": {"session=ended; session=one; session=two", 1, true},

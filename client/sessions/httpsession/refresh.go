@@ -23,14 +23,14 @@ func shouldRefresh(r *http.Request, reason sessions.Reason) bool {
 	return !strings.EqualFold(r.Header.Get("Upgrade"), "websocket")
 }
 
-// refreshSession exchanges the refresh token of a request, sets the new cookies and returns the session. If that is not possible,
-// it returns reason.
+// refreshSession exchanges the refresh token of a request, sets the new cookies and returns the session. If no refresh token is
+// accepted, it returns reason, which says why the access token was rejected.
 func (g *Guard) refreshSession(w http.ResponseWriter, r *http.Request, reason sessions.Reason) (authResult, sessions.Reason, error) {
 	rejected := false
 	for _, token := range g.refreshTokens(r) {
 		tokens, err := g.refresh(r, token)
 		if errors.Is(err, client.ErrToken) {
-			// A token that only failed a binding check is still valid, because the user may return to the bound network.
+			// Keep the cookie if the token only failed an IP or device binding check: the user may return to the bound network.
 			rejected = rejected || !strings.HasSuffix(err.Error(), "_mismatch")
 			continue
 		} else if err != nil {
@@ -53,8 +53,8 @@ func (g *Guard) refreshSession(w http.ResponseWriter, r *http.Request, reason se
 	return authResult{}, reason, nil
 }
 
-// refresh exchanges a refresh token. Concurrent requests with the same token and origin share the result. The exchange
-// continues if the browser cancels its request, because others may wait for it.
+// refresh exchanges a refresh token. Concurrent requests with the same token, IP address and device share the result. The exchange
+// continues if the browser cancels its request, because other requests may be waiting for the result.
 func (g *Guard) refresh(r *http.Request, token string) (sessions.Tokens, error) {
 	ip, device := g.Origin(r)
 	result, err, _ := g.refreshes.Do(fmt.Sprint(token, " ", ip, device), func() (any, error) {

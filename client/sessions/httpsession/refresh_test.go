@@ -16,7 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// refreshableSessions is a fake of httpsession.Sessions in which the refresh token "refresh" can be exchanged for "good" and "next".
+// refreshableSessions is a fake of httpsession.Sessions in which the refresh token "refresh" can be exchanged for the access token
+// "good" and the refresh token "next".
 type refreshableSessions struct {
 	fakeSessions
 	latency time.Duration // duration of a refresh
@@ -139,7 +140,7 @@ func TestRefreshIsSkippedUnlessItCanSucceed(t *testing.T) {
 	}
 }
 
-// The cookie with the access token stays. The user may have logged in again while this request was in flight.
+// The access token's cookie must not be deleted, because the user may have logged in again while this request was in flight.
 func TestRejectedRefreshTokenIsDeleted(t *testing.T) {
 	for optional, want := range map[bool]int{false: http.StatusUnauthorized, true: http.StatusOK} {
 		guard := httpsession.New(&refreshableSessions{fakeSessions: fakeSessions{"expired": rejected(sessions.ReasonExpired)}})
@@ -167,7 +168,7 @@ func TestCookiesSurviveOutage(t *testing.T) {
 	}
 }
 
-// A page sends many requests at once. If the browser cancels the first one, the others still get a response.
+// A web page sends many requests at once. If the browser cancels the first one, the others still get a response.
 func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &refreshableSessions{fakeSessions: fakeSessions{"good": known["good"]}, latency: time.Second}

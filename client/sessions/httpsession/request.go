@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// maxCookies is how many cookies with the same name are tried.
+// maxCookies is the maximum number of same-named cookies to try per request.
 const maxCookies = 3
 
 // bearerToken returns the token in the Authorization header. It returns false if the header has none.
@@ -31,7 +31,7 @@ func (g *Guard) tokens(r *http.Request) []string {
 }
 
 // refreshTokens returns the refresh tokens of a request, newest first. Browsers send the newest cookie last. The order
-// matters, because using an old refresh token ends its session.
+// matters, because using an old refresh token revokes its session.
 func (g *Guard) refreshTokens(r *http.Request) []string {
 	if _, ok := bearerToken(r); ok {
 		return nil
@@ -51,7 +51,8 @@ func cookies(r *http.Request, name string) (values []string) {
 	return values
 }
 
-// Token returns the access token of a request, or "" if there is none. In a handler behind Wrap, it is the valid one.
+// Token returns the access token of a request, or "" if there is none. In a handler behind Wrap, it returns the token that passed
+// validation.
 func (g *Guard) Token(r *http.Request) string {
 	if a, ok := r.Context().Value(authResultKey{}).(authResult); ok {
 		return a.token

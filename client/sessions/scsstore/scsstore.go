@@ -7,7 +7,7 @@
 // request. With most stores, a request that started before a logout and ends after it therefore restores the session.
 // This store rejects that save, and the response has no cookie.
 //
-// With the option Users, sessions belong to users, who can then be logged out everywhere.
+// The Users option links sessions to users, who can then be logged out everywhere.
 //
 // The cluster stores only the SHA-256 of a token. Do not set scs.SessionManager.HashTokenInStore.
 package scsstore
@@ -93,9 +93,8 @@ func New(sessions Sessions, options ...Option) *Store {
 // ErrorFunc is the type of scs.SessionManager.ErrorFunc.
 type ErrorFunc = func(http.ResponseWriter, *http.Request, error)
 
-// IgnoreLateCommits returns an ErrorFunc that ignores the error if a session cannot be saved because it ended while the
-// request was handled. The response is then sent without a cookie, which could replace the cookie of a newer login. All
-// other errors go to next.
+// IgnoreLateCommits returns an ErrorFunc that ignores the error if a session cannot be saved because it ended during the request.
+// The response is then sent without a cookie, so that it cannot overwrite the cookie of a newer login. All other errors go to next.
 func IgnoreLateCommits(next ErrorFunc) ErrorFunc {
 	return func(w http.ResponseWriter, r *http.Request, err error) {
 		if !errors.Is(err, client.ErrConflict) {

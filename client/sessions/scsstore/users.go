@@ -18,21 +18,21 @@ type users struct {
 	describe func(values map[string]any, login *sessions.Login)
 }
 
-// Users makes sessions belong to users. key is the key of the session data that contains the user's id, a string or a
-// number. If the manager's codec writes JSON, use strings for numbers above 2^53, because it would round them. For
-// example, with the key "user_id", a session belongs to alice after
+// Users links sessions to users. The user id is read from the session data under key, and may be a string or a number. If the
+// manager's codec writes JSON, store ids above 2^53 as strings, because the codec would round them. For example, with the key
+// "user_id", a session belongs to alice after
 //
 //	manager.RenewToken(ctx)
 //	manager.Put(ctx, "user_id", "alice")
 //
-// Such a session appears in Sessions.List, and ends with Sessions.RevokeUser and Sessions.EraseUser. Sessions without
-// that key belong to no user. Nor do sessions from before the application used this option, until they are saved again.
+// Such a session appears in Sessions.List, and is revoked by Sessions.RevokeUser and Sessions.EraseUser. Sessions without that key
+// are anonymous. Sessions saved before the application used this option remain anonymous until they are saved again.
 func Users(userSessions *sessions.Sessions, key string) Option {
 	return func(s *Store) { s.store.Users, s.users.key = userSessions, key }
 }
 
-// Describe adds details to the session of a user, such as the device, or limits for the user. f gets the session data, in
-// which the login handler can store the device, and changes the login.
+// Describe sets a function that fills in details of the Login before a user session is created, such as the device or the user's
+// session limits. f receives the session data, so the login handler can pass the device to f by storing it there.
 func Describe(f func(values map[string]any, login *sessions.Login)) Option {
 	return func(s *Store) { s.users.describe = f }
 }

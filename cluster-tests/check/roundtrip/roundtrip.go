@@ -1,6 +1,6 @@
 // Package roundtrip backs up a cluster, restores the backup into a new cluster, and compares the two row by row. The
-// simulation, chaos and malicious-client tests all end with this check, so any data that they got a cluster to accept must
-// also be restorable.
+// simulation, chaos and malicious-client tests all end with this check, so any data that a cluster accepted during
+// those tests must also be restorable.
 package roundtrip
 
 import (
@@ -35,11 +35,11 @@ import (
 // copyShards differs from the tests' initial shard count, so that the restore has to redistribute rows.
 const copyShards = 5
 
-// Check backs up the cluster behind conn, which needs the admin grant, and restores the backup into an in-memory cluster. It
-// returns the rows of the backup, and an error unless the restored cluster has the same rows. It works in real and in
-// virtual time.
+// Check backs up the cluster behind conn and restores the backup into an in-memory cluster. The credentials of conn need the
+// admin grant. Check returns the rows of the backup, and an error if the restored cluster's rows differ. It works in real and
+// in virtual time.
 //
-// afterBackup is called between the two steps, unless it is nil.
+// If afterBackup is not nil, it is called between the backup and the restore.
 func Check(ctx context.Context, conn grpc.ClientConnInterface, afterBackup func() error) (Rows, error) {
 	dir, err := os.MkdirTemp("", "holdfast-roundtrip-*")
 	if err != nil {
@@ -182,7 +182,8 @@ func (i *inspector) inspect() error {
 	return nil
 }
 
-// checkInvariants covers the shard-wide rows, such as totals, which a restore merges and which Rows therefore leaves out.
+// checkInvariants validates the shard-wide rows, such as totals. A restore merges these rows instead of copying them, so the
+// comparison of Rows does not cover them.
 func checkInvariants(id uint32, group *shard.Group) error {
 	if id == serve.CatalogGroup {
 		return nil

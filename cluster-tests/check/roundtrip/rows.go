@@ -26,7 +26,7 @@ import (
 // Row identifies a row that a restore must copy.
 type Row struct {
 	InCatalog bool
-	// Expiry is true for an entry of the expiry index. Its time is not compared, because sweeps postpone it during a restore.
+	// Expiry is true for an entry of the expiry index. The expiry time is not compared, because sweeps postpone it during a restore.
 	Expiry bool
 	Type   uint8
 	Key    string
@@ -122,8 +122,8 @@ func normalized(row Row, value []byte) ([]byte, error) {
 	return WithoutGeneration(row.Type, row.Key[0], value)
 }
 
-// WithoutGeneration clears the fields by which nodes tell a restored partition or metric from the original. table is the first
-// byte of the row's key.
+// WithoutGeneration clears the fields that nodes use to distinguish a restored partition or metric from the original. table is
+// the first byte of the row's key.
 func WithoutGeneration(typeID, table byte, value []byte) ([]byte, error) {
 	switch {
 	case table == pageHeads && slices.Contains([]uint8{activitypb.TypeID, metricspb.TypeID, suggestpb.TypeID}, typeID):
@@ -169,14 +169,14 @@ func edited[T any, P message[T]](value []byte, edit func(P)) ([]byte, error) {
 }
 
 // CheckBetween returns an error unless r could be the state of the cluster at some moment between before and after. A row that
-// is identical in both, or absent from both, must be so in r too. In particular, if before equals after, r must equal
-// them.
+// has the same value in before and after must have that value in r, and a row that is in neither must not be in r. In particular,
+// if before equals after, r must equal them.
 func (r Rows) CheckBetween(before, after Rows) error {
 	var wrong []Row
 	for row, hash := range before {
-		later, stays := after[row]
+		afterHash, inAfter := after[row]
 		got, found := r[row]
-		if stays && later == hash && (!found || got != hash) {
+		if inAfter && afterHash == hash && (!found || got != hash) {
 			wrong = append(wrong, row)
 		}
 	}

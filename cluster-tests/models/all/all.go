@@ -18,7 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest"
 )
 
-// replayedTypes returns the types that have a single workload and whose commands a model replays. Add a new type here.
+// replayedTypes returns the data types that have a single workload and a reference model that replays their commands.
+// Add new data types of this kind here.
 func replayedTypes() []models.Type {
 	return []models.Type{
 		links.Type(),
@@ -38,10 +39,10 @@ func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, replayedTypes()...)
 }
 
-// SmallBurst is a size for InBursts at which the other data types can keep up with the rate limit checks.
+// SmallBurst is a size argument for InBursts that is small enough that rate limit checks do not crowd out the other data types.
 const SmallBurst = 8
 
-// InBursts returns all data types, with workloads that spread over all slots and make many concurrent calls. size is the
+// InBursts returns all data types, with workloads that use keys in all hash slots and make many concurrent calls. size is the
 // number of concurrent rate limit checks. Other operations are more expensive, so their bursts are smaller.
 func InBursts(size int) []models.Type {
 	return slices.Concat(

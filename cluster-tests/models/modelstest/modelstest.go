@@ -16,14 +16,14 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 )
 
-// Pair is one shard, executed by the state machine and by the model.
+// Pair applies one shard's log to both the real state machine and the reference model, and compares them.
 //
 // Pair runs two instances of the state machine. One stays open and caches rows. The other simulates restarts: it is reopened
 // for each entry and caches almost nothing. If the data type depends on state that it does not persist, the two instances
 // produce different results, events or stored rows.
 type Pair struct {
 	Model *models.Shard
-	// Now is the time of the next entry.
+	// Now is the shard time at which the next log entry is applied.
 	Now fsm.Time
 	// Events holds the events that the last entry emitted.
 	Events []fsm.Event
@@ -33,8 +33,8 @@ type Pair struct {
 	t                   TB
 	modelType           models.Type
 	machineType         fsm.Type
-	reg, uncachedReg    *fsm.Registry        // the second registry has a minimal row cache
-	store, restartStore *fsmtest.MemoryStore // of the long-lived and of the reopened state machine
+	reg, uncachedReg    *fsm.Registry        // uncachedReg has a minimal row cache
+	store, restartStore *fsmtest.MemoryStore // store backs the long-lived state machine, restartStore the reopened one
 	machine             *fsm.Machine         // the long-lived state machine
 	seq                 uint64               // sequence number of the last frame that Do sent
 }
@@ -45,7 +45,7 @@ type TB interface {
 	Fatalf(format string, args ...any)
 }
 
-// New returns an empty shard.
+// New returns a Pair for an empty shard.
 func New(t TB, machine fsm.Type, model models.Type) *Pair {
 	p := &Pair{
 		t: t, modelType: model, machineType: machine, store: fsmtest.NewMemoryStore(), restartStore: fsmtest.NewMemoryStore(),
@@ -64,7 +64,8 @@ func New(t TB, machine fsm.Type, model models.Type) *Pair {
 	return p
 }
 
-// Apply executes an entry and compares the results. It returns the commands of the frames that were not rejected.
+// Apply executes a log entry on both state machines and the model, and compares the results.
+// It returns the commands of the frames that were not rejected.
 func (p *Pair) Apply(e fsm.Entry) (done []models.Execution) {
 	e.Time = p.Now
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
@@ -119,7 +120,8 @@ func (p *Pair) Do(op uint8, body []byte) fsm.Result {
 	}}})[0].Result
 }
 
-// Read executes a query. The responses from memory and from the store must be equal.
+// Read executes a query against the store. For a point query, it also checks that the long-lived state machine, which
+// caches rows, returns the same response.
 func (p *Pair) Read(op uint8, body []byte) fsm.Result {
 	calls := []fsm.Call{{Type: p.modelType.ID, Op: op, Body: body}}
 	want, _, err := p.reg.Query(p.restartStore.View(), calls)

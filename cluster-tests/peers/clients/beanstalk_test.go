@@ -17,10 +17,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// maxJobSize is the highest value of --beanstalk-job-size.
+// maxJobSize is the largest value that --beanstalk-job-size accepts, in bytes.
 const maxJobSize = 200_000
 
-// startDev starts three nodes in one process and returns the beanstalk address from the ready line.
+// startDev starts three nodes in one process and returns the beanstalk address from the "ready" line that it prints.
 func startDev(t *testing.T, program, dir string) (addr string, stop func()) {
 	cmd := exec.CommandContext(t.Context(), program, "dev", "--nodes", "3", "--shards", "3", "--data", dir,
 		"--grpc", anyPort, "--http", anyPort, "--beanstalk", anyPort, "--beanstalk-job-size", fmt.Sprint(maxJobSize))

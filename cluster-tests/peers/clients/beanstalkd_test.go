@@ -31,7 +31,7 @@ var (
 
 func startBeanstalkd(t *testing.T) (addr string) {
 	if version, _ := exec.CommandContext(t.Context(), "beanstalkd", "-v").Output(); string(version) != "beanstalkd 1.12\n" {
-		t.Logf("found the version %q", version)
+		t.Logf("beanstalkd -v printed %q", version)
 		testenv.SkipMissing(t, "beanstalkd 1.12")
 	}
 
@@ -82,8 +82,8 @@ func (s *beanstalkServer) hangUp(i int) {
 	must(s.t, s.conns[i].Close())
 }
 
-// send sends text on connection i and returns all replies. Malformed text can produce several replies, so send appends two use
-// commands whose replies mark the end.
+// send sends text on connection i and returns all replies. Malformed text can produce several replies, so send appends two "use"
+// commands and reads until it sees their replies.
 func (s *beanstalkServer) send(i int, text string) string {
 	text = jobNumber.ReplaceAllStringFunc(text, func(number string) string {
 		if n, _ := strconv.Atoi(number[1:]); n < len(s.ids) {
@@ -135,7 +135,8 @@ func (s *beanstalkServer) readYAML(in io.Reader, size int) string {
 	return strings.Join(lines, "")
 }
 
-// commandGenerator generates random commands whose replies do not depend on timing: no reserve blocks, and no timeout expires.
+// commandGenerator generates random commands whose replies do not depend on timing: a reserve command never blocks, and no
+// timeout expires.
 type commandGenerator struct {
 	*rand.Rand
 	tube     string
@@ -239,7 +240,7 @@ func compareSequence(t *testing.T, seed uint64, holdfast, reference *beanstalkSe
 
 		seen[strings.Fields(want)[0]]++
 		c.jobs = len(reference.ids)
-		_, _ = fmt.Sscanf(want, "RESERVED #%d", &c.reserved[conn]) // other replies change nothing
+		_, _ = fmt.Sscanf(want, "RESERVED #%d", &c.reserved[conn]) // only a RESERVED reply matches and updates c.reserved
 	}
 
 	for conn := range connections {

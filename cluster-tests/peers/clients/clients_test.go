@@ -67,7 +67,7 @@ func TestRealClients(t *testing.T) {
 	t.Run("no evaluation fails while another node is killed", func(t *testing.T) {
 		defer keepEvaluating(t, direct)()
 		victim.kill()
-		apply(t, "first", "third") // succeeds once the others have a leader
+		apply(t, "first", "third") // retries until the surviving nodes have elected a leader
 	})
 	t.Run("clients of the killed node go on behind a balancer", func(t *testing.T) {
 		converge(t, "banner", "ann", "", `"third"`)
@@ -92,8 +92,8 @@ func TestRealClients(t *testing.T) {
 	})
 }
 
-// keepEvaluating repeatedly evaluates a flag that providers do not cache. stop evaluates it one last time, and fails the test if any
-// result was wrong.
+// keepEvaluating repeatedly evaluates a flag that providers do not cache. The returned function evaluates the flag one last
+// time, and fails the test if any result was wrong.
 func keepEvaluating(t *testing.T, clients []client) (stop func()) {
 	stopping := make(chan struct{})
 	result := make(chan error)
@@ -140,14 +140,15 @@ func checkValues(t *testing.T, clients []client) {
 	for _, fallback := range []bool{true, false} {
 		for _, c := range clients {
 			want := evalResult{Value: strconv.FormatBool(fallback)}
-			if c.name == "Node ofrep" { // this version does not support responses without a value
+			if c.name == "Node ofrep" { // this version of the provider does not support responses without a value
 				want.Code = "GENERAL"
 			}
 			err = errors.Join(err, expect([]client{c}, "paused", "ann", fallback, want))
 		}
 	}
 
-	// In in-process mode, the Node.js provider uses the fractional split of flagd 0.15.
+	// In in-process mode, the Node.js provider uses the fractional split of flagd 0.15. It assigns users to different variants
+	// than the other providers, so it is left out of this comparison.
 	for i := range 10 {
 		user := "user" + strconv.Itoa(i)
 		want := evalResult{Value: clients[0].evaluate("split", user, "").Value}

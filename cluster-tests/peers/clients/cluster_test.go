@@ -21,7 +21,7 @@ import (
 
 const anyPort = "127.0.0.1:0"
 
-// node is a process of the cluster, with the addresses from its log.
+// node is a running server process. Its listener addresses are parsed from its log output.
 type node struct {
 	GRPC, HTTP, Gossip string
 	cmd                *exec.Cmd
@@ -53,7 +53,7 @@ func run(t *testing.T, dir, program string, args ...string) {
 	}
 }
 
-// programDir is shared by all tests, so that go build links the binary only once.
+// programDir is the directory of the holdfast binary. All tests share it, so that go build links the binary only once.
 var programDir string
 
 func TestMain(m *testing.M) {

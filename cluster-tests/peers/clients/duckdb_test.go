@@ -53,7 +53,7 @@ type queryCase struct {
 	sql string
 }
 
-// randomFilters returns filters, and the same condition in SQL.
+// randomFilters returns up to two random filters and the equivalent SQL condition.
 func randomFilters(rng *rand.Rand) (filters []*activity.Filter, sql string) {
 	sql = "true"
 	for range rng.IntN(3) {
@@ -146,8 +146,8 @@ func duckDB(t *testing.T, dir, sql string) string {
 	return string(out)
 }
 
-// The queries first run while some events, including duplicates, are not yet flushed to Parquet and user erasures are pending. They
-// run again after a split and after a restore.
+// The queries first run while user erasures are pending and some events, including duplicates, have not been flushed to Parquet.
+// They run again after a shard split and after a restore from a backup.
 func TestRandomQueriesMatchDuckDBOnExport(t *testing.T) {
 	inBothStores(t, func(t *testing.T, flags []string) {
 		rng := rand.New(rand.NewPCG(uint64(len(flags)), 1))

@@ -86,7 +86,7 @@ func TestUnscannedFileIsNeverReportedClean(t *testing.T) {
 	}
 }
 
-// rotatedJPEG returns a 400 × 200 JPEG whose left half is white. Its EXIF orientation says that the left edge is the top.
+// rotatedJPEG returns a 400 × 200 JPEG whose left half is white. Its EXIF orientation tells viewers to rotate the left edge to the top.
 func rotatedJPEG(t *testing.T) []byte {
 	picture := image.NewGray(image.Rect(0, 0, 400, 200))
 	for i := range picture.Pix {
@@ -101,7 +101,7 @@ func rotatedJPEG(t *testing.T) []byte {
 	return slices.Concat(out.Bytes()[:2], []byte(exif), out.Bytes()[2:])
 }
 
-// decompressionBomb returns a tiny PNG that claims to have 16,384 × 16,384 pixels.
+// decompressionBomb returns a tiny PNG whose header declares 16,384 × 16,384 pixels.
 func decompressionBomb() []byte {
 	chunk := func(body string) []byte {
 		head := binary.BigEndian.AppendUint32(nil, uint32(len(body)-4))
@@ -133,7 +133,7 @@ func TestImageStepRotatesThumbnailsAndRejectsBombs(t *testing.T) {
 		t.Errorf("got {%v}, want no thumbnail and a reason", f)
 	}
 
-	// The color profile claims four billion tags.
+	// The worker must survive an image whose color profile declares four billion tags.
 	profile := slices.Concat(make([]byte, 36), []byte("acsp"), make([]byte, 88), []byte("\xff\xff\xff\xff"))
 	segment := slices.Concat([]byte{0xff, 0xe2, 0, byte(len(profile) + 16)}, []byte("ICC_PROFILE\x00\x01\x01"), profile)
 	p.process(slices.Concat(rotatedJPEG(t)[:2], segment, rotatedJPEG(t)[2:]))

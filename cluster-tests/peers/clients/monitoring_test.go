@@ -49,7 +49,8 @@ func TestMonitoring(t *testing.T) {
 	queries := slices.Concat(alertQueries(t), dashboardQueries(t))
 	documented := documentedMetrics(t)
 
-	const clockOffset = "holdfast_clock_offset_seconds" // needs a second node, which could take shards away
+	// This metric needs a second node. That node is started only after the other metrics were found, because shards might move to it.
+	const clockOffset = "holdfast_clock_offset_seconds"
 	var s scrape
 	eventually(t, "find the metrics of docs/operations/monitoring.md", func() (err error) {
 		s = n.scrape(t)
@@ -144,7 +145,7 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	login, err := c.Sessions().Create(ctx, sessions.Login{UserID: "ann"})
 	must(t, err)
 	n.post(t, "/api/v1/sessions/logout", fmt.Sprintf(`{"token": %q}`, login.Token))
-	cli("session receiver put chat https://chat.example.com/logout") // after the logout, so that nothing is sent
+	cli("session receiver put chat https://chat.example.com/logout") // after the logout, so that no back-channel logout is sent
 
 	check(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "mail", Type: "welcome"}))
 	task := n.post(t, "/api/v1/queues/mail/lease", `{}`)["tasks"].([]any)[0].(map[string]any)
@@ -257,7 +258,7 @@ func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 		}
 	}
 
-	// These come from startLoadedNode, where the SDK may have retried a request.
+	// startLoadedNode incremented these counters. The SDK may have retried a request there, so only check that they are not zero.
 	for name, label := range map[string]string{"holdfast_requests_total": "links", "holdfast_flag_evaluations_total": "sdk"} {
 		if after.count(name, label) == 0 {
 			t.Errorf("%s of %s is 0, want more", name, label)
@@ -265,7 +266,7 @@ func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 	}
 }
 
-// documentedMetrics returns the sorted labels of the metrics in the tables of docs/operations/monitoring.md.
+// documentedMetrics maps each metric in the tables of docs/operations/monitoring.md to its sorted label names.
 func documentedMetrics(t *testing.T) map[string][]string {
 	metric := regexp.MustCompile("`(holdfast_\\w+)(?:{([\\w,]+)})?`")
 	all := make(map[string][]string)
@@ -360,7 +361,7 @@ func alertQueries(t *testing.T) (all []query) {
 type panel struct {
 	Type, Title string
 	Targets     []struct{ Expr, LegendFormat string }
-	Panels      []panel // of a dashboard or a collapsed row
+	Panels      []panel // nested panels, if this is a whole dashboard or a collapsed row
 }
 
 func (p panel) queries(t *testing.T, file string) (all []query) {
@@ -404,7 +405,7 @@ func dashboardQueries(t *testing.T) (all []query) {
 	return all
 }
 
-// checkSyntax lets Prometheus parse the queries, because metricsql accepts more than PromQL.
+// checkSyntax parses the queries with promtool, because the metricsql parser used elsewhere accepts a superset of PromQL.
 func checkSyntax(t *testing.T, queries []query) {
 	group := ruleGroup{Name: "queries"}
 	for i, q := range queries {

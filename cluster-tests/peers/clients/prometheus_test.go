@@ -150,7 +150,7 @@ remote_write: [{url: %q, queue_config: {batch_send_deadline: 200ms, max_backoff:
 	must(t, compare())
 	t.Logf("%d samples of %d metrics are the same", len(want), len(names.Data))
 
-	// An export must convert to Prometheus blocks that have all the samples.
+	// Converting an export to Prometheus TSDB blocks must preserve every sample.
 	end := time.Unix(at.Unix(), 0).UTC().Format(time.RFC3339)
 	exported := output(t, build(t), "--addr", nodes[1].GRPC, "metric", "export", `{job="node"}`, "--start", "1h", "--end", end)
 	blocks := t.TempDir()

@@ -12,7 +12,7 @@ import (
 	"github.com/VictoriaMetrics/metricsql"
 )
 
-// seriesLabels maps a series name and a label name to the label's values.
+// seriesLabels lists the known label values, indexed by series name and then by label name.
 type seriesLabels map[string]map[string][]string
 
 // query is a PromQL expression from an alert or a dashboard. source says where it comes from, and text is a legend or summary that
@@ -24,8 +24,8 @@ var (
 	grafanaVariables = strings.NewReplacer("$__rate_interval", "1m", "$job", "holdfast", "$queue", ".*")
 )
 
-// check returns an error if a query uses a metric or a label that does not exist, or requires a label to equal a value that
-// it never has.
+// check returns an error if a query uses a metric or a label that does not exist, or matches on a label value that
+// no series has.
 func (x seriesLabels) check(q query) error {
 	e, err := metricsql.Parse(grafanaVariables.Replace(q.expr))
 	if err != nil {

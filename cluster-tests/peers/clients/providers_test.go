@@ -76,7 +76,7 @@ func evalResultOf[T any](details openfeature.GenericEvaluationDetails[T], err er
 	return evalResult{string(text), string(details.ErrorCode)}
 }
 
-// installNode installs the packages of the lock file, and returns their directory. Without Node.js, it returns "".
+// installNode installs the npm packages in testdata/package-lock.json, and returns their directory. Without Node.js, it returns "".
 func installNode(t *testing.T) (dir string) {
 	into := t.TempDir()
 	t.Run("install the providers for Node.js", func(t *testing.T) {
@@ -90,7 +90,7 @@ func installNode(t *testing.T) (dir string) {
 	return dir
 }
 
-// nodeClients starts the Node.js providers, connected to the node at. It returns nil if they are not installed.
+// nodeClients starts the Node.js providers, connected to the given Holdfast node. It returns nil if they are not installed.
 func nodeClients(t *testing.T, dir string, at *node) (clients []client) {
 	if dir == "" {
 		return nil

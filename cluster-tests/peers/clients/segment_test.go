@@ -45,7 +45,7 @@ func leaderFirst(t *testing.T, nodes []*node) []*node {
 
 	var leader member
 
-	// A new cluster is healthy before its only shard has been handed to the node with the smallest id.
+	// Leadership of the only shard moves to the node with the smallest id, possibly after the cluster reports healthy. Wait for that.
 	eventually(t, "wait for the preferred leader", func() error {
 		var status struct {
 			Nodes  []member
@@ -67,8 +67,8 @@ func leaderFirst(t *testing.T, nodes []*node) []*node {
 }
 
 // startLeaderKillingProxy starts a reverse proxy and returns its URL. The proxy forwards to nodes[0] until three writes have
-// succeeded. It then kills that node, drops the third response, and switches to the other nodes. hasKilled reports whether a write
-// has succeeded since.
+// succeeded. It then kills that node, drops the third response, and switches to the other nodes. hasKilled reports whether the node
+// was killed and a later write has succeeded.
 func startLeaderKillingProxy(t *testing.T, nodes []*node) (url string, hasKilled func() bool) {
 	const killAfterWrites = 3
 	var stored atomic.Int32
@@ -96,7 +96,7 @@ func startLeaderKillingProxy(t *testing.T, nodes []*node) (url string, hasKilled
 func sendWithGo(t *testing.T, url, writeKey string, people int) {
 	c, err := analytics.NewWithConfig(writeKey, analytics.Config{Endpoint: url, BatchSize: 20, Interval: 100 * time.Millisecond})
 	must(t, err)
-	t.Cleanup(func() { _ = c.Close() }) // not earlier, because closing stops its retries
+	t.Cleanup(func() { _ = c.Close() }) // close only at the end of the test, because Close stops the client's retries
 
 	for i := range people {
 		device := fmt.Sprint("device-", i)

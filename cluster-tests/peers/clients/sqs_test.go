@@ -98,7 +98,7 @@ func (s *workerOutput) watch(t *testing.T, dir string, args ...string) io.Writer
 	})
 
 	t.Cleanup(func() {
-		_ = cmd.Wait() // it was interrupted
+		_ = cmd.Wait() // the error only reports the interrupt from cmd.Cancel
 		reading.Wait()
 	})
 	return in
@@ -136,7 +136,7 @@ func (s *workerOutput) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 				s.add("done " + *m.Body)
 				done.Entries = append(done.Entries, types.DeleteMessageBatchRequestEntry{Id: m.MessageId, ReceiptHandle: m.ReceiptHandle})
 			}
-			_, _ = client.DeleteMessageBatch(ctx, done) // on failure they are redelivered
+			_, _ = client.DeleteMessageBatch(ctx, done) // if this fails, the messages are redelivered
 		}
 	})
 
@@ -181,7 +181,7 @@ func TestSQSClientsLoseNoTasksDuringRollingRestart(t *testing.T) {
 		}
 	}
 
-	// The first tenth shows that all clients are working. The rest is sent while the nodes restart.
+	// Process a tenth of the tasks first, to confirm that all clients work. Send the rest while the nodes restart.
 	produce(0, tasks/10)
 	awaitAll(tasks / 10)
 

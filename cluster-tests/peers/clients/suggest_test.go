@@ -80,7 +80,7 @@ input.dispatchEvent(new Event('input', {bubbles: true}));
 fetch('report', {method: 'POST', body: (await find('#result', 'searched')).textContent});
 </script>`
 
-// typeInChromium opens driverPage with settings as the URL fragment, and returns its report.
+// typeInChromium opens driverPage with settings as the URL fragment, and returns the text that the page posts to /report.
 func typeInChromium(t *testing.T, dir, settings string) string {
 	reports := make(chan string, 1)
 	mux := http.NewServeMux()
@@ -130,7 +130,7 @@ func TestSuggestionsOnThreeNodes(t *testing.T) {
 		}
 
 		if call(http.MethodGet, "/users/ann", nil, &user); !slices.Equal(user.Recent, []string{"MacBook"}) {
-			t.Errorf("got the searches %q, want the one with the ticket", user.Recent)
+			t.Errorf("recent searches = %q, want only the search that was made with the ticket", user.Recent)
 		}
 	})
 

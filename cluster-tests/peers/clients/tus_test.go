@@ -51,7 +51,8 @@ func startProgram(t *testing.T, program string, args ...string) (stop func()) {
 	return stop
 }
 
-// startBucket starts SeaweedFS, which checks signatures, and returns the flags for nodes.
+// startBucket starts SeaweedFS, an S3 server that verifies request signatures. It returns the command-line flags that make a node
+// use its bucket.
 func startBucket(t *testing.T) []string {
 	t.Setenv("AWS_ACCESS_KEY_ID", "holdfast")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "a secret for tests")
@@ -67,7 +68,8 @@ func startBucket(t *testing.T) []string {
 
 	startProgram(t, "weed", args...)
 	eventually(t, "start SeaweedFS", func() error {
-		// A folder below /buckets is a bucket. Writing a file there also waits for a volume.
+		// A folder below /buckets is a bucket. Writing a file there creates the bucket, and succeeds only once a storage
+		// volume is ready.
 		req, err := http.NewRequest(http.MethodPut, "http://127.0.0.1:"+ports["filer"]+"/buckets/bytes/first", bytes.NewReader(randomBytes(1<<20)))
 		must(t, err)
 		resp, err := http.DefaultClient.Do(req)
@@ -240,7 +242,7 @@ func TestTusClientsResumeAfterNodeKill(t *testing.T) {
 					t.Fatalf("the client reports %q; got {%v} and %v, want the digest %s and the same bytes", id, f, err, digest)
 				}
 
-				// A resumed upload resends a little. Restarting from zero would send 7/4 of the size.
+				// A resumed upload resends only a small part of the file. Restarting from zero would send 7/4 of the size.
 				if sent := k.bytesForwarded.Load(); name == "Uppy" && (sent <= size || sent >= size*7/4) {
 					t.Errorf("%d bytes were sent, want a few more than %d", sent, size)
 				}
@@ -279,7 +281,8 @@ func TestRestoreRecoversFileDeletedAfterBackup(t *testing.T) {
 	})
 }
 
-// syntheticFile is an io.ReaderAt of unlimited size. It repeats block, altered each time so that misplaced blocks change the digest.
+// syntheticFile is an io.ReaderAt of unlimited size. It repeats block, and alters each repetition so that a misplaced block
+// changes the digest.
 type syntheticFile struct{ block []byte }
 
 func (g syntheticFile) ReadAt(p []byte, offset int64) (int, error) {
@@ -295,7 +298,7 @@ func (g syntheticFile) ReadAt(p []byte, offset int64) (int, error) {
 func TestLargeFileTransferUsesBoundedMemory(t *testing.T) {
 	size, err := strconv.ParseInt(cmp.Or(os.Getenv("LARGE_FILE"), "600000000"), 10, 64)
 	must(t, err)
-	t.Setenv("GOGC", "") // make sets it for the compiler, and the node would inherit it
+	t.Setenv("GOGC", "") // the Makefile sets GOGC for the compiler, and the node must not inherit it
 
 	n := startSingleNode(t, startBucket(t)...)
 	api := filesOf(t, &files.Space{Space: "s"}, n)
@@ -316,7 +319,8 @@ func TestLargeFileTransferUsesBoundedMemory(t *testing.T) {
 		t.Errorf("got {%v}, %v and the digest %x, want %x", f, err, received.Sum(nil), sent.Sum(nil))
 	}
 
-	// getrusage would also count the memory that this process had when it started the node.
+	// Read the node's peak memory from /proc, because getrusage would also count the memory that this process had when it
+	// started the node.
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.cmd.Process.Pid))
 	must(t, err)
 	_, highWater, _ := strings.Cut(string(status), "VmHWM:")

@@ -74,7 +74,7 @@ func evaluateBoth(t *testing.T, set *eval.Set, flagd *evaluator.JSON, key, conte
 	if v.Error != nil {
 		theirs.code = v.Error.Error()
 	}
-	if v.Reason == model.FallbackReason { // internal to flagd, whose servers send DEFAULT
+	if v.Reason == model.FallbackReason { // flagd uses this reason only internally, and sends DEFAULT to clients
 		theirs.reason = model.DefaultReason
 	}
 	return evalResult{r.Variant, r.Reason, r.ErrorCode, r.Value}, theirs

@@ -18,7 +18,7 @@ var grammar = map[byte]struct{ leaves, rules []string }{
 		`{"fractional":[{"cat":[{"var":"$flagd.flagKey"},@S]},@H]}`, `{"var":["s","c"]}`,
 	}},
 	'V': {[]string{`"a"`, `"b"`, `"c"`, `null`, `true`, `1`}, []string{`@T`}}, // variant
-	'H': {[]string{`["a"],["b"],["c"],[true],[false],[1]`, `["a",25],["b",75]`, `["a",0],[null,1],["c",2]`}, []string{ // shares
+	'H': {[]string{`["a"],["b"],["c"],[true],[false],[1]`, `["a",25],["b",75]`, `["a",0],[null,1],["c",2]`}, []string{ // weighted variants for "fractional"
 		`["a",2000000000],["b",-4],["c",147483647]`, `[@V,3],["b",{"+":[@N]}]`, `["a",{"var":"n"}],["b",null]`,
 	}},
 	'B': {[]string{`true`, `false`, `{"var":"b"}`, `{"$ref":"staff"}`}, []string{ // boolean
@@ -43,7 +43,7 @@ var grammar = map[byte]struct{ leaves, rules []string }{
 		`{"missing":["s","o.n","x"]}`, `{"missing":"b"}`, `{"missing_some":[@Z,["n","x","l.1"]]}`,
 	}},
 	'A': {[]string{`@P`, `{"var":"x"}`}, []string{`@B`, `@N`, `@S`, `@L`}}, // anything
-	'E': {leaves: []string{ // body of a loop
+	'E': {leaves: []string{ // expression that all, some, none, filter or map applies to each element
 		`{"@C":[{"var":""},@P]}`, `{"@C":[{"var":""},{"var":"n"}]}`, `{"@C":[{"var":".n"},{"var":["n",2]}]}`, `{"var":""}`,
 		`{"some":[@M,{"@C":[{"var":""},{"var":"n"}]}]}`, `{"!":[{"$ref":"staff"}]}`,
 	}},
@@ -80,7 +80,7 @@ func (g generator) expand(template string, depth int) string {
 	switch symbol := grammar[rest[0]]; {
 	case rest[0] == '@':
 		text = "@"
-	case rest[0] == 'F': // fractions that need half, single and double precision
+	case rest[0] == 'F': // a fraction that needs half, single or double floating-point precision
 		text = fmt.Sprint(math.Ldexp(float64(g.IntN(1<<g.IntN(28))-3), -g.IntN(30)))
 	case rest[0] == 'U':
 		text = fmt.Sprintf(`"user-%d%s"`, g.IntN(1e6), strings.Repeat("x", g.IntN(1<<g.IntN(10))))

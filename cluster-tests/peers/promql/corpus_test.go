@@ -53,7 +53,7 @@ func (t withoutStartTimes) Run(name string, f func(*testing.T)) bool {
 	return strings.HasSuffix(name, "/start_timestamps.test") || t.T.Run(name, f)
 }
 
-// cluster is an in-memory cluster, with the parts of the service that write and read samples.
+// cluster is an in-memory cluster, plus the components of the metrics service that write and read samples.
 type cluster struct {
 	api             pb.MetricsClient
 	databases       *database.Set
@@ -168,7 +168,7 @@ type iterator struct {
 	offsetMillis int64
 }
 
-// millis keeps go vet from mistaking Seek for the method of io.Seeker.
+// millis is a timestamp in milliseconds. The alias prevents go vet from mistaking iterator.Seek for a malformed io.Seeker method.
 type millis = int64
 
 func (it iterator) Seek(t millis) chunkenc.ValueType { return it.Iterator.Seek(it.offsetMillis + t) }

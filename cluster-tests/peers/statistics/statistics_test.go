@@ -1,4 +1,4 @@
-// Package statistics checks the statistics of experiments against gonum.
+// Package statistics checks the statistical calculations for A/B tests (package abtest) against gonum.
 package statistics
 
 import (

@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// chart returns an SVG with a bar for each ratio. The scale is logarithmic, so the bars for half and double speed are equally
-// long.
+// chart returns an SVG with one bar per comparison, showing Holdfast's throughput relative to the baseline's. The scale is
+// logarithmic, so the bars for half and double speed are equally long.
 func chart(rows []row) string {
 	const width, top, rowHeight, barHeight = 760, 34, 24, 16
 	const parityX, pixelsPerDoubling = 440, 44 // x coordinate of the ratio 1, and pixels per factor of 2

@@ -43,13 +43,14 @@ func writeOverview(dir string) error {
 	return results.Write(filepath.Join(dir, mainPage), "overview", table(rows))
 }
 
-// source locates the two figures of a comparison on a results page.
+// source describes where a results page states the two figures of a comparison: Holdfast's, and that of the peer, which is the
+// system it is compared with.
 type source struct {
 	workload, peer string
 	// link is the page's file name, followed by a heading anchor if the page covers several workloads.
 	link string
-	// pattern is matched against the page's text. The first # captures Holdfast's figure and the second # the peer's; … matches
-	// any text.
+	// pattern is matched against the page's text and has two wildcards: "#" captures a number, and "…" matches any text.
+	// The first number is Holdfast's figure, and the second is the peer's.
 	pattern string
 	// isLatency is set if the figures are ns/op instead of ops/s.
 	isLatency bool

@@ -14,7 +14,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Disk is the disk as one process sees it: a vfs.FS. Its methods are safe for concurrent use.
+// Disk is a vfs.FS that represents the disk for the lifetime of one process. Its methods are safe for concurrent use.
 type Disk struct {
 	vfs.FS
 	mem *vfs.MemFS
@@ -26,18 +26,18 @@ type Disk struct {
 	full           bool          // no space is left
 	onFatal        func(error)   // called on a write error that is fatal to the process
 	released       chan struct{} // closed when the process is gone
-	stalled        chan struct{} // if not nil, closed at the end of the stall
+	stalled        chan struct{} // non-nil during a stall, and closed when the stall ends
 	syncLatency    time.Duration
 	failures       int
 	delayed        int
 	syncs          int       // number of Raft log syncs
 	logBytes       int       // total size of the Raft entries written
-	cut            func()    // cuts the power
+	cut            func()    // callback from CutAt that cuts the power; nil if none is set
 	cutKind        WriteKind // the kind of write that counts towards the power cut
 	writesUntilCut int       // writes remaining until the power cut
 }
 
-// The errors of a broken disk and of a full one.
+// Errors to pass to Fail: EIO simulates a broken disk, and ENOSPC a full one.
 var (
 	EIO    error = syscall.EIO
 	ENOSPC error = syscall.ENOSPC
@@ -62,7 +62,7 @@ func (d *Disk) Crash(keepPercent int, rng *rand.Rand) *Disk {
 // the writing goroutine, which then blocks until Release.
 func (d *Disk) Reopen(onFatal func(error)) *Disk { return newDisk(d.mem, d.promises, onFatal) }
 
-// Fail makes writes return err until it is called with nil. A failed write to a write-ahead log or a manifest crashes the
+// Fail makes writes return err until Fail(nil) is called. A failed write to a write-ahead log or a manifest crashes the
 // process, which can no longer know what is on disk. Such a write is torn: half of it is stored.
 func (d *Disk) Fail(err error) {
 	d.mu.Lock()
@@ -70,7 +70,7 @@ func (d *Disk) Fail(err error) {
 	d.fault = err
 }
 
-// Fill makes the disk report that no space is left, until it is called with false. Writes still succeed.
+// Fill makes the disk report that no space is left, until Fill(false) is called. Writes still succeed.
 func (d *Disk) Fill(full bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -118,7 +118,7 @@ func (d *Disk) Release() {
 	}
 }
 
-// injectedError returns the injected error, if any, for a write to the named file. If fatal is set, the error crashes the process,
+// injectedError returns the injected error, if any, for a write to the named file. If fatal is true, the error crashes the process,
 // and the caller must call die after any partial write.
 func (d *Disk) injectedError(name string) (err error, fatal bool) {
 	d.mu.Lock()

@@ -85,7 +85,7 @@ func TestFailingDiskReturnsErrorForTablesAndIsFatalForWAL(t *testing.T) {
 
 		d.Release()
 		if err := <-written; err != nil {
-			t.Errorf("after the release, the write returns %v", err)
+			t.Errorf("write after Release = %v, want nil", err)
 		}
 	})
 }

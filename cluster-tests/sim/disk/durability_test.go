@@ -49,8 +49,8 @@ func fill(t *testing.T, l raftlog.Log) {
 	}
 }
 
-// After a restart, the disk detects data that a log reported as stored but that is missing. It does not expect deleted
-// entries or a half-written vote.
+// After a restart, the disk detects data that a log reported as stored but that is missing. It does not report the loss of deleted
+// entries or of a half-written vote.
 func TestLostReportsMissingDurableData(t *testing.T) {
 	d := New()
 	l, closeLog := openLog(t, d, d)

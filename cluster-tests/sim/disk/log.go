@@ -91,7 +91,7 @@ func (l *logs) Open(group uint32) (raftlog.Log, error) {
 	return &raftLog{Log: inner, logs: l, group: group}, nil
 }
 
-// raftLog is the log of one group. Whatever it reports as durable is recorded in the disk's promises.
+// raftLog is the log of one group. Everything that it reports as durable is recorded as a promise: data that must survive a crash.
 type raftLog struct {
 	raftlog.Log
 	logs       *logs
@@ -99,7 +99,7 @@ type raftLog struct {
 	durability raftlog.Durability // nil if StoreLogs syncs before it returns
 
 	mu      sync.Mutex
-	pending []*uint64 // the last entry of each write that is not promised yet, in the order of writing
+	pending []*uint64 // the last log index of each write that has not been reported as durable yet, in write order
 }
 
 // DeferSyncs implements raftlog.Log.
@@ -148,12 +148,12 @@ func (l *raftLog) promiseUpTo(index uint64) {
 	}
 }
 
-// change updates the group's promise.
+// change applies f to the recorded durable state (the promise) of this log's Raft group.
 func (l *raftLog) change(f func(*promise)) { l.logs.d.promises.change(l.group, f) }
 
 func (l *raftLog) StoreLog(e *raft.Log) error { return l.StoreLogs([]*raft.Log{e}) }
 
-// StoreLogs records the entries as promised, unless they are written in the background.
+// StoreLogs stores the entries and records them as promised. If syncs are deferred, it adds them to pending instead.
 func (l *raftLog) StoreLogs(entries []*raft.Log) error {
 	if err := l.Log.StoreLogs(entries); err != nil || len(entries) == 0 {
 		return err
@@ -246,7 +246,7 @@ func (d *Disk) count(entries []*raft.Log) {
 	}
 }
 
-// LogStats returns how often the current process has synced its Raft logs, and how many bytes their entries had.
+// LogStats returns how often the current process has synced its Raft logs, and the total size of the entries that it has written.
 func (d *Disk) LogStats() (syncs, bytes int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// promises records what the Raft logs on a disk have reported as durable. The next process must find all of it, however
-// the previous one ended. A write may be visible once it has started, and must be visible once it has completed.
+// promises records what the Raft logs on a disk have reported as durable. All of it must be readable after a restart, no matter how
+// the previous process exited. A write may be visible once it has started, and must be visible once it has completed.
 type promises struct {
 	mu     sync.Mutex
 	groups map[uint32]promise
@@ -53,7 +53,7 @@ func (p *promises) change(group uint32, f func(*promise)) {
 
 const keyTerm = "CurrentTerm"
 
-// check compares a log after a restart with what was promised.
+// check compares a reopened log with the state that it had reported as durable, and records any loss.
 func (p *promises) check(group uint32, l raftlog.Log) error {
 	term, err1 := l.GetUint64([]byte(keyTerm))
 	votedTerm, err2 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
@@ -86,8 +86,8 @@ func (p *promises) check(group uint32, l raftlog.Log) error {
 	return nil
 }
 
-// CheckDurable checks that an entry is durable on this disk before the replica applies it. The entry's commit may depend on this
-// replica's copy.
+// CheckDurable checks that an entry is durable on this disk before the replica applies it. The quorum that committed the entry may
+// include this replica's copy.
 func (d *Disk) CheckDurable(group uint32, index uint64) {
 	d.promises.change(group, func(one *promise) {
 		if one.last < index {
@@ -96,14 +96,15 @@ func (d *Disk) CheckDurable(group uint32, index uint64) {
 	})
 }
 
-// DurabilityViolations returns what was reported as durable but missing after a restart, or used before it was durable.
+// DurabilityViolations returns an error for each loss of data that had been reported as durable, and for each log entry that was
+// applied before it was durable.
 func (d *Disk) DurabilityViolations() []error {
 	d.promises.mu.Lock()
 	defer d.promises.mu.Unlock()
 	return slices.Clone(d.promises.lost)
 }
 
-// WriteKind is a kind of write of a Raft log.
+// WriteKind distinguishes writes of Raft log entries from writes of votes.
 type WriteKind int
 
 // Writes at which the power can be cut.
@@ -112,7 +113,7 @@ const (
 	Votes             // a vote takes two writes, the term and the candidate
 )
 
-// CutAt calls cut once, immediately after the nth write of the given kind from now is reported as stored. cut is expected
+// CutAt counts writes of the given kind from now on, and calls cut once, right after the nth is reported as stored. cut is expected
 // to cut the power. A nil cut cancels the trigger.
 func (d *Disk) CutAt(what WriteKind, n int, cut func()) {
 	d.mu.Lock()

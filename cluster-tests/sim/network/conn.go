@@ -44,7 +44,7 @@ func (p *pipe) fail(err error) {
 	}
 }
 
-// push sends a segment.
+// push queues a segment and sets its arrival time from the link's simulated latency and loss.
 func (p *pipe) push(n *Network, s segment) {
 	if p.senderClosed && !s.reset {
 		return
@@ -75,7 +75,7 @@ type conn struct {
 	peer          *conn
 	in, out       *pipe
 	local, remote net.Addr
-	port          int // of the listener
+	port          int // the listener's port, under which the traffic is counted
 
 	// Guarded by the network's mutex.
 	closed                      bool
@@ -326,7 +326,7 @@ func (l *listener) closeLocked() {
 		close(l.done)
 		delete(l.host.listeners, l.port)
 
-		for len(l.queue) > 0 { // no other goroutine sends to the queue, and Accept may only take what is in it
+		for len(l.queue) > 0 { // nothing is added meanwhile, but Accept may empty the queue, so the receive must not block
 			select {
 			case c := <-l.queue:
 				c.closeLocked(segment{reset: true})

@@ -44,10 +44,10 @@ type Stats struct {
 // linkState is the current condition of a link.
 type linkState struct {
 	quality  Quality
-	cuts     int       // number of faults that cut the link at this moment
-	cutSince time.Time // when the first of them began
+	cuts     int       // number of Cut calls that have not been healed yet
+	cutSince time.Time // when the link went from connected to cut
 	refuses  bool      // new connections are refused
-	blocked  int       // how many attempts the cuts have blocked
+	blocked  int       // number of packets, dials and reads blocked by cuts
 }
 
 // Default is the quality of a local network.
@@ -69,7 +69,7 @@ type Host struct {
 	n         *Network
 	ip        string
 	down      bool
-	silent    bool // it lost power, so others are not notified
+	silent    bool // the host lost power, so its peers get no connection resets
 	listeners map[int]*listener
 	packets   map[int]*GossipTransport
 	nextPort  int
@@ -81,7 +81,7 @@ var (
 	errReset   = errors.New("connection reset by peer")
 )
 
-// Host switches on a machine. Its address must not be in use by another running host. Connections to the previous host
+// Host powers on a machine with the given IP address, which no running host may be using. Connections to the previous host
 // at this address are reset.
 func (n *Network) Host(ip string) *Host {
 	n.mu.Lock()
@@ -146,7 +146,7 @@ func (n *Network) SetQuality(l Link, q Quality) {
 	n.link(l).quality = q
 }
 
-// Refuse makes a link refuse new connections, like a firewall, until it is called with false.
+// Refuse makes a link refuse new connections, like a firewall, until Refuse(l, false) is called.
 func (n *Network) Refuse(l Link, refuse bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -192,7 +192,7 @@ func (n *Network) Heal(l Link) {
 	}
 }
 
-// BlockedCount returns how many packets, dials and reads the cuts of a link have blocked so far. Every attempt counts.
+// BlockedCount returns how many packets, dials and reads the cuts of a link have blocked so far. Each retry is counted again.
 func (n *Network) BlockedCount(l Link) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -247,7 +247,8 @@ func (n *Network) Stats() Stats {
 	return n.stats
 }
 
-// Traffic counts packets and writes to connections, and their bytes without the headers of IP, TCP and UDP.
+// Traffic counts messages and their payload bytes. A message is one packet or one Write to a connection. IP, TCP and UDP headers are
+// not counted.
 type Traffic struct{ Messages, Bytes int }
 
 // Sent returns the traffic so far to and from a listening port, on all hosts.
@@ -270,7 +271,7 @@ func (n *Network) count(port, bytes int) {
 	n.sent[port] = Traffic{t.Messages + 1, t.Bytes + bytes}
 }
 
-// delay returns a random delay of a link. The network's mutex must be held.
+// delay returns q's latency plus a random jitter. The network's mutex must be held.
 func (n *Network) delay(q Quality) time.Duration {
 	d := q.Latency
 	if q.Jitter > 0 {
@@ -279,10 +280,10 @@ func (n *Network) delay(q Quality) time.Duration {
 	return d
 }
 
-// chance returns true with the given probability. The network's mutex must be held.
+// chance returns true with the given probability, in percent. The network's mutex must be held.
 func (n *Network) chance(percent int) bool { return percent > 0 && n.rng.IntN(100) < percent }
 
-// Chance returns true with the given probability.
+// Chance returns true with the given probability, in percent.
 func (n *Network) Chance(percent int) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -110,14 +110,14 @@ func TestCutBlocksOneDirectionUntilHealed(t *testing.T) {
 	})
 }
 
-// Overlapping faults do not undo each other's cuts. A cut link counts what it has stopped.
+// Overlapping faults do not undo each other's cuts. A cut link counts the attempts that it blocks.
 func TestCutsAreReferenceCounted(t *testing.T) {
 	inBubble(t, func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn) {
 		link := Link{a.IP(), b.IP()}
 		n.Cut(link)
 		n.Cut(link)
 		if stopped := n.BlockedCount(link); stopped != 0 {
-			t.Errorf("got %d stopped before anything was sent", stopped)
+			t.Errorf("BlockedCount before anything was sent = %d, want 0", stopped)
 		}
 
 		send(t, dialed, "held")
@@ -128,7 +128,7 @@ func TestCutsAreReferenceCounted(t *testing.T) {
 			t.Errorf("Read after one Heal = %q, %v, want a timeout", got, err)
 		}
 		if n.BlockedCount(link) == 0 {
-			t.Error("nothing was stopped")
+			t.Error("BlockedCount = 0, want the blocked read to be counted")
 		}
 
 		n.Heal(link)
@@ -153,23 +153,23 @@ func TestHostDownResetsConnectionsUnlessSilent(t *testing.T) {
 			b.Down(silent)
 			_, err := read(t, dialed)
 			if reset := errors.Is(err, errReset); reset == silent {
-				t.Errorf("silent %v: the other end reads %v", silent, err)
+				t.Errorf("silent %v: Read on the peer = %v, want a reset only if not silent", silent, err)
 			}
 
 			if _, err := read(t, accepted); !errors.Is(err, errDown) {
-				t.Errorf("silent %v: its own end reads %v", silent, err)
+				t.Errorf("silent %v: Read on the host that is down = %v, want errDown", silent, err)
 			}
 
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 			defer cancel()
 
 			if _, err := a.Dial(ctx, b.Addr(80)); errors.Is(err, errRefused) == silent {
-				t.Errorf("silent %v: connecting gives %v", silent, err)
+				t.Errorf("silent %v: Dial = %v, want errRefused only if not silent", silent, err)
 			}
 
 			n.Host(b.IP()) // the machine is back without its old connections
 			if _, err := read(t, dialed); !errors.Is(err, errReset) {
-				t.Errorf("silent %v: after it is back, the other end reads %v", silent, err)
+				t.Errorf("silent %v: Read on the peer after the host restarted = %v, want errReset", silent, err)
 			}
 		})
 	}

@@ -52,13 +52,13 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 
 	for _, command := range commands {
 		cmd := command(c)
-		if cmd.HasSubCommands() { // excludes dev and start, where flags such as --zone mean something else
+		if cmd.HasSubCommands() { // skips dev and start, whose --zone is not a time zone
 			acceptSynonyms(cmd)
 		}
 		root.AddCommand(cmd)
 	}
 
-	root.InitDefaultCompletionCmd() // cobra adds both in Execute, which is too late for the changes below
+	root.InitDefaultCompletionCmd() // cobra would add completion and help in Execute, too late for the changes below
 	root.InitDefaultHelpCmd()
 
 	for _, sub := range root.Commands() {
@@ -94,7 +94,7 @@ func defaultAddrs() []string {
 	return []string{"127.0.0.1:7400"}
 }
 
-// usageOnBadArgs returns usage errors for wrong positional arguments and for commands that do not exist.
+// usageOnBadArgs makes cmd and all its subcommands return a usage error for invalid positional arguments or an unknown subcommand.
 func usageOnBadArgs(cmd *cobra.Command) {
 	if check := cmd.Args; check != nil {
 		cmd.Args = func(cmd *cobra.Command, args []string) error {
@@ -120,7 +120,7 @@ func usageOnBadArgs(cmd *cobra.Command) {
 }
 
 func unknownCommand(parent *cobra.Command, name string) error {
-	parent.SuggestionsMinimumDistance = 2 // cobra sets it only for the root
+	parent.SuggestionsMinimumDistance = 2 // cobra applies this default only to the root command
 	if similar := parent.SuggestionsFor(name); len(similar) > 0 {
 		return UsageErrorf("unknown command %q for %q; did you mean %s?", name, parent.CommandPath(), strings.Join(similar, " or "))
 	}

@@ -11,12 +11,14 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-// completeTimeout is how long a shell waits for names.
+// completeTimeout bounds how long shell completion waits for the cluster to list names.
 const completeTimeout = 2 * time.Second
 
-// NameCompletion tells shell completion how to list the names for the first argument of some commands, and for some flags.
+// NameCompletion configures shell completion for the names of one kind of resource, such as queues. It specifies the method that lists
+// the names, and the arguments and flags that take them.
 type NameCompletion struct {
-	// Parent is the parent of the commands, such as "queue schedule". Placeholder is the argument in their usage lines.
+	// Parent is the path of a command, such as "queue schedule". Completion applies to each command below it whose usage line has
+	// Placeholder as its first argument.
 	Parent, Placeholder string
 	// Method is the full name of a list method, whose response must have the list as its first field. Field is the field of each
 	// list element that holds the name, or empty for a list of strings.
@@ -25,8 +27,9 @@ type NameCompletion struct {
 	Flags []string
 }
 
-// RegisterCompletion sets up shell completion for top and its subcommands. Entries whose Parent is outside top contribute only their Flags.
-// Later entries override earlier ones. It panics if a command, a method or a field does not exist.
+// RegisterCompletion sets up shell completion for top and its subcommands. If the Parent of a NameCompletion is outside top, only its
+// Flags are registered. If several apply to the same argument, the last one wins. RegisterCompletion panics if a command, a method or
+// a field does not exist.
 func (c *CLI) RegisterCompletion(top *cobra.Command, all []NameCompletion) {
 	for _, n := range all {
 		c.completeFlags(top, n)
@@ -46,7 +49,7 @@ func (c *CLI) RegisterCompletion(top *cobra.Command, all []NameCompletion) {
 func (c *CLI) completeFlags(cmd *cobra.Command, n NameCompletion) {
 	for _, name := range n.Flags {
 		if cmd.Flags().Lookup(name) != nil || cmd.PersistentFlags().Lookup(name) != nil {
-			_ = cmd.RegisterFlagCompletionFunc(name, c.completion(n)) // it fails only if the flag has a function already
+			_ = cmd.RegisterFlagCompletionFunc(name, c.completion(n)) // fails only if one is already registered
 		}
 	}
 
@@ -55,6 +58,8 @@ func (c *CLI) completeFlags(cmd *cobra.Command, n NameCompletion) {
 	}
 }
 
+// completeBelow registers complete for the first argument of each command below parent whose usage line has placeholder in that
+// position. It skips "create" commands, which take a name that does not exist yet.
 func completeBelow(parent *cobra.Command, placeholder string, complete cobra.CompletionFunc) {
 	for _, cmd := range parent.Commands() {
 		completeBelow(cmd, placeholder, complete)

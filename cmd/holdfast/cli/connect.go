@@ -78,7 +78,8 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	return cl, nil
 }
 
-// Warnf warns that a command succeeded but probably will not do what the user expects. The exit code stays 0.
+// Warnf prints a warning to standard error, for a command that succeeds but may not do what the user expects. It does not affect the
+// exit code.
 func (c *CLI) Warnf(format string, args ...any) {
 	fmt.Fprintln(c.Stderr, "warning:", printable(stripSDKPrefix(fmt.Sprintf(format, args...))))
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-// Scripts must be able to tell a rejected request from one that may have been executed.
+// Scripts must be able to distinguish a rejected request from one that may have been executed.
 func TestExitCodesOfServiceErrors(t *testing.T) {
 	for name, tt := range map[string]struct {
 		err  error

@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/certs"
 )
 
-// credentials has the flags that secure the connection to a cluster. The key itself is not a flag, because other users
-// of a machine can read command lines.
+// credentials holds the TLS and authentication flags for connecting to a cluster. There is no flag for the API key itself, because
+// other users of a machine can read command lines.
 type credentials struct {
 	flags          *pflag.FlagSet
 	keyFile        string
@@ -33,7 +33,7 @@ func (c *credentials) addFlags(to *pflag.FlagSet) {
 	to.AddFlagSet(f)
 }
 
-// readEnvironment sets each flag that is not on the command line from its variable, such as $HOLDFAST_TLS_CA.
+// readEnvironment sets each flag that is not on the command line from its environment variable, such as $HOLDFAST_TLS_CA.
 func (c *credentials) readEnvironment() error {
 	if c.flags == nil { // the command has no such flags
 		return nil
@@ -49,7 +49,7 @@ func (c *credentials) readEnvironment() error {
 			continue
 		}
 
-		// Unlike FlagSet.Set, this leaves Changed false, so that config can tell the command line from the environment.
+		// Unlike FlagSet.Set, this leaves Changed false, so that config can distinguish command-line values from environment values.
 		if err := flag.Value.Set(value); err != nil {
 			return UsageErrorf("$%s: use true or false", variable) // the other flags accept any text
 		}
@@ -70,8 +70,8 @@ func (c *credentials) config(ctx context.Context) (client.Config, error) {
 		cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
 	}
 
-	// Nodes prefer a key to a certificate. So a key from the environment is not sent if the command line asks for a
-	// certificate and for no key.
+	// If a request has both, nodes authenticate it by its API key and ignore the certificate. So do not send an API key from the
+	// environment if the command line has --tls-cert without --api-key-file.
 	onlyCertificate := hasCertificate && c.flags.Changed("tls-cert") && !c.flags.Changed("api-key-file")
 	if onlyCertificate {
 		return cfg, nil
@@ -84,7 +84,7 @@ func (c *credentials) config(ctx context.Context) (client.Config, error) {
 
 	cfg.Token = client.TokenFile(c.keyFile)
 
-	// The SDK would retry a file that it cannot read until the timeout, so try it once now.
+	// Read the file once now to fail fast. If it is unreadable, the SDK would keep retrying until the timeout.
 	if _, err := cfg.Token(ctx); err != nil {
 		return client.Config{}, UsageErrorf("--api-key-file: %w", err)
 	}

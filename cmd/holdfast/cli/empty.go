@@ -8,10 +8,11 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// mayBeEmpty is the annotation that AllowEmpty sets.
+// mayBeEmpty is the key of the flag annotation that AllowEmpty sets.
 const mayBeEmpty = "may be empty"
 
-// AllowEmpty marks flags for which "" has a meaning of its own, such as removing a value.
+// AllowEmpty lets the given flags be set to "", which is otherwise a usage error. Use it where "" has a meaning of its own, such as
+// removing a value.
 func AllowEmpty(cmd *cobra.Command, names ...string) {
 	for _, name := range names {
 		if err := cmd.Flags().SetAnnotation(name, mayBeEmpty, []string{"true"}); err != nil {
@@ -23,7 +24,7 @@ func AllowEmpty(cmd *cobra.Command, names ...string) {
 // rejectEmpty returns an error if a flag was set to "", which would otherwise be treated as omitting the flag. This keeps an unset
 // shell variable from making a command change more than intended.
 func rejectEmpty(cmd *cobra.Command) (err error) {
-	if cmd.Parent() == cmd.Root() { // servers check their own flags
+	if cmd.Parent() == cmd.Root() { // top-level commands such as start and dev validate their own flags
 		return nil
 	}
 

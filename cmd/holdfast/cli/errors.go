@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-// Scripts depend on the exit codes.
+// The exit codes of holdfast. Scripts depend on these values, so they must not change.
 const (
 	ExitOK          = 0
 	ExitRejected    = 1 // rejected, denied or failed
@@ -31,11 +31,11 @@ type ExitError struct {
 func (e *ExitError) Error() string { return e.Err.Error() }
 func (e *ExitError) Unwrap() error { return e.Err }
 
-// ErrDenied ends a command with exit code 1 without an error message. Commands return it after they have printed a
-// negative result, for example a denied check.
+// ErrDenied makes a command exit with code 1 without printing an error message. Commands return it after they have printed a negative
+// result, such as a denied rate limit check.
 var ErrDenied = &ExitError{Code: ExitRejected}
 
-// reachedNode reports whether a node was reached. If not, Run also prints how to start one.
+// reachedNode reports whether err shows that the command reached a node. If it did not, Run prints a hint on how to start one.
 func reachedNode(err error) bool {
 	var exit *ExitError
 	return (errors.As(err, &exit) && exit.fromNode) || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrHandshake)
@@ -70,7 +70,8 @@ func ExitCode(err error) int {
 	return ExitRejected
 }
 
-// WithExitCode removes the gRPC wording from an error and sets its exit code.
+// WithExitCode wraps a gRPC or SDK error in an ExitError with the matching exit code, and strips the "rpc error: code = ..." prefix
+// from its message. Other errors are returned unchanged.
 func WithExitCode(err error) error {
 	var exit *ExitError
 	if err == nil || errors.As(err, &exit) {
@@ -83,7 +84,7 @@ func WithExitCode(err error) error {
 		return &ExitError{Code: ExitUsage, Err: err}
 	}
 
-	// status.FromError would add the gRPC wording again if the error is wrapped.
+	// Do not use status.FromError: for a wrapped error, its message would include the "rpc error" prefix again.
 	var carrier interface{ GRPCStatus() *status.Status }
 	if !errors.As(err, &carrier) {
 		return err
@@ -103,10 +104,11 @@ func WithExitCode(err error) error {
 	return &ExitError{Code: code, Err: errors.New(s.Message()), fromNode: s.Code() != codes.Unavailable || len(s.Details()) > 0}
 }
 
-// sdkPrefix matches the prefix of an SDK error, including the error kinds that add nothing to the rest of the message.
+// sdkPrefix matches the "holdfast: " prefix of an SDK error. It also matches a following "not found: " or "invalid request: ", which
+// only repeats what the rest of the message says.
 var sdkPrefix = regexp.MustCompile(`(^|: )holdfast: (not found: |invalid request: )?`)
 
-// stripSDKPrefix removes the SDK's wording from a message, so that all commands report the same error in the same way.
+// stripSDKPrefix removes sdkPrefix from a message, so that all commands report the same error in the same way.
 func stripSDKPrefix(message string) string { return sdkPrefix.ReplaceAllString(message, "$1") }
 
 // secrets matches session tokens and API keys, complete or truncated.

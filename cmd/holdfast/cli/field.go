@@ -26,9 +26,9 @@ type field struct {
 	protoreflect.FieldDescriptor
 	message protoreflect.Message
 	outer   *field // the field that contains message, or nil if message is the request
-	empty   bool   // it was given as ""
+	empty   bool   // the user set the field to ""
 	seconds bool   // the field is a duration in seconds
-	isFlag  bool   // a flag sets it, not an argument
+	isFlag  bool   // the field is set by a flag rather than by a positional argument
 }
 
 func newField(m protoreflect.Message, name string) *field {
@@ -46,7 +46,7 @@ func newField(m protoreflect.Message, name string) *field {
 	return &field{FieldDescriptor: d, message: m}
 }
 
-// flagName returns the name of the flag for the field, see RPCCommand.
+// flagName derives the flag's name from the field's name, by the rules described at RPCCommand.Flags.
 func (f *field) flagName() string {
 	name := strings.TrimSuffix(string(f.Name()), "_ms")
 	if event, ok := strings.CutSuffix(name, "_at"); ok {
@@ -86,7 +86,7 @@ func (f *field) Type() string {
 // isSize reports whether a field with this name is a number of bytes.
 func isSize(name string) bool { return name == "size" || strings.HasSuffix(name, "_bytes") }
 
-// Set implements pflag.Value. It adds an element to a list or a map.
+// Set implements pflag.Value. It replaces the field's value, or adds an element if the field is a list or a map.
 func (f *field) Set(text string) error {
 	f.empty = text == ""
 	if f.Kind() != protoreflect.BytesKind && !utf8.ValidString(text) { // JSON would replace invalid bytes, making distinct names equal
@@ -213,7 +213,8 @@ func ParseDuration(text string) (time.Duration, error) {
 	return time.ParseDuration(text)
 }
 
-// ParseTime parses a time in RFC 3339, a date in UTC, or a duration from now into the future or the past.
+// ParseTime parses an RFC 3339 time, a date in UTC, or a duration relative to now. A duration is subtracted from now if past is true,
+// and added otherwise.
 func ParseTime(text string, past bool) (time.Time, error) {
 	if d, err := ParseDuration(text); err == nil && d > 0 {
 		if past {
@@ -251,7 +252,7 @@ func fieldText(name string, value any) string {
 	}
 
 	text := fmt.Sprint(value)
-	if strings.ContainsFunc(text, unicode.IsControl) { // would break the table or control the terminal
+	if strings.ContainsFunc(text, unicode.IsControl) { // these could break the table or inject terminal escapes
 		return strconv.Quote(text)
 	}
 

@@ -22,8 +22,8 @@ type Table struct {
 // Add adds a row.
 func (t *Table) Add(cells ...string) { t.Rows = append(t.Rows, cells) }
 
-// Print prints a response in the format of --output: t as a table, or m as JSON or YAML with the field names of the
-// REST API.
+// Print prints a response in the format selected by --output. For the table format it prints t. For JSON and YAML it prints m, with
+// the field names of the REST API.
 func (c *CLI) Print(m proto.Message, t *Table) error { return c.PrintField(m, "", t) }
 
 // PrintField is like Print, but JSON and YAML contain only the named field of m.
@@ -69,7 +69,7 @@ func toJSON(m proto.Message) ([]byte, error) {
 	return b, nil
 }
 
-// fromJSON decodes numbers as json.Number: as a float64, 1000000 would be printed as 1e+06.
+// fromJSON is like json.Unmarshal, but decodes numbers as json.Number. As a float64, 1000000 would be printed as 1e+06.
 func fromJSON(b []byte, v any) error {
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.UseNumber()

@@ -40,7 +40,7 @@ func TestLongProgressLineIsTruncatedAndErased(t *testing.T) {
 	out.Reset()
 	p.Done()
 	if want := "\r" + strings.Repeat(" ", textWidth) + "\r"; out.String() != want {
-		t.Errorf("DoneTable wrote %q, want %q", out.String(), want)
+		t.Errorf("Done wrote %q, want %q", out.String(), want)
 	}
 }
 

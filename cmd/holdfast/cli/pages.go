@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// defaultPageSize is the number of rows of a list without --page-size.
+// defaultPageSize is the number of rows that a list command prints if --page-size is not set.
 const defaultPageSize = 100
 
 // fillPage fetches further pages of a list until the response has the requested number of rows. A node scans only a few thousand
@@ -33,7 +33,7 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 
 		page := response.New()
 		if err := conn.Invoke(ctx, method, request.Interface(), page.Interface()); err != nil {
-			if ctx.Err() != nil { // the output includes the token for the next page
+			if ctx.Err() != nil { // the user can continue with the page token in the output
 				return nil //nolint:nilerr // the rows so far are a valid result
 			}
 			return err

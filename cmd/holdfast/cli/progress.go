@@ -32,9 +32,9 @@ const (
 	textWidth      = 78 // a longer line would wrap and could not be overwritten
 )
 
-// Progress starts a progress bar. With a total of 0 it shows a number instead of a bar.
-func (c *CLI) Progress(what string, total int64) *Progress {
-	p := &Progress{label: what, total: total, begin: time.Now()}
+// Progress starts a progress bar with the given label. If total is 0, it shows the amount of work done instead of a bar.
+func (c *CLI) Progress(label string, total int64) *Progress {
+	p := &Progress{label: label, total: total, begin: time.Now()}
 	if IsTerminal(c.Stderr) {
 		p.w = c.Stderr
 	}
@@ -51,7 +51,7 @@ func IsTerminal(w io.Writer) bool {
 	return err == nil && info.Mode()&os.ModeCharDevice != 0
 }
 
-// Add adds to the progress.
+// Add adds n to the amount of work done.
 func (p *Progress) Add(n int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -59,7 +59,7 @@ func (p *Progress) Add(n int64) {
 	p.draw()
 }
 
-// Set sets the progress and the total, for work whose size changes.
+// Set sets both the amount of work done and the total. Use it if the total changes over time.
 func (p *Progress) Set(n, total int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

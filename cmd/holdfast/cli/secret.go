@@ -8,13 +8,13 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// SecretsFromFiles makes the subcommands of parent read the named flags from files. A subcommand may have at most one of these
-// flags.
+// SecretsFromFiles replaces each of the given flags, in the subcommands of parent, with a --NAME-file flag that reads the value from a
+// file. A subcommand may have at most one of these flags.
 func SecretsFromFiles(parent *cobra.Command, names ...string) {
-	for _, verb := range parent.Commands() {
+	for _, sub := range parent.Commands() {
 		for _, name := range names {
-			if f := verb.Flags().Lookup(name); f != nil {
-				fromFile(verb, f)
+			if f := sub.Flags().Lookup(name); f != nil {
+				fromFile(sub, f)
 			}
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// AliasFlags adds aliases for some of a command's flags. The map goes from each alias to the flag's real name.
+// AliasFlags adds aliases for some of a command's flags. names maps each alias to the flag's real name.
 func AliasFlags(cmd *cobra.Command, names map[string]string) {
 	previous := cmd.Flags().GetNormalizeFunc()
 	cmd.Flags().SetNormalizeFunc(func(f *pflag.FlagSet, name string) pflag.NormalizedName {
@@ -16,8 +16,8 @@ func AliasFlags(cmd *cobra.Command, names map[string]string) {
 	})
 }
 
-// acceptSynonyms adds aliases for flags whose API fields are named differently across data types. If a command has one flag of a
-// synonym group, it accepts every name in the group.
+// acceptSynonyms adds aliases for flags whose API fields are named differently across data types, such as --from and --since. If a
+// command defines exactly one flag from a list of synonyms, the other names in the list become aliases for that flag.
 func acceptSynonyms(cmd *cobra.Command) {
 	for _, group := range [][]string{
 		{"zone", "time-zone", "timezone"}, {"revision", "expected-revision"}, {"ttl", "expires-in"}, {"from", "start", "since"}, {"to", "end", "until"},

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// FormatTime formats a time for a table; nil is empty.
+// FormatTime formats t for a table. It returns "" if t is nil.
 func FormatTime(t *timestamppb.Timestamp) string {
 	if t == nil {
 		return ""
@@ -16,12 +16,12 @@ func FormatTime(t *timestamppb.Timestamp) string {
 	return t.AsTime().Format(time.RFC3339)
 }
 
-// FormatTimeUntil returns the time left until t; nil is empty.
+// FormatTimeUntil formats the time remaining until t. It returns "" if t is nil.
 func FormatTimeUntil(t *timestamppb.Timestamp) string {
 	if t == nil {
 		return ""
 	}
-	if time.Until(t.AsTime()) == math.MaxInt64 { // more than a Duration holds
+	if time.Until(t.AsTime()) == math.MaxInt64 { // time.Until saturates on overflow
 		return "centuries"
 	}
 

@@ -28,19 +28,20 @@ type RPCCommand struct {
 	// Flags maps request fields to help texts. Each flag's name and syntax are derived from its field:
 	//
 	//   - long_url becomes --long-url, and the nested field utm.source becomes --utm-source.
-	//   - The key "tags as tag" names the flag --tag.
+	//   - The map key "tags as tag" binds the field tags to the flag --tag.
 	//   - A field in milliseconds takes a duration: idle_timeout_ms becomes --idle-timeout 5m. With a key such as
-	//     "delay in seconds", so does a field in seconds.
+	//     "delay in seconds", a field in seconds takes a duration too.
 	//   - A time takes RFC 3339 or a duration from now: expires_at_ms becomes --expires-in 24h. If the name ends in _after or
-	//     _before, the duration counts backwards.
+	//     _before, the duration is subtracted from now.
 	//   - A field that ends in _bytes takes a size, such as 2GiB. A field of type bytes takes text or @FILE.
 	//   - A list takes comma-separated values. A list of messages takes NAME=VALUE,NAME=VALUE for each message.
 	Flags map[string]string
-	// Inherited maps request fields to the values of flags that a parent command has.
+	// Inherited maps request fields to the variables of a parent command's flags. Their values are copied into the request.
 	Inherited map[string]*string
-	// Columns are the fields to print in the table. They belong to the response, or to the messages in its list.
+	// Columns are the fields to print in the table. They are either fields of the response, or fields of the messages in one of its
+	// repeated fields, in which case each message becomes a row.
 	Columns []string
-	// Vertical prints a line for each column that is not empty. It is for a single message with many fields.
+	// Vertical prints each non-empty column on its own line, as a name and a value. Use it for a single message with many fields.
 	Vertical bool
 	// Rewrite, if not nil, transforms the response's JSON before it is printed or the columns are extracted from it.
 	Rewrite func(response proto.Message, encoded []byte) ([]byte, error)
@@ -53,10 +54,10 @@ type RPCCommand struct {
 }
 
 // CommandGroup returns a command with a subcommand for each RPCCommand.
-func (c *CLI) CommandGroup(use, short string, verbs ...RPCCommand) *cobra.Command {
+func (c *CLI) CommandGroup(use, short string, commands ...RPCCommand) *cobra.Command {
 	parent := &cobra.Command{Use: use, Short: short}
 	var examples []string
-	for _, v := range verbs {
+	for _, v := range commands {
 		first, _, _ := strings.Cut(v.Example, "\n")
 		examples = append(examples, first)
 		parent.AddCommand(c.command(v))
@@ -159,7 +160,7 @@ func AddFlags(cmd *cobra.Command, request proto.Message, flags map[string]string
 
 		switch f.Kind() {
 		case protoreflect.BoolKind:
-			flag.NoOptDefVal = "true" // --name alone
+			flag.NoOptDefVal = "true" // a boolean flag needs no value
 		case protoreflect.EnumKind:
 			_ = cmd.RegisterFlagCompletionFunc(flag.Name, cobra.FixedCompletions(enumNames(f.Enum()), cobra.ShellCompDirectiveNoFileComp))
 		}
@@ -174,7 +175,7 @@ func newMessage(d protoreflect.MessageDescriptor) protoreflect.Message {
 	return t.New()
 }
 
-// countArgs returns the check for the number of positional arguments.
+// countArgs returns a validator that checks the number of positional arguments.
 func countArgs(args []*field) cobra.PositionalArgs {
 	switch n := len(args); {
 	case n == 0:
@@ -186,7 +187,8 @@ func countArgs(args []*field) cobra.PositionalArgs {
 	}
 }
 
-// listOf returns the name of the response's list whose messages have the columns, or "" if the response itself has them.
+// listOf returns the name of the repeated field of response whose messages have a field for every column. It returns "" if response
+// itself has those fields, and panics if neither does.
 func listOf(response protoreflect.MessageDescriptor, columns []string) string {
 	has := func(m protoreflect.MessageDescriptor) bool {
 		for _, name := range columns {
@@ -209,7 +211,8 @@ func listOf(response protoreflect.MessageDescriptor, columns []string) string {
 	panic(fmt.Sprintf("message %s does not have the fields %v", response.FullName(), columns))
 }
 
-// messageTable returns a table with one row for the response, or one for each message in its list.
+// messageTable builds a table from a JSON response. It has a row for each message in the repeated field named by list, or a single row
+// for the response itself if list is "".
 func messageTable(response []byte, list string, columns []string) (*Table, error) {
 	if len(columns) == 0 {
 		return DoneTable(), nil
@@ -247,10 +250,10 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 	return t, nil
 }
 
-// DoneTable returns the table of a command that has no other result.
+// DoneTable returns a table that just says "done", for commands that have no result to print.
 func DoneTable() *Table { return &Table{Rows: [][]string{{"done"}}} }
 
-// vertical turns the first row of a table into lines of a name and a value.
+// vertical transposes the first row of t into one name-value row per column, and omits empty values.
 func vertical(t *Table) *Table {
 	lines := &Table{}
 	for i, name := range t.Header {

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/clitest"
 )
 
-// newRules builds commands from a table, for the existing Policies service.
+// newRules returns a group of RPCCommands for the tests in this file. They call the real Policies service.
 func newRules(c *cli.CLI) *cobra.Command {
 	columns := []string{"name", "rate_limit", "time_window", "active", "created_at"}
 	return c.CommandGroup("rules", "Rate-limit policies, from a table",
@@ -123,7 +123,7 @@ func TestVerbWithUnknownNamePanics(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			defer func() {
 				if text, _ := recover().(string); !strings.Contains(strings.ToLower(text), "nope") {
-					t.Errorf("got panic %q, want one that names the unknown %s", text, name)
+					t.Errorf("got panic %q, want one that mentions the unknown %s", text, name)
 				}
 			}()
 			new(cli.CLI).CommandGroup("x", "", v)

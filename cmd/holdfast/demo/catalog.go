@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// shopName names the shop's activity project, autocomplete index and metric rules.
+// shopName is the name of the shop's activity project, autocomplete index and metric rules.
 const shopName = "shop"
 
 type product struct {
@@ -32,7 +32,7 @@ func customers() []string {
 	return strings.Fields("ann bob carla deniz emeka fatima goran hana ivan jun kofi lena mateo nora omar priya quinn rosa sven tara")
 }
 
-// browsers returns values of the header User-Agent.
+// browsers returns sample User-Agent header values.
 func browsers() []string {
 	return []string{
 		"Mozilla/5.0 (iPhone; CPU iPhone OS 18_0 like Mac OS X) AppleWebKit/605.1.15 (KHTML, like Gecko) Version/18.0 Mobile/15E148 Safari/604.1",

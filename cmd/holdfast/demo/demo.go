@@ -16,7 +16,7 @@ import (
 // visitInterval is the pause between two simulated customer visits.
 const visitInterval = 250 * time.Millisecond
 
-// filledKey is the key of the counter that records how many parts Fill has completed.
+// filledKey is the key of the counter that records how many of its seeding stages Fill has completed.
 const filledKey = "demo/filled"
 
 // Shop is the example shop.
@@ -24,13 +24,13 @@ type Shop struct {
 	Client *client.Client
 	// Addr is the gRPC address of the node.
 	Addr string
-	// URL is the base of the node's HTTP address, where visitors follow short links.
+	// URL is the base URL of the node's HTTP server, which serves the short links.
 	URL string
 	Log *slog.Logger
 }
 
-// Fill seeds all data types with settings and historical data, one part at a time. If ctx is canceled, it finishes the current
-// part and returns nil. A later call resumes with the next part.
+// Fill seeds all data types with settings and historical data, in stages. If ctx is canceled, it finishes the current stage and
+// returns nil. A later call resumes with the next stage.
 func (s *Shop) Fill(ctx context.Context) error {
 	callCtx := context.WithoutCancel(ctx)
 	filled, err := s.Client.Counters().Get(callCtx, filledKey)

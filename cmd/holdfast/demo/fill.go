@@ -157,7 +157,7 @@ func (s *Shop) fillActivity(ctx context.Context) error {
 	return errors.Join(project.Track(ctx, events...), errorOf(project.Import(ctx, activity.FormatSegment, signUps(), 0)))
 }
 
-// signUps returns the events of visitors who open the first page. Some of them then log in as customers.
+// signUps returns, as JSON lines, the events of anonymous visitors who open the home page. Some of them then log in as customers.
 func signUps() (lines []string) {
 	const visitors = 60
 	line := func(visitor int, after time.Duration, fields string) {

@@ -68,7 +68,7 @@ func (s *Shop) visit(ctx context.Context, n int) error {
 		s.clickLink(ctx, p), s.search(ctx, user, p),
 	)
 
-	const visitsPerJourney = 60 // otherwise the last hour would dwarf the past in all charts
+	const visitsPerJourney = 60 // track few visits, or the live traffic would dwarf the seeded history in all charts
 	if n%visitsPerJourney == 0 {
 		err = errors.Join(err, s.Client.Activity(shopName).Track(ctx, visitEvents(user, p, time.Now(), depth)...))
 	}
@@ -169,7 +169,7 @@ func (s *Shop) submitOrder(ctx context.Context, id, user string, p product, decl
 	return errorOf(s.Client.Queues().Submit(ctx, id, []queues.NewTask{step("charge"), step("invoice", "charge"), step("ship", "charge")}))
 }
 
-// runWorker runs the tasks of the shop until ctx ends.
+// runWorker runs the tasks of the shop until ctx is canceled.
 func (s *Shop) runWorker(ctx context.Context) error {
 	w := s.Client.Queues().NewWorker(queues.WorkerConfig{Queues: []string{"orders", "chores"}, ID: "demo", StopTimeout: time.Second, Logger: slog.New(slog.DiscardHandler)})
 	w.Handle("charge", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {

@@ -21,7 +21,7 @@ func actions() []page.Action {
 	}
 }
 
-// placementChange is the result of a call, or of its dry run, that causes replicas to move.
+// placementChange is the result of a call that moves replicas, such as a drain, or of a dry run of that call.
 type placementChange struct {
 	page.Plan
 	steps   *pb.PlacementPlan

@@ -27,7 +27,7 @@ const (
 	maxEvents   = 1000 // the most that the service returns
 )
 
-// section returns a section whose views all refresh every second and share their refreshes among viewers.
+// section returns a section whose views all refresh every second. Viewers with the same grants share the cached result of a refresh.
 func section(title string, views ...page.View) page.Section {
 	for i := range views {
 		views[i].Live = page.EverySecond
@@ -78,7 +78,7 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 // firstN returns at most the first n elements of list.
 func firstN[T any](list []T, n int) []T { return list[:min(len(list), n)] }
 
-// pageOf returns the page of list that starts at the offset in the "cursor" parameter, and the cursor of the next page, if any.
+// pageOf paginates list. It returns up to pageSize rows from the offset in the "cursor" parameter, and the next cursor, if any.
 func pageOf[T any](r *page.Request, list []T) (rows []T, next string) {
 	from, _ := strconv.Atoi(r.Get("cursor")) // an invalid cursor leads to the first page
 	from = min(max(from, 0), len(list))

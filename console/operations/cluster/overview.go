@@ -78,7 +78,7 @@ func (s *state) findSlowDisks() {
 type verdict struct {
 	Class, Sentence string
 	Issues          []healthIssue
-	More            int // issues that are not listed
+	More            int // the number of issues omitted from Issues
 }
 
 // healthIssue is a problem with advice on how to fix it. Node is empty if the issue does not come from one node's metrics.
@@ -142,7 +142,7 @@ func (n *node) Issues() (list []string) {
 	return list
 }
 
-// backup is the newest scheduled backup. At is zero before the first one.
+// backup is the newest scheduled backup. At is zero if no backup has succeeded yet.
 type backup struct {
 	Node string
 	At   time.Time

@@ -122,7 +122,7 @@ func listMoves(r *page.Request) (any, error) {
 		d.Moves = append(d.Moves, m)
 	}
 
-	for _, sh := range d.Shards[1:] { // most nodes are permanent learners of the catalog
+	for _, sh := range d.Shards[1:] { // skip the catalog: its learners are permanent, not moves in progress
 		if sh.Splitting {
 			add(sh, nil, "")
 		}

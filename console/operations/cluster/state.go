@@ -36,7 +36,7 @@ type state struct {
 // node is a node's status, with totals over its replicas and its recent metrics.
 type node struct {
 	*pb.NodeInfo
-	Replicas, Leads int     // the shards that the node hosts and leads, excluding the catalog
+	Replicas, Leads int     // how many shards the node hosts and how many it leads, excluding the catalog
 	Size, Lag       float64 // the total bytes of its replicas, and their largest lag in entries
 	SlowDisk        bool
 
@@ -202,8 +202,8 @@ const (
 	metricFree     = "holdfast_disk_free_bytes"
 )
 
-// nodeMetrics lists the per-node metrics. Each is averaged over the given number of seconds. If seconds is 0, the latest sample is
-// used.
+// nodeMetrics lists the per-node metrics. Each is computed over a window whose length is the seconds field. If that is 0, the
+// latest sample is used.
 var nodeMetrics = []struct {
 	metric   string
 	where    []string

@@ -1,5 +1,5 @@
-// Package diagnostics has the console's pages for slow calls, settings, versions and profiles. Their calls are audited,
-// so they do not refresh themselves.
+// Package diagnostics has the console's pages for slow calls, settings, versions and profiles. The pages have no live updates,
+// because each load writes an audit record.
 package diagnostics
 
 import (
@@ -92,7 +92,7 @@ type setting struct {
 type settingRow struct {
 	setting
 	Nodes string
-	More  int // values of the setting that are not listed; only in its last row
+	More  int // the number of omitted values; set only in the setting's last row
 }
 
 // Settings returns the settings whose names contain text. Settings that are set explicitly on any node come first.

@@ -16,8 +16,8 @@ import (
 //go:embed *.html
 var templates embed.FS
 
-// Section returns the Access section. It requires no area, because every user has roles and logins and may need to approve
-// changes.
+// Section returns the Access section. It sets no Area, so it is listed for all users, because every user has roles and logins and
+// may need to approve changes.
 func Section() page.Section {
 	return page.Section{
 		Title: "Access", Templates: templates, Search: searchKeys,
@@ -79,7 +79,7 @@ func command(r *page.Request, words []string, fields ...string) string {
 	return page.Command(append(words, flags(r, fields...)...)...)
 }
 
-// callOnce makes the only RPC of a page and waits for the response.
+// callOnce makes one RPC under the page's load timeout and waits for the response. It is for pages that need no other call.
 func callOnce[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (none R, _ error) {
 	var resp R
 	r.GoRequired(func(ctx context.Context) (err error) {

@@ -88,7 +88,7 @@ func protect(r *page.Request) (page.Done, error) {
 	return page.Done{Message: "Protected " + p.Kind + " " + p.Pattern + ".", Command: commandLine}, err
 }
 
-// unprotect has no message, because the removal always waits for approval.
+// unprotect requests the removal of a protection. It returns no success message, because a removal always has to wait for approval.
 func unprotect(r *page.Request) (page.Done, error) {
 	p, commandLine := protectionFromForm(r, "unprotect")
 	_, err := pb.NewApprovalsClient(r.Conn).Unprotect(r.Context(), p)

@@ -56,7 +56,7 @@ func listKeysByPrefix(r *page.Request, prefix, cursor string) (*pb.ListKeysRespo
 }
 
 func listKeys(r *page.Request) (any, error) {
-	if !canReadKeys(r) { // the navigation links here for all users
+	if !canReadKeys(r) { // not an error, because the navigation shows this page to all users
 		return nil, nil
 	}
 	return listKeysByPrefix(r, r.Get("q"), r.Get("cursor"))
@@ -74,7 +74,7 @@ func searchKeys(r *page.Request, text string) (hits []page.Hit, _ error) {
 	return hits, err
 }
 
-// findKey returns the key that a request names.
+// findKey returns the API key or certificate identified by the "name" and "certificate" parameters.
 func findKey(r *page.Request) (*pb.Key, error) {
 	for name, cursor := r.Get("name"), ""; ; {
 		list, err := listKeysByPrefix(r, name, cursor)
@@ -86,8 +86,8 @@ func findKey(r *page.Request) (*pb.Key, error) {
 			return list.Keys[i], nil
 		}
 
-		// Certificates are listed first, and a name sorts before all longer names with that prefix, so only certificates can push the
-		// key to a later page.
+		// Certificates are listed first, and a name sorts before all longer names with that prefix, so the key can be on a later result
+		// page only if this page ends with a certificate.
 		if cursor = list.NextPageToken; cursor == "" || !list.Keys[len(list.Keys)-1].Certificate {
 			return nil, serve.Errorf(serve.NotFound, "there is no such key, or it was revoked")
 		}
@@ -230,7 +230,7 @@ func rotateKey(r *page.Request) (page.Done, error) {
 	return page.Done{Message: "Rotated the key " + req.Name + ".", Command: commandLine, Secret: key.GetSecret()}, err
 }
 
-// appendUsageNote appends a step that says whether the key is in use.
+// appendUsageNote appends to steps, the lines of a confirmation page, a sentence about whether the key is in use.
 func appendUsageNote(r *page.Request, k *pb.Key, steps ...string) []string {
 	switch {
 	case !k.Certificate && r.Principal.Name == "key:"+k.Name:

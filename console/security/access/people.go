@@ -52,7 +52,7 @@ func patterns(p *access.Principal, role access.Role, area access.Area) (list []s
 	for _, g := range p.Grants {
 		g.Role = role
 		g.Area = area
-		if _, err := access.ParseGrant(g.String()); err == nil && p.Covers(g) && !slices.Contains(list, g.Pattern) { // some areas have no names
+		if _, err := access.ParseGrant(g.String()); err == nil && p.Covers(g) && !slices.Contains(list, g.Pattern) { // some areas reject name patterns
 			list = append(list, g.Pattern)
 		}
 	}

@@ -19,8 +19,8 @@ const (
 
 const hostPrefix = "__Host-"
 
-// isSecure reports whether the browser uses HTTPS, which a proxy may terminate. The headers need not be trusted, because spoofing
-// them only yields a cookie that the browser rejects.
+// isSecure reports whether the browser uses HTTPS, which a proxy may terminate. It is safe to rely on untrusted headers, because
+// spoofing them only yields a cookie that the browser rejects.
 func isSecure(r *http.Request) bool {
 	proto, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Proto"), ",")
 	httpsOrigin := "https://" + r.Host
@@ -45,7 +45,7 @@ func (c cookie) read(r *http.Request) string {
 
 // set adds a Set-Cookie header. With a ttl of 0, the cookie lasts until the browser closes.
 func (c cookie) set(h http.Header, value string, secure bool, ttl time.Duration) {
-	// SameSite=Strict would withhold the cookie from links in alerts, and from the provider's redirect.
+	// SameSite=Strict would omit the cookie when the user follows a link in an alert, or returns from the OIDC provider.
 	sent := http.Cookie{Name: string(c), Value: value, Path: "/", MaxAge: int(ttl.Seconds()), Secure: secure, HttpOnly: true, SameSite: http.SameSiteLaxMode}
 	if secure {
 		sent.Name = hostPrefix + sent.Name

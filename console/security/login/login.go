@@ -71,12 +71,12 @@ func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request,
 		return r.WithContext(access.With(context.WithValue(r.Context(), viewerKey{}, v), v.Principal)), nil
 	}
 
-	if use != keys.View { // a form or an open page must not continue as another principal
+	if use != keys.View { // a submission or a background refresh must not fall back to another principal
 		return r, err
 	}
 
 	identified, identifyErr := l.env.IdentifyRequest(r)
-	if identifyErr != nil { // the cookie stays, because a step-up in another tab may just have replaced it
+	if identifyErr != nil { // do not delete the cookie, because a step-up in another tab may just have replaced it
 		return r, err
 	}
 	if serve.IsDenial(err) {
@@ -85,8 +85,8 @@ func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request,
 	return identified, nil
 }
 
-// StepUp returns the URL at which the viewer must log in again before a dangerous action, or "".
-// Viewers without a login present their credential with each request, or need none.
+// StepUp returns the URL at which the viewer must log in again before a dangerous action, or "" if that is unnecessary. A viewer
+// without a login cookie never has to: it either sends a credential with each request or needs none.
 func (*Login) StepUp(r *page.Request) string {
 	if v, ok := r.Context().Value(viewerKey{}).(*keys.Viewer); ok && r.Now.Sub(v.Authenticated) > stepUpWindow {
 		return page.URL("login", "again", "1", "next", r.Back())
@@ -140,8 +140,8 @@ func (l *Login) logInWithKey(r *page.Request) (page.Done, error) {
 	return page.Done{To: page.LocalURL(r.Get("next"))}, nil
 }
 
-// replaceLogin revokes the browser's previous login and sets the cookie for the new one, so that a stolen cookie gains nothing from a
-// step-up.
+// replaceLogin revokes the browser's previous login and sets the cookie for the new one, so that a stolen copy of the old cookie
+// does not benefit from the user's step-up authentication.
 func (l *Login) replaceLogin(r *page.Request, token string, secure bool) {
 	_ = l.revokeLogin(r) // if this fails, the previous login expires by itself
 	loginCookie.set(r.Header, token, secure, 0)

@@ -43,8 +43,8 @@ func callbackURL(r *http.Request) string {
 	return base.ResolveReference(&url.URL{Path: callbackPath}).String()
 }
 
-// redirectToProvider redirects to the OIDC provider. It handles a link rather than a form, because the content security policy does not
-// let forms navigate to another site.
+// redirectToProvider redirects to the OIDC provider. It is reached through a link rather than a form, because the content security
+// policy does not let forms navigate to another site.
 func (l *Login) redirectToProvider(r *page.Request) (any, error) {
 	a := oidcAttempt{keys.NewFlow(callbackURL(r.HTTP), r.Get("again") != ""), page.LocalURL(r.Get("next"))}
 	to, err := l.logins.ProviderURL(r.Context(), a.Flow)

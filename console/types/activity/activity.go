@@ -89,7 +89,7 @@ func showLive(r *page.Request) (any, error) {
 
 func showPerson(r *page.Request) (any, error) {
 	r.Title = "Person " + r.Text("id")
-	// A query may take longer than the timeout of page.Load.
+	// Call the service directly, because a query may take longer than the timeout of page.Load.
 	return api(r).GetPerson(r.Context(), &pb.ActivityPersonRequest{Project: r.Text("project"), Id: r.Text("id"), PageSize: 4 * pageSize, PageToken: r.Get("cursor")})
 }
 

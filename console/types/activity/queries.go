@@ -16,11 +16,11 @@ import (
 )
 
 const (
-	// maxGroups limits the groups that a page draws, because more lines are hard to tell apart.
+	// maxGroups limits how many group-by values a page draws, because more lines are hard to tell apart.
 	maxGroups = 6
 	// A trend with more than maxGroupsForLines groups is drawn as one total line. Its bar chart shows the largest maxBars groups.
 	maxGroupsForLines, maxBars = 50, 20
-	// maxPoints keeps a single old event from making the page huge.
+	// maxPoints limits the points per line. Without it, one very old event would make an all-time chart huge.
 	maxPoints = 1000
 )
 
@@ -29,7 +29,7 @@ const day = 24 * time.Hour
 // period is a time range that the query forms offer.
 type period struct {
 	Value, Title string
-	// length is the size of the range, or 0 for all time. step is the bucket size, and interval is its name in the API.
+	// length is the size of the range, or 0 for all time. step is the bucket size, and interval is the API's name for that size.
 	length, step time.Duration
 	interval     string
 }
@@ -81,13 +81,13 @@ func (v *view) recordProblem(err error) {
 	}
 }
 
-// run runs a query. It returns nil and no error if the user must correct the query.
+// run runs a query. If the query is invalid or fails, it returns nil, nil, and v.Problem has the reason.
 func (v *view) run(r *page.Request, req *pb.ActivityQuestion) (*pb.ActivityAnswer, error) {
 	if _, err := page.Load(r, api(r).GetProject, &pb.ActivityRequest{Project: req.Project}); err != nil || v.Problem != "" {
 		return nil, err
 	}
 
-	// A query may take longer than the timeout of page.Load.
+	// Call the service directly, because a query may take longer than the timeout of page.Load.
 	resp, err := api(r).Query(r.Context(), req)
 	v.recordProblem(err)
 	return resp, nil

@@ -66,7 +66,7 @@ func change(r *page.Request) (page.Done, error) {
 		flags = append(flags, "--ttl="+ttl.String())
 	}
 
-	// Use Text, because leading and trailing spaces are part of the key.
+	// Use Text rather than Get, because leading and trailing spaces are part of the key.
 	key := r.Text("key")
 	client := pb.NewCountersClient(r.Conn)
 	var after *pb.Change

@@ -38,7 +38,7 @@ func Section() page.Section {
 
 func api(r *page.Request) pb.FilesClient { return pb.NewFilesClient(r.Conn) }
 
-// badgeClass returns the CSS class of the badge for a file state, step state or scan verdict.
+// badgeClass returns the CSS class of the badge for a file's state, the state of a processing step, or a virus scan verdict.
 func badgeClass(state string) string {
 	switch state {
 	case pb.Refused, pb.Failed, pb.Infected:
@@ -51,7 +51,7 @@ func badgeClass(state string) string {
 	return ""
 }
 
-// hasPreview reports whether a file has a JPEG thumbnail, and is either clean or has no scan step.
+// hasPreview reports whether a file has a JPEG thumbnail, and either passed its virus scan or does not need one.
 func hasPreview(f *pb.FileInfo) bool {
 	isThumbnail := func(d *pb.DerivedFile) bool { return d.Name == pb.Thumbnail && d.ContentType == "image/jpeg" }
 	return (f.Scan == "" || f.Scan == pb.Clean) && slices.ContainsFunc(f.Derived, isThumbnail)
@@ -93,8 +93,8 @@ func showFile(r *page.Request) (any, error) {
 	return page.Load(r, api(r).GetFile, &pb.FileRequest{FileId: r.Get("id")})
 }
 
-// preview serves a thumbnail. The console serves no other file content and always declares it as JPEG, so an upload can never run as
-// a console page.
+// preview serves a thumbnail. Thumbnails are the only file content that the console serves, always as image/jpeg, so a browser can
+// never run an upload as a console page.
 func preview(r *page.Request) (any, error) {
 	thumbnail, err := api(r).GetThumbnail(r.Context(), &pb.FileRequest{FileId: r.Get("id")})
 	return page.File{Type: "image/jpeg", Data: thumbnail.GetJpeg()}, err

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// maxRules is the number of targeting rules that are shown as sentences.
+// maxRules is the maximum number of targeting rules that are shown as sentences.
 const maxRules = 100
 
 // object is a decoded JSON object.
@@ -42,7 +42,7 @@ func decode(it *pb.Item) *item { return &item{it, parse(it.Definition)} }
 // JSON returns the definition, formatted for display.
 func (it *item) JSON() string { return pretty(it.Definition) }
 
-// Compiled returns the item as nodes evaluate it.
+// Compiled returns the item in the parsed form that nodes use for evaluation.
 func (it *item) Compiled() (*eval.Item, error) {
 	return eval.Parse(eval.Name{Kind: eval.Kind(it.Kind), Key: it.Key}, []byte(it.Definition))
 }
@@ -182,7 +182,8 @@ func (it *item) Rules() (rules []rule) {
 	return append(rules, rule{Kind: "default", When: fallbackLabel(), Serve: cmp.Or(it.Default(), clientDefault)})
 }
 
-// pretty indents a definition, but keeps short values on one line, so that a rule is read and compared as a whole.
+// pretty indents a definition, but keeps short values on one line, so that a short targeting rule is a single line in the editor
+// and in diffs.
 func pretty(definition string) string {
 	if definition == "" {
 		return ""

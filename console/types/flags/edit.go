@@ -28,7 +28,7 @@ type editor struct {
 	itemRef
 	Text     string
 	Revision uint32
-	// Overtaken is the current item if it was changed concurrently while the user was editing, and nil otherwise.
+	// Overtaken is the newer revision of the item if another user saved one during this edit, and nil otherwise.
 	Overtaken *pb.Item
 }
 
@@ -72,12 +72,12 @@ func quoteLine(err error, definition string) error {
 // A rewrite computes the new definition from the submitted form and the previous definition, which is empty for a new item.
 type rewrite func(r *page.Request, before string) (string, error)
 
-// draft is an unsaved change. It is based on the revision that the user saw, so submitting a form twice makes the same
-// request twice.
+// draft is an unsaved change. It is based on the revision that the user saw, not on the newest one, so resubmitting a form
+// produces an identical request.
 type draft struct {
 	revision        uint32
 	before          *pb.Item
-	text, canonical string // the new definition as entered, and normalized
+	text, canonical string // the new definition: text as entered, canonical in normalized form
 }
 
 func newDraft(r *page.Request, p itemRef, change rewrite) (d draft, err error) {
@@ -152,8 +152,8 @@ func save(r *page.Request, p itemRef, change rewrite) (page.Done, error) {
 	return writeOutcome(p, "Saved", d.revision, it.Revision, d.command(r, p)), nil
 }
 
-// writeOutcome returns the outcome of a write that replaced revision from with revision to. It has an undo form if there is a previous
-// revision.
+// writeOutcome returns the outcome of a write. from is the item's old revision and to its new one. The outcome has an undo form if
+// there is a previous revision.
 func writeOutcome(p itemRef, verb string, from, to uint32, command string) page.Done {
 	done := page.Done{Message: fmt.Sprintf("%s %s as revision %d.", verb, p.Key, to), Command: command, To: p.URL("flag")}
 	if from == to {
@@ -239,7 +239,7 @@ func ruleIndex(r *page.Request, field string, rules int) (int, error) {
 
 func moveRule(r *page.Request, flag object) error {
 	args := branches(flag)
-	from, fromErr := ruleIndex(r, "rule", len(args)/2) // the else stays last
+	from, fromErr := ruleIndex(r, "rule", len(args)/2) // excludes the else branch, which cannot be moved
 	to, toErr := ruleIndex(r, "to", len(args)/2)
 	if err := cmp.Or(fromErr, toErr); err != nil {
 		return err

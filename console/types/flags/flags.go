@@ -76,7 +76,7 @@ func withRef[T any](f func(*page.Request, itemRef) (T, error)) func(*page.Reques
 	}
 }
 
-// byKind returns its argument segment if p refers to a segment, and its argument flag otherwise.
+// byKind chooses between two values: the last argument if p refers to a segment, and otherwise the one before it.
 func byKind[T any](p itemRef, flag, segment T) T {
 	if p.Segment {
 		return segment
@@ -84,7 +84,7 @@ func byKind[T any](p itemRef, flag, segment T) T {
 	return flag
 }
 
-// Set returns the name of the set as grants spell it: "project/env".
+// Set returns the name of the flag set in the form that grants use: "project/env".
 func (p itemRef) Set() string { return p.Project + "/" + p.Env }
 
 // Kind returns eval.Flag or eval.Segment.
@@ -98,7 +98,7 @@ func (p itemRef) URL(path string, pairs ...any) string {
 // Fields returns the parameters that identify p, plus pairs, as the hidden fields of a form.
 func (p itemRef) Fields(pairs ...any) url.Values {
 	_, query, _ := strings.Cut(p.URL("", pairs...), "?")
-	values, _ := url.ParseQuery(query) // it was just encoded
+	values, _ := url.ParseQuery(query) // cannot fail: URL has just encoded the query
 	return values
 }
 

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-// maxEnvs is the number of environments that a page offers and compares.
+// maxEnvs is the maximum number of environments that a page lists for selection and compares.
 const maxEnvs = 12
 
 // header is the data shown at the top of every page of a set or an item.
@@ -19,8 +19,8 @@ type header struct {
 	itemRef
 	Envs     []string
 	MoreEnvs bool // the project has more than maxEnvs environments
-	// Pending has the approval requests that name this set or flag. Nearby has the set's other requests, which may affect
-	// the item too, because a request names only one of the protected flags that it changes.
+	// Pending has the approval requests whose target is this flag, or any flag on the page of a set. Nearby has the set's other
+	// requests. They may affect this item too, because a request that changes several protected flags has only one of them as its target.
 	Pending, Nearby []*approvalspb.Approval
 }
 
@@ -96,7 +96,7 @@ type delivery struct {
 	*pb.ListCopiesResponse
 	Watching uint32 // connected SDKs, over all nodes
 	Problems []string
-	// Left is the number of listed watchers that disconnected with an older revision and do not seem to have reconnected.
+	// Left is the number of SDK watch streams in the response that disconnected with an older revision and do not seem to have reconnected.
 	Left int
 }
 

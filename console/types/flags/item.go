@@ -49,7 +49,7 @@ func readTestInput(r *page.Request) (t testInput) {
 	return t
 }
 
-// cause returns what decided an evaluation, in words.
+// cause returns the reason for the result of an evaluation as an English clause, such as "rule 2 applies".
 func cause(x *pb.ExplainResponse) string {
 	switch x.DecidedBy {
 	case "kill":
@@ -69,7 +69,7 @@ func cause(x *pb.ExplainResponse) string {
 	return "the evaluation fails with " + x.ErrorCode
 }
 
-// envResult is the result of a test in one environment.
+// envResult is the result of a test evaluation of the flag in one environment.
 type envResult struct {
 	Env      string
 	Result   *pb.ExplainResponse
@@ -128,7 +128,7 @@ func unlessNotFound(err error) error {
 	return err
 }
 
-// load fetches, in the background, the delivery status of o.Env and, if the test form was submitted, the flag's evaluation there.
+// load fetches the delivery status of o.Env in the background. If the test form was submitted, it also evaluates the flag there.
 func (o *envResult) load(r *page.Request, p itemRef, t testInput) {
 	p.Env = o.Env
 	r.Go("the nodes and SDKs of "+p.Env, func(ctx context.Context) (err error) {
@@ -145,7 +145,7 @@ func (o *envResult) load(r *page.Request, p itemRef, t testInput) {
 	}
 }
 
-// Decided reports whether r determined the test result in the page's environment.
+// Decided reports whether the evaluation step r determined the test result in the page's environment.
 func (d *itemPage) Decided(r rule) bool {
 	x := d.Here.Result
 	return x.GetDecidedBy() == r.Kind && int(x.GetPosition()) == r.Position

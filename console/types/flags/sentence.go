@@ -149,7 +149,8 @@ func describeSplit(shares []any) (text string, ok bool) {
 	}) + ", split by " + by, total > 0
 }
 
-// weight returns the weight of a [variant, weight] argument of "fractional". It defaults to 1, and is -1 if it is not a constant.
+// weight returns the weight of a [variant, weight] argument of "fractional". It returns 1 if the weight is omitted, and -1 if it
+// is not a constant.
 func weight(share any) float64 {
 	switch parts := as[[]any](share); len(parts) {
 	case 1:
@@ -174,7 +175,7 @@ func describeRollout(rollout object) string {
 	}
 
 	steps := join(as[[]any](rollout["steps"]), ", ", func(step any) string {
-		at, _ := time.Parse(time.RFC3339, as[string](as[object](step)["at"])) // the service has checked it
+		at, _ := time.Parse(time.RFC3339, as[string](as[object](step)["at"])) // the service validated the time when the flag was saved
 		return fmt.Sprintf("%v%% at %s", as[object](step)["percent"], at.UTC().Format("2006-01-02 15:04 UTC"))
 	})
 	return fmt.Sprintf("If %s is in a share that changes %s (%s)", by, how, steps)

@@ -32,7 +32,7 @@ func listSets(r *page.Request, _ itemRef) (any, error) {
 	return &d, r.Wait()
 }
 
-// listing is a page that shows the response to one call.
+// listing is the template data of a page that shows the header and the response to a single RPC.
 type listing[T any] struct {
 	header
 	Found T

@@ -31,7 +31,7 @@ func showUsage(r *page.Request, p itemRef) (any, error) {
 		if err == nil {
 			d.Item = decode(found)
 		}
-		return unlessNotFound(err) // an experiment outlives its flag
+		return unlessNotFound(err) // the flag may have been deleted while its experiment still exists
 	})
 
 	r.Go("the usage", func(ctx context.Context) (err error) {
@@ -78,8 +78,8 @@ func listExperiments(r *page.Request, p itemRef) (any, error) {
 	})
 }
 
-// startExperiment reads the goals from the comma-separated field "metrics" or, when it resumes an experiment, from the
-// repeated field "metric".
+// startExperiment starts or resumes an experiment. It reads the conversion metrics from the comma-separated field "metrics" or,
+// when it resumes an experiment, from the repeated field "metric".
 func startExperiment(r *page.Request, p itemRef) (page.Done, error) {
 	req := &pb.StartExperimentRequest{Project: p.Project, Env: p.Env, Key: p.Key, Control: r.Text("control")}
 	req.Metrics = append(commaSeparated(r.Get("metrics")), r.Values["metric"]...)

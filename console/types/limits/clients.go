@@ -65,8 +65,8 @@ func listDenied(r *page.Request) (any, error) {
 	return d, r.Wait()
 }
 
-// redirectToClient redirects from a denied client to the page that shows its limits. The "client" parameter holds one
-// space-separated value for each part of the policy's scope.
+// redirectToClient redirects from a row in the list of denied clients to the page that shows that client's limits. The "client"
+// parameter holds one space-separated value for each part of the policy's scope.
 func redirectToClient(r *page.Request) (any, error) {
 	var d policyData
 	if err := d.load(r); err != nil {
@@ -78,7 +78,7 @@ func redirectToClient(r *page.Request) (any, error) {
 	if len(names) > 1 {
 		values = strings.Split(values[0], " ")
 	}
-	if len(values) != len(names) || strings.Contains(d.Policy.Scope, "api_key") { // cannot be split, or has only the key's fingerprint
+	if len(values) != len(names) || strings.Contains(d.Policy.Scope, "api_key") { // the value is ambiguous, or has only an API key's fingerprint
 		return page.Redirect(page.URL("limit-denied", "q", r.Text("client"), "minutes", 60)), nil
 	}
 
@@ -119,7 +119,7 @@ func showClient(r *page.Request) (any, error) {
 
 	var matching []*pb.LimitState
 	r.GoRequired(read(r.Get("policy_id"), &matching))
-	if name := r.Get("denied_by"); name != "" { // a check may name a policy that would not otherwise match
+	if name := r.Get("denied_by"); name != "" { // the denied check may have selected this policy explicitly
 		r.Go(name, read(name, &d.Limits))
 	}
 
@@ -132,7 +132,8 @@ func showClient(r *page.Request) (any, error) {
 	return d, err
 }
 
-// subjectCommand returns the command for a request. It leaves out the API key, because commands are stored in a cookie.
+// subjectCommand returns the CLI command that is equivalent to req. It replaces the API key with a placeholder, because the
+// command is stored in the flash cookie.
 func subjectCommand(verb string, fields form.Fields, req proto.Message) string {
 	var flags, args []string
 	for _, flag := range fields.Flags(req) {
@@ -150,7 +151,7 @@ func subjectCommand(verb string, fields form.Fields, req proto.Message) string {
 
 func checkForm(*page.Request) (any, error) { return requestFields, nil }
 
-// tryCheck runs the check from the form. It consumes tokens only if the "take" field is set.
+// tryCheck runs the rate-limit check that the form describes. It consumes tokens only if the "take" field is set.
 func tryCheck(r *page.Request) (page.Done, error) {
 	req, input, limits := &pb.CheckRequest{}, requestFields.Changed(nil, r.Values), pb.NewLimitsClient(r.Conn)
 	if err := requestFields.Fill(req, input); err != nil {

@@ -20,7 +20,7 @@ var templates embed.FS
 
 const (
 	pageSize = 50
-	// A filtered list reads at most maxScans times scanSize entries for one page.
+	// To fill one page of a filtered list, the console makes up to maxScans calls that each scan scanSize entries.
 	scanSize = 1000
 	maxScans = 5
 
@@ -74,7 +74,7 @@ func quota(tokens uint32, window float64, calendar string, concurrency bool) str
 type listing[T any] struct {
 	Rows  []T
 	Next  string
-	Total uint32 // only on the first page
+	Total uint32 // the number of rows in the whole list; set only on the first page
 }
 
 // fill calls read until l has a full page, the list ends or maxScans is reached. One call is not always enough, because the
@@ -123,7 +123,7 @@ type listData struct {
 	partial  bool                          // whether rates may lack policies that have traffic
 }
 
-// Rate returns the decisions of a policy per second, or NaN if they are unknown.
+// Rate returns how often per second a policy makes the given decision, such as "denied", or NaN if that is unknown.
 func (d *listData) Rate(decision, policy string) float64 {
 	rate, found := d.rates[decision][policy]
 	if d.rates[decision] == nil || (d.partial && !found) {
@@ -169,7 +169,7 @@ func list(r *page.Request) (any, error) {
 }
 
 func search(r *page.Request, text string) (hits []page.Hit, _ error) {
-	if r.Principal.May(access.Read, access.Limits, text) { // a denied call would be written to the audit log
+	if r.Principal.May(access.Read, access.Limits, text) { // check first, because a denied call would be written to the audit log
 		hits = exactHits(r, text)
 	}
 
@@ -182,7 +182,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	return hits, err
 }
 
-// exactHits finds a policy by its name or id, and a client that has used some of its quota.
+// exactHits returns hits for the policy whose name or id is text, and for the client with that id if it has used any quota.
 func exactHits(r *page.Request, text string) (hits []page.Hit) {
 	if p, err := getPolicy(r.Context(), r, text); err == nil {
 		hits = append(hits, page.Hit{Kind: "Rate limit", Title: p.Name, URL: policyURL(p)})

@@ -70,7 +70,7 @@ type policyData struct {
 	Values     url.Values
 }
 
-// load reads the policy in the URL, and waits for all calls of the page.
+// load fetches the policy in the "policy" parameter, and waits for the page's other calls.
 func (d *policyData) load(r *page.Request) error {
 	r.GoRequired(func(ctx context.Context) (err error) {
 		d.Policy, err = getPolicy(ctx, r, r.Get("policy"))
@@ -91,7 +91,7 @@ func showPolicy(r *page.Request) (any, error) {
 	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{Policy: name, PageSize: 5}, &d.Top))
 
 	r.Go("the clients", func(ctx context.Context) error {
-		// This token sorts before all ids. Without a token, the service would count the clients.
+		// Pass a page token that sorts before all ids. Without one, the service would also count all clients, which is not needed.
 		resp, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, &pb.ListClientsRequest{PolicyId: name, PageSize: 1, PageToken: "\x00"})
 		d.Unassigned = err == nil && len(resp.Clients) == 0
 		return err
@@ -162,8 +162,8 @@ func (e *edit) command() string {
 	return form.Command("policy update", policyFields.Flags(&e.request), e.old.Get("name"))
 }
 
-// undo returns the form that restores the old values. It returns nil if that would not reverse the edit, because the service has
-// derived other fields from the changed ones.
+// undo returns the form that restores the old values. It returns nil if the edit changed a field from which the service derives
+// other fields, because restoring only the changed fields would not reverse the edit.
 func (e *edit) undo(updated *pb.Policy) *page.Form {
 	if slices.ContainsFunc([]string{"algorithm", "calendar", "burst_capacity"}, e.changed.Has) {
 		return nil
@@ -263,7 +263,7 @@ func showHistory(r *page.Request) (any, error) {
 	return d, nil
 }
 
-// describe returns the history entry for c, with a diff against the previous revision in older.
+// describe returns the history entry for c, with a diff against the previous revision. older lists the changes before c, newest first.
 func describe(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) historyEntry {
 	if c.Policy == nil {
 		return historyEntry{PolicyChange: c}

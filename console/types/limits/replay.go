@@ -28,18 +28,18 @@ var (
 	draftFields = slices.Concat(ruleFields, form.Fields{{Name: "key", Label: "Identify clients by", Choices: replay.Keys()}})
 )
 
-// replayer runs one replay at a time, because replays take memory and CPU from a node that serves requests.
+// replayer runs one replay at a time, because replaying an access log competes with the node's regular traffic for memory and CPU.
 type replayer struct{ busy atomic.Bool }
 
 // replayResult is the result of a replay, as shown on the page.
 type replayResult struct {
 	replay.Result
 	Share  float64 // the fraction of requests that were denied
-	Editor string  // the URL that turns the draft into a policy
+	Editor string  // the URL of the policy editor, prefilled with the replayed limit
 }
 
 func (p *replayer) replay(r *page.Request) (page.Done, error) {
-	// A replay calls no service, so this call is only made to reject users without a role for limits.
+	// This call is only an authorization check. The replay itself calls no service that would reject a user without a role for limits.
 	if _, err := pb.NewPoliciesClient(r.Conn).ListPolicies(r.Context(), &pb.ListPoliciesRequest{PageSize: 1}); err != nil {
 		return page.Done{}, err
 	}
@@ -109,7 +109,7 @@ func readUpload(r *page.Request) ([]replay.Request, int, error) {
 	return requests, skipped, err
 }
 
-// lineLimit is a writer that fails after maxLines.
+// lineLimit is a writer that only counts lines, and fails once there are more than maxLines.
 type lineLimit struct{ lines int }
 
 func (l *lineLimit) Write(b []byte) (int, error) {

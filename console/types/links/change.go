@@ -38,7 +38,7 @@ var (
 	clearable = []string{"title", "user_id", "expires_at", "max_clicks", "tags", "rules"}
 )
 
-// passwordFlag keeps the password out of the command that is shown.
+// passwordFlag replaces the real password in the CLI command that the console displays.
 const passwordFlag = "--password=PASSWORD" //nolint:gosec // a placeholder
 
 // command returns the CLI command for the link that the request identifies.

@@ -17,7 +17,8 @@ const (
 	qrDownloadSize = 1000 // pixels
 )
 
-// period is a time range for click statistics. It consists of steps buckets of size step, and ends with the current bucket.
+// period is a time range for click statistics. step is the size of a bucket, and steps is the number of buckets. The last bucket
+// contains the current time.
 type period struct {
 	Value, Title string
 	interval     string
@@ -99,7 +100,7 @@ func (d *linkView) Series(now time.Time) chart.Lines {
 	return chart.Lines{Title: "Clicks by " + d.Period.interval, Series: []chart.Series{clicks, visitors}}
 }
 
-// Breakdowns returns a chart for each property of visits.
+// Breakdowns returns a bar chart of the clicks for each dimension, such as referrer or country.
 func (d *linkView) Breakdowns() []chart.Bars {
 	s := d.Stats
 	return []chart.Bars{
@@ -108,7 +109,7 @@ func (d *linkView) Breakdowns() []chart.Bars {
 	}
 }
 
-// breakdown returns a bar chart of the first values, and sums any that do not fit into a final bar.
+// breakdown returns a bar chart with at most topValues+1 bars. If there are more values, the last bar is the sum of the rest.
 func breakdown(title string, values []*pb.StatsValue) chart.Bars {
 	c := chart.Bars{Title: title}
 	for i, v := range values {
@@ -126,7 +127,7 @@ func clicksFile(r *page.Request) (any, error) {
 	return page.File{Name: "clicks-" + r.Get("code") + ".csv", Type: file.GetContentType(), Data: file.GetData()}, err
 }
 
-// qrCode returns the image for the page, or a download if the request has a format.
+// qrCode returns the link's QR code: as an SVG image to show on the page, or as a download if the "format" parameter is set.
 func qrCode(r *page.Request) (any, error) {
 	req := &pb.QRCodeRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Format: "svg"}
 	name := ""

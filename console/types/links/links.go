@@ -54,7 +54,7 @@ func Section() page.Section {
 	}
 }
 
-// urlOf returns the URL of a view of a link.
+// urlOf returns the console URL at which the given view shows the short link l.
 func urlOf(view string, l *pb.Link, pairs ...any) string {
 	return page.URL(view, append(pairs, "code", l.GetShortCode(), "domain", l.GetDomain())...)
 }
@@ -103,7 +103,7 @@ func list(r *page.Request) (any, error) {
 	d := &linkList{Filtered: req.Text != "" || req.PageToken != "" || len(filter.Flags(req)) > 0}
 	r.Go("the links", func(ctx context.Context) (err error) { // not Request.GoRequired: keep the form, so that a bad filter can be corrected
 		d.SearchResponse, err = pb.NewLinksClient(r.Conn).Search(ctx, req)
-		r.Expensive = req.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // the search had to scan
+		r.Expensive = req.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // both cases require a scan
 		return err
 	})
 
@@ -163,7 +163,7 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 	)
 
 	client := pb.NewLinksClient(r.Conn)
-	r.Go("codes", func(ctx context.Context) (err error) { // a text search may hit its scan limit before an old link
+	r.Go("codes", func(ctx context.Context) (err error) { // exact lookup: a text search may stop before it reaches an old link
 		if strings.Contains(text, "/") {
 			exact, err = byShortURL(ctx, r, text)
 			return err

@@ -91,7 +91,7 @@ type queryView struct {
 	Problem string
 	Notes   []string
 	Chart   *chart.Lines
-	// Rows holds the first page of series, and Count is the total number of series.
+	// Rows holds the first pageSize series, and Count is the total number of series.
 	Rows  []row
 	Count int
 }
@@ -132,7 +132,7 @@ func (v *queryView) runQuery(r *page.Request) error {
 		return err
 	}
 
-	// Align the steps to the current time, so that the chart includes the newest sample.
+	// Make the last query step fall on the current time, so that the chart includes the newest sample.
 	end := r.Now.Truncate(time.Millisecond)
 	step := protocol.Step(r.Now.Add(-length), r.Now, 0)
 	start := end.Add(-length.Truncate(step))

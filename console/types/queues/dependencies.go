@@ -17,7 +17,8 @@ const (
 	maxBranches  = 25 // branches shown per task
 )
 
-// relative is a node in a task's dependency tree. Until the task is loaded, it has only the fields that the adjacent task records.
+// relative is a node in a task's dependency tree. Until the task is loaded, it has only the few fields, such as the id, that are
+// known from the parent or child that refers to it.
 type relative struct {
 	*pb.Task
 	Next []*relative // the task's parents in an ancestor tree, or its children in a descendant tree
@@ -42,7 +43,7 @@ func familyOf(r *page.Request, t *pb.Task) *family {
 }
 
 // walk builds the dependency tree of t breadth-first, using next to list the neighbors of a task. It stops loading after
-// maxTaskReads tasks or when the page runs out of time. It also waits for the request's other calls.
+// maxTaskReads tasks or when page.LoadTimeout has passed. It also waits for the request's other calls.
 func walk(r *page.Request, t *pb.Task, next func(*pb.Task) []*pb.Task) *relative {
 	root := &relative{Task: t}
 	visited := map[string]bool{}
@@ -77,7 +78,7 @@ func (x *relative) addBranches(tasks []*pb.Task) {
 	x.Omitted = len(tasks) - len(x.Next)
 }
 
-// read loads the task in the background. If the task no longer exists, x keeps the fields that it has.
+// read loads the task in the background. If the task no longer exists, x.Task is left unchanged.
 func (x *relative) read(r *page.Request) {
 	r.Go("task "+x.TaskId, func(ctx context.Context) error {
 		t, err := pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: x.TaskId, OmitPayload: true})
@@ -121,7 +122,7 @@ func (f *family) childrenOf(t *pb.Task) (children []*pb.Task) {
 	return children
 }
 
-// Cause returns the first ancestor whose failure was passed on to the task, or nil.
+// Cause returns the root cause of the task's failure: the ancestor where the chain of failed tasks starts, or nil.
 func (f *family) Cause() (cause *relative) {
 	for x := f.Parents; (x.State == "failed" || x.State == "skipped") && len(x.Next) > 0; x = cause {
 		cause = x.Next[0]

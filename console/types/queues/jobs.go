@@ -17,7 +17,7 @@ var taskActions = map[string]struct{ verb, effect string }{
 }
 
 func jobRequest(r *page.Request) (*pb.JobRequest, error) {
-	req := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do"), All: true} // safe: the user confirms the task count
+	req := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do"), All: true} // All is safe, because the user confirms the task count
 	if _, ok := taskActions[req.Action]; !ok {
 		return nil, page.Invalidf("the action must be retry, cancel or delete")
 	}
@@ -58,7 +58,8 @@ func planJob(r *page.Request) (page.Plan, error) {
 	}
 
 	plan.Steps = append(plan.Steps, "Tasks that match now: "+count, action.effect, "The cluster does this as one job, which continues even if you close the page or a node fails.")
-	// The user must type the queue's name, unless the job only retries tasks and cannot start scheduled ones early.
+	// The user must type the queue's name to confirm. The only exception is a retry whose state filter excludes scheduled tasks,
+	// which a retry would start early.
 	if req.Action != "retry" || req.State == "" || req.State == "scheduled" {
 		plan.Name = req.Queue
 	}

@@ -22,7 +22,7 @@ const (
 	allEventsMetric   = "holdfast_queue_node_events_total" // per node, over all queues
 )
 
-// sortKeys maps each value of the "sort" parameter to the number by which it orders queues, largest first.
+// sortKeys maps each value of the "sort" parameter to the function that returns a queue's sort key. Queues are sorted in descending order.
 var sortKeys = map[string]func(*pb.Queue) float64{
 	"backlog": func(q *pb.Queue) float64 { return float64(q.Backlog) },
 	"oldest":  (*pb.Queue).GetOldestReadySeconds,
@@ -32,7 +32,7 @@ var sortKeys = map[string]func(*pb.Queue) float64{
 
 type queueList struct {
 	*pb.ListQueuesResponse
-	Ranked  int // the number of queues that were compared
+	Ranked  int // the number of queues that were fetched for sorting
 	Charts  *graph.Charts
 	Partial bool // the charts have only the largest queues
 }
@@ -74,7 +74,7 @@ func charts(eventMetric string, where ...string) []graph.Chart {
 	}
 }
 
-// needQueue loads the queue in the "queue" parameter into *to in the background. The page fails if the call does.
+// needQueue fetches the queue in the "queue" parameter in the background, and stores it in *to. If that fails, the page shows an error.
 func needQueue(r *page.Request, to **pb.Queue) {
 	r.Title = cmp.Or(r.Text("queue"), r.Title)
 	r.GoRequired(func(ctx context.Context) (err error) {
@@ -99,7 +99,7 @@ func showQueue(r *page.Request) (any, error) {
 	return d, r.Wait()
 }
 
-// Priorities returns the chart of the ready tasks.
+// Priorities returns a bar chart of the number of ready tasks at each priority.
 func (d *queueView) Priorities() chart.Bars {
 	c := chart.Bars{Title: "Ready tasks by priority, most urgent first"}
 	for _, p := range slices.Sorted(maps.Keys(d.Queue.ReadyByPriority)) {

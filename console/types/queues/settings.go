@@ -44,7 +44,7 @@ func editedSettings(r *page.Request) (current, change *pb.ConfigureRequest, err 
 	if len(change.MaxRunningByType) > 0 || slices.Contains(emptied, "max_running_by_type") {
 		limits := map[string]uint32{}
 		for name := range queue.Settings.MaxRunningByType {
-			limits[name] = 0 // a type that the request omits would keep its limit
+			limits[name] = 0 // 0 removes the limit; a task type omitted from the request would keep it
 		}
 		maps.Copy(limits, change.MaxRunningByType)
 		change.MaxRunningByType = limits
@@ -67,7 +67,7 @@ func planConfigure(r *page.Request) (page.Plan, error) {
 		Command: form.Command("queue configure", settings.Flags(change), change.Queue), Button: "Save",
 	}
 
-	// A shorter retention deletes tasks, so it needs a typed confirmation. A dead retention of 0 means forever.
+	// A shorter retention deletes tasks, so the user must type the queue's name to confirm. A DeadRetention of 0 means forever.
 	oldDeadRetention := current.GetDeadRetention()
 	newDeadRetention := after.GetDeadRetention()
 	if after.GetRetention() < current.GetRetention() || (newDeadRetention > 0 && (oldDeadRetention == 0 || newDeadRetention < oldDeadRetention)) {

@@ -19,7 +19,7 @@ func statesOf(c *pb.Counts) []stateCount {
 	}
 }
 
-// stateClass returns the CSS class of a state.
+// stateClass returns the CSS class of the badge for a task state.
 func stateClass(state string) string {
 	switch state {
 	case "completed":

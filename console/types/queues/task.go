@@ -32,12 +32,12 @@ func showTask(r *page.Request) (any, error) {
 
 	d.Family = familyOf(r, d.Task)
 	if d.Revealed {
-		r.Live = "" // a payload is read only when the user asks for it
+		r.Live = "" // no live updates, so that the payload is read only once per user request
 	}
 	return d, nil
 }
 
-// event is an entry in a task's timeline. If it ended an attempt, Ran is the duration of that attempt.
+// event is an entry in a task's timeline. If the event finished an attempt, Ran is the duration of that attempt.
 type event struct {
 	*pb.Transition
 	Ran time.Duration

@@ -15,14 +15,14 @@ import (
 )
 
 const (
-	maxHeadlineBytes = 160 // of an error's first line
+	maxHeadlineBytes = 160 // the maximum length of a headline
 	topErrors        = 5
 	maxWorkers       = 200
-	// maxScans bounds the calls for a page of tasks. A call examines a limited number of tasks, and may find none.
+	// maxScans limits the ListTasks calls per page load. Each call examines a limited number of tasks, and may find no match.
 	maxScans = 10
 )
 
-// filter selects tasks, for lists and for jobs.
+// filter lists the form fields that select tasks, both in task lists and in bulk jobs.
 var filter = form.Fields{
 	{Name: "state", Label: "State"},
 	{Name: "type", Label: "Type"},

@@ -33,7 +33,7 @@ var (
 	sweepFields = searchFields.Only("type", "device", "ip_range", "created_before")
 )
 
-// readFilter copies the form's conditions into req. It returns them with ages converted to absolute times.
+// readFilter copies the form's conditions into req. It also returns those conditions, with ages such as 24h converted to absolute times.
 func readFilter(r *page.Request, fields form.Fields, req proto.Message) (url.Values, error) {
 	given := fields.Changed(url.Values{"suspicious": {"false"}, "impersonated": {"false"}}, r.Values)
 	for _, name := range []string{"created_before", "created_after"} {
@@ -59,7 +59,7 @@ func loadSearch(r *page.Request) (any, error) {
 	if err != nil { // keep the form on the page
 		return &listing{SearchError: page.Message(err)}, nil
 	}
-	// Offer a bulk revocation only if it supports every condition of the search.
+	// Offer a bulk revocation only if RevokeMatching supports every condition of the search.
 	if len(given) > 0 && len(sweepFields.Changed(nil, given)) == len(given) {
 		d.Sweep = "session-sweep?" + given.Encode()
 	}
@@ -67,8 +67,8 @@ func loadSearch(r *page.Request) (any, error) {
 	return d, nil
 }
 
-// search loads one page of results. The first page makes a single call, which scans a limited number of sessions. Later pages keep
-// calling until they are full or scanBudget has passed.
+// search loads one page of results. For the first page it makes a single call, which scans a limited number of sessions. For a
+// later page it repeats the call until the page is full or scanBudget has passed.
 func (d *listing) search(r *page.Request, req *pb.SearchSessionsRequest) error {
 	fetchMore := func(ctx context.Context) error {
 		req.PageSize = uint32(pageSize - len(d.Sessions))
@@ -187,7 +187,7 @@ func sweep(r *page.Request) (page.Done, error) {
 	}
 
 	if req.Next != "" {
-		p.Rest = maps.Clone(r.Values) // includes the confirmation
+		p.Rest = maps.Clone(r.Values) // includes the confirmation fields, so the user is not asked again
 		p.Rest.Set("next", req.Next)
 		p.Rest.Set("ended", fmt.Sprint(alreadyEnded+p.matched))
 		done.Show = p

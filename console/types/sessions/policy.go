@@ -30,7 +30,7 @@ var (
 	}
 )
 
-// policy is a session policy as a form shows it.
+// policy is a session policy together with its form fields and their values.
 type policy struct {
 	*pb.SessionPolicy
 	Fields form.Fields

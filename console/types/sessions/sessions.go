@@ -21,7 +21,7 @@ var templates embed.FS
 
 const pageSize = 50
 
-// Section returns the section.
+// Section returns the console section for sessions.
 func Section() page.Section {
 	return page.Section{
 		Title: "Sessions", Area: access.Sessions, Templates: templates, Search: search,
@@ -59,7 +59,7 @@ func overview(r *page.Request) (any, error) {
 
 	if !r.Principal.MayAll(access.Read, access.Sessions, "") { // tenants can only look up their users
 		r.Live = ""
-		_, err := policies(r) // rejects viewers without any role
+		_, err := policies(r) // called only as an authorization check
 		return d, err
 	}
 
@@ -91,7 +91,8 @@ func loadSignals(r *page.Request, into **pb.ListSignsResponse) func(context.Cont
 	}
 }
 
-// search offers links for the console's search box. It makes no API call, because every keystroke would be written to the audit log.
+// search returns lookup links for the text in the console's search box. It makes no API call, because every keystroke would be
+// written to the audit log.
 func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	if strings.HasPrefix(text, "ses_") {
 		return []page.Hit{{Kind: "Look up session", Title: text, URL: page.URL("session", "id", text)}}, nil

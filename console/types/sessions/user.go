@@ -33,7 +33,7 @@ type listing struct {
 	Next            string // cursor of the next page, or ""
 	Total           int
 	Unreadable      uint32 // sessions that the node could not decrypt
-	Sweep           string // the URL that ends the sessions of a search, if its filter allows that
+	Sweep           string // the URL of the form that revokes all matching sessions; "" if the filter is unsupported there
 	SearchError     string // why a search has failed
 	signals         *pb.ListSignsResponse
 }
@@ -77,7 +77,7 @@ func loadUser(r *page.Request) (any, error) {
 
 	d.addSignals(r)
 	err = r.Wait()
-	r.Expensive = d.Total > pageSize // each page reads all sessions
+	r.Expensive = d.Total > pageSize // every load reads all of the user's sessions
 	slices.SortStableFunc(d.Sessions, func(a, b *pb.Session) int { return b.CreatedAt.AsTime().Compare(a.CreatedAt.AsTime()) })
 	slices.SortStableFunc(d.Ended, func(a, b *pb.Session) int { return b.EndedAt.AsTime().Compare(a.EndedAt.AsTime()) })
 
@@ -89,7 +89,7 @@ func loadUser(r *page.Request) (any, error) {
 
 func loadSession(r *page.Request) (any, error) {
 	if r.Get("reveal") != "" {
-		r.Live = "" // attributes are shown only when the user asks for them
+		r.Live = "" // no live updates, so that attributes are revealed only once per user request
 	}
 
 	d := &listing{}

@@ -47,7 +47,7 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	return []page.Hit{{Kind: "Index for autocomplete", Title: index.Index, URL: page.URL("suggest-try", "index", index.Index)}}, nil
 }
 
-// view holds the indexes that the user may read, and the page's data for the selected index, if there is one.
+// view is the template data of the pages: the indexes that the user may read, and the data of the selected index, if any.
 type view struct {
 	Indexes []string
 	Index   string

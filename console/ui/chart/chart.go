@@ -21,11 +21,11 @@ var templates = template.Must(template.New("").Parse(source))
 
 const (
 	width, height = 600, 200 // of the view box in chart.html
-	styles        = 6        // the classes s0 to s5 of the stylesheet
+	styles        = 6        // the number of line styles: the classes s0 to s5 of the stylesheet
 	tableRows     = 12
 )
 
-// Lines is a chart of values over time. Its axis includes 0.
+// Lines is a chart of values over time. Its y-axis always includes 0.
 type Lines struct {
 	Title string
 	// Format defaults to page.Short.
@@ -133,7 +133,8 @@ func (s Series) at(t time.Time) float64 {
 	return math.NaN()
 }
 
-// newest returns the current value. It skips a short gap, because the last sample may not have arrived yet.
+// newest returns the latest finite value among the last three points, or NaN. It looks back because the last sample may not have
+// arrived yet.
 func (s Series) newest() float64 {
 	for _, p := range slices.Backward(s.Points[max(0, len(s.Points)-3):]) {
 		if finite(p.Value) {

@@ -27,7 +27,7 @@ func (fields Fields) Editor(p *page.Page, action string, current proto.Message) 
 	return draw(list)
 }
 
-// Edit sets the fields of a request that the user has changed, and returns the names of the inputs that were emptied.
+// Edit copies the inputs that the user has changed into request, and returns the names of the inputs that were emptied.
 // It fails if another editor has changed one of the same fields in current since the form was shown.
 func (fields Fields) Edit(r *page.Request, current, request proto.Message) (emptied []string, err error) {
 	for _, f := range fields {

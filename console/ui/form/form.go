@@ -27,11 +27,11 @@ var markup = template.Must(template.New("").Parse(source))
 
 // Field describes one form input. A list or map field must set Long, and has one line per entry.
 type Field struct {
-	// Name is also the path of the field in messages, such as "backoff.max".
+	// Name is both the name of the input and the path of the protobuf field, such as "backoff.max".
 	Name, Label, Help string
 	// Flag is the name of the CLI flag. It defaults to Name, with hyphens for underscores and dots.
 	Flag string
-	// Seconds treats a numeric field as a duration. Long renders a multi-line input, and Time a date and time picker.
+	// Seconds treats a numeric field as a duration. Long renders a multi-line input. Time renders a date and time picker.
 	Seconds, Long, Time bool
 	// Choices, if set, lists the values from which the user selects.
 	Choices []string
@@ -70,7 +70,7 @@ func (fields Fields) Changed(old, input url.Values) url.Values {
 	return changed
 }
 
-// Fill sets the fields of a request that are in values. Only string fields may be empty.
+// Fill parses values and stores them in the corresponding fields of request. An empty value is an error except for a string field.
 func (fields Fields) Fill(request proto.Message, values url.Values) error {
 	for _, f := range fields {
 		if !values.Has(f.Name) {
@@ -91,7 +91,8 @@ func (fields Fields) Read(r *page.Request, request proto.Message) error {
 	return fields.Fill(request, fields.Changed(nil, r.Values))
 }
 
-// Text returns a "Label: value" line for each non-empty value, for page.Diff. Later layers override earlier ones.
+// Text returns a "Label: value" line for each non-empty value, for page.Diff. If several of the arguments contain a field, the
+// last one wins.
 func (fields Fields) Text(layers ...url.Values) string {
 	var b strings.Builder
 	for _, f := range fields {
@@ -137,7 +138,7 @@ type input struct {
 	Value, SeenName, Seen string
 }
 
-// Inputs renders the inputs of an action's form. They show values, or the user's input if the form is being redisplayed.
+// Inputs renders the inputs of an action's form. They are prefilled from values, or with the user's input if the form is being redisplayed.
 func (fields Fields) Inputs(p *page.Page, action string, values url.Values) (template.HTML, error) {
 	return draw(fields.inputs(p, action, values))
 }

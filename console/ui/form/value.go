@@ -117,7 +117,7 @@ func (f Field) set(top proto.Message, text string) error {
 	return nil
 }
 
-// add parses line and adds it to the list or map to. Empty lines are ignored.
+// add parses line and adds the result to the first argument, which is a list or a map. Empty lines are ignored.
 func (f Field) add(to protoreflect.Value, line string) error {
 	if line == "" {
 		return nil
@@ -189,7 +189,7 @@ func setPairs(m protoreflect.Message, line string) bool {
 	return true
 }
 
-// check returns nil if ok, and otherwise an error that asks the user to enter want.
+// check returns nil if ok, and otherwise an error that asks for valid input. want describes such input, as in "a number".
 func (f Field) check(ok bool, want string) error {
 	if ok {
 		return nil

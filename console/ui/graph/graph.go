@@ -24,7 +24,7 @@ const (
 // Query selects the series of a metric.
 type Query = pb.MetricQuery
 
-// Chart is a chart of the largest series of a query. Draw sets the query's Seconds and Limit.
+// Chart is a line chart of the maxLines series of a query that have the largest values. Draw sets the query's Seconds and Limit.
 type Chart struct {
 	Title string
 	// Format formats the values. It defaults to page.Short.
@@ -131,7 +131,7 @@ var layout = template.Must(template.New("").Parse(`{{if .Charts}}<nav class="cho
 {{- range .Spans}}<a href="{{$.Page.With "range" .Value}}"{{if eq .Value $.Current}} aria-current="true"{{end}}>{{.Title}}</a>{{end}}</nav>
 <div class="columns">{{range .Charts}}{{.}}{{end}}</div>{{end}}`))
 
-// HTML returns the charts below links that choose their period.
+// HTML returns a row of links that select the time range, followed by the charts.
 func (c *Charts) HTML(p *page.Page) (template.HTML, error) {
 	var b strings.Builder
 	err := layout.Execute(&b, map[string]any{"Page": p, "Spans": spans, "Current": c.span.Value, "Charts": c.drawn})

@@ -13,7 +13,8 @@ type Line struct {
 
 const (
 	contextLines = 4
-	// maxPairs limits the size of the table in align. Larger changes are shown as a removal of all lines followed by an insertion.
+	// maxPairs limits the number of cells in the dynamic-programming table of align. Larger changes are shown as a removal of all
+	// lines followed by an insertion.
 	maxPairs = 1 << 20
 )
 

@@ -122,10 +122,11 @@ func roughly(d time.Duration) string {
 	return Duration(d.Round(unit))
 }
 
-// maxIndented limits size times nesting depth for JSON that is indented, because the indented size grows with that product.
+// maxIndented is the largest product of size and nesting depth at which JSON is still indented. The size of the indented text
+// grows with that product.
 const maxIndented = 8 << 20
 
-// JSON indents JSON text, a protobuf message or another value. Numbers keep their digits. Text that is not JSON is
+// JSON indents JSON text, a protobuf message or another value. Numbers are not rounded. Text that is not JSON is
 // returned as it is.
 func JSON(value any) string {
 	var text []byte
@@ -184,8 +185,8 @@ func Command(args ...string) string {
 	return strings.Join(words, " ")
 }
 
-// quote quotes a word for the shell. It also escapes control characters, because a terminal interprets pasted ones even inside
-// quotes.
+// quote quotes a word for the shell. It also escapes control characters, because a terminal interprets them even inside quotes
+// when the command is pasted.
 func quote(word string) string {
 	if plainWord.MatchString(word) {
 		return word

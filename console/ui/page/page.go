@@ -32,7 +32,7 @@ type Page struct {
 	Data, Result any
 	// Posted is the submitted form that this page responds to, if its input should be shown again.
 	Posted Form
-	// Once is the value of page.FieldNonce.
+	// Once is the nonce that the page's forms send in the hidden field FieldNonce.
 	Once string
 }
 
@@ -82,7 +82,7 @@ func (p *Page) With(pairs ...any) string {
 	return join(p.Path, setPairs(query, pairs))
 }
 
-// May reports whether the viewer has a role for the given name. If no name is given, it reports whether the viewer has the role
+// May reports whether the viewer has role for the named resource in area. If no name is given, it reports whether the viewer has the role
 // for any name in the area.
 func (p *Page) May(role string, area access.Area, name ...string) (bool, error) {
 	r, err := access.ParseRole(role)
@@ -107,7 +107,7 @@ func markup(format string, texts ...string) template.HTML {
 	return template.HTML(fmt.Sprintf(format, args...)) // escaped above
 }
 
-// Sent reports whether the page redisplays the submitted input of an action.
+// Sent reports whether this page responds to a submission of the form for action, and so shows the submitted input again.
 func (p *Page) Sent(action string) bool { return p.Posted.Path == action }
 
 // Input returns what the user entered in a field of an action. If the form was not sent, it returns the initial value.

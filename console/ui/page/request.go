@@ -23,7 +23,8 @@ import (
 const (
 	// LoadTimeout is how long a page waits for its service calls.
 	LoadTimeout = 500 * time.Millisecond
-	// minCallTimeout is the minimum timeout of a call. It applies to calls that start late because they depend on the results of others.
+	// minCallTimeout is the minimum timeout of a call. It matters for a call that starts near the end of LoadTimeout because it had
+	// to wait for another call.
 	minCallTimeout = 80 * time.Millisecond
 )
 
@@ -109,7 +110,7 @@ func (r *Request) Matches(text string) bool {
 func (r *Request) Back() string { return LocalURL(r.Get(FieldBack)) }
 
 // Go runs load in a goroutine to fetch an optional part of the page. If load fails, the page is still shown, and lists the part as
-// missing under the name what. The caller must call Wait.
+// missing. what is the part's name in that list. The caller must call Wait.
 func (r *Request) Go(what string, load func(context.Context) error) {
 	r.calls.Go(func() {
 		if err := r.runWithTimeout(load); err != nil {
@@ -133,7 +134,7 @@ func (r *Request) runWithTimeout(load func(context.Context) error) (err error) {
 	ctx, cancel := context.WithTimeout(r.Context(), max(LoadTimeout-time.Since(r.Now), minCallTimeout))
 	defer cancel()
 	defer func() {
-		if p := recover(); p != nil { // net/http only protects its own goroutines
+		if p := recover(); p != nil { // net/http recovers panics only in its own goroutines
 			err = fmt.Errorf("internal error: %v", p)
 		}
 	}()
@@ -189,7 +190,7 @@ func Invalidf(format string, args ...any) error { return serve.Invalidf(format, 
 // Message returns the user-facing text of err, without the gRPC status prefix.
 func Message(err error) string { return status.Convert(err).Message() }
 
-// Load makes the page's required call and then waits for all other calls of the request.
+// Load runs call(req) as a required part of the page (see Request.GoRequired), and waits for it and for all other calls of r.
 func Load[Q, R any](r *Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, _ error) {
 	r.GoRequired(func(ctx context.Context) (err error) {
 		resp, err = call(ctx, req)

@@ -1,7 +1,7 @@
 // Package page provides the building blocks of a console section: views, actions, and the functions of their templates.
 //
-// Every path is a single segment, and names go into the query, as in "link?code=docs". All links are therefore relative, work
-// under any proxy path prefix, and can carry names such as "..".
+// Every URL path is a single segment, and the names of resources go into the query string, as in "link?code=docs". All links are
+// therefore relative, work under any proxy path prefix, and can carry names such as "..".
 package page
 
 import (
@@ -59,7 +59,7 @@ type View struct {
 	// Live, if set, makes the page refresh when the topic changes. The service calls of repeated refreshes share an audit record only
 	// if they are identical, so their requests must not contain the current time.
 	Live Topic
-	// Shared lets viewers with the same grants share refreshes. The page must not depend on the viewer's name.
+	// Shared lets viewers with the same grants share the cached result of a refresh. The page must not depend on the viewer's name.
 	Shared bool
 	// Public views need no login, and have neither a principal nor a navigation.
 	Public bool
@@ -118,7 +118,8 @@ type Done struct {
 	To string `json:"-"`
 	// Secret is shown once, in the response to the form, and is not stored in the browser.
 	Secret string `json:"-"`
-	// Show becomes Page.Result of the form's page, which keeps the user's input. A File or a Redirect replaces the page.
+	// Show, if set, is passed as Page.Result to the form's page, which is rendered again with the user's input. If Show is a File or
+	// a Redirect, it is sent instead of the page.
 	Show any `json:"-"`
 }
 

@@ -64,7 +64,7 @@ func run(args []string) error {
 	return errors.New("usage: outbox signup EMAIL | outbox relay")
 }
 
-// signUp stores a user and the task for the welcome mail, or neither. It works while Holdfast is down.
+// signUp atomically stores a user and the task for the welcome mail. It works while Holdfast is down.
 func signUp(ctx context.Context, db *pgxpool.Pool, email string) error {
 	return pgx.BeginFunc(ctx, db, func(tx pgx.Tx) error {
 		_, err := tx.Exec(ctx, `INSERT INTO outbox (queue, type, payload) VALUES ('mail', 'welcome', $1)`, map[string]string{"to": email})
@@ -76,7 +76,7 @@ func signUp(ctx context.Context, db *pgxpool.Pool, email string) error {
 	})
 }
 
-// relay moves tasks to Holdfast until ctx ends. Several relays may run at the same time.
+// relay moves tasks to Holdfast until ctx is canceled. Several relays may run at the same time.
 func relay(ctx context.Context, db *pgxpool.Pool) error {
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{cmp.Or(os.Getenv("HOLDFAST_ADDR"), "127.0.0.1:7400")}})
 	if err != nil {
@@ -98,8 +98,8 @@ func relay(ctx context.Context, db *pgxpool.Pool) error {
 	return nil
 }
 
-// moveOne enqueues the oldest row and deletes it. After a crash between these steps, the row is sent again. Its unique
-// key then prevents a second task, for a day even if the first one has been completed.
+// moveOne enqueues the oldest row and deletes it. After a crash between these steps, the row is sent again. Holdfast then rejects
+// it as a duplicate, because it remembers the unique key for a day, even if the task has completed.
 func moveOne(ctx context.Context, tx pgx.Tx, q *queues.Queues) error {
 	var id int64
 	task := queues.NewTask{UniqueWindow: 24 * time.Hour}
@@ -114,7 +114,7 @@ func moveOne(ctx context.Context, tx pgx.Tx, q *queues.Queues) error {
 	switch _, err = q.Enqueue(ctx, task); {
 	case err == nil || errors.Is(err, queues.ErrDuplicate):
 		_, err = tx.Exec(ctx, `DELETE FROM outbox WHERE id = $1`, id)
-	case errors.Is(err, client.ErrInvalid): // the row must not block later ones
+	case errors.Is(err, client.ErrInvalid): // mark the row as failed, so that it does not block later rows
 		slog.Error("task rejected", "row", id, "error", err)
 		_, err = tx.Exec(ctx, `UPDATE outbox SET error = $2 WHERE id = $1`, id, err.Error())
 	}

@@ -18,7 +18,7 @@ type MemoryStore struct {
 	// Writes counts the committed writes, including those that changed nothing. It excludes the bookkeeping keys of
 	// fsm.Machine.
 	Writes int
-	// Child is the store of the upper half, created by the last Split.
+	// Child is the store of the child shard that the last Split created.
 	Child *MemoryStore
 }
 
@@ -28,7 +28,7 @@ func (s *MemoryStore) NewBatch() kv.Batch { return &view{store: s, root: s.root.
 // View implements fsm.Store.
 func (s *MemoryStore) View() kv.View { return &view{root: s.root.Load()} }
 
-// Split implements fsm.Splitter. Existing batches do not see it, so the machine must be reloaded.
+// Split implements fsm.Splitter. Existing batches do not see the split, so the machine must be reloaded.
 func (s *MemoryStore) Split(split kv.Split) error {
 	s.Child = new(MemoryStore)
 	lower := s.NewBatch()
@@ -229,7 +229,7 @@ func (v *view) Iter(lower, upper []byte) (kv.Iterator, error) {
 	return it, nil
 }
 
-// iterator is an in-order traversal. It holds a stack of the unvisited nodes whose left subtrees are done.
+// iterator is an in-order traversal. path is a stack of the nodes that are still to be visited, with the next one on top.
 type iterator struct {
 	upper   []byte
 	path    []*node

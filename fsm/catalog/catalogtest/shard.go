@@ -13,7 +13,7 @@ type TB interface {
 	Fatalf(format string, args ...any)
 }
 
-// Shard applies the same log to two state machines. One stays open, and the other is reopened for each entry, so their
+// Shard applies the same log to two state machines. One stays open, and the other is reopened for each log entry, so their
 // states diverge if the data type depends on in-memory state that it does not persist. Shard also verifies that rejected
 // commands write nothing.
 type Shard struct {
@@ -86,7 +86,8 @@ func (s *Shard) Propose(f *fsm.Frame) fsm.FrameOutcome {
 
 	frame := &outs[0].Frames[0]
 	for i, r := range frame.Results {
-		if call := f.Calls[i]; r.Code != fsm.OK && s.liveStore.Writes != before && call.Type != 0 { // a restore records its failure
+		// Built-in commands (type 0) are exempt, because a restore command that fails stores the failure.
+		if call := f.Calls[i]; r.Code != fsm.OK && s.liveStore.Writes != before && call.Type != 0 {
 			s.T.Fatalf("command %d was rejected but wrote %d times: %v %s", call.Op, s.liveStore.Writes-before, r.Code, r.Body)
 		}
 	}
@@ -139,7 +140,7 @@ func (s *Shard) Check() {
 	}
 }
 
-// Put writes a key to both stores without a command.
+// Put writes a key directly to the stores of both machines, bypassing the log.
 func (s *Shard) Put(key, value []byte) {
 	s.T.Helper()
 	for _, store := range []*MemoryStore{s.liveStore, s.reopenedStore} {

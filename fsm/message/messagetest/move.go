@@ -70,7 +70,8 @@ func (s *Shard) withStore(store *fsmtest.MemoryStore) *Shard {
 	return next
 }
 
-// Split applies a Split entry to each shard. The shards of c become the lower halves.
+// Split applies a Split entry to each shard. It returns a cluster with twice as many shards, in which each shard of c is
+// followed by its child.
 func (c Cluster) Split() Cluster {
 	halves := make(Cluster, 2*len(c))
 	for i, s := range c {
@@ -84,7 +85,7 @@ func (c Cluster) Split() Cluster {
 	return halves
 }
 
-// Restore loads the rows into n new shards, as fsm.Type.Load describes.
+// Restore simulates a backup and restore: it loads the rows of c into n new shards, following the rules of fsm.Type.Load.
 func (c Cluster) Restore(n int) Cluster {
 	latest := slices.MaxFunc(c, func(a, b *Shard) int { return int(a.machine.Applied().Index - b.machine.Applied().Index) })
 	targets := make(Cluster, n)
@@ -92,17 +93,17 @@ func (c Cluster) Restore(n int) Cluster {
 		expiries := make(map[string][]byte)
 		store := latest.run(func(tx *fsm.Tx) {
 			for i, s := range c {
-				heir := targets.index(c.firstSlot(i))
+				first := targets.index(c.firstSlot(i))
 				last := targets.index(c.firstSlot(i+1) - 1)
 				for _, key := range slices.Sorted(maps.Keys(s.liveStore.Keys)) {
 					switch slot, ok := s.slot(key); {
 					case ok && c.ShardAt(slot) != s:
 						s.t.Fatalf("shard %d of %d has the key %q of slot %d", i, len(c), key, slot)
-					case to < heir || to > last || (ok && targets.index(int(slot)) != to):
+					case to < first || to > last || (ok && targets.index(int(slot)) != to):
 					case strings.HasPrefix(key, expiryPrefix):
 						expiries[key] = []byte{}
 					case key[0] == s.typ.ID:
-						if err := s.typ.Load(tx, fsm.Origin{First: uint16(c.firstSlot(i)), OwnsFirstSlot: to == heir}, []byte(key[1:]), s.liveStore.Keys[key]); err != nil {
+						if err := s.typ.Load(tx, fsm.Origin{First: uint16(c.firstSlot(i)), OwnsFirstSlot: to == first}, []byte(key[1:]), s.liveStore.Keys[key]); err != nil {
 							s.t.Fatalf("load %q: %v", key, err)
 						}
 					}
@@ -117,10 +118,10 @@ func (c Cluster) Restore(n int) Cluster {
 	return targets
 }
 
-// TestRowMigration tests that a data type keeps working when its rows move between shards. It runs two scenarios, each a series of
-// rounds with a move between them. The first scenario starts with Shard.LegacyRows set and restores the rows into clusters
-// of different sizes; the second also splits shards. begin is called at the start of each scenario and returns the
-// function that exercises the data type in each round.
+// TestRowMigration tests that a data type keeps working when its rows move between shards. It runs two scenarios, each a series
+// of rounds with a restore or a split after every round but the last. The first scenario starts with Shard.LegacyRows set and
+// restores the rows into clusters of different sizes; the second also splits shards. begin is called at the start of each
+// scenario and returns the function that exercises the data type in each round.
 func TestRowMigration(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Cluster))) {
 	const split = 0 // in sizes: split all shards instead of restoring
 	for name, series := range map[string]struct {
@@ -153,8 +154,8 @@ func TestRowMigration(t *testing.T, typ fsm.Type, begin func(t *testing.T) (roun
 	}
 }
 
-// checkRewind rewinds the time of a copy of the shard by ten years. The rows must stay valid, and must expire as they do
-// in a copy that was not rewound.
+// checkRewind rewinds the time of a copy of the shard by ten years. The rows must stay valid, and must expire after the same
+// delay as in a second copy that was not rewound.
 func (s *Shard) checkRewind() {
 	const year = 365 * 24 * 3600 * 1000
 	rewound := s.withStore(s.Store())

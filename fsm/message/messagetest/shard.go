@@ -20,20 +20,20 @@ import (
 // firstQuery is the lowest number of a query; commands have lower numbers.
 const firstQuery = 64
 
-// Shard is a shard with one data type and a fake clock. It applies each entry to two state machines. One stays open, and
+// Shard is a shard with one data type and a fake clock. It applies each log entry to two state machines. One stays open, and
 // the other is reopened for each entry, so their states diverge if the data type depends on in-memory state that it does
 // not persist.
 type Shard struct {
 	Now fsm.Time
 	// Level is the feature level of the next entries, by default fsm.Level.
 	Level int
-	// LegacyRows is set by TestRowMigration to ask the test to write rows in the older format that lacks the slot, if the data type
-	// can read that format.
+	// LegacyRows is set by TestRowMigration. While it is true, a test should write rows in the legacy format that does not
+	// record the hash slot, if its data type has such a format.
 	LegacyRows bool
-	// HasCalendarRows is set if some rows are tied to a calendar date. They are kept until that date even if shard time is rewound,
-	// so TestRowMigration only checks that they expire then.
+	// HasCalendarRows must be set by the test if some rows expire on a calendar date. A rewind does not change that date, so
+	// TestRowMigration only checks that those rows have expired once shard time reaches it again.
 	HasCalendarRows bool
-	// Recoveries is what fsm.Tx.Recoveries returns for the next entries. It can only grow.
+	// Recoveries is the value that fsm.Tx.Recoveries returns for the next log entries. A test may only increase it.
 	Recoveries uint64
 	// Events collects the events of all entries.
 	Events []fsm.Event

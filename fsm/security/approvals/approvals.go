@@ -1,8 +1,9 @@
 // Package approvals is the state machine for the two-person rule. It runs in the catalog's Raft group.
 //
-// A protection is a name pattern whose changes need approval. Such a change is stored as a Pending request, which becomes
-// Rejected, Expired or Applying. The approver's node executes an Applying request and reports the outcome: Applied, Failed,
-// Unknown, or Pending again after a retryable error. A request whose outcome is not reported in time becomes Unknown.
+// A protection is a name pattern: a change to any resource whose name matches it needs approval by a second person. Such a
+// change is stored as a Pending request, which becomes Rejected, Expired or Applying. The approver's node executes an Applying
+// request and reports the outcome: Applied, Failed, Unknown, or Pending again after a retryable error. A request whose outcome
+// is not reported in time becomes Unknown.
 package approvals
 
 import (
@@ -43,7 +44,7 @@ const (
 	Unknown  = "unknown"
 )
 
-// Changing any of these needs a new feature level.
+// Changing any of these constants needs a new feature level.
 const (
 	MaxProtections      = 1000
 	MaxRequests         = 500
@@ -60,7 +61,7 @@ var (
 	changes     = message.Table[pb.HeldChange, *pb.HeldChange]{Prefix: 'c'}
 )
 
-// keyOf returns a request's row key. The id is inverted so that the newest request sorts first.
+// keyOf returns a request's row key. The id is inverted (bitwise) so that the newest request sorts first.
 func keyOf(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, ^id)) }
 
 // Type returns the state machine.
@@ -180,8 +181,8 @@ func get(v *fsm.View, req *pb.ApprovalRef) (*pb.StoredApproval, error) {
 	return &pb.StoredApproval{Approval: a, Change: change}, err
 }
 
-// request stores a request, evicting the oldest closed one if the table is full. If its author already has an open request
-// with the same digest, request returns that id instead.
+// request stores a request, evicting the oldest closed request (one that is neither Pending nor Applying) if the table is full.
+// If the author already has an open request with the same digest, it stores nothing and returns that request's id.
 func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
 	list, err := allRequests(tx)
 	if err != nil {
@@ -215,7 +216,7 @@ func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
 		deleteRequest(tx, keyOf(oldestClosed))
 	}
 
-	const recoveryIDGap = 1_000_000 // skip ids after a recovery: an approver may still hold the id of a lost request
+	const recoveryIDGap = 1_000_000 // skip ids after a recovery: an approver may still have the id of a lost request
 	a.Id = max(last.GetId(), tx.Recoveries()*recoveryIDGap) + 1
 	a.State = Pending
 	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTTLSeconds}

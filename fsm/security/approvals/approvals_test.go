@@ -40,7 +40,7 @@ func TestRequestExpiresAndIsDeleted(t *testing.T) {
 
 	s.Now += retentionSeconds * 1000
 	if s.Sweep(); s.Rows() != 1 {
-		t.Errorf("got %d rows, want only the last id", s.Rows())
+		t.Errorf("got %d rows, want only the row that stores the last id", s.Rows())
 	}
 }
 

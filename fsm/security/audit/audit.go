@@ -1,7 +1,8 @@
 // Package audit is the state machine of the audit log. It runs in the catalog's Raft group.
 //
-// The log has a partition for each kind and area. A full partition evicts the oldest records of the principal that uses the most
-// space in it, so writes are never rejected, and a principal that floods the log loses its own records first.
+// The log has a partition, with its own size limit, for each combination of record kind and API area (such as flags). A full
+// partition evicts the oldest records of the principal that uses the most space in it, so writes are never rejected, and a
+// principal that floods the log loses its own records first.
 package audit
 
 import (
@@ -28,7 +29,7 @@ const (
 	OpRetention    = 65
 )
 
-// The kinds of records.
+// The kinds of audit records.
 const (
 	Config = "config"
 	Data   = "data"
@@ -91,7 +92,7 @@ func expired(h *pb.LogHead, r *pb.AuditRecord, now fsm.Time) bool {
 	return millis(r.At)+int64(h.Retention.Days)*dayMillis <= int64(now)
 }
 
-// partitionOf returns the partition for a record, and adds it if it is new.
+// partitionOf returns the partition that a record belongs to, and adds the partition to h if it does not exist yet.
 func partitionOf(h *pb.LogHead, r *pb.AuditRecord) *pb.Partition {
 	kind := r.Kind
 	if (kind == Config || kind == Data) && len(r.Differences) == 0 && slices.Contains(rejectionReasons, r.Outcome) {
@@ -160,7 +161,9 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 	}
 
 	limit := p.MaxBytes
-	if r.Outcome == Started { // allow headroom, so that a change that is later rejected evicts nothing
+	// Give STARTED records some headroom. If the change is rejected, its record moves to another partition, so it should not
+	// have evicted any records here.
+	if r.Outcome == Started {
 		limit += limit / 4
 	}
 
@@ -204,7 +207,8 @@ func trim(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) (n int, _ error) {
 	return n, nil
 }
 
-// first returns the first record in a range of an index whose keys end with ids, or nil.
+// first returns the record that the first index key in [lower, upper) refers to, or nil if the range is empty. Each index key
+// ends with a record id.
 func first(tx *fsm.Tx, lower, upper []byte) (*pb.AuditRecord, error) {
 	key, err := firstKey(tx, lower, upper)
 	if key == nil {

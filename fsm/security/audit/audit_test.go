@@ -78,7 +78,7 @@ func TestFloodSparesOtherPrincipalsAndRecordsEviction(t *testing.T) {
 
 	s.Now += (defaultDays + 1) * dayMillis
 	if s.Sweep(); s.Rows() != 1 {
-		t.Errorf("got %d rows after the retention, want only the head", s.Rows())
+		t.Errorf("got %d rows after the retention period, want only the head row", s.Rows())
 	}
 }
 

@@ -13,11 +13,12 @@ import (
 const (
 	// keyRestored stores the head row of the most recently restored log, so that a retried restore does not renumber twice.
 	keyRestored = "b"
-	// maxRenumbered is the maximum number of existing records that a restore renumbers. Restoring into a larger log fails.
+	// maxRenumbered is the maximum number of existing records that a restore renumbers. A restore fails if the live log has
+	// more records than this.
 	maxRenumbered = 10_000
 )
 
-// load merges one row of a restored log into the live log, and rebuilds the indexes and totals for it.
+// load merges one row of a restored log into the live log, and adds it to the indexes and totals.
 func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if key[0] == heads.Prefix {
 		return renumberExisting(tx, value)
@@ -74,7 +75,7 @@ func renumberExisting(tx *fsm.Tx, head []byte) error {
 		return fsm.Errorf(fsm.Conflict, "the audit log already has more than %d records: restore the other types with --type", maxRenumbered)
 	}
 
-	for _, r := range existing { // newest first, so the new id is free
+	for _, r := range existing { // newest first, so that a new id never collides with a record that is yet to move
 		p := partitionOf(h, r)
 		if err := remove(tx, p, r); err != nil {
 			return err

@@ -11,7 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// A share tracks the records of one principal in one partition. Its row exists only while there are such records.
+// shares has one row (a share) for each principal and partition, which tracks the space that the principal's audit records use
+// there. The row exists only while there are such records.
 var shares = message.Table[pb.LogShare, *pb.LogShare]{Prefix: 's'}
 
 func shareKey(p *pb.Partition, principal string) string {
@@ -75,8 +76,8 @@ func resizeShare(tx *fsm.Tx, p *pb.Partition, principal string, s *pb.LogShare, 
 	shares.PutNoCopy(tx, shareKey(p, principal), s)
 }
 
-// evict deletes the oldest record of the largest share. It writes at most one eviction record per share and day, so that a flood
-// cannot evict the evidence of itself.
+// evict deletes the oldest record of the largest share. It writes at most one eviction record per share per day. Otherwise a
+// flood would also fill the partition of eviction records, and push out the records that reveal the flood.
 func evict(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) error {
 	lower := sizeKey(p, math.MaxUint32, "")
 	largest, err := firstKey(tx, lower, sizeKey(p, 0, "\xff")) // 0xff sorts after any valid UTF-8 name

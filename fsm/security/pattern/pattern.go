@@ -1,5 +1,6 @@
-// Package pattern matches names against grant patterns. A command that looks up its row by id carries the client's patterns, so
-// that the shard can authorize the row's name in the same step.
+// Package pattern matches names against grant patterns. When a command identifies a row by id, only the shard knows the row's
+// name. The command therefore carries the client's patterns, and the shard checks the name against them when it executes the
+// command.
 package pattern
 
 import "strings"

@@ -1,9 +1,9 @@
 // Package activity is the state machine for activity events.
 //
-// New events are appended to a partition as open pages, which are opaque to the state machine. The shard's leader later flushes
-// them to Parquet files; the stored format calls this "sealing". A partition also stores links, which record the user who owns an
-// anonymous id, and tombstones (state.Marker) for erased ids. All rows and blobs of a partition are in one slot.
-// docs/design/activity.md explains the design.
+// New events are appended to a partition in pages, which are opaque to the state machine. A page is "open" until it is flushed.
+// The shard's leader flushes open pages to Parquet files; the stored format calls this "sealing". A partition also stores
+// links, each of which maps an anonymous (device) id to the user who owns it, and tombstones (state.Marker) for erased ids. All
+// rows and blobs of a partition are in one slot. docs/design/activity.md explains the design.
 package activity
 
 import (
@@ -39,22 +39,23 @@ const Level = 10
 // The leader flushes at FlushWeight, and the partition rejects new pages at MaxWeight.
 const FlushWeight, MaxWeight = 32 << 20, 512 << 20
 
-// MaxRejections is the number of rejections that a partition keeps.
+// MaxRejections is the number of records of rejected events that a partition keeps.
 const MaxRejections = 1000
 
-// HashSize is the size of the hash of an id in bytes.
+// HashSize is the size in bytes of a hashed user id or anonymous id.
 const HashSize = 16
 
-// EventPrefix, followed by a partition id, forms the event that tells the leader that the partition may need work.
+// EventPrefix, followed by a partition id, is the body of the fsm.Event that notifies the leader that the partition may need a
+// flush or a rewrite.
 const EventPrefix = "p"
 
-// Each key begins with the id of the partition.
+// Each key begins with the id of the partition. The comments give the rest of the key.
 var (
 	partitions = message.Table[state.Partition, *state.Partition]{Prefix: 'q'}
-	files      = message.Table[state.File, *state.File]{Prefix: 'f'}           // blob
+	files      = message.Table[state.File, *state.File]{Prefix: 'f'}           // blob id
 	links      = message.Table[state.Link, *state.Link]{Prefix: 'l'}           // hash of the anonymous id
 	devices    = message.Table[state.Empty, *state.Empty]{Prefix: 'u'}         // hash of the user, hash of the anonymous id
-	markers    = message.Table[state.Marker, *state.Marker]{Prefix: 'm'}       // hash
+	markers    = message.Table[state.Marker, *state.Marker]{Prefix: 'm'}       // hash of the erased id
 	rejections = message.Table[state.Rejection, *state.Rejection]{Prefix: 'r'} // number modulo MaxRejections
 )
 

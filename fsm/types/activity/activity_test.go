@@ -82,11 +82,11 @@ func TestCompetingFlushIsRejectedAndLeavesNoBlob(t *testing.T) {
 
 	fx.Advance(FlushedPageRetention - 1)
 	if got := len(fx.read(0).Pages); got != 2 {
-		t.Errorf("got %d pages, want the flushed one to stay for the stream", got)
+		t.Errorf("got %d pages, want 2, because a flushed page is retained for stream readers", got)
 	}
 
 	if rows := fx.Advance(1); rows != 6 || fx.read(0).Head.First != 1 {
-		t.Errorf("got these rows, want the partition, its head, one page, and one file with its record and block:\n%s", fx.Cluster[0].Dump())
+		t.Errorf("want rows for the partition, its head, one page, one file, and the file's blob record and block; got:\n%s", fx.Cluster[0].Dump())
 	}
 }
 
@@ -147,21 +147,21 @@ func TestDeviceIsLinkedToEarliestUser(t *testing.T) {
 		}
 
 		owners := make(map[string]string)
-		marked := make(map[string]bool)
+		hasTombstone := make(map[string]bool)
 
 		for _, l := range fx.list(OpLinks).Links {
 			owners[l.AnonymousId] = l.UserId
 		}
 
 		for _, m := range fx.list(OpTombstones).Markers {
-			marked[string(m.Hash)] = true
+			hasTombstone[string(m.Hash)] = true
 		}
 
 		for i := range devices {
 			device := fmt.Sprint("d", i)
 			isRight := owners[device] == first[device].GetUserId()
 			if first[device].GetUserId() == "u0" {
-				isRight = owners[device] != "u0" && (marked[string(hashOf(device))] || owners[device] != "")
+				isRight = owners[device] != "u0" && (hasTombstone[string(hashOf(device))] || owners[device] != "")
 			}
 			if !isRight {
 				t.Fatalf("seed %d: %s belongs to %q, but its first link is {%v}", seed, device, owners[device], first[device])
@@ -184,7 +184,7 @@ func TestPartitionSurvivesSplitsAndRestores(t *testing.T) {
 
 			got := [...]int{len(fx.read(0).Pages), len(fx.list(OpFiles).Files), len(fx.list(OpLinks).Links), len(fx.list(OpTombstones).Markers), len(fx.list(OpRejections).Rejections)}
 			if got != [...]int{rounds, rounds, rounds, rounds, rounds} {
-				t.Errorf("got %v pages, files, links, markers and rejections, want %d of each", got, rounds)
+				t.Errorf("got %v pages, files, links, tombstones and rejections, want %d of each", got, rounds)
 			}
 		}
 	})

@@ -24,7 +24,7 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 	}
 
 	before := p.OpenWeight
-	marked := p.Marked
+	tombstoneChanges := p.Marked
 
 	for _, l := range req.Links {
 		if err := applyLink(tx, string(req.Partition), p, l); err != nil {
@@ -35,12 +35,12 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 	p.OpenWeight += int64(req.Weight)
 	p.Latest = max(p.Latest, req.Latest)
 	isFirst := p.OpenedAt == 0
-	fillsUp := before < FlushWeight && p.OpenWeight >= FlushWeight
+	reachesFlushWeight := before < FlushWeight && p.OpenWeight >= FlushWeight
 
 	if isFirst {
 		p.OpenedAt = int64(tx.Now())
 	}
-	if isFirst || fillsUp || p.Marked != marked {
+	if isFirst || reachesFlushWeight || p.Marked != tombstoneChanges {
 		wakeLeader(tx, req.Partition)
 	}
 
@@ -66,7 +66,7 @@ func reject(tx *fsm.Tx, req *state.Reject) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// flush asks the leader to bring the files up to date.
+// flush requests that the leader write the partition's open pages to Parquet files.
 func flush(tx *fsm.Tx, req *state.Ref) (*state.Partition, error) {
 	p, err := partitionForUpdate(tx, req.Partition)
 	if err != nil {
@@ -79,8 +79,9 @@ func flush(tx *fsm.Tx, req *state.Ref) (*state.Partition, error) {
 	return p, nil
 }
 
-// replace is the only command that changes files. The version check ensures that the sender has seen all earlier changes, so a
-// deposed leader can neither flush pages twice nor add a file that misses an applied erasure.
+// replace atomically adds and drops Parquet files of a partition. It is the only command that does so. The version check
+// ensures that the sender has seen all earlier changes, so a deposed leader can neither flush pages twice nor add a file with
+// events that an erasure has already removed from the other files.
 func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
 	p, err := partitions.GetNoCopy(tx, string(req.Partition))
 	if err != nil {

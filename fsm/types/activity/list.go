@@ -9,7 +9,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 )
 
-// maxListBytes is the size in bytes at which a response stops taking more rows.
+// maxListBytes is the size in bytes at which no more rows are added to a response.
 const maxListBytes = 1 << 20
 
 // PartitionsPerPage is the number of ids that OpPartitions returns at a time.
@@ -24,7 +24,8 @@ func readPartition(v *fsm.View, req *state.Ref) (*state.Listed, error) {
 	return &state.Listed{Partition: p, End: head.GetNext()}, err
 }
 
-// list returns the partition, and the rows of a table that a request selects.
+// list returns the partition's row, together with the rows of table t that req selects. rowsField returns the response field to
+// which those rows are appended.
 func list[T any, P message.Pointer[T]](v *fsm.View, t message.Table[T, P], req *state.List, rowsField func(*state.Listed) *[]P) (*state.Listed, error) {
 	found, err := readPartition(v, &state.Ref{Partition: req.Partition})
 	if err != nil {
@@ -72,7 +73,7 @@ func listRejections(v *fsm.View, req *state.List) (*state.Listed, error) {
 // devicesPerPage is the maximum number of one user's links in a response.
 const devicesPerPage = 1000
 
-// listLinks lists links. If req.Only is set, it lists the links of the user whose hash is the first entry. An optional second entry
+// listLinks lists links. If req.Only is set, it lists the links of the user whose hash is req.Only[0]. An optional second element
 // is the hash of an anonymous id, whose link is included too.
 func listLinks(v *fsm.View, req *state.List) (*state.Listed, error) {
 	rowsField := func(l *state.Listed) *[]*state.Link { return &l.Links }

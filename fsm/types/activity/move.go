@@ -66,7 +66,8 @@ func check(r kv.Reader, _ fsm.Time) error {
 	return errors.Join(err, blobs.Check(v, owned), checkPartitions(v), checkLinks(v), checkStoredBytes(v))
 }
 
-// checkPartitions verifies that no open page was trimmed, and that the leader will flush the open pages.
+// checkPartitions verifies that no open page was trimmed, and that OpenedAt is set exactly if there are open pages, so that the
+// leader will flush them.
 func checkPartitions(v *fsm.View) (problem error) {
 	err := partitions.Each(v, "", func(id string, p *state.Partition) bool {
 		head, err := pages.Head(v, []byte(id))
@@ -86,7 +87,7 @@ func checkPartitions(v *fsm.View) (problem error) {
 	return errors.Join(err, problem)
 }
 
-// checkLinks verifies that an erasure would find exactly the links of its user.
+// checkLinks verifies that the devices table, which an erasure uses to find a user's links, has exactly one row for each link.
 func checkLinks(v *fsm.View) error {
 	unmatched := 0
 	isConsistent := true

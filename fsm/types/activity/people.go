@@ -33,7 +33,7 @@ func ErasureEffectOf(m *state.Marker, time, deviceTime, received int64) ErasureE
 		return Erased
 	case !covers(m.GetAnonymizeUntil()):
 		return Kept
-	case received > m.AnonymizeUntil: // otherwise anyone with the write key could send an old event and learn the alias
+	case received > m.AnonymizeUntil: // arrived after the erasure; anonymizing it would reveal the alias to its sender
 		return Erased
 	}
 	return Anonymized
@@ -49,17 +49,17 @@ func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) 
 		return nil
 	}
 
-	user, err := markers.GetNoCopy(tx, partition+string(l.UserHash))
+	userTombstone, err := markers.GetNoCopy(tx, partition+string(l.UserHash))
 	if err != nil {
 		return err
 	}
 
-	if ErasureEffectOf(user, l.Time, l.DeviceTime, 0) != Kept { // the user was erased before this link arrived
-		if old != nil && old.UserId != l.UserId { // a write key must not erase what belongs to another user
+	if ErasureEffectOf(userTombstone, l.Time, l.DeviceTime, 0) != Kept { // the user was erased before this link arrived
+		if old != nil && old.UserId != l.UserId { // a client with only a write key must not erase another user's device
 			return nil
 		}
 
-		changed, err := extendTombstone(tx, partition, l.AnonymousHash, user)
+		changed, err := extendTombstone(tx, partition, l.AnonymousHash, userTombstone)
 		if changed {
 			p.Marked++
 		}
@@ -90,11 +90,11 @@ func extendTombstone(tx *fsm.Tx, partition string, hash []byte, source *state.Ma
 	return true, nil
 }
 
-// devicesPerForget bounds the work of one command for a user with very many devices.
+// devicesPerForget is the maximum number of devices that one OpForget processes. A user with more devices needs several commands.
 const devicesPerForget = 256
 
-// forget writes a tombstone for an id and replaces the links of its devices with tombstones. A device's events are all in the same
-// partition as its link.
+// forget implements user erasure (GDPR). It writes a tombstone for an id, and replaces the link of each of that user's devices
+// with a tombstone. A device's events are all in the same partition as its link.
 func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 	p, err := partitionForUpdate(tx, req.Partition)
 	if err != nil {
@@ -108,8 +108,8 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 		}
 	}
 
-	user, err := markers.GetNoCopy(tx, partition+string(req.Hash))
-	if err != nil || user == nil {
+	userTombstone, err := markers.GetNoCopy(tx, partition+string(req.Hash))
+	if err != nil || userTombstone == nil {
 		return nil, cmp.Or(err, error(fsm.Errorf(fsm.Conflict, "the deletion was lost in a restore: repeat it")))
 	}
 
@@ -125,7 +125,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 		if inject.On(inject.KeepAnonymousEvents) {
 			continue
 		}
-		if _, err := extendTombstone(tx, partition, []byte(device), user); err != nil {
+		if _, err := extendTombstone(tx, partition, []byte(device), userTombstone); err != nil {
 			return nil, err
 		}
 	}
@@ -133,7 +133,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 	p.Marked++
 	partitions.PutNoCopy(tx, partition, p)
 	wakeLeader(tx, req.Partition)
-	return &state.Forgotten{Alias: user.Alias, More: len(owned) == devicesPerForget, Partition: p}, nil
+	return &state.Forgotten{Alias: userTombstone.Alias, More: len(owned) == devicesPerForget, Partition: p}, nil
 }
 
 // writeTombstones writes the tombstone for req.Hash. If req.AnonymousHash is set, it also replaces that id's link with a tombstone.

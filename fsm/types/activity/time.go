@@ -13,7 +13,7 @@ import (
 
 // Durations in milliseconds.
 const (
-	// FlushedPageRetention is how long pages are kept after a flush, for the stream and for queries in progress.
+	// FlushedPageRetention is how long pages are kept after a flush, for readers of the event stream and for queries in progress.
 	FlushedPageRetention = 10 * 60 * 1000
 	// droppedTTL is how long a dropped partition rejects commands. It is much longer than a command can be in flight.
 	droppedTTL = 3600 * 1000
@@ -90,10 +90,10 @@ const deleteBatchSize = 256
 // deleteBatch deletes a batch of a dropped partition's rows from each table, and reports whether none remain.
 func deleteBatch(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 	blobIDs, filesErr := firstKeys(tx, files, partition, deleteBatchSize)
-	owned, devicesErr := firstKeys(tx, devices, partition, deleteBatchSize)
-	marked, markersErr := firstKeys(tx, markers, partition, deleteBatchSize)
+	deviceKeys, devicesErr := firstKeys(tx, devices, partition, deleteBatchSize)
+	tombstoneKeys, markersErr := firstKeys(tx, markers, partition, deleteBatchSize)
 
-	rejected, rejectionsErr := firstKeys(tx, rejections, partition, deleteBatchSize)
+	rejectionKeys, rejectionsErr := firstKeys(tx, rejections, partition, deleteBatchSize)
 	if err := cmp.Or(filesErr, devicesErr, markersErr, rejectionsErr); err != nil {
 		return false, err
 	}
@@ -104,24 +104,25 @@ func deleteBatch(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 		}
 	}
 
-	for _, hashes := range owned {
+	for _, hashes := range deviceKeys {
 		devices.Delete(tx, partition+hashes)
 		links.Delete(tx, partition+hashes[HashSize:])
 	}
 
-	for _, hash := range marked {
+	for _, hash := range tombstoneKeys {
 		markers.Delete(tx, partition+hash)
 	}
 
-	for _, ringKey := range rejected {
+	for _, ringKey := range rejectionKeys {
 		rejections.Delete(tx, partition+ringKey)
 	}
 
 	hasNoPages, err := pages.Remove(tx, []byte(partition))
-	return hasNoPages && max(len(blobIDs), len(owned), len(marked), len(rejected)) < deleteBatchSize, err
+	return hasNoPages && max(len(blobIDs), len(deviceKeys), len(tombstoneKeys), len(rejectionKeys)) < deleteBatchSize, err
 }
 
-// rewind does not adjust the times of events, links and tombstones, because pages and files contain the same times.
+// rewind implements fsm.Type.Rewind. It leaves the times of events, links and tombstones unchanged, because they must stay
+// comparable with the times inside pages and Parquet files, which it cannot adjust.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if blobs.Owns(key) {
 		return blobs.Rewind(tx, key, r)

@@ -27,14 +27,15 @@ func partitionForUpdate(tx *fsm.Tx, partition []byte) (*state.Partition, error) 
 	return p, err
 }
 
-// countBytes adds to a partition's stored bytes, unless the partition predates that counter.
+// countBytes adds bytes, which may be negative, to p.StoredBytes. It does nothing for a partition that was created before
+// stored bytes were tracked.
 func countBytes(p *state.Partition, bytes int64) {
 	if p.StoredBytes != nil {
 		p.StoredBytes = new(*p.StoredBytes + bytes)
 	}
 }
 
-// linkBytes returns what a link, which may be nil, adds to the stored bytes.
+// linkBytes returns the number of bytes that a link contributes to StoredBytes, or 0 if l is nil.
 func linkBytes(l *state.Link) int64 {
 	if l == nil {
 		return 0

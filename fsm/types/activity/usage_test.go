@@ -16,7 +16,7 @@ func TestOnlyNewPartitionCountsItsBytes(t *testing.T) {
 		fx.flushPages(fx.list(OpFiles))
 		p := fx.list(OpFiles).Partition
 		if isNew := level == fsm.IsolationLevel; (p.StoredBytes != nil) != isNew || (isNew && p.GetStoredBytes() != 1) {
-			t.Errorf("created at level %d: got {%v}, want a count of 1 byte: %v", level, p, isNew)
+			t.Errorf("created at level %d: got {%v}; StoredBytes should be 1 if tracked, want tracked = %v", level, p, isNew)
 		}
 	}
 }

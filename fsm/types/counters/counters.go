@@ -51,7 +51,7 @@ func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
 	tooHigh := delta > 0 && sum < old.GetValue()
 	tooLow := delta < 0 && sum > old.GetValue()
 	switch {
-	case tooHigh && req.Max != nil, tooLow && req.Min != nil: // the true sum is beyond any bound
+	case tooHigh && req.Max != nil, tooLow && req.Min != nil: // the sum overflows int64, so it also violates the bound
 		return changeOf(old, false), nil
 	case tooHigh, tooLow:
 		return nil, fsm.Errorf(fsm.Conflict, "cannot add %d to %d: the sum does not fit into 64 bits", delta, old.GetValue())

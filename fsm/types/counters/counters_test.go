@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// The rules of the operations are tested against the model in cluster-tests/models/types/counters.
+// The semantics of the operations are tested against the model in cluster-tests/models/types/counters.
 
 func TestEncodingsMatchGoldenFiles(t *testing.T) {
 	messagetest.Golden(t, "row", &pb.StoredCounter{Value: -5, ExpiresAtMs: 1_700_000_000_000})

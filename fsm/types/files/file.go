@@ -55,7 +55,7 @@ func isListed(f *state.File) bool {
 	return f.Kind == state.Kind_WHOLE || (f.Kind == state.Kind_PARTIAL && !f.Joined)
 }
 
-// find returns the file if the client may read it.
+// find returns the file that ref identifies, or a NotFound error if it does not exist or the client may not read it.
 func find(r message.Reader, ref *state.Ref) (*state.File, error) {
 	f, err := files.GetNoCopy(r, string(ref.File))
 	if err != nil {
@@ -70,7 +70,8 @@ func find(r message.Reader, ref *state.Ref) (*state.File, error) {
 	return f, nil
 }
 
-// CheckReadable returns a NotFound error unless the client may read f, so that the file's existence is not revealed.
+// CheckReadable returns an error unless the client may read f. The error is NotFound, so that it does not reveal that the file
+// exists.
 func CheckReadable(f *state.File, ref *state.Ref) error {
 	mayRead := ref.User == "" || ref.User == f.Owner || slices.Contains(f.Readers, ref.User)
 	if !mayRead || !pattern.Allows(ref.Spaces, f.Space) {
@@ -122,8 +123,8 @@ func mutate(tx *fsm.Tx, f *state.File, edit func()) error {
 	return nil
 }
 
-// save stores a file and schedules its next sweep, or deletes the row if it is no longer needed. The file's indexes and usage totals
-// must be up to date.
+// save stores a file and schedules its next sweep, or deletes the row if it is no longer needed. Unlike mutate, it does not
+// update the file's index keys or the usage totals, so they must already be up to date.
 func save(tx *fsm.Tx, f *state.File) {
 	if canDeleteRow(f) {
 		files.Delete(tx, string(f.Id))
@@ -206,8 +207,8 @@ func checkTimes(tx *fsm.Tx, f *state.File, req *state.Update) error {
 	return nil
 }
 
-// deleteFile deletes a file. If ref has no user and no space restriction, it also accepts joined partial uploads and unfinished
-// derived files, which clients cannot address.
+// deleteFile deletes a file. If ref is not restricted to a user or to certain spaces, it can also delete joined partial uploads
+// and unfinished derived files, which clients cannot address.
 func deleteFile(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
 	f, err := files.GetNoCopy(tx, string(ref.File))
 	if err != nil {

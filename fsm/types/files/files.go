@@ -1,12 +1,12 @@
 // Package files is the state machine of file uploads.
 //
-// A file's content is a sequence of parts, each stored as one blob. Parts are listed in rows called pages, and the pages of one
-// upload form a segment. A file that is joined (concatenated) from partial uploads has one segment for each. Processing steps, such
-// as a virus scan, run after the upload and can attach derived files, such as thumbnails.
+// A file's content is a sequence of parts, each stored as one blob. The list of parts is divided into rows called pages, and
+// the pages of one upload form a segment. A file that is joined (concatenated) from partial uploads has one segment per partial
+// upload. Processing steps, such as a virus scan, run after the upload and can attach derived files, such as thumbnails.
 //
-// A file's id begins with its slot, and all of its rows and blobs are in that slot. An append is rejected unless its offset matches
-// the stored one, so uploads need no locks. The append that reaches the declared length also finishes the file and schedules its
-// steps. See docs/design/files.md for the design.
+// A file's id begins with its hash slot, and all of its rows and blobs are in that slot. An append is rejected unless its
+// offset matches the upload's stored offset, so uploads need no locks. The append that reaches the declared length also
+// finishes the file and schedules its steps. See docs/design/files.md for the design.
 package files
 
 import (

@@ -25,7 +25,7 @@ func idOf(name ...any) []byte {
 	return sum[:IDSize]
 }
 
-// testCluster is a set of in-memory shards that check the state machine's invariants after each entry.
+// testCluster is a set of in-memory shards that check the state machine's invariants after each log entry.
 type testCluster struct {
 	t *testing.T
 	messagetest.Cluster
@@ -216,10 +216,10 @@ func (w *testCluster) createKeyed(id, replaces []byte) bool {
 	return bytes.Equal(do[state.File](w, OpCreate, &state.Create{File: f, Replaces: replaces}).Id, id)
 }
 
-// keyOf returns the same key for all files of a slot.
+// keyOf returns an idempotency key in the slot of the file id. All files in one slot get the same key.
 func keyOf(id []byte) []byte { return inSlotOf(id, "key") }
 
-// inSlotOf derives an id from name that is in the same slot as id.
+// inSlotOf returns a new id that is derived from name and is in the same slot as id.
 func inSlotOf(id []byte, name string) []byte { return append([]byte{id[0], id[1]}, idOf(name)[2:]...) }
 
 func TestCreateReusesKeyOnlyIfRequestNamesDeletedFile(t *testing.T) {
@@ -245,7 +245,7 @@ func TestCreateReusesKeyOnlyIfRequestNamesDeletedFile(t *testing.T) {
 
 	do[state.Empty](w, OpDelete, &state.Ref{File: second})
 	if w.createKeyed(late, first) {
-		t.Error("a request from between two deletions has created a file")
+		t.Error("a request sent after the first deletion but before the second has created a file")
 	}
 
 	if rows := w.passDays(DaysKept + 1); rows != 0 {
@@ -310,7 +310,7 @@ func TestSweepDropsAllPagesOfDeletedFile(t *testing.T) {
 	do[state.Empty](w, OpDelete, &state.Ref{File: id})
 	w.Advance(fsm.Time(1))
 	if got := do[state.Appended](w, OpRow, &state.Ref{File: id}).File; len(got.Segments) != 0 || got.Owner != "" {
-		t.Errorf("got the deleted file {%v}, want one without bytes and owner", got)
+		t.Errorf("got the deleted file {%v}, want it to have no segments and no owner", got)
 	}
 }
 

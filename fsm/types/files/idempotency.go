@@ -9,7 +9,7 @@ import (
 // tombstoneLevel is the feature level from which a deleted file leaves a tombstone under its idempotency key.
 const tombstoneLevel = 13
 
-// tombstoneLifetime is in milliseconds. It exceeds the time for which a command can be in flight.
+// tombstoneLifetime is how long a tombstone is kept, in milliseconds. It exceeds the time for which a command can be in flight.
 const tombstoneLifetime = 2 * fsm.MaxDeadline
 
 // findKeyed looks up a file by its idempotency key, and returns nil if there is none. The file may have expired. For a tombstone, it
@@ -47,7 +47,8 @@ func releaseKey(tx *fsm.Tx, f *state.File) {
 	}
 
 	if tx.Level() >= tombstoneLevel {
-		// Leave a tombstone, because a node may still propose an attempt that its client has abandoned and retried elsewhere.
+		// Leave a tombstone. A client may have given up on one node and retried its create on another. The first node may still
+		// propose the original command, which must not recreate the deleted file.
 		keyed.Put(tx, string(f.Key), &state.Keyed{File: f.Id, KeepUntil: int64(tx.Now()) + tombstoneLifetime})
 	} else {
 		keyed.Delete(tx, string(f.Key))

@@ -45,7 +45,7 @@ func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	return blobs.SlotOf(key[1:]), true
 }
 
-// inherit leaves all totals with the parent of a split.
+// inherit implements fsm.Type.Inherit. In a split, the child gets none of the per-shard totals; the parent keeps them all.
 func inherit(_, _ []byte) ([]byte, bool) { return nil, false }
 
 // load implements fsm.Type.Load. Only the shard with OwnsFirstSlot adds the totals, so that they are counted once.
@@ -107,11 +107,11 @@ func loadFile(tx *fsm.Tx, id string, value []byte) error {
 	return nil
 }
 
-// inventory collects the blobs and counts the rows that a shard's files refer to.
+// inventory records which blobs, and how many rows of each table, a shard's files refer to. check compares it with what is stored.
 type inventory struct {
 	view                      *fsm.View
 	blobs                     map[string]int64 // sizes by id
-	pages, todos, keys, keyed int              // expected row counts; keys is for the index
+	pages, todos, keys, keyed int              // expected row counts of the page, outbox, index and idempotency key tables
 }
 
 // check implements fsm.Type.Check. Every kept blob, and every row except a tombstone, must belong to exactly one file.

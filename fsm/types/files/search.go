@@ -10,7 +10,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 )
 
-// The secondary indexes of a space. Each value is the byte that identifies the index in a key.
+// The secondary indexes over the files of a space. Each value is the byte that identifies the index in a key.
 const (
 	byTime   = 'a'
 	byOwner  = 'o'
@@ -28,8 +28,8 @@ func CursorOf(f *state.File) []byte {
 	return append(binary.BigEndian.AppendUint64(nil, ^uint64(f.Position)), f.Id...)
 }
 
-// indexPrefix returns the key prefix of all files with the given value in an index. It is unambiguous, because text values contain
-// no NUL and digests have a fixed size.
+// indexPrefix returns the key prefix of all files with the given value in an index. No other value has the same prefix, because
+// text values contain no NUL and digests have a fixed size.
 func indexPrefix(space string, by byte, value string) string {
 	return space + "\x00" + string(by) + value + "\x00"
 }
@@ -59,7 +59,7 @@ func indexKeys(f *state.File) (keys []string) {
 	return slices.Compact(keys)
 }
 
-// reindex updates the index from the keys in before to those in after. Both are results of indexKeys.
+// reindex deletes the index keys that are only in before, and adds those that are only in after. Both lists are results of indexKeys.
 func reindex(tx *fsm.Tx, before, after []string) {
 	for _, key := range before {
 		if _, stays := slices.BinarySearch(after, key); !stays {

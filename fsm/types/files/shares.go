@@ -19,7 +19,7 @@ func IsShareUsable(s *state.Share, now fsm.Time) bool {
 	return s.MaxDownloads == 0 || s.Downloads < s.MaxDownloads
 }
 
-// ShareOf returns the share with an id, or nil.
+// ShareOf returns f's share with the given id, or nil.
 func ShareOf(f *state.File, id []byte) *state.Share {
 	i := slices.IndexFunc(f.Shares, func(s *state.Share) bool { return bytes.Equal(s.Id, id) })
 	if i < 0 {
@@ -60,7 +60,7 @@ func dropShare(tx *fsm.Tx, req *state.ShareRef) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// findShared returns the file of a share that allows another download.
+// findShared returns the file that a share refers to, or an error if the share does not allow another download.
 func findShared(r message.Reader, req *state.ShareRef) (*state.File, error) {
 	f, err := find(r, req.Ref)
 	if err == nil && !IsShareUsable(ShareOf(f, req.Share), r.Now()) {

@@ -9,17 +9,17 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// The leader polls running tasks and retries webhook events with exponential backoff. The delay is a quarter of the time since the
-// upload finished or the event occurred, clamped to these bounds in milliseconds.
+// The leader uses exponential backoff when it polls the queue tasks of processing steps and when it retries webhook events. The
+// delay is a quarter of the time since the upload finished or the event occurred, clamped to these bounds in milliseconds.
 const minCheckDelay, maxCheckDelay = 2000, 5 * 60 * 1000
 
-// EventPrefix is the prefix of the event that tells the leader that a file has pending work. The file id follows it.
+// EventPrefix is the prefix of the fsm.Event that notifies the leader that a file has pending work. The file id follows it.
 const EventPrefix = "f"
 
-// isUnfinished reports whether a step has no result yet.
+// isUnfinished reports whether a processing step has no result yet.
 func isUnfinished(s *state.Step) bool { return s.State == pb.Waiting || s.State == pb.Running }
 
-// StepOf returns the step with a name, or nil.
+// StepOf returns f's processing step with the given name, or nil.
 func StepOf(f *state.File, name string) *state.Step {
 	i := slices.IndexFunc(f.Steps, func(s *state.Step) bool { return s.Name == name })
 	if i < 0 {
@@ -28,7 +28,8 @@ func StepOf(f *state.File, name string) *state.Step {
 	return f.Steps[i]
 }
 
-// DueSteps returns the steps that should have a task. All steps wait for the scan, except digest, which does not decode the content.
+// DueSteps returns the unfinished steps that may run now, each of which needs a queue task. Steps wait until the virus scan has
+// finished, except for the digest step, which only hashes the content and does not parse it.
 func DueSteps(f *state.File) (due []*state.Step) {
 	scan := StepOf(f, pb.Scan)
 	isScanning := scan != nil && isUnfinished(scan)
@@ -42,7 +43,7 @@ func DueSteps(f *state.File) (due []*state.Step) {
 }
 
 // wakeLeader adds a file to the leader's outbox and notifies the leader. Incrementing the revision prevents an OpChecked that is
-// already in flight from removing the file again.
+// already in flight from removing the file from the outbox before the leader has seen the new work.
 func wakeLeader(tx *fsm.Tx, f *state.File) {
 	f.Todo = true
 	f.CheckAt = 0

@@ -58,12 +58,12 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return blobs.Sweep(tx, key)
 }
 
-// sweepFile runs a file's timers: it deletes an expired file, wakes the leader for a due check, and drops the blobs of a deleted or
-// rejected file.
+// sweepFile runs a file's timers: it deletes an expired file, wakes the leader if it is time to poll the file's tasks or retry
+// its webhook (CheckAt), and drops the blobs of a deleted or rejected file.
 func sweepFile(tx *fsm.Tx, id string) error {
 	f, err := files.GetNoCopy(tx, id)
 	now := int64(tx.Now())
-	if err != nil || f == nil || f.SweepAt > now { // the expiry index has another entry for SweepAt
+	if err != nil || f == nil || f.SweepAt > now { // too early: another expiry index entry will fire at SweepAt
 		return err
 	}
 
@@ -85,8 +85,8 @@ func sweepFile(tx *fsm.Tx, id string) error {
 	return nil
 }
 
-// dropLastPage drops the blobs of a file's last page. Deleting a large file one page at a time keeps latency low for the shard's
-// other commands.
+// dropLastPage drops the blobs of the parts listed in a file's last page. Deleting a large file one page at a time keeps
+// latency low for the shard's other commands.
 func dropLastPage(tx *fsm.Tx, f *state.File) error {
 	var account string
 	if f.CountsAsPending {

@@ -27,16 +27,17 @@ func tallyOf(f *state.File) tally {
 	return t
 }
 
-// storageTallyOf returns a file's tally without its webhook event. An unfinished upload counts with its declared length.
+// storageTallyOf returns a file's tally, excluding its pending webhook event. An unfinished upload is charged for its full
+// declared length.
 func storageTallyOf(f *state.File) tally {
-	claimed := max(f.Size, f.Offset)
+	reservedBytes := max(f.Size, f.Offset)
 	switch {
 	case f.Phase == state.Phase_DELETED, f.Phase == state.Phase_REFUSED, f.Kind == state.Kind_PARTIAL && f.Joined:
 		return tally{}
 	case f.Kind == state.Kind_DERIVED:
-		return tally{otherBytes: claimed}
+		return tally{otherBytes: reservedBytes}
 	case f.Kind == state.Kind_PARTIAL, f.Phase == state.Phase_UPLOADING:
-		return tally{otherBytes: claimed, uploading: 1}
+		return tally{otherBytes: reservedBytes, uploading: 1}
 	}
 	return tally{contentType: f.ContentType, files: 1, bytes: f.Size}
 }
@@ -101,7 +102,7 @@ func dayKey(space string, day uint32) string {
 	return string(binary.BigEndian.AppendUint32([]byte(space+"\x00"), day))
 }
 
-// countDay applies count to today's totals for the file's space. It ignores partial uploads and derived files.
+// countDay calls count to update today's totals for the file's space. It ignores partial uploads and derived files.
 func countDay(tx *fsm.Tx, f *state.File, count func(*state.Day)) error {
 	if f.Kind != state.Kind_WHOLE {
 		return nil

@@ -125,8 +125,8 @@ func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.Fi
 	return partials, nil
 }
 
-// appendPart appends a staged blob to an upload. The result has no file if the upload is gone, and Accepted is false if the offset or
-// length does not match. In both cases the blob is discarded.
+// appendPart appends a staged blob to an upload. The result's File is nil if the upload no longer exists, and Accepted is false
+// if the offset or length does not match. In both cases the blob is discarded.
 func appendPart(tx *fsm.Tx, req *state.Append) (*state.Appended, error) {
 	f, err := files.GetNoCopy(tx, string(req.File))
 	if err != nil {
@@ -196,7 +196,8 @@ func matchesUpload(f *state.File, req *state.Append) bool {
 	return end <= size && (end == size) == (req.Ending != nil)
 }
 
-// addPart keeps the part's blob and adds it to the upload's last page, or returns why the file must be rejected.
+// addPart commits the part's staged blob and appends the part to the upload's last page. If the file must be rejected instead,
+// it returns the reason.
 func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (rejection string, err error) {
 	segment := f.Segments[0]
 	var page *state.Page
@@ -298,7 +299,7 @@ func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 	})
 }
 
-// DerivedOf returns the derived file with a name, or nil.
+// DerivedOf returns f's derived file with the given name, or nil.
 func DerivedOf(f *state.File, name string) *state.Derived {
 	i := slices.IndexFunc(f.GetDerived(), func(d *state.Derived) bool { return d.Name == name })
 	if i < 0 {
@@ -307,7 +308,8 @@ func DerivedOf(f *state.File, name string) *state.Derived {
 	return f.Derived[i]
 }
 
-// attach adds a derived file to its parent. If the name is taken, the existing file is kept, because it may already be cached.
+// attach adds a derived file to its parent. If the parent already has a derived file with that name, f is deleted and the
+// existing file is kept, because the existing file may already be cached.
 func attach(tx *fsm.Tx, f *state.File) error {
 	parent, err := files.GetNoCopy(tx, string(f.Parent))
 	if err != nil {

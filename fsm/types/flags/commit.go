@@ -11,7 +11,7 @@ import (
 type pendingCommit struct {
 	*pb.Commit
 	tx     *fsm.Tx
-	all    *pb.CatalogRow // totals over all sets
+	all    *pb.CatalogRow // totals over all flag sets
 	set    *pb.SetRow
 	before []*pb.Version // the current version of each edited item; nil for a new item
 }
@@ -61,7 +61,7 @@ func (p *pendingCommit) read() (err error) {
 			return err
 		}
 
-		// A kill carries no definition. Its version repeats the current one.
+		// A kill-switch commit carries no definition, so the new version copies the item's current definition.
 		if p.Isolation == pb.Isolation_ISOLATION_KILL {
 			e.Definition = p.before[i].GetDefinition()
 		}
@@ -155,9 +155,10 @@ func (p *pendingCommit) releaseReservation() {
 	}
 }
 
-// isStale reports whether a conflicting write was committed after the base revision. A write to an edited item always
-// conflicts, and so does a deletion whose tombstone has expired. With ISOLATION_ITEMS, any ISOLATION_SET commit also conflicts
-// (SetRow.Barrier is the revision of the last one). With ISOLATION_SET, every commit to the set conflicts.
+// isStale reports whether a conflicting write was committed after the base revision. A write to an item that this commit edits
+// always conflicts. So does any deletion whose tombstone has expired, because it is no longer known which item was deleted.
+// With ISOLATION_ITEMS, any ISOLATION_SET commit also conflicts (SetRow.Barrier is the revision of the last one). With
+// ISOLATION_SET, every commit to the set conflicts.
 func (p *pendingCommit) isStale() bool {
 	newest := p.set.Forgotten
 	switch p.Isolation {
@@ -173,8 +174,8 @@ func (p *pendingCommit) isStale() bool {
 	return newest > p.Base
 }
 
-// chargeCapacity checks the commit against the caps and adds it to the totals. Only growth is rejected, so kills and deletions
-// still work when the cluster is full.
+// chargeCapacity checks the commit against the cluster's capacity limits and adds its usage to the totals. Only growth is
+// rejected, so kills and deletions still work when the cluster is full.
 func (p *pendingCommit) chargeCapacity() error {
 	var count, bytes int64
 	for i, e := range p.Edits {

@@ -1,17 +1,19 @@
 // Package flags is the state machine for the definitions of feature flags. It runs in the catalog's Raft group, so every
 // node has all definitions.
 //
-// It stores sets of named items without interpreting them, so replicas need not agree on the rule language. Nodes validate
-// definitions (rpc/types/flags/store), and a commit only checks that what the node has read is still current: this is
-// optimistic concurrency control. A writer whose commit is stale can reserve the set for its next attempt.
+// It stores flag sets, each of which contains named items (flags, segments and settings). It does not interpret the items, so
+// replicas need not agree on the language of targeting rules. Nodes validate definitions (rpc/types/flags/store), and a commit
+// only checks that what the node has read is still current: this is optimistic concurrency control. A writer whose commit is
+// stale can reserve the set for its next attempt.
 //
 // Each commit stores a version of every edited item, keyed by set, revision and item. The versions are both the history of
-// the items and the change log from which nodes and watchers catch up. A deletion stores a tombstone. When that expires, the
-// item's history is removed, and SetRow.Forgotten tells readers with an older revision that they need a snapshot.
+// the items and the change log from which nodes and watchers catch up. A deletion stores a tombstone. When the tombstone
+// expires, the item's history is removed and SetRow.Forgotten is raised to the tombstone's revision. A reader at an older
+// revision must then load a snapshot.
 //
 // A commit with a request ID stores its result as an idempotency record (pb.Receipt) in the same transaction, and a retry
-// gets that record back. OpHead returns the sequence number of the last commit, which a node waits for to make a read from
-// its own copy linearizable. The catalog is never split, and the package has no goroutines or locks.
+// gets that record back. OpHead returns the sequence number of the last commit. For a linearizable read, a node waits until its
+// own copy has reached that number. The catalog is never split, and the package has no goroutines or locks.
 //
 // commit.go applies commits, read.go has the accessors that nodes use, and load.go loads backups and checks consistency.
 // This file has the key layout, the staging of large commits, and expiry.
@@ -165,8 +167,8 @@ func sweepChunk(tx *fsm.Tx, key string) error {
 	return nil
 }
 
-// expireItem removes an item and its history when its tombstone has expired. Each deletion has its own entry in the expiry index,
-// so the item may have been written or deleted again since.
+// expireItem removes an item and its history when its tombstone has expired. Entries of the expiry index are never cancelled,
+// so it first checks that the item has not been written or deleted again in the meantime.
 func expireItem(tx *fsm.Tx, key string) error {
 	row, err := items.Get(tx, key)
 	if err != nil {

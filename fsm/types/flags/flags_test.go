@@ -26,7 +26,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// group is an in-memory catalog. Tests write to the flag set "s" unless Commit.Set adds a suffix to that name.
+// group is an in-memory catalog. Commits go to the flag set named "s" + Commit.Set, which is just "s" in most tests.
 type group struct {
 	*catalogtest.Shard
 	capacity *pb.Capacity
@@ -120,7 +120,7 @@ func (m *model) compare(t *rapid.T, rows *fsm.View) {
 		t.Fatalf("got the history %v, error %v; want %v", got, err, m.history)
 	}
 
-	used := &pb.Capacity{Sets: int64(min(len(m.history), 1))} // a set without history no longer counts
+	used := &pb.Capacity{Sets: int64(min(len(m.history), 1))} // a set without history is not counted
 	for item, h := range m.history {
 		size := int64(len(h[len(h)-1].Definition))
 		used.Items += min(size, 1)

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// load checks and stores a row of a backup.
+// load implements fsm.Type.Load. It validates and stores one row from a backup.
 func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) (err error) {
 	valid := true
 	switch key[0] {

@@ -19,13 +19,13 @@ func Totals(r message.Reader) (*pb.CatalogRow, error) {
 	return cmp.Or(row, &pb.CatalogRow{Used: &pb.Capacity{}}), err
 }
 
-// Set returns the row of a set. A set that does not exist has revision 0.
+// Set returns the row of a flag set. A set that does not exist has revision 0.
 func Set(r message.Reader, set string) (*pb.SetRow, error) {
 	row, err := sets.Get(r, set)
 	return cmp.Or(row, &pb.SetRow{}), err
 }
 
-// ChangedSets returns the names of the sets that were written after a sequence number.
+// ChangedSets returns the names of the sets whose last commit has a sequence number greater than after.
 func ChangedSets(r message.Reader, after uint64) ([]string, error) {
 	it, err := r.Iter(sequenceKey(after+1), []byte{prefixSequence + 1})
 	if err != nil {
@@ -51,8 +51,8 @@ func VersionAt(r message.Reader, set, item string, revision uint32) (*pb.Version
 	return nil, err
 }
 
-// Log calls f for each stored version of a set after a revision, ordered by revision and item, until f returns false. Every
-// item that was written since then occurs at least once, unless after is less than SetRow.Forgotten.
+// Log calls f for each stored version of a set whose revision is greater than after, ordered by revision and item, until f
+// returns false. Every item written after that revision occurs at least once, unless after is less than SetRow.Forgotten.
 func Log(r message.Reader, set string, after uint32, f func(revision uint32, item string) bool) error {
 	return scanVersions(r, set, after, func(revision uint32, item string, _ []byte) bool { return f(revision, item) })
 }

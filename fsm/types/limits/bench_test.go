@@ -19,8 +19,8 @@ func benchKey(n int) Key {
 	return k
 }
 
-// BenchmarkTake measures takes in the machine, from the encoded entry to the encoded result, without a disk. One
-// operation is one take.
+// BenchmarkTake measures the take command (a rate limit check) in the state machine, from the encoded log entry to the encoded
+// result, without disk I/O. Each benchmark iteration is one take.
 func BenchmarkTake(b *testing.B) {
 	for _, a := range everyAlgorithm {
 		for _, keys := range []int{1, 10_000} {

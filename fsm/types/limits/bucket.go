@@ -2,8 +2,8 @@ package limits
 
 import "github.com/holdfastdb/holdfast/fsm"
 
-// bucketState is implemented by tokenBucket and leakyBucket. Both count in bucket units: one token is as many units as the
-// window has milliseconds. The window is the one that the last advance used.
+// bucketState is implemented by tokenBucket and leakyBucket. Both count in bucket units: one token equals W units, where W is
+// the window length in milliseconds that was passed to the last advance call.
 type bucketState interface {
 	// capacity returns the bucketSize, which row.Append stores after the state.
 	capacity() *bucketSize
@@ -12,7 +12,7 @@ type bucketState interface {
 // bucketSize is the capacity of a bucket. burst is 0 in a new bucket, and in a row written by an older version that did not store
 // it (see docs/operations/upgrade.md).
 type bucketSize struct {
-	burst int64 // burst in the last advance
+	burst int64 // the burst that was passed to the last advance call
 	// forgiven is the usage, in bucket units, that was dropped because it exceeded a lowered burst. It drains at the
 	// limit's rate, and is restored if the burst grows again. Without it, clients with different rates that share a
 	// counter could together exceed the highest of their rates.
@@ -22,7 +22,7 @@ type bucketSize struct {
 func (s *bucketSize) capacity() *bucketSize { return s }
 
 // lastBurst returns the burst of the last advance. If the row did not store one, it falls back to the burst of p, capped so
-// that it cannot overflow in the units of the old window.
+// that converting it to bucket units with the given window cannot overflow.
 func (s *bucketSize) lastBurst(p *Params, window fsm.Millis) int64 {
 	if s.burst != 0 {
 		return s.burst
@@ -30,8 +30,8 @@ func (s *bucketSize) lastBurst(p *Params, window fsm.Millis) int64 {
 	return min(int64(p.Burst), maxTokenTime/window)
 }
 
-// resize changes the burst and returns the usage after the change. Usage beyond a smaller burst is forgiven, but debt
-// is not.
+// resize changes the burst and returns the usage after the change. If the burst shrinks, usage that no longer fits is moved to
+// s.forgiven. Debt, which is usage that already exceeded the old burst, is kept.
 func (s *bucketSize) resize(used int64, p *Params) int64 {
 	used = min(used, maxTokenTime)
 	oldCapacity := tokenTime(s.burst, p.Window)

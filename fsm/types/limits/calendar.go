@@ -71,9 +71,9 @@ func (c Calendar) window(now fsm.Time, length fsm.Millis) (start, end fsm.Time) 
 	}
 }
 
-// zonedWindow returns the start and end of the Zoned window that contains now. now can be just outside the window that p
-// describes, because the clock of the node that computed p differs from the shard time. The end of a later window is an
-// estimate.
+// zonedWindow returns the start and end of the Zoned window that contains now. The clock of the node that computed p differs
+// from shard time, so now may fall just outside the window that p describes. If it falls after that window, the returned end is
+// an estimate that assumes the same window length.
 func (p *Params) zonedWindow(now fsm.Time) (start, end fsm.Time) {
 	if now < p.Begin {
 		return alignedWindow(now, p.Before, -fsm.Millis(p.Begin))
@@ -96,7 +96,7 @@ func (c Calendar) windowNumber(t fsm.Time, length fsm.Millis) int64 {
 	return floorDiv(int64(t), length)
 }
 
-// startAfter returns the start of the nth window after the one that begins at start, at most maxExpiry.
+// startAfter returns the start of the nth window after the one that begins at start. The result is capped at maxExpiry.
 func (c Calendar) startAfter(start fsm.Time, n int64, length fsm.Millis) fsm.Time {
 	to := c.windowNumber(start, length) + min(n, int64(maxExpiry)/day)
 	switch c {
@@ -108,8 +108,8 @@ func (c Calendar) startAfter(start fsm.Time, n int64, length fsm.Millis) fsm.Tim
 	return windowsAfter(start, n, length)
 }
 
-// alignedWindow returns the start and end of the window that contains now, where windows of the given length are laid end to end
-// from offset milliseconds before the epoch.
+// alignedWindow returns the start and end of the window that contains now, for consecutive windows of the given length, one of
+// which starts offset milliseconds before the epoch.
 func alignedWindow(now fsm.Time, length, offset fsm.Millis) (start, end fsm.Time) {
 	start = fsm.Time(floorDiv(int64(now)+offset, length)*length - offset)
 	return start, start + fsm.Time(length)

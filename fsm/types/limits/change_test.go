@@ -6,8 +6,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Clients with different rates can share a counter, for example the counter of an address. Its rules then change with
-// each request.
+// Clients with different rates can share a counter, for example the counter of an IP address. The rules (rate, window and
+// burst) applied to that counter then change with each request.
 func TestAlternatingRulesStayWithinHigherLimit(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
@@ -76,7 +76,8 @@ func TestReservationsSurviveAlgorithmChange(t *testing.T) {
 	})
 }
 
-// A row written by an older version may store no burst, and its window times the new burst may overflow.
+// A row written by an older version may have no stored burst. Multiplying that row's window by the burst of the new rules must
+// not overflow.
 func TestRuleChangeDoesNotOverflowRowWithoutStoredBurst(t *testing.T) {
 	for _, a := range []Algorithm{TokenBucket, LeakyBucket} {
 		s := newShard(t)

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// concurrency is a semaphore that counts the slots in use. Each take adds a hold, which ends when it is released or
-// expires, so a client that crashes does not leak its slots.
+// concurrency is a semaphore that counts the concurrency slots in use. Each take records its slots in a hold, which lasts until
+// the client releases it or it expires, so a client that crashes does not leak its slots.
 type concurrency struct {
 	inUse int64
 }
@@ -21,7 +21,7 @@ func (c *concurrency) take(_ fsm.Time, n int64) { c.inUse += n }
 
 func (c *concurrency) give(_ fsm.Time, n int64) { c.inUse = max(c.inUse-n, 0) }
 
-// credit does nothing, because slots only become free by a release.
+// credit does nothing, because slots are freed only when their hold is released or expires.
 func (c *concurrency) credit(fsm.Time, int64) {}
 
 func (c *concurrency) used(*Params) int64 { return c.inUse }
@@ -29,7 +29,7 @@ func (c *concurrency) used(*Params) int64 { return c.inUse }
 // carried returns 0, because slots in use do not carry over to an algorithm that counts tokens.
 func (c *concurrency) carried(fsm.Time, fsm.Time) int64 { return 0 }
 
-// ready returns when enough holds will have expired. They may be released earlier.
+// ready returns the time at which enough holds will have expired for n slots to be free. Clients may release them earlier.
 func (c *concurrency) ready(p *Params, now fsm.Time, n int64, holds []hold) fsm.Time {
 	if n > int64(p.Rate) {
 		return Never

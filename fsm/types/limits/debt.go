@@ -8,11 +8,12 @@ import "github.com/holdfastdb/holdfast/fsm"
 type debtState interface {
 	// charge takes n tokens now. Tokens beyond the window's quota become debt.
 	charge(p *Params, now fsm.Time, n int64)
-	// debts returns the debt, which row.Append stores after the state.
+	// debts returns the algorithm's debt fields, even if nothing is owed. row.Append stores them after the state.
 	debts() *debt
 }
 
-// debt is the number of charged tokens that have not been counted in any window yet. They count as used.
+// debt is the number of charged tokens that exceeded their window's quota and have not been paid off yet. They are included in
+// the usage.
 type debt struct {
 	owed int64
 	due  fsm.Time // when the sliding log pays the next installment; 0 for other algorithms, or if nothing is owed
@@ -38,7 +39,7 @@ func (d *debt) pay(n int64) int64 {
 // payWindows accounts for whole windows that passed without a request: each pays off p.Rate tokens of debt.
 func (d *debt) payWindows(p *Params, windows int64) { d.pay(mulDiv(max(windows, 0), int64(p.Rate), 1)) }
 
-// windowsUntil returns how many windows it takes to reduce the debt to at most left tokens.
+// windowsUntil returns how many windows it takes to reduce the debt until no more than the given number of tokens is left.
 func (d *debt) windowsUntil(p *Params, left int64) int64 {
 	return divUp(max(d.owed-left, 0), int64(p.Rate))
 }
@@ -61,11 +62,13 @@ func (r *row) charge(p *Params, now fsm.Time, n int64) {
 // applied retroactively to the time since then, and could revive the debt.
 func (r *row) dropPaidDebt(now fsm.Time) {
 	if r.debt() != nil && now >= r.expires && len(r.holds) == 0 {
-		r.restart(0) // not r.alg: a state that has never advanced cannot pass its tokens on to another algorithm
+		// Reset to no algorithm instead of r.alg. Otherwise, if the next command changed the algorithm, advance would try to
+		// carry usage over from a new state whose window has not been initialized.
+		r.restart(0)
 	}
 }
 
-// debt returns the debt of a window algorithm, or nil if there is none.
+// debt returns the counter's debt, or nil if nothing is owed or the algorithm is not a window algorithm.
 func (r *row) debt() *debt {
 	if st, ok := r.state.(debtState); ok && st.debts().owed > 0 {
 		return st.debts()

@@ -34,11 +34,11 @@ func (s *shard) wantDeniedFor(l Limit, minWait, maxWait fsm.Millis) {
 
 	s.sweep()
 	if s.take(1, l).Allowed {
-		s.t.Fatalf("%s: allowed before the time that it gave", l.Algorithm)
+		s.t.Fatalf("%s: allowed before RetryIn had passed", l.Algorithm)
 	}
 
 	if s.now++; !s.take(1, l).Allowed {
-		s.t.Fatalf("%s: denied at the time that it gave", l.Algorithm)
+		s.t.Fatalf("%s: still denied after RetryIn had passed", l.Algorithm)
 	}
 }
 
@@ -57,7 +57,7 @@ func TestDebtIsPaidOffAtLimitRate(t *testing.T) {
 
 func TestExcessChargeCountsFromSettleTime(t *testing.T) {
 	for _, a := range tokenAlgorithms {
-		for _, delay := range []fsm.Time{2000, 600_000} { // within the reservation, and after it
+		for _, delay := range []fsm.Time{2000, 600_000} { // before and after the reservation expires
 			s := newShard(t)
 			l := tenPerSecond(a)
 			s.reserve(1, 60_000, 1, l)

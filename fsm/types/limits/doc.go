@@ -1,4 +1,5 @@
-// Package limits is the replicated state machine of rate limits. It checks counters and takes tokens from them atomically.
+// Package limits is the replicated state machine of rate limits. Its main command, a take, atomically checks one or more
+// counters and takes tokens from them.
 //
 // A counter is the stored state of one limit for one client, identified by a Key. It consists of the state of an
 // algorithm and a list of holds: reservations, leases and concurrency slots, each with an expiry. The rules (rate, window,
@@ -20,14 +21,14 @@
 // # Retries, reads and splits
 //
 // A take is not idempotent. Package fsm executes each frame once and returns the stored results to a retry. A reservation
-// with an explicit ID is also idempotent while its hold exists, which checks across shards rely on.
+// with an explicit ID is also idempotent while its hold exists. Rate limit checks that span several shards rely on this.
 //
 // The only query, peek, advances private copies of the counters and stores nothing. Package node/shard makes it
 // linearizable.
 //
-// A Key is a hash that does not determine the shard, so each counter also stores its hash slot as a Home. A split uses the
-// Home to assign the counter to one half. Commands report the slots that they touch (split.go), so that package fsm does
-// not execute a command whose counters have moved.
+// A counter's hash slot cannot be derived from its Key, so each counter also stores the slot, as a Home. A split uses the Home
+// to assign the counter to the parent or the child. Commands report the slots that they touch (split.go), so that package fsm
+// does not execute a command whose counters have moved.
 //
 // # Concurrency
 //
@@ -38,9 +39,9 @@
 //
 //   - limits.go: the table of operations.
 //   - limit.go: the rules of a limit. row.go: the stored counter and its holds.
-//   - take.go: checks; start here. settle.go: reservations. lease.go: leases.
+//   - take.go: rate limit checks; start here. settle.go: reservations. lease.go: leases.
 //   - record.go, reset.go and owner.go: the other commands.
 //   - state.go: the interface of the algorithms, each of which has its own file. bucket.go has the code that the two
-//     buckets share, and debt.go the code that the three windows share.
+//     buckets share, and debt.go the code that the three window algorithms share.
 //   - simulate.go: the same decisions without a shard, for replaying past requests.
 package limits

@@ -228,7 +228,8 @@ func fuzz(f *testing.F, kind string) {
 	})
 }
 
-// exercise runs a take of each algorithm on a copy of r. No row that can be decoded may cause a panic.
+// exercise runs a take with each algorithm on a copy of r, to check that any row that decodes successfully can be used without
+// a panic.
 func exercise(r *row) {
 	for _, a := range everyAlgorithm {
 		again, err := decodeRow(r.Append(nil))

@@ -8,7 +8,7 @@ import (
 )
 
 // fixedWindow counts the tokens used since the window began. Windows are aligned to the Unix epoch or to the calendar,
-// so they end at the same time for all clients. Around that time, up to twice the rate can be used within a short time.
+// so they end at the same time for all clients. A client can use up to twice the rate in a burst that spans a window boundary.
 type fixedWindow struct {
 	start, end fsm.Time
 	count      int64
@@ -22,14 +22,14 @@ func (w *fixedWindow) advance(p *Params, now fsm.Time, _ int64) {
 		w.advanceUTC(p, now)
 	}
 
-	// Debt uses up the quota of the current window first.
+	// Debt (tokens charged beyond the limit) is paid from the current window's quota before new requests can use that quota.
 	w.count += w.pay(int64(p.Rate) - w.count)
 }
 
 func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 	start, end := p.Calendar.window(now, p.Window)
 
-	// A new window starts from zero, and the windows that passed in between pay off debt. After a change of the rules, the
+	// A new window starts from zero, and the quota of any skipped windows pays off debt. After the limit's Params change, the
 	// count is kept if the old window began within the new one.
 	if w.start < start {
 		w.count = 0
@@ -42,8 +42,8 @@ func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 	w.end = end
 }
 
-// maxZoneSkew is how far two nodes may disagree about the start of a window, because they can have different versions of
-// the time zone database.
+// maxZoneSkew is the largest tolerated difference between the window starts that two nodes compute. The starts can differ
+// because nodes can have different versions of the time zone database.
 const maxZoneSkew = 3 * hour
 
 // advanceZoned advances a window that follows the calendar of a time zone. Windows that start within maxZoneSkew of each
@@ -70,7 +70,7 @@ func (w *fixedWindow) charge(p *Params, _ fsm.Time, n int64) {
 	w.count += w.pay(int64(p.Rate) - w.count)
 }
 
-// take ignores tokens whose time is in an earlier window, because they no longer count.
+// take adds n tokens to the count, unless at is in an earlier window, whose tokens no longer count against the limit.
 func (w *fixedWindow) take(at fsm.Time, n int64) {
 	if at >= w.start {
 		w.count += n
@@ -87,7 +87,8 @@ func (w *fixedWindow) credit(_ fsm.Time, n int64) { w.count = max(w.count-(n-w.p
 
 func (w *fixedWindow) used(*Params) int64 { return w.count + w.owed }
 
-// carried treats end, the expiry of the counter, as the end of the window, which is not stored.
+// carried returns the count, or 0 if the window has ended. The window's end is not stored, so the counter's expiry (end)
+// is used in its place.
 func (w *fixedWindow) carried(now, end fsm.Time) int64 {
 	if now >= end {
 		return 0

@@ -9,8 +9,8 @@ import (
 
 // leakyBucket is the leaky bucket as a meter, also called the generic cell rate algorithm (GCRA, ITU-T I.371). Each
 // request is scheduled one emission interval (window / rate) after the previous one, and may arrive at most burst intervals
-// early. ahead is how far the schedule is in the future, that is, the theoretical arrival time minus now. Its units are
-// chosen so that rate units pass in each millisecond, and an interval is exactly window units.
+// early. ahead is how far the schedule is in the future, that is, the theoretical arrival time minus now. To avoid fractions, it is
+// measured in units of 1/rate milliseconds, so an emission interval is exactly window units long.
 type leakyBucket struct {
 	bucketSize
 	window fsm.Millis
@@ -26,11 +26,11 @@ func (b *leakyBucket) advance(p *Params, now fsm.Time, outstanding int64) {
 	}
 	b.adoptRules(p, now)
 
-	// After the burst was lowered, more tokens than that may be outstanding. The excess must not become debt.
+	// After the burst was lowered, more tokens than the new burst may be leased or reserved. The excess must not become debt.
 	b.elapse(now, min(outstanding, b.burst))
 }
 
-// convertRules converts the schedule to new rules. Used tokens stay used.
+// convertRules converts the schedule to the window and burst of p, without refunding the tokens already used.
 func (b *leakyBucket) convertRules(p *Params, now fsm.Time, outstanding int64) {
 	b.burst = b.lastBurst(p, b.window)
 	b.elapse(now, min(outstanding, b.burst))

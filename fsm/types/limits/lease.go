@@ -8,19 +8,19 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// LeaseRequest leases up to Want tokens to a holder, which then decides on requests locally until the lease ends. The
+// LeaseRequest leases up to Want tokens to a client (the holder), which then rate-limits locally until the lease expires. The
 // tokens are deducted immediately, and the holder may return the ones that it did not use.
 type LeaseRequest struct {
 	Want uint32
 	// TTL is the requested duration of the lease, 1 to MaxLeaseMillis milliseconds. The lease may be shorter if a window ends
 	// earlier.
 	TTL fsm.Millis
-	// Returns lists earlier leases of the same limits, which end now.
+	// Returns lists the holder's earlier leases on the same limits that it gives back with this request.
 	Returns []LeaseReturn
 	Limits  []Limit
 }
 
-// LeaseReturn returns a lease of which Unused tokens were not used. The holder must not use it any more.
+// LeaseReturn gives back the lease with the given ID and refunds Unused of its tokens. The holder must stop using the lease.
 type LeaseReturn struct {
 	ID     uint64
 	Unused uint32
@@ -149,7 +149,7 @@ func (d *decision) returnLeases(returns []LeaseReturn) {
 	}
 }
 
-// leaseEnd returns the latest time, at most end, until which every limit can be leased. It returns false if the algorithm of
+// leaseEnd returns the latest lease expiry that every limit permits, capped at end. It returns false if the algorithm of
 // any limit does not support leases.
 func (d *decision) leaseEnd(end fsm.Time) (fsm.Time, bool) {
 	for i := range d.limits {
@@ -162,7 +162,7 @@ func (d *decision) leaseEnd(end fsm.Time) (fsm.Time, bool) {
 	return end, true
 }
 
-// grantable returns how many of the wanted tokens can be granted, and marks limits without a free token as short.
+// grantable returns how many of the wanted tokens can be granted, and sets d.short for the limits that have no free token.
 func (d *decision) grantable(want uint32) uint32 {
 	granted := int64(want)
 	for i := range d.limits {
@@ -183,7 +183,7 @@ func (d *decision) lease(result *LeaseResult, end fsm.Time) {
 		l := &d.limits[i]
 		r := d.rows[i]
 		if r.state.free(&l.Params) < int64(result.Granted) {
-			d.short[i] = true // only shadow limits, which never deny
+			d.short[i] = true // only a shadow limit can have fewer free tokens than were granted
 			continue
 		}
 

@@ -43,7 +43,7 @@ func TestLeaseGrantsAtMostRequestedTokens(t *testing.T) {
 	})
 }
 
-// The limit with the fewest free tokens decides. If it has none, nothing is taken from the others.
+// The limit with the fewest free tokens determines the size of the lease. If it has none, no tokens are taken from the others.
 func TestLeaseIsCappedByLimitWithFewestTokens(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
@@ -188,7 +188,7 @@ func TestResetKeepsLeases(t *testing.T) {
 	})
 }
 
-// After a change of the algorithm, used and leased tokens still count.
+// After a change of the algorithm, used and leased tokens still count against the limit.
 func TestLeasesSurviveAlgorithmChange(t *testing.T) {
 	for _, before := range leasable {
 		eachAlgorithm(t, leasable, func(t *testing.T, after Algorithm) {

@@ -11,9 +11,9 @@ import (
 // KeyBytes is the length of a Key.
 const KeyBytes = 12
 
-// Key identifies a counter. It is the first 96 bits of the SHA-256 hash of the policy, the scope and the value that the
-// limit counts by. That keeps rows small, and it is still infeasible to find a value that collides with another client's
-// counter.
+// Key identifies a counter. It is the first 96 bits of the SHA-256 hash of the policy, the scope and the value being
+// limited, such as a user id. Truncating the hash keeps rows small, and it is still infeasible to find a value that collides
+// with another client's counter.
 type Key [KeyBytes]byte
 
 // Algorithm is the algorithm of a limit. The values are stored and must not change.
@@ -72,20 +72,20 @@ func (a Algorithm) DefaultBurst(rate uint32) uint32 {
 // Params are the rules of a limit.
 type Params struct {
 	Algorithm Algorithm
-	// Rate is how many tokens are allowed in each window. For Concurrency it is the number of slots.
+	// Rate is how many tokens are allowed in each window. For Concurrency it is the number of concurrency slots.
 	Rate uint32
 	// Window is the length of the window in milliseconds. For Concurrency it is how long a slot can be held.
 	Window fsm.Millis
-	// Burst is the capacity of the buckets. Other algorithms ignore it.
+	// Burst is the capacity of a TokenBucket or LeakyBucket. Other algorithms ignore it.
 	Burst uint32
-	// Calendar replaces Window for FixedWindow.
+	// Calendar, if set, makes a FixedWindow follow calendar periods, such as days or months, instead of a fixed length.
 	Calendar Calendar
 	// Begin is the start of the window, and Before the length of the previous window. They are only used if Calendar is
 	// Zoned.
 	Begin  fsm.Time
 	Before fsm.Millis
-	// oldRules selects the behaviour from before fsm.RulesLevel: window algorithms keep no debt, and SlidingWindow rounds
-	// the previous window's share up.
+	// oldRules selects the behaviour of feature levels below fsm.RulesLevel: window algorithms do not carry excess usage (debt)
+	// into later windows, and SlidingWindow rounds the weighted count of the previous window up instead of down.
 	oldRules bool
 }
 
@@ -119,7 +119,7 @@ func (p *Params) Validate() error {
 		return fmt.Errorf("unknown calendar window")
 	case p.Calendar == Zoned && (p.Begin < 0 || p.Begin > maxBegin || p.Before < 1 || p.Before > MaxWindow):
 		return fmt.Errorf("invalid calendar window")
-	case p.Algorithm.HasBurst() && uint64(largest) > maxTokenTime/uint64(p.Window): // only buckets multiply them
+	case p.Algorithm.HasBurst() && uint64(largest) > maxTokenTime/uint64(p.Window): // only buckets multiply tokens by the window
 		return fmt.Errorf("rate_limit or burst_capacity times time_window is too large: use a shorter window")
 	}
 
@@ -135,7 +135,7 @@ type Limit struct {
 	Owner Owner
 	// Policy is the number of the policy that the rules come from. It is echoed in the result.
 	Policy uint32
-	// Shadow limits count and report, but never deny.
+	// Shadow makes the limit a dry run: it counts tokens and reports denials in its result, but never denies a request.
 	Shadow bool
 	// CountDenied also counts the tokens of requests that this limit denies. The counter can then exceed the limit, so
 	// that even a request of weight 0 is denied.
@@ -209,8 +209,8 @@ func decodeLimit(d *wire.Decoder) Limit {
 	return l
 }
 
-// appendLimits appends a count and the limits. A count is never 0, so leading zero bytes announce optional fields: one if
-// every limit is followed by its Home, and two if it is also followed by its Owner.
+// appendLimits appends a count and the limits. The count is never 0, so zero bytes before it can flag optional fields. One
+// zero byte means that every limit is followed by its Home, and two mean that it is followed by its Home and its Owner.
 func appendLimits(dst []byte, limits []Limit) []byte {
 	hasHomes := len(limits) > 0 && limits[0].Home.Known
 	hasOwners := false

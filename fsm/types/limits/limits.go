@@ -7,7 +7,7 @@ import (
 // TypeID is the data type's number.
 const TypeID = 1
 
-// Operation numbers, used in the log.
+// Operation numbers, as stored in the Raft log.
 const (
 	OpTake       = 1
 	OpReserve    = 2

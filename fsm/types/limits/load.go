@@ -9,7 +9,7 @@ import (
 )
 
 // Home is the hash slot of a counter, which cannot be derived from its Key. A counter written by an older version (see
-// docs/operations/upgrade.md) has no Home until it is next used. Until then, a split copies the counter to both halves, and
+// docs/operations/upgrade.md) has no Home until it is next used. Until then, a split copies the counter to both shards, and
 // the unused copy expires.
 type Home struct {
 	Slot  uint16
@@ -29,8 +29,8 @@ func decodeHome(d *wire.Decoder) Home {
 	return Home{Slot: uint16(d.Byte())<<8 | uint16(d.Byte()), Known: true}
 }
 
-// rowSlot implements fsm.Type.Slot. The slot is part of the key of an owner index entry or an expiry index entry, and part
-// of the value of a counter.
+// rowSlot implements fsm.Type.Slot. Entries of the owner index and of the expiry index have the hash slot in their key.
+// A counter has it in its value.
 func rowSlot(key, value []byte) (uint16, bool) {
 	switch {
 	case isOwnerIndexKey(key):

@@ -8,14 +8,14 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 )
 
-// failer is the common part of *testing.T, *testing.B and *rapid.T.
+// failer has the methods for failing a test that *testing.T, *testing.B and *rapid.T share.
 type failer interface {
 	Helper()
 	Fatalf(format string, args ...any)
 }
 
 // shard is a test harness that applies the same log to two state machines. One stays open and caches its rows; the other is
-// reopened for each entry. If the data type caches anything that it does not store, their stores or results differ.
+// reopened for each log entry. If the data type caches anything that it does not store, their stores or results differ.
 type shard struct {
 	t                        failer
 	reg                      *fsm.Registry
@@ -26,7 +26,7 @@ type shard struct {
 	withoutReopen            bool // skip the second machine, which is slow in tests with many steps
 }
 
-// epoch is not at the start or end of any window in the tests.
+// epoch is the shard time at which tests start. It is deliberately not on the boundary of any window that they use.
 const epoch fsm.Time = 1_700_000_000_123
 
 func newShard(t failer) *shard {
@@ -163,7 +163,7 @@ func (s *shard) check() {
 	}
 }
 
-// rows returns the number of keys except the applied index: counters and entries of the expiry index.
+// rows returns the number of stored counters and expiry index entries, that is, of all keys except the applied index.
 func (s *shard) rows() int {
 	n := 0
 	for k := range s.liveStore.Keys {

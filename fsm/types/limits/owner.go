@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Owner is a hash of the client that a counter belongs to, or 0. It makes it possible to reset all counters of a client,
-// which can have any number of them, such as one per resource. Keys do not reveal the client, so each counter with an Owner
+// Owner is a hash of the client that a counter belongs to, or 0. A client can have any number of counters, such as one per
+// resource, and OpResetOwner resets them all. A Key is a hash that does not reveal the client, so each counter with an Owner
 // has an entry in a secondary index, the owner index, keyed by home, owner and key. The counter's entry in the expiry index
 // also includes the owner, so that the sweep deletes the owner index entry together with the counter.
 type Owner uint64

@@ -73,7 +73,7 @@ func maxAdmitted(p Params, t fsm.Time) int64 {
 	case TokenBucket, LeakyBucket:
 		return int64(p.Burst)*p.Window + rate*span
 	case SlidingWindow:
-		return (rate+1)*p.Window - 1 + rate*span // it rounds down, by less than a token
+		return (rate+1)*p.Window - 1 + rate*span // the usage estimate is rounded down, which admits less than one extra token
 	case SlidingLog:
 		return rate * p.Window * (span/p.Window + 1)
 	default: // FixedWindow: all windows that can overlap the interval
@@ -81,8 +81,8 @@ func maxAdmitted(p Params, t fsm.Time) int64 {
 	}
 }
 
-// checkBound checks that no interval between two uses contains more tokens than maxAdmitted. Tokens whose time of use is
-// unknown count in every interval in which they might have been used, which is the worst case.
+// checkBound checks that no interval between two uses contains more tokens than maxAdmitted. If the exact time of a use is
+// unknown, it assumes the worst case and counts the tokens in every interval in which they might have been used.
 func checkBound(t failer, p Params, uses []use) {
 	t.Helper()
 	for _, a := range uses {
@@ -106,7 +106,7 @@ func checkBound(t failer, p Params, uses []use) {
 	}
 }
 
-// The bounds hold for every interval, whatever the order of takes, reservations, leases and sweeps.
+// No interval contains more tokens than maxAdmitted allows, whatever the order of takes, reservations, leases and sweeps.
 func TestTokensStayWithinBoundsInEveryInterval(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket, SlidingLog, FixedWindow, SlidingWindow}, func(t *testing.T, a Algorithm) {
 		rapid.Check(t, func(t *rapid.T) {
@@ -163,8 +163,8 @@ func (b *boundsModel) add(to fsm.Time, n uint32) *use {
 	return u
 }
 
-// expireHolds removes expired reservations, which used nothing, and expired leases, which may have been used until their
-// end.
+// expireHolds removes expired holds from the model. An expired reservation is refunded, whereas the tokens of an expired
+// lease may have been used at any time before its expiry.
 func (b *boundsModel) expireHolds() {
 	for id, u := range b.reserved {
 		if b.until[id] <= b.now {

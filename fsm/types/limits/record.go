@@ -10,8 +10,8 @@ import (
 // RecordRequest charges or credits limits without checking whether enough tokens are free. It is for usage that is only
 // known afterwards.
 type RecordRequest struct {
-	// Tokens are charged if positive. If negative, that many tokens are credited: they no longer count as used, the
-	// latest first.
+	// Tokens are charged if positive. If negative, that many tokens are credited: they no longer count as used. The most
+	// recently used tokens are credited first.
 	Tokens int64
 	Limits []Limit
 }

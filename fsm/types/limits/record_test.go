@@ -11,7 +11,7 @@ func (s *shard) record(tokens int64, limits ...Limit) TakeResult {
 	return decoded(s, s.do(OpRecord, &RecordRequest{tokens, limits}), DecodeTakeResult)
 }
 
-// Usage that is recorded afterwards counts, even beyond the limit.
+// The record command charges usage in full, even if it exceeds the limit.
 func TestRecordedUsageCanExceedLimit(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
@@ -45,7 +45,7 @@ func TestCreditOnUnusedCounterStoresNothing(t *testing.T) {
 	})
 }
 
-// A limit with CountDenied counts the tokens that it denies. The other limits of the request take nothing.
+// A limit with CountDenied counts the tokens that it denies. The other limits of the request are not charged.
 func TestCountDeniedCountsDeniedTokens(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		for name, allowed := range map[string]func(s *shard, n uint32, l ...Limit) bool{

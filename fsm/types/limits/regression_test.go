@@ -19,7 +19,7 @@ func TestZeroWeightAddsNoEntryToSlidingLog(t *testing.T) {
 	}
 }
 
-// A bucket must not refill reserved tokens, because they may be refunded as well.
+// A bucket must not refill reserved tokens, because a later refund would then make them available twice.
 func TestRefundDoesNotExceedBurst(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
@@ -69,7 +69,7 @@ func TestSweepAtEndOfLeaseKeepsCounter(t *testing.T) {
 	})
 }
 
-// A charge beyond the reservation must be kept until the limit has refilled.
+// If a charge exceeds its reservation, the sweep must keep the counter until the extra tokens have been refilled.
 func TestSweepKeepsDebt(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket, FixedWindow, SlidingLog, SlidingWindow}, func(t *testing.T, a Algorithm) {
 		for _, weight := range []uint32{0, 1} {
@@ -175,8 +175,8 @@ func TestHugeChargeSaturates(t *testing.T) {
 	})
 }
 
-// The highest rate can be combined with the longest window if the algorithm does not multiply them. This also holds
-// when leases move to another algorithm.
+// The highest rate can be combined with the longest window if the algorithm does not multiply the two. Nothing may
+// overflow, even if the limit switches to another algorithm while tokens are leased.
 func TestHighestRateInLongestWindow(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{FixedWindow, SlidingWindow}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
@@ -261,8 +261,8 @@ func TestReservationCanBeRepeatedUnderAnotherAlgorithm(t *testing.T) {
 	s.settle(SettleRequest{ID: 7, Mode: Confirm, Keys: []Key{l.Key}})
 }
 
-// A concurrency limit with no free slot must deny the request. If it returned an error, callers that allow requests on
-// errors would let it pass.
+// A concurrency limit with no free slot must deny the request. If it returned an error instead, clients that fail open
+// would allow the request.
 func TestFullConcurrencyLimitDeniesInsteadOfFailing(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(Concurrency, MaxListLength, longWindow))

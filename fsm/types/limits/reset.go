@@ -64,7 +64,7 @@ func resetKeys(tx *fsm.Tx, req *ResetRequest) (n uint32, _ error) {
 		}
 
 		r.restart(0)
-		if len(r.holds) == 0 { // otherwise the leases keep the row until its old expiry
+		if len(r.holds) == 0 { // a counter that still has leases keeps its previous expiry
 			r.expires = tx.Now()
 		}
 		if req.Homes != nil {

@@ -21,8 +21,8 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		counter.holds[i].until -= shift
 	}
 
-	// Windows are aligned to the clock, so they cannot simply shift. A window that started by the new time keeps its count
-	// and its end. The count of a later window moves to the window that contains the new time, which starts at begin.
+	// Windows are aligned to the clock, so they cannot simply shift. A window that starts at or before the new time keeps
+	// its count and its end. The count of a later window moves to the window that contains the new time. begin is that window's start.
 	moveWindow := func(start *fsm.Time, begin fsm.Time) {
 		switch {
 		case *start <= r.To:

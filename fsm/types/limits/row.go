@@ -18,8 +18,8 @@ type row struct {
 	expires fsm.Time  // when the row can be deleted, because it is equivalent to an unused counter
 	stored  bool      // the row is in the store and in the expiry index
 	home    Home
-	// rules are the rules of the last command, saved if the counter had holds then, because a settle command carries no
-	// rules. It is always nil before fsm.RulesLevel.
+	// rules is a copy of the Params of the last command. A settle command carries no Params, so they are saved while the
+	// counter has holds. The field is always nil at feature levels below fsm.RulesLevel.
 	rules *Params
 }
 
@@ -40,7 +40,7 @@ const (
 	maxOverdue = 100
 )
 
-// hold is a reservation, a lease or a slot in use, for n tokens.
+// hold is a reservation, a lease or a set of concurrency slots in use. n is its number of tokens or slots.
 type hold struct {
 	kind  holdKind
 	id    uint64
@@ -117,7 +117,7 @@ func (r *row) advance(p *Params, now fsm.Time) {
 		ended++
 	}
 
-	if ended > 0 { // all at once, because there can be thousands
+	if ended > 0 { // remove the expired holds in one copy, because there can be thousands
 		r.holds = append(r.holds[:0], r.holds[ended:]...)
 	}
 
@@ -128,8 +128,8 @@ func (r *row) advance(p *Params, now fsm.Time) {
 	}
 }
 
-// carried returns how many used tokens must be carried over to a new algorithm, excluding those of holds. A counter in
-// debt returns MaxRate, so that it starts with no free tokens.
+// carried returns how many used tokens must be carried over to a new algorithm, excluding those of holds. For a counter
+// in debt it returns MaxRate, so that the new algorithm starts with no free tokens.
 func (r *row) carried(now fsm.Time) int64 {
 	switch {
 	case r.alg == 0, r.debt() != nil && now >= r.expires:
@@ -157,7 +157,7 @@ func (r *row) keepOverdue(ended []hold, now fsm.Time) {
 		}
 	}
 
-	// Keep at most maxOverdue of them.
+	// Keep at most maxOverdue overdue holds.
 	surplus := -maxOverdue
 	for i := range r.holds {
 		if r.holds[i].kind == overdue {
@@ -213,8 +213,8 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 		return r.state.ready(p, now, left, r.holds)
 	}
 
-	// Waiting for more holds to end means that fewer other tokens are needed, but also that the last of those holds ends
-	// later. Binary search for the point where the two times cross.
+	// If the request waits for holds[:i+1] to expire, it can succeed at the later of holds[i].until and readyAfter(i). As i
+	// grows, the first time rises and the second falls, so binary search for the point where they cross.
 	i := sort.Search(len(r.holds), func(i int) bool { return r.holds[i].until >= readyAfter(i) })
 	if i < len(r.holds) {
 		at = min(at, r.holds[i].until)
@@ -225,7 +225,7 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 	return at
 }
 
-// restart replaces the state with an unused one of algorithm a. Leases stay, because their tokens may still be used.
+// restart replaces the state with an unused one of algorithm a. Leases are kept, because their tokens may still be used.
 func (r *row) restart(a Algorithm) {
 	keep := func(h *hold) bool { return h.kind == leased || (h.kind != slot && r.keepsReservations(a)) }
 	kept := r.holds[:0]
@@ -241,7 +241,7 @@ func (r *row) restart(a Algorithm) {
 	r.rules = nil
 }
 
-// keepsReservations reports whether reservations survive a change to algorithm a. A reset, for which a is 0, ends them.
+// keepsReservations reports whether reservations survive a change to algorithm a. They never survive a reset (a is 0).
 func (r *row) keepsReservations(a Algorithm) bool {
 	return r.alg == a || (a != 0 && a != Concurrency && r.alg != Concurrency)
 }
@@ -264,7 +264,7 @@ func (r *row) migrateHolds(p *Params, now fsm.Time) {
 			return
 		}
 
-		n := min(int64(h.n), max(r.state.free(p), 0)) // a change of the algorithm causes no debt
+		n := min(int64(h.n), max(r.state.free(p), 0)) // capped, so that changing the algorithm causes no debt
 		switch h.kind {
 		case leased:
 			h.at = at
@@ -498,7 +498,7 @@ func (r *row) put(tx *fsm.Tx, key *Key) {
 	tx.PutRow(key[:], r)
 }
 
-// schedule adds the counter to the expiry index. The entry consists of the key, followed by the home and the owner if they
+// schedule adds the counter to the expiry index. Its index entry consists of the key, followed by the home and the owner if they
 // are set.
 func (r *row) schedule(tx *fsm.Tx, key []byte, owner Owner) {
 	entry := r.home.append(append(make([]byte, 0, KeyBytes+homeBytes+ownerBytes), key...))

@@ -10,11 +10,11 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// ReserveRequest takes an estimated number of tokens, which is settled later. If it is not settled within TTL, the
-// tokens are given back.
+// ReserveRequest reserves an estimated number of tokens. A later SettleRequest confirms or corrects the estimate. If the
+// reservation is not settled within TTL, its tokens are refunded.
 type ReserveRequest struct {
-	// ID is the reservation's id. A coordinator sets it for a reservation that spans shards, which makes the request
-	// idempotent. If it is 0, the shard generates an id.
+	// ID is the reservation's id. The coordinator of a reservation that spans shards sets it. A request with an ID is
+	// idempotent. If ID is 0, the shard generates one.
 	ID  uint64
 	TTL fsm.Millis
 	TakeRequest
@@ -61,8 +61,8 @@ func reserve(tx *fsm.Tx, req *ReserveRequest) (*TakeResult, error) {
 
 	weight := int64(req.Weight)
 
-	// If the hold already exists, this is a retry whose first response was lost, and nothing more is taken. A hold
-	// does not count if it has expired or if a change of the algorithm is about to end it.
+	// If the hold already exists, this is a retry whose first response was lost, and nothing more is taken. An existing
+	// hold is ignored if it has expired or if a change of the algorithm is about to drop it.
 	isRetry := false
 	for i := range d.limits {
 		l := &d.limits[i]
@@ -119,10 +119,10 @@ type SettleMode uint8
 
 // Settle modes.
 const (
-	// Confirm keeps the tokens taken. Slots stay in use.
+	// Confirm accepts the reserved tokens as the actual cost. It does not release concurrency slots.
 	Confirm SettleMode = 1
-	// Charge sets the cost to Actual. Surplus tokens are given back, and missing ones are taken even if the counter
-	// goes below zero. Slots are freed. Charging 0 refunds a reservation or releases slots. A reservation can be
+	// Charge sets the cost to Actual. If that is less than reserved, the difference is refunded. If it is more, the
+	// difference is taken, even beyond the limit. Concurrency slots are released, whatever Actual is. A reservation can be
 	// charged for up to an hour after it expired.
 	Charge SettleMode = 2
 )
@@ -268,9 +268,9 @@ func (r *row) settle(at int, req *SettleRequest, now fsm.Time, s *SettleResult) 
 	}
 }
 
-// chargeExcess takes the n tokens by which the actual cost exceeds the reservation. They count from now, because the window
-// in which the reservation was made may have ended. If the row has no saved rules, they count at the time of the reservation
-// instead.
+// chargeExcess takes the n tokens by which the actual cost exceeds the reservation. They are charged at now, because the
+// window in which the reservation was made may have ended. If the row has no saved rules, they are charged at the time of the
+// reservation instead.
 func (r *row) chargeExcess(h *hold, n int64, now fsm.Time) {
 	if r.rules == nil {
 		r.state.take(h.at, n)

@@ -102,7 +102,7 @@ func TestExpiredReservationIsRefunded(t *testing.T) {
 	})
 }
 
-// Work that takes longer than its reservation still has a cost. It can be charged once, within an hour after the
+// An operation can outlast the TTL of its reservation. Its cost can still be charged, once, within an hour after the
 // reservation expired.
 func TestExpiredReservationCanStillBeCharged(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
@@ -275,7 +275,7 @@ func TestSlotsAreFreedByReleaseOrExpiry(t *testing.T) {
 	s.drain()
 }
 
-// A reserved slot is held for as long as the limit allows, not for the TTL of the reservation.
+// A reserved concurrency slot is held for the Window of its limit, not for the TTL of the reservation.
 func TestReservedSlotsLastForLimitWindow(t *testing.T) {
 	s := newShard(t)
 	slots := limit(1, params(Concurrency, 3, 10_000))

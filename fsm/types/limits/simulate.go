@@ -3,7 +3,7 @@ package limits
 import "github.com/holdfastdb/holdfast/fsm"
 
 // Simulator makes the same decisions as the take command, but on its own counters and at times that the caller passes.
-// It shows what given rules would have decided. It must not be used concurrently.
+// It shows which requests a set of limits would have allowed. It must not be used concurrently.
 type Simulator struct {
 	rows       map[Key]*row
 	lastHoldID uint64 // id for the holds of the latest request

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// slidingLog records when each token of the last window was used. So it is exact: no interval as long as the window
+// slidingLog records when each token in the trailing window was used, which makes it exact: no interval as long as the window
 // contains more than rate tokens. Tokens used in the same millisecond share an entry.
 type slidingLog struct {
 	window  fsm.Millis
@@ -151,7 +151,7 @@ func (l *slidingLog) charged(expires fsm.Time, _ int64) fsm.Time {
 	return expires
 }
 
-// lease returns until as the time when the tokens count as used, because the holder may use them until then.
+// lease counts leased tokens as used at the end of the lease, because the holder may use them up to that moment.
 func (l *slidingLog) lease(_ *Params, _, until fsm.Time) (fsm.Time, fsm.Time, bool) {
 	return until, until, true
 }

@@ -22,7 +22,7 @@ type slidingWindow struct {
 func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 	start, _ := alignedWindow(now, p.Window, 0)
 	switch {
-	case w.window != p.Window: // new state, or the window changed: recent usage counts for the current window
+	case w.window != p.Window: // new state, or the window length changed: attribute all recent usage to the current window
 		w.cur += w.prev
 		w.prev = 0
 	case start == w.start: // still the same window
@@ -39,12 +39,12 @@ func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 	w.start = start
 	w.now = now
 
-	// Debt uses up the quota of the current window first.
+	// Debt (tokens charged beyond the limit) is paid from the current window's quota before new requests can use that quota.
 	w.cur += w.pay(int64(p.Rate) - w.cur)
 }
 
-// weighted returns the share of the previous window that still counts. It is rounded down, so that a client with an even
-// pace below the rate is never denied.
+// weighted returns the previous window's count, scaled by that window's overlap with the trailing window. The result is
+// rounded down, so that a client that sends evenly spaced requests below the rate is never denied.
 func (w *slidingWindow) weighted(p *Params) int64 {
 	left := w.window - int64(w.now-w.start)
 	if p.oldRules {
@@ -121,8 +121,8 @@ func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Ti
 		return start
 	}
 
-	// The weight of prev falls as the window passes. left is how much of the window remains when it first fits the
-	// headroom.
+	// The weight of prev falls as the window passes. left is the time that remains in the window when the weighted prev
+	// first fits within the headroom.
 	left := mulDivUp(headroom+1, w.window, prev) - 1
 	if p.oldRules {
 		left = mulDiv(headroom, w.window, prev)

@@ -39,8 +39,8 @@ func slotsOfHomes(homes []uint16) (fsm.SlotRange, bool) {
 	return s, true
 }
 
-// requireHomes returns fsm.Moved if the shard does not cover all slots and the call does not name its slots. Such a call's
-// counters may be in the other half of a split.
+// requireHomes returns fsm.Moved if the shard has split and the call does not include the hash slots of its counters
+// (known is false). Those counters may now belong to another shard.
 func requireHomes(shard fsm.SlotRange, known bool) error {
 	if known || shard == (fsm.SplitState{}).Slots() {
 		return nil

@@ -66,7 +66,7 @@ func requestsAt(homes ...uint16) map[uint8][]byte {
 func TestSplitShardOnlyAcceptsItsOwnCounters(t *testing.T) {
 	call := lowerHalf(t)
 	for _, op := range Type().Ops {
-		if op.Number == OpResetOwner { // it always has exactly one home
+		if op.Number == OpResetOwner { // this operation always addresses exactly one hash slot
 			for home, want := range map[uint16]fsm.Code{99: fsm.OK, 100: fsm.Moved} {
 				if got := call(op, (&ResetOwnerRequest{Home: home, Owner: 1}).Append(nil)).Code; got != want {
 					t.Errorf("%s in slot %d: got %v, want %v", op.Name, home, got, want)
@@ -81,7 +81,7 @@ func TestSplitShardOnlyAcceptsItsOwnCounters(t *testing.T) {
 
 		err := call(op, requestsAt(100, 7)[op.Number]).Err()
 		if got, _ := fsm.MovedSlots(err); got != (fsm.SlotRange{First: 7, Last: 100}) {
-			t.Errorf("%s in both halves: got %v, want Moved for slots 7 to 100", op.Name, err)
+			t.Errorf("%s of counters in both shards: got %v, want Moved for slots 7 to 100", op.Name, err)
 		}
 
 		want := fsm.Moved

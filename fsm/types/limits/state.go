@@ -14,8 +14,8 @@ const Never fsm.Time = 1<<63 - 1
 // state is what an algorithm stores for one counter. To add an algorithm, implement this interface in a new file, and
 // add a number in limit.go and a case in newState and in rewind.
 //
-// Each command calls advance before any other method. The result must be the same whether advance is called once or in
-// steps.
+// Each command calls advance before any other method. Advancing to a time in one call must produce the same state as
+// advancing to it in several calls.
 type state interface {
 	// advance moves the state forward to now, under the rules p. outstanding is the number of leased and reserved tokens,
 	// which may still be used or refunded.
@@ -23,8 +23,8 @@ type state interface {
 	// free returns how many tokens are free. It is negative after a charge beyond the limit.
 	free(p *Params) int64
 	// take takes n tokens, even if fewer are free. at is the time at which they count as used. It is usually now, but some
-	// algorithms count leased tokens at the end of the lease, and before fsm.RulesLevel a charge counts at the time of its
-	// reservation.
+	// algorithms count leased tokens at the end of the lease, and at feature levels below fsm.RulesLevel a charge is
+	// dated at the time of its reservation.
 	take(at fsm.Time, n int64)
 	// give undoes take(at, n), to the extent that those tokens still count against the limit.
 	give(at fsm.Time, n int64)

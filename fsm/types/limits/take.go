@@ -137,7 +137,7 @@ type decision struct {
 	now    fsm.Time
 	limits []Limit
 	rows   [MaxLimits]*row
-	short  [MaxLimits]bool // fewer tokens were free than requested
+	short  [MaxLimits]bool // whether the limit had fewer free tokens than requested
 }
 
 // evaluate advances the counters to d.now and marks those with fewer than weight free tokens as short. It reports whether the
@@ -151,8 +151,8 @@ func (d *decision) evaluate(weight int64) (ok bool) {
 	return d.reevaluate(weight)
 }
 
-// reevaluate does the work of evaluate without first dropping debts that look paid off. Use it after a charge, when the
-// expiry of a counter does not yet reflect its new debt.
+// reevaluate is like evaluate, but skips dropPaidDebt. Use it after a charge: the counter's expiry does not yet reflect the
+// new debt, so dropPaidDebt could mistake that debt for paid.
 func (d *decision) reevaluate(weight int64) (ok bool) {
 	ok = true
 	for i := range d.limits {
@@ -196,7 +196,7 @@ func (d *decision) results(weight int64, buf []LimitResult) []LimitResult {
 	return results
 }
 
-// slotEnd returns when the last slot of a concurrency limit expires, and 0 for other limits.
+// slotEnd returns when the last held slot of a concurrency limit expires, or 0 for other algorithms.
 func (r *row) slotEnd() fsm.Time {
 	if r.alg == Concurrency {
 		return r.lastHold()
@@ -262,7 +262,7 @@ func (r *row) saveRules(p *Params) {
 // countsDenied reports whether limit i denied the request and charges denied requests; see Limit.CountDenied.
 func (d *decision) countsDenied(i int) bool { return d.short[i] && d.limits[i].CountDenied }
 
-// chargeDenied takes the tokens of denied requests from limits that count them.
+// chargeDenied charges weight tokens to each limit that denied the request and has CountDenied set.
 func (d *decision) chargeDenied(weight int64) {
 	for i := range d.limits {
 		if d.countsDenied(i) && d.limits[i].Algorithm != Concurrency {

@@ -25,7 +25,7 @@ func TestTakeFromAllLimitsOrNone(t *testing.T) {
 			t.Fatalf("only the limit that denies may set RetryIn: %+v", r.Limits)
 		}
 		if got := s.peek(0, wide).Limits[0]; got.Remaining != 3 || got.Used != 2 {
-			t.Fatalf("a denied request took something: %+v", got)
+			t.Fatalf("a denied request took tokens: %+v", got)
 		}
 		if r.Limits[0].Policy != 1 || r.Limits[1].Policy != 2 {
 			t.Fatalf("wrong policy numbers: %+v", r.Limits)
@@ -242,7 +242,7 @@ func TestResetClearsUsageAndReservations(t *testing.T) {
 		}
 
 		s.reset(l.Key)
-		due := s.machine.NextExpiry() // unchanged: each row is in the index only once
+		due := s.machine.NextExpiry() // a reset does not reschedule the row, which has only one expiry index entry
 		s.now = due
 
 		s.sweep()
@@ -252,8 +252,8 @@ func TestResetClearsUsageAndReservations(t *testing.T) {
 	})
 }
 
-// For any sequence of commands and rules, a machine that stays open and one that is reopened for each entry must store and
-// return the same. shard.entry makes the comparison.
+// For any sequence of commands and rules, a machine that stays open and one that is reopened for each entry must store the
+// same rows and return the same results. shard.entry makes the comparison.
 func TestReopenedMachineMatchesLongRunningMachine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := newShard(t)

@@ -15,9 +15,9 @@ import (
 // never have more than burst.
 type tokenBucket struct {
 	bucketSize
-	window fsm.Millis // window that the units depend on; 0 in a new bucket
+	window fsm.Millis // window length, and so the number of units per token; 0 in a new bucket
 	rate   int64      // rate of the last advance
-	level  int64      // in units; negative after a charge beyond the limit
+	level  int64      // content of the bucket, in units; negative after a charge beyond the limit
 	at     fsm.Time   // time of the last advance
 }
 
@@ -28,11 +28,11 @@ func (b *tokenBucket) advance(p *Params, now fsm.Time, outstanding int64) {
 	}
 	b.adoptRules(p, now)
 
-	// After the burst was lowered, more tokens than that may be outstanding. The excess must not become debt.
+	// After the burst was lowered, more tokens than the new burst may be outstanding. The excess must not become debt.
 	b.elapse(now, min(outstanding, b.burst))
 }
 
-// convertRules converts the bucket to new rules. Used tokens stay used.
+// convertRules converts the bucket to the window and burst of p, without refunding the tokens already used.
 func (b *tokenBucket) convertRules(p *Params, now fsm.Time, outstanding int64) {
 	b.burst = b.lastBurst(p, b.window)
 	b.elapse(now, min(outstanding, b.burst))

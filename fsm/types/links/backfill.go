@@ -8,8 +8,8 @@ import (
 // maxBackfill is the number of rows that one backfill command examines.
 const maxBackfill = 1000
 
-// backfill does one bounded step of the work that a scan has asked for. If req names a term, it advances the recount of that
-// term. Otherwise it adds the next batch of inherited links to the index.
+// backfill does one batch of the index maintenance that a scan needs before it can return results. If req.Term is set, it
+// continues the recount of that index term. Otherwise it adds the next batch of inherited links to the index.
 func backfill(tx *fsm.Tx, req *pb.Backfill) (*pb.Head, error) {
 	if len(req.Term) > 0 {
 		return &pb.Head{}, repairCount(tx, string(req.Term), maxCountedInBackfill)

@@ -27,8 +27,8 @@ func recordChange(tx *fsm.Tx, l *pb.Link) error {
 	return nil
 }
 
-// changesSince lists the codes whose links have changed after a revision. It sets Lost if the ring does not cover that
-// revision.
+// changesSince lists the codes whose links have changed after a revision. It sets Lost if the ring buffer does not
+// contain all changes since that revision.
 func changesSince(v *fsm.View, req *pb.ChangesQuery) (*pb.Changes, error) {
 	head, err := heads.Get(v, "")
 	if err != nil {

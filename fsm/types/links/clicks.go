@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// A click updates the counter in its link's row anyway, so its details are appended to the same row. When these recent
+// A click must update the click count in its link's row, so its details are appended to the same row. When these recent
 // visits grow large or old, they are rolled up into periods: one row per hour, one per day, and one for all time. Most
 // clicks therefore read and write a single row.
 const (
@@ -63,7 +63,7 @@ func expiryOf(h *pb.Head, length, hour uint32) fsm.Time {
 
 // keptFrom returns the first hour for which periods of the given length are still retained.
 func keptFrom(h *pb.Head, length uint32, now fsm.Time) uint32 {
-	if h.GetRetentionDays() == 0 { // the shard learns the retention from the next batch of clicks
+	if h.GetRetentionDays() == 0 { // the retention is unknown until the next batch of clicks, so treat all periods as retained
 		h = &pb.Head{RetentionDays: math.MaxUint32}
 	}
 	return firstHour(oneDay, uint32(max(0, int64(now)/hourMillis-keptHours(h, length))))
@@ -175,7 +175,7 @@ func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
 			return 0, err
 		}
 
-		id := statsIDIn(homeSlot(l), head.LastId) // drops the high bits, so it may be in use
+		id := statsIDIn(homeSlot(l), head.LastId) // the high bits of LastId are dropped, so the id may already be in use
 		if used, err := periods.GetNoCopy(tx, periodKey(id, allTime, 0)); used == nil {
 			return id, err
 		}
@@ -201,8 +201,8 @@ func openPeriod(tx *fsm.Tx, head *pb.Head, statsID uint64, length, hour uint32) 
 	return p, nil
 }
 
-// deleteStats deletes the statistics of a link. It also resets the click counter, unless that would reopen a link with a
-// click limit.
+// deleteStats deletes the statistics of a link. It also resets the click counter, unless the link has a click limit,
+// because a reset would then allow further clicks.
 func deleteStats(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) {
 		dropPeriods(tx, l)
@@ -262,7 +262,7 @@ func sweepPeriod(tx *fsm.Tx, key string) error {
 	}
 
 	at := expiryOf(head, p.Hours, p.FirstHour)
-	if head.GetRetentionDays() == 0 { // the shard learns the retention from the next batch of clicks
+	if head.GetRetentionDays() == 0 { // the retention is unknown until the next batch of clicks, so check again in a day
 		at = tx.Now() + oneDay*hourMillis
 	}
 

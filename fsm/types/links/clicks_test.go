@@ -53,7 +53,7 @@ func checkClickSums(t *testing.T, s *messagetest.Shard, ref *pb.Ref, want clickS
 }
 
 func TestOnlyAllTimeTotalsOutliveRetention(t *testing.T) {
-	for _, n := range []uint32{1, 100} { // only recent visits, and also periods
+	for _, n := range []uint32{1, 100} { // 1 click stays in the recent visits; 100 clicks are rolled up into periods
 		s := messagetest.New(t, Type())
 		ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"}))
 		before := s.Rows()

@@ -9,19 +9,19 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// counts stores the number of links for each index term. After a split, both halves have the parent's count, which is only
+// counts stores the number of links for each index term. After a split, both shards have the original count, which is only
 // an upper bound. A term is recounted when a search needs its total: by the scan itself if the term has few links, otherwise
 // by backfill commands.
 var counts = message.Table[pb.Count, *pb.Count]{Prefix: prefixCount}
 
-// Limits on the index entries that one operation counts. They bound its duration.
+// The maximum number of index entries that one scan or one backfill command counts, which bounds its running time.
 const (
 	maxCountedInScan     = 1000
 	maxCountedInBackfill = 20_000
 )
 
-// foreignSlots returns the number of slots outside of s. It grows with every split, so a count stores the value to detect
-// that the shard has split since the count was taken.
+// foreignSlots returns the number of hash slots outside s. This number grows with every split, so each count stores it to
+// detect whether the shard has split since the count was taken.
 func foreignSlots(s fsm.SlotRange) uint32 { return math.MaxUint16 - uint32(s.Last-s.First) }
 
 // isExact reports whether a count, which may be nil, is accurate for a shard with the given slots.

@@ -19,7 +19,7 @@ import (
 const (
 	allTerm   = "a"
 	reuseKind = "r"
-	// reuseBytes is the size of the hash after reuseKind. Only these terms can contain a NUL.
+	// reuseBytes is the size of the hash after reuseKind. Only reuse terms can contain a NUL byte.
 	reuseBytes = 16
 )
 
@@ -75,7 +75,7 @@ func terms(l *pb.Link) []string {
 	return list
 }
 
-// timeBytes is the size of the time in a position. It is enough until the year 10,000.
+// timeBytes is the size of the creation time at the start of a Position. It is enough until the year 10,000.
 const timeBytes = 6
 
 // Position returns the sort key of a link in listings: newest first, and comparable across shards. Edits and renames do
@@ -90,7 +90,8 @@ func IsPosition(b []byte) bool {
 	return err == nil
 }
 
-// PositionAtSameTime returns the position just before all links created at the same time as position. The result reveals no link's code.
+// PositionAtSameTime returns a position that has the same creation time as position and sorts before all links created at
+// that time. Unlike position, the result does not contain a link's code.
 func PositionAtSameTime(position []byte) []byte {
 	return append(position[:timeBytes:timeBytes], refKey(&pb.Ref{})...)
 }
@@ -129,7 +130,7 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	return nil
 }
 
-// entriesAfter iterates over the index entries of a term after a position.
+// entriesAfter returns an iterator over the index entries of term whose position is greater than after.
 func entriesAfter(r message.Reader, term string, after []byte) (kv.Iterator, error) {
 	end := indexKey(term, nil)
 	end[len(end)-1]++
@@ -194,10 +195,11 @@ func findReusables(v *fsm.View, req *pb.Terms) (*pb.Terms, error) {
 	return found, nil
 }
 
-// maxSkipped is the number of consecutive non-matching index keys after which a seek is cheaper than stepping further.
+// maxSkipped is the number of consecutive non-matching index keys after which a seek is cheaper than further calls of Next.
 const maxSkipped = 32
 
-// termsInIndex returns the reuse terms in sorted that occur in the index. It is a merge join that seeks over large gaps.
+// termsInIndex returns those of the given reuse terms that occur in the index. The terms must be sorted. It is a merge
+// join that seeks over large gaps.
 func termsInIndex(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
 	for rest := sorted; len(rest) > 0; {
 		it, err := v.Iter(indexKey(string(rest[0]), nil), []byte{prefixIndex, reuseKind[0] + 1})

@@ -109,7 +109,7 @@ func TestExpiredLinkIsMarkedAndLaterDeleted(t *testing.T) {
 	}
 }
 
-// An expiry in the distant past expires the link immediately, but the retention counts from the last change.
+// An expiry in the distant past expires the link immediately, but the retention period starts at the link's last change.
 func TestLinkWithPastExpiryIsRetainedFor30Days(t *testing.T) {
 	s := messagetest.New(t, Type())
 	mustInsert(t, s, &pb.Link{ShortCode: "made", LongUrl: target, ExpiresAt: &timestamppb.Timestamp{Seconds: -1}})

@@ -15,12 +15,12 @@
 //
 //   - A code in a domain belongs to at most one link or pointer.
 //   - The index describes exactly the stored links that have a private part; check verifies this.
-//   - Every edit and deletion of a link advances the shard's revision, by which nodes validate their caches. Clicks and
-//     new links do not.
+//   - Every edit and deletion of a link advances the shard's revision, which nodes use to validate their caches. Clicks
+//     and new links do not advance it.
 //
 // Commands are deterministic: the node supplies random codes and password hashes (rpc/types/links). Package fsm applies
-// commands one at a time and deduplicates retries, so this package has no locks or goroutines. Rows that belong to a link
-// follow its slot in a split; split.go covers the other rows.
+// commands one at a time and deduplicates retries, so this package has no locks or goroutines. In a split, a link's rows go
+// to the shard that owns the link's hash slot; split.go explains what happens to the other rows.
 //
 // # Files
 //
@@ -40,7 +40,7 @@ import (
 // TypeID is the data type's number.
 const TypeID = 6
 
-// Operation numbers, used in the log. 1 to 3 and 64 are reserved.
+// Operation numbers, as stored in the Raft log. 1 to 3 and 64 are reserved.
 const (
 	OpInsert      = 4
 	OpEdit        = 5
@@ -169,7 +169,7 @@ func lookup(v *fsm.View, a *pb.Address) (*pb.Outcome, error) {
 // edit updates, renames or takes down a link.
 func edit(tx *fsm.Tx, req *pb.Edit) (*pb.Outcome, error) {
 	return withLink(tx, req.Address, func(old *pb.Link) (*pb.Outcome, error) {
-		// An expiry would eventually free the code, so it is restricted like a deletion.
+		// An expiry would eventually free the code of a taken-down link, so setting one needs the same permission as deleting the link.
 		if req.Address.KeepTakenDown && old.TakedownReason != "" && req.Update.GetExpiresAt() != nil {
 			return nil, errTakenDown(old)
 		}
@@ -294,8 +294,8 @@ func erase(tx *fsm.Tx, req *pb.Erase) (*pb.Erased, error) {
 		}
 	}
 
-	// After a split, the count may be too high and never reach 0. Delete it explicitly, because its key contains the user's
-	// id.
+	// After a split, the user's link count may be too high and never reach 0. Delete its row explicitly, because the key
+	// contains the user's id.
 	if !resp.More && foreignSlots(tx.Slots()) > 0 {
 		counts.Delete(tx, userTerm(req.UserId))
 	}

@@ -14,9 +14,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// A stats id consists of a flag bit, the slot of its link, and a sequence number. Inherited ids
-// (docs/operations/upgrade.md) are only a number, which is not unique across shards, so they are converted when they are
-// loaded.
+// A stats id consists of a flag bit, the hash slot of its link, and a sequence number. An inherited id
+// (docs/operations/upgrade.md) is only a sequence number and is not unique across shards, so it is converted to the current
+// format when it is loaded.
 const (
 	statsHasSlot    = 1 << 63
 	statsNumberBits = 47

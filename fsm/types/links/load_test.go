@@ -80,7 +80,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 			}
 
 			if left != 0 {
-				t.Errorf("got %d rows of clicks besides the totals after the retention, want 0", left)
+				t.Errorf("after the retention: got %d statistics rows other than the all-time totals, want 0", left)
 			}
 		}
 	})

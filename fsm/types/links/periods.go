@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// listPeriods returns a page of the periods of a link, including its recent visits.
+// listPeriods returns one result page of a link's periods, with its recent visits added to them.
 func listPeriods(v *fsm.View, req *pb.PeriodsQuery) (*pb.Periods, error) {
 	head, headErr := heads.Get(v, "")
 	l, err := byRef(v, req.Ref)

@@ -14,8 +14,8 @@ import (
 //  3. edit gives the link the new code if its epoch is unchanged. This is the commit point.
 //
 // A pointer has an effect only while its link has that code, so a crash between the steps changes nothing that users can
-// see. The epoch is a fencing token. A request that finds a pointer under the code it needs sends fence to the link, which aborts an
-// uncommitted rename by advancing the epoch. The request can then delete the pointer with release.
+// see. The epoch is a fencing token. A request that finds a pointer under the code it needs sends a fence command to the link's
+// shard. That command aborts an uncommitted rename by advancing the epoch. The request can then delete the pointer with release.
 
 // Renamed reports whether a stored link is reached through a pointer.
 func Renamed(l *pb.Link) bool { return l.Private.GetFirstCode() != "" }
@@ -23,8 +23,8 @@ func Renamed(l *pb.Link) bool { return l.Private.GetFirstCode() != "" }
 // pointerOf returns the pointer that a row holds, or nil if the row is a link.
 func pointerOf(row *pb.Link) *pb.Pointer { return row.GetPrivate().GetPointer() }
 
-// locate returns a link. It changes nothing, but is a command so that its result is recorded: a retry of a committed
-// rename still finds the link by its old code.
+// locate returns a link. It changes nothing, but is a command so that its result is stored for retries. A retried rename
+// then gets the same link, even if the first attempt has committed and the old code no longer resolves.
 func locate(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) { return outcome(l, tx.Now()), nil })
 }

@@ -17,7 +17,7 @@ import (
 // Prefixes of stored keys. The comments say what follows the prefix.
 const (
 	prefixLink   = 'l' // see rowKey; pointers are stored under their codeKey
-	prefixHead   = 'h' // nothing
+	prefixHead   = 'h' // nothing, because there is only one head row
 	prefixChange = 'c' // position in the ring of changes
 	prefixIndex  = 'i' // term, 0, Position of a link; no value
 	prefixCount  = 'n' // term
@@ -71,7 +71,7 @@ func RefOf(l *pb.Link) *pb.Ref {
 	return &pb.Ref{Domain: l.Domain, FirstCode: cmp.Or(l.Private.GetFirstCode(), l.ShortCode), Id: l.Private.GetId()}
 }
 
-// refKey encodes the identity of a link. Unlike a codeKey, it is unaffected by renames and is never reused.
+// refKey encodes the identity of a link. Unlike a codeKey, it does not change when the link is renamed, and is never reused.
 func refKey(r *pb.Ref) string {
 	return r.FirstCode + "\x00" + r.Domain + "\x00" + strconv.FormatUint(r.Id, 36)
 }
@@ -280,7 +280,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return links.Sweep(tx, key)
 }
 
-// sweeps implements fsm.Type.CanSweep. It reports whether key is well-formed enough to be passed to sweep.
+// sweeps implements fsm.Type.CanSweep. It reports whether sweep can parse key.
 func sweeps(key []byte) bool {
 	if key[0] == prefixRollup {
 		_, err := parseRefKey(string(key[1:]))

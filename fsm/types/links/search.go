@@ -16,7 +16,8 @@ import (
 const maxScanned = 512 << 10
 
 // scan returns one page of matching links. It walks the index of the most selective term and filters by the other
-// conditions. If the index or a count is incomplete, it asks the node to send Backfill first.
+// conditions. If the index or a count is incomplete, it returns no links and sets Backfill, so that the node runs a
+// backfill command and retries.
 func scan(v *fsm.View, req *pb.Scan) (*pb.Scanned, error) {
 	head, err := readHead(v)
 	if err != nil || head.Backfill {
@@ -120,7 +121,7 @@ func matches(l *pb.Link, req *pb.Scan) bool {
 	return (len(req.Text) == 0 && req.Target == "" && req.ShortUrl == nil) || matchesText(l, req)
 }
 
-// matchesText reports whether the search text names the link's short URL, or occurs in its code, title, tags or targets.
+// matchesText reports whether the search text is the link's short URL, or occurs in its code, title, tags or targets.
 func matchesText(l *pb.Link, req *pb.Scan) bool {
 	if a := req.ShortUrl; a != nil && a.Domain == l.Domain && (a.Code == "" || a.Code == l.ShortCode) {
 		return true
@@ -135,7 +136,7 @@ func matchesText(l *pb.Link, req *pb.Scan) bool {
 		slices.ContainsFunc(l.Rules, func(r *pb.Rule) bool { return inTarget(r.LongUrl) })
 }
 
-// unescape decodes percent-encoding. Unlike net/url, it keeps stray percent signs, which targets may have.
+// unescape decodes percent-encoding. Unlike net/url, it accepts stray percent signs, which target URLs may contain.
 func unescape(url string) string {
 	text := make([]byte, 0, len(url))
 	for i := 0; i < len(url); i++ {

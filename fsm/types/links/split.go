@@ -6,9 +6,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// In a split, the child gets a copy of every row that has no slot. That includes the head row and the ring of changes, so
-// the child continues the parent's ids and revisions. Counts are repaired lazily; see counts. Periods with an inherited
-// stats id do not identify their link, so both halves keep them.
+// In a split, the child shard gets a copy of every row without a hash slot, including the head row and the ring of changes, so
+// the child continues the parent's ids and revisions. Counts are repaired lazily; see counts.go. Periods with an inherited
+// stats id do not identify their link, so both shards keep them.
 
 // touches implements fsm.Type.CallSlots.
 func touches(op uint8, request any) (fsm.SlotRange, bool) {

@@ -8,7 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 )
 
-// Positions in Visit.Values and Tally.Breakdowns.
+// The dimensions by which clicks are broken down. Each is an index into Visit.Values and Tally.Breakdowns.
 const (
 	Country = iota
 	Device
@@ -16,7 +16,7 @@ const (
 	System
 	Referrer
 	Language
-	Dimensions // the number of positions
+	Dimensions // the number of dimensions
 )
 
 // maxValues caps the cardinality of a stored breakdown. Further values are counted in Other.
@@ -63,7 +63,7 @@ func addValue(b *pb.Breakdown, value string, clicks uint32) {
 }
 
 // Unique visitors are estimated with HyperLogLog. It is implemented here because a library would need a visitor's whole
-// hash in the log, and would not guarantee identical bytes on all replicas.
+// hash in the Raft log, and would not guarantee identical bytes on all replicas.
 const (
 	// MaxRank is the highest value of a register.
 	MaxRank = 1<<rankBits - 1

@@ -5,8 +5,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 )
 
-// tick stores the result of evaluating a rule group. It is a compare-and-set on the previous evaluation time: if two leaders evaluate
-// the same tick, only one succeeds and sends notifications.
+// tick stores the result of evaluating a group of alerting or recording rules. It is a compare-and-set on the previous evaluation
+// time: if two leaders evaluate the group for the same time, only one succeeds and sends notifications.
 func tick(tx *fsm.Tx, req *state.Tick) (*state.Empty, error) {
 	old, err := groups.Get(tx, string(req.Partition))
 	if err != nil {
@@ -19,7 +19,7 @@ func tick(tx *fsm.Tx, req *state.Tick) (*state.Empty, error) {
 	if old == nil {
 		groups.Put(tx, string(req.Partition), req.Group)
 	} else {
-		groups.PutNoCopy(tx, string(req.Partition), req.Group) // the existing expiry entry picks up the later deadline
+		groups.PutNoCopy(tx, string(req.Partition), req.Group) // already in the expiry index; the sweep reschedules the row
 	}
 	return &state.Empty{}, nil
 }

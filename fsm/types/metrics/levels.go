@@ -20,7 +20,8 @@ const NumLevels = 5
 // Step returns the downsampling interval of a level in milliseconds, or 0 for raw samples.
 func Step(level int) int64 { return [NumLevels]int64{0, Minute, 5 * Minute, Hour, Day}[level] }
 
-// BlockDuration returns the time span, in milliseconds, that is downsampled at once for a level. Each is a multiple of the previous one.
+// BlockDuration returns the time span, in milliseconds, that is downsampled at once for a level. Each level's duration is a
+// multiple of the previous level's.
 func BlockDuration(level int) int64 {
 	return [NumLevels]int64{1, 2 * Hour, 12 * Hour, 5 * Day, 120 * Day}[level]
 }

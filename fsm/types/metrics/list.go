@@ -23,7 +23,7 @@ func readMetric(v *fsm.View, req *state.Ref) (*state.Listed, error) {
 	return &state.Listed{Metric: m, Entry: e, End: head.GetNext(), Era: head.GetEra()}, cmp.Or(entryErr, headErr)
 }
 
-// listSegments returns one page of the segments at req.Level that overlap the requested time range. With req.WithSources, it also
+// listSegments returns one batch of the segments at req.Level that overlap the requested time range. With req.WithSources, it also
 // returns the finer segments needed to compute the part of the range that has not been downsampled yet.
 func listSegments(v *fsm.View, req *state.List) (*state.Listed, error) {
 	resp, err := readMetric(v, &state.Ref{Partition: req.Partition})
@@ -42,7 +42,7 @@ func listSegments(v *fsm.View, req *state.List) (*state.Listed, error) {
 
 	for ; level <= targetLevel && resp.Next == nil && err == nil; level++ {
 		from, maxSpan := req.From, max(BlockDuration(level), m.Longest)
-		if level < targetLevel { // look back, because gaps at the start of a rollup depend on earlier samples
+		if level < targetLevel { // include earlier samples, which are needed to detect a gap at the start of a rollup
 			from = max(from, m.Rolled[level+1]) - Lookback
 		}
 
@@ -62,7 +62,7 @@ func listSegments(v *fsm.View, req *state.List) (*state.Listed, error) {
 	return resp, err
 }
 
-// listSeries returns one page of the series that may have samples between req.From and req.To, which are in hours.
+// listSeries returns one batch of the series that may have samples between req.From and req.To, which are in hours.
 func listSeries(v *fsm.View, req *state.List) (*state.Listed, error) {
 	resp, err := readMetric(v, &state.Ref{Partition: req.Partition})
 	if err != nil || resp.Metric == nil {
@@ -83,7 +83,7 @@ func listSeries(v *fsm.View, req *state.List) (*state.Listed, error) {
 	return resp, err
 }
 
-// listNames returns one page of the metrics in req.Database, or in all databases if req.Database is empty.
+// listNames returns one batch of the metrics in req.Database, or in all databases if req.Database is empty.
 func listNames(v *fsm.View, req *state.ListNames) (*state.Names, error) {
 	resp := &state.Names{}
 	scanned := 0

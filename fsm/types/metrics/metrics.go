@@ -1,8 +1,8 @@
 // Package metrics is the state machine of time series.
 //
-// A metric consists of series, pages and segments. New samples are appended to the metric's page log, where a page is open until the
-// leader job compacts it into immutable segments. The leader job also downsamples segments into coarser ones. Labels and samples are
-// opaque to the state machine.
+// A metric consists of series, pages and segments. A page is a batch of new samples, which is appended to the metric's page log.
+// The page is called open until the leader job compacts it into immutable blobs, the segments. The leader job also downsamples
+// segments into coarser ones. Labels and samples are opaque to the state machine.
 //
 // A metric is identified by its partition, a hash of its database ID and name, and all its rows and blobs are in one slot. Deleting a
 // metric starts a new generation, and the old generation's rows are removed in the background. See docs/design/metrics.md for the
@@ -30,7 +30,7 @@ const (
 	OpDelete  = 5 // Ref → Empty
 	OpTick    = 6 // Tick → Empty
 
-	OpMetric   = 64 // Ref → Listed, without further rows
+	OpMetric   = 64 // Ref → Listed, without segments or series
 	OpSegments = 65 // List → Listed
 	OpSeries   = 66 // List → Listed
 	OpNames    = 67 // ListNames → Names
@@ -52,7 +52,8 @@ const DatabaseIDSize = 16
 // EventPrefix, followed by a metric's partition, forms the event that wakes the leader job for that metric.
 const EventPrefix = "m"
 
-// The tables. Keys begin with the partition, except in entries, which indexes metrics by database. See seriesKey and segmentKey.
+// The tables. The entries table indexes metrics by database, so its keys begin with the database ID. All other keys begin with the
+// partition; see seriesKey and segmentKey.
 var (
 	metrics  = message.Table[state.Metric, *state.Metric]{Prefix: 'm'}
 	entries  = message.Table[state.Entry, *state.Entry]{Prefix: 'e'} // database, partition

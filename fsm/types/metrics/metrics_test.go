@@ -103,7 +103,7 @@ func TestCompetingCompactionIsRejectedAndLeavesNoBlob(t *testing.T) {
 	}
 
 	if fx.Advance(compactedPageTTL - 1); fx.pages() != 2 {
-		t.Errorf("got %d pages, want the compacted one to stay for queries", fx.pages())
+		t.Errorf("got %d pages, want 2: the compacted page must remain readable for running queries", fx.pages())
 	}
 	if rows := fx.Advance(1); rows != 8 || fx.pages() != 1 {
 		t.Errorf("got these rows, want the metric, its entry, series and head, one page, and one segment with its record and block:\n%s", fx.shard().Dump())

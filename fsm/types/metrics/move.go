@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// touches returns the slots that a request accesses.
+// touches implements fsm.Type.CallSlots. It returns the hash slots that a request accesses.
 func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	if req, ok := request.(interface{ GetPartition() []byte }); ok {
 		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
@@ -67,7 +67,7 @@ func loadMetric(tx *fsm.Tx, key, value []byte) error {
 		return message.ErrUnknownKey
 	}
 
-	m.Epoch = newEpoch(tx, m) // invalidate caches: nodes may remember series that were declared after the backup
+	m.Epoch = newEpoch(tx, m) // invalidate the nodes' caches, which may contain series that were declared after the backup
 	metrics.PutNoCopy(tx, string(key[1:]), m)
 	return nil
 }
@@ -87,8 +87,8 @@ func check(r kv.Reader, _ fsm.Time) error {
 	return errors.Join(err, violation, blobs.Check(v, blobSizes), checkMetrics(v), checkStoredBytes(v))
 }
 
-// checkMetrics verifies that each metric has an index entry, that no open page was trimmed, and that open pages are due for
-// compaction.
+// checkMetrics verifies that each metric has an index entry, that no open page was trimmed, and that OpenedAt, which starts
+// the compaction timer, is set exactly when the metric has open pages.
 func checkMetrics(v *fsm.View) (violation error) {
 	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
 		head, headErr := pages.Head(v, []byte(partition))

@@ -43,7 +43,8 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// change is the only command that adds segments. The version check ensures that the sender has seen all earlier changes, so a
+// change commits the result of compaction, downsampling or expiry by adding and dropping segments. It is the only command that
+// adds segments. The version check ensures that the sender has seen all earlier changes, so a
 // deposed leader can neither compact pages twice nor resurrect deleted data.
 func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
 	m, err := metrics.GetNoCopy(tx, string(req.Partition))
@@ -128,8 +129,8 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 	return nil
 }
 
-// recordExpiry records that the level of s no longer covers the time range of s. If that range has not been downsampled yet, it is
-// missing from the coarser levels too.
+// recordExpiry records that the expired segment s leaves its time range without data at its resolution level. If that range has not
+// been downsampled yet, it is missing from the coarser levels too.
 func recordExpiry(m *state.Metric, s *state.Segment) {
 	end := int(s.Level) + 1
 	if end < NumLevels && s.MaxTime >= m.Rolled[end] {

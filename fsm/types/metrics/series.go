@@ -16,7 +16,8 @@ const activeHours = 3
 // declared, and a new epoch invalidates those caches. m may be nil.
 func newEpoch(tx *fsm.Tx, m *state.Metric) uint64 { return max(m.GetEpoch()+1, uint64(tx.Now())) }
 
-// epochOf returns the epoch that appends must carry. It includes the recovery count, because a recovery may have lost series.
+// epochOf returns the epoch that appends must carry. It includes the number of recoveries from quorum loss, because a recovery
+// may lose declared series.
 func epochOf(tx *fsm.Tx, m *state.Metric) uint64 { return m.Epoch + tx.Recoveries()<<48 }
 
 // create returns the row for a new metric and adds the metric to its database's index. The caller stores the row.
@@ -73,7 +74,7 @@ func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
 }
 
 // updateMetadata stores a metric's metadata. An override takes precedence over the metadata that clients send with samples, which is
-// kept in Entry.Sent meanwhile. An empty override removes the previous override.
+// kept in Entry.Sent while the override exists. An empty override removes the previous override.
 func updateMetadata(tx *fsm.Tx, key string, wanted *state.Entry) error {
 	if wanted.GetMetadata() == nil {
 		return nil
@@ -104,7 +105,7 @@ func updateMetadata(tx *fsm.Tx, key string, wanted *state.Entry) error {
 	return nil
 }
 
-// rotateActive advances the hourly counts of active series to hour.
+// rotateActive shifts m.Active, the number of active series per hour, so that its first element belongs to hour.
 func rotateActive(m *state.Metric, hour int32) {
 	for range min(hour-m.ActiveHour, activeHours) {
 		copy(m.Active[1:], m.Active)
@@ -209,7 +210,7 @@ func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 	return resp, removeIfEmpty(tx, req.Partition, m)
 }
 
-// removeIfEmpty deletes a metric that has no series, segments or pages, and no override.
+// removeIfEmpty deletes a metric that has no series, segments or pages, and no metadata override.
 func removeIfEmpty(tx *fsm.Tx, partition []byte, m *state.Metric) error {
 	e, entryErr := entries.GetNoCopy(tx, entryKey(m, partition))
 	head, headErr := pages.Head(tx, partition)

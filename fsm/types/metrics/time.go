@@ -14,7 +14,8 @@ import (
 // compactedPageTTL is how long compacted pages stay readable for running queries, in milliseconds.
 const compactedPageTTL = 5 * Minute
 
-// trimPrefix starts keys that exist only in the expiry index. The partition and the first page number to keep follow it.
+// trimPrefix is the prefix of the expiry index keys that schedule trim. It is followed by the partition and the number of the
+// first page to keep. No row has such a key.
 const trimPrefix = 'x'
 
 // trimLater schedules the deletion of the metric's compacted pages after compactedPageTTL.
@@ -58,7 +59,7 @@ func trim(tx *fsm.Tx, key []byte) error {
 		return err
 	}
 
-	done, err := pages.Trim(tx, partition, min(below, m.Folded)) // the metric may have been removed and created again
+	done, err := pages.Trim(tx, partition, min(below, m.Folded)) // below can exceed m.Folded if the metric was removed and recreated
 	if !done {
 		tx.ExpireAt(key, tx.Now())
 	}

@@ -17,7 +17,7 @@ const (
 	estimatedSeriesBytes = 256
 )
 
-// initialStoredBytes returns Metric.StoredBytes for a new generation: zero, or nil if the feature level predates that counter.
+// initialStoredBytes returns Metric.StoredBytes for a new generation: zero, or nil if the feature level predates that field.
 func initialStoredBytes(tx *fsm.Tx) *int64 {
 	if tx.Level() < fsm.IsolationLevel {
 		return nil
@@ -25,7 +25,7 @@ func initialStoredBytes(tx *fsm.Tx) *int64 {
 	return new(int64(0))
 }
 
-// countBytes adds to a metric's stored bytes, unless the metric predates that counter.
+// countBytes adds to a metric's stored bytes, unless the metric was created before StoredBytes was introduced.
 func countBytes(m *state.Metric, bytes int64) {
 	if m.StoredBytes != nil {
 		m.StoredBytes = new(*m.StoredBytes + bytes)
@@ -40,7 +40,7 @@ func usedBytes(v *fsm.View, partition []byte, m *state.Metric) (used int64, scan
 		return m.OpenWeight + *m.StoredBytes, 0, nil
 	}
 
-	// A metric created before feature level 14 has no counter. Scanning its series would be too expensive, so estimate their size.
+	// A metric created before feature level 14 has no StoredBytes. Scanning its series would be too expensive, so estimate their size.
 	used = m.OpenWeight + estimatedSeriesBytes*int64(ActiveSeries(m, m.ActiveHour))
 	err := eachIn(v, segments, generationPrefix(partition, m.Generation), "", func(_ string, s *state.Segment) bool {
 		used += int64(s.Bytes)

@@ -18,8 +18,8 @@ func check(r kv.Reader, _ fsm.Time) error {
 	return errors.Join(checkIndexes(v), checkInboxes(v))
 }
 
-// checkIndexes checks both indexes: the queues must contain exactly the open jobs and deliveries, and the users' logs exactly the
-// stored notifications.
+// checkIndexes checks both indexes: the due-time queues must contain exactly the open jobs and deliveries, and the per-user
+// notification logs must contain exactly the stored notifications.
 func checkIndexes(v *fsm.View) error {
 	var violation error
 	wantEntries := 0

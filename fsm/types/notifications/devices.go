@@ -8,7 +8,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// A device address has a single owner, recorded in a row that is in a different slot from the user's row. Registration therefore
+// A device address has a single owner, recorded in a row whose hash slot differs from that of the user's row. Registration therefore
 // takes several commands: stage the device, remove it from the previous owner, claim the address, and activate the device. A
 // competing registration removes the staged device before it claims the address, so the address is active for at most one user,
 // no matter where a registration is interrupted.
@@ -43,20 +43,22 @@ func stageDevice(tx *fsm.Tx, req *state.StageDevice) (*state.Staged, error) {
 	}
 
 	u.Devices = append(u.Devices, d)
-	u.Profile = cmp.Or(u.Profile, &state.Contact{}) // the user remains known if the device is removed
+
+	// Give the user an empty profile if it has none, so that the user still exists after its last device is removed.
+	u.Profile = cmp.Or(u.Profile, &state.Contact{})
 	storeUser(tx, u)
 	result.Active = d.Active
 	return result, nil
 }
 
-// activateDevice activates the staged device that has the request's claim id.
+// activateDevice activates the staged device with the request's claim id, which identifies one registration of an address.
 func activateDevice(tx *fsm.Tx, req *state.DeviceRef) (*state.Empty, error) {
 	u, err := userOf(tx, req.User)
 	if err != nil {
 		return nil, err
 	}
 
-	// If the device is missing, a later registration has replaced it. That counts as success.
+	// If the device is missing, a later registration has replaced it. The command still succeeds.
 	for _, d := range u.Devices {
 		if d.Claim == req.Claim {
 			d.Active = true

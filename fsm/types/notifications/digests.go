@@ -12,7 +12,7 @@ import (
 )
 
 // A digest combines a user's notifications within a time window into one message. Its members remain separate notifications, which
-// are due at the same time and start in one step. Each member therefore has its own expiry, cancellation and outcome.
+// are due at the same time and are started by one command. Each member keeps its own expiry, cancellation and outcome.
 
 // The limits of a digest: the number of members, and the total size of their variables.
 const maxDigestItems, maxDigestBytes = 100, 128 << 10
@@ -61,7 +61,7 @@ func digestGroup(n *state.Notification) string {
 	return string(hash[:])
 }
 
-// digestMembers returns n and the other members of its digest whose delivery on channel matches, in arrival order.
+// digestMembers returns n, and each other member of its digest whose delivery on channel satisfies matches, in arrival order.
 func digestMembers(r message.Reader, n *state.Notification, channel string, matches func(*state.Delivery) bool) ([]*state.Notification, error) {
 	if len(n.Digest) == 0 {
 		return []*state.Notification{n}, nil
@@ -90,7 +90,7 @@ func digestMembers(r message.Reader, n *state.Notification, channel string, matc
 		}
 	}
 
-	if !slices.Contains(members, n) { // the user is being erased
+	if !slices.Contains(members, n) { // an erasure of the user has already deleted the digest
 		members = append(members, n)
 	}
 	return members, nil

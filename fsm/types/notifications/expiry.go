@@ -58,7 +58,8 @@ func sweepNotification(tx *fsm.Tx, key string) error {
 	return dropNotification(tx, n, ReasonExpired)
 }
 
-// rewind adjusts a row's timestamps when shard time is set back. Queue entries move with their jobs and deliveries.
+// rewind adjusts a row's timestamps when shard time is set back. It also moves the due-time queue entries of the jobs and
+// deliveries that it adjusts.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	switch key[0] {
 	case notifications.Prefix:

@@ -80,8 +80,8 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 	return nil
 }
 
-// markRead marks the listed items, and a bounded batch of the items up to req.UpTo, as read. It also records the read on their
-// deliveries.
+// markRead marks the listed items, and a bounded batch of the items up to req.UpTo, as read. It also sets the engagement of
+// their deliveries to READ.
 func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 	key := userKey(req.User)
 	head, err := inboxes.GetNoCopy(tx, key)
@@ -126,8 +126,8 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 	return head, nil
 }
 
-// readInbox returns a page of the items older than req.Id, newest first, or with req.Newer the items newer than req.Id, oldest
-// first.
+// readInbox returns a page of the items older than req.Id, newest first. If req.Newer is set, it instead returns the items newer
+// than req.Id, oldest first.
 func readInbox(v *fsm.View, req *state.ReadInbox) (*state.InboxPage, error) {
 	key := userKey(req.User)
 	head, err := inboxes.GetNoCopy(v, key)

@@ -31,7 +31,8 @@ func pageKey(job []byte, fingerprint uint64, number uint32) string {
 	return string(job) + numberKey(fingerprint) + numberKey(uint64(number))
 }
 
-// storePages stores pages of a user list. They expire after a day unless their job has been created by then.
+// storePages stores a job's recipient list, which is uploaded in numbered chunks called pages. Pages expire
+// after a day unless their job has been created by then.
 func storePages(tx *fsm.Tx, req *state.StorePages) (*state.Empty, error) {
 	if j, err := jobOf(tx, req.Job); err != nil || j != nil {
 		return &state.Empty{}, err
@@ -45,7 +46,7 @@ func storePages(tx *fsm.Tx, req *state.StorePages) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// sweepPage deletes a page unless its job is still open.
+// sweepPage deletes a page of a recipient list, unless its job is still open.
 func sweepPage(tx *fsm.Tx, key string) error {
 	j, err := openJobs.GetNoCopy(tx, key[:min(JobIDSize, len(key))])
 	if err != nil {
@@ -139,7 +140,8 @@ func fanOut(tx *fsm.Tx, req *state.FanOut) (*state.Empty, error) {
 }
 
 // advance records the progress of a job's fan-out. A nil cursor ends the current run; the job then ends too, unless req.Start
-// schedules another run. req.Steps must match the job's step count, so that a stale or repeated command has no effect.
+// schedules another run. req.Steps must equal the number of advances so far (Job.Steps), so that
+// a stale or repeated command has no effect.
 func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
 	j, err := openJobs.GetNoCopy(tx, string(req.Job))
 	if err != nil || j == nil || j.Steps != req.Steps {
@@ -168,7 +170,7 @@ func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// jobWork returns an open job with the page of its user list at its cursor, if it has a list.
+// jobWork returns an open job and, if the job has a recipient list, the page of that list that its cursor points to.
 func jobWork(v *fsm.View, id string) (*state.Work, error) {
 	j, err := openJobs.GetNoCopy(v, id)
 	if err != nil {

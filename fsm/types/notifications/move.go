@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// SlotsOf returns the slots that a request touches. It returns false if the request applies to a whole shard.
+// SlotsOf returns the hash slots that a request accesses. It returns false if the request applies to a whole shard.
 func SlotsOf(request any) (fsm.SlotRange, bool) {
 	ofName := func(name string) (fsm.SlotRange, bool) { return fsm.OneSlot(routing.Slot(name)), true }
 	switch req := request.(type) {
@@ -44,6 +44,7 @@ func SlotsOf(request any) (fsm.SlotRange, bool) {
 	return fsm.SlotRange{}, false
 }
 
+// touches implements fsm.Type.CallSlots.
 func touches(_ uint8, request any) (fsm.SlotRange, bool) { return SlotsOf(request) }
 
 // rowSlot implements fsm.Type.Slot. Totals and tombstones belong to the whole shard and have no slot.
@@ -149,15 +150,15 @@ func isValidNotification(n *state.Notification) bool {
 	return n.Plan != nil && len(n.Id) == notificationIDSize && len(n.Deliveries) > 0
 }
 
-// MaxPages is the maximum number of pages in a job's user list.
+// MaxPages is the maximum number of pages (uploaded chunks) in a job's recipient list.
 const MaxPages = 10_000
 
 func isValidJob(j *state.Job, key string) bool {
 	return j.Plan != nil && len(j.Id) == JobIDSize && key == string(j.Id) && j.Audience.GetPages() <= MaxPages
 }
 
-// loadTotals adds a source shard's totals to this shard's. When a source's rows go to several shards, only the one with from.OwnsFirstSlot
-// set does so, so that the totals are counted once.
+// loadTotals adds a source shard's totals to this shard's. If the source's rows are spread over several shards, only the shard
+// for which from.OwnsFirstSlot is set adds the totals, so that they are counted once.
 func loadTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], from fsm.Origin, key string, value []byte) error {
 	part, err := table.Decode(value)
 	if err != nil || !from.OwnsFirstSlot {

@@ -44,7 +44,7 @@ func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 					mustDo[state.Empty](t, c, OpFanOut, &state.FanOut{Job: id, Run: runs, Plan: plan, Users: []string{user}})
 				}
 
-				if runs > 0 { // send the previous run's delivery, so that a move separates its creation from its send
+				if runs > 0 { // send the previous run's delivery, so that a split or restore occurs between its creation and its send
 					mustDo[state.Stepped](t, c, OpStep, &state.Step{
 						Target:   &state.Target{User: user, Notifications: [][]byte{notificationID(job, runs-1)}, Channel: pb.InApp},
 						Revision: mustDo[state.User](t, c, OpUser, &state.UserRef{User: user}).Revision, Action: &state.Step_Item{Item: &state.InboxEntry{}},
@@ -73,7 +73,7 @@ func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 	})
 }
 
-// Logs and rows must stay readable, so no field may change its number or its type.
+// Raft logs and rows must stay readable, so no field may change its number or its type.
 func TestStoredFieldsStayTheSame(t *testing.T) {
 	messagetest.GoldenFields(t,
 		state.File_holdfast_notificationstate_v1_rows_proto, state.File_holdfast_notificationstate_v1_ops_proto, pb.File_holdfast_notifications_v1_template_proto)

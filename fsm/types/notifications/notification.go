@@ -61,7 +61,7 @@ func VariantOf(plan *state.Plan, user string) *state.Variant {
 	return nil
 }
 
-// addNotification stores a notification for a user, unless it exists. single is true if it belongs to a single-user job.
+// addNotification stores a notification for a user, unless it already exists. single is true if the notification belongs to a single-user job.
 func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, single bool) error {
 	key, now := userKey(user)+string(id), int64(tx.Now())
 	if old, err := notifications.GetNoCopy(tx, key); err != nil || old != nil {
@@ -102,7 +102,7 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 		}
 
 		if plan.Local || (plan.Digest != 0 && start > now) {
-			return nil // the leader schedules it with a Step when it comes due
+			return nil // the leader schedules it with a step command when it comes due
 		}
 		return schedule(tx, n, start)
 	})
@@ -184,7 +184,7 @@ func updateNotification(tx *fsm.Tx, n *state.Notification, edit func() error) er
 	return nil
 }
 
-// dropNotification ends the deliveries of a notification, and deletes it.
+// dropNotification puts the open deliveries of a notification in a final state, and deletes the notification.
 func dropNotification(tx *fsm.Tx, n *state.Notification, reason string) error {
 	err := updateNotification(tx, n, func() error {
 		n.Cancelled = true // keeps route from reviving a delivery
@@ -238,7 +238,8 @@ func setWaiting(n *state.Notification, d *state.Delivery, due int64, reason stri
 	d.Parked = ""
 }
 
-// finish sets a delivery's final state. An earlier attempt that succeeded, or may have, takes precedence over a failure.
+// finish sets a delivery's final state. If an earlier attempt was partly sent, the state is SENT, whatever outcome is. If an
+// earlier attempt may have succeeded, any outcome other than SENT becomes UNKNOWN.
 func finish(d *state.Delivery, outcome state.State, reason string) {
 	switch {
 	case d.PartlySent:
@@ -265,7 +266,7 @@ func abandon(d *state.Delivery, reason string) {
 	}
 }
 
-// maxLogPageSize is the maximum number of notifications in one page of the log.
+// maxLogPageSize is the maximum number of notifications that one readLog query returns.
 const maxLogPageSize = 1000
 
 // readLog returns a page of a user's notifications, newest first, without their variables.

@@ -3,7 +3,7 @@
 // A job is one send request. It creates a notification for each recipient, and a notification has one delivery per channel. A
 // delivery may take several attempts, each of which is a request to a provider.
 //
-// All of a user's rows are in the user's slot, so one command can atomically check preferences, frequency caps and cancellations,
+// All of a user's rows are in one hash slot, so one command can atomically check preferences, frequency caps and cancellations,
 // and start a delivery. Shard leaders read their work from queues ordered by due time, and do everything that needs a time zone, a
 // template or the network. docs/design/notifications.md explains the design.
 package notifications
@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// The numbers of the operations in the log. Requests and results are in package notificationstate.
+// Operation numbers, as stored in the Raft log. Requests and results are in package notificationstate.
 const (
 	OpPutTemplate    = 1  // PutTemplate → Template
 	OpDeleteTemplate = 2  // TemplateRef → Empty
@@ -55,7 +55,7 @@ const (
 // Durations in milliseconds.
 const (
 	Day = 24 * 3600 * 1000
-	// Retention is how long a notification is kept after its start.
+	// Retention is how long a notification is kept after its start time.
 	Retention = 30 * Day
 )
 

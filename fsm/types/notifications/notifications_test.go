@@ -15,7 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// User-visible behavior is tested in rpc/types/notifications. Here, messagetest runs check after each entry.
+// User-visible behavior is tested in rpc/types/notifications. Here, messagetest verifies the invariants (see check)
+// after each log entry.
 
 // jobID returns a job id in the user's slot.
 func jobID(user string, number int) []byte {
@@ -105,7 +106,7 @@ func (w *model) processDue(t *rapid.T) {
 	}
 }
 
-// process plays the shard leader for one work item. It treats an in-flight attempt as lost.
+// process acts as the shard leader for one work item. It treats an in-flight attempt as lost.
 func (w *model) process(t *rapid.T, work *state.Work) {
 	if j := work.Job; j != nil {
 		do[state.Empty](t, w.s, OpFanOut, &state.FanOut{Job: j.Id, Plan: j.Plan, Users: []string{"ann", "bob"}})
@@ -149,13 +150,13 @@ func (w *model) checkStarted(t *rapid.T, work *state.Work) {
 	for _, n := range work.Notifications {
 		job := string(JobOf(n.Id))
 		if w.optedOut[user] || w.stopped[job] || w.stopped[user+job] || now >= n.ExpiresAt {
-			t.Fatalf("{%v} has begun on %s, although it is forbidden", n, work.Channel)
+			t.Fatalf("{%v} was started on %s, although it was opted out, cancelled, acknowledged or expired", n, work.Channel)
 		}
 	}
 
-	if work.Channel == pb.InApp { // cannot fail, so it always counts
+	if work.Channel == pb.InApp { // an in-app delivery cannot fail, so it always counts toward the frequency cap
 		if w.arrived[user] = append(withinLastDay(w.arrived[user], now), now); len(w.arrived[user]) > testCap {
-			t.Fatalf("%s has got items at %v, and the cap is %d", user, w.arrived[user], testCap)
+			t.Fatalf("%s received inbox items at %v, want at most %d in 24 hours", user, w.arrived[user], testCap)
 		}
 	}
 }
@@ -177,7 +178,7 @@ func (w *model) advanceTime(t *rapid.T) {
 	w.s.Sweep()
 }
 
-// checkTotals compares the daily totals with the users' logs. Only pending is set in the result.
+// checkTotals compares the daily totals with the users' notification logs. It returns the number of open deliveries in sum.pending.
 func (w *model) checkTotals(t *rapid.T) (sum tally) {
 	var got, want state.Totals
 	for _, day := range do[state.Days](t, w.s, OpDays, &state.ReadDays{Template: "t"}).Days {

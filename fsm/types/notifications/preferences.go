@@ -12,8 +12,8 @@ import (
 // MaxPreferences is the maximum number of preferences per user. Opt-outs through an unsubscribe link are exempt.
 const MaxPreferences = 200
 
-// putPreferences replaces the preferences that have the same category and channel as those in the request. A preference with no
-// values deletes the stored one. An opt-out keeps the stored settings.
+// putPreferences replaces the preferences that have the same category and channel as those in the request. A preference with
+// neither Enabled nor Settings deletes the stored one. If req.OptOut is set, the stored Settings are preserved.
 func putPreferences(tx *fsm.Tx, req *state.PutPreferences) (*state.User, error) {
 	u, err := userOf(tx, req.User)
 	if err != nil {
@@ -98,15 +98,14 @@ func withinLastDay(times []int64, now int64) []int64 {
 	return times[first:]
 }
 
-// The size limits of a History, which has one series of send times per category and channel. A series without a cap keeps its
-// newest maxUncappedTimes entries, in case a cap is set later.
+// The size limits of a user's History, which has one series of send times per category and channel.
 const (
-	maxUncappedTimes = 100
-	maxSeries        = 200
-	maxTimes         = 10_000
+	maxUncappedTimes = 100    // send times kept in a series without a frequency cap, in case a cap is set later
+	maxSeries        = 200    // series per user
+	maxTimes         = 10_000 // send times per user, not counting the series that was used last
 )
 
-// countForCaps records a message that starts now in the user's history.
+// countForCaps adds the current time to the user's send history, so that a message counts toward the frequency caps.
 func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 	key := userKey(u.Id)
 	now := int64(tx.Now())

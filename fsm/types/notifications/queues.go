@@ -25,7 +25,7 @@ func IsJobQueue(queue string) bool { return strings.HasPrefix(queue, jobQueuePre
 type queueEntry struct {
 	queue string
 	due   int64
-	// subject is either a job id, or a notification key followed by the index of a delivery. Both begin with a slot.
+	// subject is either a job id, or a notification key followed by the index of a delivery. Both begin with a hash slot.
 	subject string
 }
 
@@ -55,8 +55,8 @@ func jobEntry(j *state.Job) queueEntry {
 	return queueEntry{jobQueuePrefix + strconv.Itoa(int(j.Plan.GetPriority())), j.Due, string(j.Id)}
 }
 
-// deliveryEntry returns the queue entry of n's delivery i, or the zero value unless it is waiting or in flight. key is n's row
-// key.
+// deliveryEntry returns the queue entry of n's delivery i, if that delivery is waiting or in flight, and otherwise the zero
+// value. key is n's row key.
 func deliveryEntry(key string, n *state.Notification, i int) queueEntry {
 	switch d := n.Deliveries[i]; d.State {
 	case state.State_WAITING:
@@ -131,7 +131,7 @@ func findWork(v *fsm.View, req *state.FindWork) (*state.FoundWork, error) {
 
 	found := &state.FoundWork{}
 	size := 0
-	inDigests := make(map[string]bool) // the subjects that an earlier Work includes
+	inDigests := make(map[string]bool) // subjects already returned as digest members of an earlier Work
 	for i, position := range positions {
 		e, ok := parseEntry(req.Lane + "\x00" + position)
 		if !ok {
@@ -216,8 +216,8 @@ func workOf(v *fsm.View, e queueEntry, now int64) (*state.Work, error) {
 // waitingPageSize is the number of queue entries that one findWaiting query reads.
 const waitingPageSize = 2000
 
-// findWaiting counts the unfinished deliveries of each job. It reads the queues, because a job is no longer open once it has
-// added all its notifications.
+// findWaiting counts the unfinished deliveries of each job. It scans the queues rather than openJobs, because a job leaves
+// openJobs as soon as it has created all its notifications.
 func findWaiting(v *fsm.View, req *state.FindWaiting) (*state.Waiting, error) {
 	keys, err := keysOf(v, queueEntries.Prefix, "", string(req.From), waitingPageSize+1)
 	if err != nil {

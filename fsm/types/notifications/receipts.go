@@ -65,7 +65,8 @@ func findNotification(tx *fsm.Tx, user string, id []byte) (*state.Notification, 
 		return notifications.GetNoCopy(tx, key)
 	}
 
-	// Opening an iterator flushes all modified rows, so try a point lookup for the common case first.
+	// Opening an iterator is expensive, because it flushes all modified rows. Try a point lookup first, which finds the
+	// notification of a single-user job.
 	if n, err := notifications.GetNoCopy(tx, userKey(user)+string(notificationID(id, 0))); err != nil || n.GetSingle() {
 		return n, err
 	}

@@ -77,9 +77,9 @@ func fallBack(n *state.Notification, now int64) {
 		case waiting && d.Reason == ReasonEarlierChannel:
 			setWaiting(n, d, min(nextDue, d.Due), reason)
 			return
-		case !isOpen(d), waiting && isUnlikelyToSend(n, d): // go on to the next channel
+		case !isOpen(d), waiting && isUnlikelyToSend(n, d): // do not wait for this channel; consider the next one
 		case waiting && (d.Reason == ReasonRetry || d.Reason == ReasonProviderBusy):
-			// Give this channel half of the remaining TTL, so that the next channel has a chance too.
+			// Give this channel half of the remaining TTL, so that the next channel can still be tried before the expiry.
 			nextDue = now + (n.ExpiresAt-now)/2
 			reason = ReasonEarlierChannel
 		default:

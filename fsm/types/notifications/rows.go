@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// The keys of these tables begin with their slot. The trailing comments give the key layout, where USER is userKey(user id).
+// The keys of these tables begin with the row's hash slot. The trailing comments give the key layout, where USER is userKey(user id).
 var (
 	users         = message.Table[state.User, *state.User]{Prefix: 'u'}                 // USER
 	notifications = message.Table[state.Notification, *state.Notification]{Prefix: 'n'} // USER, id
@@ -30,13 +30,13 @@ var (
 	}
 )
 
-// The keys of these tables do not begin with a slot; rowSlot derives it.
+// The keys of these tables do not begin with the row's hash slot; rowSlot derives it.
 var (
 	templates    = message.Table[pb.Template, *pb.Template]{Prefix: 't'} // id
 	queueEntries = message.Table[state.Empty, *state.Empty]{Prefix: 'd'} // see queueEntry
 )
 
-// These tables have no slot.
+// The rows of these tables belong to the shard as a whole and have no hash slot.
 var (
 	jobTotals  = message.Table[state.Totals, *state.Totals]{Prefix: 'y', ExpiresAt: keptUntil[*state.Totals]} // job
 	dayTotals  = message.Table[state.Totals, *state.Totals]{Prefix: 's', ExpiresAt: keptUntil[*state.Totals]} // template, NUL, day
@@ -53,14 +53,14 @@ const (
 	notificationIDSize = JobIDSize + 8
 )
 
-// userKey returns the name's slot, the name and a NUL, so that users are stored in slot order.
+// userKey returns a key that consists of the name's hash slot, the name and a NUL, so that users are stored in slot order.
 func userKey(name string) string { return slotKey(routing.Slot(name)) + name + "\x00" }
 
 func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
 
 func numberKey(n uint64) string { return string(binary.BigEndian.AppendUint64(nil, n)) }
 
-// notificationID returns the id for a run of a job. Later runs sort first.
+// notificationID returns the id of the notifications that one run of a job creates. The ids of later runs sort first.
 func notificationID(job []byte, run uint64) []byte {
 	return binary.BigEndian.AppendUint64(append([]byte(nil), job...), ^run)
 }
@@ -78,7 +78,7 @@ func JobSlot(id []byte) uint16 {
 
 func notificationKey(n *state.Notification) string { return userKey(n.User) + string(n.Id) }
 
-// logKey returns the key of n's entry in its user's log. The position is inverted so that newer entries sort first.
+// logKey returns the key of n's entry in its user's notification log. The position is inverted so that newer entries sort first.
 func logKey(n *state.Notification) string {
 	return userKey(n.User) + numberKey(^n.Position) + string(n.Id)
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// ReportTimeoutMillis is the time, in milliseconds, after which a leader considers an attempt lost unless it is running the attempt
-// itself. It is long enough for a deposed leader to report the outcome of an HTTP request.
+// ReportTimeoutMillis is the time, in milliseconds, after which a leader considers another leader's unreported attempt lost.
+// The timeout is long enough for a deposed leader to report the outcome of an HTTP request.
 const ReportTimeoutMillis = 20_000
 
 // otherChannelDelayMillis is how long a delivery with the route "first" is postponed while another channel is in flight.
@@ -62,7 +62,7 @@ type members struct {
 	list    []*state.Notification
 }
 
-// membersOf returns the target's notifications that exist and whose delivery matches.
+// membersOf returns the target's notifications that exist and whose delivery on the target's channel satisfies matches.
 func membersOf(tx *fsm.Tx, t *state.Target, matches func(*state.Delivery) bool) (members, error) {
 	m := members{tx: tx, channel: t.Channel}
 	for _, id := range t.Notifications {
@@ -97,7 +97,7 @@ func (m members) first() (*state.Notification, *state.Delivery) {
 }
 
 // step applies the action that the leader chose for a due delivery: schedule, postpone, end or begin it. The leader decided from
-// an earlier read, so step checks everything again. Done is false in the result if the action was not taken.
+// an earlier read, so step checks the preconditions again. Done is false in the result if the action was not taken.
 func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 	now := int64(tx.Now())
 	m, err := membersOf(tx, req.Target, func(d *state.Delivery) bool { return isDue(d, now) })
@@ -149,7 +149,7 @@ func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 	return &state.Stepped{Done: true}, m.begin(u, req)
 }
 
-// skipForbidden ends the deliveries that must not start, and returns the reason for the last of them.
+// skipForbidden abandons the deliveries that have a forbiddenReason. It returns the reason for the last of them, or "" if none has.
 func skipForbidden(m members, u *state.User) (last string, _ error) {
 	for _, n := range m.list {
 		reason, err := forbiddenReason(m.tx, u, n, m.channel, int64(m.tx.Now()))
@@ -188,7 +188,8 @@ func (m members) postpone(p *state.Postpone) error {
 	})
 }
 
-// begin starts an attempt, or delivers to the inbox.
+// begin marks the deliveries as in flight for a new attempt. If req has an inbox item, begin instead adds the item to the
+// user's inbox and marks the deliveries as sent.
 func (m members) begin(u *state.User, req *state.Step) error {
 	now := int64(m.tx.Now())
 	n, d := m.first()

@@ -6,7 +6,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// putTemplate stores a template version and makes it current. Versions are never deleted, because a job can recur forever.
+// putTemplate stores a template version and makes it current. Versions are never deleted, because a recurring job may use its
+// version indefinitely.
 func putTemplate(tx *fsm.Tx, req *state.PutTemplate) (*pb.Template, error) {
 	t := req.Template
 	templates.Put(tx, t.TemplateId, t)

@@ -11,7 +11,7 @@ import (
 // dayTotalsTTL is how long daily totals are kept, in milliseconds.
 const dayTotalsTTL = 367 * Day
 
-// tally is the contribution of deliveries to the totals.
+// tally counts deliveries by state and engagement. It represents one delivery's contribution to the totals, or a change to them.
 type tally struct{ pending, sent, failed, skipped, unknown, delivered, read, clicked int64 }
 
 func tallyOf(d *state.Delivery) tally {
@@ -37,7 +37,7 @@ func (t tally) minus(o tally) tally {
 	}
 }
 
-// addTo adds t to the counts of a variant and a channel.
+// addTo adds t to the delivery counts that totals has for a variant and a channel.
 func (t tally) addTo(totals *state.Totals, variant, channel string) {
 	i := slices.IndexFunc(totals.Counts, func(c *state.Tally) bool { return c.Variant == variant && c.Channel == channel })
 	if i < 0 {

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// userOf returns the stored row of a user, or an empty one with revision 0. To change it, pass it to storeUser.
+// userOf returns the stored row of a user, or an empty one with revision 0. A caller that modifies the row must call storeUser.
 func userOf(r message.Reader, id string) (*state.User, error) {
 	u, err := users.GetNoCopy(r, userKey(id))
 	if u == nil {
@@ -26,7 +26,7 @@ func userOf(r message.Reader, id string) (*state.User, error) {
 // storeUser writes a user's row with a new revision.
 func storeUser(tx *fsm.Tx, u *state.User) {
 	// Derive the revision from the Raft log position, which never repeats, even after an erasure. After a restore, the stored
-	// revision may be ahead of the log.
+	// revision may be ahead of the log, so use the larger of the two.
 	u.Revision = max(u.Revision+1, tx.Index()*fsm.MaxOps+uint64(tx.Op()))
 	users.PutNoCopy(tx, userKey(u.Id), u)
 }
@@ -63,7 +63,7 @@ func AddressOf(p *state.Contact, channel string) string {
 	return ""
 }
 
-// removeGoneAddress removes an address that no longer exists, if the user still has it. It returns the removed devices.
+// removeGoneAddress removes an address that a provider has reported as nonexistent, if the user still has it. It returns the removed devices.
 func removeGoneAddress(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Dropped, error) {
 	u, err := userOf(tx, user)
 	if err != nil {

@@ -6,7 +6,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// mergeBackoff returns b with the fields that it lacks taken from defaults. Both may be nil, and neither is changed.
+// mergeBackoff returns b with its unset fields filled in from defaults. Both may be nil, and neither is changed.
 func mergeBackoff(b, defaults *state.Backoff) *state.Backoff {
 	if b == nil || defaults == nil {
 		return cmp.Or(b, defaults)
@@ -18,7 +18,7 @@ func mergeBackoff(b, defaults *state.Backoff) *state.Backoff {
 	}
 }
 
-// fullBackoff returns b with all fields set.
+// fullBackoff returns b with its unset fields filled in from the built-in defaults.
 func fullBackoff(b *state.Backoff) *state.Backoff {
 	return mergeBackoff(b, &state.Backoff{
 		InitialMs: new(int64(1000)), Multiplier: new(2.0), MaxMs: new(max(3_600_000, b.GetInitialMs())), Jitter: new(0.2),
@@ -56,7 +56,7 @@ func (q *queue) delayAfterExpiry(t *state.Task) int64 {
 	if !q.atRulesLevel() || t.TtrMs != 0 { // beanstalk jobs are ready at once
 		return 0
 	}
-	const goldenRatio = 0x9e3779b97f4a7c15 // its multiples are spread evenly
+	const goldenRatio = 0x9e3779b97f4a7c15 // Fibonacci hashing: spreads consecutive ids evenly
 	random := uint32((t.Id >> 16) * uint64(t.Fence) * goldenRatio >> 32)
 	return max(t.Lease.ExpiresAt+backoffDelay(t.Backoff, Attempt(t), random, true)-q.now, 0)
 }

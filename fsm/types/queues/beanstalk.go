@@ -53,7 +53,7 @@ func beanstalkPut(tx *fsm.Tx, req *state.BeanstalkPut) (*state.BeanstalkResult, 
 	return &state.BeanstalkResult{Id: r.GetId()}, err
 }
 
-// beanstalkCommand returns a command that applies f to the task named in the request. The result describes the task's lease, if it
+// beanstalkCommand returns a command that applies f to the task that the request identifies. The result describes the task's lease, if it
 // has a valid one afterwards.
 func beanstalkCommand(f func(*queue, *state.Task, *state.BeanstalkChange) error) func(*fsm.Tx, *state.BeanstalkChange) (*state.BeanstalkResult, error) {
 	return func(tx *fsm.Tx, req *state.BeanstalkChange) (*state.BeanstalkResult, error) {
@@ -106,7 +106,8 @@ func beanstalkReserve(q *queue, t *state.Task, req *state.BeanstalkChange) error
 	return err
 }
 
-// beanstalkDelete completes a reserved task, so that tasks that depend on it can run.
+// beanstalkDelete deletes a task. If the client has reserved the task, it is completed first, so that its dependents can run,
+// and is then deleted only if it was created by a beanstalk put.
 func beanstalkDelete(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	switch {
 	case q.reservedBy(t, req):
@@ -144,14 +145,14 @@ func beanstalkTouch(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	return err
 }
 
-// beanstalkAbandon ends the lease of a closed connection. It is not counted as a release.
+// beanstalkAbandon ends a lease whose connection has closed. Unlike beanstalkRelease, it does not increment the task's Releases.
 func beanstalkAbandon(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	switch {
 	case t.Fence != req.Fence || !q.hasValidLease(t):
 		return wrongState()
 	case t.State == state.State_CANCELLED:
 		return q.endCancelled(t)
-	case req.Disconnected: // the job may be what crashes its workers
+	case req.Disconnected: // count the disconnect as a failed attempt, because the job itself may be crashing its workers
 		t.Disconnects++
 		last := t.MaxAttempts == 0 && t.Disconnects >= cmp.Or(q.Settings.GetMaxAttempts(), DefaultMaxAttempts)
 		return q.failAttempt(t, last, 0, change{event: state.Transition_RELEASED, by: t.Lease.Worker, err: storedDisconnect})
@@ -171,7 +172,8 @@ func beanstalkKickJob(q *queue, t *state.Task, _ *state.BeanstalkChange) error {
 	return err
 }
 
-// beanstalkKick examines up to maxSteps tasks. It skips a task if its unique key is taken or its deadline has passed.
+// beanstalkKick makes up to req.Bound buried or delayed tasks ready, and examines at most maxSteps tasks.
+// It skips a task if its unique key is taken or its deadline has passed.
 func beanstalkKick(tx *fsm.Tx, req *state.BeanstalkKick) (*state.BeanstalkKicked, error) {
 	q, err := openQueue(tx, req.Tube)
 	if err != nil {
@@ -331,7 +333,7 @@ func beanstalkPeek(v *fsm.View, req *state.BeanstalkPeek) (_ *state.BeanstalkVie
 	return resp, err
 }
 
-// tubesPerPage is the length of a page of beanstalkList.
+// tubesPerPage is the maximum number of tubes that one beanstalkList query returns.
 const tubesPerPage = 256
 
 func beanstalkList(v *fsm.View, req *state.BeanstalkList) (*state.BeanstalkTubes, error) {

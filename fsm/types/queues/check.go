@@ -17,14 +17,14 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// checker recomputes the counts and ordered sets of a shard from its tasks, and compares them with the stored ones.
+// checker recomputes the task counts and ordered sets of a shard from its tasks, and compares them with the stored ones.
 type checker struct {
 	v       *fsm.View
 	stored  []*queue
 	counted map[string]*queue
 	sets    map[ordered.Set][]ordered.Key
 	shares  map[string]*state.Share // expected rows of fairness keys; Turns and Held are not computed
-	rows    map[byte]int            // expected rows by table; unique keys count only for unfinished tasks
+	rows    map[byte]int            // expected number of rows by table; unique keys are counted only for unfinished tasks
 }
 
 // check implements fsm.Type.Check.
@@ -62,7 +62,7 @@ func checkEach[T any, P message.Pointer[T]](v *fsm.View, table message.Table[T, 
 	return cmp.Or(checkErr, err)
 }
 
-// addQueue records a queue, along with a copy whose counts are all zero.
+// addQueue records a queue, along with a copy whose task counts are reset to zero, for addTask to recompute.
 func (c *checker) addQueue(row *state.Queue) error {
 	q, err := openQueue(c.v, row.Name)
 	if err != nil {
@@ -168,8 +168,8 @@ func (c *checker) addToShare(q *queue, t *state.Task) {
 	}
 }
 
-// checkShares verifies the rows of fairness keys against their tasks, and adds the lane counts and round-robin entries that they
-// imply.
+// checkShares verifies the rows of fairness keys against their tasks, and records what those rows imply: the
+// number of held tasks in each lane, and the entries of the round-robin sets.
 func (c *checker) checkShares() (checkErr error) {
 	rows := 0
 	err := shares.Each(c.v, "", func(key string, s *state.Share) bool {

@@ -16,7 +16,8 @@ const (
 	// inlineBytes bounds the total size of the parent outputs that are returned with a task, or that an enqueue command copies without
 	// going through the outbox.
 	inlineBytes = 256 << 10
-	// Later commands in the same log entry may copy less, down to minInlineBytes, which bounds the work of the whole entry.
+	// minInlineBytes is the smallest copy budget of a command. The budget shrinks from inlineBytes for later commands in the same
+	// log entry, to bound the work of the whole entry.
 	minInlineBytes = 8 << 10
 	// parentBytes is an upper bound on the encoded size of a parent in a response, excluding its name and output.
 	parentBytes = 48
@@ -33,7 +34,7 @@ func hasDependencies(t *state.Task) bool { return t.GetDependencyBytes() > 0 }
 // workflow creates the subscription.
 func (q *queue) linkParents(t *state.Task, d *state.Dependencies) error {
 	for i, p := range d.Parents {
-		if uint16(p.Id) == q.slot && p.Id >= t.Id { // a guessed id could create a cycle; nodes check ids in other slots
+		if uint16(p.Id) == q.slot && p.Id >= t.Id { // a future id could create a cycle; the node has checked ids in other hash slots
 			p.Unknown = true
 		}
 
@@ -48,7 +49,7 @@ func (q *queue) linkParents(t *state.Task, d *state.Dependencies) error {
 	return nil
 }
 
-// subscribeToParent subscribes a task to one of its parents. It does so immediately if the parent is in the same slot and its
+// subscribeToParent subscribes a task to one of its parents. It does so immediately if the parent is in the same hash slot and its
 // output fits into the command's copy budget, and otherwise through the outbox.
 func (q *queue) subscribeToParent(s *state.Subscribe) error {
 	if uint16(s.Parent) == q.slot {
@@ -167,7 +168,7 @@ func repairable(d *state.Dependencies) bool {
 	return !slices.ContainsFunc(d.Parents, func(p *state.Parent) bool { return finished(impliedState(d, p)) && (p.Gone || p.Unknown) })
 }
 
-// markUnrepairable records that no retry of a parent can revive a finished task any more. For a skipped task, the normal retention
+// markUnrepairable records that a finished task can no longer be revived by retrying its parents. For a skipped task, the normal retention
 // applies from now on.
 func (q *queue) markUnrepairable(t *state.Task) error {
 	before := entriesOf(t)
@@ -192,7 +193,7 @@ func applyNotice(tx *fsm.Tx, n *state.Notice) error {
 	if err != nil || d == nil || t.State == state.State_COMPLETED {
 		return err
 	}
-	if int(n.To.Index) >= len(d.Parents) { // see startMember
+	if int(n.To.Index) >= len(d.Parents) { // after a recovery, the notice can be from a lost workflow
 		return nil
 	}
 
@@ -201,7 +202,9 @@ func applyNotice(tx *fsm.Tx, n *state.Notice) error {
 		return q.applyDependencies(t, d)
 	}
 	if n.Parent.State == state.State_NONE && impliedState(d, p) == state.State_READY {
-		return nil // with the policy CONTINUE, waiting again could deadlock: the retried parent may be behind t in its group
+		// The parent was retried, but t no longer waits for it (policy CONTINUE). Waiting again could deadlock, because the parent
+		// may now be behind t in its task group.
+		return nil
 	}
 	if err := dropOutput(tx, t.Id, int(n.To.Index), p); err != nil {
 		return err

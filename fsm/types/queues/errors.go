@@ -7,7 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// A stored result has only a code and a message, so these conflicts are recognized by the start of their message.
+// Prefixes of Conflict error messages. A command's stored result has only a code and a message, so callers recognize these
+// errors by their prefix.
 const (
 	leaseLostPrefix = "the lease was lost"
 	duplicatePrefix = "duplicate task: its unique key is held by task "
@@ -33,7 +34,7 @@ func LeaseLost(id uint64) error {
 	return fsm.Errorf(fsm.Conflict, "%s: task %d is no longer leased with this token; stop working on it", leaseLostPrefix, id)
 }
 
-// IsLeaseLost reports whether message is that of LeaseLost.
+// IsLeaseLost reports whether message is the text of a LeaseLost or Cancelled error.
 func IsLeaseLost(message string) bool { return strings.HasPrefix(message, leaseLostPrefix) }
 
 func duplicate(holder uint64) error { return fsm.Errorf(fsm.Conflict, "%s%d", duplicatePrefix, holder) }

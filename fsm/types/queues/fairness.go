@@ -14,9 +14,10 @@ import (
 // that has just arrived or been served gets the highest turn. The state of a key is stored in a state.Share row. A key is "held"
 // while it is at max_running_per_key.
 //
-// Each lane has an ordered set with one entry for each key that has ready tasks in the lane, so the cost of a lease does not
-// depend on the number of keys. Each priority has its own rotation, because otherwise a key's urgent tasks would keep its other
-// tasks at the back. Tasks without a key also take part in the rotation, and their turns are stored in the lane itself.
+// A lane is the partition of a queue for one task type and set of required labels (see lanes.go). Each lane has an ordered set
+// with one entry for each key that has ready tasks in the lane, so the cost of a lease does not depend on the number of keys.
+// Each priority has its own rotation. Otherwise, serving a key's urgent tasks would keep moving its other tasks to the back.
+// Tasks without a key also take part in the rotation, and their turns are stored in the lane itself.
 
 var shares = message.Table[state.Share, *state.Share]{Prefix: 'k'} // by scope and key
 
@@ -43,7 +44,7 @@ func turnAt(turns []uint64, priority uint32) uint64 {
 	return turns[priorityIndex(priority)]
 }
 
-// withTurn sets the turn at a priority.
+// withTurn sets the turn for a priority and returns turns, which it allocates if necessary.
 func withTurn(turns []uint64, priority uint32, turn uint64) []uint64 {
 	if len(turns) == 0 {
 		turns = make([]uint64, numPriorities)
@@ -188,7 +189,8 @@ func (q *queue) rejoinRotation(s *state.Share, lanes []*state.ShareLane, edit fu
 	return nil
 }
 
-// storeShare marks a key as held or not according to its limit, and writes or deletes its row.
+// storeShare sets s.Held to whether the key is at max_running_per_key. It then writes the key's row, or deletes the row if the
+// key has no leased or ready tasks.
 func (q *queue) storeShare(s *state.Share) error {
 	q.save()
 	if held := q.atLimit(s); held != s.Held {
@@ -215,7 +217,7 @@ func (q *queue) takeTurn(heads []laneHead, unkeyed *laneHead) (*state.Task, erro
 		return nil, nil
 	}
 
-	for q.effort < 2*maxEffort { // the loop in lease ends earlier, unless many keys are newly held
+	for q.effort < 2*maxEffort { // lease stops at maxEffort, so this bound only matters if many keys become held at once
 		first, found, err := q.firstTurn(heads)
 		if err != nil {
 			return nil, err
@@ -237,7 +239,7 @@ func (q *queue) takeTurn(heads []laneHead, unkeyed *laneHead) (*state.Task, erro
 			return q.serveKey(s, heads)
 		}
 
-		// The limit was lowered, and the sweep has not reached this key yet.
+		// max_running_per_key was lowered and recheckKeys has not reached this key yet, so mark the key as held now.
 		if err := q.storeShare(s); err != nil {
 			return nil, err
 		}
@@ -336,7 +338,7 @@ func (q *queue) keyBelowLimit(t *state.Task) (bool, error) {
 }
 
 // recheckKeys applies a changed max_running_per_key incrementally. It visits up to steps leased tasks, starting at the cursor
-// RecheckFrom, and marks their keys as held or not.
+// RecheckFrom, and updates the Held flag of their keys.
 func (q *queue) recheckKeys(steps int) error {
 	from := q.RecheckFrom
 	if from == nil {

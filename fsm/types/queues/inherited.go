@@ -16,9 +16,9 @@ const (
 	inheritsJitter
 )
 
-// inheritedBy returns the bits for the settings that a new task inherits from its queue.
+// inheritedBy returns the Task.Inherited bits for the settings that n leaves unset, and so inherits from its queue.
 func inheritedBy(n *state.NewTask) (bits uint32) {
-	b, isJob := cmp.Or(n.Backoff, &state.Backoff{}), n.TtrMs != 0 // beanstalk jobs have neither attempts nor a timeout
+	b, isJob := cmp.Or(n.Backoff, &state.Backoff{}), n.TtrMs != 0 // beanstalk jobs have no attempt limit and no timeout
 	for i, absent := range [...]bool{n.MaxAttempts == 0 && !isJob, n.TimeoutMs == 0 && !isJob, b.InitialMs == nil, b.Multiplier == nil, b.MaxMs == nil, b.Jitter == nil} {
 		if absent {
 			bits |= 1 << i

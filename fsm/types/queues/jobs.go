@@ -11,8 +11,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// A job retries, cancels or deletes many tasks of a queue. It works in steps of at most maxSteps tasks, so that no log entry takes
-// long to apply. The running jobs of a queue are served round-robin, in the order of queue.Jobs.
+// A job is a bulk operation that retries, cancels or deletes a queue's tasks. It works in steps of at most maxSteps tasks, so that no
+// log entry takes long to apply. The running jobs of a queue are served round-robin, in the order of queue.Jobs.
 
 func (q *queue) jobKey(id uint64) string { return q.scope + strconv.FormatUint(id, 10) }
 
@@ -34,7 +34,7 @@ func (q *queue) checkJob(request *state.StartJob) error {
 	switch {
 	case actionOf(request) == nil:
 		return fsm.Errorf(fsm.Invalid, "unknown action %d", request.Action)
-	case len(request.Ids) > maxSteps: // named tasks are all examined in the first step
+	case len(request.Ids) > maxSteps: // explicitly listed tasks are all examined in the first step
 		return fsm.Errorf(fsm.Invalid, "a job can name at most %d tasks", maxSteps)
 	case len(q.Jobs) >= MaxJobs:
 		return fsm.Errorf(fsm.Exhausted, "the queue has %d jobs in progress: wait for one or stop it", MaxJobs)
@@ -157,7 +157,7 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	job.After = id
 	job.Examined++
 
-	// Clients can pass any id. The low 16 bits are its slot, and another slot may be in another shard.
+	// Clients can pass any id. The low 16 bits are its hash slot, and another slot may be in another shard.
 	if uint16(id) != q.slot {
 		return nil
 	}
@@ -172,7 +172,7 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 		return nil
 	}
 
-	// These actions would succeed without a change, and must not count as one.
+	// These actions would succeed without changing the task, so they must not be counted in job.Changed.
 	alreadyCancelled := request.Action == state.Job_CANCEL && task.State == state.State_CANCELLED && (!request.Force || !leased(task))
 	alreadyReady := request.Action == state.Job_RETRY && task.State == state.State_READY
 	if alreadyCancelled || alreadyReady {
@@ -204,7 +204,7 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 }
 
 // retryOverridesClient reports whether a retry would undo a cancellation, a deadline or a start time that a client has set. A job
-// retries such a task only if its filter selects that state.
+// retries such a task only if its filter explicitly selects the task's state, or EXPIRED if the deadline has passed.
 func (q *queue) retryOverridesClient(t *state.Task, f *state.Filter) bool {
 	late := t.ExpiresAt != 0 && t.ExpiresAt <= q.now
 	postponed := t.State == state.State_RETRYING && t.RunAt == t.ChosenRunAt

@@ -13,9 +13,9 @@ import (
 
 // A lane is the partition of a queue that holds the tasks with one combination of task type and required labels. Each lane has its
 // own ordered set of ready tasks, so a lease never scans tasks that the worker cannot take.
-//
+
 // noLane is the lane number of a task that belongs to no lane: a task that is being created, or one that is dead because the queue
-// had reached MaxSubqueues. Such a task is not included in the counts of its type. The value is stored.
+// had reached MaxSubqueues. Such a task is not included in the task counts of its type. The value is stored and must not change.
 const noLane = math.MaxUint32
 
 // typeOf returns the task type whose counts include t, or nil if t has no lane.
@@ -98,7 +98,7 @@ func (q *queue) checkLane(typeName string, requires []*state.Pair) error {
 	return nil
 }
 
-// checkLaneLimit returns an error unless the queue can take n more lanes. A type without tasks counts as one.
+// checkLaneLimit returns an error unless the queue can take n more lanes. A type without tasks counts as one lane.
 func (q *queue) checkLaneLimit(n int) error {
 	if n == 0 {
 		return nil
@@ -148,7 +148,7 @@ func qualifies(s *state.Selector, lane *state.Lane) bool {
 	return true
 }
 
-// available returns how many tasks a worker could lease now. It uses the counts and reads no task.
+// available returns how many tasks a worker could lease now. It uses the stored task counts and reads no task rows.
 func (q *queue) available(s *state.Selector) (*state.Available, error) {
 	var count uint32
 	for _, typ := range q.typesFor(s) {
@@ -221,8 +221,8 @@ func (q *queue) firstWithoutKey(heads []laneHead) (best *laneHead, err error) {
 	return best, nil
 }
 
-// laneHead caches the first task without a fairness key in a lane. The cache stays valid as long as the only tasks that change are
-// those returned by nextReady.
+// laneHead caches the position of a lane's first ready task that has no fairness key. The cache stays valid as long as the only
+// tasks that change are those returned by nextReady.
 type laneHead struct {
 	typ   *state.TaskType
 	lane  *state.Lane
@@ -231,7 +231,7 @@ type laneHead struct {
 	known bool
 }
 
-// belowLimit reports whether the limit of the lane's type allows another lease.
+// belowLimit reports whether the max_running of the lane's task type allows another lease.
 func (h *laneHead) belowLimit() bool { return remainingLeases(h.typ.MaxRunning, h.typ.Leases) > 0 }
 
 // hasUnkeyedTask reports whether the lane has a ready task without a fairness key that can be leased now.

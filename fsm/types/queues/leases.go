@@ -42,7 +42,8 @@ func (q *queue) lease(req *state.LeaseTasks) (grants []*state.Grant, err error) 
 
 		t, err := q.nextReady(heads)
 
-		// A ready task can have expired if more timers are due than one command fires. The next commands catch up.
+		// A task can be past its expiry and still be ready if more timers are due than one command can fire. Stop here, and let
+		// later commands fire the remaining timers.
 		if t == nil || (t.ExpiresAt != 0 && t.ExpiresAt <= q.now) {
 			return grants, err
 		}
@@ -82,8 +83,8 @@ func (q *queue) renew(t *state.Task, leaseMs int64) {
 	}
 }
 
-// attemptEnd returns the deadline of the current attempt of a task with a timeout. An SQS client cannot be told that its lease is
-// shorter than requested, so it always gets the requested duration.
+// attemptEnd returns the deadline of the current attempt of a task with a timeout. The SQS protocol cannot report that a lease is
+// shorter than requested, so an SQS client always gets the requested duration.
 func attemptEnd(t *state.Task) int64 {
 	if t.Lease.Sqs {
 		return t.Lease.StartedAt + max(t.TimeoutMs, t.Lease.LengthMs)
@@ -92,11 +93,11 @@ func attemptEnd(t *state.Task) int64 {
 }
 
 // hasValidLease reports whether t has an unexpired lease. It compares times, so the result does not depend on whether the lease's
-// timer has fired. It is always false in a forced command.
+// timer has fired. It is always false in a command with Force set, which may override leases.
 func (q *queue) hasValidLease(t *state.Task) bool { return !q.forced && q.now < q.leaseEnd(t) }
 
-// leaseEnd returns when the lease of t ends, or 0. An outage extends the lease, because the worker could neither report nor renew
-// it.
+// leaseEnd returns when the lease of t ends, or 0. A shard outage extends the lease, because during the outage the worker could
+// neither report a result nor renew the lease.
 func (q *queue) leaseEnd(t *state.Task) int64 {
 	if q.tx == nil || !leased(t) {
 		return t.Lease.GetExpiresAt()
@@ -154,7 +155,7 @@ func complete(tx *fsm.Tx, req *state.Complete) (*state.Outcome, error) {
 		return nil, err
 	case t.State == state.State_COMPLETED:
 		return &state.Outcome{Id: t.Id, State: t.State, Repeated: !inject.On(inject.CompleteTwice)}, nil
-	case t.State == state.State_CANCELLED && q.hasValidLease(t) && q.atRulesLevel(): // the worker has stopped, so its group can go on
+	case t.State == state.State_CANCELLED && q.hasValidLease(t) && q.atRulesLevel(): // the worker has stopped, so unblock the task's group
 		return &state.Outcome{Id: t.Id, State: t.State, Late: true}, q.endCancelled(t)
 	case t.State == state.State_CANCELLED:
 		return nil, Cancelled(t.Id)
@@ -272,7 +273,7 @@ func (q *queue) extend(t *state.Task, leaseMs int64) error {
 	if err := q.store(t, before); err != nil {
 		return err
 	}
-	return q.recheckKey(t) // a shorter lease may now lie before RecheckFrom
+	return q.recheckKey(t) // a shortened lease may now sort before the cursor RecheckFrom, so recheckKeys would miss it
 }
 
 func reportProgress(tx *fsm.Tx, req *state.ReportProgress) (*state.Outcome, error) {

@@ -71,7 +71,7 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	return message.ErrUnknownKey
 }
 
-// loadQueue stores a queue restored from a backup. The queue is paused, because its tasks may have run since the backup was taken.
+// loadQueue stores a queue restored from a backup. It pauses the queue, because its tasks may have run since the backup was taken.
 func loadQueue(tx *fsm.Tx, key string, value []byte) error {
 	q, err := queueRows.Decode(value)
 	if err != nil {

@@ -16,8 +16,8 @@ const (
 	// autoState is a pseudo-state for move that resolves to waiting, scheduled, retrying or ready, whichever applies to the task.
 	autoState state.State = -1
 
-	maxTimeline      = 32
-	maxTimelineError = 256  // bytes
+	maxTimeline      = 32   // transitions kept in a task's timeline
+	maxTimelineError = 256  // bytes of error text kept per transition
 	urgentBelow      = 1024 // beanstalkd counts jobs with a lower priority value as urgent
 	deadPositionBits = 16   // see Task.DeadPosition
 )
@@ -45,7 +45,7 @@ type change struct {
 	event state.Transition_Event
 	by    string
 	err   string // replaces the task's error, unless it is empty
-	// edit changes the task. Fields by which tasks are ordered or counted must not be changed anywhere else.
+	// edit changes the task. Fields that affect the ordered sets or the queue's task counts may be changed only in edit.
 	edit func()
 }
 
@@ -169,7 +169,7 @@ func (q *queue) setState(typ *state.TaskType, t *state.Task, to state.State, eve
 	}
 }
 
-// updateCounts adds a task to the counts of the queue, or subtracts it if sign is -1.
+// updateCounts adds a task to the task counts of its queue, type and lane, or subtracts it if sign is -1.
 func (q *queue) updateCounts(typ *state.TaskType, t *state.Task, sign int) {
 	if t.State == state.State_NONE {
 		return
@@ -205,7 +205,8 @@ func (q *queue) updateCounts(typ *state.TaskType, t *state.Task, sign int) {
 // priorityIndex maps the API's priorities 1 to 10 to the indexes 0 to 9. Beanstalk priorities outside this range are clamped.
 func priorityIndex(priority uint32) uint32 { return min(max(priority, 1), numPriorities) - 1 }
 
-// addToTimeline appends a transition to the task's timeline. A full timeline keeps its first entry and drops the second.
+// addToTimeline appends a transition to the task's timeline. If the timeline is full, it drops the second oldest
+// transition, so that the first is always kept.
 func (q *queue) addToTimeline(t *state.Task, c change) {
 	t.Error = cmp.Or(c.err, t.Error)
 	if len(c.err) > maxTimelineError {
@@ -267,7 +268,7 @@ func entriesOf(t *state.Task) (e setEntries) {
 	return e
 }
 
-// subsetName returns the name of the subset to which an entry of t belongs.
+// subsetName returns the suffix that selects t's set among the per-lane or per-key sets of e.kind, or "" for other kinds.
 func (e setEntry) subsetName(t *state.Task) string {
 	switch e.kind {
 	case setLane:
@@ -318,7 +319,8 @@ func (q *queue) store(t *state.Task, before setEntries) error {
 	return nil
 }
 
-// joinGroup puts a task at the end of its group, unless it is in it. It reports whether no task is ahead of it.
+// joinGroup appends a task to its group, whose tasks run one at a time in order, unless the task is already a member. It reports
+// whether the task is first in the group. A task without a group is always first.
 func (q *queue) joinGroup(t *state.Task) (first bool, err error) {
 	if t.Group == "" {
 		return true, nil
@@ -338,7 +340,7 @@ func (q *queue) joinGroup(t *state.Task) (first bool, err error) {
 }
 
 // leaveGroup removes a task from its group once it is finished and no longer leased, and unblocks the next task. The next task
-// stays unfinished even if it has expired, so there is no cascade.
+// is left unfinished even if it has expired, so leaveGroup never recurses through the group.
 func (q *queue) leaveGroup(t *state.Task) error {
 	if t.GroupPosition == 0 || unfinished(t.State) || leased(t) {
 		return nil

@@ -9,8 +9,8 @@ import (
 const (
 	// maxPrefetch is the number of tasks that are prefetched when the head of a long queue is not cached.
 	maxPrefetch = 128
-	// Rows are read in one range scan if the counters in their ids differ by at most this much. Bodies can be large, so a scan never
-	// passes over one that is not needed.
+	// taskGap and bodyGap are the largest differences between the sequence numbers of two ids whose task rows or body rows are
+	// read in one range scan. Bodies can be large, so bodyGap is 1: a scan never reads a body that is not needed.
 	taskGap, bodyGap = 16, 1
 )
 

@@ -1,7 +1,7 @@
 // Package queues is the state machine of task queues.
 //
 // The key of every row begins with a table byte and a hash slot, and a command touches the rows of one slot only. Every
-// change of a task's state goes through queue.move, which keeps the ordered sets, the counts and the timeline in step.
+// change of a task's state goes through queue.move, which keeps the ordered sets, the task counts and the task's timeline consistent.
 package queues
 
 import (
@@ -21,8 +21,8 @@ const TypeID = 4
 // FairnessLevel is the feature level that adds fairness keys, attributes, updates of waiting tasks, and the SQS protocol.
 const FairnessLevel = 12
 
-// The numbers of the operations, with their messages in package queuestate. They are stored and must not change.
-// The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89, and 101 and 102.
+// Operation numbers, which are stored in the Raft log and must not change. The request and result messages are in package
+// queuestate. Packages outbox, workflows and schedules define further operations, in the ranges 30 to 49, 80 to 89, and 101 to 102.
 const (
 	OpEnqueue      = 1  // Enqueue with one task → Enqueued; a rejection is an error
 	OpEnqueueBatch = 2  // Enqueue → EnqueueResults
@@ -48,7 +48,7 @@ const (
 	OpSQSChange       = 21 // SQSChanges → SQSOutcomes
 
 	OpGetTask         = 64  // TaskRef → TaskInfo
-	OpGetLeased       = 65  // TaskIDs → TaskList, without results and without the tasks that are gone
+	OpGetLeased       = 65  // TaskIDs → TaskList, without results; deleted tasks are omitted
 	OpAvailable       = 66  // Selector → Available
 	OpGetQueue        = 67  // QueueRef → QueueInfo
 	OpListQueues      = 68  // ListQueues → QueueList
@@ -73,7 +73,7 @@ const (
 	MaxJobs = 16
 	// MaxTasks limits the number of tasks in one lease result or one page of a list.
 	MaxTasks = 1000
-	// MaxBytes is the total size of tasks at which a lease or a page is cut off.
+	// MaxBytes is a soft limit on the total size of the tasks in one lease result or one page of a list.
 	MaxBytes = 2 << 20
 
 	day = 24 * 3600 * 1000
@@ -110,7 +110,7 @@ func Type() fsm.Type {
 		message.Query(OpAvailable, "available", getAvailable),
 		message.Query(OpGetQueue, "get_queue", getQueue),
 		message.Scan(OpListQueues, "list_queues", listQueues).WholeShard(),
-		message.Scan(OpListTasks, "list_tasks", listTasks), // as a point query, it would hold up commands
+		message.Scan(OpListTasks, "list_tasks", listTasks), // a Scan, because a slow Query would block commands
 		message.Query(OpGetJob, "get_job", getJob),
 		message.Query(OpGetParent, "get_parent", getParent),
 		message.Query(OpGetStates, "get_states", getStates),
@@ -121,7 +121,7 @@ func Type() fsm.Type {
 	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Slot: rowSlot, Load: loadRow, CallSlots: touches, Check: check}
 }
 
-// keyHeader is the length of the table byte and the slot.
+// keyHeader is the length of the table byte and the hash slot with which a row key begins.
 const keyHeader = 3
 
 func sweep(tx *fsm.Tx, key []byte) error {

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// defaults has one row in each shard, which holds the quota for queues without their own. The row belongs to no slot, so its key
-// is shorter than keyHeader.
+// defaults has one row in each shard, with the default quota for queues that do not set one. The row has no hash slot, so its
+// key is shorter than keyHeader.
 var defaults = message.Table[state.Settings, *state.Settings]{Prefix: 'd'}
 
 // taskOverhead is roughly what a task needs on disk without its payload, in bytes.
@@ -31,7 +31,7 @@ func setDefaultQuota(tx *fsm.Tx, s *state.Settings) (*state.Settings, error) {
 	}
 	next := withDefaults(s, old)
 
-	// A default for the number of tasks must not lift the built-in quota of bytes.
+	// Setting only MaxTasks must leave MaxBytes unset, because a stored 0 would disable BuiltinMaxBytes.
 	if tx.Level() >= fsm.IsolationLevel && s.MaxBytes == nil && !hasMaxBytes(old) {
 		next.MaxBytes = nil
 	}
@@ -48,7 +48,7 @@ func getDefaultQuota(v *fsm.View, _ *state.Empty) (*state.Settings, error) {
 	return quota, err
 }
 
-// hasMaxBytes reports whether settings, which may be nil, set a limit of bytes or explicitly lift it.
+// hasMaxBytes reports whether settings, which may be nil, set MaxBytes explicitly, even if to 0 (unlimited).
 func hasMaxBytes(s *state.Settings) bool { return s != nil && s.MaxBytes != nil }
 
 // withDefaults returns the quota in own, with unset limits taken from fallback. Both may be nil.
@@ -60,7 +60,7 @@ func withDefaults(own, fallback *state.Settings) *state.Settings {
 	}
 }
 
-// quota returns the limits that apply to the queue. 0 means none.
+// quota returns the maximum number of unfinished tasks and of stored bytes for the queue. 0 means unlimited.
 func (q *queue) quota() (tasks, bytes uint64, _ error) {
 	fallback, err := defaults.GetNoCopy(q.r, "")
 	tasks, bytes = fallback.GetMaxTasks(), fallback.GetMaxBytes()
@@ -146,7 +146,7 @@ func (q *queue) checkFollowUps(req *state.Complete) error {
 	if err != nil {
 		return err
 	}
-	if own == 1 { // a single follow-up replaces the completed task, so the count does not grow
+	if own == 1 { // a single follow-up replaces the completed task, so the number of unfinished tasks does not grow
 		tasks = 0
 	}
 	return checkUsage(q.Queue, tasks, bytes, FollowUpFactor)
@@ -159,7 +159,7 @@ func (q *queue) addQuota(info *state.QueueInfo) error {
 		return err
 	}
 
-	if tasks != 0 || bytes != 0 { // older nodes do not know the fields
+	if tasks != 0 || bytes != 0 { // otherwise leave the fields unset, because older nodes do not know them
 		info.Queue.Settings.MaxTasks = &tasks
 		info.Queue.Settings.MaxBytes = &bytes
 	}

@@ -109,7 +109,8 @@ func getQueue(v *fsm.View, req *state.QueueRef) (*state.QueueInfo, error) {
 
 func pageSize(limit uint32) int { return int(min(cmp.Or(limit, MaxTasks), MaxTasks)) }
 
-// listQueues reads the names of all queues in the shard, because their rows are sorted by slot.
+// listQueues returns one page of queues, sorted by name. It must scan all queue names in the shard, because the rows are sorted
+// by hash slot.
 func listQueues(v *fsm.View, req *state.ListQueues) (*state.QueueList, error) {
 	it, err := v.Iter([]byte{queueRows.Prefix}, []byte{queueRows.Prefix + 1})
 	if err != nil {
@@ -140,7 +141,7 @@ func listQueues(v *fsm.View, req *state.ListQueues) (*state.QueueList, error) {
 	return r, it.Err()
 }
 
-// checkFilter returns f, or an empty filter for nil.
+// checkFilter validates f and returns it, or returns an empty filter if f is nil.
 func checkFilter(f *state.Filter) (*state.Filter, error) {
 	if s := int(f.GetState()); s < 0 || s >= numStates {
 		return nil, fsm.Errorf(fsm.Invalid, "unknown state %d", s)
@@ -167,7 +168,8 @@ func wasDueBefore(t *state.Task, at int64) bool {
 		return true
 	}
 
-	// A task that was running in the backup has a later RunAt once its lease has expired.
+	// A task that was running when a backup was taken was due too, but the expiry of its restored lease has moved RunAt forward.
+	// Recognize such a task by its timeline.
 	return slices.ContainsFunc(t.Timeline, func(step *state.Transition) bool { return step.By == byRestore && step.At >= t.Lease.GetStartedAt() })
 }
 
@@ -186,7 +188,7 @@ func (q *queue) idsBefore(in state.State, before uint64, limit int) ([]uint64, e
 	return ids[:min(len(ids), limit)], err
 }
 
-// sortedIDs merges what read returns for the set of a state, or for the sets of all states.
+// sortedIDs calls read on the ordered set of the given state, or of every state for NONE, and returns the ids in ascending order.
 func (q *queue) sortedIDs(in state.State, read func(ordered.Set) ([]ordered.Key, error)) (ids []uint64, err error) {
 	for s, n := range q.Depth {
 		if n == 0 || (in != state.State_NONE && int(in) != s) {

@@ -87,8 +87,8 @@ func ignoreRejection(err error) error {
 	return err
 }
 
-// accept adds a task that its source has already accepted, so it cannot reject the task. It drops a task whose unique key is
-// taken, unless the task can replace the holder.
+// accept adds a task that is already committed at its source, such as a follow-up, so there is no client to return a rejection
+// to. If the task's unique key is taken, accept drops the task, unless it can replace the key's holder.
 func (q *queue) accept(n *state.NewTask) error {
 	if n.Sqs {
 		if rejected, err := q.rejectsCopy(); rejected {
@@ -106,7 +106,7 @@ func (q *queue) accept(n *state.NewTask) error {
 		return err
 	}
 
-	_, taken, err := q.holderOf(n.UniqueKey, max(q.now, q.baseTime(n))) // the time of a schedule's shard may be a little ahead
+	_, taken, err := q.holderOf(n.UniqueKey, max(q.now, q.baseTime(n))) // the schedule's shard time may be slightly ahead of ours
 	switch {
 	case err != nil || inject.On(inject.DropFollowUp):
 		return err
@@ -191,7 +191,7 @@ func startMember(tx *fsm.Tx, req *state.StartMember) error {
 	}
 
 	q, t, d, err := openDependent(tx, req.Id)
-	if err != nil || d == nil || len(req.Parents) > len(d.Parents) { // after a recovery, it can belong to a lost workflow
+	if err != nil || d == nil || len(req.Parents) > len(d.Parents) { // after a recovery, req can be from a lost workflow
 		return err
 	}
 
@@ -201,8 +201,8 @@ func startMember(tx *fsm.Tx, req *state.StartMember) error {
 
 	d.Held = false
 
-	// A parent that failed and was retried in the meantime has moved to the back of its group. Failing and reviving its descendants
-	// moves them behind it again.
+	// A parent that failed and was retried in the meantime has moved to the back of its task group, possibly behind its
+	// descendants. Fail t here and let applyDependencies revive it, so that the descendants are queued behind the parent again.
 	if end, _ := dependencyFailure(d); end == state.State_NONE && d.FailedWhileHeld && unfinished(t.State) {
 		if err := q.move(t, state.State_FAILED, change{event: state.Transition_DEPENDENCY_FAILED}); err != nil {
 			return err

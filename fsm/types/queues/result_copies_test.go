@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// childOfLargeResult completes a task with the largest result, and returns a new task that depends on it.
+// childOfLargeResult completes a task with a result of the maximum size, and returns a new task that depends on it.
 func (q testQueue) childOfLargeResult() *state.NewTask {
 	id := q.add(&state.NewTask{})
 	mustApply[state.Outcome](q, OpComplete, &state.Complete{Token: q.lease(id), Result: make([]byte, 200_000)})

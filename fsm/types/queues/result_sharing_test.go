@@ -27,9 +27,9 @@ func TestChildrenShareLargeResult(t *testing.T) {
 	q.applyToTask(OpDeleteTask, parent)
 	q.equal("copies in the outbox", copies(), 1)
 
-	for range 2 { // the steps of the fan-out
+	for range 2 { // the fan-out needs two batches of notifications
 		d := mustApply[state.Delivery](q, outbox.OpRead, &state.Cursor{Source: uint32(routing.Slot("q")), Target: uint32(routing.Slot("q"))})
-		// An earlier leader has delivered the message that carries the result.
+		// Simulate an earlier leader that has already delivered the message that carries the result.
 		mustApply[state.Cursor](q, outbox.OpDeliver, &state.Delivery{After: d.After, Messages: d.Messages[:1]})
 		mustApply[state.Channel](q, outbox.OpAcknowledge, mustApply[state.Cursor](q, outbox.OpDeliver, d))
 	}

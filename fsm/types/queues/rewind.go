@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
 )
 
-// rewind implements fsm.Type.Rewind. In key order, a queue's row comes before its tasks, so rewindQueue resets the sweep time
-// first, and each task can then move it earlier.
+// rewind implements fsm.Type.Rewind. In key order, a queue's row comes before its tasks, so rewindQueue resets the queue's sweep
+// time before rewindTask schedules a sweep for each task's timers.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	switch key[0] {
 	case queueRows.Prefix:
@@ -38,7 +38,7 @@ func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
 	fsm.RewindTimes(r.Deadline, &q.PausedUntil)
 	q.Periods = slices.DeleteFunc(q.Periods, func(p *state.Period) bool { return p.StartedAt > q.now })
 	q.LastDeadPosition = min(q.LastDeadPosition, uint64(q.now)<<deadPositionBits)
-	if q.RecheckFrom != nil { // the leases get new positions
+	if q.RecheckFrom != nil { // the leases' expiry times change, which invalidates the cursor, so restart the recheck
 		q.RecheckFrom = &state.LeasePosition{}
 	}
 

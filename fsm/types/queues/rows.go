@@ -35,7 +35,7 @@ var (
 // setPrefix is the table byte of the ordered sets of queues.
 const setPrefix = "o"
 
-// setKind names one of a queue's ordered sets. Each key in a set consists of a rank and a task id. The values are stored.
+// setKind identifies one of a queue's ordered sets. Each key in a set consists of a rank and a task id. The values are stored.
 type setKind byte
 
 // The ordered sets. Each comment gives the members and, after the colon, their rank. In addition, setKind(s) holds all tasks in
@@ -44,19 +44,19 @@ const (
 	setLane     setKind = 'l' // ready tasks of one lane that have no fairness key: priority
 	setKeyed    setKind = 'k' // ready tasks of one lane and fairness key: priority
 	setTurns    setKind = 't' // the first ready task of each fairness key in one lane, unless the key is held: priority and turn
-	setGroup    setKind = 'g' // tasks of one group that are unfinished or leased: position
-	setReady    setKind = 'r' // ready tasks: since when
+	setGroup    setKind = 'g' // tasks of one group that are unfinished or leased: GroupPosition
+	setReady    setKind = 'r' // ready tasks: when they became ready
 	setDelayed  setKind = 's' // scheduled and retrying tasks: when they are due
 	setLeased   setKind = 'w' // leased tasks: expiry of the lease
 	setExpiring setKind = 'x' // unfinished tasks that are not running: their expiry, if any
-	setDead     setKind = 'd' // dead tasks: position
+	setDead     setKind = 'd' // dead tasks: DeadPosition
 	setFailed   setKind = 'f' // failed tasks, and skipped ones that are repairable: when they finished
 	setFinished setKind = 'e' // other finished tasks without a lease: when they finished
 )
 
 func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
 
-// idKey returns the row key for a task id: the slot, followed by the counter. The tasks of a slot therefore sort by age.
+// idKey returns the row key for a task id: the hash slot, followed by the sequence number. The tasks of a slot therefore sort by age.
 func idKey(id uint64) string {
 	var b [8]byte
 	binary.BigEndian.PutUint64(b[:], bits.RotateLeft64(id, -16))
@@ -65,11 +65,11 @@ func idKey(id uint64) string {
 
 func taskID(counter uint64, slot uint16) uint64 { return counter<<16 | uint64(slot) }
 
-// After each recovery, id counters and fencing tokens continue at the next multiple of these strides, so that values issued by
+// After each recovery from quorum loss, id counters and fencing tokens continue at the next multiple of these strides, so that values issued by
 // lost log entries are not reused.
 const counterStride, fenceStride = 1 << 36, 1 << 20
 
-// editCounters returns the counters of a slot, for the caller to change.
+// editCounters returns the task and job id counters of a hash slot. Changes that the caller makes to them are stored.
 func editCounters(tx *fsm.Tx, slot uint16) (*state.Counters, error) {
 	c, err := counters.GetNoCopy(tx, slotKey(slot))
 	if err != nil {
@@ -143,8 +143,8 @@ func emptyQueue(name string) *state.Queue {
 // atRulesLevel reports whether this is a command that runs at feature level fsm.RulesLevel or later. It is false in queries.
 func (q *queue) atRulesLevel() bool { return q.tx != nil && q.tx.Level() >= fsm.RulesLevel }
 
-// advice returns text, a suffix for an error message, at fsm.RulesLevel or later, and otherwise "". Nodes at feature level 4 hash
-// the wording of stored errors, so after a rollback to that level, different wording would make a replica look corrupt.
+// advice returns text, which is a suffix for an error message, or "" at feature levels below fsm.RulesLevel. Nodes at feature
+// level 4 hash the wording of stored errors, so after a rollback to that level, different wording would make a replica look corrupt.
 func (q *queue) advice(text string) string {
 	if !q.atRulesLevel() {
 		return ""
@@ -154,7 +154,7 @@ func (q *queue) advice(text string) string {
 
 func (q *queue) key() string { return q.scope[:len(q.scope)-1] }
 
-// save stores the queue's row, including later changes by the same command.
+// save marks the queue's row for writing. Changes that the same command makes to the row afterwards are written too.
 func (q *queue) save() {
 	if !q.exists && q.tx.Level() >= fsm.IsolationLevel {
 		q.HasBuiltinQuota = true

@@ -14,7 +14,7 @@ func (q *queue) retention() int64 {
 	return DefaultRetentionMs
 }
 
-// fullSettings returns the settings with their defaults.
+// fullSettings returns the queue's settings, with defaults filled in for unset fields.
 func (q *queue) fullSettings() *state.Settings {
 	s := q.Settings
 	full := &state.Settings{
@@ -25,7 +25,7 @@ func (q *queue) fullSettings() *state.Settings {
 		RatePolicy:      new(s.GetRatePolicy()),
 		RetentionMs:     new(q.retention()),
 		DeadRetentionMs: new(s.GetDeadRetentionMs()),
-		// Older nodes do not know the remaining fields.
+		// The remaining fields get no default and stay unset, because older nodes do not know them.
 		MaxRunningPerKey: s.MaxRunningPerKey,
 	}
 
@@ -141,7 +141,7 @@ func deleteQueue(tx *fsm.Tx, req *state.QueueRef) (*state.Empty, error) {
 		return nil, err
 	}
 
-	for len(q.Jobs) > 0 { // without tasks, each ends in one step
+	for len(q.Jobs) > 0 { // the queue has no tasks, so each job finishes in one step
 		if err := q.continueJob(maxSteps); err != nil {
 			return nil, err
 		}
@@ -159,7 +159,7 @@ func (q *queue) checkNoQuota() error {
 	return nil
 }
 
-// dropQueue deletes all tasks of a queue in a job, and then the queue.
+// dropQueue starts a bulk job that deletes all tasks of a queue. The queue itself is deleted when the job finishes.
 func dropQueue(tx *fsm.Tx, req *state.StartJob) (*state.Job, error) {
 	q, err := openQueue(tx, req.Queue)
 	if err != nil || !q.exists {

@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// touches implements fsm.Type.CallSlots. Every row has a slot, so the type needs no Inherit.
+// touches implements fsm.Type.CallSlots. All rows of a queue have a hash slot, so the type does not implement fsm.Type.Inherit.
 func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	if req, ok := request.(*state.TaskIDs); ok && len(req.Ids) > 0 {
 		slots := fsm.OneSlot(uint16(req.Ids[0]))
@@ -20,8 +20,8 @@ func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	return fsm.OneSlot(slot), ok
 }
 
-// requestSlot returns the only slot of a request. If it names both a task and a queue, the task decides: the queue is
-// only compared with the task's row.
+// requestSlot returns the hash slot of a request that accesses a single slot. If the request has both a task id and a queue
+// name, the id determines the slot, because the name is only compared with the one in the task's row.
 func requestSlot(request any) (slot uint16, ok bool) {
 	switch req := request.(type) {
 	case *state.TaskRef:

@@ -10,9 +10,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// This file implements the rules that differ for SQS producers and workers.
+// This file implements the behavior that is specific to SQS producers and consumers.
 
-// SourceAttribute is the attribute that names the source queue of a dead-letter copy.
+// SourceAttribute is the message attribute in which a dead-letter copy stores the name of its source queue.
 const SourceAttribute = "AWS.SourceQueue"
 
 // dedupWindowMs is how long a deduplication id is remembered.
@@ -80,7 +80,7 @@ func (q *queue) sentBefore(n *state.NewTask) (id uint64, sent bool, _ error) {
 
 	u, err := uniques.Get(q.r, q.scope+dedupKey(n))
 
-	// An id from before the queue was deleted must not swallow a message for the new queue.
+	// Ignore a deduplication id from before the queue was deleted and recreated, so that it does not suppress a new message.
 	if u == nil || u.HeldUntil-dedupWindowMs < q.Settings.Sqs.GetCreatedAt() {
 		return 0, false, err
 	}
@@ -160,7 +160,7 @@ func changeMessages(tx *fsm.Tx, req *state.SQSChanges) (*state.SQSOutcomes, erro
 }
 
 func changeMessage(tx *fsm.Tx, name string, req *state.SQSChanges_Change) (state.SQSOutcomes_Outcome, error) {
-	if uint16(req.Token.GetId()) != routing.Slot(name) || req.Token == nil { // another slot may be in another shard
+	if uint16(req.Token.GetId()) != routing.Slot(name) || req.Token == nil { // a task in another hash slot may be in another shard
 		return state.SQSOutcomes_OUTDATED, nil
 	}
 
@@ -201,7 +201,7 @@ func (q *queue) deleteMessage(t *state.Task) (state.SQSOutcomes_Outcome, error) 
 		return state.SQSOutcomes_OUTDATED, nil
 	}
 
-	if !leased(t) { // the expiry has counted the attempt, and so does the completion
+	if !leased(t) { // the lease's expiry has already counted this attempt; do not count it twice
 		t.Attempts -= min(t.Attempts, 1)
 	}
 	return state.SQSOutcomes_DONE, q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker})

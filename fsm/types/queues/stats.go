@@ -8,9 +8,9 @@ import (
 )
 
 const (
-	periodMs        = 10_000
-	rateWindowMs    = 60_000
-	latencyWindowMs = 180_000
+	periodMs        = 10_000  // length of the intervals in which statistics are collected
+	rateWindowMs    = 60_000  // time span of the recent event counts
+	latencyWindowMs = 180_000 // time span of the wait and run time percentiles
 )
 
 // recordStats adds a transition to the statistics.
@@ -98,7 +98,7 @@ func sum(counts []uint32) (n uint32) {
 	return n
 }
 
-// total returns the number of tasks in a state, or in all if it is NONE. depth may be nil.
+// total returns the number of tasks in state s, or in all states if s is NONE. depth may be nil.
 func total(depth []uint32, s state.State) uint32 {
 	if s == state.State_NONE || depth == nil {
 		return sum(depth)

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// fanOutNotices is the number of notifications that one step of a fan-out sends. It is fixed, so a later fan-out for a task never
-// overtakes an earlier one.
+// fanOutNotices is the number of notifications that a fan-out sends per batch. All fan-outs advance at this same rate, so a
+// later fan-out for a task never overtakes an earlier one.
 const fanOutNotices = 32
 
 var subscribers = message.Table[state.Subscriber, *state.Subscriber]{Prefix: 0xE7} // by task and number
@@ -23,7 +23,7 @@ func itemKey(id uint64, i uint32) string {
 // maxChildren bounds the subscribers that childrenOf reads.
 const maxChildren = 100
 
-// childrenOf returns the first tasks that have subscribed to a task.
+// childrenOf returns the ids of the tasks among the first maxChildren subscribers of t.
 func childrenOf(r message.Reader, t *state.Task) (ids []uint64, err error) {
 	for i := range min(t.Subscribers, maxChildren) {
 		s, err := subscribers.GetNoCopy(r, itemKey(t.Id, i))
@@ -65,9 +65,9 @@ func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent
 	return notify(tx, s, p)
 }
 
-// subscribeLate applies a subscription that arrived through the outbox. If the task has finished and was retried while the message
-// was in flight, the subscriber gets both notifications. The retry moved the task to the back of its group, and without the
-// notifications its descendants would stay ahead of it and deadlock.
+// subscribeLate applies a subscription that arrived through the outbox. If the task finished and was retried while the message
+// was in flight, the subscriber is notified of both events. The retry moved the task to the back of its task group. Without the
+// notifications, its descendants would stay ahead of it in the group and deadlock.
 func subscribeLate(tx *fsm.Tx, s *state.Subscribe) error {
 	t, err := tasks.GetNoCopy(tx, idKey(s.Parent))
 	if err != nil {
@@ -84,7 +84,7 @@ func subscribeLate(tx *fsm.Tx, s *state.Subscribe) error {
 	return subscribe(tx, s.Parent, s.Subscriber, unknownParent(s.Parent))
 }
 
-// asParent describes a task to its subscribers.
+// asParent returns the state and output of t in the form in which they are sent to its subscribers.
 func asParent(tx *fsm.Tx, t *state.Task) (*state.Parent, error) {
 	switch {
 	case !finished(t.State):
@@ -102,7 +102,7 @@ func deletedParent(tx *fsm.Tx, id uint64) *state.Parent {
 	return &state.Parent{Id: id, State: state.State_CANCELLED, Output: &state.Output{Error: "the task was deleted"}, Gone: tx.Level() >= fsm.RulesLevel}
 }
 
-// notify sends the state of p to a subscriber. It uses the outbox even within a slot, so that a long cascade is split into many
+// notify sends the state of p to a subscriber. It uses the outbox even within a hash slot, so that a long cascade is split into many
 // small commands.
 func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
 	target := uint16(s.Task)

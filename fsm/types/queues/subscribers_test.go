@@ -8,7 +8,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// enqueueInGroup enqueues a task in group "g". Like the service, it first queries the parents to record their revival counts.
+// enqueueInGroup enqueues a task in group "g". Like the RPC layer, it first queries how often each parent has been retried
+// after finishing (Revivals).
 func (shard *workflowShard) enqueueInGroup(queue string, parents ...uint64) uint64 {
 	d := &state.Dependencies{}
 	for i, e := range mustExec[state.TaskStates](shard, queues.OpGetStates, &state.TaskIDs{Ids: parents}).Entries {

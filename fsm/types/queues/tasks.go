@@ -84,8 +84,8 @@ func (q *queue) admit(n *state.NewTask) error {
 	return q.checkQuota(1)
 }
 
-// baseTime returns the time from which the relative durations of a new task count: the occurrence for a scheduled run, and
-// otherwise now.
+// baseTime returns the time that a new task's delay, expiry and unique window are relative to. This is the planned time of the
+// run if a schedule created the task, and otherwise now.
 func (q *queue) baseTime(n *state.NewTask) int64 {
 	if at := n.Origin.GetOccurrenceAt(); at != 0 && q.atRulesLevel() {
 		return at
@@ -93,7 +93,7 @@ func (q *queue) baseTime(n *state.NewTask) int64 {
 	return q.now
 }
 
-// timesOf returns when a new task is due, and when it expires, or 0 if it does not.
+// timesOf returns when a new task is due and when it expires. end is 0 if the task never expires.
 func (q *queue) timesOf(n *state.NewTask) (start, end int64) {
 	start = max(n.RunAt, q.baseTime(n)+n.DelayMs, q.now)
 	end = n.ExpiresAt
@@ -101,7 +101,7 @@ func (q *queue) timesOf(n *state.NewTask) (start, end int64) {
 		end = q.baseTime(n) + n.ExpiresInMs
 	}
 	if end != 0 {
-		end = max(end, 1) // ranks are unsigned
+		end = max(end, 1) // the expiry is used as a rank in an ordered set, and ranks are unsigned
 	}
 	return start, end
 }
@@ -199,7 +199,7 @@ func outcome(t *state.Task, err error) (*state.Outcome, error) {
 }
 
 func (q *queue) cancel(t *state.Task, by string) error {
-	revivable := q.atRulesLevel() && (t.State == state.State_FAILED || t.State == state.State_SKIPPED) // by a retry of its parent
+	revivable := q.atRulesLevel() && (t.State == state.State_FAILED || t.State == state.State_SKIPPED) // retrying its parent would revive it
 	if finished(t.State) && t.State != state.State_CANCELLED && !revivable {
 		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s%s", t.Id, stateName(t.State), q.advice("; delete it if no retry must revive it"))
 	}
@@ -220,7 +220,7 @@ func (q *queue) cancel(t *state.Task, by string) error {
 // revoke ends a lease on behalf of an operator. This does not count as an attempt.
 func (q *queue) revoke(t *state.Task, by string) error {
 	c := change{event: state.Transition_LEASE_REVOKED, by: by}
-	t.Lease.Sqs = false // so its receipt handle no longer deletes the task
+	t.Lease.Sqs = false // invalidates the SQS receipt handle, which could otherwise still delete the task
 	if t.State == state.State_CANCELLED {
 		return q.move(t, t.State, c)
 	}

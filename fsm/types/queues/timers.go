@@ -11,7 +11,8 @@ import (
 const (
 	// maxSteps bounds the apply time of a command: it fires at most this many timers, or examines this many tasks for a job.
 	maxSteps = 1000
-	// One Sweep entry can name up to fsm.MaxSweep queues. The first fullSweeps of them get maxSteps, and the others shortSteps.
+	// One Sweep log entry can cover up to fsm.MaxSweep queues. To bound its apply time, only the first fullSweeps queues get a
+	// budget of maxSteps. The others get shortSteps.
 	fullSweeps = 4
 	shortSteps = 32
 	// sweepIntervalMs is the granularity of sweep times. Leases and reads do not wait for sweeps.
@@ -24,7 +25,7 @@ var (
 	retentionSets = [3]setKind{setFinished, setDead, setFailed}
 )
 
-// dueAt returns when an entry's timer fires or its retention ends, or 0.
+// dueAt returns when the timer of the task at set position e fires, or when its retention ends. It returns 0 if neither applies.
 func (q *queue) dueAt(e setEntry) int64 {
 	switch keepDead := q.Settings.GetDeadRetentionMs(); {
 	case slices.Contains(timerSets[:], e.kind):
@@ -62,7 +63,7 @@ func (q *queue) firstTimer(kinds ...setKind) (first timer, err error) {
 	return first, nil
 }
 
-// nextDue returns the time from which advance has work to do, or 0.
+// nextDue returns when the next timer is due or a timed pause ends, whichever is earlier. It returns 0 if there is neither.
 func (q *queue) nextDue() (int64, error) {
 	first, err := q.firstTimer(timerSets[:]...)
 	return earlier(first.at, q.PausedUntil), err
@@ -162,7 +163,7 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 // sweepQueue does a queue's background work: it fires timers that no worker has triggered, enforces retention and continues jobs.
 func sweepQueue(tx *fsm.Tx, name string) error {
 	q, err := openQueue(tx, name)
-	if err != nil || q.SweepAt == 0 || q.SweepAt > q.now { // an earlier entry of the expiry index has replaced this one
+	if err != nil || q.SweepAt == 0 || q.SweepAt > q.now { // this expiry index entry is stale: the sweep was rescheduled
 		return err
 	}
 
@@ -194,7 +195,7 @@ func sweepQueue(tx *fsm.Tx, name string) error {
 	return q.planSweep()
 }
 
-// nextSweep returns the time from which sweepQueue has work to do, or 0.
+// nextSweep returns the earliest time at which sweepQueue has work to do, or 0 if no work is pending.
 func (q *queue) nextSweep() (int64, error) {
 	if len(q.Jobs) > 0 || q.RecheckFrom != nil {
 		return q.now, nil

@@ -8,7 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// windows has a row for each purged task whose unique key is still taken, so that deleting the task by its id can free the key.
+// windows has a row for each task that was purged at the end of its retention while its unique_window was still running. The row
+// lets a client free the unique key by deleting the task by its id.
 var windows = message.Table[state.Window, *state.Window]{Prefix: 'h', ExpiresAt: func(w *state.Window) fsm.Time { // by idKey
 	return fsm.Time(w.HeldUntil)
 }}

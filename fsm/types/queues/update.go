@@ -28,7 +28,7 @@ func updateTask(tx *fsm.Tx, req *state.UpdateTask) (*state.Outcome, error) {
 
 	return outcome(t, q.place(t, change{event: state.Transition_UPDATED, by: ref.By, edit: func() {
 		t.Priority = *cmp.Or(req.Priority, &t.Priority)
-		if start > q.now || t.State != state.State_READY { // a ready task keeps the time since which it has waited
+		if start > q.now || t.State != state.State_READY { // a task that remains ready keeps RunAt, the start of its wait
 			t.RunAt = start
 		}
 		if req.RunAt != nil || req.DelayMs != nil {
@@ -37,7 +37,8 @@ func updateTask(tx *fsm.Tx, req *state.UpdateTask) (*state.Outcome, error) {
 	}}))
 }
 
-// replacedBy returns the unfinished task that n would replace, which is the holder of its unique key, or nil.
+// replacedBy returns the task that n would replace: the unfinished holder of n's unique key. It returns nil if there is none, or
+// if n.Replace is not set.
 func (q *queue) replacedBy(n *state.NewTask) (*state.Task, error) {
 	if !n.Replace {
 		return nil, nil
@@ -80,7 +81,7 @@ func checkReplace(t *state.Task, n *state.NewTask) error {
 	return nil
 }
 
-// replace gives a task that is not running the contents of a new one. The task keeps its id, so tasks that depend on it and
+// replace overwrites t, which must not be running, with the contents of n. The task keeps its id, so tasks that depend on it and
 // clients that wait for it get the result of the new contents.
 func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 	return q.place(t, change{event: state.Transition_REPLACED, by: by, edit: func() {
@@ -108,8 +109,8 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 	}})
 }
 
-// addSuccessor adds a task that takes over the unique key of a running task. The worker has the old contents, so rejecting the new
-// contents would lose the latest change.
+// addSuccessor adds a task that takes over the unique key of a running task. The running task cannot be overwritten, because
+// its worker already has the old contents, and rejecting the new task would lose the update.
 func (q *queue) addSuccessor(running *state.Task, n *state.NewTask, by string) (*state.Task, error) {
 	running.UniqueKey = ""
 	running.UniqueUntil = 0

@@ -217,7 +217,7 @@ func TestScheduleFiresNeitherEarlyNorTwice(t *testing.T) {
 }
 
 func TestEncodingsOfWorkflowsAndSchedulesDoNotChange(t *testing.T) {
-	shard := newWorkflowShardAt(t, fsm.MinLevel) // later levels add the bytes of quotas
+	shard := newWorkflowShardAt(t, fsm.MinLevel) // later feature levels also store byte counts for quotas
 	shard.addMember("a", "", state.Dependencies_FAIL)
 	shard.addMember("b", "", state.Dependencies_SKIP, 0)
 	shard.workflow.Members[1].Parents = append(shard.workflow.Members[1].Parents, &state.MemberParent{Outside: &state.Parent{Id: 7}})

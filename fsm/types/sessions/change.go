@@ -76,7 +76,7 @@ type RotateRequest struct {
 	Session    Key
 	Token      Hash // the access token that the client presented
 	Access     Hash // the new access token
-	StepUpDone bool // the user has authenticated again, which completes a required step-up and removes the flag
+	StepUpDone bool // the user has authenticated again, which completes a required step-up and unflags the session
 	// Family and Refresh are the new family secret and refresh token. They replace the session's refresh tokens, if it has any.
 	// Below fsm.RulesLevel both are zero, and the existing refresh tokens stay valid.
 	Family, Refresh Hash
@@ -139,7 +139,7 @@ func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
 	}
 
 	r.upgradeFormat()
-	// The new access token inherits the line and the expiry of the presented token.
+	// The new access token inherits the token line (see token.line) and the expiry of the presented token.
 	newToken := *findToken(r.access.current, &req.Token)
 	newToken.Hash = req.Access
 
@@ -348,7 +348,7 @@ func mark(tx *fsm.Tx, req *MarkRequest) (*FoundResult, error) {
 // AmendRequest changes a session without recording a risk signal.
 type AmendRequest struct {
 	Session Key
-	// Unflag removes the flag, that a risk signal set, typically after an operator's review.
+	// Unflag clears the flag set by a risk signal. It is typically used after an operator has reviewed the session.
 	Unflag bool
 	// Profile replaces the session's profile unless it is empty.
 	Profile []byte

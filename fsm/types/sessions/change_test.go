@@ -41,7 +41,7 @@ func TestSetAttributesRequiresCurrentVersion(t *testing.T) {
 	s.revoke(LoggedOut, l)
 	s.wantCode(set(3, "after the end"), fsm.NotFound)
 	if n := s.keysByPrefix()[prefixAttributes]; n != 0 {
-		t.Errorf("attributes are left after the session ended")
+		t.Errorf("attributes are still stored after the session ended")
 	}
 
 	s.check()

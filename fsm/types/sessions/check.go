@@ -35,7 +35,7 @@ func check(r kv.Reader, now fsm.Time) error {
 		return err
 	}
 
-	// Skip this check after a split: the parent keeps the counts, so they are only correct when summed over all shards.
+	// Skip this check after a split: the parent shard keeps the session counts, so they are only correct when summed over all shards.
 	if c, _ := stored.(*counts); applied.LastSplit.Index == 0 && cmp.Or(c, &counts{}).active != active {
 		return fmt.Errorf("%v sessions are stored, but %v are counted", active, stored)
 	}

@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// The check must notice any key that is missing or superfluous.
+// The consistency check must detect any key that is missing or superfluous.
 func TestCheckFindsMissingAndSuperfluousKeys(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", func(req *CreateRequest) { req.Attributes = []byte("some") })

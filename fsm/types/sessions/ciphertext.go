@@ -10,7 +10,7 @@ func StoredProfile(key, value []byte) (UserKey, []byte) {
 	return UserKey{}, nil
 }
 
-// StoredSaved returns the encrypted data in the row of a framework's session, or nil for other rows.
+// StoredSaved returns the encrypted data in the row of a saved (web framework) session, or nil for other rows.
 func StoredSaved(key, value []byte) (Hash, []byte) {
 	if len(key) == 1+len(Hash{}) && key[0] == prefixSaved {
 		if r, err := decodeSaved(value); err == nil {

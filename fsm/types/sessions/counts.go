@@ -9,7 +9,8 @@ import (
 )
 
 // counts are the session statistics of a shard. active includes expired sessions that have not been swept yet. Its values are two's
-// complement and can be negative, because after a split the child shard ends sessions that its parent counted.
+// complement and can be negative, because after a split the child shard decrements them for sessions that only the parent shard had
+// counted.
 type counts struct {
 	active  [numKinds + 1]uint64   // by Kind
 	created [numKinds + 1]uint64   // by Kind

@@ -23,13 +23,13 @@ type CreateRequest struct {
 	// RefreshTTL is how long refresh tokens are valid, or 0 for a session without refresh tokens.
 	RefreshTTL      fsm.Millis
 	Family, Refresh Hash // the family secret and the first refresh token
-	// MaxSessions and MaxDevices limit how many sessions and devices the user may have, including this one; 0 means no limit
-	// except MaxSessions. If a limit is exceeded and Evict is true, the user's oldest sessions end. Otherwise the new
-	// session is rejected.
+	// MaxSessions and MaxDevices limit how many sessions and devices the user may have, including this one; with 0, only the hard cap
+	// (the constant MaxSessions) applies. If a limit is exceeded and Evict is true, the user's oldest sessions are evicted. Otherwise
+	// the new session is rejected.
 	MaxSessions, MaxDevices uint32
 	Evict                   bool
-	// SessionsOfKind and DevicesOfKind make the limit count only sessions of this Kind. Impersonated marks an impersonated session, which
-	// later limits do not count. All three require fsm.RulesLevel.
+	// SessionsOfKind and DevicesOfKind restrict MaxSessions and MaxDevices, respectively, to sessions of this Kind. An Impersonated
+	// session does not count toward those limits when later sessions are created. All three require fsm.RulesLevel.
 	SessionsOfKind, DevicesOfKind, Impersonated bool
 }
 
@@ -97,7 +97,7 @@ type CreateResult struct {
 	Session      Key
 	Until        fsm.Time // latest expiry of its access token
 	RefreshUntil fsm.Time // 0 without a refresh token
-	Evicted      uint32   // number of sessions evicted by this login
+	Evicted      uint32   // number of sessions evicted to make room for this one
 }
 
 // Append appends the encoding.
@@ -244,7 +244,7 @@ func selectSessionsToEnd(tx *fsm.Tx, u *user, req *CreateRequest) ([]sessionToEn
 	return toEnd, nil
 }
 
-// loadListed returns a session that its user's record lists, even if it has expired. A missing row is reported as corruption.
+// loadListed loads a session that is listed in its user's record, even if the session has expired. A missing row is reported as corruption.
 func loadListed(tx *fsm.Tx, k Key) (*row, error) {
 	stored, err := tx.Row(k.storageKey(prefixSession), decodeRow)
 	if err != nil {

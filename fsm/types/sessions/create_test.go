@@ -78,7 +78,7 @@ func TestCreateEvictsSessionsOverLimit(t *testing.T) {
 		have              []uint64 // devices of the existing sessions, oldest first
 		device            uint64
 		sessions, devices uint32
-		leave             []int // indexes of the sessions that must end
+		leave             []int // indexes of the sessions that must be evicted
 	}{
 		"no limit":                          {[]uint64{1, 2, 3}, 4, 0, 0, nil},
 		"room for one":                      {[]uint64{1, 2}, 3, 3, 0, nil},

@@ -34,7 +34,7 @@ func rowCodec(decode func([]byte) (fsm.Row, error), samples map[string]encoder) 
 	}, Samples: samples}
 }
 
-// tokensOf returns tokens without a line that expire at end.
+// tokensOf returns legacy tokens, which belong to no token line, with end as their expiry.
 func tokensOf(end fsm.Time, hashes ...Hash) (list []token) {
 	for _, h := range hashes {
 		list = append(list, token{Hash: h, expiry: end})
@@ -260,7 +260,7 @@ func fuzz(f *testing.F, kind string) {
 	})
 }
 
-// exercise reads and changes a stored session. No session that can be decoded may cause a panic.
+// exercise reads and changes a stored session. This must not panic for any session that decodes successfully.
 func exercise(r *row) {
 	r.expiryReason(epoch)
 	r.accessVerdict(&sampleHash, epoch)

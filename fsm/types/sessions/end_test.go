@@ -38,7 +38,7 @@ func TestRevokeEndsOnlyListedSessions(t *testing.T) {
 	s.check()
 }
 
-// An expired session cannot be revoked. It keeps the reason of its expiry.
+// An expired session cannot be revoked. Its end reason remains the expiry.
 func TestExpiredSessionCannotBeRevoked(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", nil)
@@ -58,7 +58,7 @@ func TestRevokeUserFiltersByLoginAndExcept(t *testing.T) {
 	}
 
 	tests := map[string]struct {
-		except    int // index of a session, counted from 1
+		except    int // 1-based index of the session to keep, or 0 for none
 		loginHash uint64
 		ends      []int
 	}{
@@ -154,7 +154,7 @@ func TestPurgeOfUnknownUserChangesNothing(t *testing.T) {
 	s.check()
 }
 
-// Only holders of one of the last tokens may learn why a session ended. Others must not even learn that it existed.
+// Only a client with one of a session's most recent tokens may learn why the session ended. Others must not even learn that it existed.
 func TestValidateRevealsEndReasonOnlyToTokenHolders(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", withRefreshTokens)
@@ -308,7 +308,7 @@ func TestExpiryIndexStaysSmall(t *testing.T) {
 	}
 }
 
-// One sweep looks at a limited number of sessions. The next one continues.
+// One sweep processes at most fsm.MaxSweep sessions, and the next sweep handles the rest.
 func TestManyExpiredSessionsNeedSeveralSweeps(t *testing.T) {
 	s := newShard(t)
 	for i := range 3 * fsm.MaxSweep / 2 {

@@ -17,9 +17,9 @@ type ended struct {
 	reason            Reason
 	created, lastSeen fsm.Time
 	endedAt           fsm.Time   // when the session ended
-	newestToken       hashPrefix // of the newest access token; only token holders may see why the session ended
+	newestToken       hashPrefix // prefix for the newest access token; only token holders may see why the session ended
 	profile           []byte
-	otherTokens       []hashPrefix // of the token family and of older access tokens
+	otherTokens       []hashPrefix // prefixes for the family secret and for older access tokens
 	login             uint64       // same as row.login
 	// mayLogOutOthers is set if the session timed out or was evicted. Its tokens can then be used once to log out the user's other
 	// sessions.
@@ -29,7 +29,7 @@ type ended struct {
 // Flags in the first byte of an encoded history record. The low bits hold the Kind.
 const (
 	endedOthers          = 0x80 // hash prefixes of other tokens follow
-	endedLogin           = 0x40 // a login follows
+	endedLogin           = 0x40 // a login hash follows
 	endedMayLogOutOthers = 0x20
 )
 
@@ -82,7 +82,7 @@ func decodeEnded(b []byte) (e ended, err error) {
 	return e, d.Finish("ended session")
 }
 
-// moveToHistory ends a session: it deletes the session's rows, emits the event, enqueues logout notices and, unless the reason is
+// moveToHistory ends a session: it deletes the session's rows, emits the event, enqueues back-channel logouts and, unless the reason is
 // Erased, writes a history record. It updates the user's record u, which the caller must store.
 func moveToHistory(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	tx.DeleteRow(k.storageKey(prefixSession))

@@ -33,7 +33,7 @@ const (
 	eventHasProfile = 0x80
 )
 
-// emit emits an event about the session, with its profile.
+// emit emits e together with the session's encrypted profile.
 func (r *row) emit(tx *fsm.Tx, e Event) {
 	b := make([]byte, 0, eventBytes+binary.MaxVarintLen16+len(r.profile))
 	tx.Emit(e.appendWith(b, r.profile))
@@ -53,7 +53,7 @@ func Changed(k Key) fsm.Event {
 	return fsm.Event{Type: TypeID, Body: Event{Kind: EventChanged, Session: k}.appendWith(nil, nil)}
 }
 
-// IsEnd reports whether an event of any data type is the end of a session.
+// IsEnd reports whether e, which may belong to any data type, is an EventEnded.
 func IsEnd(e fsm.Event) bool { return e.Type == TypeID && e.Body[0] == byte(EventEnded) }
 
 // DecodeEvent decodes the body of an event of this data type.

@@ -23,7 +23,7 @@ func NewUserKey(slot uint16, user string) UserKey {
 // Slot returns the hash slot in which the user's sessions are stored.
 func (k UserKey) Slot() uint16 { return binary.BigEndian.Uint16(k[:]) }
 
-// Key identifies a session. Numbers are unique in a shard, and newer sessions have higher numbers.
+// Key identifies a session. Number is unique within a shard, and newer sessions have higher numbers.
 type Key struct {
 	User   UserKey
 	Number uint64
@@ -54,7 +54,7 @@ const (
 	prefixAttributes = 'a' // Key: version and encrypted attributes
 	prefixEnded      = 'e' // Key: an ended session
 	prefixSaved      = 'x' // Hash: a saved session
-	prefixOutboxes   = 'o' // nothing: the outboxes of all receivers
+	prefixOutboxes   = 'o' // no suffix: the outboxes of all back-channel logout receivers
 	prefixClosed     = 'd' // receiver: the outbox of a deleted receiver, until it is empty
 	prefixNotice     = 'n' // receiver, queue, position: a back-channel logout notice
 	keyCounts        = "c"

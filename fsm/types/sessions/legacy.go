@@ -6,8 +6,8 @@ import (
 )
 
 // A session inherited from an older version (docs/operations/upgrade.md) may be stored in a legacy format without token lines. No
-// command creates that format. The row keeps it until a command uses the session's tokens, because all replicas must store the
-// same bytes.
+// command creates that format. The row is converted only when a command uses the session's tokens, not when it is decoded, because all
+// replicas must store the same bytes.
 
 // maxLegacyTokens is the maximum number of current tokens, and of exchanged tokens, in a legacy ring.
 const maxLegacyTokens = 4
@@ -39,7 +39,7 @@ func (r *ring) appendWithoutLines(dst []byte, base fsm.Time) []byte {
 		}
 	}
 
-	if len(r.exchanged) > 0 { // all were replaced at the same time, which is stored once
+	if len(r.exchanged) > 0 { // these tokens were all exchanged together, so the time is stored only once
 		dst = appendTime(dst, r.exchanged[0].expiry-fsm.Time(DefaultGrace), base)
 	}
 	return dst

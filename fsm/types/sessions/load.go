@@ -79,8 +79,8 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return nil
 }
 
-// loadCounts adds the source shard's created and ended totals, if this shard owns its first slot (see fsm.Origin). loadRow counts active
-// sessions as it loads them.
+// loadCounts adds the source shard's totals of created and ended sessions. To count them once, only the shard that owns the source's
+// first hash slot does so (see fsm.Origin). loadRow counts active sessions as it loads them.
 func loadCounts(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 	source, err := decodeCounts(value)
 	if err != nil || !from.OwnsFirstSlot {

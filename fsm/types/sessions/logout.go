@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// LogoutRequest ends the session of a token. The command checks the token itself, so that a retry after a lost response gets the
-// same result.
+// LogoutRequest revokes the session that a token belongs to. The command checks the token itself, so that a retry after a lost response
+// gets the same result.
 type LogoutRequest struct {
 	Session Key
 	Token   Hash // hash of an access token, or of the secret that all refresh tokens of the session share
@@ -59,7 +59,7 @@ func (r *LogoutResult) Decode(b []byte) error {
 	return d.Finish("logged out")
 }
 
-// logout ends sessions for the holder of a token, even if the token is no longer valid for anything else.
+// logout revokes the sessions in req.Scope on behalf of a token's holder, even if the token is no longer valid for anything else.
 func logout(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
 	stored, err := tx.Row(req.Session.storageKey(prefixSession), decodeRow)
 	if err != nil {

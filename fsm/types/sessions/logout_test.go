@@ -6,8 +6,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// Any token that a session has issued can end it, even one that is no longer valid for anything else. If the session
-// has already ended, the caller learns that.
+// Any token that a session has issued can be used to log out, even one that is no longer valid for anything else. A second logout
+// reports that the session has already ended.
 func TestLogoutAcceptsAnyIssuedToken(t *testing.T) {
 	tests := map[string]func(s *shard, l *client) Hash{
 		"access":                        func(_ *shard, l *client) Hash { return l.access },

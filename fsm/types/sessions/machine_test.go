@@ -21,7 +21,7 @@ type failer interface {
 // outcomes, events, results or stores diverge.
 type shard struct {
 	t                          failer
-	reg, uncachedReg           *fsm.Registry        // of the first and the second machine
+	reg, uncachedReg           *fsm.Registry        // registries of the first and the second machine
 	cachedStore, uncachedStore *fsmtest.MemoryStore // their stores
 	machine                    *fsm.Machine
 	index                      uint64
@@ -111,7 +111,7 @@ func (s *shard) applyEntry(e fsm.Entry) fsm.Outcome {
 		}
 
 		s.hasEnded[e.Session] = e.Kind == EventEnded
-		e.Profile = "" // tests of the service check it
+		e.Profile = "" // profiles are covered by the tests of the RPC service
 		s.events = append(s.events, e)
 	}
 
@@ -172,7 +172,7 @@ func must[T any, P interface {
 }](s *shard, r fsm.Result) T {
 	s.t.Helper()
 	if r.Code != fsm.OK {
-		s.t.Fatalf("refused: %v %s", r.Code, r.Body)
+		s.t.Fatalf("rejected: %v %s", r.Code, r.Body)
 	}
 
 	var v T
@@ -313,7 +313,8 @@ type client struct {
 // keyOf returns the key of a test user.
 func keyOf(name string) UserKey { return NewUserKey(7, name) }
 
-// request returns a request for a web session of one day with an idle timeout of 30 minutes. change may modify it.
+// request returns a request for a web session with a one-day lifetime and a 30-minute idle timeout. If change is not nil, it is applied
+// to the request.
 func (s *shard) request(user string, change func(*CreateRequest)) *CreateRequest {
 	req := &CreateRequest{User: keyOf(user), Kind: Web, IdleTimeout: 30 * minute, AccessTTL: day, Profile: []byte("sealed " + user)}
 	req.Access, req.Family, req.Refresh = s.secret(), s.secret(), s.secret()
@@ -344,7 +345,7 @@ func (s *shard) validate(k Key, token Hash) Info {
 	s.t.Helper()
 	i := must[Info](s, s.query(OpValidate, &ValidateRequest{Session: k, Token: token}))
 	if i.Verdict == Valid && s.hasEnded[k] {
-		s.t.Fatalf("session %x is valid after an event that it ended", k.Append(nil))
+		s.t.Fatalf("session %x is still valid after its EventEnded", k.Append(nil))
 	}
 	return i
 }
@@ -374,7 +375,7 @@ func (s *shard) touch(at fsm.Time, logins ...*client) uint32 {
 	return must[Count](s, s.do(OpTouch, req)).N
 }
 
-// refresh uses a refresh token. If that succeeds, the login gets the new tokens.
+// refresh uses a refresh token. If that succeeds, the new tokens are stored in l.
 func (s *shard) refresh(l *client, token Hash) RefreshResult {
 	s.t.Helper()
 	req := &RefreshRequest{Session: l.Key, Family: l.family, Token: token, Access: s.secret(), NextRefresh: s.secret()}

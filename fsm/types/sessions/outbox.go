@@ -9,9 +9,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// A shard has a transactional outbox for each back-channel logout receiver. The command that ends a session also enqueues its
-// notice, so no crash can separate the two. Each outbox has two queues. A failed notice moves to the tail of the retry queue, so
-// notices that a receiver always rejects do not block new ones.
+// A shard has a transactional outbox for each back-channel logout receiver. The command that ends a session also enqueues a notice (a
+// pending back-channel logout), so a crash cannot lose the notice. Each outbox has a queue of fresh notices and a retry queue. A failed
+// notice moves to the tail of the retry queue, so notices that a receiver always rejects do not block new ones.
 var (
 	outboxes       = message.Table[pb.Outboxes, *pb.Outboxes]{Prefix: prefixOutboxes}
 	closedOutboxes = message.Table[pb.Outbox, *pb.Outbox]{Prefix: prefixClosed}
@@ -161,7 +161,7 @@ func sweepClosed(tx *fsm.Tx, key []byte) error {
 }
 
 // recordAttempts dequeues the notices whose delivery was attempted, and moves the failed ones to the retry queue. It is idempotent:
-// it skips notices that are no longer at the head, so a former leader can safely report the same batch.
+// it skips notices that are no longer at the head, so it is harmless if a former leader reports the same batch again.
 func recordAttempts(tx *fsm.Tx, attempts *pb.Attempts) (*pb.None, error) {
 	all, err := outboxes.Get(tx, "")
 	o := OutboxOf(all, attempts.Queue.GetReceiver())

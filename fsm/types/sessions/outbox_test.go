@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 )
 
-// protoRequest is a protobuf message as a request.
+// protoRequest adapts a protobuf message to the encoder interface.
 type protoRequest struct{ proto.Message }
 
 func (req protoRequest) Append(dst []byte) []byte {
@@ -18,7 +18,7 @@ func (req protoRequest) Append(dst []byte) []byte {
 	return dst
 }
 
-// withBacklog returns a shard with receiver 1, in which n sessions have ended.
+// withBacklog returns a shard on which n sessions were revoked after receiver 1 subscribed with the given backlog limit.
 func withBacklog(t *testing.T, n int, limit uint32) *shard {
 	s := newShard(t)
 	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 2, List: []*pb.Subscription{{Receiver: 1, Reasons: 1 << Revoked, MaxBacklog: limit}}}})

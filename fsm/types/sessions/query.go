@@ -107,7 +107,7 @@ func (r *row) info(k Key) Info {
 	}
 }
 
-// viewSession returns a session, even if it has expired, or nil if there is none. The caller must not modify it.
+// viewSession returns a session even if it has expired. It returns nil if the session is not stored. The caller must not modify it.
 func viewSession(v *fsm.View, k Key) (*row, error) {
 	stored, err := v.Row(k.storageKey(prefixSession), decodeRow)
 	if err != nil {
@@ -185,7 +185,8 @@ func validate(v *fsm.View, req *ValidateRequest) (*Info, error) {
 // reader is implemented by fsm.Tx and fsm.View.
 type reader interface{ Get([]byte) ([]byte, error) }
 
-// validateEnded returns why a session ended, if the client holds one of its last tokens. Otherwise the verdict is UnknownToken.
+// validateEnded returns why a session ended, if the client presents one of the session's most recent tokens. Otherwise the verdict is
+// UnknownToken.
 func validateEnded(v reader, req *ValidateRequest) (*Info, error) {
 	e, err := viewEnded(v, req.Session)
 	if err != nil || e == nil {
@@ -327,7 +328,7 @@ func list(v *fsm.View, req *ListRequest) (*InfoPage, error) {
 	return &page, err
 }
 
-// sessionsOf calls f for each session of a user that was not swept yet. Some may have expired.
+// sessionsOf calls f for each of a user's stored sessions, including expired ones that have not been swept yet.
 func sessionsOf(v *fsm.View, userKey UserKey, f func(Key, *row)) error {
 	record, err := v.Row(userKey.storageKey(prefixUser), decodeUserRow)
 	if err != nil {

@@ -114,7 +114,7 @@ func TestListReturnsOnlyLiveSessionsOfUser(t *testing.T) {
 		t.Errorf("listed session = %+v, want valid with its refresh expiry and profile", i)
 	}
 
-	s.now += fsm.Time(hour) // the first session has expired; of the second, only the access token has
+	s.now += fsm.Time(hour) // session a expires; b stays live because only its access token expires
 	s.wantSessions("ada", b)
 }
 

@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// RefreshRequest exchanges a refresh token for a new refresh token and a new access token. A refresh token has two secrets: its
-// own, and a family secret that all refresh tokens of the session share and that proves that the session issued it. This
+// RefreshRequest exchanges a refresh token for a new refresh token and a new access token. A refresh token has two secrets: its own,
+// and a family secret shared by all refresh tokens of the session. The family secret proves that the session issued the token, which
 // distinguishes a reused token from a forged one. Only reuse revokes the session (RFC 9700, section 4.14.2).
 type RefreshRequest struct {
 	Session             Key
@@ -72,7 +72,7 @@ type Verdict uint8
 // Verdicts.
 const (
 	Valid           Verdict = 1
-	UnknownToken    Verdict = 2 // forged, replaced long ago, or of a session that ended long ago
+	UnknownToken    Verdict = 2 // the token is forged, was replaced long ago, or belongs to a session that ended long ago
 	Ended           Verdict = 3 // the accompanying Reason says why
 	IdleExpired     Verdict = 4 // the idle timeout has passed
 	LifetimeExpired Verdict = 5 // the token has reached the end of its lifetime
@@ -151,7 +151,7 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 	}
 
 	r.upgradeFormat()
-	for i := range r.access.current { // pin their expiry, because finishRefresh extends r.until
+	for i := range r.access.current { // pin the expiry of existing tokens, because finishRefresh extends r.until
 		if r.access.current[i].expiry == 0 {
 			r.access.current[i].expiry = r.until
 		}
@@ -162,7 +162,7 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 
 	graceEnd := now + fsm.Time(cmp.Or(req.Grace[r.kind-1], DefaultGrace))
 
-	// If the token was already exchanged, by a concurrent request or by one whose response was lost, start a new line so that both
+	// If the token was already exchanged, by a concurrent request or by one whose response was lost, start a new token line so that both
 	// clients can continue.
 	line := r.lines + 1
 	if current := findToken(r.refresh.current, &req.Token); current != nil {

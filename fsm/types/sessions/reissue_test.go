@@ -31,8 +31,8 @@ func TestReissuedAndLostTokensAreBothValid(t *testing.T) {
 	s.check()
 }
 
-// A retry must not get tokens that replace those of a later exchange. The later exchange may have happened because the
-// first tokens were stolen.
+// Once a session's tokens have been exchanged, a retry of an earlier command must not get new tokens, because the exchange may have
+// been made to invalidate stolen ones.
 func TestReissueIsRejectedAfterExchange(t *testing.T) {
 	tests := map[string]func(s *shard, l *client){
 		"refresh":         func(s *shard, l *client) { s.refresh(l, l.refresh) },
@@ -58,7 +58,7 @@ func TestReissueIsRejectedAfterExchange(t *testing.T) {
 
 			again := *l
 			again.access, again.refresh = s.secret(), s.secret()
-			must[FoundResult](s, s.reissue(l, exchanged, again.access, again.refresh)) // repeats the exchange itself
+			must[FoundResult](s, s.reissue(l, exchanged, again.access, again.refresh)) // the exchange itself can be reissued
 			s.wantVerdict(l, again.access, Valid)
 			if r := s.refresh(&again, again.refresh); r.Verdict != Valid {
 				t.Errorf("refresh with the token reissued for the exchange = %+v, want Valid", r)
@@ -68,7 +68,7 @@ func TestReissueIsRejectedAfterExchange(t *testing.T) {
 	}
 }
 
-// Two refreshes that use the same token at the same time are peers: the second does not count as a later exchange.
+// Two refreshes that use the same token at the same time can both be reissued: the second does not count as a later exchange.
 func TestReissueWorksAfterConcurrentRefreshes(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", withRefreshTokens)

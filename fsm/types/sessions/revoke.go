@@ -24,7 +24,7 @@ func endSession(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 	return nil
 }
 
-// RevokeRequest ends sessions of any users in the shard. It ignores sessions that are unknown or have ended.
+// RevokeRequest revokes the listed sessions, which may belong to different users. It ignores sessions that are unknown or have ended.
 type RevokeRequest struct {
 	Reason   Reason
 	Sessions []Key
@@ -159,8 +159,8 @@ func revokeUser(tx *fsm.Tx, req *RevokeUserRequest) (*Count, error) {
 	return &c, nil
 }
 
-// PurgeUserRequest ends all sessions of a user and deletes everything that is stored about the user. Only the entries
-// in the expiry index stay until they are due.
+// PurgeUserRequest ends all sessions of a user and deletes everything that is stored about the user. Only the user's entries in the
+// expiry index remain, until they are swept.
 type PurgeUserRequest struct{ User UserKey }
 
 // Append appends the encoding.

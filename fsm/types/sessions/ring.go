@@ -23,7 +23,7 @@ type token struct {
 type ring struct{ current, exchanged []token }
 
 const (
-	// maxLines is the maximum number of lines per session, and maxExchanged is the maximum number of exchanged tokens in their
+	// maxLines is the maximum number of token lines per session, and maxExchanged is the maximum number of exchanged tokens in their
 	// grace period. Beyond these limits, the oldest are dropped. Only a client that refreshes in a loop reaches them.
 	maxLines     = 64
 	maxExchanged = 256
@@ -52,8 +52,8 @@ func (r *ring) inGracePeriod(h *Hash, t fsm.Time) bool {
 }
 
 // mayHaveOverflowed reports whether the ring may have dropped valid tokens because it was full, in which case an unknown token is no
-// evidence of theft. From fsm.RulesLevel on, reaching maxLines does not count, because an attacker could keep the ring at that
-// limit to evade reuse detection.
+// evidence of theft. From fsm.RulesLevel on, reaching maxLines is not treated as an overflow, because an attacker could keep the ring
+// at that limit to evade reuse detection.
 func (r *ring) mayHaveOverflowed(tx *fsm.Tx) bool {
 	if len(r.current) >= maxLines && tx.Level() < fsm.RulesLevel {
 		return true
@@ -64,8 +64,8 @@ func (r *ring) mayHaveOverflowed(tx *fsm.Tx) bool {
 // add adds a current token.
 func (r *ring) add(h Hash, line uint32) { r.current = append(r.current, token{Hash: h, line: line}) }
 
-// retire moves the current tokens that match to exchanged, and returns them. They stay valid until graceEnd, or until their own
-// expiry if that is earlier.
+// retire moves the tokens for which match is true from r.current to r.exchanged, and returns them. They stay valid until graceEnd, or
+// until their own expiry if that is earlier.
 func (r *ring) retire(graceEnd fsm.Time, match func(*token) bool) (retired []token) {
 	var kept []token
 	for _, t := range r.current {

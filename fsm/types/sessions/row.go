@@ -8,12 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// row is a stored session. It may have expired without having been swept yet.
+// row is a stored session. An expired session remains stored until it is swept.
 type row struct {
 	kind              Kind
 	flagged           bool       // flagged by a risk signal for an operator to review
 	stepUp            bool       // not valid until its user has authenticated again
-	impersonated      bool       // impersonated, so it does not count toward limits
+	impersonated      bool       // if set, the session does not count toward session and device limits
 	hasAttributes     bool       // whether an attributes row exists
 	created, lastSeen fsm.Time   // creation and last recorded use
 	idleTimeout       fsm.Millis // maximum time without use, or 0 for no limit
@@ -22,7 +22,7 @@ type row struct {
 	issued            fsm.Time   // when tokens were last issued in exchange for others, or when the session was created
 	access            ring
 	lines             uint32       // number of token lines started so far; 0 in the legacy format
-	replaced          []hashPrefix // access tokens and families that were exchanged; their holders may still log out
+	replaced          []hashPrefix // replaced access tokens and family secrets; their holders may still log out
 	device            uint64       // hash of the device's fingerprint, or 0 if unknown
 	login             uint64       // hash of the login's name, or 0 if the session belongs to none
 	profile           []byte       // encrypted: user, device and address

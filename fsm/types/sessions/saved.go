@@ -17,7 +17,7 @@ import (
 // that was running when the session ended.
 const tombstoneTTL fsm.Time = 3600 * 1000
 
-// saved is a framework's session, stored under the hash of its token. A dropped or expired session stays as a tombstone.
+// saved is a session managed by a web framework, stored under the hash of its token. A dropped or expired session stays as a tombstone.
 type saved struct {
 	tombstone  bool
 	until      fsm.Time
@@ -88,7 +88,7 @@ func save(tx *fsm.Tx, req *SaveRequest) (*FoundResult, error) {
 	until := min(req.Until, tx.Now()+fsm.Time(MaxLife))
 
 	// An existing session already has an entry in the expiry index, due within maxSweepDelay and no later than its previous
-	// expiry. Add another only if that entry could be too late.
+	// expiry. Add another only if that entry could be due after the new expiry.
 	if prev == nil || until < min(prev.until, tx.Now()+maxSweepDelay) {
 		tx.ExpireAt(key, sweepAt(tx, until))
 	}
@@ -100,7 +100,7 @@ func save(tx *fsm.Tx, req *SaveRequest) (*FoundResult, error) {
 // TouchSavedLevel is the feature level of OpTouchSaved.
 const TouchSavedLevel = 12
 
-// touchSaved changes the expiry of a session that exists. It ignores the data in the request.
+// touchSaved changes the expiry of an existing saved session. It ignores req.Ciphertext.
 func touchSaved(tx *fsm.Tx, req *SaveRequest) (*FoundResult, error) {
 	stored, err := tx.Row(req.Token.storageKey(prefixSaved), decodeSaved)
 	if err != nil {

@@ -53,14 +53,14 @@ func TestSavedSessionIsFoundUntilItExpires(t *testing.T) {
 	}
 
 	s.now += 999
-	s.sweep() // the expiry index has the time of the first save
+	s.sweep() // the expiry index still has the expiry set by the first save
 	s.wantSaved(token, "two")
 	s.now++
 	s.wantSaved(token, "")
 
 	s.sweep()
 	if size := s.savedSize(token); size == 0 || size > 10 {
-		t.Errorf("%d bytes are stored of an expired session, want a tombstone", size)
+		t.Errorf("%d bytes are stored for an expired session, want a tombstone", size)
 	}
 
 	s.now += tombstoneTTL
@@ -88,7 +88,7 @@ func TestSavedSessionCanExpireEarlier(t *testing.T) {
 
 	s.sweep()
 	if size := s.savedSize(token); size > 10 {
-		t.Errorf("%d bytes are stored of an expired session", size)
+		t.Errorf("%d bytes are stored for an expired session", size)
 	}
 
 	s.drain()

@@ -28,7 +28,7 @@
 //
 //   - An ended session never becomes valid again. Session numbers are never reused, and only create adds sessions. A saved
 //     session that was dropped leaves a tombstone until it would have expired.
-//   - A user never has more sessions or devices than the last accepted create allowed.
+//   - A user never has more sessions or devices than the limits in the last successful CreateRequest.
 //   - If a refresh token is used after the grace period that follows its exchange, its session ends.
 package sessions
 

@@ -8,13 +8,13 @@ import (
 )
 
 // A live session takes at most 300 bytes of keys and values in the store. This includes its user's record, its entry in
-// the expiry index and a profile of 60 bytes. A refreshed session also keeps the exchanged tokens until it is used
-// after their grace period.
+// the expiry index and a profile of 60 bytes. A refreshed session also keeps the exchanged tokens until the session's first use after
+// their grace period.
 func TestStoredSessionSizeIsBounded(t *testing.T) {
 	tests := map[string]struct {
 		change  func(*CreateRequest)
 		refresh bool
-		touch   bool // after the grace period
+		touch   bool // use the session once the grace period is over
 		limit   int
 	}{
 		"web": {nil, false, false, 300},

@@ -58,8 +58,8 @@ func (req *GetRequest) slot() uint16           { return req.Session.Slot() }
 func (req *SaveRequest) slot() uint16          { return req.Token.Slot() }
 func (req *DropRequest) slot() uint16          { return req.Token.Slot() }
 
-// inherit implements fsm.Type.Inherit. The child shard gets the subscriptions, so that it enqueues notices from its first logout on.
-// Counts and pending notices stay with the parent.
+// inherit implements fsm.Type.Inherit. The child shard gets the subscriptions, so that it can enqueue back-channel logouts immediately.
+// Session counts and pending notices stay with the parent.
 func inherit(key, value []byte) ([]byte, bool) {
 	if len(key) != 1 || key[0] != prefixOutboxes {
 		return nil, false

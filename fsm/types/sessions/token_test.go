@@ -90,7 +90,7 @@ func TestTouchResetsIdleTimeout(t *testing.T) {
 
 	s.now += fsm.Time(minute) - 1
 	s.wantVerdict(l, l.access, Valid)
-	s.sweep() // the expiry index has the time from the creation
+	s.sweep() // the expiry index still has the expiry set at creation
 
 	s.wantVerdict(l, l.access, Valid)
 	if n := s.touch(s.now, l); n != 1 {
@@ -190,7 +190,7 @@ func TestAccessTokenDoesNotOutliveRefreshToken(t *testing.T) {
 	s.wantEnded(l, Expired)
 }
 
-// A refresh never shortens a session, because its entry in the expiry index would be too late.
+// A refresh never shortens a session, because its entry in the expiry index would then be due after the session had expired.
 func TestRefreshDoesNotShortenSession(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL, req.RefreshTTL = 0, hour, minute })
@@ -210,8 +210,8 @@ func TestRefreshDoesNotShortenSession(t *testing.T) {
 	s.wantEnded(l, Expired)
 }
 
-// Requests that use the same refresh token at the same time each get their own pair of tokens. Each caller can keep
-// refreshing its pair, no matter how often the others refresh theirs, because none of them did anything wrong.
+// Requests that use the same refresh token at the same time each get their own pair of tokens. Each client can keep refreshing its
+// pair, no matter how often the others refresh theirs, without triggering reuse detection.
 func TestConcurrentRefreshesStartTheirOwnLines(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", withRefreshTokens)
@@ -266,7 +266,7 @@ func TestEveryExchangedTokenHasGracePeriod(t *testing.T) {
 	s.check()
 }
 
-// A line that is never refreshed ends with its access token, even if other lines are refreshed.
+// A token line that is never refreshed expires with its access token, even if other lines are refreshed.
 func TestUnusedLineExpires(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", withRefreshTokens)
@@ -375,7 +375,7 @@ func TestGracePeriodDependsOnKind(t *testing.T) {
 	}
 }
 
-// A refresh whose response was lost is repeated with the token that it exchanged. This never ends the session. It is
+// A refresh whose response was lost is retried with the same, already exchanged token. The retry never revokes the session, but it is
 // rejected if tokens were exchanged again and the grace period has ended.
 func TestRefreshRetryAfterLostResponse(t *testing.T) {
 	tests := map[string]struct {
@@ -468,7 +468,7 @@ func TestRefreshTokenReuseEndsSession(t *testing.T) {
 	}
 }
 
-// Refresh tokens that the session has never issued can neither be used nor end it.
+// Refresh tokens that the session has never issued are rejected, and do not trigger reuse detection.
 func TestForeignRefreshTokensChangeNothing(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", withRefreshTokens)

@@ -17,7 +17,7 @@ type user struct {
 	ended []uint64
 }
 
-// liveSession is a session in its user's record, with the data that is needed to enforce limits.
+// liveSession is an element of user.live. It has the data needed to enforce the session and device limits.
 type liveSession struct {
 	number uint64
 	device uint64 // same as row.device

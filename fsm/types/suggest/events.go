@@ -9,7 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// Retention periods in milliseconds. Learned phrases and users are kept for idleTTL after their last event.
+// Retention periods in milliseconds. A user's search counts as a vote for publishing a candidate phrase for voteTTL. Users and learned
+// phrases are kept for idleTTL after their last event, and the idempotency records of reports for idempotencyTTL.
 const voteTTL, idleTTL, idempotencyTTL = 30 * Day, 180 * Day, hour
 
 const (
@@ -18,8 +19,8 @@ const (
 	MaxRecent, MaxTop, MaxDays = 50, 20, 90
 	// maxLearning is the maximum number of candidate phrases in a partition.
 	maxLearning = 1_000_000 / Partitions
-	// Users with tickets are not trusted. They are hashed into Groups groups, each of which may add only maxNewCandidates candidate phrases
-	// per partition and day.
+	// Users who authenticate with a ticket are untrusted. They are hashed into a fixed number of groups (Groups), each of which may add
+	// only maxNewCandidates candidate phrases per partition and day.
 	Groups, maxNewCandidates = 1024, 64
 )
 
@@ -96,7 +97,7 @@ func (c *partitionUpdate) addCounts(e *state.Entry, counts *state.Counts) {
 }
 
 // applyTally adds the events for one phrase. A published phrase is republished only after its counts have grown noticeably, which
-// limits the number of changes that nodes must follow.
+// limits the number of changes that nodes must apply to their in-memory copies.
 func (c *partitionUpdate) applyTally(r *state.Report, t *state.Tally) error {
 	e, err := published.GetNoCopy(c.tx, c.id+t.Normal)
 	if err != nil {
@@ -296,7 +297,7 @@ func deleteUser(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	return &state.Empty{}, uncountUser(tx, req.Partition, u)
 }
 
-// uncountUser subtracts a user's row, which may be nil, from the bytes that its partition uses.
+// uncountUser subtracts the size of u from its partition's byte usage. u may be nil.
 func uncountUser(tx *fsm.Tx, partition []byte, u *state.User) error {
 	if u.GetCountedBytes() == 0 {
 		return nil
@@ -311,8 +312,8 @@ func uncountUser(tx *fsm.Tx, partition []byte, u *state.User) error {
 	return nil
 }
 
-// UsedBytes returns what a partition, which may be nil, adds to the usage of its index.
+// UsedBytes returns the number of bytes that partition p counts toward the quota of its index. p may be nil.
 func UsedBytes(p *state.Partition) int64 {
-	const learningBytes = 256 // the row of a phrase with a few voters
+	const learningBytes = 256 // estimated size of a candidate phrase's row with a few voters
 	return p.GetCost() + learningBytes*p.GetLearning() + p.GetUserBytes()
 }

@@ -28,7 +28,7 @@ func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	return pages.SlotOf(key[1:]), true
 }
 
-// isRow reports whether a key has the form for one of the tables.
+// isRow reports whether a key has the prefix of one of this package's tables and a valid length for that table.
 func isRow(key []byte) bool {
 	rest := len(key) - 1 - pages.IDSize
 	if rest < 0 {
@@ -83,7 +83,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 		return found[id]
 	}
 	allUsers := users
-	allUsers.ExpiresAt = nil // expired rows count until they are swept
+	allUsers.ExpiresAt = nil // expired rows are included in the totals until they are swept
 
 	var problem error
 	err := errors.Join(

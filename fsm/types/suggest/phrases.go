@@ -32,10 +32,10 @@ func beginUpdate(tx *fsm.Tx, partition []byte) (*partitionUpdate, error) {
 	return &partitionUpdate{tx: tx, id: string(partition), totals: cmp.Or(totals, &state.Partition{}), stats: cmp.Or(s, &state.Stats{})}, nil
 }
 
-// targetPageBytes is the size in bytes at which a page stops taking phrases.
+// targetPageBytes is the size in bytes at which finish starts a new page of the change log.
 const targetPageBytes = 100 << 10
 
-// finish stores the partition's totals, and appends pages if any phrases changed.
+// finish stores the partition's totals, and appends any changed phrases to the partition's change log.
 func (c *partitionUpdate) finish() error {
 	partitions.PutNoCopy(c.tx, c.id, c.totals)
 	stats.PutNoCopy(c.tx, c.id, c.stats)
@@ -65,7 +65,7 @@ func (c *partitionUpdate) finish() error {
 	return scheduleTrim(c.tx, c.id, c.totals)
 }
 
-// publish stores a phrase with its current sums, and adds it to the changes that nodes follow.
+// publish stores a phrase with its current decayed search counts, and queues it for the change log that nodes follow.
 func (c *partitionUpdate) publish(e *state.Entry, p *state.Phrase) {
 	e.Published = &state.Phrase{Normal: p.Normal, Text: p.Text, Category: p.Category, Aliases: p.Aliases, Slow: plus(e.Imported, e.Slow), Fast: trendOf(e.Fast)}
 	published.PutNoCopy(c.tx, c.id+p.Normal, e)

@@ -1,8 +1,8 @@
 // Package suggest is the state machine for autocomplete.
 //
 // An index's phrases and users are spread over partitions. Changes to published phrases, which are those visible to all users, are
-// also appended to a log of pages. Nodes follow that log to keep their in-memory copies current. Texts are normalized before they
-// reach the state machine. docs/design/autocomplete.md explains the design.
+// also appended to a change log, which consists of numbered pages. Nodes follow that log to keep their in-memory copies current. Texts
+// are normalized before they reach the state machine. docs/design/autocomplete.md explains the design.
 package suggest
 
 import (
@@ -52,8 +52,8 @@ const (
 var (
 	partitions = message.Table[state.Partition, *state.Partition]{Prefix: 'i'}
 	stats      = message.Table[state.Stats, *state.Stats]{Prefix: 's'}
-	published  = message.Table[state.Entry, *state.Entry]{Prefix: 'p'} // normal form
-	learning   = message.Table[state.Entry, *state.Entry]{Prefix: 'l'} // hash; the rows have no text
+	published  = message.Table[state.Entry, *state.Entry]{Prefix: 'p'} // the phrase's normalized text
+	learning   = message.Table[state.Entry, *state.Entry]{Prefix: 'l'} // the phrase's hash; the text of a candidate phrase is not stored
 
 	users              = message.Table[state.User, *state.User]{Prefix: 'u', ExpiresAt: func(u *state.User) fsm.Time { return fsm.Time(u.Until) }}          // hash
 	idempotencyRecords = message.Table[state.Receipt, *state.Receipt]{Prefix: 'r', ExpiresAt: func(r *state.Receipt) fsm.Time { return fsm.Time(r.Until) }} // id
@@ -82,7 +82,8 @@ func Type() fsm.Type {
 	}
 }
 
-// position reads only single rows, so that nodes can poll it often without forcing the shard to write out its pending changes.
+// position returns a partition's totals and the bounds of its change log. It uses only point reads, so that nodes can poll it often
+// without forcing the shard to write out its pending changes.
 func position(v *fsm.View, req *state.Ref) (*state.Position, error) {
 	p, err := partitions.GetNoCopy(v, string(req.Partition))
 	head, headErr := pages.Head(v, req.Partition)
@@ -90,7 +91,7 @@ func position(v *fsm.View, req *state.Ref) (*state.Position, error) {
 }
 
 func list(v *fsm.View, req *state.List) (*state.Listed, error) {
-	const maxBytes = 128 << 10 // other commands of the shard wait meanwhile
+	const maxBytes = 128 << 10 // kept small, because the scan blocks the shard's commands
 	found := &state.Listed{}
 	size := 0
 	err := published.Each(v, string(req.Partition)+req.After, func(key string, e *state.Entry) bool {

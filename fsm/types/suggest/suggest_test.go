@@ -110,7 +110,7 @@ func TestPageIsWrittenOnlyWhenSumGrowsPastThreshold(t *testing.T) {
 	}
 }
 
-// Replaying the change pages must reproduce the list. A phrase is published once it is imported, or once three users have
+// Replaying the change pages must reproduce the result of OpList. A phrase is published once it is imported, or once three users have
 // searched for it within 30 days.
 func TestPagesAndListAgreeOnPublishedPhrases(t *testing.T) {
 	for seed := range uint64(20) {
@@ -154,7 +154,7 @@ func votersAt(expiries map[uint64]fsm.Time, now fsm.Time) (count int) {
 	return count
 }
 
-// replayPages applies the change pages starting at from to phrases, and returns the next page number.
+// replayPages reads the change log starting at page number from, applies the changes to phrases, and returns the next page number.
 func (fx *fixture) replayPages(phrases map[string]string, from uint64) (next uint64) {
 	found := fx.pages(from)
 	for _, page := range found.Pages {

@@ -15,11 +15,11 @@ const PopularityHalfLife, TrendHalfLife = 30 * Day, 6 * hour
 // stores an era number and a count in that era's units, which keeps the exponentially growing weights from overflowing.
 const UnitWeight = 4096
 
-// MaxWeight is the largest weight of an import, in searches.
+// MaxWeight is the largest weight of an imported phrase, expressed as a number of searches.
 const MaxWeight = 1e12
 
-// WeightAt returns the weight of units at the time now. Within an era, it approximates the exponential with a parabola, because
-// integer arithmetic is deterministic across processors.
+// WeightAt scales units by the forward-decay factor for the time now. Within an era, it approximates the exponential with a parabola,
+// because integer arithmetic is deterministic across processors.
 func WeightAt(units uint64, now fsm.Time, halfLife int64) *state.Sum {
 	const scale, linear, square = 1024, 672, 352
 	x := uint64(int64(now) % halfLife * scale / halfLife)
@@ -36,7 +36,7 @@ func plus(a, b *state.Sum) *state.Sum {
 	return &state.Sum{Units: unitsIn(a, era) + unitsIn(b, era), Era: era}
 }
 
-// hasGrown reports whether s exceeds earlier by a factor of 2^(1/16).
+// hasGrown reports whether s is more than 2^(1/16) times the earlier sum.
 func hasGrown(s, earlier *state.Sum) bool {
 	const sixteenth = 23 // 2^(1/16) is about 1 + 1/23
 	era := max(s.GetEra(), earlier.GetEra())

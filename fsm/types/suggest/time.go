@@ -11,13 +11,13 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 )
 
-// pageTTL is the minimum time for which a page is kept, and droppedTTL is how long a deleted partition rejects commands. Both are
-// in milliseconds.
+// pageTTL is the minimum time for which a page of the change log is kept, and droppedTTL is how long a deleted partition rejects
+// commands. Both are in milliseconds.
 const pageTTL, droppedTTL = 10 * minute, Day
 
 func partitionKey(id string) []byte { return append([]byte{partitions.Prefix}, id...) }
 
-// scheduleTrim schedules the deletion of the pages that exist now.
+// scheduleTrim schedules the deletion of the partition's current change log pages after pageTTL.
 func scheduleTrim(tx *fsm.Tx, id string, p *state.Partition) error {
 	head, err := pages.Head(tx, []byte(id))
 	if p.TrimAt = 0; head.GetFirst() < head.GetNext() {
@@ -169,7 +169,8 @@ func sweepDropped(tx *fsm.Tx, id string, p *state.Partition) error {
 	return cmp.Or(errs[:]...)
 }
 
-// rewind handles a correction of shard time: searches that were recorded at the wrong time count as searches at the new time.
+// rewind handles a correction of shard time: searches that were recorded while shard time was ahead are treated as if they had happened
+// at the corrected time.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	moveEntry := func(e *state.Entry) {
 		fsm.RewindTimes(r.Deadline, &e.Until)

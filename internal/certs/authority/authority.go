@@ -25,7 +25,7 @@ type Issued struct {
 	Expiry    time.Time
 }
 
-// Authority issues certificates. They never expire later than the authority's own certificate.
+// Authority issues certificates. An issued certificate never outlives the authority's own.
 type Authority struct {
 	Issued
 	pair tls.Certificate
@@ -34,7 +34,8 @@ type Authority struct {
 // New creates an authority.
 func New(lifetime time.Duration) (*Authority, error) {
 	own, err := issue(&x509.Certificate{
-		// Nodes take grants only from issuers with this organization. Some clients look up the CAs of a bundle by name.
+		// Nodes accept the permissions in a client certificate only if its issuer has this organization. The common name is randomized
+		// because some clients look up the CAs of a bundle by name.
 		Subject: pkix.Name{Organization: []string{"Holdfast"}, CommonName: "Holdfast CA " + rand.Text()[:8]},
 		IsCA:    true, MaxPathLenZero: true, KeyUsage: x509.KeyUsageCertSign,
 	}, lifetime, nil)

@@ -31,8 +31,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Cluster is a fake cluster. Its only state is a window with the results of executed frames. The address of a node is
-// its name.
+// Cluster is a fake cluster. It stores no data other than the results of executed frames, which it uses to deduplicate retries. The
+// address of a node is its name.
 type Cluster struct {
 	T testing.TB
 
@@ -41,7 +41,7 @@ type Cluster struct {
 	members  []string                         // names of the nodes in the cluster map
 	Leaders  map[uint32]string                // names of the leaders by shard, in the cluster map
 	mapCalls int                              // number of requests for the cluster map
-	Window   map[string]*corepb.FrameResponse // the window: responses to executed frames
+	Window   map[string]*corepb.FrameResponse // client window: responses to executed frames
 	executed int                              // number of executed commands
 	frames   []Frame                          // all frames that nodes have received
 	changed  chan struct{}                    // closed when a field above changes
@@ -314,7 +314,7 @@ func (f *Cluster) notify() {
 	f.changed = make(chan struct{})
 }
 
-// Execute executes a frame as a shard does. The results of a frame that was executed before come from the window.
+// Execute executes a frame as a shard does. For a retried frame, it returns the results stored in Window.
 func (f *Cluster) Execute(req *corepb.FrameRequest) Reaction {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
@@ -336,7 +336,8 @@ func (f *Cluster) Execute(req *corepb.FrameRequest) Reaction {
 	return Reaction{Responses: []*corepb.FrameResponse{resp}}
 }
 
-// AllowedResult returns the result of an allowed check. Its remaining quota is number, so that tests can distinguish results.
+// AllowedResult returns the result of a rate limit check that was allowed. The remaining quota is set to number, so that tests can
+// distinguish results.
 func AllowedResult(t testing.TB, number uint32) *corepb.OpResult {
 	b, err := proto.Marshal(&limitspb.CheckResponse{Allowed: true, RemainingQuota: number})
 	if err != nil {

@@ -42,8 +42,8 @@ func ParseFilters(texts []string) ([]*pb.ActivityFilter, error) {
 	return filters, nil
 }
 
-// ParseStep parses an event name or the path of a page view, which may end with the wildcard *. Filters may follow, each preceded
-// by a semicolon.
+// ParseStep parses a funnel step: an event name, or the path of a page view. A path may end with the wildcard *. Filters may follow,
+// each preceded by a semicolon.
 func ParseStep(text string) (*pb.ActivityStep, error) {
 	parts := strings.Split(text, ";")
 	name := strings.TrimSpace(parts[0])

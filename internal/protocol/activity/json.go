@@ -1,4 +1,4 @@
-// Package activity has the text forms that REST, the command line and the console share for activity events.
+// Package activity implements the filter syntax and the JSON output for activity events. REST, the command line and the console share it.
 package activity
 
 import (

@@ -25,7 +25,7 @@ func Parse(id string) ID {
 	return ID{Origin: id}
 }
 
-// Recovered returns the id that a cluster gets from a recovery.
+// Recovered returns a cluster's new id after it is recovered with the given plan.
 func Recovered(id, plan string) string {
 	old := Parse(id)
 	return fmt.Sprintf("%s-%d-%s", old.Origin, old.Recoveries+1, plan)

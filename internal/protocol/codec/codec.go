@@ -61,8 +61,8 @@ func Unmarshal(b []byte, m proto.Message) error {
 	return proto.Unmarshal(b, m)
 }
 
-// maxPooledBytes is the largest message size that uses gRPC's buffer pool. The next size class is a megabyte, and gRPC zeroes a
-// buffer before each use.
+// maxPooledBytes is the largest message size that uses gRPC's buffer pool. Pooling larger messages would be slow: the pool's next size
+// class is a megabyte, and gRPC zeroes a buffer before each use.
 const maxPooledBytes = 32 << 10
 
 // GRPC is the codec for grpc.ForceCodecV2 and grpc.ForceServerCodecV2.
@@ -73,8 +73,8 @@ var _ encoding.CodecV2 = GRPC{}
 // Name implements encoding.CodecV2. It returns the name of the standard codec, because the bytes are the same.
 func (GRPC) Name() string { return grpcproto.Name }
 
-// Tracked wraps a message whose sender needs to know when gRPC has released the encoded bytes. Released may never be called if
-// the connection breaks or the RPC is cancelled at that moment.
+// Tracked wraps a message whose sender needs to know when gRPC has released the encoded bytes. If the connection breaks or the RPC is
+// cancelled while the message is being sent, Released might not be called.
 type Tracked struct {
 	Message  proto.Message
 	Released func()

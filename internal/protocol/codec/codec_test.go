@@ -96,7 +96,7 @@ func TestAppendReusesBufferCapacity(t *testing.T) {
 	}
 }
 
-// withoutUnknownFields returns m without unknown fields, because the generated functions drop those of timestamps.
+// withoutUnknownFields returns m without unknown fields, because the generated functions drop unknown fields inside timestamps.
 func withoutUnknownFields(t *testing.T, m proto.Message) proto.Message {
 	b, err := proto.Marshal(m)
 	if err != nil {
@@ -125,7 +125,7 @@ func FuzzUnmarshal(f *testing.F) {
 			theirs := empty.ProtoReflect().New().Interface()
 			ours := empty.ProtoReflect().New().Interface()
 			if codec.Unmarshal(b, ours) != nil || proto.Unmarshal(b, theirs) != nil {
-				// The generated functions return an error for known fields with another type, which the protobuf
+				// The generated functions return an error for known fields with the wrong wire type, which the protobuf
 				// library treats as unknown fields. And they accept strings that are not UTF-8, which the services
 				// reject.
 				continue

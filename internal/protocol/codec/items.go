@@ -23,7 +23,7 @@ const (
 	ValueMemory   = 32
 	// requestCopies is the number of copies of a request's bytes in memory: as received, decoded, and in commands.
 	requestCopies = 3
-	// maxUncheckedBytes is the largest encoded size that needs little memory regardless of its content.
+	// maxUncheckedBytes is the encoded size up to which no estimate is made, because such a message always needs little memory.
 	maxUncheckedBytes = 1 << 10
 )
 

@@ -35,7 +35,7 @@ func checkTokens(text []byte) error {
 	for {
 		t, err := d.Token()
 		if err != nil {
-			return nil //nolint:nilerr // the end, or not JSON
+			return nil //nolint:nilerr // end of input, or a syntax error
 		}
 		if err := Check(t); err != nil {
 			return err

@@ -1,4 +1,4 @@
-// Package jsonerror explains why JSON does not fit a protobuf message: which field is wrong, and what to send instead.
+// Package jsonerror explains why JSON cannot be decoded into a protobuf message: which field is wrong, and what to send instead.
 // The errors of protojson often have only a position and a token.
 package jsonerror
 
@@ -108,7 +108,7 @@ func checkList(text []byte, item protoreflect.Message, path []string) error {
 	return err
 }
 
-// describeField describes the values of a field. It returns "" for types without a short description.
+// describeField describes the values that a field accepts. It returns "" for types without a short description.
 func describeField(f protoreflect.FieldDescriptor) string {
 	var container string
 	if f.IsMap() {

@@ -20,7 +20,7 @@ func Step(start, end time.Time, requested time.Duration) time.Duration {
 	return max(end.Sub(start)/defaultSteps, time.Second).Truncate(time.Second)
 }
 
-// The names that need no quotes.
+// plainMetric and plainLabel match the metric names and label names that need no quotes.
 var plainMetric, plainLabel = regexp.MustCompile(`^[a-zA-Z_:][\w:]*$`), regexp.MustCompile(`^[a-zA-Z_]\w*$`)
 
 var escaper = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)

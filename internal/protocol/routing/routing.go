@@ -1,4 +1,4 @@
-// Package routing maps routing keys to slots. SDKs, nodes and state machines must all compute the same slot.
+// Package routing maps routing keys to hash slots. SDKs, nodes and state machines must all compute the same slot.
 package routing
 
 import "github.com/zeebo/xxh3"

@@ -11,7 +11,7 @@ import (
 // Trailer is the gRPC trailer key for warnings. It has one value per warning.
 const Trailer = "holdfast-warning"
 
-// Encode returns the value for a text. Metadata is printable ASCII, so other bytes are percent-encoded.
+// Encode returns the trailer value for a warning. gRPC metadata must be printable ASCII, so other bytes are percent-encoded.
 func Encode(text string) string {
 	var b strings.Builder
 	for _, c := range []byte(text) {

@@ -67,7 +67,7 @@ func (c *conn) Read(p []byte) (int, error) {
 	}
 }
 
-// renewDeadline clears a timeout that came from an earlier deadline. It reports false if the current deadline has passed.
+// renewDeadline clears a timeout that came from an earlier deadline. It returns false if the current deadline has passed.
 func (c *conn) renewDeadline() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

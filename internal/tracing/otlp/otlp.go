@@ -61,7 +61,7 @@ func Open(ctx context.Context, log *slog.Logger) (*Exporter, error) {
 	return &Exporter{queue: sdk.NewBatchSpanProcessor(s), sender: s, abort: abort}, nil
 }
 
-// setting returns the trace-specific environment variable if it is set, and otherwise the generic one for all signals.
+// setting returns OTEL_EXPORTER_OTLP_TRACES_<suffix> if it is set, and otherwise the generic OTEL_EXPORTER_OTLP_<suffix>.
 func setting(suffix string) (name, value string) {
 	if name = "OTEL_EXPORTER_OTLP_TRACES_" + suffix; os.Getenv(name) == "" {
 		name = "OTEL_EXPORTER_OTLP_" + suffix
@@ -111,7 +111,7 @@ func (e *Exporter) Tracer(node, version string) *tracing.Tracer {
 	return tracing.New(sdk.NewTracerProvider(source, queue), sdk.NewTracerProvider(source, queue, sdk.WithSampler(sdk.AlwaysSample())))
 }
 
-// Close sends the remaining spans, unless the last export has failed, and stops the exporter.
+// Close flushes the remaining spans and stops the exporter. If the last export failed, it drops them instead.
 func (e *Exporter) Close() {
 	if e == nil {
 		return
@@ -123,7 +123,8 @@ func (e *Exporter) Close() {
 	}
 	defer time.AfterFunc(closeTimeout, e.abort).Stop()
 
-	// With a deadline, Shutdown would leave its goroutines running. The sender has logged any loss of spans.
+	// Pass no deadline, because Shutdown leaks its goroutines when one expires. The error is ignored because the sender logs failed
+	// exports.
 	_ = e.queue.Shutdown(context.Background())
 }
 

@@ -32,7 +32,7 @@ import (
 // callTimeout bounds long polls and idle streams.
 const callTimeout = 15 * time.Second
 
-// call is one attempt at a sample.
+// call is one attempt to send the request of a sample.
 type call struct {
 	*sample
 	principal *access.Principal
@@ -205,7 +205,7 @@ func (r *run) inFirstShard(c call, req proto.Message) reply {
 }
 
 // inEachShard sends a frame to each shard in turn, and yields the replies of the shards that own the operation. If none does,
-// it yields the last rejection. The call's idempotency key identifies the client.
+// it yields the last rejection. The frame's client ID is derived from the call's idempotency key.
 func (r *run) inEachShard(c call, req proto.Message) iter.Seq[reply] {
 	op := r.operation(c.sample)
 	client := sha256.Sum256([]byte(cmp.Or(c.key, fmt.Sprint(r.frames.Add(1)))))

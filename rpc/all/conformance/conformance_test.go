@@ -48,8 +48,8 @@ func TestConformance(t *testing.T) {
 // checkSamples sends each sample once, and checks that every operation has a successful sample.
 func checkSamples(r *run) {
 	for _, op := range r.ops {
-		// The URLs of routes appear only in sent messages, and streams have no JSON response, so a route needs a failing sample
-		// instead. The type's own tests must cover the successful case.
+		// A public route needs a sample that is rejected, not one that succeeds: its valid URLs appear only in messages sent to users,
+		// and a stream has no JSON response to compare. The type's own tests must cover the successful case.
 		isRoute := op.HTTP && slices.ContainsFunc(r.typ.Routes, func(route serve.Route) bool { return route.Pattern == op.Name })
 		switch has := slices.ContainsFunc(r.samples, func(s *sample) bool { return r.operation(s).Name == op.Name && s.expectsError() == isRoute }); {
 		case !has && isRoute:
@@ -86,7 +86,7 @@ func checkRetry(r *run) {
 			c.message = r.request(s) // a response may change the variables that the request uses
 		}
 
-		// The first step only records the key.
+		// Lose the response to the request's second shard call. The first call only records the idempotency key.
 		r.BeforeStep(2, func(shard uint32) { r.Shard(shard).FailNext(servetest.ResponseLost) })
 		r.send(c)
 		r.BeforeStep(0, nil)
@@ -102,7 +102,7 @@ func checkRetry(r *run) {
 	})
 }
 
-// splitSteps is the number of steps per request before which a split is injected.
+// splitSteps is how many of a request's steps (its calls to shards) checkSplit covers. Each run injects a split before one of them.
 const splitSteps = 3
 
 // checkSplit splits a shard just before a step of a request reaches it. The node learns of the split only from the shard's
@@ -134,8 +134,8 @@ func checkSnapshot(r *run) {
 	})
 }
 
-// checkOlderMember sends each request first while a member of the cluster is too old for the data type. The request must store
-// nothing, or the old version could not restore the cluster's backups, and it must fail so that clients retry it.
+// checkOlderMember sends each request first while a member of the cluster is too old for the data type. The request must fail with a
+// retryable error. It must also store nothing, because the old version could not restore a backup that contains the new rows.
 func checkOlderMember(r *run) {
 	level := max(r.typ.State.Level, r.typ.Catalog.Level)
 	if level <= fsm.MinLevel {
@@ -159,7 +159,7 @@ func checkOlderMember(r *run) {
 	})
 }
 
-// All names in samples begin with owner and a slash.
+// The two tenants of checkTenants. All resource names in the samples belong to owner, and so begin with "shop/".
 const owner, intruder = "shop", "bank"
 
 // checkTenants sends each request with the key of another tenant first, and then with the key of its owner.
@@ -195,7 +195,7 @@ func (r *run) intrude(c call) {
 
 	leaks := strings.Contains(got.String(), owner) && !strings.Contains(r.vars.expand(fmt.Sprint(c.op, c.request, c.headers)), owner)
 
-	// An expected error, or an expected empty list, tells the other tenant nothing.
+	// An expected error, or an expected empty list, reveals nothing to the other tenant.
 	isEmpty := c.expectsError() || strings.Contains(c.want, "[]")
 	if leaks || (!isEmpty && r.matchesSample(c.sample, got)) {
 		r.t.Fatalf("%s: %s of another tenant got %v. %s", c.location, c.op, got, advice)

@@ -45,7 +45,7 @@ func checkDeclaration(r *run) {
 	r.checkMetrics()
 }
 
-// targets returns the fields that identify the target of a request.
+// targets returns the fields that are annotated as the target or scope of a request in audit records.
 func targets(d protoreflect.MessageDescriptor) (list []protoreflect.FieldDescriptor) {
 	for i := range d.Fields().Len() {
 		switch f := d.Fields().Get(i); proto.GetExtension(f.Options(), options.E_Audit) {
@@ -68,7 +68,7 @@ func lacksREST(service protoreflect.FullName) bool {
 
 var metricName = regexp.MustCompile(`fqName: "(\w+)"`)
 
-// checkMetrics checks that the name of each of the type's Prometheus metrics is attributed to this type.
+// checkMetrics checks that the name of each of the type's Prometheus metrics has a prefix that belongs to this data type.
 func (r *run) checkMetrics() {
 	opened := slices.DeleteFunc(slices.Clone(all.Types), func(t serve.Type) bool { return t.Open == nil })
 	service := r.Conn.Services()[slices.IndexFunc(opened, func(t serve.Type) bool { return t.Area == r.typ.Area })]

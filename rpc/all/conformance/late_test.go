@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// checkLateAttempts delays each step of each write that SDKs send in frames.
+// checkLateAttempts runs checkLateAttempt for every step (call to a shard) of every write that SDKs send in frames.
 func (sub subject) checkLateAttempts(t *testing.T) {
 	for i := range sub.samples {
 		for step, reached := 1, true; reached && !t.Failed(); step++ {
@@ -58,7 +58,7 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 	}
 
 	for _, shard := range r.shards() {
-		shard.SweepUntil(servetest.Now()) // otherwise the entry of the delayed attempt would delete expired rows
+		shard.SweepUntil(servetest.Now()) // otherwise the delayed attempt's log entry would sweep expired rows, a false change
 	}
 
 	changed := r.changes(func() {

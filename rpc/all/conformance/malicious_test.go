@@ -23,7 +23,7 @@ type badValue struct {
 	alwaysInvalid bool
 }
 
-const hugeSize = 300_000 // more than a frame
+const hugeSize = 300_000 // bytes; more than fits into a frame
 
 var (
 	huge     = strings.Repeat("x", hugeSize)
@@ -280,12 +280,12 @@ func (r *run) checkPageSizeLimit(s *sample) {
 	}
 }
 
-// isTolerated reports whether a note says that a field may have any value.
+// isTolerated reports whether the sample has a "tolerates=" note for the field, which allows it any value.
 func (s *sample) isTolerated(field string) bool {
 	return slices.Contains(strings.Split(s.value(tolerates), ","), field)
 }
 
-// sendMutated sends a sample with one mutation. If mustReject is true, the test fails if the write takes effect.
+// sendMutated sends a sample with one mutation. With mustReject set, a write that takes effect fails the test.
 func (r *run) sendMutated(s *sample, m mutation, mustReject bool) {
 	what := fmt.Sprintf("%s: %s with %s %s", s.location, s.op, m.field, m.value)
 	req := r.request(s)
@@ -307,7 +307,7 @@ func (r *run) sendMutated(s *sample, m mutation, mustReject bool) {
 	}
 }
 
-// attackBody replaces the body of an HTTP request.
+// attackBody sends an HTTP sample with a series of malformed bodies, none of which may cause an internal error.
 func (r *run) attackBody(s *sample) {
 	for _, body := range []string{"", "null", "[]", "{", `{"a":1e999}`, strings.Repeat("[", hugeSize), `"` + huge + `"`} {
 		mutated := *s

@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// checkRestore takes a backup before each series of reads and restores it into a cluster with a different number of shards,
-// which must return the same responses.
+// checkRestore takes a backup before each run of consecutive read samples, and restores it into a cluster with a different number of
+// shards. The restored cluster must return the same responses.
 func checkRestore(r *run) {
 	const advice = "The cluster was restored into another number of shards. RoutingKey must agree with State.Slot, " +
 		"State.Load must store each row, and Type.Settings must list each kind of settings."
@@ -54,7 +54,7 @@ func checkRestore(r *run) {
 	}
 }
 
-// backUp writes the rows of all groups to a directory. The cluster is idle, so the rows are consistent without coordinating
+// backUp writes the rows of the catalog and all shards to a directory. The cluster is idle, so the rows are consistent without coordinating
 // the shards.
 func (r *run) backUp() (dir string) {
 	header := &pb.BackupHeader{ClusterId: r.Topology().Cluster.ID, Level: fsm.Level, Created: timestamppb.Now()}

@@ -29,7 +29,7 @@ type subject struct {
 	samples []*sample
 }
 
-// run is a cluster in memory, with all types, to which the samples of one type are sent.
+// run is an in-memory cluster that serves all data types. The samples of one data type, its subject, are sent to it.
 type run struct {
 	subject
 	*servetest.Cluster
@@ -75,7 +75,7 @@ func (sub subject) withCluster(t *testing.T, test func(*run)) {
 	})
 }
 
-// each calls step for some samples in their order, and checks the stored rows after each.
+// each calls step for the given samples in order, and checks the stored rows after every call.
 func (r *run) each(samples []*sample, step func(s *sample)) {
 	for _, s := range samples {
 		time.Sleep(s.wait + settleTime)
@@ -113,7 +113,7 @@ func (r *run) writes(s *sample) bool {
 	return op.Role != serve.Read || (op.Number != 0 && op.Number < serve.FirstQuery)
 }
 
-// shards returns all shards, also those that the node does not know yet.
+// shards returns all shards, including new ones that are not in the node's topology yet.
 func (r *run) shards() (list []*servetest.Shard) {
 	for id := uint32(1); r.Shard(id) != nil; id++ {
 		list = append(list, r.Shard(id))
@@ -192,7 +192,7 @@ func (r *run) checkRows(place string) {
 	}
 
 	if r.t.Failed() {
-		r.t.Fatalf("%s: the test ends here", place)
+		r.t.Fatalf("%s: stopping because of an earlier failure", place)
 	}
 }
 

@@ -16,12 +16,12 @@ import (
 
 // The notes that a sample can carry. Each comment names the check that the note affects.
 const (
-	wholeArea    = "whole-area"  // tenants: no tenant may do this
-	public       = "public"      // tenants: the response is the same for all
+	wholeArea    = "whole-area"  // tenants: the operation is denied to keys that are limited to one tenant
+	public       = "public"      // tenants: every tenant gets the same response
 	essential    = "essential"   // full disk: the command is accepted
 	ignoresKey   = "ignores-key" // retry: an idempotency key has no effect
 	reissues     = "reissues"    // retry: a retry replaces a secret that was lost with the first response
-	notStored    = "not-stored"  // restore: the response comes from the memory of nodes
+	notStored    = "not-stored"  // restore: the response comes from in-memory state, which a backup omits
 	tolerates    = "tolerates="  // hostile fields: the field after = may have any value
 	responseType = "answer="     // the full name of the response message, for an operation that only exists in frames
 )
@@ -29,12 +29,12 @@ const (
 // sample is a request and its expected response, given that all earlier samples in its file have run.
 type sample struct {
 	location string        // file and line
-	wait     time.Duration // before the request
-	op       string        // serve.Op.Method, or a method of HTTP with a path
+	wait     time.Duration // how long to wait before sending the request
+	op       string        // serve.Op.Method, or an HTTP method and path
 	request  string        // JSON, or any body for HTTP
 	want     string        // a part of the response as JSON, or the reason of an error
 	notes    []string
-	headers  []string // names and values in turn
+	headers  []string // alternating names and values
 }
 
 func (s *sample) has(note string) bool { return slices.Contains(s.notes, note) }

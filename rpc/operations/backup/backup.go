@@ -1,6 +1,6 @@
 // Package backup backs up a running cluster, either by streaming to a client or on a schedule to a local directory.
 //
-// The node that runs a backup coordinates it. It takes a cut (a causally consistent snapshot of all groups; see cut.go), for which
+// The node that runs a backup coordinates it. It takes a cut (a causally consistent snapshot of all Raft groups; see cut.go), for which
 // each group's leader pins a read-only view of its store (pins.go). The coordinator then reads the views page by page at a limited
 // rate, while the cluster continues to accept writes.
 package backup
@@ -26,7 +26,7 @@ import (
 // maxBackups is how many backups may run at the same time.
 const maxBackups = 4
 
-// Rates in bytes per second. Even at MinRate, pins are renewed long before they expire.
+// Rates in bytes per second. Pins are renewed between reads, and even at MinRate that happens long before they expire.
 const (
 	DefaultRate = 64 << 20
 	MinRate     = 64 << 10
@@ -118,7 +118,7 @@ func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupP
 		return err
 	}
 
-	// Scheduled backups do not take a concurrency slot, so stalled clients cannot block them once their pins have expired.
+	// Only streamed backups take a concurrency slot. A stalled client therefore blocks scheduled backups only until its pins expire.
 	select {
 	case s.running <- struct{}{}:
 		defer func() { <-s.running }()
@@ -182,8 +182,8 @@ func (s *service) copy(ctx context.Context, req *pb.BackupRequest, send func(*pb
 	return nil
 }
 
-// readPage returns the next rows of the i-th shard, or none at its end. Only progress renews the pins, so that a client that stops
-// reading cannot keep old data on the nodes' disks.
+// readPage returns the next rows of the i-th shard, or no rows once all have been read. The pins are renewed only here, so that a client
+// that stops reading cannot keep old data on the nodes' disks.
 func (s *service) readPage(ctx context.Context, c *cut, i int, from []byte) ([]byte, error) {
 	for attempt := 1; ; attempt++ {
 		if time.Since(c.renewedAt) > pinTTL/6 {

@@ -79,7 +79,7 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 	c.header = &pb.BackupHeader{ClusterId: t.Cluster.ID, Shards: shards}
 	c.leaders = make([]leader, len(shards))
 
-	// Leaders are found first, so that a shard without one does not pause the others.
+	// Leaders are found first, so that no shard is paused in vain because another one has no leader.
 	if err := c.each(ctx, func(ctx context.Context, i int) error {
 		resp, err := c.node.CallLeader(ctx, shards[i].Id, topic, nil, false)
 		if err != nil {
@@ -129,7 +129,7 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 	})
 }
 
-// each runs a step for all groups at the same time.
+// each runs one step of the protocol concurrently for all Raft groups.
 func (c *cut) each(ctx context.Context, step func(ctx context.Context, i int) error) error {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()

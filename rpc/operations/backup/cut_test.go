@@ -55,7 +55,7 @@ func TestCutIncludesShardFromUnrecordedSplit(t *testing.T) {
 		}
 
 		if got := c.header.Shards; len(got) != 3 || got[1].LastSlot != 49 || got[2].FirstSlot != 50 {
-			t.Errorf("got %v, want the catalog and both halves", got)
+			t.Errorf("got %v, want the catalog, the parent shard and the child shard", got)
 		}
 	})
 }

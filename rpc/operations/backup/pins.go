@@ -16,12 +16,12 @@ import (
 
 const (
 	topic = "backup/cut"
-	// pinTTL is how long a pin lasts unless it is renewed. A pin keeps overwritten rows on disk.
+	// pinTTL is how long a pinned view lasts unless it is renewed. It must expire, because it keeps overwritten rows on disk.
 	pinTTL    = 2 * time.Minute
 	pageBytes = 512 << 10
 )
 
-// The steps of taking a cut. The last two apply to all groups of the cut at once.
+// The steps of the backup protocol. stepRenew and stepRelease apply to all Raft groups of a cut at once, the others to one group.
 const stepPause, stepPin, stepRead, stepDone, stepRenew, stepRelease = "pause", "pin", "read", "done", "renew", "release"
 
 var errNoPin = errors.New("the node has restarted, or the backup made no progress for two minutes")
@@ -195,7 +195,7 @@ func (p *pins) add(req request) error {
 		groupPin.sem <- struct{}{}
 		groupPin.expiry.Stop()
 		if groupPin.view != nil {
-			_ = groupPin.view.Close() // it has written nothing
+			_ = groupPin.view.Close() // the view is read-only, so an error loses nothing
 		}
 	})
 

@@ -77,7 +77,7 @@ func (s *Schedule) maxAge() time.Duration {
 	return max(time.Duration(s.Keep.Last)*s.Interval, time.Duration(s.Keep.Daily)*max(day, s.Interval))
 }
 
-// checkRetention warns if backups are kept for longer than the objects that they refer to. Call it before run.
+// checkRetention warns if backups are kept for longer than the deleted bucket objects that they refer to. Call it before run.
 func (j *job) checkRetention(bucket *blobs.Flags) {
 	if bucket.Bucket == "" || j.maxAge() <= bucket.Keep {
 		return

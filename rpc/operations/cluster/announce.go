@@ -50,7 +50,7 @@ func (a *announcer) update() {
 	}
 }
 
-// WatchNodes implements the service.
+// WatchNodes streams the gRPC addresses of all members: once at the start, and again whenever they change.
 func (a *announcer) WatchNodes(st grpc.BidiStreamingServer[pb.WatchNodesRequest, pb.WatchNodesResponse]) error {
 	if _, err := st.Recv(); err != nil {
 		return err

@@ -28,7 +28,8 @@ type service struct{ node Node }
 // Services lists the gRPC services that do not belong to a data type.
 var Services = []protoreflect.FullName{"holdfast.v1.Cluster", "holdfast.v1.Data"}
 
-// Type returns the operations of Services. Each operation in a frame has an access level of its own.
+// Type declares the operations of Services. Any principal may open a frame stream, because each operation in a frame is authorized
+// separately.
 func Type(n Node, f *frames.Server) *serve.Type {
 	s := &service{n}
 	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(env serve.Env) (*serve.Service, error) {
@@ -63,7 +64,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 	}}
 }
 
-// Status implements the service.
+// Status returns the cluster's settings and health, and the state of every node and replica.
 func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
@@ -152,7 +153,7 @@ func (g *groupSurvey) status() *pb.ShardStatus {
 	return status
 }
 
-// Health implements the service.
+// Health returns the cluster's overall state and its health issues.
 func (s *service) Health(ctx context.Context, _ *pb.ClusterHealthRequest) (*pb.ClusterHealth, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
@@ -164,7 +165,7 @@ func (s *service) Health(ctx context.Context, _ *pb.ClusterHealthRequest) (*pb.C
 // defaultEventLimit is the default number of events in a response.
 const defaultEventLimit = 100
 
-// Events implements the service.
+// Events returns up to req.Limit events from the cluster's event log in the catalog.
 func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb.ClusterEventsResponse, error) {
 	t := s.node.Topology()
 	if t == nil {

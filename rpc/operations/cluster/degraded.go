@@ -105,7 +105,7 @@ func (s *survey) zones() (zones []string) {
 	return slices.Compact(zones)
 }
 
-// groupsDependingOn returns the groups that would lose their quorum if a zone failed.
+// groupsDependingOn returns the Raft groups that would lose their quorum if a zone failed.
 func (s *survey) groupsDependingOn(zone string) (groups []uint32) {
 	for i := range s.groups {
 		g := &s.groups[i]
@@ -123,7 +123,7 @@ func (s *survey) groupsDependingOn(zone string) (groups []uint32) {
 	return groups
 }
 
-// zoneMayFail reports whether any one zone can fail without an outage. It returns nil with fewer than two zones.
+// zoneMayFail reports whether the cluster survives the loss of any single zone. It returns nil with fewer than two zones.
 func (s *survey) zoneMayFail() *bool {
 	zones := s.zones()
 	if len(zones) < 2 {

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// SkipEntry implements the service.
+// SkipEntry resumes a halted Raft group by skipping the command that its replicas cannot apply.
 func (s *service) SkipEntry(ctx context.Context, req *pb.SkipEntryRequest) (*pb.SkipEntryResponse, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
@@ -65,8 +65,8 @@ func (g *groupSurvey) firstFault() (first *fsm.Fault) {
 }
 
 // skipBlocker explains what prevents a skip and how to resolve it. It returns "" if the skip is allowed. An entry may be
-// skipped only if no replica has applied it, since replicas would otherwise diverge. gone names the nodes that the operator has
-// declared permanently lost.
+// skipped only if no replica has applied it, since replicas would otherwise diverge. gone lists the names of the nodes that the operator
+// has declared permanently lost.
 func (s *survey) skipBlocker(g *groupSurvey, fault *fsm.Fault, gone []string) (why string) {
 	if g.leader == "" {
 		why = "wait until the shard has elected a leader"

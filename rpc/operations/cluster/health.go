@@ -46,7 +46,7 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 		}
 	}
 
-	// These issues explain why groups are unhealthy. If all groups are healthy, they only concern nodes that the cluster
+	// These issues explain why Raft groups are unhealthy. If all groups are healthy, they only concern nodes that the cluster
 	// does not depend on, so they are reported as warnings.
 	groupsHealthy := h.State == stateHealthy
 	add("halted", groupsHealthy, s.halts())
@@ -213,7 +213,7 @@ func (s *survey) gossipUnreachableNodes() []string {
 	return list
 }
 
-// hasReplicas reports whether a node has a vote in any group, or a replica of a shard.
+// hasReplicas reports whether a node is a voter of the catalog or has a replica of any shard.
 func (s *survey) hasReplicas(node string) bool {
 	return slices.ContainsFunc(s.groups, func(g groupSurvey) bool {
 		return slices.ContainsFunc(g.replicas, func(r replicaSurvey) bool {
@@ -280,8 +280,8 @@ func (s *survey) heldDeliveries() []string {
 	return []string{"deliveries are paused after a restore: holdfast backup status lists them; when the old cluster has stopped, run holdfast backup resume"}
 }
 
-// spareForClients returns how many nodes can fail while clients can still connect to at least one. Quorum sizes do not reflect
-// this, because nodes with expired certificates still vote.
+// spareForClients returns how many nodes can fail while clients can still connect to at least one. This can be fewer than the quorums
+// tolerate, because a node with an expired certificate still votes but cannot serve clients.
 func (s *survey) spareForClients() int {
 	usable := 0
 	for _, status := range s.statuses {
@@ -300,7 +300,8 @@ func (s *survey) expiringCertificates() []string {
 	return s.certificateAdvice("expires", func(left time.Duration) bool { return left >= 0 && left < certs.ExpiryWarning })
 }
 
-// certificateAdvice returns advice for each node where the time until its earliest certificate expiry satisfies the predicate.
+// certificateAdvice returns advice for each node for which matches returns true. matches receives the time left until the node's first
+// certificate expires.
 func (s *survey) certificateAdvice(verb string, matches func(left time.Duration) bool) []string {
 	var list []string
 	for i := range s.topology.Nodes {
@@ -364,7 +365,7 @@ func groupNames(ids []uint32) string {
 	return strings.Join(parts, " and ")
 }
 
-// joinNames joins names for use in a sentence. If there are more than four, it returns three and the number of the others.
+// joinNames joins names for use in a sentence. If there are more than four, it lists the first three, followed by "and N more".
 func joinNames(names []string) string {
 	const maxNames = 4
 	if len(names) > maxNames {

@@ -77,7 +77,7 @@ func (c *fakeCluster) addVoters(group uint32, voters int) {
 	}
 }
 
-// setCertificateExpiry gives nodes a certificate that expires after some time.
+// setCertificateExpiry gives nodes a certificate that expires after the given time, or has expired if that is negative.
 func (c *fakeCluster) setCertificateExpiry(after time.Duration, names ...string) {
 	for _, name := range names {
 		status := c.statuses["id-"+name]
@@ -87,7 +87,7 @@ func (c *fakeCluster) setCertificateExpiry(after time.Duration, names ...string)
 	}
 }
 
-// takeDown makes a node unresponsive. away is how long gossip has not seen it.
+// takeDown makes a node unresponsive. away is the time since gossip last saw it, or 0 if gossip still considers it alive.
 func (c *fakeCluster) takeDown(name string, away time.Duration) {
 	delete(c.statuses, "id-"+name)
 	if away > 0 {
@@ -307,7 +307,7 @@ func TestStatusOmitsStatsOfUnresponsiveReplica(t *testing.T) {
 		}
 
 		if strings.Join(got, " ") != want {
-			t.Errorf("replica %d: got figures %v, want %q", i+1, got, want)
+			t.Errorf("replica %d: got the fields %v, want %q", i+1, got, want)
 		}
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 // This file implements the operations that control leader placement.
 
-// TransferLeader implements the service.
+// TransferLeader moves the leadership of a Raft group to a node and pins it there. With req.Release, it removes the pin instead.
 func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
 	t := s.node.Topology()
 	switch {
@@ -41,7 +41,7 @@ func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequ
 	}
 
 	// Pin the leadership so that balancing does not move it away again. A new leader waits a few seconds before it transfers
-	// leadership, so the pin takes effect in time.
+	// leadership, so the pin is stored before balancing could undo the transfer.
 	if err == nil && t.Level() >= fsm.HealthLevel {
 		err = s.pin(ctx, req.Shard, n.ID)
 	}
@@ -139,7 +139,7 @@ func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (
 	return &pb.PlacementPlan{}, s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.Cluster.LeaderZone == zone })
 }
 
-// unableToLeadIn returns the groups that have no voter in the zone that is eligible to lead.
+// unableToLeadIn returns the groups that cannot be led from the zone, because none of their voters there is eligible to lead.
 func (s *survey) unableToLeadIn(zone string) (groups []uint32) {
 	mayLead := func(r replicaSurvey) bool {
 		n, _ := s.topology.Node(r.node)

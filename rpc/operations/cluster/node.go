@@ -21,11 +21,11 @@ type Node interface {
 	Statuses(ctx context.Context) map[string]NodeStatus
 	// LocalReplicas returns the status of the replicas on this node.
 	LocalReplicas() []ReplicaStatus
-	// Transfer makes a node the leader of a group.
+	// Transfer transfers the leadership of a Raft group to a node.
 	Transfer(ctx context.Context, group uint32, nodeID string) error
 	// Skip resumes a group by skipping the command at which all its replicas have halted. leader is a node id.
 	Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error
-	// ResetTime sets the time of a group to its leader's clock. leader is a node id.
+	// ResetTime sets the shard time of a group to its leader's clock. leader is a node id.
 	ResetTime(ctx context.Context, leader string, group uint32) error
 	Placement
 	Machine
@@ -42,8 +42,8 @@ type Placement interface {
 	// SplitSlots splits a shard's slot range in half, provided that the shard still owns the given slots. If it returns both a child
 	// and an error, the split has begun and will finish in the background.
 	SplitSlots(ctx context.Context, shard uint32, slots fsm.SlotRange, reason string) (child uint32, err error)
-	// DryRun returns the steps that would follow from a change of the topology. It calls change with a copy of the
-	// topology. If change is nil, it returns the remaining steps.
+	// DryRun returns the placement steps that a change of the topology would cause. It calls change with a copy of the
+	// topology. If change is nil, it returns the steps that are still pending for the current topology.
 	DryRun(change func(*catalog.Topology)) []Step
 	RepairStatus() RepairStatus
 }
@@ -59,7 +59,7 @@ type Machine interface {
 	ClockOffset() (ahead time.Duration, ok bool)
 }
 
-// Step adds a replica of a shard to a node, or removes it.
+// Step is one step of a placement plan: it adds a replica of a shard to a node, or removes one.
 type Step struct {
 	Shard  uint32
 	Node   string // id
@@ -94,10 +94,10 @@ type NodeStatus struct {
 	DiskHeadroom *uint64
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
-	// CertificateExpired is true if its own certificate has expired, so that clients cannot connect.
+	// CertificateExpired is true if the node's own certificate has expired, so that clients cannot connect.
 	CertificateExpired bool
 	Version            string
-	// Level is the feature level of its build, or 0 if the node does not report it.
+	// Level is the feature level that the node's binary supports, or 0 if the node does not report it.
 	Level int
 	// DiskStalled is true while a disk write has been stalled for several seconds.
 	DiskStalled bool

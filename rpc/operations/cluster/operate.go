@@ -14,7 +14,7 @@ import (
 )
 
 // This file implements the operations that change the cluster. A call returns once the change is stored in the catalog. Its
-// response lists the steps that will follow.
+// response lists the placement steps (replica additions and removals) that will follow.
 
 // findMember finds a node by its id or name. Removed nodes are only found by id.
 func findMember(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
@@ -43,7 +43,7 @@ func findMember(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
 	return catalog.Node{}, fsm.Errorf(fsm.NotFound, "no node %q", nameOrID)
 }
 
-// Drain implements the service.
+// Drain starts moving all replicas off a node or, with req.Leaders, only its leaderships.
 func (s *service) Drain(ctx context.Context, req *pb.DrainRequest) (*pb.PlacementPlan, error) {
 	if req.Leaders {
 		return s.drainLeaders(ctx, req)
@@ -83,7 +83,7 @@ func hasReplicaOn(s *catalog.Shard, node string) bool {
 	return slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Node == node && r.Role != catalog.Leaving })
 }
 
-// Undrain implements the service.
+// Undrain makes a drained node eligible for replicas and leadership again.
 func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.PlacementPlan, error) {
 	if t := s.node.Topology(); t != nil && !req.DryRun {
 		if n, err := findMember(t, req.Node); err == nil && n.NoLeaders {
@@ -101,7 +101,7 @@ func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.Plac
 	})
 }
 
-// RemoveNode implements the service.
+// RemoveNode removes a node from the cluster. A node that still has replicas needs req.Force.
 func (s *service) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*pb.PlacementPlan, error) {
 	return s.change(ctx, req.DryRun, func(t *catalog.Topology) (operation, error) {
 		n, err := findMember(t, req.Node)
@@ -112,7 +112,7 @@ func (s *service) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*p
 	}, nil)
 }
 
-// setNode changes the state of a node, unless check rejects the steps that would follow.
+// setNode changes the state of a node, unless check rejects the resulting placement steps.
 func (s *service) setNode(ctx context.Context, node string, to catalog.NodeState, dryRun bool, check func(*catalog.Topology, catalog.Node, []Step) error) (*pb.PlacementPlan, error) {
 	var n catalog.Node
 	return s.change(ctx, dryRun, func(t *catalog.Topology) (_ operation, err error) {
@@ -237,7 +237,7 @@ func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
 	return plan
 }
 
-// Plan implements the service.
+// Plan returns the placement steps that are still pending.
 func (s *service) Plan(context.Context, *pb.PlanRequest) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
 	if t == nil {
@@ -249,7 +249,7 @@ func (s *service) Plan(context.Context, *pb.PlanRequest) (*pb.PlacementPlan, err
 // maxRepairAfter is the maximum of repair_after: a leap year, in seconds.
 const maxRepairAfter = 366 * 24 * 60 * 60
 
-// Configure implements the service.
+// Configure changes the cluster's settings, and returns the resulting placement plan.
 func (s *service) Configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
 	if req.LeaderZone != nil {
 		return s.setLeaderZone(ctx, req)

@@ -134,7 +134,7 @@ func TestOperatorChanges(t *testing.T) {
 	}
 }
 
-// Another operator may undo the change before this one sees it, and the client may have no deadline.
+// waitForChange needs its own timeout: another operator may undo the change before this node sees it, and the client may have no deadline.
 func TestWaitForChangeTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
@@ -146,7 +146,7 @@ func TestWaitForChangeTimesOut(t *testing.T) {
 	})
 }
 
-// Two operators may make conflicting changes, each before the other's is known.
+// Two operators may make conflicting changes, each without having seen the other's change.
 func TestConflictingConcurrentChangeIsRolledBack(t *testing.T) {
 	drain := func(ctx context.Context, s *service) error {
 		_, err := s.Drain(ctx, &pb.DrainRequest{Node: "n3"})

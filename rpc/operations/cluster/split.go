@@ -92,7 +92,8 @@ func (s *survey) splittable(req *pb.SplitShardRequest) (*catalog.Shard, error) {
 	}
 
 	for _, r := range s.groups[i+1].replicas {
-		// All rows may be in the upper half, and their old copies remain until compactions remove them.
+		// Require space for a full copy of the shard: all rows may move to the new shard, and their old copies remain on disk until
+		// compactions remove them.
 		if spare := s.statuses[r.node].DiskHeadroom; spare != nil && *spare < r.SizeBytes {
 			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has too little free space for a copy of shard %d: add at least %d MiB first", s.name(r.node), req.Shard, (r.SizeBytes-*spare)>>20+1)
 		}
@@ -100,7 +101,7 @@ func (s *survey) splittable(req *pb.SplitShardRequest) (*catalog.Shard, error) {
 	return shard, shard.CheckSplit()
 }
 
-// unfinishedSplits returns advice about each split that has begun.
+// unfinishedSplits returns advice about each split that has begun but not finished.
 func unfinishedSplits(t *catalog.Topology) (list []string) {
 	for i := range t.Shards {
 		if shard := &t.Shards[i]; shard.Split != nil && shard.Split.Child != shard.ID {
@@ -110,7 +111,8 @@ func unfinishedSplits(t *catalog.Topology) (list []string) {
 	return list
 }
 
-// Bounds of the settings for automatic splits. The minimums keep a value without a unit from creating hundreds of shards.
+// Bounds of the settings for automatic splits. The minimums catch a forgotten unit (64 instead of 64 MiB), which would create hundreds
+// of shards.
 const (
 	minSplitBytes, maxSplitBytes = 64 << 20, 1 << 50
 	minSplitAfter, maxSplitAfter = 60, 24 * 60 * 60

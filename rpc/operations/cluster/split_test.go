@@ -93,7 +93,7 @@ func TestSplitRefreshesStaleTopologyBeforeRejecting(t *testing.T) {
 	c.latest = &newFakeCluster(3, 3).topology
 	c.latest.Cluster.Epoch++
 
-	c.topology.Shards[0].Split = new(catalog.Split) // it has finished, but this node does not know yet
+	c.topology.Shards[0].Split = new(catalog.Split) // the split has finished, but this node's topology is stale
 	if _, err := (&service{c}).SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 1, DryRun: true}); err != nil {
 		t.Error(err)
 	}

@@ -20,7 +20,7 @@ const maxLag = 1000
 type survey struct {
 	topology     *catalog.Topology
 	outlook      RepairStatus
-	restore      fsm.Restore           // according to this node's catalog
+	restore      fsm.Restore           // the restore state, according to this node's catalog
 	statuses     map[string]NodeStatus // by node id
 	deadInGossip map[string]bool       // nodes that gossip considers dead, by node id
 	groups       []groupSurvey         // the catalog, then the shards
@@ -36,7 +36,7 @@ type groupSurvey struct {
 	term       uint64
 	replicas   []replicaSurvey
 	halted     bool          // the leader has halted, so the group serves no requests
-	voters     int           // in the Raft configuration
+	voters     int           // number of voters in the Raft configuration
 	live       int           // serving voters that every other node can reach; only these add fault tolerance
 	serving    int           // voters that are up to date, can write, and are reachable from the leader
 	ahead      time.Duration // shard time minus the clock of the leader's node
@@ -53,11 +53,11 @@ type replicaSurvey struct {
 	lag       uint64 // entries behind the leader's commit index; 0 without a leader
 }
 
-// takeSurvey collects the status of all nodes. The node must know the topology.
+// takeSurvey collects the status of all nodes. n.Topology() must not be nil.
 func takeSurvey(ctx context.Context, n Node) *survey {
 	s := &survey{topology: n.Topology(), outlook: n.RepairStatus(), statuses: n.Statuses(ctx), deadInGossip: make(map[string]bool)}
 	view := n.CatalogView()
-	s.restore, _ = fsm.ReadRestore(view) // the rest of the survey is useful without it
+	s.restore, _ = fsm.ReadRestore(view) // on error, the survey is still useful without the restore state
 	_ = view.Close()
 
 	reports := make(map[uint32][]ReplicaStatus) // by group
@@ -137,7 +137,8 @@ func (s *survey) group(id uint32, wantVoters int, placed []catalog.Replica, repo
 		unreachableFrom := s.cutOff[r.node]
 		canWrite := !status.DiskFull && !status.DiskLow && !status.DiskStalled && r.Halted == nil
 
-		// A voter that gossip considers dead does not count, because a leader that shuts down will not transfer leadership to it.
+		// A voter that gossip considers dead is not counted as serving, because a leader that shuts down will not transfer leadership to
+		// it.
 		serves := r.responded && inCurrentTerm && canWrite && r.lag <= maxLag && !s.deadInGossip[r.node] && !slices.Contains(unreachableFrom, s.name(g.leader))
 		if serves {
 			g.serving++
@@ -182,8 +183,8 @@ func (g *groupSurvey) add(replicaID, role string, reported map[string]ReplicaSta
 func (g *groupSurvey) spareVoters() int { return g.live - majority(g.voters) }
 
 // healthy reports whether the group has a leader and the intended number of live voters, and tolerates as many failures
-// as intended. The last condition matters while a replica is being replaced: a group of four voters with one dead
-// cannot lose another.
+// as intended. The last condition matters while a replica is being replaced: if one of four voters is dead, one more failure loses the
+// majority.
 func (g *groupSurvey) healthy() bool {
 	return g.leader != "" && g.live >= g.wantVoters && g.spareVoters() >= g.wantVoters-majority(g.wantVoters)
 }

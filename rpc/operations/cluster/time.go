@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// maxTimeOffset is how far shard time may be from the clock of its leader's node in a healthy cluster.
+	// maxTimeOffset is how far shard time may deviate from the clock of its leader's node in a healthy cluster.
 	maxTimeOffset = 5 * time.Second
 	// minResetOffset is the smallest offset of shard time that ResetTime corrects.
 	minResetOffset = time.Second

@@ -46,7 +46,7 @@ func members(t *catalog.Topology) []catalog.Node {
 	return slices.DeleteFunc(slices.Clone(t.Nodes), func(n catalog.Node) bool { return n.State == catalog.Removed })
 }
 
-// buildLevel returns the feature level of a member's binary. The catalog has a lower one while the node holds an upgrade.
+// buildLevel returns the feature level of a member's binary. The catalog records a lower level while the node runs with --hold-upgrade.
 func (s *survey) buildLevel(n catalog.Node) int { return max(n.Level, s.statuses[n.ID].Level) }
 
 func (s *survey) newestLevel() (level int) {
@@ -56,7 +56,7 @@ func (s *survey) newestLevel() (level int) {
 	return level
 }
 
-// olderNodes returns advice about nodes whose binary has a lower feature level than others have.
+// olderNodes returns advice about nodes whose binary has a lower feature level than the newest binary in the cluster.
 func (s *survey) olderNodes() []string {
 	var names []string
 	newest := s.newestLevel()

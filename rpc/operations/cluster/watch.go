@@ -24,7 +24,7 @@ const (
 	warningsTimeout = 3 * time.Second
 )
 
-// shareWarnings lets other nodes ask for the warnings of this node's services.
+// shareWarnings registers the handler through which other nodes fetch the health issues of this node's services.
 func shareWarnings(n Node, services []*serve.Service) {
 	n.HandleGather(topicWarnings, func([]byte) ([]byte, error) {
 		var all []serve.HealthIssue
@@ -37,7 +37,7 @@ func shareWarnings(n Node, services []*serve.Service) {
 	})
 }
 
-// checkHealth collects the status and warnings of all nodes and computes the cluster's health. The node must know the topology.
+// checkHealth collects the status and warnings of all nodes and computes the cluster's health. s.node.Topology() must not be nil.
 func (s *service) checkHealth(ctx context.Context) (*survey, *pb.ClusterHealth) {
 	gathered := make(chan map[string][]byte, 1)
 	go func() { gathered <- s.node.Gather(ctx, topicWarnings, nil) }() // blocks until the local services have responded
@@ -51,7 +51,7 @@ func (s *service) checkHealth(ctx context.Context) (*survey, *pb.ClusterHealth) 
 	case <-timeout.C: // a local service may be blocked on a stalled disk
 	}
 
-	// Merge identical issues from different nodes into one warning that names all of them.
+	// Merge identical issues from different nodes into one warning that lists all of those nodes.
 	nodes := make(map[serve.HealthIssue][]string) // node names
 	for id, resp := range responses {
 		var list []serve.HealthIssue
@@ -137,8 +137,8 @@ func (w *watcher) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(w.healthy, prometheus.GaugeValue, healthy)
 	ch <- prometheus.MustNewConstMetric(w.mayFail, prometheus.GaugeValue, float64(h.MayFail))
 
-	// The counts are keyed by label values. Each level always has a series, so that a healthy cluster can be distinguished from a
-	// missing metric.
+	// Count the health issues by their kind and level labels. One error series and one warning series are always exported, even at zero,
+	// so that a healthy cluster can be distinguished from a missing metric.
 	counts := map[[2]string]float64{{"disk_full", "error"}: 0, {"work_paused", "warning"}: 0}
 	for _, f := range h.Findings {
 		level := "error"

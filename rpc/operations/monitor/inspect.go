@@ -46,8 +46,8 @@ const (
 	maxSlowCalls      = 200
 )
 
-// SlowCalls is a node's log of recent slow calls. It holds no user data. Calls with the same operation and shard within a minute
-// share an entry, so that one stall does not evict all earlier entries. The zero value is ready to use.
+// SlowCalls is a node's log of recent slow calls. It contains no user data. Calls with the same operation and shard within a minute
+// are merged into one entry, so that one stall does not evict all earlier entries. The zero value is ready to use.
 type SlowCalls struct {
 	mu    sync.Mutex
 	calls []*pb.SlowCall // the oldest first

@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// gatherTimeout is how long a call waits for other nodes. It leaves enough time to respond within 500 ms.
+// gatherTimeout is how long an API call waits for other nodes. It is short enough for the call to return within 500 ms.
 const gatherTimeout = 400 * time.Millisecond
 
 // Topics of the calls between nodes.
@@ -107,7 +107,7 @@ func (s *service) sample(ctx context.Context) {
 		}
 
 		at := time.Now()
-		families, _ := s.sources.Metrics.Gather() // after an error, it still returns what it could collect
+		families, _ := s.sources.Metrics.Gather() // on error, Gather still returns the metrics that it could collect
 		s.history.Add(at, families)
 	}
 }

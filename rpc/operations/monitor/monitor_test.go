@@ -98,7 +98,7 @@ func start(t *testing.T, o Options) *cluster {
 	return c
 }
 
-// withCluster starts a test two seconds after the first sample.
+// withCluster runs test against a new cluster, two seconds after its nodes have taken their first sample.
 func withCluster(t *testing.T, test func(t *testing.T, c *cluster, n1, n2 *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, Options{History: true})
@@ -107,8 +107,8 @@ func withCluster(t *testing.T, test func(t *testing.T, c *cluster, n1, n2 *node)
 	})
 }
 
-// wantSeries runs a query and compares the result, which is formatted as name[values] for each series, followed by its flags and
-// the names of unresponsive nodes.
+// wantSeries runs a query and compares the formatted result with want. The format is name[values] for each series, then "incomplete" and
+// "hidden" if they apply, then the names of unresponsive nodes.
 func (c *cluster) wantSeries(query *pb.MetricQuery, want string) {
 	c.t.Helper()
 	resp, err := c.QueryMetrics(c.t.Context(), &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{query}})

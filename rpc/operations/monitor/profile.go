@@ -20,11 +20,11 @@ import (
 
 const (
 	maxProfileSeconds = 5
-	// maxProfileBytes must fit into a message between nodes.
+	// maxProfileBytes limits the size of a profile, so that it fits into one message between nodes.
 	maxProfileBytes = 24 << 20
 )
 
-// peerCaller is a node that can call a single member.
+// peerCaller is implemented by nodes that can send a request to one specific member.
 type peerCaller interface {
 	CallNode(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
 }

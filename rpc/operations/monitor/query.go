@@ -36,7 +36,8 @@ const nodeLabel = "node"
 type query struct {
 	history.Query
 	Where map[string][]string
-	// Owner is the label whose value must match Patterns. It is empty if the client may see all series.
+	// Owner is the label that identifies a series' resource, such as its queue. Its value must match Patterns, the names that the client
+	// may read. Owner is empty if the client may see all series.
 	Owner    string
 	Patterns []string
 }
@@ -156,7 +157,7 @@ func (q *query) parse(now time.Time, m *pb.MetricQuery) error {
 func (q *query) restrict(types serve.Types, p *access.Principal) bool {
 	family, area := types.MetricFamily(q.Metric)
 	names := tenant.Of(p, access.Read, area)
-	if names.All() || p.MayAll(access.Read, access.Cluster, "") { // a cluster reader can see all series at /metrics anyway
+	if names.All() || p.MayAll(access.Read, access.Cluster, "") { // read:cluster shows all series at /metrics anyway
 		return true
 	}
 

@@ -11,7 +11,7 @@ import (
 // internalRowOwner is implemented by the engine of a data type in which the nodes themselves store rows, all in one shard. A new
 // cluster may already have such internal rows, and they must not block a restore.
 type internalRowOwner interface {
-	// HasOnlyOwn reports whether the engine implements the given type and that shard holds only internal rows.
+	// HasOnlyOwn reports whether typeID is the engine's data type, and the shard with the internal rows has no other rows of that type.
 	HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error)
 	EraseOwn(context.Context) error
 }

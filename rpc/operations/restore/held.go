@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// maxListed is the number of entries that GetRestore returns for each data type.
+// maxListed is the maximum number of paused work items that GetRestore returns for each data type.
 const maxListed = 100
 
 // delivers reports whether a data type makes outbound deliveries, which a restore pauses until ResumeDeliveries.
@@ -39,7 +39,8 @@ func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.
 	return held
 }
 
-// summarize returns the totals and the first entries of a type's held work. listErr is the error from listing it, if any.
+// summarize returns the totals of a type's paused work, and the maxListed items that are due first. listErr is the error from listing
+// the work, if any.
 func summarize(name string, work []serve.PausedWork, listErr error) *pb.HeldType {
 	held := &pb.HeldType{Type: name, Total: uint32(len(work))}
 	if listErr != nil {
@@ -78,7 +79,7 @@ func (s *service) resume(ctx context.Context, req *pb.ResumeDeliveriesRequest) (
 		return nil, fmt.Errorf("%w: resuming single types, and dropping what was due", fsm.ErrTooNew)
 	}
 
-	// A type that was already resumed keeps its entry, so that a repeated call does not drop work that has arrived since.
+	// Skip types that were already resumed, so that a repeated call does not drop work that has arrived since.
 	for _, part := range s.Types.BackupParts() {
 		entry, _ := state.ForType(part.ID)
 		isChosen := len(chosen) == 0 || slices.Contains(chosen, part.ID)

@@ -40,8 +40,8 @@ func (s *service) checkObjects(ctx context.Context, req *pb.CheckObjectsRequest)
 		return nil, err
 	}
 
-	// The errors below are reported as conflicts so that the client does not retry them. The S3 client has already retried, and
-	// the restore may try another bucket instead.
+	// The errors below are reported as conflicts so that the restore client does not retry them: the S3 client has already retried, and
+	// the restore client may want to try another bucket instead.
 	dir := blobs.Dir{Bucket: req.Source.GetBucket(), Folder: req.Source.GetFolder(), Type: req.Type}
 	if dir.Bucket != "" && !serve.AllHaveLevel(s.Node, fsm.IsolationLevel) {
 		return nil, serve.Errorf(serve.Conflict, "the cluster can read only its own --bucket until its upgrade is final")

@@ -1,8 +1,8 @@
 // Package restore serves holdfast.restore.v1.Restore. Package load is the client.
 //
-// A restore attempt has four steps: BeginRestore fences the chosen data types in every group, ClearGroup deletes the rows of earlier
-// attempts, LoadRows writes the backup's rows, and FinishRestore commits. The catalog begins and commits before the shards do, so
-// its state determines whether an interrupted restore must start over or only needs to finish.
+// A restore attempt has four steps: BeginRestore fences the chosen data types (makes them unavailable to clients) in every Raft group,
+// ClearGroup deletes the rows of earlier attempts, LoadRows writes the backup's rows, and FinishRestore commits. The catalog begins and
+// commits before the shards do, so its state determines whether an interrupted restore must start over or only needs to finish.
 package restore
 
 import (
@@ -26,7 +26,7 @@ import (
 )
 
 const (
-	// maxSkew is how long a restore waits for the cluster's time to reach the time of the backup.
+	// maxSkew is the longest that a restore waits for the cluster's time to reach the time of the backup.
 	maxSkew        = 3 * time.Second
 	catchUpTimeout = 4 * time.Second
 	maxConcurrency = 32
@@ -323,7 +323,7 @@ func (s *service) commitOf(req *pb.FinishRestoreRequest) (fsm.Restore, error) {
 }
 
 // perType sets command.PerType if the cluster supports per-type restore state. If the stored state still has the older, cluster-wide
-// form, perType also adds its per-type entries to the command, which migrates it.
+// form, perType also adds the equivalent per-type entries to the command, so that applying the command migrates the state.
 func (s *service) perType(command fsm.Restore, state *fsm.Restore) fsm.Restore {
 	command.PerType = state.PerType || serve.AllHaveLevel(s.Node, fsm.IsolationLevel)
 	if state.PerType || !command.PerType {
@@ -340,7 +340,7 @@ func (s *service) perType(command fsm.Restore, state *fsm.Restore) fsm.Restore {
 
 func lacksShards(own, latest *catalog.Topology) bool { return len(own.Shards) < len(latest.Shards) }
 
-// awaitTopology waits while this node's topology is behind the catalog's.
+// awaitTopology waits until this node's topology has caught up with the catalog's, that is, until behind returns false.
 func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *catalog.Topology) bool) error {
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()

@@ -9,8 +9,8 @@ import (
 
 // Account is the party that is charged for what a request uses on a node: memory, connections and concurrency slots.
 //
-// Addresses, tickets and write keys are free to obtain, so a limit per credential would be useless. Their accounts are public:
-// together they get one bounded share of each resource, which they divide among themselves.
+// Addresses, tickets and write keys are free to obtain, so a limit per credential would be useless. Accounts based on them are therefore
+// marked Public, and all public accounts together are limited to one fair share of each resource.
 type Account struct {
 	Name   string
 	Public bool

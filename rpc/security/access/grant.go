@@ -59,7 +59,7 @@ const (
 	Audit      Area = "audit"
 )
 
-// HasNames reports whether a grant can be restricted to some names of the area.
+// HasNames reports whether a grant in this area can be restricted to particular resource names.
 func (a Area) HasNames() bool { return a != Cluster && a != Keys && a != Audit }
 
 // maxPatternBytes is the longest pattern of a grant, in bytes.
@@ -74,7 +74,7 @@ type Grant struct {
 }
 
 // ParseGrant parses ROLE, ROLE:AREA or ROLE:AREA:PATTERN, such as "write:flags:shop/*". Omitted parts default to "*". It accepts
-// unknown areas, because a certificate may name an area from a later version; see serve.Types.ParseGrant.
+// unknown areas, because a certificate may refer to an area from a later version; see serve.Types.ParseGrant.
 func ParseGrant(text string) (Grant, error) {
 	parts := append(strings.SplitN(text, ":", 3), "*", "*")
 	role, err := ParseRole(parts[0])

@@ -19,8 +19,8 @@ type Principal struct {
 	// Valid reports whether the credential is still accepted with these grants. It is cheap enough to call for each frame of a
 	// stream. It is nil if the credential can neither expire nor be revoked.
 	Valid func() bool
-	// Founder is the name of the tenant that created this key, directly or through other keys, and FounderGrants holds that tenant's
-	// grants. Both are unset for keys that no tenant created.
+	// Founder is the name of the tenant that created this key, directly or through other keys. FounderGrants is a principal with that
+	// tenant's grants. Both are unset if the key was not created by a tenant.
 	Founder       string
 	FounderGrants *Principal
 	// Quota is shared by all requests of an API key. It is nil for other principals.
@@ -49,8 +49,8 @@ const WriteKeyPrefix = "hfw_"
 // HasCredential reports whether p has presented a credential.
 func (p *Principal) HasCredential() bool { return p != nil && strings.Contains(p.Name, ":") }
 
-// AccountName returns the name under which p is charged for shared resources such as memory. All keys of a tenant use one fair share,
-// so that the tenant cannot get more by creating keys.
+// AccountName returns the name under which p is charged for shared resources such as memory. All keys of a tenant are charged to the
+// same account, so that the tenant cannot enlarge its fair share by creating keys.
 func (p *Principal) AccountName() string {
 	if p == nil {
 		return ""
@@ -63,17 +63,17 @@ func Unrestricted(name string) *Principal {
 	return &Principal{Name: name, Grants: []Grant{{Admin, Everything, "*"}}}
 }
 
-// May reports whether p has a role for a name.
+// May reports whether p has at least the given role for the named resource in area.
 func (p *Principal) May(role Role, area Area, name string) bool {
 	return p.has(func(g Grant) bool { return g.applies(role, area) && g.matches(name) })
 }
 
-// MayAll reports whether p has a role for all names that begin with prefix. The empty prefix means the whole area.
+// MayAll reports whether p has at least the given role for all names that begin with prefix. The empty prefix means the whole area.
 func (p *Principal) MayAll(role Role, area Area, prefix string) bool {
 	return p.has(func(g Grant) bool { return g.applies(role, area) && g.includes(prefix) })
 }
 
-// MaySome reports whether p has a role for at least one name of an area.
+// MaySome reports whether p has at least the given role for any resource in area.
 func (p *Principal) MaySome(role Role, area Area) bool {
 	return p.has(func(g Grant) bool { return g.applies(role, area) })
 }
@@ -112,7 +112,7 @@ type Credential struct {
 	Token string
 	// Certificate is a client certificate that TLS has verified.
 	Certificate *x509.Certificate
-	// Signature takes precedence over both.
+	// Signature is a request signature. It takes precedence over Token and Certificate.
 	Signature *Signature
 	// Addr is the address of the client.
 	Addr netip.Addr
@@ -124,7 +124,7 @@ const AccessKeyPrefix = "HFAK"
 // Signature is a request signature, which proves that the client knows the secret of an access key.
 type Signature struct {
 	AccessKeyID string
-	// Verify returns an error unless the request was signed with the secret.
+	// Verify returns an error unless the request was signed with the given secret.
 	Verify func(secret string) error
 }
 

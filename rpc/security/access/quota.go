@@ -31,8 +31,8 @@ func (q *Quota) Set(perSecond, inProgress uint32) {
 // Enter admits a batch of n requests, or returns fsm.ErrOverloaded if the quota is exceeded. In either case, the caller must call
 // Leave once the requests have completed.
 //
-// If the quota allows one more request, the whole batch is admitted; otherwise a large frame could never pass. The excess is
-// charged against later requests.
+// If the quota allows one more request, the whole batch is admitted; otherwise a frame larger than the limit would always be rejected.
+// The excess is charged against later requests.
 func (q *Quota) Enter(n int) error {
 	if q == nil {
 		return nil

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// admitted returns how many of 1000 requests a quota admits, one after the other.
+// admitted returns how many of 1000 sequential requests q admits.
 func admitted(q *Quota) (n int) {
 	for range 1000 {
 		if q.Enter(1) == nil {

@@ -35,7 +35,7 @@ var Type = serve.Type{
 
 type service struct {
 	*serve.Env
-	protectSem chan struct{} // serializes the per-tenant limit check and the insert, so a race exceeds the limit by at most one per node
+	protectSem chan struct{} // serializes protect calls, so that races exceed maxTenantProtections by at most one per node
 }
 
 func open(env serve.Env) (*serve.Service, error) {
@@ -61,7 +61,7 @@ func (s service) caps() []serve.Cap {
 		return func() int64 {
 			view := s.Node.CatalogView()
 			defer view.Close()
-			n, _ := f(fsm.ViewOf(view, state.TypeID, s.Node.Now(serve.CatalogGroup))) // a scrape must not fail
+			n, _ := f(fsm.ViewOf(view, state.TypeID, s.Node.Now(serve.CatalogGroup))) // ignore the error: a metrics scrape must not fail
 			return n
 		}
 	}
@@ -188,7 +188,7 @@ func (s service) approve(ctx context.Context, req *pb.Decision) (*pb.Approval, e
 	return a.Approval, applyErr
 }
 
-// apply executes a request with its author's identity and grants, because the plan can depend on which names the client can see.
+// apply executes a request with its author's identity and grants, because the plan can depend on which resources the author can see.
 func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 	req, err := s.unpack(stored)
 	if err != nil {
@@ -203,7 +203,7 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 		}
 	}
 
-	for !s.hasDecision(a.Id) { // plans are made from this node's copy of the catalog
+	for !s.hasDecision(a.Id) { // the plan is built from this node's copy of the catalog, so let that catch up
 		if err := sleep.For(ctx, 5*time.Millisecond); err != nil {
 			return err
 		}

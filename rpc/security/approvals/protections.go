@@ -24,7 +24,7 @@ var areaByKind = map[string]access.Area{
 
 // grantFor returns the grant that gives role on a name or pattern of the given protection kind.
 func grantFor(role access.Role, kind, name string) access.Grant {
-	// Flag grants name an environment (PROJECT/ENV), not a single flag.
+	// A flag grant covers an environment (PROJECT/ENV), not a single flag.
 	if parts := strings.SplitN(name, "/", 3); kind == change.Flag && len(parts) == 3 {
 		name = parts[0] + "/" + parts[1]
 	}
@@ -34,7 +34,7 @@ func grantFor(role access.Role, kind, name string) access.Grant {
 	return access.Grant{Role: role, Area: areaByKind[kind], Pattern: name}
 }
 
-// checkPerson rejects principals that are not tied to a person, because their user could also be the approver.
+// checkPerson rejects principals that are not tied to a person, because one person could then both request a change and approve it.
 func checkPerson(p *access.Principal) error {
 	if p.Person == "" {
 		return serve.Errorf(serve.PermissionDenied, "approvals need a credential that belongs to a person: use an API key")

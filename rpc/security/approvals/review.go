@@ -111,7 +111,7 @@ func digest(p *change.Plan) []byte {
 // storePending stores a call as a pending approval request. It always returns an error, which is ApprovalRequired if the request was
 // stored.
 func storePending(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, target string, displaced []string) (uint64, error) {
-	if c.Request == nil { // an automatic revert by the flag guard, which kills the flag instead
+	if c.Request == nil { // an automatic revert by the flag guard; on this error, the guard kills the flag instead
 		return 0, serve.Invalidf("%s is protected, and this operation cannot wait for approval", target)
 	}
 

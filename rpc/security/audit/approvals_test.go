@@ -17,7 +17,7 @@ const approvalRequired, approveFirst = "APPROVAL_REQUIRED", "POST approvals/1/ap
 // uses returns a targeting rule that refers to a segment.
 func uses(segment string) string { return `"targeting":{"if":[{"$ref":"` + segment + `"},"on","off"]}` }
 
-// protect creates and protects one resource of each kind. The flag cart needs the flag base, which uses the segment beta.
+// protect creates and protects one resource of each kind. The flag "cart" has the prerequisite "base", which uses the flag segment "beta".
 func (w *testCluster) protect() {
 	w.t.Helper()
 	w.do(`PUT segments/shop/beta {"keys":["a"]}`, `PUT segments/shop/beta {"keys":["b"]}`, "PUT flags/shop/base "+flag("on", uses("beta")),
@@ -179,8 +179,8 @@ func TestOverridingProtectedPolicyNeedsApproval(t *testing.T) {
 	const higher, toEveryone = `PATCH policies/free {"priority":1}`, `PUT policies/free/clients {"client_ids":["*"]}`
 	const toA, toB = `PUT policies/free/clients {"client_ids":["a"]}`, `PUT policies/free/clients {"client_ids":["b"]}`
 	for name, c := range map[string]struct {
-		client string   // of the protected policy
-		lines  []string // only the last one displaces it
+		client string   // the client assigned to the protected policy
+		lines  []string // requests; only the last one overrides the protected policy
 	}{
 		"priority":          {"a", []string{toA, higher}},
 		"assignment":        {"a", []string{higher, toB, toA}},

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Type declares the service. It needs approvals.Type.
+// Type declares the service. approvals.Type must be registered as well.
 var Type = serve.Type{
 	Area:     access.Audit,
 	Catalog:  state.Type(),
@@ -79,7 +79,7 @@ func (s *service) setRetention(ctx context.Context, req *pb.SetRetentionRequest)
 	return serve.ExecuteInCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpSetRetention, req)
 }
 
-// write stores records and returns the id of the last new one.
+// write stores audit records in the catalog and returns the id of the last one that was new.
 func write(ctx context.Context, n serve.Node, records ...*pb.AuditRecord) (uint64, error) {
 	resp, err := serve.ExecuteInCatalog[pb.LogWritten](ctx, n, state.TypeID, state.OpWrite, &pb.LogWrite{Records: records})
 	return resp.GetLastId(), err

@@ -103,7 +103,7 @@ func TestExcessDenialsAreSummarized(t *testing.T) {
 
 		time.Sleep(61 * time.Second)
 		if got := w.records(&pb.ListRecordsRequest{Kind: "denial", Who: "eve"}); len(got) != 61 || got[0].Count != 140 {
-			t.Errorf("got %d records, want 60 and one that counts 140: %v", len(got), got)
+			t.Errorf("got %d records, want 60 detailed records and a summary of 140 calls: %v", len(got), got)
 		}
 	})
 }
@@ -133,11 +133,11 @@ func TestDataChangeRecordsAreBatched(t *testing.T) {
 
 		time.Sleep(61 * time.Second)
 		if got := unlimited - w.writesLeft.Load(); got != 2 {
-			t.Errorf("got %d writes to the catalog, want one for the records and one for the count", got)
+			t.Errorf("got %d writes to the catalog, want one for the detailed records and one for the summary", got)
 		}
 
 		if got := w.records(&pb.ListRecordsRequest{Kind: "data"}); len(got) != 601 || got[0].Count != 100 {
-			t.Errorf("got %d records, want 600 and one that counts 100", len(got))
+			t.Errorf("got %d records, want 600 detailed records and a summary of 100 calls", len(got))
 		}
 	})
 }
@@ -194,7 +194,7 @@ func TestFlagKillIsIdempotentWhileShardsAreDown(t *testing.T) {
 				s.Leaderless.Store(shardsDown)
 			}
 			if status, got := w.ann.REST("POST", "/api/v1/flags/shop/cart/kill", "{}", "Idempotency-Key", "k"); status != 200 || got["revision"] != 2.0 {
-				t.Errorf("shards lost: %t: got %d %v, want the kill at revision 2", shardsDown, status, got)
+				t.Errorf("shards down = %t: got %d %v, want the kill at revision 2", shardsDown, status, got)
 			}
 			w.do(`POST flags/shop/cart/kill {"lift":true}`)
 		}

@@ -20,8 +20,8 @@ const (
 	maxDetailed     = 60
 	maxDetailedData = 600
 	maxSources      = 1000
-	// maxQueueLength is the queue length at which calls are only counted. Outcomes of configuration changes can grow the queue to twice
-	// this length.
+	// maxQueueLength is the queue length at which calls no longer get their own record and are only counted for a summary. Outcomes of
+	// configuration changes can grow the queue to twice this length.
 	maxQueueLength = 2000
 	maxBatchBytes  = 128 << 10
 )
@@ -38,7 +38,7 @@ type buffer struct {
 
 	mu      sync.Mutex
 	queue   []*pb.AuditRecord
-	unsent  int // the records in the queue, and those that a flush has taken
+	unsent  int // number of records that are queued or being flushed
 	sources map[source]callCounts
 }
 
@@ -110,7 +110,7 @@ func (b *buffer) add(r *pb.AuditRecord) {
 	}
 }
 
-// finishFlush completes a flush, and requeues the records that it could not store at the front.
+// finishFlush completes a flush, and puts the records that were not stored back at the front of the queue.
 func (b *buffer) finishFlush(stored int, rest []*pb.AuditRecord) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -73,7 +73,7 @@ func (w *testCluster) as(name string, grants ...string) servetest.Client {
 	return w.As(servetest.Principal(w.t, name, grants...))
 }
 
-// expect sends "METHOD PATH [BODY]" and checks the reason of its error, which is empty for success.
+// expect sends "METHOD PATH [BODY]" and checks that it fails with the given reason, or succeeds if reason is empty.
 func (w *testCluster) expect(c servetest.Client, reason, line string) map[string]any {
 	w.t.Helper()
 	parts := append(strings.SplitN(line, " ", 3), "")
@@ -108,7 +108,7 @@ func (w *testCluster) records(req *pb.ListRecordsRequest) (list []*pb.AuditRecor
 	}
 }
 
-// flag returns a definition with a default variant and further fields.
+// flag returns a JSON flag definition with the given default variant and extra fields.
 func flag(variant string, fields ...string) string {
 	return `{"state":"ENABLED","variants":{"on":true,"off":false},"offVariant":"off",` + strings.Join(append(fields, `"defaultVariant":"`+variant+`"}`), ",")
 }

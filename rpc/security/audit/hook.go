@@ -23,8 +23,8 @@ const (
 	maxDifferencesBytes = 16 << 10
 )
 
-// repairsCatalog reports whether a call must work while the catalog is unavailable. Such a call proceeds even if its record
-// cannot be stored.
+// repairsCatalog reports whether a call is used to repair the catalog, and so must work while the catalog is unavailable. Such a call
+// proceeds even if its audit record cannot be stored.
 func repairsCatalog(c *serve.Call) bool {
 	name := nameOf(c.Info)
 	return name == "cluster.TransferLeader" || name == "cluster.SkipEntry"
@@ -66,7 +66,7 @@ func (s *service) Denied(ctx context.Context, c *serve.Call, err error) {
 	}
 }
 
-// recordAsync records a call asynchronously.
+// recordAsync queues an audit record for a call, unless the call is not audited or is over the rate limit for records.
 func (s *service) recordAsync(ctx context.Context, kind string, c *serve.Call, err error) {
 	if s.shouldRecord(ctx, c) && s.buffer.admitCall(ctx, sourceOf(ctx, kind, c), c.Request, outcomeOf(err)) {
 		s.buffer.add(s.describe(ctx, kind, c, outcomeOf(err)))

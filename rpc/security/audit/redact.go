@@ -22,12 +22,13 @@ const hidden = "(hidden)"
 // secretPattern matches keys and tokens that a client put into the wrong field.
 var secretPattern = regexp.MustCompile(`(hf[cksr]_|whsec_|eyJ)[\w+/=.-]{16,}`)
 
-// redactor removes secrets and personal values. A value is hidden unless its field has a mark, so a new field cannot leak.
+// redactor removes secrets and personal values. A value is hidden unless its protobuf field has an audit option (options.AuditMark), so
+// a new field cannot leak.
 type redactor struct{ salt string }
 
 func (s *service) redactor() redactor {
 	c := &s.Node.Topology().Cluster
-	return redactor{salt: clusterid.Parse(cmp.Or(c.AuditOrigin, c.ID)).Origin} // pseudonyms outlive restores and recoveries
+	return redactor{salt: clusterid.Parse(cmp.Or(c.AuditOrigin, c.ID)).Origin} // keeps pseudonyms stable across restores and recoveries
 }
 
 // sanitize truncates text, makes it valid UTF-8 and redacts known secret formats.
@@ -35,7 +36,7 @@ func sanitize(text string) string {
 	return strings.ToValidUTF8(secretPattern.ReplaceAllString(text[:min(len(text), serve.MaxFieldBytes)], hidden), "?")
 }
 
-// pseudonym replaces an id with a salted hash, so that records can be searched by id without containing it.
+// pseudonym replaces an id with a salted hash, so that records can be searched by id although they do not contain the id.
 func (r redactor) pseudonym(id string) string {
 	if id == "" || id == "*" {
 		return id
@@ -56,7 +57,7 @@ func (r redactor) target(c *serve.Call) string {
 	req := c.Request.ProtoReflect()
 	for _, f := range targetFields(req) {
 		text := textOf(req, f.Name())
-		if f.Name() == "env" { // the API accepts the name of the default environment, or none
+		if f.Name() == "env" { // an empty env means the default environment
 			text = cmp.Or(text, "default")
 		}
 		if text != "" && f.Kind() != protoreflect.BoolKind {

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// refreshDedupWindow is the deduplication window for identical live updates.
+	// refreshDedupWindow is the deduplication window for identical reads that a console page repeats to update itself.
 	refreshDedupWindow = 5 * time.Minute
 	// maxRefreshes bounds the number of reads that a node remembers for deduplication. Further reads are recorded like any other
 	// call.
@@ -29,7 +29,7 @@ func WithRefresh(ctx context.Context) context.Context {
 	return context.WithValue(ctx, refreshKey{}, true)
 }
 
-// refreshes remembers which reads have already been recorded in the current period.
+// refreshes remembers which reads have already been recorded in the current refreshDedupWindow.
 type refreshes struct {
 	mu       sync.Mutex
 	since    time.Time

@@ -15,7 +15,8 @@ func auditMarkOf(f protoreflect.FieldDescriptor) options.AuditMark {
 	return proto.GetExtension(f.Options(), options.E_Audit).(options.AuditMark)
 }
 
-// targetFields returns the fields that name the target of a message: first its scopes, then the others.
+// targetFields returns the fields that identify the resource that a request acts on: first those marked SCOPE, then those marked TARGET
+// or PSEUDONYM_TARGET.
 func targetFields(m protoreflect.Message) []protoreflect.FieldDescriptor {
 	var scopes, names []protoreflect.FieldDescriptor
 	fields := m.Descriptor().Fields()

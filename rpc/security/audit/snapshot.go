@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// snapshot reads the current state of a call's target. It returns nil if the target does not exist or the operation
-// declares no getter, the RPC that reads the target.
+// snapshot reads the current state of a call's target. It returns nil if the target does not exist, or if the operation declares no
+// getter (the RPC that reads the target).
 func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, error) {
 	if nameOf(c.Info) == "cluster.Configure" { // its getter would wait for all shards
 		t := s.Node.Topology()
@@ -89,7 +89,7 @@ func findTarget(list protoreflect.List, request protoreflect.Message) proto.Mess
 	return nil
 }
 
-// compare records how the target of a successful call differs from its snapshot.
+// compare adds the diff between the target's state before and after a successful call to the call's audit record.
 func (s *service) compare(ctx context.Context, c *serve.Call, in *pendingChange, after proto.Message) {
 	if in.before == nil || proto.MessageName(after) != proto.MessageName(in.before) {
 		var err error

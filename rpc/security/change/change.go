@@ -26,7 +26,7 @@ type Plan struct {
 	Edits []Edit
 	// Affects returns the names whose behavior may change. It is nil for a flag's kill switch, which needs no approval.
 	Affects func() []string
-	// Displaces returns the protected names over which the changed resources may take precedence. It may be nil.
+	// Displaces returns the names of the protected resources that the changed resources may override. It may be nil.
 	Displaces func(protected func(name string) bool) ([]string, error)
 	// Basis returns a description of any other state that the change depends on, for the approval digest. It may be nil.
 	Basis func() string
@@ -42,7 +42,8 @@ type Edit struct {
 	Revision uint64
 	// Before and After are JSON, or empty if the resource does not exist.
 	Before, After string
-	// Message has the type that Before and After encode, and may be a nil pointer. The audit log shows its marked fields.
+	// Message is a value of the protobuf type that Before and After encode, and may be a typed nil pointer. The audit log shows only the
+	// fields of that type that have an audit option.
 	Message proto.Message
 	// Schema replaces Message for JSON that does not encode a protobuf message. If neither is set, the audit log redacts all strings
 	// and numbers.
@@ -68,8 +69,8 @@ func WithReview(ctx context.Context, r Review) context.Context {
 	return context.WithValue(ctx, reviewKey{}, r)
 }
 
-// Announce submits a plan for review, and returns an error if it must not be executed. A request that replans must announce
-// again; the new plan replaces the previous one.
+// Announce submits a plan for review, and returns an error if it must not be executed. A request that recomputes its plan must call
+// Announce again; the new plan replaces the previous one.
 func Announce(ctx context.Context, plan func() (*Plan, error)) error {
 	review, _ := ctx.Value(reviewKey{}).(Review)
 	if review == nil {

@@ -98,7 +98,7 @@ func (d *differences) compare(path []byte, before, after any) {
 	*d = append(*d, inner...)
 }
 
-// child appends a part to a path, unless the path is too long to be shown.
+// child appends a key or index to a JSON pointer, unless the path is too long to be shown.
 func child(path []byte, part string) []byte {
 	if len(path) > maxShownBytes {
 		return path
@@ -124,7 +124,7 @@ func (d *differences) objects(path []byte, a, b map[string]any) {
 	}
 }
 
-// arrays compares two arrays. An element that only one side has is reported as added or removed, so that adding one key to a
+// arrays compares two arrays. An element that only one side has is reported as added or removed, so that adding one key to a flag
 // segment yields one difference.
 func (d *differences) arrays(path []byte, a, b []any) {
 	commonA := commonStrings(a, b)

@@ -47,7 +47,7 @@ func (s *service) CreateAccessKey(ctx context.Context, req *pb.CreateAccessKeyRe
 			return edit{}, keyNotFound(req.Name)
 		}
 
-		// Apply the same checks as for a rotation, which also reveals a secret of the key to the client.
+		// Apply the same checks as RotateKey does, because both calls give the client a secret for the key.
 		if err := cmp.Or(checkGrants(caller, old.grants), checkOwner(caller, old.Key.Owner), s.checkExpiry(old.Key.ExpiresAt, v.expiryOf(caller))); err != nil {
 			return edit{}, err
 		}
@@ -77,7 +77,7 @@ type accessKey struct {
 	principal *access.Principal
 }
 
-// addAccessKey adds the access key from stored to a snapshot that is being loaded.
+// addAccessKey adds the access key in stored, which belongs to the API key secret parent, to the snapshot that load is building.
 func (s *store) addAccessKey(v *keySnapshot, parent *secret, stored *pb.StoredSecret) {
 	id := stored.AccessKeyId
 	p := *parent.principal

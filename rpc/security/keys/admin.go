@@ -22,7 +22,7 @@ var fullAdmin = access.Grant{Role: access.Admin, Area: access.Everything, Patter
 
 const retryInterval = 250 * time.Millisecond
 
-// admin reports whether r is an admin key: an API key with the grant admin and no expiry. It may be revoked.
+// admin reports whether r is an admin key: an API key with the grant admin and no expiry. It also returns true for a revoked admin key.
 func (r *record) admin() bool {
 	return !r.Key.Certificate && r.Key.ExpiresAt == nil && slices.Contains(r.grants, fullAdmin)
 }
@@ -72,7 +72,8 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 	return text, nil
 }
 
-// install stores Options.AdminKey. Its record outlives a rotation or revocation, so a restart does not undo them.
+// install stores Options.AdminKey. The key's record remains in the catalog after a rotation or revocation, so a restart does not
+// reinstall the old secret.
 func (s *service) install(ctx context.Context) {
 	name := adminKeyName(s.adminKeyHash)
 	err := s.changeWithRetry(ctx, func(v *keySnapshot) (edit, error) {

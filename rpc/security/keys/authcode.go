@@ -20,7 +20,8 @@ const maxExchanges = 16
 // Flow is the state of one login through the OIDC authorization code flow. The browser stores it, so any node can complete the
 // login.
 type Flow struct {
-	// Verifier is the PKCE code verifier. The state and nonce are hashes of it, so knowing them is not enough to use a stolen code.
+	// Verifier is the PKCE code verifier. The state and nonce are hashes of it, so an attacker who sees those two still lacks what is
+	// needed to use a stolen code.
 	Verifier string
 	// Callback is the redirect URI.
 	Callback string

@@ -13,7 +13,7 @@ import (
 )
 
 // checkCertificate authenticates a client certificate that TLS has already verified. If the catalog has a record for the common
-// name, its grants replace those embedded in the certificate.
+// name, that record's grants replace those embedded in the certificate.
 func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*access.Principal, *refresher, error) {
 	if !isLabel(c.Subject.CommonName) {
 		return nil, nil, rejectCredential("the certificate has no valid common name")
@@ -59,7 +59,7 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 }
 
 // embeddedGrants returns the grants and owner that "holdfast cert client" embedded in a certificate. It returns none for node
-// certificates, or for certificates from other CAs, which may let requesters choose their own subject.
+// certificates, or for certificates from other CAs, because such a CA may let requesters choose their own subject, and so their own grants.
 func embeddedGrants(c *x509.Certificate) (grants []access.Grant, owner string, err error) {
 	if !slices.Contains(c.Issuer.Organization, "Holdfast") || !slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}) {
 		return nil, "", nil

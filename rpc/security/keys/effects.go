@@ -50,7 +50,7 @@ func (s *service) checkStop(ctx context.Context, req *pb.StopEffectsRequest) err
 	if (req.Pause || req.FreeRecords) && !serve.AllHaveLevel(s.store.node, fsm.FairShareLevel) {
 		return fmt.Errorf("%w: pause and free_records", fsm.ErrTooNew)
 	}
-	if req.FreeRecords { // admin only, or a tenant could reset its own fair share
+	if req.FreeRecords { // admin only; otherwise a tenant could reset its usage of idempotency records
 		return checkGrants(access.From(ctx), []access.Grant{fullAdmin})
 	}
 	return nil
@@ -94,7 +94,8 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 	for _, r := range s.store.current.Load().descendants(id) {
 		authors[r.id] = true
 		if r.Key.RevokedAt == nil && !slices.ContainsFunc(r.grants, unreadableBy(caller)) {
-			// Keys have no Pause function: revocation is irreversible, and all services may depend on the keys that an admin created.
+			// A key is listed as an effect but has no Pause function. The only way to stop it is an irreversible revocation, which could
+			// lock out every service that uses a key created by this principal.
 			found = append(found, serve.Effect{Area: access.Keys, Kind: "key", Name: r.Key.Name, CreatedBy: r.Key.CreatedBy})
 		}
 	}
@@ -121,7 +122,7 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 // mayAccessEffect reports whether p has role for an effect. An effect without a scope requires admin on its whole area.
 func mayAccessEffect(p *access.Principal, role access.Role, e serve.Effect) bool {
 	if e.Scope == "" {
-		return p.MayAll(access.Admin, e.Area, "") // the same grant as for listing them
+		return p.MayAll(access.Admin, e.Area, "") // the grant that listing such resources directly requires
 	}
 	return p.May(role, e.Area, e.Scope)
 }
@@ -150,7 +151,7 @@ func (v *keySnapshot) descendants(id string) (list []*record) {
 	return list
 }
 
-// pauseAll pauses the effects and sets their Paused fields. It returns an error unless all of them have stopped.
+// pauseAll pauses the effects and sets their Paused fields. It returns an error if any effect remains active.
 func pauseAll(ctx context.Context, effects []serve.Effect) error {
 	var pauses errgroup.Group
 	pauses.SetLimit(maxConcurrentPauses)

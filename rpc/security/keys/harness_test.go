@@ -26,8 +26,8 @@ type testNode struct {
 	*service
 	t *testing.T
 
-	// Injected faults: the node has no topology, has an incomplete catalog, cannot reach the leader, misses catalog updates, or loses
-	// the response to its next catalog command. The fields after them record the node's calls.
+	// The booleans inject faults. In order, the node has no topology, has an incomplete catalog, cannot reach the leader, misses catalog
+	// updates, or loses the response to its next catalog command. The remaining fields record the node's calls.
 	noTopology, joining, cutOff, lagging, loseResponse atomic.Bool
 	syncs, commands, leaderCalls                       atomic.Int64
 	lastCommand                                        atomic.Pointer[fsm.Call]
@@ -86,7 +86,7 @@ func (m *testNode) CallLeader(ctx context.Context, _ uint32, _ string, _ []byte,
 }
 
 func (m *testNode) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
-	time.Sleep(time.Millisecond) // so that concurrent changes are planned from the same version
+	time.Sleep(time.Millisecond) // lets concurrent changes be planned from the same snapshot
 	m.commands.Add(1)
 	m.lastCommand.Store(&call)
 

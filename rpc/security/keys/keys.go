@@ -42,7 +42,7 @@ func Type(o Options) serve.Type {
 	}
 }
 
-// isValid checks a key from a backup.
+// isValid reports whether a key read from a backup is well-formed.
 func isValid(stored *pb.StoredKey) bool {
 	_, err := parseGrants(slices.Concat(stored.GetKey().GetGrants(), stored.FounderGrants))
 	return stored.Key != nil && err == nil
@@ -58,7 +58,8 @@ type service struct {
 	failedLogins prometheus.Counter
 
 	logins *Logins
-	// codeFailures is separate from failures, because exceeding its limit also blocks valid authorization codes.
+	// codeFailures is separate from failures, because an address over this limit cannot redeem even valid authorization codes, whereas
+	// failures never blocks a valid credential.
 	codeFailures *failureLimiter
 
 	adminKeyHash   digest        // the hash of Options.AdminKey
@@ -139,8 +140,8 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 }
 
 // authenticate implements access.Authenticate. Credentials from an address that has exceeded the failure limit are still checked,
-// because other clients may share the address, but the node no longer waits for the catalog leader or the OIDC provider on their
-// behalf.
+// because other clients may share the address, but only against cached keys: the node does not wait for the catalog leader or the OIDC
+// provider.
 func (s *service) authenticate(ctx context.Context, c access.Credential) (*access.Principal, error) {
 	p, cache, err := s.check(ctx, c)
 	if err == nil || serve.KindOf(err) != serve.Unauthenticated {
@@ -156,7 +157,7 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 	}
 
 	if cache != nil {
-		// The credential may be newer than the node's copy. Clients do not retry authentication errors, so refresh the copy before
+		// The credential may be newer than the node's cached keys. Clients do not retry authentication errors, so refresh the cache before
 		// rejecting it.
 		if cache.refresh(ctx) {
 			p, _, err = s.check(ctx, c)

@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Nodes track each key's last-used time in memory. Once per saveInterval, a node persists the time of one key whose stored value
-// is at least minSaveLag behind.
+// Nodes track each key's last-used time in memory. Once per saveInterval, a node persists that time for at most one key, and only if the
+// key's stored time is at least minSaveLag out of date.
 const (
 	saveInterval = 10 * time.Second
 	minSaveLag   = 24 * time.Hour
@@ -65,7 +65,7 @@ func (s *store) handleLastUsed(request []byte) ([]byte, error) {
 	return json.Marshal(uses)
 }
 
-// gatherLastUsed returns the latest use of each record across all nodes that respond, in Unix seconds and keyed by record id.
+// gatherLastUsed returns the latest use of each key in list across all nodes that respond, in Unix seconds and keyed by record id.
 func (s *store) gatherLastUsed(ctx context.Context, list []*record) (map[string]int64, error) {
 	uses := make(map[string]int64, len(list))
 	for _, r := range list {

@@ -26,7 +26,7 @@ import (
 const (
 	loginIdleTimeout = 30 * time.Minute
 	loginMaxLifetime = 12 * time.Hour
-	// loginPrefix lets the audit log recognize a token that was sent in place of an id.
+	// loginPrefix begins every login token. It lets the audit log recognize and redact a token that was sent in place of a login id.
 	loginPrefix = "hfc_"
 	// maxLoginsPerPrincipal keeps one principal from evicting the logins of all others.
 	maxLoginsPerPrincipal = 32
@@ -56,7 +56,7 @@ type sessionStore interface {
 type Logins struct {
 	keys      *service
 	sessions  atomic.Pointer[sessionStore] // nil until the node is open
-	reloader  *refresher                   // reloads current
+	reloader  *refresher                   // reloads the field current
 	current   atomic.Pointer[loginSet]
 	createSem chan struct{} // serializes eviction and creation of logins
 }
@@ -97,7 +97,7 @@ type Use int
 const (
 	Refresh Use = iota // a live update, which does not reset the idle timeout
 	View               // a page view
-	Change             // a mutation, which first reloads the logins if their shard responds
+	Change             // a mutation; Check first tries to reload the logins from their shard
 )
 
 func newLogins(s *service) *Logins {
@@ -175,7 +175,7 @@ func (l *Logins) refresh(ctx context.Context) error {
 	return nil
 }
 
-// announce tells all nodes to reload the logins.
+// announce broadcasts topicLogins, which makes every node reload the logins.
 func (l *Logins) announce(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), announceTimeout)
 	defer cancel()
@@ -184,7 +184,7 @@ func (l *Logins) announce(ctx context.Context) {
 
 // WithKey creates a login for an API key and returns the login's token.
 func (l *Logins) WithKey(ctx context.Context, key string, b Browser) (string, error) {
-	if !strings.HasPrefix(key, prefix) { // reject JWTs, because the login could outlive the token
+	if !strings.HasPrefix(key, prefix) { // make authenticate reject a JWT, because the login could outlive it
 		key = prefix
 	}
 
@@ -263,7 +263,7 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 // toEvict returns the logins to evict before p gets a new one:
 //   - p's oldest logins, if p has reached maxLoginsPerPrincipal;
 //   - logins whose API key is no longer valid, once more than half of maxAllLogins are in use;
-//   - the oldest login of p's tenant, if the tenant's usage has reached the remaining free capacity.
+//   - the oldest login of p's tenant, if the tenant has at least as many logins as the cluster has room left for.
 func (l *Logins) toEvict(p *access.Principal) (evicted []*login) {
 	var tenantLogins []*login
 	free := maxAllLogins

@@ -89,7 +89,7 @@ func TestLoginAndLogoutApplyToAllNodes(t *testing.T) {
 		key := a.key("ann", "read")
 		token := b.consoleLogin(key)
 		if stored := s.list[0].Profile; bytes.Contains(stored, []byte(token)) || bytes.Contains(stored, []byte(key)) {
-			t.Errorf("the session has a secret: %q", stored)
+			t.Errorf("the stored session contains a secret: %q", stored)
 		}
 		a.login("the token as a credential", token, serve.Unauthenticated)
 		notNotified := a.checkLogin("on another node", token, View, ok)

@@ -26,13 +26,13 @@ type OIDC struct {
 	Issuer, Audience string
 	// JWKS is the URL of the provider's signing keys. By default, it is discovered from Issuer.
 	JWKS string
-	// Claim is the claim whose values Grants refers to, by default "groups". Dots select nested claims.
+	// Claim is the name of the token claim that determines the grants, by default "groups". Dots select nested claims.
 	Claim string
-	// Grants has rules of the form VALUE=GRANT.
+	// Grants lists mappings of the form VALUE=GRANT. A token gets GRANT if its Claim contains VALUE.
 	Grants []string
-	// PersonClaim is the claim that names the person, by default "sub".
+	// PersonClaim is the claim that identifies the person, by default "sub".
 	PersonClaim string
-	// ClientID lets people log in to the console. ClientSecret is empty for a public client.
+	// ClientID is the OAuth client id, and enables console logins. ClientSecret is empty for a public OAuth client.
 	ClientID, ClientSecret string
 	// Scopes are requested for console logins, in addition to openid.
 	Scopes []string
@@ -53,7 +53,7 @@ var algorithms = []jose.SignatureAlgorithm{
 	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA, algEd25519,
 }
 
-// algEd25519 is the name that RFC 9864 gives to EdDSA with the curve Ed25519. Package jose knows only the older one.
+// algEd25519 is the name that RFC 9864 gives to EdDSA with the curve Ed25519. Package jose knows only the older name, EdDSA.
 const algEd25519 jose.SignatureAlgorithm = "Ed25519"
 
 // ed25519Verifier implements jose.OpaqueVerifier for both algorithm names, EdDSA and Ed25519.
@@ -90,7 +90,7 @@ func verifiedClaims(token *jwt.JSONWebToken, key *jose.JSONWebKey) (claims map[s
 	return claims, true
 }
 
-// rulePattern allows "=" on both sides, as in the names of LDAP groups.
+// rulePattern matches VALUE=GRANT. Both parts may contain "=", as the names of LDAP groups do.
 var rulePattern = regexp.MustCompile(`^(.+?)=((?:read|write|admin)(?::.*)?)$`)
 
 // rule gives grant to tokens whose OIDC.Claim contains value.
@@ -220,7 +220,7 @@ func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience stri
 
 // principal returns the principal for verified claims.
 func (p *provider) principal(subject string, claims map[string]any) (*access.Principal, error) {
-	if _, found := claims["events"]; found { // logout tokens need not have a type
+	if _, found := claims["events"]; found { // a logout token may lack the typ header that checkClaims rejects
 		return nil, rejectCredential("the token reports a logout or another event")
 	}
 

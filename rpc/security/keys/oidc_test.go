@@ -28,11 +28,11 @@ const issuerURL = "https://id.example.com"
 
 type object = map[string]any
 
-// issuer is an OpenID Connect provider that publishes one of the numbered signing keys.
+// issuer is an OpenID Connect provider for tests. It publishes a single key, signingKey(key).
 type issuer struct {
 	down         atomic.Bool
 	key, fetches atomic.Int64
-	// keepsID makes it publish each key with the id of key 0.
+	// keepsID makes the provider publish each key with the id of key 0.
 	keepsID atomic.Bool
 }
 

@@ -25,7 +25,8 @@ import (
 
 const (
 	fetchInterval = 5 * time.Minute
-	// minFetchInterval is the minimum time between fetches, which tokens with unknown keys or invalid signatures can trigger.
+	// minFetchInterval is the minimum time between fetches of the signing keys. It is needed because any token with an unknown key or
+	// invalid signature triggers a fetch.
 	minFetchInterval = 5 * time.Second
 	fetchTimeout     = 10 * time.Second
 	maxDocumentBytes = 1 << 20
@@ -155,7 +156,7 @@ func (p *provider) get(ctx context.Context, location string, document any) error
 	return nil
 }
 
-// checkURL rejects URLs whose responses a network attacker could modify: anything but HTTPS, or HTTP on loopback.
+// checkURL accepts only HTTPS URLs and HTTP URLs on loopback, because a network attacker could modify other responses.
 func checkURL(text string) error {
 	if u, err := url.Parse(text); err == nil && u.Host != "" {
 		addr, _ := netip.ParseAddr(u.Hostname())

@@ -29,45 +29,45 @@ type refreshRound struct {
 }
 
 func newRefresher(minInterval time.Duration, do func(context.Context) error) *refresher {
-	j := &refresher{do: do, minInterval: minInterval, requested: make(chan struct{}, 1), first: &refreshRound{done: make(chan struct{})}}
-	j.next.Store(j.first)
-	return j
+	f := &refresher{do: do, minInterval: minInterval, requested: make(chan struct{}, 1), first: &refreshRound{done: make(chan struct{})}}
+	f.next.Store(f.first)
+	return f
 }
 
 // run serves requests until ctx is done.
-func (j *refresher) run(ctx context.Context) {
+func (f *refresher) run(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-j.requested:
+		case <-f.requested:
 		}
 
-		j.lastStart.Store(new(time.Now()))
-		r := j.next.Swap(&refreshRound{done: make(chan struct{})})
-		r.err = j.do(ctx)
+		f.lastStart.Store(new(time.Now()))
+		r := f.next.Swap(&refreshRound{done: make(chan struct{})})
+		r.err = f.do(ctx)
 		close(r.done)
 
-		if sleep.For(ctx, j.minInterval) != nil {
+		if sleep.For(ctx, f.minInterval) != nil {
 			return
 		}
 	}
 }
 
 // request schedules a round and returns it. The round is guaranteed to start after the call.
-func (j *refresher) request() *refreshRound {
-	r := j.next.Load()
+func (f *refresher) request() *refreshRound {
+	r := f.next.Load()
 	select {
-	case j.requested <- struct{}{}:
+	case f.requested <- struct{}{}:
 	default:
 	}
 	return r
 }
 
 // requestIfOlderThan requests a round, unless one has started within the last interval.
-func (j *refresher) requestIfOlderThan(interval time.Duration) {
-	if lastStart := j.lastStart.Load(); lastStart == nil || time.Since(*lastStart) >= interval {
-		j.request()
+func (f *refresher) requestIfOlderThan(interval time.Duration) {
+	if lastStart := f.lastStart.Load(); lastStart == nil || time.Since(*lastStart) >= interval {
+		f.request()
 	}
 }
 
@@ -75,9 +75,9 @@ func (j *refresher) requestIfOlderThan(interval time.Duration) {
 func (r *refreshRound) wait(ctx context.Context) bool { return await(ctx, r.done) && r.err == nil }
 
 // refresh requests a round and reports whether it succeeds in time. The timeout is stepTimeout plus minInterval.
-func (j *refresher) refresh(ctx context.Context) bool {
-	r := j.request()
-	return awaitFor(ctx, r.done, j.minInterval+stepTimeout) && r.err == nil
+func (f *refresher) refresh(ctx context.Context) bool {
+	r := f.request()
+	return awaitFor(ctx, r.done, f.minInterval+stepTimeout) && r.err == nil
 }
 
 // await reports whether done is closed within stepTimeout.

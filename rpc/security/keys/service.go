@@ -97,8 +97,8 @@ func (s *service) CreateKey(ctx context.Context, req *pb.CreateKeyRequest) (*pb.
 	return withSecret(key, text, err)
 }
 
-// isTenant reports whether the keys that p creates count against p's fair share. A principal whose grants all cover whole
-// areas, such as a provisioning tool, is not a tenant unless a tenant created it.
+// isTenant reports whether the keys that p creates count against p's fair share of the cluster's key capacity. A principal is a tenant
+// if any of its grants is restricted to a name pattern, or if a tenant created it.
 func isTenant(p *access.Principal) bool {
 	return p.Founder != "" || slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Pattern != "*" })
 }
@@ -109,8 +109,8 @@ const revocationReserve = catalog.MaxSettings / 10
 // maxKeys is the maximum number of keys in a cluster.
 const maxKeys = catalog.MaxSettings - revocationReserve
 
-// checkCapacity returns an error if there is no capacity for a new key. A tenant can create keys only while it has fewer than the
-// remaining free capacity.
+// checkCapacity returns an error if there is no capacity for a new key. A tenant can create a key only while its number of keys is below
+// the remaining free capacity, so one tenant can use at most half of maxKeys.
 func (v *keySnapshot) checkCapacity(key *pb.Key) error {
 	free := maxKeys - len(v.list)
 	tenantKeys := 0
@@ -236,7 +236,7 @@ func (s *service) RevokeKey(ctx context.Context, req *pb.RevokeKeyRequest) (*pb.
 		}
 
 		key.RevokedAt = timestamppb.New(s.store.now())
-		if key.Certificate || old.admin() || key.CreatedBy == access.NodeName { // keep a tombstone, or the credential would come back
+		if key.Certificate || old.admin() || key.CreatedBy == access.NodeName { // without a tombstone, it would be accepted or installed again
 			return edit{id, &pb.StoredKey{Key: key}}, nil
 		}
 		return edit{id: id}, nil
@@ -327,8 +327,8 @@ func withSecret(key *pb.Key, text string, err error) (*pb.Key, error) {
 	return key, nil
 }
 
-// checkName returns an error if a name is invalid. Managing a certificate name requires the full admin grant, because the cluster
-// does not know which grants the certificates embed.
+// checkName returns an error if a name is invalid. Managing a certificate name requires the full admin grant, because the cluster does
+// not know which grants are embedded in certificates with that name.
 func checkName(caller *access.Principal, name string, certificate bool) error {
 	switch {
 	case strings.HasPrefix(name, prefix), secretPattern.MatchString(name): // the secret would leak into errors and lists
@@ -376,8 +376,8 @@ func (v *keySnapshot) expiryOf(caller *access.Principal) *timestamppb.Timestamp 
 	return nil
 }
 
-// checkExpiry returns an error unless at is in the future and not after limit, the expiry of the client's credential. nil means no
-// expiry.
+// checkExpiry returns an error if a key's expiry at is in the past or later than limit, the expiry of the client's own credential. For
+// both arguments, nil means no expiry.
 func (s *service) checkExpiry(at, limit *timestamppb.Timestamp) error {
 	switch {
 	case at != nil && (!at.IsValid() || s.store.isPast(at)):

@@ -38,7 +38,7 @@ const (
 	// revisionCheckInterval is how often a node that is authenticating clients compares its revision with the catalog leader's.
 	revisionCheckInterval = time.Second
 	revisionCheckTimeout  = time.Second
-	// minRevisionCheckInterval is the minimum time between comparisons, which unknown credentials can trigger.
+	// minRevisionCheckInterval is the minimum time between revision checks. It is needed because any unknown credential triggers one.
 	minRevisionCheckInterval = 20 * time.Millisecond
 )
 
@@ -49,7 +49,7 @@ type store struct {
 	unwatch       func()
 	revisionCheck *refresher    // asks the catalog leader for its revision and updates latest
 	diskSync      *refresher    // syncs the catalog, so that a crash does not bring a revoked key back
-	writeSem      chan struct{} // serializes change on this node
+	writeSem      chan struct{} // serializes calls of the change method on this node
 	loadMu        sync.Mutex    // serializes load
 
 	current  atomic.Pointer[keySnapshot]
@@ -68,7 +68,7 @@ type keySnapshot struct {
 	replaced   chan struct{} // closed when a newer snapshot becomes current
 }
 
-// record is a decoded API key or certificate name.
+// record is the decoded catalog entry of an API key, or of a certificate's common name.
 type record struct {
 	*pb.StoredKey
 	id       string
@@ -76,7 +76,7 @@ type record struct {
 	grants   []access.Grant
 	founder  *access.Principal // nil unless Key.Founder is set
 	used     *atomic.Int64     // the last use on this node in Unix seconds, shared by the versions of the record
-	quota    *access.Quota     // also shared, so that a change applies to open streams
+	quota    *access.Quota     // shared like used, so that a new quota applies to open streams
 }
 
 // idOf returns a record's id, which is both its setting name and its principal name.
@@ -134,7 +134,7 @@ func openStore(env serve.Env) (*store, error) {
 	return s, nil
 }
 
-// load brings the copy up to date with the node's catalog.
+// load rebuilds the key snapshot if the keys in the node's catalog have changed.
 func (s *store) load() error {
 	s.loadMu.Lock()
 	defer s.loadMu.Unlock()
@@ -271,7 +271,7 @@ func (s *store) askLeader(ctx context.Context) error {
 var errStaleKeys = serve.Errorf(serve.Unavailable, "this node has no current copy of the keys yet: try again")
 
 // freshSnapshot returns the local copy of the keys, or errStaleKeys if the copy is known to be stale and does not catch up in time. After
-// a restart, it first waits for one attempt to get the leader's revision. Without a leader, it falls back to the local copy.
+// a restart, it first waits for one attempt to get the leader's revision. If that attempt fails, it falls back to the local copy.
 func (s *store) freshSnapshot(ctx context.Context) (*keySnapshot, error) {
 	if !s.complete.Load() {
 		if complete, _ := s.node.CatalogStatus(); !complete || s.load() != nil {
@@ -372,6 +372,6 @@ func (s *store) commit(ctx context.Context, e edit, base uint64) error {
 	}
 
 	s.observeRevision(base + 1)
-	s.node.Broadcast(ctx, topicSync, nil) // nodes that miss it sync when they get the change
+	s.node.Broadcast(ctx, topicSync, nil) // nodes that miss the broadcast sync to disk when they load the change
 	return nil
 }

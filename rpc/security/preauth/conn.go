@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// maxUnauthenticatedBytes is how much an unauthenticated connection may send, including the TLS handshake. The allowance is renewed
-	// whenever its last outstanding request completes.
+	// maxUnauthenticatedBytes is how many bytes an unauthenticated connection may send, including the TLS handshake. The allowance is
+	// renewed whenever its last outstanding request completes.
 	maxUnauthenticatedBytes = 64 << 10
 	// trustTimeout is how long a connection that has sent maxUnauthenticatedBytes may wait for its credential to be checked.
 	trustTimeout = 5 * time.Second
@@ -53,8 +53,8 @@ func (c *Conn) Trust() {
 	}
 }
 
-// Allow lets an unauthenticated client send the given number of additional bytes, until its outstanding requests complete. The caller must
-// account for their memory.
+// Allow lets an unauthenticated client send the given number of additional bytes, until its outstanding requests complete. The caller
+// must account for the memory that those bytes use.
 func (c *Conn) Allow(bytes int64) {
 	c.readAllowance.Add(bytes)
 	select {

@@ -1,7 +1,7 @@
 // Package preauth limits the resources that clients can consume on a port before they have authenticated.
 //
-// A connection is unauthenticated until the server calls Conn.Trust. A listener holds a fixed number of unauthenticated
-// connections, and a new connection can evict only one of those. In addition, each client address has a connection limit,
+// A connection is unauthenticated until the server calls Conn.Trust. A listener keeps a bounded number of unauthenticated connections
+// open. A new connection may evict one of them, but never a trusted connection. In addition, each client address has a connection limit,
 // and a rate limit on its unauthenticated connections and requests.
 package preauth
 
@@ -23,7 +23,7 @@ const (
 )
 
 const (
-	// connectionCost is how many requests a new connection counts as, because of its handshake.
+	// connectionCost is the rate-limit cost of a new connection, in requests. It accounts for the handshake.
 	connectionCost = 10
 	// burstWindow is the rate limiter's burst size, expressed as time at the configured rate.
 	burstWindow = 4 * time.Second
@@ -35,7 +35,7 @@ const (
 	sameAddressGracePeriod = time.Second
 )
 
-// Limits apply to each IPv4 address and each IPv6 /64 network. Zero selects the default.
+// Limits apply to each IPv4 address and each IPv6 /64 network. A zero field selects the default.
 type Limits struct {
 	// Connections limits open connections. At most a quarter of them may be unauthenticated.
 	Connections int
@@ -160,7 +160,7 @@ func (l *Listener) admitAddress(c *Conn) (reason string) {
 	return ""
 }
 
-// charge takes n requests from an address's rate limit, and reports whether the limit allowed that. A negative n is a
+// charge counts n requests against an address's rate limit, and reports whether the limit allowed that. A negative n is a
 // refund. The caller must hold l.mu.
 func (l *Listener) charge(a *address, n int) bool {
 	if a == nil {

@@ -72,7 +72,7 @@ func TestOnlyUnauthenticatedConnectionsAreEvicted(t *testing.T) {
 		}
 
 		if n, _ := count(p.l); !isOpen(client) || isOpen(first) || n != 8 {
-			t.Errorf("got trusted open %v, unauthenticated open %v, %d unauthenticated; want true, false, 8", isOpen(client), isOpen(first), n)
+			t.Errorf("got trusted connection open = %v, first unauthenticated connection open = %v, %d unauthenticated; want true, false, 8", isOpen(client), isOpen(first), n)
 		}
 
 		time.Sleep(idleTimeout + time.Second)
@@ -117,7 +117,7 @@ func TestPerAddressConnectionLimit(t *testing.T) {
 
 			time.Sleep(sameAddressGracePeriod)
 			if c, _ := p.connect(test.ip(0)); (c == nil) != test.trust {
-				t.Errorf("%s: got a later connection rejected %v, want %v", test.name, c == nil, test.trust)
+				t.Errorf("%s: later connection rejected = %v, want %v", test.name, c == nil, test.trust)
 			}
 		})
 	}

@@ -2,8 +2,8 @@ package preauth
 
 import "net/netip"
 
-// Request is a request that counts against the limits of its client's address until its own credential is accepted. It is
-// for connections on which earlier requests prove nothing about the next one: those of proxies and public clients.
+// Request is a request that counts against the limits of its client's address until its own credential is accepted. It is used on the
+// connections of proxies and public clients, where one authenticated request does not make the next one trustworthy.
 //
 // A nil *Request is valid, and represents a request that is exempt from these limits.
 type Request struct {
@@ -58,7 +58,7 @@ func (r *Request) charge() (exceeded string) {
 	return ""
 }
 
-// Trust records that the credential of the request was accepted. It refunds the request to its client, and calls Release.
+// Trust records that the credential of the request was accepted. It refunds the request to the client's rate limit, and calls Release.
 func (r *Request) Trust() {
 	if r == nil {
 		return
@@ -75,7 +75,8 @@ func (r *Request) Trust() {
 	}
 }
 
-// Release stops counting the request as a connection. It must be called when the request has finished, and may be called earlier.
+// Release stops counting the request as one of the client's unauthenticated connections. It must be called when the request has
+// finished, and may be called earlier.
 func (r *Request) Release() {
 	if r == nil {
 		return

@@ -13,7 +13,7 @@ import (
 type client struct {
 	chain         []*x509.Certificate
 	stillAdmitted func() bool // from Port.Admit
-	// roots is the CA bundle that the chain was last verified against. That result holds until expiry.
+	// roots is the CA bundle that the chain was last verified against. That verification is valid until the time in expiry.
 	roots  *certs.Bundle
 	expiry time.Time
 }

@@ -26,8 +26,8 @@ type Port struct {
 	Optional bool
 	// PlaintextResponse is the message sent to plaintext clients if TLS is required.
 	PlaintextResponse string
-	// Admit can reject a connection after its handshake. A connection with a client certificate is closed once valid returns false.
-	// Both Admit and valid may be nil.
+	// Admit can reject a connection after its handshake. A connection with a client certificate is closed once the returned function
+	// valid reports false. Both Admit and valid may be nil.
 	Admit func(ctx context.Context, raw net.Conn, state tls.ConnectionState) (valid func() bool, _ error)
 	// Failed is called for each failed handshake.
 	Failed func()
@@ -45,7 +45,7 @@ type listener struct {
 	wg       sync.WaitGroup
 }
 
-// Listen returns a listener whose connections are of type *tls.Conn, unless TLS is optional and the client uses none.
+// Listen returns a listener whose connections are of type *tls.Conn, except for plaintext clients when port.Optional is set.
 // inner must limit the number of connections.
 func (c *Certificates) Listen(inner net.Listener, port Port) net.Listener {
 	ctx, stop := context.WithCancel(context.Background())

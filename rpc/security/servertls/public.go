@@ -24,8 +24,8 @@ type publicPair struct {
 }
 
 // Public returns the TLS configuration for a public listener. It selects a certificate by SNI from those of all public listeners.
-// An unknown name gets the first certificate in own, which lists this listener's entries in Config.Public. If own is empty, an
-// unknown name gets the node's certificate, unless the listener uses ACME.
+// own lists this listener's entries in Config.Public. For an unknown server name, the listener serves the first of them. If own is
+// empty, it serves the node's certificate, or fails the handshake if it uses ACME.
 func (c *Certificates) Public(own []Pair, usesACME bool) *tls.Config {
 	var preferred, others []publicPair
 	for _, paths := range own {
@@ -74,7 +74,7 @@ type ACME struct {
 	Cache string
 }
 
-// maxWaitingHandshakes limits the handshakes that wait for the certificate of a domain. autocert cannot cancel them.
+// maxWaitingHandshakes limits the handshakes that wait for the certificate of a domain, because their autocert calls cannot be cancelled.
 const maxWaitingHandshakes = 256
 
 // acmeSource obtains and renews certificates through ACME.
@@ -112,7 +112,7 @@ func (a *acmeSource) get(domain string, hello *tls.ClientHelloInfo) (*tls.Certif
 	}
 
 	done := make(chan result, 1)
-	go func() { // outlives a handshake that times out, by at most the five minutes that autocert allows an order
+	go func() { // may outlive a timed-out handshake by up to five minutes, autocert's timeout for a certificate order
 		defer a.waiting[domain].Release(1)
 		cert, err := a.obtain(domain)
 		done <- result{cert, err}

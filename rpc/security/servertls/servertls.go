@@ -16,16 +16,16 @@ import (
 	"github.com/holdfastdb/holdfast/internal/certs"
 )
 
-// Pair names the PEM files of a certificate and its key.
+// Pair holds the paths of the PEM files for a certificate and its key.
 type Pair struct{ Cert, Key string }
 
 // Config locates a node's certificates. A zero field means that the node has no certificate of that kind.
 type Config struct {
 	// Node is the certificate for the API ports.
 	Node Pair
-	// ClientCA is a file with the authorities of client certificates.
+	// ClientCA is the path of the CA bundle that client certificates are verified against.
 	ClientCA string
-	// Public and ACME have the certificates of all public listeners.
+	// Public and ACME specify the certificates of all public listeners.
 	Public []Pair
 	ACME   ACME
 }
@@ -48,7 +48,7 @@ type Certificates struct {
 	clients map[*conn]*client // the open connections with a client certificate
 }
 
-// file is a pair or a bundle that Run reloads.
+// file is a key pair or a CA bundle that Run reloads.
 type file struct {
 	path        string
 	reload      func() (bool, error)
@@ -57,7 +57,7 @@ type file struct {
 	lastWarning time.Time // time of the last expiry warning
 }
 
-// Load reads the files.
+// Load reads the certificate, key and CA files listed in cfg.
 func Load(cfg Config, log *slog.Logger) (_ *Certificates, err error) {
 	c := &Certificates{
 		log: log, clients: make(map[*conn]*client),
@@ -121,7 +121,7 @@ func (c *Certificates) Leaf() *x509.Certificate {
 	return c.node.Current().Leaf
 }
 
-// Expiry returns when the first certificate in any file expires, or the zero time if there are no files.
+// Expiry returns the earliest expiry time of any loaded certificate, or the zero time if there are no files.
 func (c *Certificates) Expiry() time.Time {
 	if len(c.files) == 0 {
 		return time.Time{}

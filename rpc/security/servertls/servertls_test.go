@@ -108,7 +108,7 @@ func (s *testServer) servedCertName(host string) string {
 func (s *testServer) expectCert(when, want string) {
 	s.t.Helper()
 	time.Sleep(3 * certs.ReloadInterval)
-	synctest.Wait() // a reload is due at this instant too, and must not see the test's next step half done
+	synctest.Wait() // let the reload that is due now finish before the test changes the files again
 	if got := s.servedCertName("node"); got != want {
 		s.t.Errorf("%s: got certificate %q, want %q", when, got, want)
 	}
@@ -234,7 +234,7 @@ func TestConnectionClosesWhenClientCertificateBecomesInvalid(t *testing.T) {
 		}
 
 		check("with both CAs", true, true, true, true)
-		s.write("ca.crt", other.Cert) // half written during one reload
+		s.write("ca.crt", other.Cert) // one reload sees a partly written bundle
 		time.Sleep(certs.ReloadInterval)
 		s.write("ca.crt", other.Cert, s.ca.Cert)
 		time.Sleep(62 * time.Second)
@@ -275,7 +275,7 @@ func TestListenerEnforcesTLSVersionAndHandshakeTimeout(t *testing.T) {
 
 			_, _ = slow.Write([]byte{handshakeRecord})
 			if got := echoes(s.dial()); got != optional {
-				t.Errorf("optional %v: got plain text accepted %v", optional, got)
+				t.Errorf("optional TLS = %v: plaintext client accepted = %v", optional, got)
 			}
 
 			for version, want := range map[uint16]bool{tls.VersionTLS12: false, tls.VersionTLS13: true} {

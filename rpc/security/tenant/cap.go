@@ -18,7 +18,7 @@ type Cap struct {
 
 // Use is how much of a Cap is in use.
 type Use struct {
-	// All is the total usage. It includes Own, the usage under the client's names.
+	// All is the total usage. It includes Own, the usage of the resources that the client owns (see Names.Owns).
 	All, Own int64
 	// More is the amount that the request would add. It is negative if the request frees capacity.
 	More int64
@@ -47,7 +47,7 @@ func (c Cap) Check(caller Names, u Use) error {
 }
 
 // Semaphore limits a resource that clients hold temporarily on one node, such as long polls. An authenticated principal can take
-// a concurrency slot only while it holds fewer than remain free. Public principals share at most three quarters of the slots
+// a concurrency slot only while it holds fewer slots than are still free. Public principals share at most three quarters of the slots
 // under the same rule. It is safe for concurrent use.
 type Semaphore struct {
 	Max int64
@@ -88,7 +88,7 @@ func (c *Semaphore) canAcquire(p *access.Principal) bool {
 	switch {
 	case free <= 0:
 		return false
-	case !p.HasCredential(): // the principal represents many clients
+	case !p.HasCredential(): // no per-account limit, because this principal represents many clients
 		return true
 	case isPublic(p) && c.MaxPerPublic > 0 && own >= c.MaxPerPublic:
 		return false

@@ -41,7 +41,7 @@ func TestOtherTenantsTasksAreNotFound(t *testing.T) {
 		bank.want(403, "POST"+task+"/complete"+token+`,"follow_ups":[{"queue":"shop/q"}]}`)
 		bank.want(200, "POST"+task+"/complete"+token+`,"result":"bank secret","follow_ups":[{}]}`)
 
-		neighbor := 0 // a queue in the parent's slot
+		neighbor := 0 // find a shop queue with the same hash slot as the parent task's queue
 		for routing.Slot(fmt.Sprint("shop/", neighbor)) != routing.Slot("bank/q") {
 			neighbor++
 		}

@@ -22,8 +22,8 @@ func opOf(typeID, method uint32, req proto.Message) *corepb.Op {
 	return &corepb.Op{Type: typeID, Method: method, Request: request}
 }
 
-// frame returns a frame for the shard of a name. It uses the op's type id as the sequence number, so sending an op of
-// the same type again is a retry.
+// frame returns a frame for the shard that the routing key name hashes to. It uses the op's type id as the sequence number, so sending
+// an op of the same type again is a retry.
 func (c caller) frame(name string, op *corepb.Op) *corepb.PackedFrame {
 	return &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.cluster.ShardForKey(name).ID, Seq: uint64(op.Type), Ops: servetest.Packed(op)}
 }

@@ -1,4 +1,4 @@
-// Package tenant helps data types serve tenants: clients whose grants cover only some names of an area.
+// Package tenant helps data types serve tenants: clients whose grants cover only some of the resource names in an area, such as shop/*.
 package tenant
 
 import (
@@ -40,7 +40,7 @@ func (n Names) Owns(name string) bool {
 	return n.Has(name) || (n.caller != nil && n.caller.FounderGrants.May(n.role, n.area, name))
 }
 
-// Allow returns a permission error unless n contains name. Only the whole area contains the name "*".
+// Allow returns a permission error unless n contains name. The name "*" is allowed only if n is the whole area.
 func (n Names) Allow(name string) error {
 	if n.Has(name) {
 		return nil
@@ -48,7 +48,7 @@ func (n Names) Allow(name string) error {
 	return serve.Deny(n.caller, n.role, n.area, name)
 }
 
-// Patterns returns n in the form of package fsm/security/pattern. It is nil only for the whole area.
+// Patterns returns n as a list of patterns for package fsm/security/pattern. The list is nil only if n is the whole area.
 func (n Names) Patterns() (patterns []string) {
 	if n.All() {
 		return nil

@@ -39,7 +39,8 @@ func (c caller) withGrants(grants ...string) caller {
 	return c
 }
 
-// want sends a request such as "GET queues {}", and checks the status and that the compact response contains the parts.
+// want sends a request such as "GET queues {}", and checks the status and that the response, encoded as compact JSON, contains each of
+// parts.
 func (c caller) want(status int, request string, parts ...string) map[string]any {
 	c.t.Helper()
 	method, rest, _ := strings.Cut(request, " ")
@@ -80,7 +81,7 @@ func (c caller) wantEach(status int, requests ...string) {
 	}
 }
 
-// wantIsolated checks that requests succeed with shop in place of @, and are denied with bank.
+// wantIsolated checks that each request succeeds when "@" is replaced with "shop", and is denied when it is replaced with "bank".
 func (c caller) wantIsolated(requests ...string) {
 	c.t.Helper()
 	for _, request := range requests {

@@ -26,7 +26,8 @@ type Kind = serve.SettingKind[pb.StoredSigningKeys, *pb.StoredSigningKeys]
 
 // Settings declares the signing keys of a data type. name is stored, and must never change.
 //
-// A restore adds a new signing key, so the restored cluster accepts the original cluster's tickets, but not the other way around.
+// A restore adds a new signing key, so the restored cluster accepts the original cluster's tickets, but the original does not accept the
+// restored cluster's.
 func Settings(name string) Kind {
 	return Kind{Name: name, RegenerateSecrets: func(stored *pb.StoredSigningKeys) {
 		stored.Keys = slices.Insert(keysOf(stored), 0, newKey())
@@ -47,7 +48,7 @@ func keysOf(stored *pb.StoredSigningKeys) [][]byte {
 	return stored.GetKeys()
 }
 
-// Keeper signs and verifies the tickets of one data type. Its keys are a setting, so that a backup restores them with
+// Keeper signs and verifies the tickets of one data type. Its keys are stored as a catalog setting, so that a backup restores them with
 // that type. It is safe for concurrent use.
 type Keeper struct {
 	settings *serve.Settings[pb.StoredSigningKeys, *pb.StoredSigningKeys]
@@ -119,7 +120,7 @@ func (k *Keeper) EnsureKey(ctx context.Context) error {
 	}
 
 	_, err := k.settings.Put(ctx, settingName, &pb.StoredSigningKeys{Secret: newKey()}, 0)
-	if err != nil && serve.CodeOf(err) != fsm.Conflict { // after a conflict, another node has created one
+	if err != nil && serve.CodeOf(err) != fsm.Conflict { // a conflict means that another node has created the key
 		return serve.Errorf(serve.Unavailable, "cannot store the key for tickets: %v", err)
 	}
 

@@ -1,4 +1,4 @@
-// Package ticket signs and verifies tickets: signed tokens that allow one action on one name, like presigned URLs. Browsers and
+// Package ticket signs and verifies tickets: signed tokens that allow one action on one named resource, like presigned URLs. Browsers and
 // email links use tickets instead of API keys. A ticket is not encrypted, and can only be revoked by revoking its signing key.
 package ticket
 
@@ -23,7 +23,7 @@ const signatureSize = 16
 // Ticket holds the signed claims of a ticket.
 type Ticket struct {
 	Area access.Area
-	// Action says what the holder may do. The data type of the area chooses its actions.
+	// Action says what the holder may do. Each data type defines its own actions.
 	Action string
 	// Name is the resource that the ticket is for, named as in the area's grants.
 	Name string

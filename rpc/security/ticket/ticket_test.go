@@ -36,7 +36,7 @@ func TestVerifyChecksKeyAreaActionAndExpiry(t *testing.T) {
 	})
 }
 
-// Links in sent mails must stay valid, so the text of a ticket must not change.
+// signed pins the encoding of tickets. It must not change, because links in emails that were already sent must remain valid.
 const signed = "hft_OaHfqYz7Q-bqsK7Mcn33E4Cw9pXyAQEDYW5u"
 
 func FuzzOnlyTheSignedTextIsValid(f *testing.F) {

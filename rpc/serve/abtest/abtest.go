@@ -4,13 +4,13 @@ package abtest
 
 import "math"
 
-// Sample holds the number of units in a variant, which must be positive, and how many of them converted.
+// Sample holds the number of units in a variant and how many of them converted. Units must be positive.
 type Sample struct{ Units, Converted float64 }
 
 // Estimate is a value with its confidence interval.
 type Estimate struct{ Value, Low, High float64 }
 
-// Rate returns the conversion rate with Wilson's score interval, which also holds for rates near 0 and 1.
+// Rate returns the conversion rate with Wilson's score interval, which remains accurate for rates near 0 and 1.
 func Rate(s Sample, confidence float64) Estimate {
 	z := math.Sqrt2 * math.Erfinv(confidence)
 	p := s.Converted / s.Units
@@ -56,8 +56,8 @@ func Verdict(variant, control Sample, confidence float64) string {
 // MismatchBelow. This conventional threshold is low because results are checked repeatedly.
 const Mismatch, MismatchBelow = "sample_ratio_mismatch", 0.001
 
-// RatioTest is Pearson's chi-squared test of whether units were divided in proportion to positive weights. valid reports
-// whether its approximation applies: there are at least two groups, and each is expected to have five units.
+// RatioTest is Pearson's chi-squared test of whether units were divided in proportion to weights, which must be positive.
+// valid reports whether its approximation applies: there are at least two variants, and each has an expected size of at least five.
 func RatioTest(units, weights []float64) (p float64, valid bool) {
 	var allUnits, allWeights, statistic float64
 	for i := range units {
@@ -75,7 +75,7 @@ func RatioTest(units, weights []float64) (p float64, valid bool) {
 	return chiSquaredTail(statistic, len(units)-1), len(units) > 1
 }
 
-// chiSquaredTail returns the probability of a value above x, by the finite series for whole degrees of freedom
+// chiSquaredTail returns the probability that a chi-squared variable exceeds x. It uses the finite series for integer degrees of freedom
 // (Abramowitz and Stegun, 26.4.4 and 26.4.5).
 func chiSquaredTail(x float64, degrees int) (p float64) {
 	if x == 0 {

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// The examples are from table II of Newcombe's paper. cluster-tests/peers/statistics compares with gonum.
+// The examples are from table II of Newcombe's paper. cluster-tests/peers/statistics also checks this package against gonum.
 func TestDifferenceMatchesNewcombeReferenceValues(t *testing.T) {
 	for _, test := range []struct {
 		a, b      Sample
@@ -31,7 +31,7 @@ func TestZTestIsInvalidWithTooFewOfEitherOutcome(t *testing.T) {
 	}
 }
 
-// The values of x are those of printed tables for a tail of 0.05.
+// The values of x are the published critical values for a significance level of 0.05.
 func TestChiSquaredTail(t *testing.T) {
 	for degrees, x := range map[int]float64{1: 3.841, 2: 5.991, 3: 7.815, 10: 18.307, 25: 37.652} {
 		if p := chiSquaredTail(x, degrees); math.Abs(p-0.05) > 0.0001 {

@@ -18,12 +18,13 @@ import (
 func New(typeID, op uint8, req proto.Message) fsm.Call {
 	body, err := codec.Marshal(req)
 	if err != nil {
-		panic(fmt.Sprintf("encode %T: %v", req, err)) // happens only if the message is changed meanwhile
+		panic(fmt.Sprintf("encode %T: %v", req, err)) // happens only if the message is modified concurrently
 	}
 	return fsm.Call{Type: typeID, Op: op, Body: body}
 }
 
-// Step returns a step of a planned operation. finish converts the state machine's result to the response.
+// Step returns the serve.Step with which a serve.Planned operation sends call to the shard that owns slot.
+// finish converts the state machine's result to the response.
 func Step[R any, P message.Pointer[R]](slot uint16, call fsm.Call, finish func(P) proto.Message) serve.Step {
 	return serve.Step{Slot: slot, Call: call, FastPath: func(d serve.StepResult) (proto.Message, error) {
 		result, err := Decode[R, P](d.Body, d.Err())
@@ -68,7 +69,7 @@ func QueryReplica[R any, P message.Pointer[R]](ctx context.Context, r serve.Repl
 	return Decode[R, P](results[0].Body, results[0].Err())
 }
 
-// Decode decodes the body of a result, unless err is set.
+// Decode decodes the body of a result. If err is not nil, it returns err instead.
 func Decode[R any, P message.Pointer[R]](body []byte, err error) (P, error) {
 	if err != nil {
 		return nil, err

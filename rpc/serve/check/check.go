@@ -1,5 +1,5 @@
 // Package check validates and converts the fields of requests. State machines trust what is in the log, so every field
-// must pass a check first. All errors are of the kind serve.Invalid, and name the field.
+// must be validated first. All errors are of the kind serve.Invalid, and include the field's name.
 package check
 
 import (
@@ -36,7 +36,7 @@ type Fields struct {
 	Err error
 }
 
-// Add records the result of another check.
+// Add records err, which may be nil, unless an earlier error has been recorded.
 func (c *Fields) Add(err error) { c.Err = cmp.Or(c.Err, err) }
 
 // Failf records an error.
@@ -62,8 +62,8 @@ func (c *Fields) AtMost(field string, n, limit int, unit string) {
 	}
 }
 
-// Millis converts seconds to milliseconds, and checks that the value is 0 or in [lo, hi]. It rounds up, so that nothing
-// happens early.
+// Millis converts seconds to milliseconds, and checks that the value is 0 or in [lo, hi]. It rounds up, so that a delay or
+// timeout is never shorter than requested.
 func (c *Fields) Millis(field string, seconds, lo, hi float64) int64 {
 	if seconds == 0 {
 		return 0

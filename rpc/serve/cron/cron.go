@@ -29,7 +29,7 @@ func (s set) has(value int) bool { return s>>value&1 == 1 }
 const maxOffsetChange = 48 * time.Hour
 
 // Next returns the first run time that is later than after, in the schedule's zone. One always exists, because Parse rejects
-// expressions that never run. For @every, it is after plus the interval.
+// expressions that never run. For @every, the result is after.Add(interval).
 func (s *Schedule) Next(after time.Time) time.Time {
 	after = after.In(s.zone)
 	if s.every != 0 {
@@ -60,7 +60,8 @@ func (s *Schedule) Next(after time.Time) time.Time {
 			return run.In(s.zone)
 		}
 
-		// No offset transition can affect a match from here. Skip ahead, or each period would search for the same run again.
+		// If the run is far in the future, only offset changes close to it can affect it. Skip ahead to those, or the loop would
+		// find the same run again in every period in between.
 		if near := run.Add(-maxOffsetChange); near.After(end) && end.Sub(later(start, after)) > maxOffsetChange {
 			start = near.In(s.zone)
 			firstUnseen = start.UTC().Add(offsetAt(start))
@@ -107,7 +108,7 @@ func offsetAt(t time.Time) time.Duration {
 func periodEnd(t time.Time) time.Time {
 	_, end := t.ZoneBounds()
 	if !end.IsZero() && !end.After(t) {
-		// ZoneBounds can end a leap year after 365 days, and returns that end throughout December 31.
+		// In a leap year, ZoneBounds can report that the period ends after 365 days, so on December 31 its result is in the past.
 		return t.Add(time.Hour)
 	}
 	return end

@@ -135,7 +135,7 @@ func TestBadAndNeverRunningExpressionsAreRejected(t *testing.T) {
 	}
 }
 
-// watchClock finds the next run of a schedule for every day by reading the clock each minute.
+// watchClock finds the next run by brute force, reading the wall clock minute by minute. s must allow every day.
 func watchClock(s *Schedule, after time.Time) time.Time {
 	read := func(t time.Time) time.Time {
 		return time.Date(t.Year(), t.Month(), t.Day(), t.Hour(), t.Minute(), 0, 0, time.UTC)

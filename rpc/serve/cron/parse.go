@@ -40,7 +40,7 @@ var fields = [...]field{
 	{"day of the week", 0, 6, strings.Fields("sun mon tue wed thu fri sat")},
 }
 
-// Parse parses five fields as in crontab, a name such as @daily, or an interval of at least a second such as
+// Parse parses five fields as in crontab, a descriptor such as @daily, or an interval of at least a second such as
 // "@every 90s". Sunday is 0 or 7. If neither day field starts with *, a date has to match only one of them. The zone is an
 // IANA name, or empty for UTC. Parse rejects expressions that never run.
 func Parse(expr, zone string) (*Schedule, error) {
@@ -101,8 +101,8 @@ func (s *Schedule) parse(words []string) (err error) {
 	return nil
 }
 
-// hasDate reports whether a leap year has a date that days and months allow. Over the years, each date falls on every day
-// of the week.
+// hasDate reports whether any date of a leap year matches both s.days and s.months. It can ignore s.weekdays, because every
+// date eventually falls on each day of the week.
 func (s *Schedule) hasDate() bool {
 	for t := time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC); t.Year() == 2000; t = t.Add(24 * time.Hour) {
 		if s.months.has(int(t.Month())) && s.days.has(t.Day()) {

@@ -1,4 +1,4 @@
-// Package public declares the listener for the routes that browsers, mail clients and providers call; see serve.Route.
+// Package public declares the listener for the routes that browsers, mail clients and delivery providers call; see serve.Route.
 package public
 
 import (
@@ -11,10 +11,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Type declares the flags and the port.
+// Type declares the --public listener and its command-line flags.
 var Type = serve.Type{Options: func() serve.Options { return new(Flags) }}
 
-// Flags are a node's settings for the port.
+// Flags are the command-line flags that configure the public listener.
 type Flags struct {
 	// Addr is the listen address. If it is empty, the listener is disabled.
 	Addr string

@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	// slotWaitTimeout is how long a query waits for a slot.
+	// slotWaitTimeout is how long a query waits for a concurrency slot.
 	slotWaitTimeout = 30 * time.Second
-	// abandonAfter is how long Run waits for a cancelled query before it returns without it.
+	// abandonAfter is how long Run waits for a cancelled query to stop. After that, Run returns and leaves the query running.
 	abandonAfter = time.Second
 	// stuckAfter is how long an abandoned query keeps its slot.
 	stuckAfter = 10 * time.Second
@@ -36,7 +36,7 @@ type Config struct {
 	// MaxConcurrent is the maximum number of queries that run concurrently. MaxPending is the maximum number that run or wait.
 	MaxConcurrent int
 	MaxPending    int64
-	// Draining cancels all queries when it is closed.
+	// Draining is closed when the node begins to shut down, which cancels all queries.
 	Draining <-chan struct{}
 }
 
@@ -52,7 +52,8 @@ type Limiter struct {
 }
 
 type query struct {
-	// share is the key for fair sharing. It is empty on a listener without authentication, whose clients cannot be told apart.
+	// share identifies the principal whose fair share of the slots the query counts against. It is empty on a listener without
+	// authentication, whose clients cannot be told apart.
 	share   string
 	granted chan struct{}
 }

@@ -25,8 +25,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Cluster is an in-memory node with its services. Each shard is a state machine without Raft. The clock is that of the
-// test.
+// Cluster is an in-memory node with its services. Each shard is a state machine without Raft. Shard time is simply
+// time.Now, which is virtual under synctest.
 type Cluster struct {
 	cluster.Node
 	Server          *rpc.Server
@@ -46,9 +46,9 @@ type Cluster struct {
 
 	t      testing.TB
 	types  []serve.Type
-	topics sync.Map // functions of HandleGather and HandleLeader
+	topics sync.Map // handlers registered with HandleGather and HandleLeader, by topic
 
-	shards      sync.Map // copy of Shards
+	shards      sync.Map // copy of Shards that is safe to read during a split
 	topology    atomic.Pointer[catalog.Topology]
 	hook        atomic.Pointer[stepHook]
 	hideCatalog atomic.Bool
@@ -101,7 +101,7 @@ const (
 	DiskFull           // not executed; the caller gets ErrDiskFull
 )
 
-// Shards is the number of shards of a cluster.
+// Shards is the number of shards in a cluster created by New.
 const Shards = 3
 
 // New starts a cluster with the given data types. The test must call Close.
@@ -110,7 +110,7 @@ func New(t testing.TB, keys fieldcrypt.AEAD, types ...serve.Type) *Cluster {
 	return WithShards(t, Shards, keys, types...)
 }
 
-// WithShards is like New, with another number of shards.
+// WithShards is like New, but with the given number of shards.
 func WithShards(t testing.TB, shards uint32, keys fieldcrypt.AEAD, types ...serve.Type) *Cluster {
 	t.Helper()
 	states, inCatalog := serve.StateMachines(types)
@@ -234,7 +234,7 @@ func (c *Cluster) ShardOf(key string) (uint32, bool) {
 
 func (c *Cluster) Now(uint32) fsm.Time { return Now() }
 
-// Now returns the time of all shards.
+// Now returns the current shard time, which is the same for all shards.
 func Now() fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
 
 func (c *Cluster) CatalogView() kv.View {
@@ -275,7 +275,7 @@ func (c *Cluster) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
 	return serve.SingleResult(c.changeCatalog(&fsm.Frame{Calls: []fsm.Call{call}}))
 }
 
-// AwaitCatalogPropagation implements serve.Node. There is no other node.
+// AwaitCatalogPropagation implements serve.Node. It returns at once, because there is no other node to wait for.
 func (c *Cluster) AwaitCatalogPropagation(context.Context, uint64) {}
 
 func (c *Cluster) changeCatalog(f *fsm.Frame) fsm.FrameOutcome {
@@ -435,7 +435,7 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	return out.Frames[0], nil
 }
 
-// apply executes an entry. Before that, it sweeps expired rows. The caller holds the cluster's mutex.
+// apply sweeps expired rows and then executes a log entry. The caller holds the cluster's mutex.
 func (s *Shard) apply(e *fsm.Entry) fsm.Outcome {
 	for next := s.Machine.NextExpiry(); next != 0 && next <= e.Time && e.Kind != fsm.Sweep; next = s.Machine.NextExpiry() {
 		if s.apply(&fsm.Entry{Kind: fsm.Sweep, Time: e.Time, Level: fsm.Level}).Index == 0 {

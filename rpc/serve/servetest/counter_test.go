@@ -16,15 +16,15 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// The data type of these tests has counters. Their keys are single bytes, and key k has the slot k<<8.
+// These tests use a toy data type that stores counters. Their keys are single bytes, and key k has the slot k<<8.
 const (
 	counterType = 200
 	opAdd       = 1  // increments counters and returns them
 	opGet       = 64 // returns counters
-	opList      = 65 // returns up to request[0] pairs of key and counter, from the key request[1:]
+	opList      = 65 // returns up to request[0] pairs of key and counter, starting at the key request[1:]
 )
 
-// Keys in shard 1. After its first split, low stays, and high and top move to shard 4. Splitting shard 4 separates high from
+// Keys in shard 1. After its first split, low remains in shard 1, and high and top move to shard 4. Splitting shard 4 separates high from
 // top.
 const low, high, top = 1, 50, 80
 

@@ -48,7 +48,7 @@ func (w *fixture) send(req *pb.PackedFrame, want string) *pb.FrameResponse {
 func TestForwardedOperationsHaveTheirOwnPosition(t *testing.T) {
 	withFixture(t, func(t *testing.T, w *fixture) {
 		child := w.Split(1)
-		if err := w.add(t.Context(), child, raw{high}); err != nil { // the logs of the halves now differ in length
+		if err := w.add(t.Context(), child, raw{high}); err != nil { // the parent's and child's logs now differ in length
 			t.Fatal(err)
 		}
 
@@ -97,7 +97,8 @@ func TestFramesTakeEffectOnceUnderRandomFaultsAndSplits(t *testing.T) {
 	}
 }
 
-// The first attempt does not learn whether the child has executed the operation. The second cannot execute it.
+// The first attempt is forwarded to the child shard and has an unknown outcome. Each case then makes the retry unable to execute
+// the operation. The retry must return the stored result if there is one, and otherwise prevent a delayed copy from executing.
 func TestRetryReturnsForwardedResultOrPreventsLaterExecution(t *testing.T) {
 	for name, test := range map[string]struct {
 		change    func(*fixture)

@@ -30,7 +30,7 @@ func (c *Cluster) frames(ctx context.Context, frames []*pb.PackedFrame) []*pb.Fr
 	return st.responses
 }
 
-// fakeStream is a fake SDK stream that sends frames and closes once each has a response.
+// fakeStream is a fake SDK stream that sends frames, and closes after it has received a response to every frame.
 type fakeStream struct {
 	grpc.ServerStream
 	ctx       context.Context

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Shard returns a shard, or nil. Unlike Shards, it may be used while shards split.
+// Shard returns a shard, or nil. Unlike the Shards map, it is safe to use concurrently with a split.
 func (c *Cluster) Shard(id uint32) *Shard {
 	s, _ := c.shards.Load(id)
 	shard, _ := s.(*Shard)
@@ -25,7 +25,7 @@ func (c *Cluster) Split(shard uint32) (child uint32) {
 	return c.Shards[shard].halve()
 }
 
-// SplitAt is like Split, but the child gets the slots from at upwards.
+// SplitAt is like Split, but the child gets the slots whose number is at least at.
 func (c *Cluster) SplitAt(shard uint32, at uint16) (child uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -47,7 +47,7 @@ func (s *Shard) halve() uint32 { return s.split(s.slots.First + (s.slots.Last-s.
 func (s *Shard) split(at uint16) (child uint32) {
 	child = uint32(len(s.Shards) + 1)
 	out := s.apply(&fsm.Entry{Kind: fsm.Split, Time: Now(), Split: fsm.SplitSpec{Child: child, Whole: s.slots, At: at}})
-	if err := s.Machine.Reload(); err != nil || !out.Split { // the machine's batch has the store's previous content
+	if err := s.Machine.Reload(); err != nil || !out.Split { // reload, because the machine still sees the store as before the split
 		s.t.Fatalf("shard %d did not split at slot %d: %v", s.ID, at, err)
 	}
 
@@ -105,14 +105,14 @@ func (c *Cluster) CatchUp(_ context.Context, group uint32) error {
 	return nil
 }
 
-// stepHook is a pending call of BeforeStep.
+// stepHook is a callback registered with BeforeStep.
 type stepHook struct {
 	remainingSteps atomic.Int64
 	run            func(shard uint32)
 }
 
-// BeforeStep calls f once, before the n-th next frame or linearizable query reaches its shard. n starts at 1. It
-// replaces the previous hook. fired reports whether that step was reached.
+// BeforeStep arranges for f to be called once, just before the n-th step from now, counting from 1. A step is a frame or a
+// linearizable query reaching its shard. f replaces any earlier callback. fired reports whether that step was reached.
 func (c *Cluster) BeforeStep(n int, f func(shard uint32)) (fired func() bool) {
 	h := &stepHook{run: f}
 	h.remainingSteps.Store(int64(n))
@@ -120,7 +120,7 @@ func (c *Cluster) BeforeStep(n int, f func(shard uint32)) (fired func() bool) {
 	return func() bool { return h.remainingSteps.Load() <= 0 }
 }
 
-// SplitBefore calls SplitAll before the n-th next step; see BeforeStep.
+// SplitBefore calls SplitAll before the n-th step from now; see BeforeStep.
 func (c *Cluster) SplitBefore(n int) (fired func() bool) {
 	return c.BeforeStep(n, func(uint32) { c.SplitAll() })
 }

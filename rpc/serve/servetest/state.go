@@ -5,7 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// View returns the stored state of the shard, with its slots.
+// View returns a view of the shard's stored state, and the range of slots that the shard owns.
 func (s *Shard) View() (kv.View, fsm.SlotRange) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -23,9 +23,9 @@ type Stream struct {
 // Start begins an event stream on w. The stream is exempt from the server's read and write timeouts.
 func Start(w http.ResponseWriter) *Stream {
 	s := &Stream{w, http.NewResponseController(w)}
-	_ = s.control.SetReadDeadline(time.Time{}) // an error means that there are no deadlines
+	_ = s.control.SetReadDeadline(time.Time{}) // fails only if w does not support deadlines
 	w.Header().Set("Content-Type", "text/event-stream")
-	w.Header().Set("X-Accel-Buffering", "no") // for nginx
+	w.Header().Set("X-Accel-Buffering", "no") // disables response buffering in nginx
 	s.write("retry: 2000\n\n")
 	return s
 }

@@ -21,7 +21,7 @@ const (
 	cachedAgents  = 4096
 )
 
-// parser returns the parser, which never changes. It is built on first use because its tables are large.
+// parser returns the shared, immutable User-Agent parser. It is built on first use because its tables are large.
 var parser = sync.OnceValue(useragent.NewParser)
 
 // Agent describes the user agent that sent a request. Unknown fields are empty.
@@ -32,7 +32,7 @@ type Agent struct {
 	Bot     bool
 }
 
-// Matches reports whether the agent meets the device condition of a rule: ios, android, mobile or desktop.
+// Matches reports whether the agent meets the device condition of a short link's targeting rule: ios, android, mobile or desktop.
 func (a Agent) Matches(device string) bool {
 	switch device {
 	case "ios", "android":
@@ -61,7 +61,7 @@ func Open(geoipPath string) (*Classifier, error) {
 		return r, nil
 	}
 
-	file, err := os.ReadFile(geoipPath) // not mapped: overwriting a mapped file can crash the process
+	file, err := os.ReadFile(geoipPath) // no mmap: overwriting a mapped file can crash the process
 	if err != nil {
 		return nil, fmt.Errorf("cannot read the GeoIP database: %w", err)
 	}
@@ -102,7 +102,8 @@ func (r *Classifier) Agent(header string) Agent {
 	return c.agent
 }
 
-// botPattern matches the lower-cased User-Agent headers of crawlers, feed readers and tools. Most include a contact address.
+// botPattern matches the lower-cased User-Agent headers of crawlers, feed readers and tools. Most such headers include a
+// contact URL or email address.
 var botPattern = regexp.MustCompile(`https?://|www\.|\w@[a-z]|bots?\b|bot[_\d]|crawl|spider|scrap|scan|preview|fetch|monitor|check|headless|` +
 	`lighthouse|phantomjs|selenium|playwright|google[- ]\w|googleother|-google|compatible; *[^ m]`)
 

@@ -1,4 +1,4 @@
-// Package waiters parks long polls on a shard's leader, and wakes only as many as there is work for. It uses the terms of task
+// Package waiters parks long polls on a shard's leader, and wakes only enough of them to take the available work. It uses the terms of task
 // queues, but a queue can be any named source of items, and a task any such item.
 package waiters
 
@@ -59,9 +59,9 @@ type waiter struct {
 	woken chan struct{}
 }
 
-// New returns an empty room. The caller must call Close.
-func New(look PollFunc) *Set {
-	r := &Set{look: look, queues: make(map[string]map[string]*waitList)}
+// New returns an empty Set that calls poll to find out how much work is available. The caller must call Close.
+func New(poll PollFunc) *Set {
+	r := &Set{look: poll, queues: make(map[string]map[string]*waitList)}
 	r.ctx, r.cancel = context.WithCancel(context.Background())
 	return r
 }

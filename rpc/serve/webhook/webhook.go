@@ -148,7 +148,7 @@ type Response struct {
 	Body []byte
 }
 
-// Exchange is like Post, but returns the response whatever its status. On error, sent reports whether the request may have
+// Exchange is like Post, but returns the response regardless of its status. On error, sent reports whether the request may have
 // reached the receiver.
 func (c *Client) Exchange(ctx context.Context, target string, header http.Header, body []byte) (_ Response, sent bool, _ error) {
 	var wrote atomic.Bool
@@ -175,7 +175,8 @@ func (c *Client) exchange(ctx context.Context, target string, header http.Header
 
 	resp := Response{Status: httpResp.StatusCode, Header: httpResp.Header}
 
-	// Reading the body lets the connection be reused. After status 101, the body is the connection, which ignores ctx.
+	// Reading the body lets the connection be reused. Skip that after status 101: the body is then the raw connection, whose
+	// reads ignore ctx.
 	if httpResp.StatusCode != http.StatusSwitchingProtocols && httpResp.ContentLength != 0 {
 		defer time.AfterFunc(bodyTimeout, cancel).Stop()
 		resp.Body, _ = io.ReadAll(io.LimitReader(httpResp.Body, maxResponseBytes))

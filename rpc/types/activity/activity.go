@@ -1,5 +1,5 @@
-// Package activity is the service for activity events. It implements user erasure, the stream and exports. Package collect ingests
-// events, package store stores them, package leader flushes them to Parquet files, and package query runs queries.
+// Package activity is the service for activity events. It implements user erasure, the event stream and exports. Package collect
+// ingests events, package store stores them, package leader flushes them to Parquet files, and package query runs queries.
 package activity
 
 import (
@@ -41,7 +41,7 @@ var Type = serve.Type{
 	Open:      open,
 }
 
-// maxWaiting is the number of calls on a node that may wait for events or for an export.
+// maxWaiting is the maximum number of calls per node that may wait concurrently for stream events or for an export.
 const maxWaiting = 256
 
 type service struct {

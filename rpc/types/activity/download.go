@@ -50,8 +50,8 @@ func (s *service) ensureKey(ctx context.Context) error {
 	return s.tickets.EnsureKey(ctx)
 }
 
-// rotateSigningKey implements serve.Service.RotateSigningKey. It creates the first key, so that the secrets of projects can
-// be revoked.
+// rotateSigningKey implements serve.Service.RotateSigningKey. If there are projects but no signing key yet, it creates one
+// first, so that the rotation can revoke the URLs that were signed with project secrets.
 func (s *service) rotateSigningKey(ctx context.Context, revokePrevious bool) (rotated bool, _ error) {
 	if s.projects.Cap().Used() > 0 {
 		if err := s.ensureKey(ctx); err != nil {
@@ -61,7 +61,7 @@ func (s *service) rotateSigningKey(ctx context.Context, revokePrevious bool) (ro
 	return s.tickets.Rotate(ctx, revokePrevious)
 }
 
-// sign returns the ticket for a file. The action names the project, because all projects have the same keys.
+// sign returns the ticket for a file. It appends the project's id to the ticket's action, because all projects share the signing keys.
 func (s *service) sign(p *project.Project, t ticket.Ticket) string {
 	if !s.tickets.HasKey() {
 		return ticket.Sign(p.Secret(), t)
@@ -70,7 +70,8 @@ func (s *service) sign(p *project.Project, t ticket.Ticket) string {
 	return s.tickets.Sign(t)
 }
 
-// verify is the inverse of sign. The secret of the project counts as the oldest key.
+// verify checks a ticket produced by sign. It treats the project's secret as the oldest signing key, which is accepted until a
+// rotation revokes the previous keys.
 func (s *service) verify(p *project.Project, text string) (ticket.Ticket, error) {
 	t, err := s.tickets.Verify(Area, downloadAction+string(p.ID()), text)
 	if errors.Is(err, ticket.ErrInvalid) && !s.tickets.HasRevoked() {
@@ -139,14 +140,14 @@ func (s *service) send(w http.ResponseWriter, r *http.Request, blob []byte, size
 	defer download.Close()
 
 	content := download.Section(blob, size)
-	// Test a read first, because once the response has started, an error can only truncate it.
+	// Read one byte first to detect a missing blob, because once the response has started, an error can only truncate it.
 	switch _, err := content.ReadAt(make([]byte, 1), 0); {
 	case serve.CodeOf(err) == fsm.NotFound:
 		return errReplaced
 	case err != nil:
 		return err
 	}
-	if strings.Contains(r.Header.Get("Range"), ",") { // each range would read a whole block
+	if strings.Contains(r.Header.Get("Range"), ",") { // ignore multiple ranges, each of which would read a whole block
 		r.Header.Del("Range")
 	}
 	w.Header().Set("Content-Type", "application/vnd.apache.parquet")

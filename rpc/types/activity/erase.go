@@ -50,13 +50,13 @@ func (s *service) erase(ctx context.Context, p *project.Project, req *pb.EraseAc
 	return &pb.ActivityDeletions{Pending: slices.Max(d.pending)}, err
 }
 
-// erasure is one call of ErasePerson.
+// erasure holds the state of one call of ErasePerson.
 type erasure struct {
 	*service
 	caller  serve.Caller
 	project *project.Project
-	pending []uint32 // by partition
-	// rounds is the number of ids processed so far.
+	pending []uint32 // number of erasures not yet applied to the Parquet files, by partition
+	// rounds is the number of ids erased so far: 0 while erasing the requested id, and 1 while erasing its earlier alias.
 	rounds int
 }
 
@@ -116,7 +116,8 @@ func (d *erasure) forget(ctx context.Context, i int, id, alias string) (storedAl
 
 func pendingIn(p *state.Partition) uint32 { return uint32(p.GetMarked() - p.GetApplied()) }
 
-// deletions returns the highest pending count of any partition, because every erasure is recorded in all partitions.
+// deletions returns the number of erasures that have not yet been applied to the Parquet files. It takes the maximum over the
+// partitions rather than the sum, because every erasure is recorded in all of them.
 func (s *service) deletions(ctx context.Context, p *project.Project, _ *pb.ActivityRequest) (*pb.ActivityDeletions, error) {
 	pending := make([]uint32, len(p.Partitions))
 	err := store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {

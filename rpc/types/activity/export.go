@@ -26,7 +26,7 @@ import (
 
 const (
 	exportTimeout = time.Minute
-	// maxExported keeps the response within the message size that gRPC clients accept.
+	// maxExported limits the number of files in an export, to keep the response within the message size that gRPC clients accept.
 	maxExported = 5000
 	// identityBytes is the total size of ids at which a new identities file is started.
 	identityBytes = 16 << 20
@@ -35,7 +35,8 @@ const (
 var errExportTimeout = serve.Errorf(serve.Unavailable, "the files are not up to date yet: ask for the export again; "+
 	"if that does not help, the logs of the nodes say why they cannot flush or rewrite")
 
-// exportFile is a file with the state of its partition when it was listed.
+// exportFile is a Parquet file in an export. applied is the number of erasures that had been applied to its partition's files when
+// the file was listed.
 type exportFile struct {
 	*state.File
 	name      string
@@ -148,7 +149,8 @@ func eventFiles(lists []*state.Listed, wanted query.Range) (files []exportFile) 
 	return files
 }
 
-// identities writes the links of all partitions to temporary blobs. No command references these blobs, so they expire after a day.
+// identities writes the identity links (anonymous id to user id) of all partitions to Parquet files in temporary blobs. No
+// command references these blobs, so they expire after a day.
 func (s *service) identities(ctx context.Context, p *project.Project, applied uint64) (files []exportFile, _ error) {
 	var rows []columnar.Identity
 	size := 0

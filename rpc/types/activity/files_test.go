@@ -39,7 +39,7 @@ func TestErasedPersonStaysErasedWhenTheirEarlierEventsArrive(t *testing.T) {
 		n.send(n.event("identify", "ann/phone", ago(oneDay)), n.event("Paid", "ann/phone", ago(oneDay)))
 		expectOnlyBob()
 		n.advance(time.Hour)
-		n.post("batch", first).wantStatus(http.StatusOK) // its old sentAt moves it an hour ahead
+		n.post("batch", first).wantStatus(http.StatusOK) // skew correction moves the event an hour later
 		expectOnlyBob()
 		n.call("GET", "/deletions", "").wantJSON("pending", "0")
 		n.expectExported("m4")
@@ -273,7 +273,7 @@ func TestExportURLsSupportRangesAndRejectTampering(t *testing.T) {
 
 		link := export.get("files.1.url")
 		if got := n.fetch(link, "Range", "bytes=-4").wantStatus(http.StatusPartialContent).Body.String(); got != "PAR1" {
-			t.Errorf("got the end %q, want PAR1", got)
+			t.Errorf("got %q as the last four bytes, want PAR1", got)
 		}
 
 		n.do(n.Server.Routes, "HEAD", link, "").wantStatus(http.StatusOK, "Content-Length", export.get("files.1.bytes"))
@@ -308,7 +308,7 @@ func TestStreamReturnsEventsInOrderUntilCursorExpires(t *testing.T) {
 		time.AfterFunc(5*time.Second, func() { n.send(late) })
 		cursor = n.call("GET", "/stream?wait_seconds=30&cursor="+cursor, "").wantJSON("events.#.event", `["Late"]`).get("cursor")
 		if waited := time.Since(began); waited > 6*time.Second {
-			t.Errorf("the call has waited for %v, want it to end with the event", waited)
+			t.Errorf("the call waited for %v, want it to return as soon as the event arrives", waited)
 		}
 		n.call("GET", "/stream?cursor=now", "").wantJSON("events", "[]")
 		n.call("GET", "/stream?cursor=wrong", "").wantStatus(http.StatusBadRequest)
@@ -353,7 +353,7 @@ func TestRecreatedProjectInheritsNoData(t *testing.T) {
 func TestIncompressibleEventsAreSplitAtMaxBlobSize(t *testing.T) {
 	testenv.Slow(t)
 	withNode(t, func(n *node) {
-		// Random code points of all lengths use nearly all values of a byte, so they hardly compress.
+		// Random code points of all lengths use nearly all byte values, so they hardly compress.
 		random := mathrand.New(mathrand.NewPCG(1, 1))
 		noise := func() string {
 			var text []byte

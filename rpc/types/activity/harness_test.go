@@ -147,7 +147,7 @@ func (n *node) advance(d time.Duration) {
 	synctest.Wait()
 }
 
-// rows checks the invariants of the shards, and returns all keys and values of the type.
+// rows checks the invariants of the shards, and returns all rows of the activity data type, each as its key followed by its value.
 func (n *node) rows() (all []string) {
 	n.t.Helper()
 	synctest.Wait()

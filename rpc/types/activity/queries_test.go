@@ -93,7 +93,7 @@ func TestSessionEndsOnlyAfterInactivity(t *testing.T) {
 		n.send(n.event("/", "/d", "2026-01-31T23:50:00Z"), n.event("/", "/d", "2026-02-01T00:10:00Z"))
 		n.beforeAndAfterFlush(func() { n.runQuery("trend", "").wantJSON("rows.0.people", "1", "rows.0.sessions", "1") })
 
-		// An event that the trend does not count bridges the first pause.
+		// The event "Other" keeps the first session alive, even though the trend counts only page views.
 		n.send(n.event("Other", "/d", "2026-02-01T00:40:00Z"), n.event("/", "/d", "2026-02-01T01:10:00Z"), n.event("/", "/d", "2026-02-01T01:40:00.001Z"))
 		n.runQuery("trend", `"event":"page"`).wantJSON("rows.0.sessions", "2")
 		n.call("GET", "/people/d", "").wantJSON("events.#.session", "[1,1,1,1,2]")

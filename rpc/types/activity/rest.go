@@ -15,7 +15,7 @@ import (
 // restForm implements serve.JSON.
 type restForm struct{}
 
-// Decoder tells an empty drop_properties from an absent one, which protobuf cannot.
+// Decoder implements serve.JSON. It distinguishes an empty drop_properties list from an absent one, which protobuf cannot do.
 func (restForm) Decoder(request proto.Message) func([]byte) error {
 	req, isProject := request.(*pb.ActivityProject)
 	if !isProject {

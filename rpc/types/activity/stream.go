@@ -28,9 +28,10 @@ const (
 	maxStreamWait = 60 // seconds
 	// pollInterval is the interval at which a long poll checks each partition.
 	pollInterval = 100 * time.Millisecond
-	// recentPages is how far pb.CursorRecent goes back, in all partitions together.
+	// recentPages is the number of pages of events that pb.CursorRecent goes back, summed over all partitions.
 	recentPages = 48
-	// streamWeight is the total page weight at which a response is full. streamReadBytes is the number of compressed bytes to read.
+	// streamWeight is the total weight of pages (about their uncompressed size; see event.FlushCost) at which a response is full.
+	// streamReadBytes is the number of compressed bytes that one poll reads from all partitions together.
 	streamWeight, streamReadBytes = 1 << 20, 512 << 10
 )
 
@@ -43,7 +44,8 @@ var (
 
 // position is a cursor's position in one partition.
 type position struct {
-	// era identifies the partition's page history, and is 0 until the first page. next is the number of the next page to read.
+	// era identifies the partition's sequence of page numbers, so that a cursor from before a restore is detected. It is 0 until
+	// the first page is written. next is the number of the next page to read.
 	era, next uint64
 }
 
@@ -152,12 +154,12 @@ func (s *service) stream(ctx context.Context, p *project.Project, req *pb.Activi
 	return resp, nil
 }
 
-// source has pages that were read from a partition.
+// source holds the pages read from one partition, as one input of merge.
 type source struct {
 	pages []*pagestate.Page
 	// end is one more than the partition's highest page number.
 	end uint64
-	// arrival is the arrival time of the first of pages, or 0 if it is not known yet.
+	// arrival is the arrival time of pages[0], or 0 if it is not known yet.
 	arrival int64
 	// taken holds the events chosen for the response.
 	taken []event.Event
@@ -212,7 +214,7 @@ func (s *service) readEvents(ctx context.Context, p *project.Project, at []posit
 
 // merge moves pages from the sources into the response in arrival order, until the response is full, and advances the positions.
 func (s *service) merge(ctx context.Context, sources []source, at []position) error {
-	const memoryFactor = 8 // as events, as messages and as JSON
+	const memoryFactor = 8 // the data is in memory as decoded events, as protobuf messages and as JSON
 	for sum := 0; sum < streamWeight; {
 		i, err := s.oldest(sources, at)
 		if err != nil || i < 0 {
@@ -272,14 +274,14 @@ func (s *service) applyDeletions(ctx context.Context, p *project.Project, partit
 		return nil
 	}
 
-	markers, err := s.store.TombstonesFor(ctx, p, partition, from.taken)
+	tombstones, err := s.store.TombstonesFor(ctx, p, partition, from.taken)
 	if err != nil {
 		return err
 	}
 
 	kept, cutoff := from.taken[:0], p.RetentionCutoff(time.Now().UnixMilli())
 	for _, e := range from.taken {
-		if e.Time >= cutoff && markers.Apply(&e) != machine.Erased {
+		if e.Time >= cutoff && tombstones.Apply(&e) != machine.Erased {
 			kept = append(kept, e)
 		}
 	}

@@ -49,7 +49,7 @@ func TestKeysInPathsMayContainSlashes(t *testing.T) {
 		}
 	}
 
-	for _, key := range []string{"/a", "a/", "a//b", "a/../b"} { // only an escaped slash keeps these as they are
+	for _, key := range []string{"/a", "a/", "a//b", "a/../b"} { // these keys survive path cleaning only if their slashes are escaped
 		c.REST("POST", basePath+"/"+url.PathEscape(key)+"/add", "")
 		if _, got := c.REST("GET", basePath+"/"+url.PathEscape(key), ""); got["key"] != key || got["value"] != "1" {
 			t.Errorf("get %s: got %v, want the value 1", key, got)

@@ -26,7 +26,7 @@ import (
 const (
 	maxCacheAge         = 365 * 24 * time.Hour
 	cacheControlNoStore = "private, no-store"
-	// maxRanges limits the ranges in a Range header, because each range reads a whole block. With more, the header is ignored.
+	// maxRanges limits the ranges in a Range header, because each range reads a whole block. A header with more is ignored.
 	maxRanges = 8
 	// maxThumbnailBytes is the size of the largest thumbnail that GetThumbnail returns.
 	maxThumbnailBytes = 1 << 20
@@ -55,7 +55,7 @@ func checkServable(f *state.File, settings *pb.FileSpace) error {
 }
 
 // mayInspect reports whether the client may download a file that checkServable rejects. Admins may, so that workers can scan the
-// file. They must opt in with ?unscanned=true if the file is infected, or if the request has no credential, because every client is
+// file. An admin must opt in with ?unscanned=true if the file is infected, or if the request has no credential, because every client is
 // an admin when authentication is off.
 func mayInspect(r *http.Request, f *state.File) bool {
 	p := access.From(r.Context())
@@ -156,7 +156,7 @@ func withRetryAfter(w http.ResponseWriter, err error) error {
 
 var errShareGone = &store.RejectedError{Status: http.StatusGone, Reason: "the share has expired, is used up or was revoked"}
 
-// shared serves a download through a share URL.
+// shared serves a download through a share URL, a revocable signed link to one file.
 func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	if err := s.signer.AwaitKey(r.Context()); err != nil {
 		return err
@@ -191,7 +191,7 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	defer content.Close()
 
 	if machine.ShareOf(f, shareID).MaxDownloads > 0 && r.Method != http.MethodHead {
-		// Fetch the first block before counting, so that a download that cannot start does not use up the share.
+		// Fetch the first block before counting the download, so that one that cannot start does not count against max_downloads.
 		if _, err := content.Read(nil); err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}

@@ -26,7 +26,7 @@ func TestDownloadHeadersPreventScriptExecution(t *testing.T) {
 
 func TestRangeAndConditionalRequestsSpanPages(t *testing.T) {
 	inBothStores(t, func(n *node) {
-		data := random(150 * 3) // 150 parts need three pages
+		data := random(150 * 3) // the list of 150 parts spans three pages (state.Page)
 		u := n.create(len(data))
 		for i := 0; i < len(data); i += 3 {
 			u.patch(i, data[i:i+3]).wantStatus(http.StatusNoContent)
@@ -60,7 +60,7 @@ func TestDownloadNeverSendsCorruptBytesFromBucket(t *testing.T) {
 
 		damage(1_500_000)
 		if got := n.content(id).wantStatus(http.StatusOK, "Content-Length", fmt.Sprint(len(data))).Body.Bytes(); len(got) > 1_500_000 || !bytes.HasPrefix(data, got) {
-			n.t.Errorf("got %d bytes, want only right ones from before the damage", len(got))
+			n.t.Errorf("got %d bytes, want only correct bytes from before the damaged offset", len(got))
 		}
 
 		damage(10)

@@ -141,7 +141,7 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Handled("CreateTicket", 0, serve.Write, serve.Traffic, s.createTicket), (*pb.FileTicketRequest).GetSpace),
 		serve.On(serve.Handled("ListFiles", 0, serve.Read, serve.DataRead, s.list), (*pb.ListFilesRequest).GetSpace),
 
-		// These requests name only a file, so the shard authorizes them against the file's space. It returns NotFound to other tenants,
+		// These requests contain a file id but no space, so the shard authorizes them against the file's space. It returns NotFound to other tenants,
 		// which hides whether the file exists.
 		serve.Planned("GetFile", 0, serve.Read, serve.Traffic, s.planGet).Filtered(),
 		serve.Handled("GetThumbnail", 0, serve.Read, serve.Traffic, s.thumbnail).Filtered(),

@@ -197,7 +197,7 @@ func (n *node) expectNoBlobs() {
 	}
 
 	if got := n.blobRows(); got != 0 {
-		n.t.Errorf("%d rows and objects of blobs are left, want none", got)
+		n.t.Errorf("%d blob rows and bucket objects are left, want none", got)
 	}
 }
 
@@ -319,7 +319,7 @@ func (n *node) file(id string) response    { return n.do("GET", "/files/"+id, ni
 func (n *node) content(id string) response { return n.do("GET", "/files/"+id+"/content", nil) }
 func (n *node) usage() response            { return n.do("GET", "/spaces/s/usage", nil) }
 
-// expectFile checks the description and the content of a file.
+// expectFile checks that a file is ready, and that its size, digest and content match data.
 func (n *node) expectFile(id string, data []byte) {
 	n.t.Helper()
 	n.file(id).wantFields("state", "ready", "size", fmt.Sprint(len(data)), "sha256", digest(data))

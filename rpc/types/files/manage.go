@@ -25,7 +25,7 @@ import (
 
 const (
 	maxTags, maxReaders     = 32, 100
-	maxLabel                = 64 // bytes of a tag or a word
+	maxLabel                = 64 // maximum bytes in a tag or a search word
 	hourSeconds, daySeconds = 3600, 24 * 3600
 )
 
@@ -160,7 +160,7 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.RequestIdentity) 
 		report.Words = append(report.Words, strings.ToLower(word))
 	}
 
-	// A scan reports its verdict in place of a state. The verdict is stored separately, and the step itself counts as done.
+	// A scan reports its verdict in place of a state. The verdict is stored separately, and the step's own state becomes done.
 	states := []string{pb.Done, pb.Skipped, pb.Failed}
 	if req.Name == pb.Scan {
 		states, step.State, report.Scan = []string{pb.Clean, pb.Infected, pb.Unscanned}, pb.Done, req.State

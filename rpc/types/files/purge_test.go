@@ -23,7 +23,7 @@ func TestDroppedBlobsArePurgedWhenShardIsLowOnSpace(t *testing.T) {
 		n.DiskFull.Store(true)
 		n.advance(10 * time.Second)
 		if got := n.blobRows(); got != rowsPerFile {
-			t.Errorf("on a full disk: got %d rows, want the %d of the other file", got, rowsPerFile)
+			t.Errorf("on a full disk: got %d rows, want only the %d rows of the file that was kept", got, rowsPerFile)
 		}
 
 		// When the grace period ends, the sweep must cope with the blob being gone already.

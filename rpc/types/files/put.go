@@ -57,7 +57,7 @@ func checkPlainBody(r *http.Request) error {
 	return store.CheckHeaders(r.Header)
 }
 
-// withLength sets the size of a new file from the request's Content-Length, or defers it if that is unknown.
+// withLength sets the size of a new file from the request's Content-Length, or marks the size as deferred if there is none.
 func withLength(f *state.File, r *http.Request) *state.File {
 	f.Size = max(r.ContentLength, 0)
 	f.Deferred = r.ContentLength < 0
@@ -115,7 +115,7 @@ func (s *service) receiveIdempotent(r *http.Request, f *state.File) (*state.File
 	return u.File, err
 }
 
-// putDerived stores a derived file, unless one with that name already exists.
+// putDerived stores a derived file (the output of a processing step, such as a thumbnail), unless one with that name already exists.
 func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 	name := r.PathValue("name")
 	ref, err := refTo(r.PathValue("file_id"), access.From(r.Context()), serve.Admin)

@@ -96,7 +96,7 @@ func merge(page, found *state.Found, limit int) {
 			return
 		}
 
-		// Use only a quarter of the page limit, because a FileInfo with its URLs is larger than the row.
+		// Use only a quarter of the response size limit, because a FileInfo with its URLs is larger than the stored row.
 		if i == limit || size >= serve.MaxPageBytes/4 {
 			page.Last = machine.CursorOf(all[i-1])
 			return

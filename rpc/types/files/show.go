@@ -64,7 +64,7 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 		info.Derived = append(info.Derived, s.showDerived(f, d))
 	}
 
-	// A user who is only a reader must not see the other readers or the shares.
+	// A ticket user who can read the file but does not own it must not see its other readers or its share links.
 	if isOnlyReader := user != "" && user != f.Owner; isOnlyReader {
 		return info
 	}

@@ -21,7 +21,7 @@ func (c slowClient) Write(p []byte) (int, error) {
 	return c.ResponseRecorder.Write(p)
 }
 
-// Together, the downloads read ahead more than the cache holds, so most of them must fetch their block again.
+// The blocks that the downloads read ahead exceed the cache's capacity, so most downloads must fetch their block again.
 func TestSlowDownloadsFinishWithoutBlockingOtherRequests(t *testing.T) {
 	setup{memory: 128 * mib}.run(t, func(n *node) {
 		n.putSpace(`"public": true`)

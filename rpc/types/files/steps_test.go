@@ -29,7 +29,7 @@ func TestEachStepGetsOneTaskAndOneResult(t *testing.T) {
 		n.putSpace(`"steps": ["image", "scan", "video", "own"]`)
 		u := n.create(len(pngHeader))
 		u.patch(0, []byte(pngHeader)).wantStatus(http.StatusNoContent)
-		u.patch(len(pngHeader), nil).wantStatus(http.StatusNoContent) // a client that has lost the response
+		u.patch(len(pngHeader), nil).wantStatus(http.StatusNoContent) // a retry by a client that did not get the response
 		n.lease().wantFields("tasks.count", "1", "tasks.0.type", "scan")
 		n.report(u.id, "own", "done").wantStatus(http.StatusConflict)
 		n.report(u.id, "scan", "done").wantStatus(http.StatusBadRequest)

@@ -138,7 +138,7 @@ func TestPartialUploadsAreJoinedOnceWithoutMovingBytes(t *testing.T) {
 		before := n.blobRows()
 		joined := n.join(parts...).upload()
 		if again := n.join(parts...).upload(); again.id != joined.id || n.blobRows() != before {
-			n.t.Errorf("got the files %s and %s, and %d rows of blobs after %d; want one file and no new rows", joined.id, again.id, n.blobRows(), before)
+			n.t.Errorf("got the files %s and %s, and %d blob rows (%d before); want one file and no new rows", joined.id, again.id, n.blobRows(), before)
 		}
 
 		n.join(parts[:2]...).wantStatus(http.StatusBadRequest)
@@ -246,7 +246,7 @@ func TestRetryWithIdempotencyKeyReturnsSameFile(t *testing.T) {
 		n.do("DELETE", "/files/"+id, nil).wantStatus(http.StatusOK)
 		n.advance(time.Second)
 		if again := post(bytes.NewReader(random(999))).field("file_id"); again == id {
-			n.t.Error("after a deletion, the key has given the old URL other bytes")
+			n.t.Error("reusing the idempotency key after a deletion returned the old file id, want a new one")
 		}
 
 		first := n.create(10, "Idempotency-Key", "t")
@@ -265,7 +265,7 @@ func TestDelayedCreateDoesNotResurrectDeletedFile(t *testing.T) {
 		// An empty file needs no quota, so creating it takes only two shard calls: the key lookup and the command.
 		post := func() response { return n.do("POST", "/spaces/s/files", strings.NewReader(""), "Idempotency-Key", "k") }
 
-		// In the second round, both attempts find the tombstone of the first.
+		// In the second round, both attempts find the tombstone of the file from the first round.
 		for range 2 {
 			n.advance(time.Second)         // let the leader finish, so that BeforeStep does not count its calls
 			n.BeforeStep(2, func(uint32) { // the client retries the request, and then deletes the file
@@ -358,7 +358,7 @@ func TestPublicUploadsWaitWhenBufferPoolIsFull(t *testing.T) {
 		}
 		n.create(mib).patch(0, random(mib)).wantStatus(http.StatusNoContent)
 		if waited := time.Since(begin); waited != 5*time.Second {
-			n.t.Errorf("a large upload took %v, want the 5s until the parts of the others end", waited)
+			n.t.Errorf("a large upload took %v, want 5s, after which the other upload flushes its buffer", waited)
 		}
 	})
 }

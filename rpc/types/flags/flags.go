@@ -1,5 +1,5 @@
 // Package flags declares the feature flag data type and wires its subpackages into one service. Start reading at package
-// store, which implements the reads, writes and watches of definitions.
+// store, which implements the reads, writes and watches of flag and segment definitions.
 package flags
 
 import (
@@ -93,7 +93,7 @@ func definitionOps(s *store.Store) []serve.Op {
 		return s.Revert(ctx, req, kind, "")
 	}
 
-	// Promote is authorized on the target set, so read access to the source set is checked here.
+	// Promote is authorized against the target flag set, so read access to the source flag set is checked here.
 	promote := func(ctx context.Context, req *pb.PromoteRequest) (*pb.WriteResponse, error) {
 		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.GrantName(req.Project, req.Env)); err != nil {
 			return nil, err

@@ -11,7 +11,7 @@ import (
 // Limits on the expensive requests that a node executes concurrently, in total and per client.
 const maxConcurrent, maxConcurrentPerClient = 8, 4
 
-// limiter bounds the concurrency of requests whose time and memory grow with the size of a set. One client cannot take all
+// limiter bounds the concurrency of requests whose time and memory grow with the size of a flag set. One client cannot take all
 // concurrency slots.
 type limiter struct {
 	all     chan struct{}     // semaphore shared by all clients

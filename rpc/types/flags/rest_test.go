@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
 )
 
-// restAPI sends REST requests to a cluster in memory.
+// restAPI sends REST requests to an in-memory cluster.
 type restAPI struct {
 	t *testing.T
 	*servetest.Cluster
@@ -26,8 +26,8 @@ func newRESTAPI(t *testing.T) restAPI {
 	return restAPI{t: t, Cluster: c}
 }
 
-// expect sends a request such as "GET flag-sets", and checks its status and that the compacted response contains all parts. It
-// returns the response.
+// expect sends a request such as "GET flag-sets", and checks its status and that the compacted response contains every string in
+// parts. It returns the response.
 func (a restAPI) expect(status int, request, body string, parts ...string) string {
 	a.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
@@ -61,7 +61,7 @@ func TestGetResponseIsValidPutBody(t *testing.T) {
 	a := newRESTAPI(t)
 	put := a.expect(200, "PUT flags/shop/id?env=prod", `{"reason":"launch","state":"ENABLED","variants":{"big":9007199254740993,"off":0},"revision":0,"defaultVariant":"big"}`,
 		`"key":"id"`, `"default_variant":"big"`, `"big":9007199254740993`, `"revision":1`)
-	_, put, _ = strings.Cut(put, `"],`) // without the warning about the large number
+	_, put, _ = strings.Cut(put, `"],`) // strip the leading warning about the large number
 	a.expect(404, "GET flags/shop/id", "")
 
 	got := a.expect(200, "GET flags/shop/id?env=prod", "", put)
@@ -166,7 +166,7 @@ func TestSplitAppliesToAllEnvironments(t *testing.T) {
 
 	a.expect(200, "PUT flags/other/f", booleanFlag("on"))
 	if got := a.expect(200, "GET flag-sets", "", `"total":3`); strings.Count(got, "flagd-0.15") != 2 {
-		t.Errorf("got %s, want the older split in both environments of shop", got)
+		t.Errorf("got %s, want the split flagd-0.15 in both environments of the project shop", got)
 	}
 }
 

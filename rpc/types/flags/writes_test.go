@@ -21,7 +21,7 @@ func newWriter(t *testing.T) writer {
 	return writer{c, t}
 }
 
-// do sends a request such as "GET flag-sets", and checks its status and that the response contains all texts.
+// do sends a request such as "GET flag-sets", and checks its status and that the response contains every string in texts.
 func (w writer) do(status int, request, body string, texts ...string) map[string]any {
 	w.t.Helper()
 	method, path, _ := strings.Cut(request, " ")

@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// commit reports a command that changes policies or domains to the audit log and the approval check (see announce), and then
-// applies it to the catalog.
+// commit applies a catalog command that changes policies or Envoy domains. It first submits the command for auditing and approval
+// (see announce).
 func commit[R any](ctx context.Context, s *policies, call fsm.Call) (none R, _ error) {
 	steps := []step{{call: call}}
 	if err := s.announce(ctx, steps); err != nil {
@@ -85,7 +85,7 @@ type planBuilder struct {
 	created string                    // the name of the last new policy, whose assignments may follow
 
 	pinned    []fsm.Call // the commands, with preconditions that make them fail if the plan is outdated
-	histories []uint32   // the ExpectedHistory of updates
+	histories []uint32   // the ExpectedHistory precondition of each update in pinned
 }
 
 // add adds the edits of one catalog command to the plan.
@@ -112,8 +112,8 @@ func (d *planBuilder) add(call fsm.Call) error {
 	})
 }
 
-// pinUpdate adds a precondition to an update that may change a policy's rank: the policy's history, which includes its
-// assignments, must not have grown since the view was taken.
+// pinUpdate adds a precondition to an update that may change a policy's rank (its precedence over competing policies): the policy's
+// history, which includes its assignments, must not have grown since the view was taken.
 func (d *planBuilder) pinUpdate(req catalog.PolicyEdit) error {
 	old, err := catalog.FindPolicy(d.view, req.Policy.ID())
 	if err == nil && old.Revision == req.Expected && old.Rank() == req.Policy.Rank() {
@@ -206,7 +206,7 @@ func (d *planBuilder) domain(req catalog.Domain) error {
 // show in the audit log.
 var envoySetting = regexp.MustCompile(`^[ -]*(domain|key|descriptors|rate_limit|unit|requests_per_unit|unlimited|shadow_mode): *[\w-]*$`)
 
-// envoyLines is the change.Schema of the lines of Envoy's configuration.
+// envoyLines is a change.Schema that decides which lines of an Envoy configuration the audit log redacts.
 type envoyLines struct{}
 
 // Mark implements change.Schema.

@@ -24,7 +24,7 @@ import (
 )
 
 // applyTimeBudget is how long ApplyPolicies keeps starting changes before it returns an incomplete response. Each change waits
-// until all live nodes have it, so a large file can take longer than the request timeout.
+// until all live nodes have applied it, so a request with many policies can take longer than the request timeout.
 const applyTimeBudget = serve.RequestTimeout / 2
 
 // step is one catalog command, with its description for the response of ApplyPolicies.
@@ -33,7 +33,7 @@ type step struct {
 	call   fsm.Call
 }
 
-// ApplyPolicies implements the service. It checks the whole request before it changes anything.
+// ApplyPolicies implements the service. It validates the whole request before it changes anything.
 func (s *policies) ApplyPolicies(ctx context.Context, req *pb.ApplyPoliciesRequest) (*pb.ApplyPoliciesResponse, error) {
 	steps, err := s.planApply(ctx, namesOf(ctx, access.Admin), req, serve.Actor(ctx))
 	if err != nil {
@@ -146,8 +146,8 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 		edit.Expected = old.Revision
 		changed := differences(policyMessage(old), policyMessage(&want))
 
-		// An explicit burst that equals the default is still a change, because only the default follows a client's rate
-		// override.
+		// An explicit burst that equals the default is still a change: a default burst is recomputed from a client's rate override,
+		// whereas an explicit one is fixed.
 		if changed == "" && policy.UsesDefaultBurst(old) != policy.UsesDefaultBurst(&want) {
 			changed = fmt.Sprintf("burst_capacity: follows the rate: %t → %t", policy.UsesDefaultBurst(old), policy.UsesDefaultBurst(&want))
 		}

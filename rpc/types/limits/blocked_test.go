@@ -22,7 +22,7 @@ func assign(t *testing.T, c *servetest.Cluster, req *pb.AssignClientsRequest) {
 	}
 }
 
-// All kinds of requests are denied. They take no tokens from the client's other policies either.
+// Every kind of request from a blocked client is denied, and consumes no tokens from the client's other policies.
 func TestBlockedClientIsDeniedAndTakesNoTokens(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()

@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// checkBatch is a serve.Batch that executes the checks of a frame and delegates other operations to the embedded Batch. It is
-// pooled, because checks are the hot path and allocating this state for every frame would put pressure on the garbage
+// checkBatch is a serve.Batch that executes the rate-limit checks of a frame and delegates other operations to the embedded Batch.
+// It is pooled, because checks are the hot path and allocating this state for every frame would put pressure on the garbage
 // collector.
 type checkBatch struct {
 	serve.Batch
@@ -41,8 +41,8 @@ const (
 	// callBytes is the expected encoded size of a check's command, used to preallocate bodies. A larger command only costs
 	// an allocation.
 	callBytes = 48
-	// maxPooledBytes is the size in bytes of the largest buffer that is reused. Without it, small frames would pin the memory of
-	// large ones, which their memory budget does not account for.
+	// maxPooledBytes is the size in bytes of the largest buffer that is reused. Without this limit, a small frame could reuse the
+	// buffer of a large one, and hold more memory than it has reserved from the memory budget.
 	maxPooledBytes = 64 << 10
 )
 
@@ -93,7 +93,7 @@ func (b *checkBatch) Prepare(i int, number uint32, request []byte, w serve.Reque
 		return b.Batch.Prepare(i, number, request, w)
 	}
 
-	defer b.request.Reset() // the plan only refers to its strings
+	defer b.request.Reset() // safe, because the plan retains only the request's strings
 	if err := codec.Unmarshal(request, &b.request); err != nil {
 		return fsm.Noop(), serve.Invalidf("malformed check: %v", err)
 	}
@@ -120,9 +120,9 @@ func (b *checkBatch) Prepare(i int, number uint32, request []byte, w serve.Reque
 	return fsm.Noop(), nil
 }
 
-// fitsFrame reports whether the single part of a plan can be executed in a frame addressed to shard. That is also the case
-// if the shard has split and the part is in the subject's new shard, because the call is then forwarded there in frame
-// order.
+// fitsFrame reports whether a plan whose limits are all in one shard can be executed in a frame addressed to shard. It can if that
+// is the same shard. It also can if shard has split and the limits have moved together with the request's subject key, because the
+// call is then forwarded to the new shard in frame order.
 func (l *service) fitsFrame(p *plan, shard uint32) bool {
 	group := p.parts[0].group
 	if group == shard {

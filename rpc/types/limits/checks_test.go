@@ -53,7 +53,7 @@ func TestPooledCheckBatchIsCleared(t *testing.T) {
 	}
 }
 
-// A small frame that reused a large buffer would hold memory that is not accounted to it.
+// A small frame that reused a large buffer would hold memory that it has not reserved from the memory budget.
 func TestLargeBuffersAreNotReused(t *testing.T) {
 	b := (&service{}).batch(1, stubBatch{}).(*checkBatch)
 	b.bodies = make([]byte, maxPooledBytes+1)

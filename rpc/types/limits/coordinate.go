@@ -14,20 +14,21 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// This file coordinates checks whose limits span several Raft groups (shards), so that a check takes from all limits or from
-// none. The protocol resembles two-phase commit, with expiring reservations instead of locks:
+// This file coordinates checks whose limits span several Raft groups (shards), so that a check takes tokens either from all its
+// limits or from none. The protocol resembles two-phase commit, with expiring reservations instead of locks:
 //
 //  1. Reserve tokens in every group.
-//  2. If every group reserved, keep the reservations. Otherwise refund them all.
+//  2. If every group reserved, confirm the reservations ("keep" below). Otherwise refund them all.
 //
 // The client gets an "allowed" response only after all groups have confirmed. If the coordinating node crashes between
 // the steps, the reservations expire.
 //
 // A request that came in a frame or has an idempotency key can be retried, even through two nodes at once. The first
-// step of a retry finds the existing reservations. For the second step, keep and refund use the same call number, so a
-// group executes whichever arrives first and fails the other with a conflict. To make all groups agree, one group with
-// an enforced limit, the decider, gets the second step first, and the others follow its outcome. An attempt that finds
-// its reservations refunded by an earlier attempt starts a new round with new call numbers.
+// step of a retry finds the existing reservations. For the second step, keep and refund use the same call number (the number by
+// which a group deduplicates a step), so a group executes whichever arrives first and fails the other with a conflict. To make all
+// groups agree, the second step is sent first to one group with an enforced (non-shadow) limit, called the decider, and the others
+// follow its outcome. An attempt that finds its reservations refunded by an earlier attempt starts a new round with new call
+// numbers.
 //
 // The possible outcomes:
 //
@@ -40,15 +41,15 @@ import (
 //	one of several failed    refund, and no group has kept *      its error **
 //	                         refund, but a group may have kept    OUTCOME_UNKNOWN
 //
-// * This is certain in three cases: a group with an enforced limit has recorded the refund; the request has no frame or
-// key, so there was no earlier attempt; or the error shows that the group did not execute the first step.
+// * This is certain in three cases: a group with an enforced limit has recorded the refund; the request has neither a frame nor an
+// idempotency key, so there was no earlier attempt; or the error shows that the group did not execute the first step.
 //
-// ** For a check that only takes tokens, OUTCOME_UNKNOWN becomes UNAVAILABLE, because a reservation that is still executed
-// expires soon.
+// ** For a check that only takes tokens, OUTCOME_UNKNOWN becomes UNAVAILABLE, because even if the first step is executed late, its
+// reservation expires soon.
 //
-// Policies may change between attempts, but what a group has recorded stays valid. If an earlier attempt involved only
-// that group, the group made the whole decision, and its stored result is the response. This holds even if the group has
-// since split; see parts.go.
+// Policies may change between attempts, but the results that a group has already stored remain valid. If an earlier attempt
+// involved only that group, the group made the whole decision, and its stored result is the response. This is true even if the group
+// has since split; see parts.go.
 
 const (
 	// reserveTTL is how long reservations wait for the second step. It is longer than the longest deadline of a frame,
@@ -78,11 +79,11 @@ type decision struct {
 	reserved bool
 }
 
-// errRefunded ends a round whose reservations were refunded by an earlier attempt.
+// errRefunded aborts a round whose reservations were refunded by an earlier attempt.
 var errRefunded = errors.New("the reservations were refunded")
 
-// coordinate executes a check or a reservation with several parts. ttl is the duration of the reservation, or 0 for a
-// check.
+// coordinate executes a check or a reservation whose plan has several parts (usually one per shard). ttl is the duration of the
+// reservation, or 0 for a check.
 func coordinate(ctx context.Context, p *plan, ttl time.Duration, c serve.Caller) (decision, error) {
 	c.ID |= crossShardHoldBit
 	for n := range uint64(maxRounds) {
@@ -100,7 +101,7 @@ type round struct {
 	*plan
 	serve.Caller
 	ttl      time.Duration // TTL of the client's reservation, or 0 for a check
-	number   uint64        // call number of the first step; the second step has the next
+	number   uint64        // call number of the first step; the second step uses number+1
 	replayed atomic.Bool   // a first step was already executed in an earlier attempt
 }
 
@@ -108,8 +109,8 @@ type round struct {
 func (r *round) run(ctx context.Context) (decision, error) {
 	err := r.each(func(pt *part) error { return r.reserve(ctx, pt) })
 
-	// An allowed result without our reservation id comes from an earlier attempt in which that group was the only one.
-	// Its decision stands, and whatever this attempt has reserved is refunded.
+	// An allowed result without our reservation id comes from an earlier attempt that involved only that group. That attempt's
+	// decision is final, so refund whatever this attempt has reserved.
 	for _, pt := range r.parts {
 		if t := &pt.result; t.Allowed && t.Hold != r.ID {
 			r.refund(ctx, false)
@@ -123,7 +124,8 @@ func (r *round) run(ctx context.Context) (decision, error) {
 	}
 
 	if !d.allowed {
-		// A group has recorded its denial, so no attempt can keep a reservation and the refunds need no ordering.
+		// A group has recorded its denial, so no attempt can confirm its reservations, and the refunds do not have to start at the
+		// decider.
 		r.refund(ctx, false)
 		for i := range r.parts {
 			if r.parts[i].result.Allowed {
@@ -137,7 +139,8 @@ func (r *round) run(ctx context.Context) (decision, error) {
 		return decision{}, err
 	}
 
-	// Report the holds that remain: all of them for a reservation, and only the concurrency slots for a check.
+	// Report the holds (capacity set aside for the client) that remain: all of them for a reservation, and only the concurrency
+	// slots for a check.
 	for _, pt := range r.parts {
 		if keys := pt.reservedKeys(r.ttl == 0); len(keys) > 0 {
 			d.holds = append(d.holds, hold{group: pt.group, id: r.ID, keys: keys})
@@ -222,8 +225,8 @@ func (r *round) deciderFirst(contested bool, f func(*part) error) error {
 }
 
 // decider returns the index of the part whose second step determines the outcome, or -1 if all limits are shadow limits.
-// Attempts that see different topologies must choose the same counter, so the choice is by limit, not by shard: the first
-// enforced limit in the subject's slot, or else the first enforced limit.
+// Attempts that see different topologies must choose the same counter, so the choice is by limit, not by shard: the first enforced
+// limit in the hash slot of the request's subject (see plan.subjectSlot), or else the first enforced limit.
 func (r *round) decider() int {
 	subject := r.subjectSlot()
 	at := slices.IndexFunc(r.matches, func(m policy.Match) bool { return !m.Limit.Shadow && m.Limit.Home.Slot == subject })
@@ -236,8 +239,9 @@ func (r *round) decider() int {
 // keep executes the second step after all groups have reserved. For a check, it confirms the reservations. For a Reserve
 // call, the holds stay as they are, and recording the step only prevents another attempt from refunding them.
 func (r *round) keep(ctx context.Context) error {
-	// A Reserve call can skip the step if no other attempt could refund. Only attempts with several parts refund, but an
-	// earlier attempt may have had several, and so may a later one after a split.
+	// A Reserve call can skip the step if no other attempt could refund. Only an attempt with several parts ever refunds. So the
+	// plan must have one part, there must have been no earlier attempt (which may have had more), and a split must be unable to
+	// divide the part before a later attempt.
 	alwaysOnePart := len(r.parts) == 1 && !r.replayed.Load() && !r.parts[0].divisible()
 	if r.ttl != 0 && (!r.Idempotent || alwaysOnePart) {
 		return nil
@@ -315,7 +319,7 @@ func (r *round) abort(ctx context.Context, err error) error {
 }
 
 // mayHaveTaken reports whether an earlier attempt may have taken the tokens with a single take command, before a split
-// separated the parts. That is ruled out once any part has responded, because the part would have returned the stored
+// separated the parts. That is ruled out once any part's shard has responded, because the shard would have returned the stored
 // result.
 func (r *round) mayHaveTaken() bool {
 	return r.ttl == 0 && r.matches[0].Limit.Home.Known && !slices.ContainsFunc(r.parts, func(p part) bool { return p.time != 0 })
@@ -366,7 +370,7 @@ func (p *part) canDeny() bool {
 	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return !l.Shadow })
 }
 
-// slots returns the slots that a part has taken from concurrency limits under the given id.
+// slots returns a hold, with the given id, on the part's concurrency limits. It returns nil if the part has none.
 func (p *part) slots(id uint64) []hold {
 	var keys []limits.Key
 	for i := range p.limits {

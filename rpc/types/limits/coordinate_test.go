@@ -109,7 +109,8 @@ func (g *fakeShards) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm
 	return out[0].Frames[0], nil
 }
 
-// limitIn returns a limit of 10 tokens in the longest possible window. Its key and its slot are the group's number.
+// limitIn returns a limit of 10 tokens in the longest possible window. Its key and its hash slot are both derived from the Raft
+// group's id.
 func limitIn(group uint32) limits.Limit {
 	return limits.Limit{Key: limits.Key{byte(group)}, Policy: group, Home: limits.Home{Slot: uint16(group), Known: true}, Params: limits.Params{
 		Algorithm: limits.FixedWindow, Rate: 10, Window: limits.MaxWindow,
@@ -148,7 +149,7 @@ func (g *fakeShards) used(group uint32, l limits.Limit) uint32 {
 	return r.Limits[0].Used
 }
 
-// planOf returns a plan that takes weight tokens from each limit. The policy number of a limit is its group.
+// planOf returns a plan that takes weight tokens from each limit. Each limit is placed in the group whose id equals its policy number.
 func planOf(weight uint32, all ...limits.Limit) *plan {
 	p := &plan{weight: weight}
 	for i, l := range all {
@@ -304,7 +305,7 @@ func TestFailedRequestWithoutEffectIsRetryable(t *testing.T) {
 		}
 
 		if used := g.used(1, limitIn(1)); used != 0 {
-			t.Errorf("fault %d: got %d tokens in use in the group that works, want 0", injected, used)
+			t.Errorf("fault %d: got %d tokens in use in the healthy group, want 0", injected, used)
 		}
 
 		g.now += fsm.Time(2 * reserveTTL.Milliseconds())
@@ -321,7 +322,7 @@ func TestFailedRequestWithoutEffectIsRetryable(t *testing.T) {
 
 // A delayed reserve command may be applied after the refund has found nothing. The internal reservation of a check then
 // expires soon, but a client's reservation lasts for its ttl, and a concurrency slot for its window. In these two cases
-// the error must not claim that nothing was taken.
+// the error must not say that nothing was taken.
 func TestLostReserveCommandReturnsOutcomeUnknown(t *testing.T) {
 	for name, tt := range map[string]struct {
 		ttl     time.Duration
@@ -345,7 +346,7 @@ func TestLostReserveCommandReturnsOutcomeUnknown(t *testing.T) {
 	}
 }
 
-// This happens when an SDK sends a frame again to a new leader while the old one still executes it.
+// Two attempts run concurrently when an SDK resends a frame to a new leader while the old leader is still executing it.
 func TestConcurrentAttemptsOfOneRequestTakeOnce(t *testing.T) {
 	for range 50 {
 		g := newFakeShards(t, 1, 2)
@@ -486,7 +487,7 @@ func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
 		return d.allowed
 	}
 	if !check(2, 9) || check(2, 9) || check(9, 1) {
-		t.Error("got another decision, want only the first request to be allowed")
+		t.Error("got an unexpected decision, want only the first of the three requests to be allowed")
 	}
 
 	if a, b := g.used(1, limitIn(1)), g.used(1, other); a != 2 || b != 9 {
@@ -494,7 +495,7 @@ func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
 	}
 }
 
-// A command that state machines cannot decode would stop all replicas.
+// A command that state machines cannot decode would halt all replicas.
 func TestInvalidLimitIsNotProposed(t *testing.T) {
 	g := newFakeShards(t, 1)
 	bad := limitIn(1)

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/top"
 )
 
-// decisions counts the decisions of each policy, for the node's metrics.
+// decisions counts the allowed and denied rate-limit checks of each policy, for the node's metrics.
 type decisions struct {
 	total *prometheus.CounterVec
 	known atomic.Pointer[map[string]*outcomes] // by policy name; copy-on-write, so that readers need no lock
@@ -25,9 +25,10 @@ type outcomes struct{ allowed, denied, shadowDenied prometheus.Counter }
 
 const (
 	// maxCounted caps the cardinality of the policy label, because every label value costs memory here and in Prometheus.
-	// Further policies are counted together.
+	// Any further policies are counted together under overflowLabel.
 	maxCounted = 1000
-	// overflowLabel is the label for policies beyond maxCounted. It is not a valid policy name.
+	// overflowLabel is the label for policies beyond maxCounted. It cannot collide with a policy, because it is not a valid policy
+	// name.
 	overflowLabel = "(others)"
 )
 
@@ -53,7 +54,7 @@ func (d *decisions) count(policy string, denied, shadow bool) {
 	c.count(denied, shadow)
 }
 
-// newOutcomes returns the counters for the given labels. The last label of total must be the decision.
+// newOutcomes returns the Prometheus counters for the given label values. total must have one more label, "decision", which comes last.
 func newOutcomes(total *prometheus.CounterVec, labels ...string) *outcomes {
 	counter := func(decision string) prometheus.Counter { return total.WithLabelValues(append(labels, decision)...) }
 	return &outcomes{counter("allowed"), counter("denied"), counter("shadow_denied")}

@@ -13,17 +13,17 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// changedPolicy is a policy that a request changes, in its state after the request. It may displace a protected policy, that is,
-// stop that policy from applying to some client. Its stored assignments count even if the request replaces them,
-// because a request can fail partway.
+// changedPolicy is a policy that a request changes, in its state after the request. It may displace a policy that is protected by
+// an approval rule, that is, stop that policy from applying to some client. Its existing assignments are considered even if the
+// request replaces them, because a request can fail partway.
 type changedPolicy struct {
 	catalog.Policy
 	added      []catalog.Assignment // assignments that the request makes
-	allClients bool                 // the change also affects clients that the request does not name
+	allClients bool                 // the change also affects clients that are not listed in the request
 }
 
-// displaced returns the names of the protected policies that the change may stop from applying: either a changed policy
-// outranks them for some client, or it pushes them beyond the maximum number of limits per check.
+// displaced returns the names of the protected policies that might no longer apply after the change: either a changed policy
+// outranks them for some client, or more limits would apply to a check than can be enforced.
 func (d *planBuilder) displaced(ctx context.Context, protected func(string) bool) (names []string, _ error) {
 	all, err := catalog.AllPolicies(d.view)
 	s := assignmentSearch{view: d.view, err: err}
@@ -111,7 +111,7 @@ func (s *assignmentSearch) outranks(ctx context.Context, r *changedPolicy, p *ca
 		return slices.ContainsFunc(r.added, outranksAny) || s.contains(ctx, &r.Policy, outranksAny)
 	}
 
-	// A client whose assignment ends falls back to the assignment to every client.
+	// Also compare r's assignment to "*", because a client falls back to it when its own assignment is removed or expires.
 	return slices.ContainsFunc(append(s.of(&r.Policy, catalog.Everyone), r.added...), outranksAny)
 }
 
@@ -139,7 +139,7 @@ func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f fu
 }
 
 // checkCrowdingOfUpdate rejects an update after which more than limits.MaxLimits limits would apply to a check. It only
-// considers updates that activate or re-rank a policy that is assigned to every client.
+// considers updates that activate a policy assigned to every client ("*"), or change such a policy's rank (see catalog.Rank).
 func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
 	if old.Active && old.Rank() == p.Rank() {
 		return nil

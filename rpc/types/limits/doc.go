@@ -9,12 +9,12 @@
 //  2. The limits are grouped by shard. The result is a plan with one part per shard.
 //  3. A plan with no parts is decided locally: either no limit applies, or the client is blocked. A plan with one part,
 //     the common case, is a single take command. A plan with several parts reserves tokens in every shard and then
-//     confirms or refunds them (coordinate.go), so that the check takes from all limits or from none.
+//     confirms or refunds them (coordinate.go), so that the check takes tokens from all limits or from none.
 //  4. The per-limit results are merged into one response and counted in the metrics (plan.go, decisions.go).
 //
-// The SDK sends its checks in frames, which are batches of operations for one shard. These checks enter through checks.go,
-// which turns a single-shard check into a command of the same frame. REST and plain gRPC checks enter through service.Check
-// in limits.go.
+// The SDK sends its checks in frames, which are batches of operations for one shard. These checks enter through checks.go, which
+// executes a single-shard check as a command within the frame that carried it. REST and plain gRPC checks enter through
+// service.Check in limits.go.
 //
 // # Retries, reads and splits
 //
@@ -30,12 +30,13 @@
 //
 // # Reservations and leases
 //
-// A reservation sets capacity aside until the client settles it, and a concurrency slot is held until the client releases it.
+// A reservation sets capacity aside until the client settles (commits or refunds) it, and a concurrency slot is held until the
+// client releases it.
 // The node keeps no state for either. Instead, the client receives an opaque handle (reservation_id or release_token, called
 // a token in token.go) that lists what is held in each shard, so any node can settle or release it (settle.go).
 //
-// A lease is a time-limited grant of rate-limit tokens, from which its holder decides checks locally. leaser.go grants leases
-// to SDKs, and holds the node's own leases for checks with "async".
+// A lease is a time-limited grant of rate-limit tokens, with which its holder can allow or deny checks without contacting the
+// shard. leaser.go grants leases to SDKs, and holds the node's own leases for checks with "async".
 //
 // # Concurrency
 //

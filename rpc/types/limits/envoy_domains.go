@@ -29,7 +29,7 @@ func (s *policies) ImportEnvoy(ctx context.Context, req *pb.ImportEnvoyRequest) 
 		return nil, err
 	}
 
-	// Imports are serialized, so that each one sees how much capacity the previous one has left.
+	// Imports are serialized, so that each one is checked against the capacity that remains after the previous one.
 	select {
 	case s.importing <- struct{}{}:
 		defer func() { <-s.importing }()
@@ -53,7 +53,7 @@ func (s *policies) ImportEnvoy(ctx context.Context, req *pb.ImportEnvoyRequest) 
 // Concurrent imports through different nodes can exceed the limits slightly.
 const maxDomains, maxDomainMemory = 1000, 64 << 20
 
-// checkCapacity returns an error if importing a domain would exceed the limits on all domains.
+// checkCapacity returns an error if importing a domain would exceed maxDomains or maxDomainMemory, or the tenant's fair share of them.
 func (s *policies) checkCapacity(names tenant.Names, d *envoyrls.Domain) error {
 	count := tenant.Use{More: 1}
 	memory := tenant.Use{More: d.Memory}
@@ -76,8 +76,8 @@ func (s *policies) putDomain(ctx context.Context, d catalog.Domain) error {
 	return err
 }
 
-// envoyPageBytes is the amount of YAML after which a page of ListEnvoy ends. Including its last domain, a page is at most 3
-// MiB, below the 4 MiB that gRPC clients accept by default.
+// envoyPageBytes is the total size of YAML at which ListEnvoy stops adding domains to a page of results. Including its last domain,
+// a page is at most 3 MiB, below the 4 MiB that gRPC clients accept by default.
 const envoyPageBytes = 2 << 20
 
 // ListEnvoy implements the service.
@@ -123,7 +123,7 @@ func (s *policies) DeleteEnvoy(ctx context.Context, req *pb.DeleteEnvoyRequest) 
 	if !found {
 		return nil, fsm.Errorf(fsm.NotFound, "no domain %q", req.Domain)
 	}
-	if err := s.putDomain(ctx, catalog.Domain{Name: req.Domain, Actor: serve.Actor(ctx)}); err != nil { // a domain without YAML is deleted
+	if err := s.putDomain(ctx, catalog.Domain{Name: req.Domain, Actor: serve.Actor(ctx)}); err != nil { // empty YAML deletes the domain
 		return nil, err
 	}
 	return &pb.DeleteEnvoyResponse{}, nil

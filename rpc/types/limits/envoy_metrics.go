@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
 )
 
-// Cardinality limits for labels that contain values from requests. Clients choose those values, so they have separate
-// limits and cannot displace the labels of rules.
+// Cardinality limits for detail labels, which contain values from requests. Clients choose those values, so detail labels are
+// limited separately, and cannot use up the labels available to Envoy rules.
 const (
 	maxDetailsPerRule = 500
 	maxDetails        = 5000
@@ -27,7 +27,7 @@ type ruleDecisions struct {
 
 type ruleKey struct{ domain, path string }
 
-// ruleOutcomes holds the counters of one rule: plain is labeled with the rule's path, and details with
+// ruleOutcomes holds the Prometheus counters of one Envoy rule: plain is labeled with the rule's path, and details with
 // envoyrls.Decision.Detail.
 type ruleOutcomes struct {
 	plain   *outcomes

@@ -19,14 +19,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// leaser holds this node's own leases, from which it decides REST and gRPC checks that set async.
+// leaser manages the rate-limit tokens that this node leases for itself. It uses them to decide REST and gRPC checks that set
+// async, without contacting the shard.
 type leaser struct {
 	limits *service
-	node   *access.Principal // requests the leases; each check that uses one is authorized separately
+	node   *access.Principal // identity under which leases are requested; each check is authorized separately
 	table  *lease.Table[leaseKey]
 }
 
-// leaseKey identifies a lease by the values that limits count by.
+// leaseKey identifies a lease by the request fields that determine which counters apply.
 type leaseKey struct{ client, apiKey, resource, ip, region string }
 
 func (k leaseKey) hash() uint64 {
@@ -53,7 +54,8 @@ func newLeaser(l *service) *leaser {
 
 func (ls *leaser) close(ctx context.Context) { ls.table.Close(ctx) }
 
-// check tries to decide from a lease, without blocking. If it cannot, it returns nil and the caller must go to the shard.
+// check tries to allow or deny a request using leased tokens, without blocking. If it cannot, it returns nil and the caller must go
+// to the shard.
 // A missing lease is requested in the background for later checks.
 func (ls *leaser) check(p *plan) *pb.CheckResponse {
 	if len(p.parts) != 1 || len(p.request.Policies) > 0 {
@@ -72,7 +74,8 @@ func (ls *leaser) check(p *plan) *pb.CheckResponse {
 	return resp
 }
 
-// requestLease requests a lease from the shard for the lease table. An empty Grant means that the limits cannot be leased.
+// requestLease is the callback with which the lease table requests a lease from the shard. An empty Grant means that the limits
+// cannot be leased.
 func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Request) (lease.Grant, error) {
 	request := &pb.LeaseRequest{
 		Check: &pb.CheckRequest{ClientId: key.client, ApiKey: key.apiKey, Resource: key.resource, Ip: key.ip, Region: key.region},
@@ -118,7 +121,7 @@ func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Requ
 	return grant, nil
 }
 
-// lease returns the step that executes an SDK's lease request.
+// lease returns the serve.Step that executes an SDK's lease request.
 func (l *service) lease(req *pb.LeaseRequest, w serve.RequestIdentity) (serve.Step, error) {
 	p, call, err := l.planLease(w.Principal, req)
 	if err != nil {
@@ -199,8 +202,8 @@ func (l *service) leaseResponse(p *plan, body []byte, now fsm.Time) (*pb.LeaseRe
 	return resp, nil
 }
 
-// strictestFallback returns the strictest on_unavailable mode of the plan's policies: deny, then local, then allow. A block counts
-// as deny.
+// strictestFallback returns the strictest on_unavailable mode of the plan's policies: deny, then local, then allow. A policy that
+// blocks the client is treated as deny.
 func strictestFallback(p *plan) pb.OnUnavailable {
 	mode := pb.OnUnavailable_ON_UNAVAILABLE_ALLOW
 	for i := range p.matches {

@@ -15,7 +15,7 @@ func (*catalogNode) Topology() *catalog.Topology { return &catalog.Topology{} }
 
 func (*catalogNode) Now(uint32) fsm.Time { return 0 }
 
-// A node keeps the keys of its leases in memory, and untrusted clients choose the values in them.
+// Lease keys must be bounded in size, because a node keeps them in memory and untrusted clients choose their contents.
 func TestLeaseKeysAreShort(t *testing.T) {
 	_, n := newPolicies(t)
 	resolver, err := policy.New(n)

@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/top"
 )
 
-// Type is the data type of rate limits.
+// Type declares the rate-limit data type to the server.
 var Type = serve.Type{
 	Area:           access.Limits,
 	Title:          "rate limits",
@@ -119,7 +119,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	}, nil
 }
 
-// now returns the time of the cluster as known to this node.
+// now returns this node's estimate of the catalog's shard time.
 func (l *service) now() fsm.Time { return l.node.Now(0) }
 
 // Check implements the service.
@@ -183,7 +183,7 @@ func decide(ctx context.Context, p *plan, c serve.Caller) (decision, error) {
 	return coordinate(ctx, p, 0, c)
 }
 
-// decodeDecision decodes the result of a take that the given group executed.
+// decodeDecision decodes the result of a take command (which takes tokens) that was executed by the given Raft group.
 func decodeDecision(p *plan, group uint32, body []byte, now fsm.Time) (decision, error) {
 	t, err := limits.DecodeTakeResultInto(body, p.inline.results[:])
 	if err != nil {
@@ -192,7 +192,7 @@ func decodeDecision(p *plan, group uint32, body []byte, now fsm.Time) (decision,
 	return decisionFromTake(p, group, &t, now), nil
 }
 
-// decisionFromTake converts the result of a take to a decision, including the concurrency slots that it holds.
+// decisionFromTake converts the result of a take to a decision, including any concurrency slots that the take acquired.
 func decisionFromTake(p *plan, group uint32, t *limits.TakeResult, now fsm.Time) decision {
 	d := decision{allowed: t.Allowed, results: t.Limits, now: now, reserved: t.Hold >= crossShardHoldBit}
 	inResult := func(l limits.Limit) bool { return indexOfPolicy(t.Limits, l.Policy) >= 0 }
@@ -247,8 +247,8 @@ func (l *service) status(req *pb.LimitStatusRequest, w serve.RequestIdentity) (s
 	}), err
 }
 
-// queryStep returns the step for Peek or Status. If all limits are in one shard, the query can travel in a frame for that
-// shard. Otherwise, or if a split separates them, SlowPath queries each shard.
+// queryStep returns the step for Peek or Status. If all limits are in one shard, the query is executed in a frame for that shard.
+// Otherwise, or if a split has moved the limits to different shards, SlowPath queries each shard.
 func (l *service) queryStep(p *plan, w serve.RequestIdentity, respond func(decision) proto.Message) serve.Step {
 	step := serve.Step{SlowPath: func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {
 		d, err := l.queryParts(ctx, p)

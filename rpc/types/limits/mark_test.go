@@ -15,10 +15,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// An attempt to reserve can stall before its first step and resume after a retry has responded. It then finds the
-// reservation and sends a mark: a command that confirms hold 0, which never exists. So a request can add a command to the
-// log after its response. This test shows that the mark is harmless, which is why the cluster tests' checker accepts it
-// (models.Marker).
+// An attempt to reserve can stall before its first step and resume after a retry has responded. It then finds the reservation and
+// sends its second step, called a mark here: a command that confirms the nonexistent hold 0 (see round.keep). A request can
+// therefore append a command to the Raft log after the client has received its response. This test shows that the mark is harmless,
+// which is why the cluster tests' checker accepts it (models.Marker).
 func TestLateMarkChangesNoCountersOrResponses(t *testing.T) {
 	const ttl = time.Minute
 	limit := limitIn(1)
@@ -78,7 +78,7 @@ func TestLateMarkChangesNoCountersOrResponses(t *testing.T) {
 	}
 }
 
-// withCallLog returns a Caller that describes each of its log entries in log.
+// withCallLog returns a Caller that appends to log a description of each command that it proposes.
 func withCallLog(c serve.Caller, log *[]string) serve.Caller {
 	propose := c.Propose
 	c.Propose = func(ctx context.Context, group uint32, id serve.CallID, call fsm.Call) (fsm.FrameOutcome, error) {

@@ -86,7 +86,7 @@ func TestCheckTakesFromAllPoliciesOrNone(t *testing.T) {
 		t.Errorf("used: %s, want %s", got, want)
 	}
 
-	// Both policies deny. The first one would allow it later, the second one never.
+	// Both policies deny. The first would allow the check in its next window, but the weight exceeds the second one's capacity.
 	if resp := check(9); resp.Allowed || resp.PolicyApplied != ids[1] || resp.RetryAfter != -1 {
 		t.Errorf("check over a limit's capacity = %v, want denied with retry_after -1", resp)
 	}
@@ -147,7 +147,7 @@ func TestExcessLimitsAreRejectedOrIgnored(t *testing.T) {
 	err1 := setPriority(-1)
 	_, err2 := policies.AssignClients(t.Context(), assign)
 	if err := setPriority(0); serve.KindOf(err) != serve.Conflict {
-		t.Errorf("one limit too many by another priority: got %v, want a conflict", err)
+		t.Errorf("priority change that results in one limit too many: got %v, want a conflict", err)
 	}
 
 	// A policy that is assigned to individual clients can be activated even if that exceeds MaxLimits. Checks then ignore

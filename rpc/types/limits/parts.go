@@ -15,9 +15,10 @@ import (
 
 // This file sends the parts of a request to their shards, which may split at any time.
 //
-// A step has the same call number in every shard, and its call names all the counters that the request has in that shard.
-// A shard that has recorded the number has therefore executed the step for all those counters, and both halves of a split
-// inherit the record. As a consequence, a retry may get the stored result of a larger part (see narrow) or, if its
+// Each step of a request (see coordinate.go) has a call number, by which shards deduplicate it. The number is the same in every
+// shard, and the command sent to a shard lists all of the request's counters in that shard.
+// A shard that has recorded the number has therefore executed the step for all those counters, and both shards that result from a
+// split inherit the stored result. As a consequence, a retry may get the stored result of a larger part (see narrow) or, if its
 // topology is outdated, of a smaller one (see propose).
 
 // part is the subset of a request's limits that is sent to one group in one command.
@@ -75,7 +76,8 @@ func (p *plan) visit(parts []part, f func(*part) error) ([]part, error) {
 	return slices.Concat(divided...), errors.Join(errs...)
 }
 
-// partsAfterSplit returns the parts that replace old if err says that its counters have moved and the current topology shows where.
+// partsAfterSplit returns the parts that replace old after a shard split. It does so if err is fsm.Moved and this node's topology
+// already shows the new shards.
 // Otherwise it returns nil, and err is final.
 func (p *plan) partsAfterSplit(old *part, err error) []part {
 	if serve.CodeOf(err) != fsm.Moved {
@@ -89,7 +91,7 @@ func (p *plan) partsAfterSplit(old *part, err error) []part {
 	return parts
 }
 
-// divide returns a part for each shard that has some of the limits.
+// divide regroups the part's limits by the shards that own them in t, and returns one part per shard.
 func (p *part) divide(t *catalog.Topology) ([]part, error) {
 	var parts []part
 	for i, l := range p.limits {
@@ -118,7 +120,7 @@ func (p *part) divide(t *catalog.Topology) ([]part, error) {
 	return parts, nil
 }
 
-// divisible reports whether a split could separate the part's limits, because they are in different slots.
+// divisible reports whether a split could separate the part's limits, because they are in different hash slots.
 func (p *part) divisible() bool {
 	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return l.Home.Known && l.Home != p.limits[0].Home })
 }
@@ -145,8 +147,8 @@ func (p *plan) propose(ctx context.Context, c serve.Caller, pt *part, id serve.C
 	return body, out, err
 }
 
-// narrow drops the results of limits that are not in the part. A stored result has them if an earlier attempt sent a
-// larger part.
+// narrow drops the results of limits that are not in the part. Such extra results appear when the shard returns the stored result
+// of an earlier attempt that sent a larger part.
 func (p *part) narrow() {
 	if len(p.result.Limits) <= len(p.limits) {
 		return
@@ -168,7 +170,7 @@ func indexOfPolicy(results []limits.LimitResult, policy uint32) int {
 	return slices.IndexFunc(results, func(r limits.LimitResult) bool { return r.Policy == policy })
 }
 
-// merge combines the results of all parts. If a repeated request was first decided under other policies, the number of
+// merge combines the results of all parts. If the policies have changed since the first attempt of a retried request, the number of
 // results can differ from the number of limits.
 func (p *plan) merge() decision {
 	d := decision{allowed: true, results: make([]limits.LimitResult, len(p.matches))}

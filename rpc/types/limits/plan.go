@@ -19,13 +19,13 @@ import (
 // plan is a validated check together with the limits that apply to it, grouped by shard. It belongs to one request.
 type plan struct {
 	node serve.Node
-	// request has the normalized values that limits count by.
+	// request holds the normalized fields (client, API key and so on) that select policies and counters.
 	request policy.Request
 	weight  uint32
 	matches []policy.Match
 	weights []uint32 // one weight per match, or nil if all use weight
-	// parts are the commands to send, usually one per group. The first is for the group of the request's subject (see
-	// subjectSlot), if that group has any of the limits. A plan with one part is decided in one step.
+	// parts are the commands to send, usually one per shard. The first is for the shard of the request's subject (see subjectSlot),
+	// if any of the limits is in that shard. A plan with one part is decided in one step.
 	parts []part
 	// forTenant is set if the client is a tenant, whose grants cover only some names.
 	forTenant bool
@@ -131,7 +131,7 @@ func (l *service) resolveLimits(p *plan, req *pb.CheckRequest) error {
 // disable all of them.
 //
 // Blocks come first, then limits assigned to every client, then limits assigned to this client, and shadow limits last. Ties
-// go to the oldest policy. Neither a tenant's policies nor newer ones can therefore displace an operator's.
+// go to the oldest policy. As a result, an operator's policy cannot be displaced by a tenant's policy or by a newer one.
 func selectEnforced(matches []policy.Match) []policy.Match {
 	rank := func(m *policy.Match) int {
 		switch {
@@ -151,7 +151,7 @@ func selectEnforced(matches []policy.Match) []policy.Match {
 	return matches[:limits.MaxLimits]
 }
 
-// canonicalIP returns the canonical form of an IP address, so that all ways to write it share a counter.
+// canonicalIP returns the canonical form of an IP address, so that different spellings of one address share a counter.
 func canonicalIP(given string) (string, error) {
 	if given == "" {
 		return "", nil
@@ -190,7 +190,7 @@ func (l *service) groupByShard(p *plan) error {
 			weight = p.weights[i]
 		}
 
-		// Older nodes cannot decode an owner.
+		// Nodes below fsm.RulesLevel cannot decode Limit.Owner.
 		if m.Limit.Owner != 0 && !serve.AllHaveLevel(l.node, fsm.RulesLevel) {
 			m.Limit.Owner = 0
 		}
@@ -220,11 +220,11 @@ func (l *service) groupByShard(p *plan) error {
 	return nil
 }
 
-// subjectSlot returns the slot of the request's subject: the first of client, API key, IP address, region and resource
+// subjectSlot returns the hash slot of the request's subject: the first of client, API key, IP address, region and resource
 // that is set. SDKs send the request to that slot's shard.
 func (p *plan) subjectSlot() uint16 { return routing.Slot(p.request.SubjectKey()) }
 
-// take returns the call for a check with one part.
+// take returns the command that takes the tokens, for a check with one part.
 func (p *plan) take() fsm.Call {
 	call, _ := p.appendTake(nil)
 	return call
@@ -353,8 +353,7 @@ func (l *service) fillLimitState(s *pb.LimitState, reset *timestamppb.Timestamp,
 		}
 	}
 
-	// A retry returns a stored result, whose policy may have been changed or deleted since and then is not among the
-	// matches.
+	// A retry returns a stored result. If its policy has since been changed or deleted, the policy may be missing from p.matches.
 	if found == nil {
 		if found = l.resolver.Policy(r.Policy); found == nil {
 			return

@@ -80,8 +80,8 @@ func checkPolicy(p *catalog.Policy) error {
 	return checkRules(p)
 }
 
-// checkRules validates the algorithm, rate, window, burst and time zone. For a calendar policy, it sets the window to the
-// calendar's length.
+// checkRules validates the algorithm, rate, window, burst and time zone. For a calendar policy, it sets the window to the length of
+// the calendar unit, such as a day.
 func checkRules(p *catalog.Policy) error {
 	algorithm, _ := limits.ParseAlgorithm(p.Algorithm)
 	if p.Burst != 0 && algorithm != 0 && !algorithm.HasBurst() {
@@ -108,7 +108,8 @@ func checkRules(p *catalog.Policy) error {
 	return nil
 }
 
-// milliseconds converts a window from seconds. It does not round, because that would change the rate.
+// milliseconds converts a window from seconds to milliseconds. It rejects fractions of a millisecond, because rounding them would
+// change the rate.
 func milliseconds(window float64) (fsm.Millis, error) {
 	ms := math.Round(window * 1000)
 	if math.IsNaN(ms) || ms < 0 || ms > limits.MaxWindow {
@@ -171,7 +172,7 @@ func policyMessage(p *catalog.Policy) *pb.Policy {
 	}
 }
 
-// get returns a policy that the caller may read.
+// get returns a policy by id or name. If the client may not read the policy, it is reported as not found.
 func (s *policies) get(ctx context.Context, idOrName string) (catalog.Policy, error) {
 	if idOrName == "" {
 		return catalog.Policy{}, serve.Invalidf("policy_id is missing")
@@ -293,7 +294,7 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, req *pb.UpdateP
 	return commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: expectedRevision, Actor: serve.Actor(ctx)}))
 }
 
-// merge sets the fields of a policy that are set in the request.
+// merge copies the fields that are present in req into p.
 func merge(p *catalog.Policy, req *pb.UpdatePolicyRequest) (err error) {
 	old := *p
 	setIfPresent(&p.Name, req.Name)
@@ -426,7 +427,7 @@ func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsReque
 	return &pb.AssignClientsResponse{Assigned: n}, nil
 }
 
-// canonicalNames returns the names in the form in which assignments to p store them.
+// canonicalNames normalizes client names, such as IP networks, to the form that is stored in p's assignments.
 func canonicalNames(p *catalog.Policy, names []string) (stored []string) {
 	for _, name := range names {
 		stored = append(stored, policy.CanonicalName(p, name))

@@ -53,7 +53,7 @@ func (n *catalogNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fs
 	return []fsm.Result{n.shard.Query(calls[0])}, fsm.Applied{}, nil
 }
 
-// A burst that was set by the user stays until it is set again or the algorithm changes.
+// An explicitly set burst is preserved until it is set again or the algorithm changes.
 func TestUpdateKeepsBurst(t *testing.T) {
 	token := proto.String("token_bucket")
 	leaky := proto.String("leaky_bucket")
@@ -240,7 +240,8 @@ func TestInvalidTimestampsAreRejected(t *testing.T) {
 	}
 }
 
-// A slow limit with much debt may recover only after thousands of years, which a Timestamp cannot represent.
+// A limit with a low rate that has been charged far beyond its capacity may recover only after thousands of years, which a
+// Timestamp cannot represent.
 func TestResetTimeIsAtMostYear9999(t *testing.T) {
 	p := &plan{matches: []policy.Match{{Policy: &catalog.Policy{}, Limit: limits.Limit{}}}}
 	resp := (&service{}).response(p, false, []limits.LimitResult{{ResetIn: 1 << 60}}, 1_700_000_000_000)
@@ -286,6 +287,6 @@ func TestNumberOfDomainsIsLimited(t *testing.T) {
 
 	list, err = s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{})
 	if err != nil || !slices.ContainsFunc(list.Domains, func(d *pb.EnvoyDomain) bool { return d.Actor == "alice" && d.UpdatedAt.IsValid() }) {
-		t.Errorf("error %v, or no domain has the actor and time of its import", err)
+		t.Errorf("got error %v; want no error, and a domain with the actor and time of its import", err)
 	}
 }

@@ -42,8 +42,8 @@ func (l *service) Record(ctx context.Context, req *pb.RecordRequest) (*pb.Record
 	return &pb.RecordResponse{Limits: l.response(p, true, d.results, d.now).Limits}, nil
 }
 
-// record charges the weights of a plan, or credits them if sign is -1. It is not atomic: after an error, some groups may
-// have applied it.
+// record charges each limit in the plan its weight in tokens, even beyond the limit, or credits the tokens if sign is -1. It is not
+// atomic: after an error, some shards may have applied it.
 func record(ctx context.Context, p *plan, sign int64, c serve.Caller) (decision, error) {
 	err := p.each(func(pt *part) error {
 		req := limits.RecordRequest{Tokens: sign * int64(pt.weight), Limits: pt.limits}

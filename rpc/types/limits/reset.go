@@ -42,8 +42,8 @@ func (l *service) Reset(ctx context.Context, req *pb.LimitResetRequest) (*pb.Lim
 
 // resetMatches resets the counters of a plan.
 func resetMatches(ctx context.Context, p *plan, c serve.Caller) (uint32, error) {
-	// Send one command per slot. If slots shared a command, both halves of a split would return its stored count, doubling
-	// it.
+	// Send one command per hash slot. If a command covered several slots and their shard then split, both resulting shards would
+	// return its stored result to a retry, and the number of reset counters would be doubled.
 	perSlot := len(p.parts) > 0 && p.matches[0].Limit.Home.Known
 	if perSlot {
 		p.parts = p.bySlot()
@@ -89,7 +89,7 @@ func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (cou
 		return body, err
 	}
 
-	// The keys of counters that count by client alone can be computed.
+	// For policies whose scope is just the client, the counter keys can be computed directly.
 	for keys := range slices.Chunk(l.resolver.ClientKeys(p.request.Client), limits.MaxLimits) {
 		body, err := propose(limits.OpReset, (&limits.ResetRequest{Keys: keys, Homes: slices.Repeat([]uint16{home}, len(keys))}).Append(nil))
 		if err != nil {
@@ -103,7 +103,7 @@ func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (cou
 		count += r.Reset
 	}
 
-	// The other counters are found through the owner index, one batch per command.
+	// The other counters are found through the shard's index of counters by owning client, one batch per command.
 	for req := (limits.ResetOwnerRequest{Home: home, Owner: policy.Owner(p.request.Client)}); ; {
 		body, err := propose(limits.OpResetOwner, req.Append(nil))
 		if err != nil {

@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// limitHeaders adds the rate limit headers to the HTTP response to a check. It sets status 429 for a denied check if the
-// client asked for that.
+// limitHeaders adds the rate limit headers to the HTTP response to a check. It sets status 429 for a denied check if the client
+// asked for that with http_status=true.
 func limitHeaders(ctx context.Context, w http.ResponseWriter, m proto.Message) error {
 	resp, ok := m.(*pb.CheckResponse)
 	if !ok {
@@ -53,7 +53,7 @@ func timeUntilQuota(l *pb.LimitState) time.Duration {
 
 func duration(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
 
-// envoyJSON returns the HTTP handler for Envoy's rate limit service. As in the reference service, the status is 429 if
+// envoyJSON returns the HTTP handler for Envoy's rate limit service. As in envoyproxy/ratelimit, the status is 429 if
 // the request is over the limit.
 func envoyJSON(table *serve.Table) serve.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {

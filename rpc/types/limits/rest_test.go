@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// A denial from a lease has no limits in the response.
+// The status must not depend on CheckResponse.Limits, which is empty if the check was denied from a lease.
 func TestDeniedCheckHasStatus429IfRequested(t *testing.T) {
 	for name, m := range map[string]*pb.CheckResponse{
 		"by a shard": {RetryAfter: 2.5, Limits: []*pb.LimitState{{PolicyName: "api", Denied: true}}},

@@ -18,12 +18,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// Policies, and with them the groups that decide, can change between a request and its retry. The retry must not take
+// Policies, and therefore the shards involved in a check, can change between a request and its retry. The retry must not take
 // more tokens, and must return the first result.
 func TestRetryAfterPolicyChangeTakesNoMoreTokens(t *testing.T) {
 	tests := map[string]struct {
 		first, again []uint32 // groups of the limits
-		fault        fault    // of group 2 in the first attempt
+		fault        fault    // fault injected into group 2 in the first attempt
 		used         [2]uint32
 	}{
 		"additional limit":                    {[]uint32{1}, []uint32{1, 2}, noFault, [2]uint32{weight, 0}},

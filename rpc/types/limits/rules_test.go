@@ -21,7 +21,7 @@ func importEdge(t *testing.T, c *servetest.Cluster, descriptors string) {
 	}
 }
 
-// checkEdge sends one descriptor, given as "key=value key=value".
+// checkEdge sends an Envoy rate limit request for the domain "edge" with one descriptor, given as "key=value key=value".
 func checkEdge(t *testing.T, c *servetest.Cluster, entries string) {
 	t.Helper()
 	d := &ratelimit.RateLimitDescriptor{}

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// settle ends the reservation or frees the slots that a token names, in every group. An error in one group does not stop
-// the others, and a retry settles the groups that remain.
+// settle commits or refunds the reservation, or releases the concurrency slots, identified by token, on every shard involved. An
+// error on one shard does not stop the others, and a retry settles the remaining shards.
 func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind, token string, actual uint32) (result limits.SettleResult, err error) {
 	holds, err := l.holdsOf(namesOf(ctx, access.Write), kind, token)
 	if err != nil {
@@ -53,7 +53,7 @@ func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind,
 	return result, s.missing
 }
 
-// planHold divides a hold from a token among the shards that currently own its counters.
+// planHold returns a plan with one part for each shard that currently owns some of the counters in h.
 func (l *service) planHold(h *hold) (*plan, error) {
 	t := l.node.Topology()
 	if t == nil {
@@ -79,7 +79,7 @@ type settlement struct {
 	mu      sync.Mutex // guards the fields below
 	result  limits.SettleResult
 	found   bool  // some shard had the hold
-	missing error // a shard's NotFound error, whose message is about reservations, not slots
+	missing error // a shard's NotFound error, whose message suits reservations but not concurrency slots
 }
 
 func (s *settlement) add(body []byte, err error) error {

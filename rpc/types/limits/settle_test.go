@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// The other groups are settled even if one fails, and a retry settles the rest.
+// If settling fails in one group, the other groups are still settled, and a retry settles the failed one.
 func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 	g := newFakeShards(t, 1, 2, 3)
 	l := &service{node: g}
@@ -49,7 +49,7 @@ func TestReservationExpiresWithEarliestHold(t *testing.T) {
 	slots := slotsIn(2)
 	for name, tt := range map[string]struct {
 		limits []limits.Limit
-		window time.Duration // of the slots
+		window time.Duration // window of the concurrency limit
 		want   time.Duration
 	}{
 		"tokens":                                  {[]limits.Limit{limitIn(1)}, 0, time.Minute},

@@ -19,8 +19,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
-// layout places the counters for client, region and resource. Each element is the index of a half of a shard's slot range:
-// shard 1 has halves 0 and 1, shard 2 has halves 2 and 3. A split moves the upper half to a new shard.
+// layout specifies where the counters for client, region and resource are stored. Each shard's range of hash slots is divided into
+// two halves, and each element is the index of such a half: shard 1 has halves 0 and 1, shard 2 has halves 2 and 3. A split moves
+// the upper half to a new shard.
 type layout [3]int
 
 var (
@@ -29,7 +30,7 @@ var (
 	layoutSpread    = layout{1, 0, 3} // two shards before the split, three afterwards
 )
 
-// splitRig is a cluster with three limits for one request. The limit for the resource counts concurrency.
+// splitRig is a cluster with three limits for one request. The limit for the resource is a concurrency limit.
 type splitRig struct {
 	*servetest.Cluster
 	t   *testing.T
@@ -37,7 +38,7 @@ type splitRig struct {
 	req *pb.CheckRequest
 }
 
-// valueIn returns a value of the scope whose routing slot is in the given half; see layout.
+// valueIn returns a client, region or resource name (depending on scope) that hashes to the given half of a shard; see layout.
 func valueIn(scope string, half int) string {
 	for i := 0; ; i++ {
 		if v := fmt.Sprint("v", i); int(routing.Slot(scope+":"+v))*2*servetest.Shards>>16 == half {
@@ -143,7 +144,7 @@ var splitOps = map[string]func(*splitRig) splitOp{
 		resp := &pb.CheckResponse{}
 		return splitOp{"Check", methodCheck, rig.req, resp, func() bool { return resp.Allowed && usageOf(resp.Limits) == "3 limits: 3 3 3" }, func() {
 			rig.wantUsed("3 3 3")
-			time.Sleep(2 * reserveTTL) // tokens that were not confirmed come back
+			time.Sleep(2 * reserveTTL) // unconfirmed reservations would expire during this time
 			rig.must(rig.api.Release(rig.t.Context(), &pb.ReleaseRequest{ReleaseToken: resp.ReleaseToken}))
 			rig.wantUsed("3 3 0")
 		}}

@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/limits/top"
 )
 
-// This file enforces tenant namespaces on counters. For access control, a counter has the name of its client, or the name of
-// its policy if the policy does not count by client.
+// This file enforces tenant namespaces on counters. Access to a counter is authorized by its client's name or, if the policy does
+// not count by client, by the policy's name.
 
 // namesOf returns the names on which the authenticated client has the given role.
 func namesOf(ctx context.Context, role access.Role) tenant.Names {
@@ -33,7 +33,8 @@ func (l *service) planFor(granted tenant.Names, req *pb.CheckRequest, fill func(
 }
 
 // planWithin calls fill to plan a request into p. It returns a permission error unless granted covers the request's client,
-// its policies and all its counters. Skipping the counters that are not covered would silently disable limits.
+// its policies and all its counters. It fails instead of skipping the counters that are not covered, because that would silently
+// disable their limits.
 func (l *service) planWithin(granted tenant.Names, p *plan, req *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) error {
 	if granted.All() {
 		return fill(p, req)
@@ -71,7 +72,7 @@ func (l *service) hasPolicy(granted tenant.Names, number uint32) bool {
 	return p != nil && granted.Has(p.Name)
 }
 
-// token returns the reservation_id or release_token for the holds of a plan. Anyone can compute keys and guess ids, so a
+// token returns the reservation_id or release_token for the holds of a plan. Anyone can compute counter keys and guess hold ids, so a
 // tenant's token also lists the names of its counters, each after a dot. A key is the hash of its counter's name, so the
 // names prove which client the keys belong to.
 func (p *plan) token(kind tokenKind, holds []hold) string {
@@ -117,7 +118,7 @@ func (l *service) holdsOf(granted tenant.Names, kind tokenKind, token string) ([
 	return holds, nil
 }
 
-// ownDenials filters a report down to the counters that the client may see.
+// ownDenials filters a report of the top denials down to the counters that the client may see.
 func (l *service) ownDenials(granted tenant.Names, all top.Report) top.Report {
 	if granted.All() {
 		return all

@@ -123,5 +123,5 @@ func isHistoryHidden(granted tenant.Names, a *catalog.AuditEntry) bool {
 	if a.Policy != nil {
 		return !granted.Has(a.Policy.Name)
 	}
-	return !granted.Has(a.Detail) // Detail begins with the only client that it names
+	return !granted.Has(a.Detail) // Detail mentions one client, at its start, so prefix grants match it
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// hold identifies a reservation, or slots of concurrency limits, in one group.
+// hold identifies a reservation, or acquired concurrency slots, in one shard.
 type hold struct {
 	group uint32
 	id    uint64
@@ -18,7 +18,7 @@ type hold struct {
 	homes []uint16 // hash slots of the keys
 }
 
-// tokenKind is the first byte of a token. It distinguishes reservations from slots.
+// tokenKind is the first byte of a token. It distinguishes reservations from concurrency slots.
 type tokenKind byte
 
 // A token is the reservation_id or release_token that clients get. It is the URL-safe base64 encoding of its kind and

@@ -23,7 +23,7 @@ func TestTokenRoundTrip(t *testing.T) {
 	}
 
 	if encodeToken(slots, nil) != "" {
-		t.Error("got a token without holds")
+		t.Error("got a token for an empty list of holds, want the empty string")
 	}
 }
 

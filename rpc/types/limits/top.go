@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// topicTop is the topic of the peer request that collects each node's denials.
+	// topicTop is the topic of the node-to-node request that collects each node's denials.
 	topicTop          = "limits/top"
 	defaultTopMinutes = 5
 	millisPerMinute   = 60_000
@@ -25,11 +25,11 @@ const (
 
 // topCursor is the content of a page token.
 type topCursor struct {
-	Minute int64    // when the first page was read
+	Minute int64    // Unix minute at which the first page was read
 	After  *top.Row // last row of the previous page
 }
 
-// minute returns the current minute since 1970.
+// minute returns the current time in minutes since the Unix epoch.
 func (l *service) minute() int64 { return int64(l.now()) / millisPerMinute }
 
 // Top implements the service.
@@ -77,7 +77,7 @@ func (l *service) Top(ctx context.Context, req *pb.LimitTopRequest) (*pb.LimitTo
 	return resp, nil
 }
 
-// topQuery validates a request. after is nil for the first page.
+// topQuery validates req and converts it to a query. after is the last row of the previous page, or nil for the first page.
 func (l *service) topQuery(req *pb.LimitTopRequest) (query top.Query, after *top.Row, err error) {
 	if req.Minutes > top.Minutes {
 		return query, nil, serve.Invalidf("minutes must be 1 to %d", top.Minutes)

@@ -30,7 +30,7 @@ func (s restClient) must(method, path, format string, args ...any) map[string]an
 	return resp
 }
 
-// createPolicy creates a policy of one token a year. extraFields is appended to the JSON object and starts with a comma.
+// createPolicy creates a policy that allows one token per year. extraFields is appended to the JSON object and starts with a comma.
 func (s restClient) createPolicy(name, scope, extraFields string) {
 	s.t.Helper()
 	s.must("POST", "policies", `{"name":%q,"scope":%q,"rate_limit":1,"time_window":31536000%s}`, name, scope, extraFields)

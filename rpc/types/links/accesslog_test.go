@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 )
 
-// loggedClick is a line of an access log, with the values under which it must be counted.
+// loggedClick is a line of an access log, with its expected value in each breakdown (country, device and so on).
 type loggedClick struct {
 	at     time.Time
 	addr   netip.Addr
@@ -34,7 +34,8 @@ type loggedClick struct {
 }
 
 // readAccessLog computes the expected values of each line independently of the service, except for the user agent parser.
-// The log has no languages and few addresses that the test GeoIP database knows, so it substitutes some from fixed lists.
+// The log has no Accept-Language headers, and few of its addresses are in the test GeoIP database, so readAccessLog substitutes
+// languages and some addresses from fixed lists.
 func readAccessLog(t *testing.T, path, geoip string) (list []loggedClick) {
 	t.Helper()
 	text, readErr := os.ReadFile(path)
@@ -177,7 +178,7 @@ func compareStats(t *testing.T, c *servetest.Cluster, req *pb.StatsRequest, inte
 	if !maps.Equal(got, want) || got["country SE"] == 0 {
 		t.Errorf("%v:\n got %v\nwant %v, with clicks from Sweden", req, got, want)
 	}
-	if math.Abs(float64(resp.UniqueVisitors)/float64(len(visitors))-1) > 0.05 { // the key is random, so the margin is wide
+	if math.Abs(float64(resp.UniqueVisitors)/float64(len(visitors))-1) > 0.05 { // the margin is wide because the visitor hash key is random
 		t.Errorf("%v: got %d visitors, want about %d", req, resp.UniqueVisitors, len(visitors))
 	}
 }

@@ -62,7 +62,8 @@ func (s *service) createBatch(ctx context.Context, req *pb.CreateBatchRequest) (
 		return nil, err
 	}
 
-	// Each link gets its own identity, derived from the request's, so that a retried batch is deduplicated link by link.
+	// Each link gets its own deduplication identity, derived from that of the request, so that a retried batch is deduplicated link by
+	// link.
 	var group errgroup.Group
 	group.SetLimit(parallelLinks)
 	for i, d := range linkDomains {
@@ -110,7 +111,7 @@ func (s *service) checkEach(ctx context.Context, req *pb.CreateBatchRequest, res
 		}
 
 		key := [2]string{d.GetName(), item.Alias}
-		if err == nil && item.Alias != "" && aliases[key] { // the first link with an alias gets it
+		if err == nil && item.Alias != "" && aliases[key] { // of several links with the same alias, the first wins
 			err = links.ErrTaken(item.Alias)
 		}
 
@@ -163,7 +164,7 @@ func (s *service) checkBatch(ctx context.Context, req *pb.CreateBatchRequest) (*
 }
 
 // checkAliasFree checks whether the alias of a valid request is available. It returns the result that creating the link
-// would have, without a short URL.
+// would have, except that the short URL is not set.
 func (s *service) checkAliasFree(ctx context.Context, req *pb.CreateRequest, d *pb.Domain) (*pb.CreateResult, error) {
 	success := &pb.CreateResult{ShortCode: req.Alias}
 	if req.Alias == "" {

@@ -13,8 +13,8 @@ import (
 )
 
 // callerOf is serve.CallerOf for requests that may contain passwords. An idempotency record includes a fast hash of its
-// request, which would let an attacker guess passwords without paying for bcrypt. Each password is therefore replaced by
-// its HMAC under the idempotency key, which is not stored.
+// request, which would let an attacker guess passwords without paying for bcrypt. Each password is therefore replaced by its HMAC. The
+// HMAC key is the idempotency key, which is never stored.
 func (s *service) callerOf(ctx context.Context, req proto.Message) (serve.Caller, error) {
 	key := serve.IdempotencyKey(ctx)
 	if key == "" {

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// fingerprintRecorder is a node that only collects the fingerprints of frames.
+// fingerprintRecorder is a fake node that records the request fingerprint (hash) of each proposed frame.
 type fingerprintRecorder struct {
 	serve.Node
 	seen map[uint64]bool

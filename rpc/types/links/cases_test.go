@@ -68,7 +68,7 @@ func (s shortener) api(want int, method, path, body string) map[string]any {
 	return respBody
 }
 
-// create creates a link, checks that the status is want, and returns the code. fields are further members of the JSON
+// create creates a link, checks that the status is want, and returns the code. fields are additional "name": value pairs for the JSON
 // request.
 func (s shortener) create(want int, target string, fields ...string) string {
 	s.Helper()
@@ -176,7 +176,7 @@ func TestCreateRejectsUnreachableAliasWithReason(t *testing.T) {
 	} {
 		respBody := s.api(400, "POST", "links", fmt.Sprintf(`{"alias": %q, "long_url": %q}`, alias, store))
 		if !strings.Contains(fmt.Sprint(respBody["detail"]), reason) {
-			t.Errorf("alias %q: got %v, want an error that names %s", alias, respBody, reason)
+			t.Errorf("alias %q: got %v, want an error that mentions %s", alias, respBody, reason)
 		}
 	}
 
@@ -210,7 +210,7 @@ func TestServerNeverConnectsToTarget(t *testing.T) {
 	defer r.Body.Close()
 
 	if n := connections.Load(); n != 1 {
-		t.Errorf("the target got %d connections, want only that of the test", n)
+		t.Errorf("the target got %d connections, want only the test's own connection", n)
 	}
 }
 
@@ -312,7 +312,7 @@ func TestTargetOnOwnDomainIsRejected(t *testing.T) {
 		{"alias": "ring", "long_url": "https://to.example/ring", "imported": {}},
 		{"alias": "fine", "long_url": "`+store+`", "imported": {}}]}`)
 	if respBody["failed"] != 1.0 || !strings.Contains(fmt.Sprint(respBody["results"]), "leads back") {
-		t.Errorf("import: got %v, want one link rejected because it leads back", respBody)
+		t.Errorf("import: got %v, want one link rejected as a redirect loop", respBody)
 	}
 
 	s.api(404, "GET", "links/ring", "")

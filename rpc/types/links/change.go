@@ -44,7 +44,7 @@ func (s *service) planUpdate(req *pb.UpdateRequest, w serve.RequestIdentity) (se
 	return handlerStep(w, req, s.update), nil
 }
 
-// update applies the fields that the request sets or clears. A new alias makes it a rename.
+// update applies the fields that the request sets or clears. If the request sets a new alias, update renames the link.
 func (s *service) update(ctx context.Context, req *pb.UpdateRequest) (*pb.Link, error) {
 	if err := s.checkUpdate(req, originOf(ctx)); err != nil {
 		return nil, err
@@ -90,7 +90,7 @@ func (s *service) rename(ctx context.Context, seq *shards.Request, edit *pb.Edit
 	a.Ref = links.RefOf(before.Link)
 	edit.Epoch = before.Link.Private.GetEpoch()
 
-	// Reserve the new code with a pointer, which has no effect yet.
+	// Reserve the new code by storing a pointer to the link under it. The pointer does not resolve until the edit commits.
 	claim := &pb.Claim{Code: *edit.Update.Alias, Pointer: &pb.Pointer{Ref: a.Ref, Epoch: edit.Epoch}}
 	if _, _, err := seq.TakeCode(ctx, claim.Code, links.OpClaim, claim); err != nil {
 		return nil, err
@@ -107,7 +107,7 @@ func (s *service) rename(ctx context.Context, seq *shards.Request, edit *pb.Edit
 // pointerCleanupTimeout limits how long a request that has already succeeded spends on deleting a stale pointer.
 const pointerCleanupTimeout = time.Second
 
-// deleteStalePointer deletes the pointer under a code that a link no longer has. It is best effort: a stale pointer has no
+// deleteStalePointer deletes the pointer stored under a link's former code. It is best effort: a stale pointer has no
 // effect, and the next request that needs the code deletes it.
 func (s *service) deleteStalePointer(ctx context.Context, former *pb.Address) {
 	ctx, cancel := context.WithTimeout(ctx, pointerCleanupTimeout)
@@ -119,7 +119,7 @@ func (s *service) deleteStalePointer(ctx context.Context, former *pb.Address) {
 	}
 }
 
-// takeDown sets or lifts a takedown. A link is taken down while its reason is not empty.
+// takeDown sets or lifts a takedown. A link is taken down as long as its takedown reason is not empty.
 func (s *service) takeDown(ctx context.Context, req *pb.TakeDownRequest) (*pb.Link, error) {
 	if err := serve.CheckText("reason", req.Reason); err != nil {
 		return nil, err
@@ -187,7 +187,7 @@ func (s *service) eraseUser(ctx context.Context, req *pb.EraseUserRequest) (*pb.
 // eraseInShard deletes a user's links in one shard, a batch at a time, until none is left or eraseTimeLimit has passed since
 // start.
 func (s *service) eraseInShard(ctx context.Context, shard uint32, user string, start time.Time) (deleted uint32, more bool, err error) {
-	// Read the slots before the commands run, because a concurrent split would narrow them.
+	// Read the slot range to invalidate before the commands run, because a concurrent split would narrow it.
 	slots, _ := serve.SlotsOf(s.node, shard)
 	defer s.site.Invalidate(ctx, slots)
 

@@ -108,15 +108,15 @@ func checkImported(req *pb.CreateRequest) error {
 		return serve.Invalidf("created_at is before 1970: leave it out")
 	}
 
-	// Links are listed newest first, so a link from the future would stay at the top. The day of slack is for exports without
-	// a time zone.
+	// Links are listed newest first, so a link from the future would stay at the top. One day of tolerance allows for exports whose
+	// timestamps have no time zone.
 	if imported.GetCreatedAt().GetSeconds() > time.Now().Add(24*time.Hour).Unix() {
 		return serve.Invalidf("created_at is in the future: correct it, or leave it out")
 	}
 	return cmp.Or(checkTime("created_at", imported.GetCreatedAt()), serve.CheckText("takedown_reason", imported.GetTakedownReason()))
 }
 
-// clearable lists the fields that UpdateRequest.Clear may name.
+// clearable lists the field names that are allowed in UpdateRequest.Clear.
 var clearable = []string{"expires_at", "max_clicks", "password", "rules", "tags", "title", "user_id", "utm"}
 
 func (s *service) checkUpdate(req *pb.UpdateRequest, o origin) error {

@@ -16,12 +16,13 @@ import (
 // codeAlphabet is the alphabet of random codes. It omits characters that look alike.
 const codeAlphabet = "23456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
-// maxDraws bounds the search for codes that hash to a given shard. If codes are very short, a small shard may have none.
+// maxDraws is the maximum number of random codes that draw generates while looking for ones that hash to a given shard. The bound is
+// needed because, with very short codes, a small shard may own no code at all.
 const maxDraws = 1 << 16
 
-// drawFor sets up to n random codes in cmd that hash to the given slots, and pins cmd to that whole slot range, so that the
-// shard rejects cmd if it has split. Without the pin, the command would follow its codes to one half, while a retry with
-// other codes could go to the other half and create a second link.
+// drawFor generates up to n random codes that hash to the given slots, and stores them in cmd. It also pins cmd to that whole slot
+// range, so that the shard rejects cmd after a split. Without the pin, the command would be routed to whichever resulting shard owns
+// its codes, while a retry with different codes could reach the other shard and create a second link.
 func (s *service) drawFor(cmd *pb.Insert, slots fsm.SlotRange, length uint32, n int) {
 	cmd.Drawn = s.draw(slots, length, n)
 	cmd.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}

@@ -35,7 +35,7 @@ func linkOf(req *pb.CreateRequest, d *pb.Domain) *pb.Link {
 }
 
 // planCreate plans a create request that arrived in an SDK frame. The common case is a single command inside that frame,
-// so a random code must hash to the frame's shard. Passwords and reuse take the slow path, create.
+// so a random code must hash to the frame's shard. A request with a password or with reuse takes the slow path, service.create.
 func (s *service) planCreate(req *pb.CreateRequest, who serve.RequestIdentity) (serve.Step, error) {
 	slow := handlerStep(who, req, s.create)
 	if req.Password != "" || req.Reuse || allowImported(who.Principal, req) != nil {
@@ -103,7 +103,7 @@ func (s *service) insert(ctx context.Context, seq *shards.Request, req *pb.Creat
 
 	if req.Alias != "" {
 		out, renamed, err := seq.TakeCode(ctx, req.Alias, links.OpInsert, cmd)
-		// The shard of the alias cannot check a renamed link for reuse, because it stores only a pointer.
+		// If the alias belongs to a renamed link, the alias's shard stores only a pointer to it, so check for reuse here.
 		if renamed != nil && cmd.Reuse && links.Interchangeable(renamed, l) {
 			return renamed, nil
 		}
@@ -127,8 +127,8 @@ func (s *service) singleFinder() finder { return finder{s.node.Topology(), s.fin
 // termsPerQuery bounds the work of one query in a shard.
 const termsPerQuery = 2048
 
-// batchFinder returns a finder for links with the given reuse terms. It looks up all terms in advance, because querying
-// every shard for every link would be too slow. The links that it finds have an address but no settings.
+// batchFinder returns a finder for links with the given index terms (see links.ReuseTerm). It looks up all terms in advance, because
+// querying every shard for every link would be too slow. The links that it finds have an address but no settings.
 func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, error) {
 	slices.SortFunc(terms, bytes.Compare)
 	before := s.node.Topology()
@@ -178,12 +178,13 @@ const (
 	codesPerRetry = 128
 )
 
-// insertDrawn creates a link with a random code. It tries the shard of one slot twice, and then moves on to other shards.
+// insertDrawn creates a link with a random code. It picks a slot, makes two attempts in the shard that owns it, and then moves on to
+// other shards.
 // A retried request draws different codes but visits the same slots, whose shards return the original results.
 //
-// With reuse, the first slot is a hash of the reuse term. Concurrent requests for the same link therefore reach the same
-// shard, which checks again before it creates the link. If that shard has split since the search began, the link may be
-// in the other half, so the search is repeated.
+// With reuse, the first slot is a hash of the link's index term (links.ReuseTerm). Concurrent requests for the same link therefore
+// reach the same shard, which checks again before it creates the link. If that shard has split since the search began, the link may be
+// in the other shard that resulted from the split, so the search is repeated.
 func (s *service) insertDrawn(ctx context.Context, seq *shards.Request, cmd *pb.Insert, length uint32, f finder) (*pb.Link, error) {
 	slot := uint16(seq.ID)
 	needSearch := cmd.Reuse
@@ -237,8 +238,9 @@ func (s *service) insertDrawn(ctx context.Context, seq *shards.Request, cmd *pb.
 	return nil, fsm.Errorf(fsm.Conflict, "almost all codes of %d characters are taken: use a greater code_length", length)
 }
 
-// nextSlot returns the slot to try when the codes near slot are exhausted. It lies in the next of the slot ranges with which
-// the cluster was created. Splits do not affect the result, so a retried request visits the same slots.
+// nextSlot returns the slot to try when the codes near slot are exhausted. The result lies in the slot range of the next initial shard,
+// where the initial shards are those with which the cluster was created. Splits do not affect the result, so a retried request visits
+// the same slots.
 func nextSlot(t *catalog.Topology, slot uint16) uint16 {
 	next := shards.InitialRange(t, shards.InitialRange(t, slot).Last+1)
 	return next.First + uint16(xxh3.HashSeed(nil, uint64(slot))%(uint64(next.Last-next.First)+1))

@@ -98,7 +98,7 @@ func TestReuseReturnsOnlyInterchangeableLink(t *testing.T) {
 		} {
 			tt.req.Reuse = true
 			if l := mustCreate(t, client, tt.req); (l.ShortCode == "first") != tt.same {
-				t.Errorf("%s: got code %s, want the first link: %v", name, l.ShortCode, tt.same)
+				t.Errorf("%s: got code %s, first link expected: %v", name, l.ShortCode, tt.same)
 			}
 		}
 
@@ -151,7 +151,7 @@ func TestCreateBatchReportsPerLinkResultsAndIsIdempotent(t *testing.T) {
 
 		second, err := client.CreateBatch(withIdempotencyKey(t.Context(), "k"), req)
 		if n := totalLinks(t, client); !proto.Equal(first, second) || n != 3 {
-			t.Errorf("repeated: got %v, error %v and %d links; want %v and 3 links", second, err, n, first)
+			t.Errorf("retry: got %v, error %v and %d links; want %v and 3 links", second, err, n, first)
 		}
 	})
 }

@@ -4,7 +4,7 @@
 // # Writes and retries
 //
 // Creating a link usually takes one command, which runs inside the SDK's frame and is deduplicated with it. Other
-// requests need several commands, possibly in different shards: a rename, a search for a free code, or a link to reuse.
+// requests need several commands, possibly in different shards: a rename, a search for a free code, or a search for a link to reuse.
 // They go through a shards.Request, which numbers the commands so that a retry gets the original results and takes the
 // same path. The node does everything that is expensive or not deterministic, such as hashing passwords and drawing
 // random codes.
@@ -15,7 +15,7 @@
 // # Reads and splits
 //
 // API reads bypass the cache and are linearizable shard queries (see node/shard). A search merges one query per shard, so
-// it is not a snapshot. In a split, a command follows its code to the right half. The exception is an insert with random
+// it is not a snapshot. After a split, a command is routed to the shard that now owns its code. The exception is an insert with random
 // codes, which is rejected and sent again with new ones; see drawFor.
 //
 // # Concurrency
@@ -26,8 +26,8 @@
 //
 // # Files
 //
-// Start with create.go and change.go. check.go and code.go validate requests, names.go maps them to the names in grants,
-// and batch.go, search.go and summary.go handle many links at once.
+// Start with create.go and change.go. check.go and code.go validate requests, names.go lists the resource names that a request needs
+// permission for, and batch.go, search.go and summary.go handle many links at once.
 package links
 
 import (
@@ -93,7 +93,7 @@ type service struct {
 	passwords *password.Hasher
 	clicks    *clicks.Recorder
 	site      *redirect.Site
-	reserved  func(segment string) bool // reports whether the server uses a first path segment itself
+	reserved  func(segment string) bool // reports whether a first path segment belongs to the server's own routes
 }
 
 // openParts opens the domains, the click recorder and the site. After an error, the caller must call close.
@@ -170,9 +170,9 @@ func handlerStep[Q any, R proto.Message](w serve.RequestIdentity, req Q, f func(
 	}}
 }
 
-// withFastPath returns a step whose fast path is a single call inside the frame. The step falls back to slow if the call
-// succeeds without returning a link (the code holds a pointer, or the drawn code was taken), or if a split has divided the
-// call's slots.
+// withFastPath returns a step whose fast path is a single state machine call inside the SDK frame. The step falls back to slow if the call
+// succeeds without returning a link (the code holds a pointer, or the drawn code was taken), or if the shard no longer owns all of the
+// call's slots after a split.
 func (s *service) withFastPath(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
 	out := new(pb.Outcome)
 	var callErr error
@@ -252,7 +252,7 @@ func (s *service) shortURL(domain, code string, o origin) string {
 	return base + (&url.URL{Path: "/" + code}).EscapedPath()
 }
 
-// isClusterNode reports whether a Host header names a node of a multi-node cluster, as opposed to a proxy. A node can
+// isClusterNode reports whether a Host header refers to a node of a multi-node cluster, as opposed to a proxy. A node can
 // have many host names, so only the port is compared.
 func (s *service) isClusterNode(host string) bool {
 	t := s.node.Topology()

@@ -107,7 +107,7 @@ func TestShortURLHasForwardedScheme(t *testing.T) {
 	} {
 		_, respBody := c.REST("GET", "/api/v1/links/docs", "", "X-Forwarded-Proto", tt.proto, "X-Forwarded-Host", tt.host)
 		if respBody["short_url"] != tt.want {
-			t.Errorf("behind a proxy that says %q and %q: %v, want %s", tt.proto, tt.host, respBody["short_url"], tt.want)
+			t.Errorf("X-Forwarded-Proto %q, X-Forwarded-Host %q: got %v, want %s", tt.proto, tt.host, respBody["short_url"], tt.want)
 		}
 	}
 }
@@ -141,7 +141,7 @@ func TestLinksWithoutAliasGetRandomCode(t *testing.T) {
 	}
 }
 
-// An idempotency key is remembered for a day. After that it may name another request.
+// An idempotency key is remembered for a day. After that it can be reused for a different request.
 func TestIdempotencyKeyExpiresAfterOneDay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, client := start(t)
@@ -154,7 +154,7 @@ func TestIdempotencyKeyExpiresAfterOneDay(t *testing.T) {
 		}
 
 		if _, err := client.Create(ctx, other); serve.KindOf(err) != serve.Conflict {
-			t.Errorf("another request with the key at once: %v, want a conflict", err)
+			t.Errorf("different request with the same key: got %v, want a conflict", err)
 		}
 
 		time.Sleep(25 * time.Hour)
@@ -212,8 +212,8 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 	}
 }
 
-// Every replica would store an invalid code that reached a shard. An error message must not repeat a long code either, because gRPC could
-// not send it.
+// An invalid code must be rejected before it reaches a shard, where every replica would store it in the log. The error must not echo a
+// long code, because the message would be too large for gRPC.
 func TestInvalidCodesReachNoShard(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
@@ -273,7 +273,7 @@ func TestMalformedBodyReturnsDescriptiveError(t *testing.T) {
 	}
 
 	if _, l := c.REST("GET", "/api/v1/links/docs", ""); l["long_url"] != "https://example.net/" || l["expires_at"] != "2099-12-31T22:00:00Z" {
-		t.Errorf("a request that was rejected has changed the link: %v", l)
+		t.Errorf("a rejected request changed the link: %v", l)
 	}
 }
 

@@ -12,10 +12,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// Grants refer to a link by its owner. For an existing link, the shard checks the owner; see domains.AddressFor. Taking a
-// code in a domain other than the default one also requires a grant for that domain's name.
+// Access to a link is granted by the name of the link's owner. For an existing link, the shard checks the owner; see
+// domains.AddressFor. Using a code in a domain other than the default one also requires a grant for that domain's name.
 
-// ownerName returns the name that a grant must cover to make user the owner. A link without an owner requires "*".
+// ownerName returns the name that a grant must cover for the client to assign a link to user. A link without an owner requires "*".
 func ownerName(user string) string { return cmp.Or(user, "*") }
 
 // createNames returns the names that the client's grants must cover for req. The other ...Names functions do the same for
@@ -24,9 +24,9 @@ func (s *service) createNames(req *pb.CreateRequest) []string {
 	return tenant.NonEmpty(ownerName(req.GetUserId()), s.domains.GrantName(req.GetDomain()))
 }
 
-// allowImported returns a permission error if req is an import that only an admin of all links may make: a link that is
-// taken down, or a code with trailing punctuation. For example, "docs." would capture visitors of "docs" who copied the link
-// from the end of a sentence.
+// allowImported returns a permission error if req is a restricted import and p is not an admin of all links. An import is restricted if
+// the link is taken down, or if its code has trailing punctuation. For example, the code "docs." would capture visitors of "docs" who
+// copied the link from the end of a sentence.
 func allowImported(p *access.Principal, req *pb.CreateRequest) error {
 	adminOnly := req.Imported.GetTakedownReason() != "" || (req.Imported != nil && target.HasTrailingPunct(req.Alias))
 	if adminOnly && shards.KeepTakenDown(p) {

@@ -13,7 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/redirect"
 )
 
-// Bounds of --link-staleness. A change may have to wait that long, so the maximum is well below the request timeout.
+// Bounds of --link-staleness. A change to a link may have to wait that long for caches to expire, so the maximum is well below the
+// request timeout.
 const minStaleness, maxStaleness = 10 * time.Millisecond, 5 * time.Second
 
 const minCacheBytes = 1 << 20

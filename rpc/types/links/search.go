@@ -80,7 +80,7 @@ func (s *service) find(ctx context.Context, role access.Role, req *pb.SearchRequ
 	scan.Owners = shards.OwnerPatterns(access.From(ctx), role)
 	startCursor := scan.After
 
-	// Links are spread evenly, so twice a shard's share of the page almost always fills the page in one round.
+	// Links are spread evenly, so reading twice the average number of results per shard almost always fills the page in one round.
 	scan.Limit = uint32(min(pageSize, 2*pageSize/len(s.node.Topology().Shards)+8))
 	resp := new(pb.SearchResponse)
 
@@ -115,7 +115,8 @@ func (s *service) find(ctx context.Context, role access.Role, req *pb.SearchRequ
 	}
 }
 
-// nextCursor returns the cursor for the next page. A position contains a link's code, which must not leak to other tenants.
+// nextCursor returns the cursor for the next page. A cursor is a position in the sort order (links.Position) and contains a link's
+// code, which must not leak to other tenants.
 // A tenant therefore gets the position of its own last link, or a position with only a time.
 func nextCursor(scan *pb.Scan, page []*pb.Link) []byte {
 	if scan.Owners == nil || scan.After == nil {
@@ -202,7 +203,7 @@ func (s *service) scanOf(req *pb.SearchRequest) (*pb.Scan, error) {
 }
 
 // readAsURL interprets search text as a URL with an optional scheme. It returns the text in the canonical form of stored
-// targets, and the link or domain of this service that the text names. Either result may be empty.
+// targets, and, if the text refers to a link or domain of this service, its address. Either result may be empty.
 func (s *service) readAsURL(text string) (targetText string, shortURL *pb.Address) {
 	scheme := ""
 	if !strings.Contains(text, "://") {

@@ -65,7 +65,7 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 						t.Fatal(err)
 					}
 					if (page.Total != nil) != tt.counted || (tt.counted && int(*page.Total) != len(want)) || len(page.Links) > int(tt.req.PageSize) {
-						t.Errorf("%v: got a page of %d with total %d, want total %d: %v", tt.req, len(page.Links), page.GetTotal(), len(want), tt.counted)
+						t.Errorf("%v: got a page of %d with total %d, want total %d (total expected: %v)", tt.req, len(page.Links), page.GetTotal(), len(want), tt.counted)
 					}
 
 					for _, l := range page.Links {
@@ -116,7 +116,7 @@ func TestSearchMatchesNonCanonicalURLs(t *testing.T) {
 
 		_, err := client.Search(t.Context(), &pb.SearchRequest{Text: strings.Repeat("x", maxTextBytes+1)})
 		if err == nil || !strings.Contains(err.Error(), "at most 128") {
-			t.Errorf("long text: got error %v, want one that names the limit", err)
+			t.Errorf("long text: got error %v, want one that mentions the limit", err)
 		}
 	})
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// splittingCluster is a cluster whose shards split before one step of a request.
+// splittingCluster is a cluster whose shards split before a chosen step of a request (see Cluster.SplitBefore).
 type splittingCluster struct {
 	*servetest.Cluster
 	pb.LinksClient
@@ -63,7 +63,7 @@ func checkRetryAfterSplit[R proto.Message](t *testing.T, s *splittingCluster, re
 
 	for range 2 {
 		if got, err := request(withIdempotencyKey(t.Context(), "key")); err != nil || !proto.Equal(got, want) {
-			t.Fatalf("split before step %d: the repetition got %v, %v; want %v", s.step, got, err, want)
+			t.Fatalf("split before step %d: the retry got %v, %v; want %v", s.step, got, err, want)
 		}
 		s.PublishTopology()
 	}
@@ -85,7 +85,7 @@ func codeNear(first uint16) string {
 	}
 }
 
-// Slots in the halves of shard 1.
+// lowerHalf and upperHalf are slots in the lower and the upper half of shard 1's slot range.
 const lowerHalf, upperHalf = 0, 15_000
 
 func TestCreationTakesEffectOnceAcrossSplits(t *testing.T) {
@@ -145,7 +145,7 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 
 		codes := make(map[int]string)
 		for range 3 {
-			for i := range 24 { // some requests find their first shard full
+			for i := range 24 { // some requests start in shard 1, which has no free code
 				l, err := client.Create(withIdempotencyKey(t.Context(), fmt.Sprint(i)), &pb.CreateRequest{LongUrl: longURL, CodeLength: 2})
 				if first, ok := codes[i]; err != nil || (ok && l.ShortCode != first) {
 					t.Fatalf("request %d: got %v, %v; want the code %q", i, l, err, first)
@@ -160,7 +160,7 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 }
 
 func TestConcurrentReuseCreatesOneLinkAcrossSplit(t *testing.T) {
-	for i := range 16 { // the rival's code is random
+	for i := range 16 { // repeat, because the competing request gets a random code
 		inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 			req := &pb.CreateRequest{LongUrl: fmt.Sprint(longURL, i), Reuse: true}
 			var rival *pb.Link

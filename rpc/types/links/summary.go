@@ -59,7 +59,7 @@ func (s *service) summarize(ctx context.Context, req *pb.SearchRequest) (resp *p
 	return resp, err
 }
 
-// summaryOf returns a summary with an entry for each link, for Summary.Add.
+// summaryOf returns an unaggregated summary, with separate entries for each link. Summary.Add aggregates them.
 func (s *service) summaryOf(found []*pb.Link) *pb.Summary {
 	resp := &pb.Summary{Links: uint32(len(found))}
 	for _, l := range found {
@@ -76,8 +76,8 @@ func (s *service) summaryOf(found []*pb.Link) *pb.Summary {
 	return resp
 }
 
-// warnAboutBlockedLinks is called when the service starts to serve d. Links with a target in d would now loop and are
-// blocked, so it warns the client about those that the client can read.
+// warnAboutBlockedLinks is called when the service starts to serve the domain d. Links with a target in d would now cause a redirect
+// loop, so they are blocked. It warns about those blocked links that the client has permission to read.
 func (s *service) warnAboutBlockedLinks(ctx context.Context, d *pb.Domain) {
 	text := "://" + d.Name
 	count := 0

@@ -59,7 +59,7 @@ func TestMalformedBatchItemFailsOnlyThatItem(t *testing.T) {
 		}
 		_, resp := c.REST("POST", "/api/v1/"+path, `{"links": [{"alias": "docs", `+good+`}, {"expires_at": "2030-01-01", `+good+`}, {"pasword": "x", `+good+`}, 7]}`)
 		if results := fmt.Sprint(resp["results"]); resp["succeeded"] != 1.0 || resp["failed"] != 3.0 || !strings.Contains(results, "expires_at") || !strings.Contains(results, "pasword") {
-			t.Errorf("%s: got %v, want one link and three errors that name their fields", path, resp)
+			t.Errorf("%s: got %v, want one link and three errors that mention their fields", path, resp)
 		}
 	}
 }
@@ -75,7 +75,7 @@ func TestShortURLIsIdenticalOnAllNodes(t *testing.T) {
 
 	for host, want := range map[string]string{"b.example:7481": "a.example:7480", "localhost:7480": "a.example:7480", "proxy.example": "proxy.example"} {
 		if _, resp := c.REST("GET", "/api/v1/links/docs", "", "X-Forwarded-Host", host); resp["short_url"] != "http://"+want+"/docs" {
-			t.Errorf("asked at %s: got %v, want the host %s", host, resp["short_url"], want)
+			t.Errorf("request to host %s: got %v, want the host %s", host, resp["short_url"], want)
 		}
 	}
 }

@@ -99,7 +99,7 @@ func TestShortLivedSeriesNeedMemoryOnlyForTheirSamples(t *testing.T) {
 			n.push(fmt.Sprintf("changing{j=\"%d\"} 1 %d\n", j, at.UnixMilli())).wantStatus(http.StatusNoContent)
 		}
 
-		// With a buffer for all 5,000 steps, 2,000 series would need 160 MB.
+		// With a buffer for all 5,000 subquery steps, 2,000 series would need 160 MB.
 		const memory = 64 << 20 // per-query limit
 		for expr, want := range map[string]string{
 			`sum(abs(m))`:         "2000",

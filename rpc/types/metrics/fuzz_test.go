@@ -28,7 +28,7 @@ func (n *node) fuzzedSeries(threshold, value float64, schema int8, offset int32)
 			odd.NegativeSpans = nil
 			odd.NegativeBuckets = nil
 		}
-		if step == 1 { // so that functions over time meet different layouts too
+		if step == 1 { // so that range functions also see a change of bucket layout
 			odd = wideHistogram(0, 3)
 		}
 

@@ -143,7 +143,7 @@ func (n *node) advance(d time.Duration) {
 	synctest.Wait()
 }
 
-// rows checks the invariants of the shards, and returns the number of the type's rows.
+// rows checks the invariants of the shards, and returns the number of rows that the metrics data type stores.
 func (n *node) rows() (count int) {
 	n.t.Helper()
 	synctest.Wait()

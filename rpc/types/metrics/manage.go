@@ -31,7 +31,7 @@ func checkMetric(name string) error {
 	return nil
 }
 
-// databaseOf returns the database of a request, which must exist.
+// databaseOf validates the metric name and returns the request's database, or an error if that database does not exist.
 func (s *service) databaseOf(ctx context.Context, req *pb.MetricRequest) (database.Database, error) {
 	d, err := s.Databases.FindExisting(ctx, req.Database)
 	return d, cmp.Or(checkMetric(req.Metric), err)
@@ -43,7 +43,7 @@ func (s *service) deleteMetric(ctx context.Context, req *pb.MetricRequest) (*pb.
 		return nil, err
 	}
 
-	// A retry must not delete the samples that have arrived since.
+	// Deduplicate the command, so that a retry does not delete samples that arrived after the first attempt.
 	caller, err := serve.CallerOf(ctx, s.node, req)
 	if err != nil {
 		return nil, err

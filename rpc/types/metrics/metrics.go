@@ -1,5 +1,6 @@
-// Package metrics implements the time series service. Package receive decodes samples, ingest stores them, leader compacts and
-// downsamples them, query and promapi serve queries, and rules evaluates recording and alerting rules.
+// Package metrics implements the time series service. Subpackage receive decodes samples, package ingest stores them, and package
+// leader compacts and downsamples them. Packages query and promapi serve queries, and package rules evaluates recording and alerting
+// rules.
 package metrics
 
 import (
@@ -194,7 +195,8 @@ func forDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role se
 	return serve.OnAll(serve.Handled(method, 0, role, class, f), named).Filtered()
 }
 
-// withoutDefault rejects a request without a database, so that an unset variable in a script cannot select the default one.
+// withoutDefault rejects a request without a database, so that an unset variable in a script cannot accidentally select the default
+// database.
 func withoutDefault[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
 	return func(ctx context.Context, req PQ) (none R, _ error) {
 		if req.GetDatabase() == "" {
@@ -204,7 +206,7 @@ func withoutDefault[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, err
 	}
 }
 
-// withDatabase wraps f so that the request's database is resolved, authorized and written to its database field first.
+// withDatabase wraps f so that, before f runs, the database name is resolved, authorized and stored in the request's database field.
 func withDatabase[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
 	return func(ctx context.Context, req PQ) (none R, _ error) {
 		name, err := database.Resolve(ctx, req.GetDatabase())

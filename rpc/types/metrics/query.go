@@ -22,7 +22,8 @@ import (
 // maxResponseBytes stays below the default message size limit of gRPC clients.
 const maxResponseBytes = 3 << 20
 
-// maxTokenBytes limits the size of a page token. A token holds the quoted labels of a series, and any stored series fits.
+// maxTokenBytes limits the size of a page token. A token contains the quoted labels of one series, and the limit is large enough for
+// any stored series.
 const maxTokenBytes = 128 << 10
 
 func parseQuery(req *pb.MetricQuery) (query.Request, error) {
@@ -113,7 +114,7 @@ func seriesAfter(matrix promql.Matrix, token string) (rest promql.Matrix) {
 func validText(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
 
 func buildResponse(req *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.MetricAnswer, error) {
-	const pointSize, labelCost = 15, 3 // labels get tags and lengths
+	const pointSize, labelCost = 15, 3 // encoded bytes per point, and protobuf overhead per label name or value
 	resp := &pb.MetricAnswer{SeriesCount: uint32(len(matrix))}
 	size := 0
 
@@ -173,7 +174,7 @@ func (s *service) listAlerts(ctx context.Context, req *pb.MetricDatabaseRequest)
 			size += proto.Size(one)
 			for _, a := range active[:min(len(active), maxShown)] {
 				shown := &pb.MetricAlert{Labels: a.Labels.Map(), Annotations: a.Annotations, State: a.State(), ActiveAt: serve.Timestamp(fsm.Time(a.ActiveAt)), Value: a.Value}
-				if size < maxResponseBytes/2 { // the other half is for rules
+				if size < maxResponseBytes/2 { // reserve the other half of the response for the rules themselves
 					one.Alerts, size = append(one.Alerts, shown), size+proto.Size(shown)
 				}
 			}

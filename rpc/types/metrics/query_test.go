@@ -112,7 +112,8 @@ func TestShortQueryCannotExhaustMemory(t *testing.T) {
 	})
 }
 
-// The PromQL engine cannot be cancelled within one series or regexp match, so such queries must be rejected up front.
+// The PromQL engine cannot be cancelled while it processes one series or matches one regexp, so queries that would spend too long on
+// either must be rejected up front.
 func TestCPUExpensiveQueriesAreRejected(t *testing.T) {
 	withNode(t, func(n *node) {
 		var lines strings.Builder
@@ -165,7 +166,7 @@ func TestPaginatedResponseHasEachSeriesOnce(t *testing.T) {
 		}
 
 		if want := []float64{1, 3, 2, 3, 3, 3}; !slices.Equal(got, want) {
-			t.Errorf("got the values and counts %v, want %v", got, want)
+			t.Errorf("got (value, series count) pairs %v, want %v", got, want)
 		}
 
 		n.postForm("/series", "match[]", "a", "match[]", "a", "limit", "2").wantJSON("data.#", "2", "warnings.#", "1")

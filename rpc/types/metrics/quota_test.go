@@ -19,7 +19,7 @@ func TestDatabaseRejectsSamplesBeyondItsQuota(t *testing.T) {
 		n.call("PUT", path, `{"quota_bytes": 15000}`).wantStatus(http.StatusOK)
 		n.call("PUT", path, `{}`).wantJSON("quota_bytes", "15000")
 
-		// The labels of the series count, also after their samples are compacted.
+		// Series labels count against the quota, even after the samples are compacted.
 		n.beforeAndAfterCompaction(func() {
 			n.advance(time.Minute)
 			n.push(manySeries(2, 10, 1, 1000)).wantBody(http.StatusServiceUnavailable, "quota_bytes")
@@ -40,14 +40,14 @@ func TestFullDatabaseDoesNotDelayAlerts(t *testing.T) {
 		n.advance(time.Minute)
 
 		n.putRules(`{alert: Down, expr: up == 0}`, `{record: copy, expr: up}`).wantStatus(http.StatusOK)
-		n.advance(20 * time.Second) // more than the interval, and less than the time for retries
+		n.advance(20 * time.Second) // longer than the evaluation interval, shorter than the rules' retry timeout
 
 		if got := in.take("status"); len(got) != 1 || got[0] != "firing" {
-			t.Errorf("got the messages %v, want one that fires", got)
+			t.Errorf("got notifications %v, want one with status firing", got)
 		}
 		rules := n.call("GET", "/rules", "").wantJSON("data.groups.0.rules.1.health", "err")
 		if got := rules.get("data.groups.0.rules.1.lastError"); !strings.Contains(got, "quota_bytes") {
-			t.Errorf("got the error %q for the recording rule, want it to name the quota", got)
+			t.Errorf("got the error %q for the recording rule, want it to mention the quota", got)
 		}
 	})
 }

@@ -129,7 +129,7 @@ func TestLeaderCompactsRollsUpAndExpiresUntilNoRowIsLeft(t *testing.T) {
 
 		n.advance(6 * time.Minute)
 		if compacted := n.rows(); compacted != open+2 {
-			t.Errorf("got %d rows, want %d + 2: a segment, its blob record and its block replace the page", compacted, open)
+			t.Errorf("got %d rows, want %d + 2 (the page row is replaced by segment, blob record and blob block rows)", compacted, open)
 		}
 
 		for _, want := range []string{"rollups of 1m", "rollups of 5m"} {
@@ -205,7 +205,7 @@ func TestSamplesExpireOnFullDisks(t *testing.T) {
 
 		n.advance(10 * time.Minute)
 		if got := n.rows(); got != before-3 {
-			t.Errorf("got %d rows, want %d without a segment, its record and its block", got, before)
+			t.Errorf("got %d rows, want %d - 3 (the segment, blob record and blob block rows are deleted)", got, before)
 		}
 	})
 }
@@ -224,7 +224,7 @@ func TestNodeWithStaleCatalogCompactsButDoesNotExpire(t *testing.T) {
 
 		n.advance(6 * time.Minute)
 		if got := n.rows(); got != before+3 {
-			t.Errorf("got %d rows, want %d and a segment with its record and block", got, before)
+			t.Errorf("got %d rows, want %d + 3 (new segment, blob record and blob block rows)", got, before)
 		}
 
 		n.advance(oneDay)

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// putRules stores a file with one group of rules, each in the flow style of YAML.
+// putRules stores a rule file with one rule group. Each rule is written in YAML flow style.
 func (n *node) putRules(rules ...string) httpResponse {
 	return n.putYAML("groups:\n- name: g\n  interval: 15s\n  rules: [" + strings.Join(rules, ", ") + "]")
 }
@@ -35,7 +35,7 @@ func (n *node) pushFor(lines string, d time.Duration) {
 	}
 }
 
-// failOver deposes the node on every shard for the duration d, which discards its leader state, and then re-elects it.
+// failOver makes the node step down as leader of every shard, which discards its in-memory leader state, and re-elects it after d.
 func (n *node) failOver(d time.Duration) {
 	for _, shard := range n.Shards {
 		shard.StepDown()
@@ -115,7 +115,7 @@ func TestAlertKeepsItsStateThroughFailovers(t *testing.T) {
 
 		bodies := in.take("0")
 		if len(bodies) < 11 || len(bodies) > 14 {
-			t.Fatalf("got %d messages, want one for each minute in which it fired, and one at its end", len(bodies))
+			t.Fatalf("got %d messages, want one per minute while the alert fired, and one when it resolved", len(bodies))
 		}
 		for _, body := range bodies {
 			if got, want := gjson.Get(body, "startsAt").Str, gjson.Get(bodies[0], "startsAt").Str; got != want {
@@ -123,7 +123,7 @@ func TestAlertKeepsItsStateThroughFailovers(t *testing.T) {
 			}
 		}
 		if end := gjson.Get(bodies[len(bodies)-1], "endsAt").Time(); end.After(time.Now()) {
-			t.Errorf("the last message ends the alert at %v, which is in the future", end)
+			t.Errorf("the last message has endsAt %v, which is in the future", end)
 		}
 	})
 }
@@ -162,7 +162,7 @@ func TestRemovingRuleResolvesItsAlerts(t *testing.T) {
 
 		n.advance(time.Minute)
 		if got := fmt.Sprint(in.take("[status,alerts.#.labels.alertname]")); got != `[["resolved",["A"]]]` {
-			t.Errorf("got %s, want only that A is resolved", got)
+			t.Errorf("got %s, want a single notification that resolves A", got)
 		}
 	})
 }
@@ -246,7 +246,7 @@ func TestAlertTemplatesSupportCommonFunctionsWithinLimits(t *testing.T) {
 	})
 }
 
-// changes returns the status and the name of each alert in the messages since the previous call.
+// changes returns the status and the name of each alert in the notifications received since the previous call.
 func (in *inbox) changes() string {
 	return strings.Join(in.take("alerts.#.[status,labels.alertname]|@flatten"), "")
 }

@@ -225,7 +225,7 @@ func TestOverloadShedsLowPrioritySamplesBeforeRejecting(t *testing.T) {
 		n.call("PUT", "/metric-classes/debug", `{"match":["debug"],"priority":"low"}`).wantStatus(http.StatusOK)
 		n.write("debug 1x7", "vital 1x7")
 
-		// A shard without a leader keeps the samples of its metric waiting.
+		// Writes to a leaderless shard stay in flight, so they fill up the ingest queue.
 		var stuck string
 		for i := 0; stuck == ""; i++ {
 			stuck = n.silenceShardOf(fmt.Sprint("stuck", i), "debug", "vital")
@@ -253,8 +253,8 @@ func TestOverloadShedsLowPrioritySamplesBeforeRejecting(t *testing.T) {
 	})
 }
 
-// silenceShardOf makes the shard of metric name unresponsive and returns name. If that shard also holds one of others, it leaves
-// the shard running and returns "".
+// silenceShardOf makes the shard that stores the named metric unresponsive, and returns name. If that shard also stores one of the
+// metrics in others, it leaves the shard running and returns "".
 func (n *node) silenceShardOf(name string, others ...string) string {
 	shardOf := func(name string) (shard uint32) {
 		n.write(name + " 1")
@@ -422,7 +422,7 @@ func TestOTLPProtobufToleratesInvalidUTF8AndReturnsProtobufErrors(t *testing.T) 
 
 		n.must(proto.Unmarshal(post("\xff").wantStatus(http.StatusBadRequest, "Content-Type", "application/x-protobuf").Body.Bytes(), &problem))
 		if !strings.Contains(problem.Message, "not a request of OTLP") {
-			t.Errorf("got the message %q, want the reason", problem.Message)
+			t.Errorf("got the message %q, want it to say that the body is not OTLP", problem.Message)
 		}
 	})
 }

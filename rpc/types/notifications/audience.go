@@ -24,17 +24,17 @@ import (
 const (
 	maxListedUsers      = 100_000
 	maxRejectedReported = 100
-	// maxCriteriaBytes limits the combined size of a segment's criteria and the client's grant patterns, in bytes.
+	// maxCriteriaBytes limits the combined size of a user segment's criteria and the client's grant patterns, in bytes.
 	maxCriteriaBytes = 32 << 10
 	// maxPagesBytes is a soft limit on the size of a StorePages command.
 	maxPagesBytes = 64 << 10
-	// sampleSize is the number of users in each shard from which the size of a segment is estimated.
+	// sampleSize is how many users are sampled in each shard to estimate the size of a user segment.
 	sampleSize = 2000
 )
 
-// audience holds the recipients of a request: either a list of users or a segment.
+// audience holds the recipients of a request: either a list of user ids, or a segment that selects users by their attributes.
 type audience struct {
-	users    []string // in the order of their slots
+	users    []string // sorted by hash slot
 	rejected []*pb.RejectedUser
 	segment  *state.Audience
 }
@@ -130,7 +130,8 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 		}
 
 		if _, err := shards.Do[state.Empty](ctx, s.node, machine.OpStorePages, command); err != nil {
-			// Pages without a job have no effect, so the client can safely retry whether or not they were stored.
+			// Stored pages of the user list have no effect until the job is created, so the client can safely retry whether or not the
+			// command took effect.
 			if serve.KindOf(err) == serve.OutcomeUnknown {
 				return serve.Errorf(serve.Unavailable, "cannot store the list of users: %v", err)
 			}
@@ -152,7 +153,7 @@ func (s *service) estimate(ctx context.Context, segment *state.Audience) (uint32
 		var found state.FoundUsers
 		err := found.UnmarshalVT(body)
 		count := float64(len(found.Users))
-		// If the scan stopped early, scale the count by the fraction of the shard's slots that it covered.
+		// If the scan stopped early, extrapolate: divide the count by the fraction of the shard's hash slots that were scanned.
 		if slots, _ := serve.SlotsOf(s.node, shard); found.Next != nil {
 			count *= (float64(slots.Last-slots.First) + 1) / (float64(found.Next.Slot) - float64(slots.First) + 1)
 		}

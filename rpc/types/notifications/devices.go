@@ -24,7 +24,7 @@ const (
 	maxClaimAttempts = 5
 )
 
-// putDevice registers a device. The commands that this takes are described in fsm/types/notifications/devices.go.
+// putDevice registers a device. Registration takes several commands, which are described in fsm/types/notifications/devices.go.
 func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accepted, error) {
 	device, err := deviceOf(req)
 	if err == nil {
@@ -39,7 +39,7 @@ func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accept
 		return nil, err
 	}
 
-	device.Claim = request.Caller.ID | 1 // 0 means none
+	device.Claim = request.Caller.ID | 1 // must be nonzero, because 0 means that an address has no owner
 	staged, err := shards.Next[state.Staged](ctx, request, machine.OpStageDevice, &state.StageDevice{User: req.UserId, Device: device})
 	if err != nil {
 		return nil, err
@@ -53,7 +53,8 @@ func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accept
 	return &pb.Accepted{}, shards.ReleaseAddresses(ctx, s.node, staged.Dropped)
 }
 
-// takeAddress makes a user the owner of the address of a staged device, and activates it.
+// takeAddress makes user the owner of a staged device's address, removing the device from any previous owner, and then activates the
+// device.
 func takeAddress(ctx context.Context, request *shards.Request, user string, device *state.Device) error {
 	claim := &state.Claim{Address: shards.AddressKey(device.Address), Owner: &state.Owner{User: user, Claim: device.Claim}}
 	for range maxClaimAttempts {
@@ -120,8 +121,8 @@ func checkPushKeys(c *check.Fields, keys *pb.PushKeys) (publicKey, auth []byte) 
 	return publicKey, auth
 }
 
-// checkProviderOf rejects a device that its provider cannot serve. A missing provider only causes a warning, because it may be
-// added later.
+// checkProviderOf rejects a device that its provider cannot serve. If the provider does not exist, it only adds a warning, because the
+// provider may be created later.
 func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
 	kind := provider.KindFor(d)
 	ofKind := s.providers.OfKind(kind)

@@ -166,7 +166,7 @@ func TestShortTTLMessageProbesOpenBreaker(t *testing.T) {
 		hook.defaultReply.Store(&reply{status: 503})
 		n.sendMany("hook", 20, "")
 
-		for range 200 { // until the circuit breaker stays open for a minute at a time
+		for range 200 { // keep failing until the circuit breaker reaches its maximum open time, one minute
 			n.send("hook", "bob", "x", `"expires_in": 1`)
 			n.advance(time.Second)
 		}

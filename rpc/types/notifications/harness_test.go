@@ -96,7 +96,7 @@ func (n *node) advanceTo(moment string) {
 // object is decoded JSON.
 type object = map[string]any
 
-// call makes a REST call below /api/v1, which must succeed. body is a format for fmt.
+// call makes a REST call to /api/v1 + path, and fails the test unless it succeeds. body is a format string for args.
 func (n *node) call(method, path, body string, args ...any) object {
 	n.t.Helper()
 	status, resp := n.REST(method, "/api/v1"+path, fmt.Sprintf(body, args...))
@@ -115,7 +115,7 @@ func (n *node) wantError(status int, text, method, path, body string) {
 	}
 }
 
-// template stores a template whose title is "T" and whose body is the variable text. fields are additional JSON members.
+// template stores a template whose title is "T" and whose body is {{.text}}. fields are additional JSON members.
 func (n *node) template(id, fields string) {
 	n.t.Helper()
 	n.call("PUT", "/templates/"+id, `{"content": [{"title": "T", "body": "{{.text}}"}], %s}`, fields)
@@ -131,7 +131,7 @@ func (n *node) putPreference(user, preference string) {
 	n.call("PUT", "/users/"+user+"/preferences", `{"preferences": [%s]}`, preference)
 }
 
-// send sends a text to a user and returns the job. fields are additional JSON members.
+// send sends text to a user and returns the job id. fields are additional JSON members.
 func (n *node) send(template, user, text string, fields ...string) string {
 	n.t.Helper()
 	members := append(fields, fmt.Sprintf(`"template_id": %q, "user_ids": [%q], "variables": {"text": %q}`, template, user, text))
@@ -170,7 +170,7 @@ func (n *node) want(what string, got, want any) {
 	}
 }
 
-// wantStates checks the deliveries in a user's log, oldest first. Each has the form "CHANNEL STATE REASON".
+// wantStates checks the deliveries in a user's notification log, oldest first. Each element of want has the form "CHANNEL STATE REASON".
 func (n *node) wantStates(user string, want ...string) {
 	n.t.Helper()
 	var got []string
@@ -190,7 +190,7 @@ func (n *node) status(job string) object {
 	return n.call("GET", "/notifications/"+job+"/status", "")
 }
 
-// inbox returns the bodies of a user's items, oldest first.
+// inbox returns the bodies of the items in a user's inbox, oldest first.
 func (n *node) inbox(user string) (bodies []string) {
 	n.t.Helper()
 	for _, item := range slices.Backward(n.call("GET", "/users/"+user+"/inbox?page_size=1000", "")["items"].([]any)) {

@@ -86,7 +86,7 @@ func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.Ma
 
 	head, err := shards.Next[state.InboxHead](ctx, request, machine.OpMarkRead, command)
 
-	// A large inbox takes several commands. Items that arrive meanwhile stay unread.
+	// Marking a large inbox as read takes several commands. Items that arrive meanwhile stay unread.
 	for command.UpTo = head.GetLast(); err == nil && req.All && head.ReadTo < min(command.UpTo, head.Last); {
 		head, err = shards.Do[state.InboxHead](ctx, s.node, machine.OpMarkRead, command)
 	}

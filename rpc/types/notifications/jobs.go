@@ -43,7 +43,8 @@ func parseJobID(text string) ([]byte, error) {
 
 var errNoJob = fsm.Errorf(fsm.NotFound, "no such job: jobs are kept for 30 days")
 
-// readJob returns a job with its totals, if the client has the given role for the job's template.
+// readJob returns a job with its totals (its recipient and delivery counts, summed over all shards), if the client has the given role for
+// the job's template.
 func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (*state.JobState, error) {
 	id, err := parseJobID(jobID)
 	if err != nil {
@@ -56,7 +57,7 @@ func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (
 		return nil, err
 	}
 
-	// Report "not found", because a permission error would reveal the template's name.
+	// If the client may not read the job's template, report "not found", because a permission error would reveal the template's name.
 	if found.Job == nil || !tenant.From(ctx, serve.Read, Area).Has(found.Job.Plan.Template) {
 		return nil, errNoJob
 	}
@@ -64,7 +65,8 @@ func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (
 		return found, err
 	}
 
-	// The job was read before the totals, so if it has ended, the totals include all its notifications.
+	// The job was read before the totals, so if the job had finished creating notifications by then, the totals include all its
+	// notifications.
 	return found, serve.EachShard(ctx, s.node, shards.Call(machine.OpJobTotals, ref), func(_ uint32, body []byte) error {
 		var part state.Totals
 		err := part.UnmarshalVT(body)
@@ -88,12 +90,12 @@ func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 		TotalRecipients: clampCount(totals.GetRecipients()), Status: statusProcessing,
 	}
 
-	var pending, ended uint32
+	var pending, finished uint32
 	for _, name := range j.Plan.Channels {
 		c := showCounts(totals.GetCounts(), name)
 		resp.Deliveries = append(resp.Deliveries, c)
 		pending += c.Pending
-		ended += c.Sent + c.Failed + c.Skipped + c.Unknown
+		finished += c.Sent + c.Failed + c.Skipped + c.Unknown
 	}
 
 	switch now := time.Now().UnixMilli(); {
@@ -101,7 +103,7 @@ func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 		resp.Status = statusCancelled
 	case j.Due == 0 && pending == 0:
 		resp.Status = statusCompleted
-	case j.Due > now && pending == 0, j.EstimatedStart > now && ended == 0:
+	case j.Due > now && pending == 0, j.EstimatedStart > now && finished == 0:
 		resp.Status = statusPending
 	}
 	return resp
@@ -111,7 +113,7 @@ func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 // different times.
 func clampCount(sum int64) uint32 { return uint32(min(max(sum, 0), math.MaxUint32)) }
 
-// showCounts adds up the counts of a channel.
+// showCounts sums the delivery counts in all that belong to the given channel.
 func showCounts(all []*state.Tally, channel string) *pb.ChannelCounts {
 	resp := &pb.ChannelCounts{Channel: channel}
 	for _, c := range all {
@@ -152,9 +154,9 @@ func (s *service) cancel(ctx context.Context, req *pb.NotificationJobRequest) (*
 	return s.status(ctx, req)
 }
 
-// cancelJob ends a job and its waiting deliveries. It is idempotent.
+// cancelJob cancels a job and its waiting deliveries. It is idempotent.
 func (s *service) cancelJob(ctx context.Context, j *state.Job) error {
-	// Write the tombstones first, so that a job is never reported as cancelled while a shard is still sending.
+	// Record the cancellation on every shard first, so that a job is never reported as cancelled while a shard is still sending.
 	ref := &state.JobRef{Job: j.Id}
 	if j.User == "" {
 		err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
@@ -183,9 +185,10 @@ func (s *service) mayCancel(ctx context.Context, j *state.Job) bool {
 	return j.Author != "" && j.Author == serve.Author(ctx, s.node)
 }
 
-// openJobs returns a page of open jobs whose templates match. If there may be more, last is the cursor for the next page.
+// openJobs returns a page of the open jobs (those that have yet to create notifications) whose template ids match req.Owners. If there may
+// be more, last is the cursor for the next page.
 func (s *service) openJobs(ctx context.Context, req *state.ListJobs) (jobs []*state.Job, last []byte, _ error) {
-	// Job ids begin with their slot, so querying the shards in slot order returns the jobs in id order.
+	// A job id begins with its hash slot, so querying the shards in slot order returns the jobs in id order.
 	for slot := machine.JobSlot(req.After); ; {
 		shard, err := serve.ShardAt(s.node, slot)
 		if err != nil {
@@ -235,7 +238,7 @@ var receiptTypes = map[string]state.Receipt_Type{
 	"acknowledged": state.Receipt_ACKNOWLEDGED, "bounced": state.Receipt_BOUNCED, "complained": state.Receipt_COMPLAINED,
 }
 
-// planEvent validates a RecordEvent request and turns it into a receipt command.
+// planEvent validates a RecordEvent request and turns it into a command that records a delivery receipt.
 func planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))

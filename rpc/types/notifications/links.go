@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
 )
 
-// unsubscribePage asks for confirmation, because virus scanners follow the links in mails.
+// unsubscribePage asks the user to confirm. Virus scanners follow the links in e-mails, so a GET alone must not unsubscribe the user.
 var unsubscribePage = template.Must(template.New("").Parse(`<!doctype html>
 <html lang="en">
 <meta charset="utf-8">

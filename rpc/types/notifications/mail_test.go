@@ -64,7 +64,7 @@ func TestMailIsNotResentIfRelayDisconnectsAfterAccepting(t *testing.T) {
 		relay.closesAfterEachMail.Store(true)
 		n.send("mail", "ann", "1")
 		n.settle()
-		n.send("mail", "ann", "2") // finds the closed connection
+		n.send("mail", "ann", "2") // tries to reuse the connection that the relay has closed
 		n.settle()
 		n.wantStates("ann", "email sent", "email sent")
 		n.advance(time.Hour)
@@ -180,7 +180,7 @@ func TestBounceSuppressesAddressUntilItChanges(t *testing.T) {
 		n.send("mail", "ann", "2")
 		n.settle()
 		n.profile("ann", `"email": "new@example.com"`)
-		n.event(job, "ann", "email", "bounced") // refers to the old address
+		n.event(job, "ann", "email", "bounced") // this job used the old address, so the new one is not suppressed
 		n.send("mail", "ann", "3")
 		n.settle()
 		n.wantStates("ann", "email failed bounced", "email skipped suppressed", "email sent")

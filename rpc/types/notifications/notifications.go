@@ -27,7 +27,7 @@ import (
 // Area is the grant area for notifications. Its grants apply to user ids and template ids.
 const Area = tickets.Area
 
-// The patterns of the routes that are not generated from the service.
+// The patterns of the HTTP routes that are not generated from the gRPC service definition.
 const (
 	streamRoute          = "GET /api/v1/users/{user_id}/inbox/stream"
 	unsubscribePageRoute = "GET " + tickets.UnsubscribePath
@@ -142,7 +142,8 @@ func (s *service) ops() []serve.Op {
 	}
 }
 
-// maxName is the maximum length of user, template and device ids, in bytes. maxLabel is the limit for categories and variants.
+// maxName is the maximum length of user, template and device ids, in bytes. maxLabel is the maximum length of shorter names, such as those
+// of categories and variants.
 const maxName, maxLabel = 256, 64
 
 // checkName validates a user or template id. It rejects "*" because a ticket uses the user id as its grant pattern.
@@ -160,8 +161,8 @@ func checkChannel(what, name string) error {
 	return nil
 }
 
-// checkChannels rejects unknown and duplicate channels. A list with more entries than there are channels must contain one of
-// these, so the loop stops there.
+// checkChannels rejects unknown and duplicate channels. A list with more entries than there are channels must contain an unknown or
+// duplicate one, so the loop does not need to read the rest of a longer list.
 func checkChannels(c *check.Fields, channels []string) {
 	for i, name := range channels[:min(len(channels), len(pb.Channels())+1)] {
 		c.Add(checkChannel("channel", name))
@@ -174,7 +175,7 @@ func checkChannels(c *check.Fields, channels []string) {
 // accepted discards a command's result and returns the empty response.
 func accepted[R any](R) proto.Message { return &pb.Accepted{} }
 
-// decodePageToken returns the position in a page_token.
+// decodePageToken returns the cursor that is encoded in a page_token.
 func decodePageToken(token string) ([]byte, error) {
 	const limit = 64
 	position, err := base64.RawURLEncoding.DecodeString(token)

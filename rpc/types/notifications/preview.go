@@ -21,7 +21,8 @@ func previewNames(req *pb.NotificationPreviewRequest) []string {
 	return append([]string{req.TemplateId}, tenant.NonEmpty(req.UserId)...)
 }
 
-// preview renders without signed links, because a read-only client must not obtain links that can change state.
+// preview renders a notification without sending it. It leaves out the signed unsubscribe and tracking links, because a read-only client
+// must not obtain links that can change state.
 func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewRequest) (*pb.NotificationPreview, error) {
 	var c check.Fields
 	c.Add(checkName("template_id", req.TemplateId))

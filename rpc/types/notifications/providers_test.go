@@ -47,7 +47,7 @@ import (
 
 // The servers in this file stand in for providers. They check every field of a request, and respond as the test configures.
 
-// request is a request that a server has received.
+// request is an HTTP request that a fake provider has received.
 type request struct {
 	*http.Request
 	body []byte
@@ -59,7 +59,7 @@ type reply struct {
 	status     int
 	body       string
 	retryAfter string
-	// hang leaves the request without a response.
+	// hang makes the server block until the client gives up, instead of responding.
 	hang bool
 }
 
@@ -319,7 +319,7 @@ func (s *mailSession) Data(r io.Reader) error {
 	return nil
 }
 
-// Reset is called after the reply to a mail.
+// Reset is called by the SMTP server after it has replied to a mail's DATA command.
 func (s *mailSession) Reset() {
 	if s.delivered && s.closesAfterEachMail.Load() {
 		s.conn.Conn().Close()
@@ -332,7 +332,7 @@ func smtpError(code int, enhanced smtp.EnhancedCode, text string) error {
 	return &smtp.SMTPError{Code: code, EnhancedCode: enhanced, Message: text}
 }
 
-// partsOf returns the decoded subject of a mail, followed by its parts.
+// partsOf returns the decoded subject of a mail, followed by the text of each MIME part.
 func partsOf(m *netmail.Message) []string {
 	subject, _ := new(mime.WordDecoder).DecodeHeader(m.Header.Get("Subject"))
 	texts := []string{subject}

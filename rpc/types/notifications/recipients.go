@@ -51,8 +51,8 @@ func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (se
 		c.Failf("language %.64q is not a language tag such as de or pt-BR", req.Language)
 	}
 
-	// Clients may echo back the output-only fields, which are ignored. Reject any other content in them, so that it does not
-	// appear to have been stored.
+	// suppressed and devices are output-only. A client may send back the values that it has read, and they are ignored. Reject values that
+	// cannot have come from a response, so that the client does not believe that they were stored.
 	checkChannels(&c, req.Suppressed)
 	c.AtMost("devices", len(req.Devices), machine.MaxDevices, "entries")
 

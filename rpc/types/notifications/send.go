@@ -33,7 +33,8 @@ import (
 
 const (
 	maxVariablesBytes = 32 << 10 // bytes of JSON
-	// maxLifetimeSeconds is the maximum expires_in. It leaves time for delivery receipts before a notification is deleted.
+	// maxLifetimeSeconds is the maximum expires_in. It is shorter than the retention period, so that delivery receipts can arrive before
+	// the notification is deleted.
 	maxLifetimeSeconds = 21 * 24 * 3600
 	// maxScheduleAhead is how far in the future a job can be scheduled.
 	maxScheduleAhead = 5 * 365 * 24 * time.Hour
@@ -113,7 +114,7 @@ func (s *service) createJob(ctx context.Context, req jobRequest, a *audience) (*
 	if err := s.planJob(ctx, req, j); err != nil {
 		return s.existingJobOrError(ctx, j, err)
 	}
-	if err := s.tickets.EnsureKey(ctx); err != nil { // in case the call that stored the template was interrupted
+	if err := s.tickets.EnsureKey(ctx); err != nil { // PutTemplate may have been interrupted before it created the signing key
 		return nil, err
 	}
 	if err := s.storeAudience(ctx, j, a); err != nil {
@@ -146,21 +147,22 @@ func (s *service) assignJobID(ctx context.Context, req jobRequest, j *state.Job)
 		j.Fingerprint = xxh3.HashSeed(text, xxh3.HashString(string(proto.MessageName(req)))) | 1 // 0 means that the request is never retried
 	}
 
-	if key == "" { // idempotency keys cannot contain NUL, so these ids cannot collide
+	if key == "" { // a client's idempotency key cannot contain NUL, so it cannot collide with this generated key
 		key = fmt.Sprint("\x00", request.Caller.ID, "\x00", req.GetTemplateId(), "\x00", j.Fingerprint)
 	}
 
 	hash := sha256.Sum256([]byte(key))
 	j.Id = hash[:machine.JobIDSize]
-	// A job id begins with its slot. Use the user's slot, so that one command can create both the job and its notification.
+	// A job id begins with its hash slot. For a single-user job, use the user's slot, so that one command can create both the job and its
+	// notification.
 	if j.User != "" {
 		binary.BigEndian.PutUint16(j.Id, routing.Slot(j.User))
 	}
 	return request, nil
 }
 
-// existingJobOrError handles a request that failed validation. If an earlier attempt of the same request created a job, it returns
-// that job, because the template may have changed since. Otherwise it returns the validation error.
+// existingJobOrError handles a request that failed validation. If an earlier attempt of the same request created a job, it returns that
+// job: the retry may be invalid only because the template has changed since. Otherwise it returns the validation error.
 func (s *service) existingJobOrError(ctx context.Context, j *state.Job, validationErr error) (*state.Job, error) {
 	if kind := serve.KindOf(validationErr); j.Fingerprint == 0 || (kind != serve.Invalid && kind != serve.NotFound) {
 		return nil, validationErr
@@ -176,7 +178,7 @@ func (s *service) existingJobOrError(ctx context.Context, j *state.Job, validati
 	return found.Job, nil
 }
 
-// planJob checks a request against its template, and sets the plan of the job.
+// planJob checks a request against its template, and sets j.Plan, the job's delivery settings.
 func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) error {
 	var c check.Fields
 	c.Add(checkName("template_id", req.GetTemplateId()))
@@ -204,13 +206,13 @@ func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) err
 		plan.Digest = 0
 	}
 
-	maxHoldMillis := plan.Digest // the longest intentional delay of a notification
+	maxDelayMillis := plan.Digest // the longest intentional delay of a notification
 	for _, v := range plan.Variants {
-		maxHoldMillis = max(maxHoldMillis, plan.Digest+v.Delay)
+		maxDelayMillis = max(maxDelayMillis, plan.Digest+v.Delay)
 	}
 
-	if plan.Lifetime = cmp.Or(lifetime, maxHoldMillis+machine.Day); plan.Lifetime <= maxHoldMillis {
-		return serve.Invalidf("expires_in must be above %v seconds, for which the template's digest or variants hold a notification back", serve.Seconds(maxHoldMillis))
+	if plan.Lifetime = cmp.Or(lifetime, maxDelayMillis+machine.Day); plan.Lifetime <= maxDelayMillis {
+		return serve.Invalidf("expires_in must be above %v seconds, for which the template's digest or variants hold a notification back", serve.Seconds(maxDelayMillis))
 	}
 	if err := template.Check(ctx, variables, slices.Contains(plan.Channels, pb.Email)); err != nil {
 		return shards.RenderError(ctx, err)

@@ -55,7 +55,8 @@ func (s *service) stats(ctx context.Context, req *pb.TemplateStatsRequest) (*pb.
 	return resp, nil
 }
 
-// readDays sums the daily totals of all shards, starting at the day first.
+// readDays returns a template's delivery counts for each day from first onward, summed over all shards. Days are numbered from the Unix
+// epoch.
 func (s *service) readDays(ctx context.Context, template string, first uint32) (map[uint32]*state.Totals, error) {
 	days := make(map[uint32]*state.Totals)
 	query := func(day uint32) fsm.Call {
@@ -76,8 +77,8 @@ func (s *service) readDays(ctx context.Context, template string, first uint32) (
 	})
 }
 
-// compareVariants runs a z-test of each variant against the first. compared names the metric: "clicked" if any variant has clicks,
-// and otherwise "read".
+// compareVariants runs a z-test of each variant against the first. compared is the metric that was tested: "clicked" if any variant has
+// clicks, and otherwise "read".
 func compareVariants(variants []*pb.TemplateVariant, all *state.Totals) (list []*pb.VariantCounts, compared string) {
 	for _, v := range variants {
 		sum := &pb.VariantCounts{Name: v.Name}

@@ -28,7 +28,7 @@ const (
 	waitTopic         = "notifications.inbox"
 )
 
-// maxUserStreams limits the streams that the tickets of one user open on a node. A user needs one for each browser tab.
+// maxUserStreams limits how many streams can be open on a node with the tickets of a single user. A user needs one for each browser tab.
 const maxUserStreams = 32
 
 // streams serves inboxes as server-sent events. Each stream long-polls the leader of its user's shard for new items.
@@ -38,7 +38,7 @@ type streams struct {
 	slots    tenant.Semaphore
 
 	mu      sync.Mutex
-	waiters map[string]map[chan struct{}]bool // at the leader, by user
+	waiters map[string]map[chan struct{}]bool // the wake-up channels of the long polls that wait on this node, by user id
 }
 
 func newStreams(env serve.Env) *streams {
@@ -73,7 +73,7 @@ func (s *streams) changed(user string) {
 	}
 }
 
-// watch returns a channel that receives when a user's inbox may have changed, until stop is called.
+// watch returns a channel that is signaled whenever the user's inbox may have changed. Calling stop unregisters the channel.
 func (s *streams) watch(user string) (wakeCh chan struct{}, stop func()) {
 	wakeCh = make(chan struct{}, 1)
 	s.mu.Lock()
@@ -123,7 +123,8 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 
 func (s *streams) serve(w http.ResponseWriter, r *http.Request) error {
 	err := s.stream(w, r)
-	// An EventSource stops permanently after an error status, but reconnects after a stream closes.
+	// An EventSource stops permanently after an error status, but reconnects after a stream closes. For a retryable error, therefore,
+	// respond with an empty stream.
 	if err != nil && serve.KindOf(err).Retryable && r.Header.Get("Accept") == "text/event-stream" {
 		sse.Start(w)
 		return nil
@@ -204,7 +205,7 @@ func (s *streams) startOf(r *http.Request) (*state.ReadInbox, error) {
 		if err != nil {
 			return nil, serve.Invalidf("Last-Event-ID %.64q is not the id of an item", text)
 		}
-		req.Id = min(req.Id, seen) // after a restore, the client may have seen ids that are used again
+		req.Id = min(req.Id, seen) // after a restore, the client's id can be ahead of the inbox, which will reuse those ids
 	}
 	return req, nil
 }

@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	maxTemplateBytes = 96 << 10 // bytes
+	maxTemplateBytes = 96 << 10
 	maxLanguages     = 100
 	maxVariants      = 10
 	// maxDelaySeconds is the limit for digest windows, variant delays and escalation intervals, in seconds.

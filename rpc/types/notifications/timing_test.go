@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// withInbox runs test on a node that has the inbox template "note".
+// withInbox runs test on a node that has the template "note", which delivers to the in-app inbox.
 func withInbox(t *testing.T, test func(n *node)) {
 	withNode(t, func(n *node) {
 		n.template("note", `"category": "news", "channels": ["in_app"]`)

@@ -43,14 +43,15 @@ func (s *service) heldWork(ctx context.Context) (held []serve.PausedWork, _ erro
 	return held, err
 }
 
-// unfinishedJobs returns the selected jobs that may still send something, ordered by id: jobs that have yet to create
-// notifications, and jobs with waiting deliveries. On error, it also returns the jobs found so far.
+// unfinishedJobs returns the jobs that pass filter and may still send something, ordered by id. These are open jobs, which have yet to
+// create notifications, and jobs with waiting deliveries. On error, it also returns the jobs found so far.
 func (s *service) unfinishedJobs(ctx context.Context, filter func(*state.Job) bool) ([]*state.WaitingJob, error) {
-	if !s.tickets.HasKey() { // notifications were never used
+	if !s.tickets.HasKey() { // there is no signing key, so notifications were never used
 		return nil, nil
 	}
 
-	// Scan the open jobs first. A job that ends between the two scans has created its deliveries by then, so it is not missed.
+	// Scan the open jobs first. A job that stops being open between the two scans has created its deliveries by then, so the second scan
+	// finds it.
 	found := jobSet{filter: filter, byID: make(map[string]*state.WaitingJob)}
 	err := s.findOpenJobs(ctx, found)
 	if err == nil {
@@ -66,7 +67,8 @@ func (s *service) unfinishedJobs(ctx context.Context, filter func(*state.Job) bo
 	return list, err
 }
 
-// jobSet merges the per-shard reports about jobs.
+// jobSet collects unfinished jobs by id. For each job, it sums the waiting deliveries that the shards report and keeps the earliest due
+// time.
 type jobSet struct {
 	filter func(*state.Job) bool
 	byID   map[string]*state.WaitingJob

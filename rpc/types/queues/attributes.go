@@ -18,12 +18,13 @@ const (
 	maxAttributeName = 256
 )
 
-// TypeAttribute is the attribute in which clients of SQS see the type of a task.
+// TypeAttribute is the message attribute that exposes a task's type to SQS clients.
 const TypeAttribute = "holdfast.type"
 
 var (
 	attributeName = regexp.MustCompile(`^[\w-]+(\.[\w-]+)*$`)
-	// The cluster keeps the system attributes of SQS under these names, so consumers can trust them.
+	// reservedName matches the names under which SQS system attributes are stored. Producers may not use them, so consumers can trust
+	// their values.
 	reservedName  = regexp.MustCompile(`^(?i)(aws|amazon)\.`)
 	attributeType = regexp.MustCompile(`^(String|Number|Binary)(\..{1,249})?$`)
 	decimal       = regexp.MustCompile(`^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$`)

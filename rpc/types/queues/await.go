@@ -13,14 +13,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// topicFinished is a long poll to a shard's leader, which responds when a task is finished or deleted. The request is a
-// state.TaskIDs with one id, and the response is empty.
+// topicFinished is the CallLeader topic for waiting on a task. The shard's leader responds when a task is finished or deleted. The request
+// is a state.TaskIDs with one id, and the response is empty.
 const topicFinished = "queues/finished"
 
 const (
-	defaultAwaitSeconds = 20.0 // seconds
-	// The leader polls the task at an interval of a tenth of the time waited so far, clamped to these bounds. Emitting an event
-	// for each finished task would slow down all workers, even when no client is waiting.
+	defaultAwaitSeconds = 20.0
+	// The leader polls the task at an interval of a tenth of the time waited so far, clamped to these bounds. It polls because the
+	// alternative, a state machine event for each finished task, would slow down all workers even when no client is waiting.
 	minPollInterval, maxPollInterval = 2 * time.Millisecond, 250 * time.Millisecond
 )
 

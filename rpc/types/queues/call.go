@@ -18,7 +18,7 @@ import (
 // maxCommand is the maximum size of a command in bytes. It must fit into a frame.
 const maxCommand = fsm.MaxFrameBytes - 4<<10
 
-// step returns the step for a command or query of the state machine.
+// step encodes a state machine command or query as a serve.Step that is routed to the given hash slot.
 func step(slot uint16, op uint8, req proto.Message) (serve.Step, error) {
 	body, err := codec.Marshal(req)
 	if err == nil && len(body) > maxCommand {
@@ -62,7 +62,7 @@ func classify(err error) error {
 	return err
 }
 
-// Do executes a command or query of the state machine in the shard of a slot, and decodes the result into resp.
+// Do executes a command or query of the state machine on the shard that owns slot, and decodes the result into resp.
 func (e *Engine) Do(ctx context.Context, slot uint16, op uint8, req, resp proto.Message) error {
 	return e.call(ctx, serve.NonIdempotentCaller(e.node), 1, slot, op, req, resp)
 }
@@ -74,8 +74,8 @@ func (e *Engine) call(ctx context.Context, c serve.Caller, number uint64, slot u
 	return err
 }
 
-// doForClient executes the only command of a client's request, in the slot of queue. If the client sent an idempotency key, a
-// retry returns the original result.
+// doForClient executes a client request that consists of a single command, on the shard that owns queue. If the client sent an idempotency
+// key, a retry returns the original result.
 func (e *Engine) doForClient(ctx context.Context, request proto.Message, queue string, op uint8, req, resp proto.Message) error {
 	c, err := serve.CallerOf(ctx, e.node, request)
 	if err != nil {
@@ -146,7 +146,7 @@ func EachPage[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, op
 	})
 }
 
-// timerResult is the result of a query that reports the next timer.
+// timerResult is a query result that includes when the queue's next timer is due. Timers make delayed tasks ready and expire leases.
 type timerResult interface {
 	proto.Message
 	GetNextDueAt() int64
@@ -158,7 +158,7 @@ func (e *Engine) overdue(queue string, resp timerResult) bool {
 	return resp.GetNextDueAt() != 0 && resp.GetNextDueAt() <= int64(e.node.Now(shard))
 }
 
-// advance fires some of the due timers of a queue.
+// advance proposes a command that fires a limited batch of a queue's due timers.
 func (e *Engine) advance(ctx context.Context, queue string) error {
 	return e.Do(ctx, routing.Slot(queue), queues.OpAdvance, &state.QueueRef{Queue: queue}, &state.Available{})
 }
@@ -166,8 +166,8 @@ func (e *Engine) advance(ctx context.Context, queue string) error {
 // maxAdvances limits the advance commands for one read, because a busy queue always has timers that are due.
 const maxAdvances = 4
 
-// read runs a query on a queue. If the result shows overdue timers, it fires them and repeats the query, up to maxAdvances times.
-// If the shard rejects commands, it returns the stale result.
+// read runs a query on a queue. If the result shows overdue timers, it fires them and repeats the query, up to maxAdvances times. If the
+// timers cannot be fired, read leaves the stale result in resp and returns nil.
 func (e *Engine) read(ctx context.Context, queue string, op uint8, req proto.Message, resp timerResult) error {
 	for i := 0; ; i++ {
 		err := e.Do(ctx, routing.Slot(queue), op, req, resp)

@@ -30,8 +30,8 @@ const (
 	scheduleListTimeout = time.Second
 )
 
-// scheduleCache caches the names of all schedules, to enforce maxSchedules. It has the last listing, plus the names that this node has
-// admitted since.
+// scheduleCache caches the names of all schedules, to enforce maxSchedules. It contains the names from the most recent cluster-wide
+// listing, plus those that admitSchedule has accepted on this node since then.
 type scheduleCache struct {
 	mu          sync.Mutex
 	refreshedAt time.Time
@@ -46,7 +46,7 @@ func (e *Engine) admitSchedule(ctx context.Context, name string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if !c.names[name] && len(c.names) >= maxSchedules/2 { // below half of the limit, no client can exceed its share
+	if !c.names[name] && len(c.names) >= maxSchedules/2 { // below half of the limit, no client can exceed its fair share
 		caller := tenant.From(ctx, access.Write, access.Queues)
 		use := tenant.Use{More: 1}
 		for other := range c.names {
@@ -121,7 +121,8 @@ func (e *Engine) estimateSchedules() int64 {
 	return found * (math.MaxUint16 + 1) / max(slots, 1)
 }
 
-// outboxBacklog combines the results of outbox.OpBacklog in the shards that this node leads.
+// outboxBacklog summarizes the undelivered outbox messages of the shards that this node leads. It sums Waiting, and takes the largest Sent
+// and the earliest Since of their outbox.OpBacklog results.
 func (e *Engine) outboxBacklog() *state.Channel {
 	sum := &state.Channel{}
 	for _, r := range leaderjob.LedShards(e.node) {

@@ -84,7 +84,7 @@ func TestAwaitTaskReturnsOnTimeoutOrCompletion(t *testing.T) {
 		began = time.Now()
 		wantEqual(t, "result", fmt.Sprint(n.send(200, "GET tasks/"+id+"/wait", "")["result"]), "42")
 		if late := time.Since(began) - time.Second; late > 100*time.Millisecond {
-			t.Errorf("the response came %v after the completion", late)
+			t.Errorf("the response came %v after the task completed, want at most 100ms", late)
 		}
 	})
 }

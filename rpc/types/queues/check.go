@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// Limits of requests, in bytes.
+// Maximum sizes of request fields, in bytes.
 const (
 	maxName    = 200
 	maxPayload = 200_000
@@ -23,7 +23,7 @@ const (
 	maxError   = 4096
 )
 
-// Limits of durations, in seconds.
+// Upper bounds for duration fields, in seconds.
 const (
 	day     = 24 * 3600
 	century = check.MaxDurationSeconds
@@ -68,7 +68,7 @@ func (c *checker) positiveMillis(what string, seconds *float64, minSeconds, maxS
 	return c.Millis(what, *seconds, minSeconds, maxSeconds)
 }
 
-// positive returns the value of an optional number, which must be at least 1, or 0 if it is unset.
+// positive checks that an optional number is at least 1, and returns it. It returns 0 if the number is unset.
 func (c *checker) positive(what string, n *uint32) uint32 {
 	if n == nil {
 		return 0
@@ -121,7 +121,7 @@ func (c *checker) id(what, text string) uint64 {
 	return uint64(id)
 }
 
-// newTask validates and converts a task. Its queue may be empty.
+// newTask validates and converts a task. The task's queue field may be empty.
 func newTask(req *pb.NewTask) (*state.NewTask, error) {
 	var c checker
 	t := &state.NewTask{
@@ -179,7 +179,7 @@ func (c *checker) priority(p uint32) uint32 {
 	return p
 }
 
-// checkLevel returns an error if a task uses a field that needs a feature level that not all nodes have reached.
+// checkLevel returns an error if a task uses a field that some nodes do not support yet because their feature level is too low.
 func (e *Engine) checkLevel(tasks ...*state.NewTask) error {
 	isNew := func(t *state.NewTask) bool { return t.FairnessKey != "" || len(t.Attributes) > 0 || t.Replace }
 	if slices.ContainsFunc(tasks, isNew) {

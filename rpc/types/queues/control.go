@@ -111,7 +111,7 @@ func (e *Engine) configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.Q
 	command.KeepSqs = req.KeepSqs && req.Sqs != nil
 	if req.GetMaxRunningPerKey() > 0 || req.Sqs != nil {
 		c.Add(e.needFairLevel("max_running_per_key and sqs"))
-	} else if !serve.AllHaveLevel(e.node, queues.FairnessLevel) { // clients send back the 0 that GetQueue returned
+	} else if !serve.AllHaveLevel(e.node, queues.FairnessLevel) { // ignore a 0 that the client copied from GetQueue
 		command.Settings.MaxRunningPerKey = nil
 	}
 
@@ -163,7 +163,7 @@ func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) 
 	}
 }
 
-// changeQueue executes a command and returns the queue.
+// changeQueue executes a command that modifies a queue, and then reads and returns the updated queue.
 func (e *Engine) changeQueue(ctx context.Context, queue string, op uint8, command proto.Message) (*pb.Queue, error) {
 	if err := e.doForClient(ctx, command, queue, op, command, &state.Empty{}); err != nil {
 		return nil, err
@@ -181,7 +181,7 @@ func (e *Engine) deleteQueue(ctx context.Context, req *pb.DeleteQueueRequest) (*
 		return nil, err
 	}
 
-	// Do not fail a retried request whose first attempt has already deleted the queue.
+	// A missing queue is only a warning, because this may be a retry of a request whose first attempt deleted it.
 	info := &state.QueueInfo{}
 	if e.read(ctx, req.Queue, queues.OpGetQueue, &state.QueueRef{Queue: req.Queue}, info) == nil && !info.Exists {
 		serve.Warnf(ctx, "there is no queue %q: check the name", req.Queue)
@@ -213,7 +213,8 @@ type filtered interface {
 	GetCreatedBefore() *timestamppb.Timestamp
 }
 
-// implied returns the value of a field. If the method implies a value, the request must not specify a different one.
+// implied returns the effective value of a field that some API methods fix, as ListDead fixes state to "dead". It returns implied if that
+// is set, and otherwise given. It records an error if the two conflict.
 func (c *checker) implied(what, given, implied string) string {
 	if implied != "" && given != "" && given != implied {
 		c.Failf("%s is always %s for this method: leave it out", what, implied)

@@ -87,8 +87,8 @@ func (c *checker) followUps(req *pb.CompleteRequest) (list []*state.NewTask) {
 	return list
 }
 
-// parentsToCheck returns the parents that markUnknown must look up: those in a different slot than their child, or all of them if
-// the client may not read every queue. Tasks that name no queue are in the slot home.
+// parentsToCheck returns the parents (the tasks listed in depends_on) that markUnknown must look up: those in a different hash slot than
+// their child, or all of them if the client may not read every queue. home is the slot of the tasks whose queue field is empty.
 func parentsToCheck(caller *access.Principal, home uint16, tasks []*state.NewTask) (parents []*state.Parent) {
 	for _, t := range tasks {
 		for _, p := range t.Dependencies.GetParents() {
@@ -104,9 +104,9 @@ func parentsToCheck(caller *access.Principal, home uint16, tasks []*state.NewTas
 	return parents
 }
 
-// markUnknown marks the parents whose ids have not been issued yet. A task can then only wait for older tasks, which rules out
-// cycles. It also marks the parents that the client may not read, because a task receives the results of its parents. repeated
-// means that an earlier attempt of the request may have been executed.
+// markUnknown sets Unknown on the parents whose ids have not been issued yet. A task can then only wait for older tasks, which rules out
+// cycles. It also marks the parents that the client may not read, because a task receives the results of its parents. repeated means that
+// an earlier attempt of the request may have been executed.
 func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repeated bool) error {
 	ids := make([]uint64, len(parents))
 	for i, p := range parents {
@@ -126,9 +126,9 @@ func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repea
 	return err
 }
 
-// checkParentsFirst wraps the step of a command whose new tasks have parents to check. The command is then taken out of the
-// client's frame and executed after markUnknown. A retry takes the same path as its first attempt, which may have had different
-// grants.
+// checkParentsFirst adapts the step of a command that creates tasks with dependencies. If any parents must be looked up, the command is
+// taken out of the client's frame and executed separately, after markUnknown. That decision depends on the client's grants, which can
+// change between attempts, so a retry follows whichever path the first attempt took.
 func (e *Engine) checkParentsFirst(s serve.Step, w serve.RequestIdentity, request, command proto.Message, tasks []*state.NewTask) serve.Step {
 	if !slices.ContainsFunc(tasks, func(t *state.NewTask) bool { return len(t.Dependencies.GetParents()) > 0 }) {
 		return s
@@ -144,7 +144,7 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.RequestIdentity, reques
 	}
 
 	s.SlowPath = func(ctx context.Context, d serve.StepResult) (proto.Message, error) {
-		if d.Executed() { // an earlier attempt stayed in its frame
+		if d.Executed() { // an earlier attempt was executed as part of its frame
 			return finish(d)
 		}
 		if w.Frame != nil {

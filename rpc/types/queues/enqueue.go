@@ -18,8 +18,7 @@ import (
 
 const (
 	maxBatch = 10_000
-	// A batch is enqueued in chunks, so that it does not starve other commands. A task above the size limit forms a chunk of its
-	// own.
+	// A batch is enqueued in chunks, so that it does not starve other commands. A task larger than chunkBytes forms a chunk of its own.
 	chunkTasks = 500
 	chunkBytes = 128 << 10
 )
@@ -94,7 +93,7 @@ func (b *batch) reject(err error, results ...*pb.EnqueueResult) {
 	}
 }
 
-// record fills in the results of the first pending tasks, and removes those tasks from the pending list.
+// record stores results as the outcomes of the first len(results) pending tasks, and removes those tasks from the pending list.
 func (b *batch) record(results []*state.Enqueued) {
 	n := min(len(results), len(b.tasks))
 	for i, r := range results[:n] {
@@ -163,8 +162,8 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b 
 				return nil, err
 			}
 
-			// The client still needs the ids from the earlier chunks. Later chunks are not sent, because they must not overtake
-			// this one.
+			// Report the error per task instead of failing the call, because the client still needs the ids from the earlier chunks. Later
+			// chunks are not sent, because they must not overtake this one.
 			rest := serve.Unavailable
 			if c.IsRetry {
 				err = fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)

@@ -22,8 +22,8 @@ type graph struct {
 	vertices map[string]*vertex
 	path     []string // names of the vertices that are being visited
 	sorted   []*state.Member
-	// staged is set if any task has a group. Each task is then created only after all tasks that it waits for. Otherwise two
-	// workflows could enter two groups in opposite orders and deadlock.
+	// staged is set if any task belongs to a FIFO group. The tasks are then created in stages, each one after all the tasks that it waits
+	// for. Without stages, two workflows could enqueue into two groups in opposite orders and deadlock.
 	staged bool
 }
 
@@ -34,7 +34,7 @@ type vertex struct {
 	index     int     // in graph.sorted, or -1
 }
 
-// newWorkflow validates a request and converts it to a workflow whose members are in topological order.
+// newWorkflow validates a request and converts it to a workflow whose members (its tasks) are in topological order.
 func newWorkflow(req *pb.SubmitRequest) (*state.Workflow, error) {
 	if n := len(req.Tasks); n == 0 || n > maxMembers {
 		return nil, serve.Invalidf("the workflow has %d tasks: it needs 1 to %d", n, maxMembers)
@@ -129,13 +129,13 @@ func (g *graph) visit(v *vertex) error {
 	return nil
 }
 
-// orderAfter visits first, and puts v in the same or a later stage. A later stage is only needed across slots, because the outbox
-// delivers the messages for one slot in order.
-func (g *graph) orderAfter(v, first *vertex) error {
-	err := g.visit(first)
-	v.Stage = max(v.Stage, first.Stage)
-	if g.staged && v.Slot != first.Slot {
-		v.Stage = max(v.Stage, first.Stage+1)
+// orderAfter visits predecessor, and puts v in the same or a later stage. A later stage is only needed if the two tasks are in different
+// hash slots, because the outbox delivers the messages for one slot in order.
+func (g *graph) orderAfter(v, predecessor *vertex) error {
+	err := g.visit(predecessor)
+	v.Stage = max(v.Stage, predecessor.Stage)
+	if g.staged && v.Slot != predecessor.Slot {
+		v.Stage = max(v.Stage, predecessor.Stage+1)
 	}
 	return err
 }

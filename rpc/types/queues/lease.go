@@ -27,7 +27,7 @@ const (
 // leaseParams is a validated LeaseRequest.
 type leaseParams struct {
 	queues  []string
-	filter  *state.Selector // without a queue
+	filter  *state.Selector // its Queue field is unset
 	worker  string
 	max     uint32
 	leaseMs int64
@@ -80,7 +80,7 @@ func (params *leaseParams) command(queue string) *state.LeaseTasks {
 	}
 }
 
-// leaseCall is the state of a Lease call in progress. Queues that fail are removed from its list.
+// leaseCall is the state of a Lease call in progress. If leasing from a queue fails, that queue is dropped for the rest of the call.
 type leaseCall struct {
 	*Engine
 	*leaseParams
@@ -206,7 +206,7 @@ func (l *leaseCall) leaseFromReady(ctx context.Context, ready []string) {
 			l.tasks, l.bytes = append(l.tasks, t), l.bytes+t.SizeVT()
 		}
 
-		if a := s.leased.Available; len(tasks) > 0 && a.GetCount() > 0 && a.RatePolicy == "" { // no more tasks fit
+		if a := s.leased.Available; len(tasks) > 0 && a.GetCount() > 0 && a.RatePolicy == "" { // tasks were left, so the response is full
 			return
 		}
 	}
@@ -217,21 +217,21 @@ func (l *leaseCall) drop(queue string) {
 	l.queues = slices.DeleteFunc(l.queues, func(name string) bool { return name == queue })
 }
 
-// takeWithBudget reserves memory for the largest possible result, and then calls takeInterruptibly. Reserving first means that
-// leased tasks can always be delivered.
+// takeWithBudget reserves memory for the largest possible result, and then calls takeInterruptibly. Reserving first ensures that tasks are
+// never leased without the memory to return them.
 func (s *source) takeWithBudget(ctx context.Context, skipIfSlow bool) ([]*pb.Task, error) {
-	claim := budget.FromContext(ctx)
+	memory := budget.FromContext(ctx)
 	maxBytes := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes))
-	if err := claim.Reserve(ctx, maxBytes); err != nil {
+	if err := memory.Reserve(ctx, maxBytes); err != nil {
 		return nil, err
 	}
-	defer claim.ForceReserve(-maxBytes)
+	defer memory.ForceReserve(-maxBytes)
 	return s.takeInterruptibly(ctx, skipIfSlow)
 }
 
-// takeInterruptibly leases tasks from the queue, but returns early when ctx is done, or if skipIfSlow is set and the shard does
-// not respond within longShardWait. The lease command then continues in the background, so that its tasks can be released. After
-// an error, s must not be used.
+// takeInterruptibly leases tasks from the queue, but returns early when ctx is done, or if skipIfSlow is set and the shard does not
+// respond within longShardWait. The lease command then continues in the background, and any tasks that it leases are abandoned. After an
+// error, s must not be used.
 func (s *source) takeInterruptibly(ctx context.Context, skipIfSlow bool) ([]*pb.Task, error) {
 	type result struct {
 		tasks []*pb.Task

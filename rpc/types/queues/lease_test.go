@@ -18,8 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// startLongPoll starts a long poll on queue "q" in the background and waits for it to block. The poll adds its task count to
-// leased.
+// startLongPoll starts a long poll on queue "q" in the background and waits for it to block. When the poll returns, the number of tasks
+// that it received is added to leased.
 func (n testNode) startLongPoll(leased *atomic.Int64, types ...string) {
 	go func() {
 		resp, _ := n.Lease(n.t.Context(), &pb.LeaseRequest{Queue: "q", Types: types, WaitSeconds: 60})

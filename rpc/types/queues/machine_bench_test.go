@@ -57,7 +57,7 @@ func (m *diskMachine) call(op uint8, c interface{ MarshalVT() ([]byte, error) })
 	return fsm.Call{Type: machine.TypeID, Op: op, Body: body}
 }
 
-// apply executes an entry and returns its first result.
+// apply applies one log entry that contains calls, and returns the result of the first call.
 func (m *diskMachine) apply(calls ...fsm.Call) []byte {
 	index := m.Applied().Index + 1
 	e := fsm.Entry{Level: fsm.Level, Time: fsm.Time(1_700_000_000_000 + index), Frames: []fsm.Frame{{Calls: calls}}}
@@ -71,8 +71,8 @@ func (m *diskMachine) apply(calls ...fsm.Call) []byte {
 	return out[0].Frames[0].Results[0].Body
 }
 
-// BenchmarkMachine takes tasks through enqueue, lease and complete, behind a backlog of constant size. One operation is
-// one task. The figure for leases alone is that of the median entry.
+// BenchmarkMachine takes tasks through enqueue, lease and complete, while the queue has a backlog of constant size. One operation is one
+// task. The ns/lease metric is the time per task of the lease command alone, as the median over all lease commands.
 func BenchmarkMachine(b *testing.B) {
 	for _, waiting := range []int{1 << 10, 1 << 17, 1 << 20} {
 		b.Run(fmt.Sprintf("waiting=%d", waiting), func(b *testing.B) {

@@ -16,13 +16,13 @@ import (
 
 // This file provides what package sqs needs beyond the public API. Its exported methods do not check authorization.
 
-// IsFIFO reports whether a queue is a FIFO queue for clients of SQS.
+// IsFIFO reports whether a queue is a FIFO queue by the SQS naming convention.
 func IsFIFO(queue string) bool { return strings.HasSuffix(queue, ".fifo") }
 
-// CheckSQSLevel returns an error while some node lacks the commands for SQS.
+// CheckSQSLevel returns an error until all nodes have reached the feature level that the SQS protocol requires.
 func (e *Engine) CheckSQSLevel() error { return e.needFairLevel("the SQS protocol") }
 
-// SQSQueue returns whether a queue exists, and its settings for SQS.
+// SQSQueue returns a queue's SQS settings and whether the queue exists.
 func (e *Engine) SQSQueue(ctx context.Context, queue string) (*state.SQSQueue, error) {
 	if err := e.CheckSQSLevel(); err != nil {
 		return nil, err
@@ -33,7 +33,7 @@ func (e *Engine) SQSQueue(ctx context.Context, queue string) (*state.SQSQueue, e
 
 // Envelope holds the fields that only SQS messages have.
 type Envelope struct {
-	// DedupID may be empty.
+	// DedupID is the message's deduplication id, or empty if it has none.
 	DedupID string
 	// System has the system attributes, under their reserved names.
 	System map[string]string
@@ -76,7 +76,7 @@ func (e *Engine) Receive(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseRe
 	return e.lease(ctx, req, params)
 }
 
-// sqsSettings validates and converts the settings of a queue for SQS, which may be nil.
+// sqsSettings validates and converts a queue's SQS settings. It returns nil if s is nil.
 func (c *checker) sqsSettings(queue string, s *pb.SQSSettings) *state.SQSSettings {
 	if s == nil {
 		return nil

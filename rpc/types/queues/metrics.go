@@ -13,11 +13,11 @@ import (
 )
 
 const (
-	// maxLabeledQueues bounds label cardinality: this many queues get their own label value, and the smaller queues are aggregated
-	// under otherQueues.
+	// maxLabeledQueues bounds label cardinality: only this many queues, those with the most tasks, get their own label value. The rest are
+	// aggregated under otherQueues.
 	maxLabeledQueues = 100
 	otherQueues      = "other"
-	// maxScrapedQueues limits the queues of a shard that a scrape reads.
+	// maxScrapedQueues is the maximum number of queues that one scrape reads from each shard.
 	maxScrapedQueues = 10_000
 )
 
@@ -28,7 +28,7 @@ func newRunTimes() *prometheus.HistogramVec {
 	}, []string{"outcome"})
 }
 
-// observe records the run time if a command has ended an attempt.
+// observe adds a task's run time to the histogram if the command completed, failed or released the task.
 func (e *Engine) observe(op uint8, r *state.Outcome, d serve.StepResult) {
 	var outcome string
 	switch op {
@@ -51,9 +51,9 @@ type collector struct {
 	tasks, oldest, paused, events, nodeEvents, polls *prometheus.Desc
 	outbox, outboxAge                                *prometheus.Desc
 
-	scrapeLock chan struct{}          // held during a scrape, so that the totals of a queue are seen in order
-	seen       map[string]eventCounts // by queue, in the previous scrape
-	sum        eventCounts            // of the increases between scrapes
+	scrapeLock chan struct{}          // serializes scrapes, so that seen never goes back to older counts
+	seen       map[string]eventCounts // each queue's event counts at the previous scrape
+	sum        eventCounts            // the increases between scrapes, summed over all queues
 }
 
 func newCollector(e *Engine) *collector {
@@ -91,7 +91,7 @@ func eventCountsOf(e *state.Events) eventCounts {
 	return eventCounts{e.GetEnqueued(), e.GetLeased(), e.GetCompleted(), e.GetFailed(), e.GetLeasesExpired(), e.GetDead(), e.GetDropped()}
 }
 
-// sample has the metrics of a queue.
+// sample holds the values that one scrape reads for one queue.
 type sample struct {
 	queue                string
 	depth                [len(stateNames)]float64
@@ -172,8 +172,8 @@ func (c *collector) report(ch chan<- prometheus.Metric, s *sample) {
 	}
 }
 
-// reportNamed reports the metrics that are not aggregated under otherQueues, where a sum of counters would jump whenever the set
-// of queues changes.
+// reportNamed reports the metrics that exist only for queues with their own label value. They are not aggregated under otherQueues,
+// because a sum of counters would jump whenever a queue enters or leaves that set.
 func (c *collector) reportNamed(ch chan<- prometheus.Metric, s *sample) {
 	paused := 0.0
 	if s.paused {

@@ -11,18 +11,19 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// within returns the name patterns of the queues for which p has a role, for the Within field of a command.
+// within returns the name patterns of the queues on which p has the given role. A command carries them in its Within field, so that the
+// shard can check access.
 func within(p *access.Principal, role access.Role) []string {
 	return tenant.Of(p, role, access.Queues).Patterns()
 }
 
-// queueRequest is a request with a queue.
+// queueRequest is a pointer to a request message that has a queue field.
 type queueRequest[Q any] interface {
 	*Q
 	GetQueue() string
 }
 
-// onQueue wraps an operation so that it requires its role on the queue named in the request.
+// onQueue wraps an operation so that the client must have the operation's role on the queue in the request.
 func onQueue[Q any, P queueRequest[Q]](o serve.Op) serve.Op {
 	return serve.OnAll(o, func(req *Q) []string { return tenant.NonEmpty(P(req).GetQueue()) })
 }
@@ -52,8 +53,8 @@ func withQueues(name string, tasks []*pb.NewTask) []string {
 	return distinct(tenant.NonEmpty(names...))
 }
 
-// allowPolicy returns an error unless the client may take tokens from a policy. The node later takes them without the client's
-// credentials.
+// allowPolicy returns an error unless the client may take tokens from a rate limit policy. The check happens at configuration time,
+// because the node later takes the tokens without the client's credentials.
 func allowPolicy(ctx context.Context, policy string) error {
 	if _, isID := catalog.ParsePolicyID(policy); isID {
 		policy = "*"

@@ -61,7 +61,7 @@ type Engine struct {
 	draining <-chan struct{}
 	runTimes *prometheus.HistogramVec
 
-	ctx           context.Context // ends when the service is closed
+	ctx           context.Context // cancelled when the service is closed
 	work          sync.WaitGroup
 	elected       chan struct{} // triggers an early leadership check
 	rooms         sync.Map      // shard id → *waiters.Set, for the shards that this node leads

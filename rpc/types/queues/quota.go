@@ -31,7 +31,7 @@ const (
 	usageRefreshWait = 200 * time.Millisecond
 	// maxCachedUsages limits the number of queues in the usage cache.
 	maxCachedUsages = 10_000
-	// maxQuotaBytes is low enough that multiplying a quota cannot overflow.
+	// maxQuotaBytes is the largest allowed max_bytes. It is low enough that multiplying a quota cannot overflow.
 	maxQuotaBytes = 1 << 52
 )
 
@@ -47,7 +47,8 @@ type usageCache struct {
 
 type queueUsage struct {
 	requestedAt time.Time
-	// enqueueErr and followUpErr are the errors for new tasks and for follow-ups, or nil.
+	// enqueueErr and followUpErr are the quota errors that a new task and a follow-up would get, respectively. Each is nil if the task
+	// would be accepted.
 	enqueueErr, followUpErr error
 }
 
@@ -82,8 +83,8 @@ func (u *usageCache) full(ctx context.Context, names ...string) error {
 	return nil
 }
 
-// lookUp returns the cached usage of a queue. If stale is true, the caller must refresh it. Only one caller per usageTTL is told
-// so.
+// lookUp returns the cached usage of a queue. If stale is true, the caller must refresh it. stale is true for at most one call per queue
+// and usageTTL.
 func (u *usageCache) lookUp(queue string) (known queueUsage, stale bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -105,7 +106,7 @@ func (u *usageCache) lookUp(queue string) (known queueUsage, stale bool) {
 }
 
 func (u *usageCache) read(ctx context.Context, queue string) (time.Duration, error) {
-	u.refresh(ctx, queue) // if it fails, the next task for the queue asks again
+	u.refresh(ctx, queue) // if it fails, a later lookup triggers another refresh
 	return leaderjob.NoRequeue, nil
 }
 
@@ -122,8 +123,9 @@ func (u *usageCache) refresh(ctx context.Context, queue string) bool {
 	return true
 }
 
-// fullQueues names up to two queues that are too full for a follow-up. One name is not enough: it might be the task's own queue,
-// which is not known here and which the shard checks itself.
+// fullQueues returns the names of up to two target queues that are too full for a follow-up, joined in one string. The shard ignores the
+// string if it is just the name of the completed task's own queue, whose quota the shard checks itself. This node does not know which
+// queue that is, so a single name could hide a second full queue.
 func (u *usageCache) fullQueues(followUps []*state.NewTask) string {
 	var first string
 	for _, t := range followUps {
@@ -138,7 +140,7 @@ func (u *usageCache) fullQueues(followUps []*state.NewTask) string {
 	return first
 }
 
-// quota checks the limits in a request, and returns them as settings.
+// quota validates max_tasks and max_bytes, and returns them as queue settings.
 func (c *checker) quota(maxTasks *uint32, maxBytes *float64) *state.Settings {
 	s := &state.Settings{}
 	if maxTasks != nil {
@@ -154,7 +156,7 @@ func (c *checker) quota(maxTasks *uint32, maxBytes *float64) *state.Settings {
 	return s
 }
 
-// addQuota adds the quota in a request to its command.
+// addQuota validates the quota fields of req and copies them to command. Changing a quota requires admin access to all queues.
 func (e *Engine) addQuota(ctx context.Context, req *pb.ConfigureRequest, command *state.Configure) error {
 	own := req.MaxTasks != nil || req.MaxBytes != nil
 	switch {

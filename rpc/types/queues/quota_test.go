@@ -96,7 +96,7 @@ func TestSameQueueFollowUpDoesNotBypassOtherQueueQuota(t *testing.T) {
 				`{"lease_token": "`+task.LeaseToken+`", "follow_ups": [{"queue": "q"}, {"queue": "`+other+`"}]}`)
 		}
 
-		complete(200) // the node has not read the queues yet
+		complete(200) // accepted, because the node has not cached the queues' usage yet
 		time.Sleep(2 * usageTTL)
 		complete(429)
 	})

@@ -21,7 +21,8 @@ func rateCheck(queue, policy string, weight uint32) *limitspb.CheckRequest {
 // errPolicy means that the rate policy of a queue was deleted, or changed so that it cannot limit a queue.
 var errPolicy = serve.Errorf(serve.Conflict, "the rate policy of the queue cannot be used")
 
-// peekLag is how far the time of a query can lag. A token that Peek expects within this time may already be available.
+// peekLag is how far the shard time that a Peek query sees can lag behind the actual time. If Peek reports a shorter wait than this, the
+// token may already be available.
 const peekLag = 250 * time.Millisecond
 
 // maxRateWait limits how long a worker waits for tokens before it asks again, because no event reports that a
@@ -39,7 +40,7 @@ func (e *Engine) peekTokens(ctx context.Context, queue, policy string) (allowed 
 		return 0, 0, fmt.Errorf("read the rate policy: %w", err)
 	}
 
-	allowed = math.MaxUint32 // a policy that is not active has no limits
+	allowed = math.MaxUint32 // an inactive policy has no limits
 	for _, limit := range decision.Limits {
 		if limit.Concurrency {
 			return 0, 0, fmt.Errorf("%w: %q limits concurrency; use max_running for that", errPolicy, policy)
@@ -48,7 +49,7 @@ func (e *Engine) peekTokens(ctx context.Context, queue, policy string) (allowed 
 			continue
 		}
 
-		// This number is only used if one token is allowed, so it is at least 1.
+		// allowed is returned only if Peek has allowed one token, so count at least 1 even if RemainingQuota is 0.
 		allowed = min(allowed, max(limit.RemainingQuota, 1))
 	}
 
@@ -68,7 +69,7 @@ func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 	}
 
 	_, _, err := e.peekTokens(ctx, queue, policy)
-	if errors.Is(err, errPolicy) { // here the request is wrong, not the state of the queue
+	if errors.Is(err, errPolicy) { // at configuration time, this is an invalid request and not a conflict
 		return serve.Invalidf("%v", err)
 	}
 	return err
@@ -77,7 +78,7 @@ func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 // WithRateLimit reserves up to want tokens from a queue's rate policy and calls lease if it gets any. It then consumes one token for
 // each leased task and refunds the rest. After an error, the tokens may not have been consumed, and the caller must release the
 // tasks.
-func (e *Engine) WithRateLimit(ctx context.Context, queue, policy string, want uint32, lease func(paid uint32) (leased uint32, err error)) error {
+func (e *Engine) WithRateLimit(ctx context.Context, queue, policy string, want uint32, lease func(tokens uint32) (leased uint32, err error)) error {
 	held, err := e.reserve(ctx, queue, policy, want)
 	if err != nil {
 		return err
@@ -87,21 +88,21 @@ func (e *Engine) WithRateLimit(ctx context.Context, queue, policy string, want u
 	}
 
 	leased, leaseErr := lease(held.tokens)
-	if held.id == "" { // the policy is not active, so there is nothing to pay
+	if held.id == "" { // the policy is not active, so there are no tokens to consume
 		return leaseErr
 	}
 	if errors.Is(leaseErr, fsm.ErrOutcomeUnknown) { // a retry may deliver the tasks
 		leased = held.tokens
 	}
 
-	payErr := e.settleTokens(ctx, held, leased)
+	settleErr := e.settleTokens(ctx, held, leased)
 	if leaseErr != nil {
 		return leaseErr
 	}
 
-	// If no tasks were leased, a failure to settle cannot exceed the rate.
-	if payErr != nil && leased > 0 {
-		return serve.Errorf(serve.Unavailable, "take tokens of the rate policy: %v", payErr)
+	// Ignore a failure to settle if no tasks were leased, because the rate limit cannot have been exceeded.
+	if settleErr != nil && leased > 0 {
+		return serve.Errorf(serve.Unavailable, "take tokens of the rate policy: %v", settleErr)
 	}
 	return nil
 }
@@ -119,7 +120,7 @@ func (e *Engine) reserve(ctx context.Context, queue, policy string, want uint32)
 		if err != nil {
 			return reservation{}, err
 		}
-		if retryAfter > 0 && retryAfter <= peekLag { // the token may be there already, which only a command can find out
+		if retryAfter > 0 && retryAfter <= peekLag { // Peek may be stale, so try to reserve one token anyway
 			allowed = 1
 		}
 

@@ -18,14 +18,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/waiters"
 )
 
-// topicReady asks the leader of a shard which queues have tasks: state.Poll → pb.WaitResponse.
+// topicReady is the CallLeader topic that asks a shard's leader which queues have tasks to lease. The request is a state.Poll, and the
+// response is a pb.WaitResponse.
 const topicReady = "queues/ready"
 
 // wakeWaiters is the leader job that wakes long-polling workers when tasks become available in a shard. If it misses events, it
 // replaces the waiters.Set, which makes all waiters poll again.
 func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica) {
 	for ctx.Err() == nil {
-		room := waiters.New(func(ctx context.Context, queue, filter string) (int, time.Duration) {
+		waiterSet := waiters.New(func(ctx context.Context, queue, filter string) (int, time.Duration) {
 			ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 			defer cancel()
 
@@ -44,16 +45,16 @@ func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica)
 
 			for _, event := range events {
 				if event.Type == queues.TypeID {
-					room.Notify(string(event.Body))
+					waiterSet.Notify(string(event.Body))
 				}
 			}
 		})
 
-		e.rooms.Store(shard, room)
+		e.rooms.Store(shard, waiterSet)
 		<-watchCtx.Done()
-		e.rooms.CompareAndDelete(shard, room)
+		e.rooms.CompareAndDelete(shard, waiterSet)
 		stop()
-		room.Close() // the waiters poll again
+		waiterSet.Close() // the waiters poll again
 	}
 }
 
@@ -76,7 +77,7 @@ func (e *Engine) countAvailable(ctx context.Context, r serve.Replica, queue, fil
 		switch {
 		case a.Count > 0 && a.RatePolicy != "":
 			n, retryAfter, err := e.peekTokens(ctx, queue, a.RatePolicy)
-			if errors.Is(err, errPolicy) { // Lease reports it to the worker
+			if errors.Is(err, errPolicy) { // report the queue as ready, so that Lease returns the error to the worker
 				return 1, 0, nil
 			}
 			if waitForToken && retryAfter > 0 && retryAfter <= peekLag {
@@ -147,7 +148,7 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, fi
 		return nil, fsm.ErrNotLeader
 	}
 
-	if req.Linearizable { // after an empty query, the replica has everything that was acknowledged
+	if req.Linearizable { // an empty query is a read barrier: afterward, the replica has applied all acknowledged writes
 		if _, _, err := r.Query(ctx, nil); err != nil {
 			return nil, fsm.ErrNotLeader
 		}
@@ -156,8 +157,8 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, fi
 	for _, queue := range req.Queues {
 		queueCtx, cancel := context.WithTimeout(ctx, shortShardWait/2)
 		n, _, err := e.countAvailable(queueCtx, r, queue, filter, false)
-		// The shard of a rate policy may be down. Report the queue as ready and leave the error to Lease, so that the other queues
-		// are still checked.
+		// A timeout can mean that the shard with the queue's rate limit tokens is down. Report the queue as ready, so that Lease returns
+		// the error, and continue with the other queues.
 		if n > 0 || (err != nil && queueCtx.Err() != nil) {
 			ready = append(ready, queue)
 		}
@@ -177,7 +178,7 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, fi
 
 // waitUntilReady blocks in the shard's waiters.Set until one of the queues in req has a matching task.
 func (e *Engine) waitUntilReady(ctx context.Context, shard uint32, req *state.Poll, filter string) ([]string, error) {
-	room, ok := e.rooms.Load(shard)
+	waiterSet, ok := e.rooms.Load(shard)
 	r, here := e.node.Replica(shard)
 	if !ok || !here {
 		select {
@@ -187,11 +188,11 @@ func (e *Engine) waitUntilReady(ctx context.Context, shard uint32, req *state.Po
 		return nil, fsm.ErrNotLeader
 	}
 
-	if !hasQueues(r.Applied().LastSplit.Slots(), req) { // a split after this check closes the room
+	if !hasQueues(r.Applied().LastSplit.Slots(), req) { // a split after this check closes the waiters.Set
 		return nil, fsm.Errorf(fsm.Moved, "shard %d has split", shard)
 	}
 
-	switch queue, err := room.(*waiters.Set).Wait(ctx, req.Queues, filter, int(req.Max)); {
+	switch queue, err := waiterSet.(*waiters.Set).Wait(ctx, req.Queues, filter, int(req.Max)); {
 	case errors.Is(err, waiters.ErrFull):
 		return nil, fmt.Errorf("%w: %w", fsm.ErrOverloaded, err)
 	case err != nil:

@@ -23,7 +23,7 @@ import (
 
 const maxCatchUp, maxPreview = 1000, 1000
 
-// defaultQueue gets the tasks of schedules that name no queue.
+// defaultQueue is the queue of a schedule that does not specify one.
 const defaultQueue = "default"
 
 func (e *Engine) scheduleOps() []serve.Op {
@@ -40,7 +40,7 @@ func (e *Engine) scheduleOps() []serve.Op {
 	}
 }
 
-// doNamed validates the name of a schedule or workflow, and executes an operation in that name's slot. If the operation is a
+// doNamed validates the name of a schedule or workflow, and executes an operation on the shard that owns that name. If the operation is a
 // command, it must be the only command of the client's request.
 func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name string, op uint8, req, resp proto.Message) error {
 	if err := CheckName(field, name); err != nil {
@@ -52,7 +52,7 @@ func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name
 	return e.doForClient(ctx, request, name, op, req, resp)
 }
 
-// onSchedule executes an operation that returns a schedule.
+// onSchedule executes a state machine operation on the named schedule, and converts the resulting schedule to its API form.
 func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name string, op uint8, req proto.Message) (*pb.Schedule, error) {
 	s := &state.Schedule{}
 	task := &pb.NewTask{}
@@ -184,7 +184,8 @@ func (e *Engine) resumeSchedule(ctx context.Context, req *pb.ScheduleRequest) (*
 	return e.onSchedule(ctx, req, req.Name, schedules.OpResume, move)
 }
 
-// runSchedule enqueues the task on behalf of the client, so that the client gets the task's id or the reason for a rejection.
+// runSchedule runs a schedule once, immediately. It enqueues the task directly instead of through the outbox, so that the client gets the
+// task's id or the reason for a rejection.
 func (e *Engine) runSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.EnqueueResponse, error) {
 	s := &state.Schedule{}
 	if err := e.doNamed(ctx, req, "name", req.Name, schedules.OpGet, scheduleRef(req.Name), s); err != nil {
@@ -239,7 +240,8 @@ func (e *Engine) listSchedules(ctx context.Context, req *pb.ListSchedulesRequest
 	return page, nil
 }
 
-// scheduleNames returns the sorted names of the schedules in all shards that have the prefix and follow after.
+// scheduleNames returns the sorted names of the schedules in all shards. It includes only names that start with prefix and are greater
+// than after.
 func (e *Engine) scheduleNames(ctx context.Context, prefix, after string) ([]string, error) {
 	var names []string
 	request := func(key []byte) proto.Message { return &state.KeyPage{After: key} }
@@ -273,7 +275,7 @@ func preview(_ context.Context, req *pb.PreviewRequest) (*pb.PreviewResponse, er
 
 	resp := &pb.PreviewResponse{}
 	for range cmp.Or(req.Next, 5) {
-		if at = c.Next(at); at.Year() > 9999 { // the end of RFC 3339
+		if at = c.Next(at); at.Year() > 9999 { // RFC 3339 cannot represent later years
 			break
 		}
 		resp.Times = append(resp.Times, at.Format("2006-01-02T15:04:05.999Z07:00"))

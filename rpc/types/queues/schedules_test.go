@@ -39,7 +39,7 @@ func TestScheduleFiresOnTimeWithoutPolling(t *testing.T) {
 func TestScheduleContinuesAfterRunIsDeadLettered(t *testing.T) {
 	withFlowCluster(t, func(f *flowCluster) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: "sync", Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "sync", MaxAttempts: new(uint32(1))}}))
-		time.Sleep(2 * time.Minute) // the second run finds the key taken
+		time.Sleep(2 * time.Minute) // the second run is skipped, because the first still holds the unique key
 		first := f.leaseAll(f.b, 1)[0]
 		f.failPermanently(first)
 		time.Sleep(time.Minute)

@@ -200,7 +200,7 @@ func TestExpiredLeaseUsesOneAttemptAndTaskIsRedelivered(t *testing.T) {
 
 		p := n.report(409, "complete", first)
 		if p["reason"] != "LEASE_LOST" || p["retryable"] != false || !strings.Contains(p["detail"].(string), "lease was lost") {
-			t.Errorf("got %v, want a lost lease", p)
+			t.Errorf("got %v, want a non-retryable LEASE_LOST error", p)
 		}
 
 		wantEqual(t, "repeated", n.report(200, "complete", second)["repeated"], false)

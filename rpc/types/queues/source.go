@@ -20,7 +20,7 @@ type source struct {
 	*Engine
 	command *state.LeaseTasks
 	caller  serve.Caller
-	number  uint64 // of the latest command
+	number  uint64 // the latest command's sequence number within the request
 	// keepOnDisconnect means that the client can fetch its tasks again with an idempotency key, so they stay leased if it disconnects.
 	keepOnDisconnect bool
 
@@ -72,17 +72,17 @@ func (s *source) slot() uint16 { return routing.Slot(s.command.Selector.Queue) }
 // idempotency records.
 func (s *source) windowExhausted() bool { return s.caller.Idempotent && s.number == fsm.MaxWindow }
 
-// needsTokens reports whether only the rate policy kept the latest command from leasing.
+// needsTokens reports whether the latest command leased nothing only because the queue's rate policy requires tokens.
 func (s *source) needsTokens() bool {
 	a := s.leased.GetAvailable()
 	return len(s.leased.GetGrants()) == 0 && a.GetCount() > 0 && a.RatePolicy != ""
 }
 
-// propose issues the request's next lease command. If recall is set, it only fetches the stored result of that command from an
-// earlier attempt.
-func (s *source) propose(ctx context.Context, recall bool) error {
+// propose issues the request's next lease command. If replayOnly is set, it only fetches the stored result of that command from an earlier
+// attempt.
+func (s *source) propose(ctx context.Context, replayOnly bool) error {
 	resp := &state.Leased{}
-	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, ReplayOnly: recall}, s.slot(), queues.OpLease, s.command, resp)
+	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, ReplayOnly: replayOnly}, s.slot(), queues.OpLease, s.command, resp)
 	if err == nil {
 		s.number++
 		s.leased = resp
@@ -115,9 +115,9 @@ func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
 
 // finishWithBudget reserves memory for the tasks, and then calls finish. If the reservation fails, it releases the tasks.
 func (s *source) finishWithBudget(ctx context.Context) ([]*pb.Task, error) {
-	claim := budget.FromContext(ctx)
+	memory := budget.FromContext(ctx)
 	reserved := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes)+maxPayload, queues.MaxBytes)
-	if err := claim.Reserve(ctx, reserved); err != nil {
+	if err := memory.Reserve(ctx, reserved); err != nil {
 		s.release()
 		return nil, serve.Errorf(serve.Overloaded, "no memory for the tasks: %v", err)
 	}
@@ -127,7 +127,7 @@ func (s *source) finishWithBudget(ctx context.Context) ([]*pb.Task, error) {
 		reserved -= int64(t.SizeVT())
 	}
 
-	claim.ForceReserve(-reserved)
+	memory.ForceReserve(-reserved)
 	return tasks, err
 }
 
@@ -135,9 +135,9 @@ func (s *source) finishWithBudget(ctx context.Context) ([]*pb.Task, error) {
 // and repeats it.
 func (s *source) finish(ctx context.Context) ([]*pb.Task, error) {
 	if a := s.leased.Available; s.needsTokens() && !s.windowExhausted() {
-		err := s.WithRateLimit(ctx, s.command.Selector.Queue, a.RatePolicy, min(a.Count, s.command.Max), func(paid uint32) (uint32, error) {
+		err := s.WithRateLimit(ctx, s.command.Selector.Queue, a.RatePolicy, min(a.Count, s.command.Max), func(tokens uint32) (uint32, error) {
 			s.command.RatePolicy = a.RatePolicy
-			s.command.Max = paid
+			s.command.Max = tokens
 			err := s.propose(ctx, false)
 			return uint32(len(s.leased.Grants)), err
 		})
@@ -179,7 +179,8 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 			continue
 		}
 
-		// With a forged fingerprint, the stored result could be that of another request, and name any task.
+		// Check the queue as well as the lease. A client that forges a request fingerprint could replay the stored result of a different
+		// request, which may refer to a task in any queue.
 		if info := found[0]; info.Task.Queue == s.command.Selector.Queue && info.Task.Fence == g.Fence && info.Task.Lease.GetExpiresAt() > list.Now {
 			info.Task.Timeline = nil
 			t := taskOf(info, now)
@@ -193,8 +194,9 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 	return tasks, nil
 }
 
-// readGranted reads the leased tasks. Any replica that has applied the lease can serve the read without a quorum. The fencing
-// tokens show whether it has. A log index would not, because the lease may have been forwarded to another shard.
+// readGranted reads the leased tasks. Any replica that has applied the lease can serve the read without a quorum. The tasks' fencing
+// tokens show whether the local replica has applied it. Comparing log indexes would not work, because the lease may have been forwarded to
+// another shard.
 func (s *source) readGranted(ctx context.Context) (*state.TaskList, error) {
 	ids := &state.TaskIDs{Ids: make([]uint64, len(s.leased.Grants))}
 	list := &state.TaskList{}

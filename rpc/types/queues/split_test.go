@@ -32,7 +32,8 @@ func (n testNode) neighbor() string {
 	}
 }
 
-// withSplitAtEachStep runs test repeatedly. Run i splits "q" from its neighbor just before the test's i-th command or query.
+// withSplitAtEachStep runs test repeatedly. In the i-th run, the shard is split between "q" and its neighbor just before the test's i-th
+// command or query.
 func withSplitAtEachStep(t *testing.T, test func(t *testing.T, n testNode, neighbor string)) {
 	for step, reached := 1, true; reached; step++ {
 		withNode(t, func(t *testing.T, n testNode) {

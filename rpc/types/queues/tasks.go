@@ -36,11 +36,12 @@ func (e *Engine) taskOps() []serve.Op {
 		onTask[pb.UpdateTaskRequest](opWithActor[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.DataChange, e.planUpdate)).Since(queues.FairnessLevel),
 		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Write, serve.Traffic, e.planProgress)).Since(queues.FairnessLevel),
 		onTask[pb.AwaitTaskRequest](serve.Handled("AwaitTask", 0, serve.Read, serve.DataRead, e.awaitTask)).Since(queues.FairnessLevel),
-		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // the response to a frame of these could be huge
+		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // not allowed in frames: the response could be huge
 	}
 }
 
-// anonymousActor is the actor in timelines for clients without a name or an address, such as those that send frames.
+// anonymousActor is recorded in a task's timeline (its event history) if the client's name and address are unknown, as for requests that
+// arrive in a frame.
 const anonymousActor = "client"
 
 func actor(ctx context.Context) string {
@@ -164,7 +165,7 @@ func taskRef(req *pb.TaskRequest, by string, within []string) (*state.TaskRef, e
 	return ref, c.Err
 }
 
-// planAction returns the plan for a command that needs no lease.
+// planAction returns the planning function for Cancel, Retry or DeleteTask, which act on a task without a lease token.
 func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.RequestIdentity, string) (serve.Step, error) {
 	return func(req *pb.TaskRequest, w serve.RequestIdentity, by string) (serve.Step, error) {
 		role := serve.Write
@@ -187,8 +188,9 @@ func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.RequestIdentit
 	}
 }
 
-// outcomeStep returns the step for a command on one task whose result is a state.Outcome. A late report is converted to a
-// lost-lease error here, because the command itself succeeds in order to store its effect.
+// outcomeStep returns the step for a command on one task whose result is a state.Outcome. If a worker reports after it has lost its lease,
+// the command still succeeds, with Late set, so that its state changes are committed. outcomeStep turns that result into an error for the
+// client.
 func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.Step, error) {
 	s, err := step(pb.ID(id).Slot(), op, command)
 	s.FastPath = func(d serve.StepResult) (proto.Message, error) {
@@ -210,7 +212,7 @@ func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.
 	return s, err
 }
 
-// childrenTimeout is how long GetTask waits for the shards of other tasks.
+// childrenTimeout is how long GetTask waits for the shards of a task's children (the tasks that depend on it).
 const childrenTimeout = 300 * time.Millisecond
 
 func (e *Engine) planGetTask(req *pb.TaskRequest, w serve.RequestIdentity) (serve.Step, error) {

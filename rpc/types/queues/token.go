@@ -43,7 +43,7 @@ func (c *checker) token(w serve.RequestIdentity, taskID, queue, text string) *st
 	return t
 }
 
-// ParseToken returns the lease token in a text, or nil.
+// ParseToken decodes a lease token. It returns nil if text is malformed.
 func ParseToken(text string) *state.Token {
 	b, err := base64.RawURLEncoding.Strict().DecodeString(text)
 	if err != nil || len(b) != tokenBytes {

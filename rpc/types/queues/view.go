@@ -26,7 +26,7 @@ func timestamp(at int64) *timestamppb.Timestamp {
 	return serve.Timestamp(fsm.Time(min(at, serve.MaxTimestampMillis)))
 }
 
-// seconds converts milliseconds. Negative values become 0.
+// seconds converts milliseconds to seconds. Negative values become 0.
 func seconds(ms int64) float64 { return float64(max(ms, 0)) / 1000 }
 
 func optionalSeconds(ms *int64) *float64 {
@@ -129,7 +129,7 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 	}
 
 	r.JobIds = idTexts(slices.Sorted(slices.Values(q.Jobs)))
-	r.Backlog = *cmp.Or(info.Backlog, new(r.Depth.Ready+r.Depth.Running)) // a leader that runs an older version does not send it
+	r.Backlog = *cmp.Or(info.Backlog, new(r.Depth.Ready+r.Depth.Running)) // leaders on older versions do not set Backlog
 
 	for i, n := range q.ReadyByPriority {
 		if n > 0 {

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// maxPolls limits the long polls of a node.
+	// maxPolls is the maximum number of concurrent long polls on a node.
 	maxPolls = 10_000
 	// Once one shard has responded, the others get shortShardWait to respond, or longShardWait if the call would otherwise return no
 	// tasks.
@@ -26,7 +26,7 @@ const (
 	longShardWait  = time.Second
 )
 
-// Wait returns the queues in which Lease would find a task, as soon as there is one.
+// Wait long-polls until at least one of the requested queues has a task to lease, and returns those queues. It leases nothing.
 func (e *Engine) Wait(ctx context.Context, req *pb.LeaseRequest) (*pb.WaitResponse, error) {
 	params, err := parseLeaseRequest(req)
 	if err != nil {
@@ -155,7 +155,7 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, req *state.Poll) (
 	}
 
 	body, err := e.node.CallLeader(ctx, shard, topicReady, request, req.Block)
-	if errors.Is(err, fsm.ErrOutcomeUnknown) { // a poll has no effect
+	if errors.Is(err, fsm.ErrOutcomeUnknown) { // a poll changes nothing, so it is safe to retry
 		err = serve.Errorf(serve.Unavailable, "shard %d cannot look for tasks", shard)
 	}
 	if err != nil {

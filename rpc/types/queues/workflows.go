@@ -83,15 +83,16 @@ func (e *Engine) cancelWorkflow(ctx context.Context, req *pb.WorkflowRequest) (*
 	}
 
 	return e.awaitWorkflow(ctx, req.WorkflowId, func(m *state.Member, current *state.TaskStates_Entry) bool {
-		// A task that had already finished can still be retried until it has received the cancellation.
+		// Also wait for the cancellation to reach tasks that had already finished without success. Until it does, a client could still
+		// retry them.
 		s := memberState(m, current)
-		informed := s == state.State_COMPLETED || current.GetWithdrawn() || current.GetState() == state.State_NONE || !canWithdraw
-		return s >= state.State_COMPLETED && informed
+		cannotBeRetried := s == state.State_COMPLETED || current.GetWithdrawn() || current.GetState() == state.State_NONE || !canWithdraw
+		return s >= state.State_COMPLETED && cannotBeRetried
 	})
 }
 
-// awaitWorkflow waits until a command has reached all tasks of a workflow and returns the workflow, so that the client's next
-// request sees the effect.
+// awaitWorkflow polls a workflow until reached returns true for all its tasks, and then returns the workflow. A submission or cancellation
+// propagates to the tasks' shards asynchronously, so this wait ensures that the client's next request sees its effect.
 func (e *Engine) awaitWorkflow(ctx context.Context, id string, reached func(*state.Member, *state.TaskStates_Entry) bool) (*pb.Workflow, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
@@ -113,7 +114,7 @@ func (e *Engine) getWorkflow(ctx context.Context, req *pb.WorkflowRequest) (*pb.
 	return workflowOf(w, current), nil
 }
 
-// readWorkflow returns a workflow, and the current states of its tasks that can still change.
+// readWorkflow returns a workflow, and the current states of those of its tasks that have not completed.
 func (e *Engine) readWorkflow(ctx context.Context, id string) (*state.Workflow, taskStates, error) {
 	w := &state.Workflow{}
 	if err := e.doNamed(ctx, nil, "workflow_id", id, workflows.OpGet, workflowRef(id), w); err != nil {

@@ -37,7 +37,7 @@ func withFlowCluster(t *testing.T, test func(f *flowCluster)) {
 			names[c.ShardForKey(fmt.Sprint("q", i)).ID] = fmt.Sprint("q", i)
 		}
 
-		time.Sleep(2 * time.Second) // until the node has noticed that it leads
+		time.Sleep(2 * time.Second) // wait for the node to start its leader jobs
 		test(&flowCluster{c, pb.NewTasksClient(c.Conn), pb.NewWorkflowsClient(c.Conn), pb.NewSchedulesClient(c.Conn), t, names[1], names[2], names[3]})
 	})
 }
@@ -251,7 +251,7 @@ func TestCancellingWorkflowStartsNoTask(t *testing.T) {
 		f.submit(member("x", f.a), member("y", f.b, "x"), cleanup)
 		f.complete(f.leaseAll(f.a, 1)[0], "")
 		f.leaseAll(f.b, 1)
-		f.ShardForKey(f.c).FailNext(servetest.Rejected) // the notice about y overtakes the cancellation of z
+		f.ShardForKey(f.c).FailNext(servetest.Rejected) // z learns that y was cancelled before its own cancellation arrives
 		f.ok(f.CancelWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a}))
 		f.wantStates("cancelled: completed cancelled cancelled")
 		z := f.get(f.submit(member("x", f.a), member("y", f.b, "x"), cleanup).Tasks[2].TaskId)
@@ -299,7 +299,7 @@ func TestDependencyOnFutureTaskIDCannotCreateCycle(t *testing.T) {
 
 		f.equal("task that depends on itself", f.get(f.add(member("", f.a, next(f.a)))).State, "failed")
 		guess := next(f.b)
-		f.ShardForKey(f.b).Leaderless.Store(true) // a subscription would arrive after the task
+		f.ShardForKey(f.b).Leaderless.Store(true) // delay x's subscription to its parent until the guessed id exists
 
 		x := f.add(member("", f.a, guess))
 		f.ShardForKey(f.b).Leaderless.Store(false)

@@ -44,7 +44,8 @@ type shardBatch struct {
 	sending bool // whether the shard's sender goroutine is running
 }
 
-// pendingUpdates holds the updates of one batch, at most one of each kind per session.
+// pendingUpdates holds the updates of one batch, at most one of each kind per session: last-use times (uses), risk signals (marks) and
+// profile updates (amends).
 type pendingUpdates struct {
 	uses   map[sessions.Key]fsm.Time
 	marks  map[sessions.Key]sessions.MarkRequest
@@ -189,15 +190,15 @@ func (batcher *activityBatcher) send(group uint32, pending *shardBatch) {
 // maxCallsPerFrame is the maximum number of mark and amend commands per frame. It keeps frames within their size limit.
 const maxCallsPerFrame = 2
 
-// store writes a batch to its shard, which may have split since the batch was collected. Marks come after amendments, because the
-// profile in a mark must win.
-func (batcher *activityBatcher) store(group uint32, n pendingUpdates) error {
+// store writes a batch to its shard, which may have split since the batch was collected. Risk signals are written after profile
+// updates, so that the profile carried by a signal is the one that remains.
+func (batcher *activityBatcher) store(group uint32, updates pendingUpdates) error {
 	var calls []fsm.Call
-	for _, req := range n.amends {
+	for _, req := range updates.amends {
 		calls = append(calls, call(sessions.OpAmend, &req))
 	}
 
-	for _, req := range n.marks {
+	for _, req := range updates.marks {
 		calls = append(calls, call(sessions.OpMark, &req))
 	}
 
@@ -207,8 +208,8 @@ func (batcher *activityBatcher) store(group uint32, n pendingUpdates) error {
 		}
 	}
 
-	list := make([]sessions.Use, 0, len(n.uses))
-	for k, at := range n.uses {
+	list := make([]sessions.Use, 0, len(updates.uses))
+	for k, at := range updates.uses {
 		list = append(list, sessions.Use{Session: k, At: at})
 	}
 	return serve.BySlot(batcher.ctx, batcher.node, list, sessions.Use.Slot, batcher.touch)
@@ -250,13 +251,13 @@ type burstDetector struct {
 }
 
 const (
-	// burstWindow is the length of the window in which validations are counted, in milliseconds. maxBurstSessions is the maximum
-	// number of sessions that are counted.
+	// burstWindow is the length of the window in which validations are counted, in milliseconds. maxBurstSessions is the maximum number
+	// of sessions tracked per window.
 	burstWindow      = 10_000
 	maxBurstSessions = 64 << 10
 )
 
-// count counts a validation. It returns true only for the first validation in a window that exceeds the policy's limit.
+// count records a validation. It returns true at most once per session and window: when the session first exceeds the policy's limit.
 func (b *burstDetector) count(k sessions.Key, policy *policy, now fsm.Time) bool {
 	if policy.onBurst == 0 || policy.Burst == 0 {
 		return false

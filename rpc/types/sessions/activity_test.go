@@ -17,7 +17,7 @@ func withIdleTimeout(d time.Duration) func(*pb.CreateSessionRequest) {
 	return func(req *pb.CreateSessionRequest) { req.IdleTimeout = proto.Float64(d.Seconds()) }
 }
 
-// Sessions in constant use must cause few writes, but must not become idle.
+// Sessions in constant use must cause few writes, but must not hit their idle timeout.
 func TestActivityWritesAreThrottled(t *testing.T) {
 	for _, timeout := range []time.Duration{time.Minute, 30 * time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
@@ -129,7 +129,7 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 
 		time.Sleep(time.Second)
 		if n := c.Shards[1].CommandCount(sessions.OpTouch); n == 0 {
-			t.Error("shard 1 got no uses after it has a leader again")
+			t.Error("shard 1 got no OpTouch command after it regained a leader")
 		}
 	})
 }

@@ -23,7 +23,7 @@ import (
 
 const (
 	// maxIdempotentAttempts is the maximum number of attempts for a request with an idempotency key, because the shard keeps idempotency
-	// records for only that many steps of a request.
+	// records for only that many commands per request.
 	maxIdempotentAttempts = fsm.MaxWindow
 	// attributeBackoff is the maximum backoff after the first conflict with another node. It doubles with each conflict, up to
 	// maxAttributeBackoff.
@@ -150,7 +150,7 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 	return resp, nil
 }
 
-// attributesOf reads a session with its attributes. If there is none, the result has the verdict Ended.
+// attributesOf reads a session with its attributes. If the session does not exist, the result has the verdict Ended.
 func (s *service) attributesOf(ctx context.Context, k sessions.Key) (info sessions.Info, err error) {
 	group, err := serve.ShardAt(s.node, k.User.Slot())
 	if err != nil {

@@ -14,12 +14,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Grants match sessions by user id. Tokens and session ids contain only a hash of the user id, so the node reads it from the
+// Grants match sessions by user id. Tokens and session ids contain only a hash of the user id, so the node reads the user id from the
 // session's profile. To a tenant, other users' sessions appear not to exist.
 
 var errNoSession error = fsm.Errorf(fsm.NotFound, "there is no such session, or it has ended")
 
-// searchNames returns the names to authorize for a search. A search without a user id needs a grant for the whole area, because
+// searchNames returns the names to authorize for a search. A search without a user id needs a grant for all users, because
 // its page tokens and totals cover all sessions.
 func searchNames(req *pb.SearchSessionsRequest) []string { return tenant.NonEmpty(req.UserId) }
 
@@ -35,9 +35,9 @@ func (s *service) owns(p *access.Principal, role access.Role, info *sessions.Inf
 	return err == nil && allowed.Has(profile.UserId), err
 }
 
-// authorizeWrite returns k if the client may modify that session. The check cannot go stale, because a session's user never changes.
-// Otherwise it returns a nonexistent key in the same shard: a command on that key is a no-op, but still returns the recorded
-// result of an earlier attempt. mayBeRetry means that there may have been such an attempt.
+// authorizeWrite returns k if the client may modify that session. Otherwise it returns a nonexistent key in the same shard: a command
+// on that key is a no-op, but still returns the recorded result of an earlier attempt. mayBeRetry means that there may have been such
+// an attempt. The authorization cannot go stale, because a session's user never changes.
 func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, mayBeRetry bool) (sessions.Key, error) {
 	if tenant.From(ctx, access.Write, access.Sessions).All() {
 		return k, nil

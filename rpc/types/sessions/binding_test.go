@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// from sets the address and the device of a validation.
+// from returns an option that sets the client's address and device in a validation request.
 func from(ip string, device *structpb.Struct) func(*pb.ValidateSessionRequest) {
 	return func(req *pb.ValidateSessionRequest) { req.Ip, req.Device = ip, device }
 }
@@ -112,8 +112,8 @@ func TestRiskSignalTriggersPolicyAction(t *testing.T) {
 	}
 }
 
-// After the user has authenticated again, the session is valid on the new device and has no flag. A rotation alone is
-// not enough.
+// After the user has authenticated again, the session is valid on the new device and is no longer flagged as suspicious. A rotation
+// alone is not enough.
 func TestRotateClearsStepUpOnlyWithStepUpDone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)

@@ -41,7 +41,7 @@ func newTestCluster(t testing.TB, keys fieldcrypt.AEAD) *testCluster {
 	return c
 }
 
-// users returns the names of n users, who are distributed over all shards.
+// users returns n user ids, which are spread over all shards.
 func users(n int) (list []string) {
 	for i := range n {
 		list = append(list, fmt.Sprintf("user-%d", i))
@@ -94,7 +94,7 @@ func (c *testCluster) get(id string) *pb.Session {
 // clientID is the client id in frames.
 var clientID = []byte("0123456789abcdef")
 
-// Numbers of operations in frames. They are part of the protocol and must not change.
+// The opcodes of session operations in frames. They are part of the protocol and must not change.
 const (
 	methodCreateSession  = 1
 	methodRefreshSession = 2

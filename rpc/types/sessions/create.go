@@ -316,7 +316,7 @@ const maxDepth = 16
 
 var errNotUTF8 = errors.New("is not UTF-8")
 
-// checkStruct returns an error if a value could be stored but not be returned as JSON: NaN, a value without a type, or
+// checkStruct returns an error if a value could be stored but could not be returned as JSON: NaN, a value without a type, or
 // text that is not UTF-8.
 func checkStruct(name string, s *structpb.Struct) error {
 	for field, v := range s.GetFields() {

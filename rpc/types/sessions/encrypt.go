@@ -15,7 +15,7 @@ const (
 	savedPart      = "saved"
 )
 
-// encrypt encrypts a message. It can only be decrypted for the same user and part.
+// encrypt encrypts a message. The ciphertext can be decrypted only with the same user and part name.
 func (s *service) encrypt(m proto.Message, user sessions.UserKey, part string) ([]byte, error) {
 	text, err := codec.Marshal(m)
 	if err != nil {

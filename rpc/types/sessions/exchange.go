@@ -176,7 +176,8 @@ func (s *service) planExchange(req proto.Message, who serve.RequestIdentity, tok
 	}}
 }
 
-// checkPresentation checks p against the session's bindings and risk policy. After a step-up, it returns the updated, encrypted profile.
+// checkPresentation checks p, the client's address and device, against the session's bindings and risk policy. After a step-up
+// (reauthentication), it returns the updated, encrypted profile.
 func (s *service) checkPresentation(ctx context.Context, token *sessions.ValidateRequest, p *presentation, stepUpDone bool) (newProfile []byte, _ error) {
 	shard, err := serve.ShardAt(s.node, token.Session.User.Slot())
 	if err != nil {
@@ -193,7 +194,7 @@ func (s *service) checkPresentation(ctx context.Context, token *sessions.Validat
 		return nil, err
 	}
 	if info.Verdict != sessions.Valid && info.Verdict != sessions.StepUp {
-		return nil, nil // the command rejects the token, so a forged one reveals nothing about the bindings
+		return nil, nil // let the command reject the token, so that a forged token reveals nothing about the bindings
 	}
 
 	profile := &pb.SessionProfile{}
@@ -218,7 +219,7 @@ func (s *service) checkPresentation(ctx context.Context, token *sessions.Validat
 	return nil, err
 }
 
-// exchange returns the step that exchanges a session's tokens for t. If the request is a retry after a lost response, retryCall
+// exchange returns the serve.Step that exchanges a session's tokens for t. If the request is a retry after a lost response, retryCall
 // supplies the command that issues t in place of the lost tokens.
 func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, retryCall func(*tokens, sessions.Key, fsm.Time) fsm.Call) serve.Step {
 	decode := func(r serve.StepResult) (*sessions.RefreshResult, error) {

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxEvents is the maximum number of buffered events per follower. If a follower falls further behind, its stream is closed and it
-// must reconnect.
+// maxEvents is the maximum number of buffered events per follower, which here means a client of Follow, not a Raft follower. If a
+// follower falls further behind, its stream is closed and it must reconnect.
 const maxEvents = 16 << 10
 
 // Follow implements the service. It streams events in the order in which the shard's leader applies them. Pings let the follower
@@ -102,11 +102,11 @@ func (s *service) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.Fo
 var errSplit = fmt.Errorf("%w: the shard has split: fetch the cluster map and follow both parts", fsm.ErrClosed)
 
 // newReadBarrier returns a function that waits until the replica has reported the events of all acknowledged changes. The
-// function fails once the shard's slots or its term have changed.
+// function fails once the shard has split or its Raft term has changed.
 func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req *pb.FollowRequest) (func() error, error) {
 	_, term, _ := s.node.Leader(req.Shard)
-	half := replica.Applied().LastSplit
-	if known, ok := serve.SlotsOf(s.node, req.Shard); !ok || !half.Slots().Covers(known) { // uncacheMoved needs a topology that includes the split
+	lastSplit := replica.Applied().LastSplit
+	if known, ok := serve.SlotsOf(s.node, req.Shard); !ok || !lastSplit.Slots().Covers(known) { // uncacheMoved needs a topology that includes the split
 		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 		defer cancel()
 		if err := s.node.CatchUp(ctx, req.Shard); err != nil {
@@ -114,7 +114,7 @@ func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req
 		}
 	}
 
-	if req.EndSlot > uint32(half.Slots().Last)+1 {
+	if req.EndSlot > uint32(lastSplit.Slots().Last)+1 {
 		return nil, errSplit
 	}
 
@@ -126,7 +126,7 @@ func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req
 		switch _, currentTerm, _ := s.node.Leader(req.Shard); {
 		case err != nil:
 			return err
-		case applied.LastSplit != half:
+		case applied.LastSplit != lastSplit:
 			return errSplit
 		case currentTerm != term:
 			return errBehind
@@ -164,7 +164,7 @@ type shardEvent struct {
 
 var errBehind = fmt.Errorf("%w: some events were missed: follow again", fsm.ErrClosed)
 
-// applied is the callback for Replica.Watch. A call without events means that some were missed.
+// applied is the callback for Replica.Watch. A call with no events signals that the watch has missed events.
 func (f *follower) applied(index uint64, at fsm.Time, events []fsm.Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -238,7 +238,7 @@ func (f *follower) send(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.Fol
 		case event == nil:
 		case f.maySee == nil || f.maySee(event.UserId):
 			m.Events = append(m.Events, event)
-		case event.UserId == "": // cannot be authorized, but skipping it could leave a stale cache entry
+		case event.UserId == "": // the user is unknown, so the event cannot be authorized; skipping it could leave a stale cache entry
 			return errBehind
 		}
 	}

@@ -27,7 +27,7 @@ type watcher struct {
 	done      chan error              // result of Follow
 }
 
-// follow starts to follow a shard.
+// follow opens a Follow stream on a shard.
 func (c *testCluster) follow(ctx context.Context, shard uint32) *watcher {
 	w := &watcher{ctx: ctx, pings: make(chan *pb.FollowRequest), responses: make(chan *pb.FollowResponse), done: make(chan error, 1)}
 	ctx, cancel := context.WithCancel(ctx)
@@ -66,7 +66,7 @@ func (w *watcher) Send(r *pb.FollowResponse) error {
 	}
 }
 
-// readUntilPong reads events until the given ping is acknowledged. last is the highest index of an event.
+// readUntilPong reads events until the given ping is acknowledged. last is the highest log index among the events.
 func (w *watcher) readUntilPong(pong uint64) (events []string, last uint64) {
 	for r := range w.responses {
 		for _, e := range r.Events {
@@ -91,7 +91,7 @@ func (w *watcher) waitCode(t *testing.T) codes.Code {
 	}
 }
 
-// The response to a ping must come after the events of all changes that were acknowledged before.
+// The response to a ping must come after the events of all changes that were acknowledged before the ping was sent.
 func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)

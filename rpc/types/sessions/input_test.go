@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// nested returns a value that is nested in n values.
+// nested returns a value wrapped in n levels of lists and structs.
 func nested(n int) *structpb.Value {
 	v := structpb.NewBoolValue(true)
 	for i := range n {
@@ -46,7 +46,7 @@ func structWithFields(n int) *structpb.Struct {
 
 var notUTF8 = &structpb.Struct{Fields: map[string]*structpb.Value{"\xff": structpb.NewBoolValue(true)}}
 
-// badStructs has invalid devices and attributes.
+// badStructs holds values that are invalid both as a device and as attributes.
 var badStructs = map[string]*structpb.Struct{
 	"not a number": structOf(structpb.NewNumberValue(math.NaN())), "infinite": structOf(structpb.NewNumberValue(math.Inf(-1))),
 	"no value": structOf(&structpb.Value{}), "nothing": structOf(nil), "no value in a list": structOf(structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{nil}})),
@@ -136,7 +136,7 @@ func TestInvalidLoginsAreRejected(t *testing.T) {
 	c.login("alice", func(l *login) { l.Attributes, l.Device = structOf(nested(maxDepth-1)), structOf(nested(maxDepth-1)) })
 }
 
-// The device of a validation may be stored in the session, so it must be as valid as that of a login.
+// The device in a validation request may be stored in the session, so it must pass the same checks as the device in a login.
 func TestInvalidValidationsAreRejected(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
@@ -155,7 +155,7 @@ func TestInvalidValidationsAreRejected(t *testing.T) {
 	}
 }
 
-// badTokens returns texts that are not valid access tokens, with the reason that validations return.
+// badTokens returns invalid access tokens, each mapped to the reason that Validate should return for it.
 func badTokens(t *testing.T, c *testCluster) map[string]string {
 	m := c.login("mallory", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
 	token, err := sessiontoken.Parse(m.Token, sessiontoken.Access, c.sessions.cluster())
@@ -206,8 +206,7 @@ func TestBadTokens(t *testing.T) {
 	}
 }
 
-// Response times must not reveal what is wrong with a token. So even a token that the node could reject alone causes a
-// query.
+// Response times must not reveal what is wrong with a token. So even a token that the node could reject locally causes a shard query.
 func TestEveryValidationQueriesOneShard(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
@@ -285,8 +284,8 @@ func (paddingAEAD) Decrypt(text, _ []byte) ([]byte, error) {
 	return text[:len(text)-paddingBytes], nil
 }
 
-// A command that a shard cannot decode would halt the shard. So everything that passes the checks must be small
-// enough, even when it is encrypted.
+// A command that a shard cannot decode would halt the shard. So every request that passes validation must fit the shard's size limits,
+// even when it is encrypted.
 func TestLargestSessionIsAccepted(t *testing.T) {
 	for name, c := range map[string]*testCluster{"plain": newTestCluster(t, nil), "encrypted": newTestCluster(t, paddingAEAD{})} {
 		defer c.Close()
@@ -324,7 +323,7 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 
 		resp, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Ip: ip, Device: req.Device})
 		if err != nil || !resp.Valid || !proto.Equal(resp.Session.Attributes, req.Attributes) || !proto.Equal(resp.Session.Device, req.Device) {
-			t.Errorf("%s: got error %v or other data than stored", name, err)
+			t.Errorf("%s: got error %v, or data that differs from what was stored", name, err)
 		}
 
 		if _, err := c.SetAttributes(t.Context(), &pb.SetAttributesRequest{SessionId: m.SessionId, Set: structOf(structpb.NewStringValue(""))}); err != nil {

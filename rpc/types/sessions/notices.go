@@ -29,7 +29,8 @@ func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
 	return &combined, nil
 }
 
-// describeNotice decrypts a notice. It returns the zero value for internal sessions.
+// describeNotice decrypts a back-channel logout notice and describes the session that ended. It returns the zero value for internal
+// sessions.
 func (s *service) describeNotice(n *pb.Notice) (notices.Ended, error) {
 	k := sessions.DecodeKey(n.Session)
 	if k.User == internalUser {

@@ -306,7 +306,7 @@ func TestInvalidReceiversAreRejected(t *testing.T) {
 
 func TestSetLogoutKeySucceedsWithMaxSizeReceivers(t *testing.T) {
 	withWebhooks(t, acceptAll, func(_ *testing.T, h *hooks) {
-		long := strings.Repeat("<", serve.MaxFieldBytes) // JSON needs 6 bytes for each
+		long := strings.Repeat("<", serve.MaxFieldBytes) // JSON escapes each "<" as 6 bytes
 		body := fmt.Sprintf(`{"url":"http://a/%01015d","protocol":"oidc","issuer":%[2]q,"audience":%[2]q,"service":%[2]q}`, 0, long)
 		for i := range 32 {
 			h.must("PUT", fmt.Sprintf("logout-receivers/%064d", i), body)

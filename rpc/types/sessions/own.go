@@ -23,7 +23,8 @@ func nonexistentKey(k sessions.Key) sessions.Key {
 	return sessions.Key{User: sessions.NewUserKey(k.User.Slot(), "")}
 }
 
-// CreateOwn creates an internal session with an opaque profile. At sessions.MaxSessions, the oldest one is evicted.
+// CreateOwn creates an internal session with an opaque profile. If there are already sessions.MaxSessions internal sessions, the oldest
+// is evicted.
 func (s *service) CreateOwn(ctx context.Context, profile []byte, idle, life time.Duration) error {
 	ciphertext, err := s.cipher.Encrypt(profile, append(internalUser[:], profilePart...))
 	if err != nil {

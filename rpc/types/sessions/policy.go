@@ -58,7 +58,7 @@ const (
 	bindingExact  = "exact"
 )
 
-// Length of the network part of an address, in bits. It covers the addresses of a household or an office.
+// Prefix lengths, in bits, that define a "network" for IPv4 and IPv6. One prefix roughly covers a household or an office.
 const (
 	networkBits4 = 24
 	networkBits6 = 48
@@ -67,7 +67,7 @@ const (
 // actionsByName maps the API's names for risk actions to their values. 0 means ignore.
 var actionsByName = map[string]sessions.RiskAction{"ignore": 0, "flag": sessions.Flag, "step_up": sessions.RequireStepUp, "revoke": sessions.EndSession}
 
-// policyTable has the policies by kind.
+// policyTable holds the policies, indexed by session kind.
 type policyTable [len(kinds)]policy
 
 // policy is a session policy with its risk actions parsed.
@@ -86,7 +86,7 @@ type policies struct {
 func newPolicies(n serve.Node) (*policies, error) {
 	p := &policies{node: n}
 
-	// If this fails, the last policies stay in use. The node itself stops if its catalog is unreadable.
+	// If a refresh fails, the previous policies remain in use. The node itself stops if its catalog is unreadable.
 	p.stop = n.WatchCatalog(func() { _ = p.refresh() })
 	if err := p.refresh(); err != nil {
 		p.stop()
@@ -163,8 +163,8 @@ func (s *service) PutPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest
 	}
 }
 
-// putPolicy makes one compare-and-swap attempt to update a policy. baseRevision is the revision that it started from, the latest
-// that this node knows.
+// putPolicy makes one compare-and-swap attempt to update a policy. baseRevision is the revision that the attempt was based on: the
+// latest one known to this node.
 func (s *service) putPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (resp *pb.SessionPolicy, baseRevision uint32, err error) {
 	p, err := s.changedPolicy(req)
 	if err == nil && req.ExpectedRevision != 0 && req.ExpectedRevision != p.Revision {
@@ -200,15 +200,15 @@ func (s *service) changedPolicy(req *pb.PutSessionPolicyRequest) (p catalog.Sess
 
 	p = s.policies.of(k).SessionPolicy
 	for _, f := range [...]struct {
-		name  string
-		value *float64
-		to    *fsm.Millis
-		never bool
+		name      string
+		value     *float64
+		to        *fsm.Millis
+		allowZero bool
 	}{
 		{"idle_timeout", req.IdleTimeout, &p.Idle, true}, {"absolute_timeout", req.AbsoluteTimeout, &p.Absolute, false},
 		{"refresh_timeout", req.RefreshTimeout, &p.Refresh, false},
 	} {
-		if *f.to, err = timeoutMillis(f.name, f.value, *f.to, f.never); err != nil {
+		if *f.to, err = timeoutMillis(f.name, f.value, *f.to, f.allowZero); err != nil {
 			return p, err
 		}
 	}

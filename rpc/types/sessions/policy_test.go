@@ -23,7 +23,7 @@ func TestSessionPolicies(t *testing.T) {
 
 	second := c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", AbsoluteTimeout: &seconds, ExpectedRevision: first.Revision})
 	if second.Revision != 2 || second.IdleTimeout != 60 || second.AbsoluteTimeout != 60 || second.OnDeviceChange != "step_up" || second.UpdatedAt == nil {
-		t.Errorf("got %v, want fields that are not set unchanged", second)
+		t.Errorf("got %v, want the omitted fields unchanged", second)
 	}
 
 	if _, err := c.PutPolicy(t.Context(), &pb.PutSessionPolicyRequest{Type: "web", AbsoluteTimeout: &seconds, ExpectedRevision: first.Revision}); serve.KindOf(err) != serve.Conflict {
@@ -52,7 +52,7 @@ func TestSessionPolicies(t *testing.T) {
 	}
 }
 
-// The node does not know the latest change yet. Changes of different fields must all be kept.
+// The node's cached policy lacks the latest change. An update to a different field must not overwrite that change.
 func TestConcurrentPolicyChangesAreMerged(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
@@ -72,7 +72,7 @@ func TestConcurrentPolicyChangesAreMerged(t *testing.T) {
 	}
 }
 
-// Policies that were stored before this setting existed use its default until it is changed.
+// Policies that were stored before on_two_networks existed use that setting's default until it is set.
 func TestOlderPolicyHasDefaultForTwoNetworks(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()

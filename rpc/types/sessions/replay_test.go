@@ -76,7 +76,7 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 	}
 }
 
-// The token is no longer valid when the request is repeated.
+// A retried logout returns the original result, even though the first attempt invalidated the token.
 func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()

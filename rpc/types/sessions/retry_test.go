@@ -94,7 +94,7 @@ func TestRetriedLoginUnderStricterPolicyHasUnknownOutcome(t *testing.T) {
 	})
 }
 
-// A rejected login had no effect. If its frame is sent again, the response says so, even if the login would be accepted now.
+// A rejected login had no effect. If the same frame is sent again, the login still fails, even if the policy would now accept it.
 func TestRejectedLoginMustBeSentInNewFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)
@@ -216,7 +216,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 	again, err := c.Create(key("one"), login)
 	if err != nil || again.SessionId != first.SessionId || c.invalidReason(again.Token) != "" || c.invalidReason(first.Token) != "" ||
 		refreshFamily(t, c, *first.RefreshToken) != refreshFamily(t, c, *again.RefreshToken) {
-		t.Errorf("same key: got error %v, or other tokens than valid ones of the same session", err)
+		t.Errorf("same key: got error %v, or tokens that are invalid or belong to another session", err)
 	}
 
 	if other, err := c.Create(key("two"), login); err != nil || other.SessionId == first.SessionId {
@@ -239,7 +239,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 		}
 	}
 
-	if n := s.CommandCount(sessions.OpRefresh); n != 3 { // proposed twice but executed once, and once more to issue tokens for the second response
+	if n := s.CommandCount(sessions.OpRefresh); n != 3 { // the original, its deduplicated retry, and one to issue tokens for the retry's response
 		t.Errorf("got %d refresh commands, want 3", n)
 	}
 	if m, err := c.Create(key("one"), login); err != nil || c.invalidReason(m.Token) == "" {

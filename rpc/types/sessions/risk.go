@@ -90,7 +90,7 @@ func storedAddress(profile *pb.SessionProfile, ip netip.Addr) *string {
 	return &profile.Ip
 }
 
-// storeOtherIP stores the first address seen in the session's other address family.
+// storeOtherIP stores ip as the session's first address in its second address family: IPv6 if the login used IPv4, and vice versa.
 func (s *service) storeOtherIP(info *sessions.Info, profile *pb.SessionProfile, ip netip.Addr) {
 	next := proto.Clone(profile).(*pb.SessionProfile)
 	next.OtherIp = ip.String()
@@ -125,7 +125,7 @@ func (s *service) raiseSignal(info *sessions.Info, signal sessions.RiskSignal, a
 	switch {
 	case action != sessions.Flag:
 	case signal == sessions.DeviceChanged:
-		req.Profile = s.updatedProfile(info.Session, profile, p) // with the address, because the flag suppresses a further signal
+		req.Profile = s.updatedProfile(info.Session, profile, p) // adopt the address too, because the flag suppresses a network signal
 	default:
 		req.Profile = s.updatedProfile(info.Session, profile, &presentation{ip: p.ip})
 	}
@@ -140,7 +140,7 @@ func (s *service) raiseSignal(info *sessions.Info, signal sessions.RiskSignal, a
 	return ""
 }
 
-// updatedProfile returns the encrypted profile updated with p's address and device, where set. The profile keeps the login's original
+// updatedProfile returns the encrypted profile updated with p's address and device, if p has them. The profile keeps the login's original
 // values for searches. It returns nil if the profile cannot be stored.
 func (s *service) updatedProfile(k sessions.Key, profile *pb.SessionProfile, p *presentation) []byte {
 	next := proto.CloneOf(profile)

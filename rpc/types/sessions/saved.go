@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file handles saved sessions: those of web frameworks that generate their own tokens. The first two bytes of a
-// token's hash are the slot.
+// This file handles saved sessions, which are stored for web frameworks that generate their own tokens. The first two bytes of a
+// token's hash are the routing slot.
 
 // savedHash validates a token hash from a request and returns it with its slot.
 func savedHash(b []byte) (h sessions.Hash, slot uint16, err error) {

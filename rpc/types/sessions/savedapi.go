@@ -29,7 +29,8 @@ type savedRequest interface {
 	GetToken() string
 }
 
-// onNamespace makes an operation authorize against the request's namespace, and requires sessions.TouchSavedLevel.
+// onNamespace returns o, changed to be authorized against the request's namespace and to require the feature level
+// sessions.TouchSavedLevel.
 func onNamespace[Q any, P interface {
 	*Q
 	savedRequest
@@ -124,7 +125,7 @@ func (s *service) planFindSession(req *pb.SavedSessionRequest, w serve.RequestId
 	return step, c.Err
 }
 
-// unpackSaved strips the space tag from a saved session, and reports which framework the tag belongs to.
+// unpackSaved strips the namespace tag from a saved session, and reports which framework the tag belongs to.
 func unpackSaved(saved *pb.SavedSession, namespace string) (*pb.FoundSession, error) {
 	for _, framework := range frameworks() {
 		sp := space.New(framework, namespace)

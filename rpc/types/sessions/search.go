@@ -14,7 +14,7 @@ import (
 
 const (
 	maxSearchResults = 500 // so that a page of the largest sessions fits into a gRPC message
-	maxSearchScans   = 20  // pages that one call reads from shards
+	maxSearchScans   = 20  // the maximum number of shard queries in one Search call
 )
 
 func parseSearch(req *pb.SearchSessionsRequest) (*filter, error) {
@@ -112,7 +112,7 @@ func (s *service) Search(ctx context.Context, req *pb.SearchSessionsRequest) (*p
 	return resp, nil
 }
 
-// total returns the number of active sessions of a type, or of all types if it is empty.
+// total returns the number of active sessions of a type, or of all types if typ is empty.
 func (s *service) total(ctx context.Context, typ string) (*float64, error) {
 	stats, err := s.Stats(ctx, &pb.SessionStatsRequest{})
 	if err != nil {
@@ -128,8 +128,8 @@ func (s *service) total(ctx context.Context, typ string) (*float64, error) {
 	return &sum, nil
 }
 
-// foundSession converts a search hit to its API form. If the profile cannot be decrypted, it returns the session without it, because
-// RevokeMatching would still revoke that session.
+// foundSession converts a search hit to its API form. If the profile cannot be decrypted, the session is returned without its profile
+// rather than omitted, because RevokeMatching would still revoke that session.
 func (s *service) foundSession(i *sessions.Info) (*pb.Session, error) {
 	framed, err := s.framedSession(i)
 	if errors.Is(err, fieldcrypt.ErrUnreadable) {

@@ -55,7 +55,7 @@ func TestTokensDoNotLeak(t *testing.T) {
 			t.Errorf("got %d errors, want at least %d", len(errors), 3*len(secrets))
 		}
 
-		c.ShardForKey("alice").Leaderless.Store(true) // makes the write of the mark fail, which is logged
+		c.ShardForKey("alice").Leaderless.Store(true) // storing the risk signal then fails, and the failure is logged
 		c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfSessionID(t, m.SessionId), Signal: sessions.Burst, Action: sessions.Flag})
 		time.Sleep(time.Minute)
 		c.ShardForKey("alice").Leaderless.Store(false)
@@ -66,7 +66,7 @@ func TestTokensDoNotLeak(t *testing.T) {
 
 		c.Close()
 		if !strings.Contains(c.Logs.String(), "failed to store uses of sessions") || !strings.Contains(metricsText, "holdfast_sessions_created_total") {
-			t.Errorf("got logs %q, want one about uses, and the session metrics", c.Logs.String())
+			t.Errorf("got logs %q, want a log line about the failed write, and the session metrics", c.Logs.String())
 		}
 
 		output := strings.Join(errors, "\n") + c.Logs.String() + metricsText
@@ -150,7 +150,7 @@ func TestSavedSessions(t *testing.T) {
 	hash := make([]byte, 32)
 	hash[31] = 1
 
-	readUntilPong := int64(servetest.Now()) + 60_000
+	expiresAt := int64(servetest.Now()) + 60_000
 	var m pb.SavedSession
 	for i, step := range []struct {
 		method uint32
@@ -162,7 +162,7 @@ func TestSavedSessions(t *testing.T) {
 		{methodDrop, "", true, true}, {methodDrop, "", true, false}, {methodFindSaved, "", true, false}, {methodSave, "three", false, false},
 	} {
 		m = pb.SavedSession{}
-		r := c.frame(1, uint64(i+1), step.method, &pb.SavedSession{TokenHash: hash, ExpiresAtMs: readUntilPong, Data: []byte(step.data)}, &m)
+		r := c.frame(1, uint64(i+1), step.method, &pb.SavedSession{TokenHash: hash, ExpiresAtMs: expiresAt, Data: []byte(step.data)}, &m)
 		if (r.Code == 0) != step.wantOK || m.Found != step.found || (step.method == methodFindSaved && string(m.Data) != step.data) {
 			t.Errorf("step %d: got %v, %v; want %+v", i, r, &m, step)
 		}
@@ -170,7 +170,7 @@ func TestSavedSessions(t *testing.T) {
 
 	seq := uint64(8)
 	for name, req := range map[string]*pb.SavedSession{
-		"no hash": {ExpiresAtMs: readUntilPong}, "a short hash": {TokenHash: hash[:31], ExpiresAtMs: readUntilPong}, "no end": {TokenHash: hash}, "an end before all": {TokenHash: hash, ExpiresAtMs: -1},
+		"no hash": {ExpiresAtMs: expiresAt}, "a short hash": {TokenHash: hash[:31], ExpiresAtMs: expiresAt}, "no end": {TokenHash: hash}, "an end before all": {TokenHash: hash, ExpiresAtMs: -1},
 	} {
 		seq++
 		if r := c.frame(1, seq, methodSave, req, &m); r.Code == 0 {
@@ -181,7 +181,7 @@ func TestSavedSessions(t *testing.T) {
 
 	for i := range byte(5) {
 		seq++
-		saved := &pb.SavedSession{TokenHash: append([]byte{1, i}, hash[2:]...), ExpiresAtMs: readUntilPong, Data: []byte{i}}
+		saved := &pb.SavedSession{TokenHash: append([]byte{1, i}, hash[2:]...), ExpiresAtMs: expiresAt, Data: []byte{i}}
 		if r := c.frame(1, seq, methodSave, saved, &m); r.Code != 0 {
 			t.Fatal(r)
 		}

@@ -1,6 +1,6 @@
 // Package sessions implements the session service on top of the state machine in fsm/types/sessions, whose package comment defines
 // the terms. The service generates tokens, encrypts session data, applies session policies and detects suspicious use. Most
-// operations have a plan function that turns a request into a serve.Step, which frames, gRPC and REST share.
+// operations have a plan function that turns a request into a serve.Step, so that SDK frames, gRPC and REST share one implementation.
 package sessions
 
 import (
@@ -108,14 +108,15 @@ func (s *service) service() *serve.Service {
 	}
 }
 
-// clusterTag caches the cluster tag that tokens carry. The tag is a hash, and every token is checked against it.
+// clusterTag caches the cluster tag that tokens carry. The tag is a hash of the cluster id, and is cached because every token is
+// checked against it.
 type clusterTag struct {
 	id  string
 	tag sessiontoken.Cluster
 }
 
-// acceptedTag returns the cluster tag that tokens must carry. It returns zero, which accepts any tag, if the cluster has restored
-// sessions.
+// acceptedTag returns the cluster tag that tokens must carry. It returns zero, which accepts any tag, if sessions have been restored
+// into this cluster from a backup.
 func (s *service) acceptedTag() sessiontoken.Cluster {
 	if t := s.node.Topology(); t != nil && t.Cluster.RestoredSessions {
 		return sessiontoken.Cluster{}
@@ -152,8 +153,8 @@ func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, e
 	return serve.SingleResult(out)
 }
 
-// run executes a step for a gRPC or REST call, unless err, the error from planning it, is not nil. It returns the response in the
-// form that frames use, which the caller converts.
+// run executes a planned step for a gRPC or REST call. err is the error from planning; if it is not nil, run just returns it. The
+// response is in the form that frames use, and the caller converts it to the API form.
 func run[M proto.Message](ctx context.Context, s *service, req proto.Message, step serve.Step, err error) (M, error) {
 	var none M
 	if err != nil {

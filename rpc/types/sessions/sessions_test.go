@@ -192,7 +192,7 @@ func TestLoginOverridesTimeouts(t *testing.T) {
 	})
 }
 
-// When a user has the maximum number of sessions or devices, a login is rejected or ends the oldest session.
+// When a user has the maximum number of sessions or devices, a login is rejected or evicts the oldest session.
 func TestPerUserSessionAndDeviceLimits(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
@@ -236,7 +236,7 @@ func idsOf(list *pb.ListSessionsResponse) (ids []string) {
 	return ids
 }
 
-// A refresh token can be used again within the grace period, by concurrent requests. After that, it ends the session.
+// A refresh token can be reused within the grace period, to allow for concurrent requests. Reuse after that revokes the session.
 func TestReusedRefreshTokenEndsSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)
@@ -264,7 +264,7 @@ func TestReusedRefreshTokenEndsSession(t *testing.T) {
 	})
 }
 
-// A token can end its session, all sessions with the same login, or all of the user.
+// A logout revokes the token's session, all sessions with the same login, or all of the user's sessions.
 func TestLogout(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()

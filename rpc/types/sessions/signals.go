@@ -50,7 +50,7 @@ func (r *recentSignals) add(req sessions.MarkRequest, at fsm.Time) {
 	r.list = append(r.list, recentSignal{req.Session, req.Signal, req.Action, at})
 }
 
-// report handles topicRiskSignals.
+// report responds to a topicRiskSignals request with this node's recent signals, newest first.
 func (r *recentSignals) report([]byte) ([]byte, error) {
 	r.mu.Lock()
 	list := slices.Clone(r.list)
@@ -86,15 +86,15 @@ func (s *service) ListSigns(ctx context.Context, _ *pb.ListSignsRequest) (*pb.Li
 
 	slices.SortStableFunc(all, func(a, b *pb.SessionSign) int { return b.At.AsTime().Compare(a.At.AsTime()) })
 	listed := make(map[string]bool)
-	for _, sign := range all {
-		if key := sign.SessionId + sign.Sign; !listed[key] && len(m.Signs) < maxRecentSignals {
-			listed[key], m.Signs = true, append(m.Signs, sign)
+	for _, signal := range all {
+		if key := signal.SessionId + signal.Sign; !listed[key] && len(m.Signs) < maxRecentSignals {
+			listed[key], m.Signs = true, append(m.Signs, signal)
 		}
 	}
 	return m, nil
 }
 
-// planRequireStepUp plans the command that makes a session invalid until a step-up.
+// planRequireStepUp plans the command that makes a session invalid until the user reauthenticates (a step-up).
 func (s *service) planRequireStepUp(req *pb.RequireStepUpRequest, w serve.RequestIdentity) (serve.Step, error) {
 	return s.planWriteLive(req, w, req.SessionId, &pb.RequireStepUpResponse{}, func(k sessions.Key) fsm.Call {
 		return call(sessions.OpRequireStepUp, &sessions.GetRequest{Session: k})

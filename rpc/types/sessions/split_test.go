@@ -21,7 +21,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
 )
 
-// atEachStep runs test with a split before its first step, then before its second, and so on. prepare returns test.
+// atEachStep runs a test repeatedly, each time on a new cluster: with a split before the test's first step (see BeforeStep), then
+// before its second, and so on. prepare sets up the cluster and returns the test.
 func atEachStep(t *testing.T, split func(*testCluster), prepare func(*testing.T, *testCluster) (test func())) {
 	for step, reached := 1, true; reached && !t.Failed(); step++ {
 		synctest.Test(t, func(t *testing.T) {

@@ -22,8 +22,8 @@ import (
 // This file implements RevokeMatching, which scans all sessions shard by shard. Each call processes a batch and returns a cursor
 // for the next call, so a sweep can be interrupted at any time and puts little load on the shards.
 
-// cursor is the position of a scan over all shards. The scan resumes after the session key after or, if that is zero, at the shard
-// that starts at slot. A cursor stays valid when shards split.
+// cursor is the position of a scan over all shards. The field after holds the last session key scanned. If it is zero, the scan resumes
+// at the shard that starts at slot. A cursor stays valid when shards split.
 type cursor struct {
 	slot  uint32
 	after sessions.Key
@@ -208,7 +208,7 @@ func (s *service) sweepPage(ctx context.Context, f *filter, pos *cursor, dryRun 
 	return pos.slot < slotCount, err
 }
 
-// revokeAll ends sessions in any shards, and returns how many were live.
+// revokeAll revokes the listed sessions, which may span shards, and returns how many of them were live.
 func (s *service) revokeAll(ctx context.Context, list []sessions.Key) (uint32, error) {
 	var revoked atomic.Uint32
 	err := serve.BySlot(ctx, s.node, list, sessions.Key.Slot, func(ctx context.Context, _ uint32, part []sessions.Key) error {

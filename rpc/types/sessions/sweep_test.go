@@ -73,8 +73,8 @@ func (s *slowNode) Query(ctx context.Context, group uint32, calls []fsm.Call) ([
 	return s.testCluster.Query(ctx, group, calls)
 }
 
-// Calls end in the middle of a shard, between two shards, and with an error. A dry run must count the same sessions
-// without ending them.
+// The sweep must resume after a call that stopped in the middle of a shard, between two shards, or with an error. A dry run must count
+// the same sessions without revoking them.
 func TestRevokeMatchingContinuesFromCursor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)

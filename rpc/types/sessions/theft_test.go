@@ -92,7 +92,7 @@ func TestRefreshAndRotateEnforceBindings(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		if _, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken, Ip: "192.0.2.8", Device: fields("id", "a")}); err != nil {
-			t.Errorf("refresh from the own network: %v", err)
+			t.Errorf("refresh from the bound subnet: %v", err)
 		}
 	})
 }
@@ -192,7 +192,7 @@ func TestRefreshFamilyDependsOnUserAndClusterSecret(t *testing.T) {
 			(&service{node: otherSecretNode{c.Cluster}}).familyOf(w, userKey("ann")): true,
 		}
 		if len(families) != 4 {
-			t.Error("the family does not depend on the user and on the secret of the cluster")
+			t.Error("the family secret must depend on both the user and the cluster secret")
 		}
 	})
 }

@@ -22,7 +22,7 @@ type travelDetector struct {
 // networkHistory is the current and the previous network of a session that has changed its network.
 type networkHistory struct {
 	before, now               netip.Prefix
-	changed, reportedAt, used fsm.Time // last network change, last risk signal, and last change or use from outside the stored network
+	changed, reportedAt, used fsm.Time // times of the last network change, risk signal, and use that involved another network
 }
 
 const (
@@ -69,14 +69,14 @@ func (d *travelDetector) observe(k sessions.Key, stored, from netip.Prefix, at f
 		history.changed = at
 	}
 
-	history.used = max(history.used, at) // keep the entry while the session is used, or the next use would look like the first from there
+	history.used = max(history.used, at) // keep tracking, or the next use from this network would look like a network change
 	d.tracked[k] = history
 	d.numTracked.Store(int64(len(d.tracked)))
 	return alternating
 }
 
 // shouldReport decides whether to report a session that alternates between networks, and records the time of the report. If throttle is
-// true, it returns false while the last report is recent.
+// true, it returns false within reportInterval of the last report.
 func (d *travelDetector) shouldReport(k sessions.Key, throttle bool, at fsm.Time) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

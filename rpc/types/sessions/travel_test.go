@@ -138,13 +138,13 @@ func TestTravelDetectorConcurrentUse(t *testing.T) {
 	}
 }
 
-// The session is used from two networks alternately. Not every use must cause a write.
+// The session is used from two networks alternately. This must not cause a write for every use.
 func TestTwoNetworksSignalTriggersPolicyAction(t *testing.T) {
 	ips := []string{"192.0.2.9", "203.0.113.8"}
 	for action, want := range map[string]struct {
 		reason string
 		marks  int
-		events []string // events of the signal; before them, there is one because the IPv6 address is stored
+		events []string // expected events, after an initial "changed" event for storing the IPv6 address
 	}{
 		"ignore": {},
 		"flag":   {"", 1, []string{"suspicious two_networks", "changed "}}, "step_up": {"step_up_required", 1, []string{"suspicious two_networks", "changed "}},
@@ -167,7 +167,7 @@ func TestTwoNetworksSignalTriggersPolicyAction(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 
-			for n := range 4 { // before the shard knows the signal
+			for n := range 4 { // before the signal is written to the shard
 				if got := c.invalidReason(m.Token, from(ips[n%2], nil)); got != want.reason {
 					t.Errorf("%s, fast use %d: got reason %q, want %q", action, n, got, want.reason)
 				}
@@ -210,7 +210,8 @@ func (c *testCluster) metricsText() string {
 	return w.Body.String()
 }
 
-// With the default policy, the change of the network already flags the session. Both signals must be stored rarely.
+// With the default policy, the network change already flags the session. Both signals must still be reported, but their writes must be
+// throttled.
 func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)
@@ -248,7 +249,7 @@ func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 	})
 }
 
-// If the session is still used in two places after a step-up, another one is required.
+// If the session is still used in two places after a step-up, another step-up is required.
 func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)
@@ -280,7 +281,7 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 	})
 }
 
-// A thief who tries a stolen token outside of its binding must not end the user's session.
+// A thief who tries a stolen token from outside its IP or device binding must not get the user's session revoked.
 func TestRejectedRequestsAreNotSuspicious(t *testing.T) {
 	for want, edit := range map[string]func(*pb.CreateSessionRequest){
 		"ip_mismatch": func(req *pb.CreateSessionRequest) { req.Ip, req.IpBinding = "192.0.2.7", "subnet" },
@@ -330,7 +331,7 @@ func TestMobileSessionsCanSwitchNetworks(t *testing.T) {
 	})
 }
 
-// If a use shows two signals, the stronger action applies.
+// If one validation triggers two risk signals, the stronger action applies.
 func TestValidateAppliesStrongerOfTwoRiskActions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)
@@ -338,7 +339,7 @@ func TestValidateAppliesStrongerOfTwoRiskActions(t *testing.T) {
 
 		c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "revoke", OnTwoNetworks: "flag"})
 		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" })
-		for n, want := range []string{"", "ended", "", "ended"} { // before the shard knows the signal
+		for n, want := range []string{"", "ended", "", "ended"} { // before the signal is written to the shard
 			if got := c.invalidReason(m.Token, from([]string{"192.0.2.9", "203.0.113.8"}[n%2], nil)); got != want {
 				t.Errorf("use %d: got reason %q, want %q", n, got, want)
 			}

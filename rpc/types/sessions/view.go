@@ -154,13 +154,13 @@ func (s *service) validationResponse(info *sessions.Info, p *presentation, now f
 	return m, nil
 }
 
-// framedSession returns a session in the form that frames contain.
+// framedSession returns a session in the form used in SDK frames (pb.HeldSession).
 func (s *service) framedSession(info *sessions.Info) (*pb.HeldSession, error) {
 	m := &pb.HeldSession{}
 	return m, s.fillFramed(m, info)
 }
 
-// fillFramed fills m from i, decrypting the profile and the attributes.
+// fillFramed fills m from info, decrypting the profile and the attributes.
 func (s *service) fillFramed(m *pb.HeldSession, info *sessions.Info) error {
 	m.SessionId = info.Session.Append(make([]byte, 0, sessions.KeyBytes))
 	m.Type = kinds[info.Kind].name
@@ -188,7 +188,7 @@ func (s *service) fillFramed(m *pb.HeldSession, info *sessions.Info) error {
 	return err
 }
 
-// apiSession converts a session from the form in frames to that of the API.
+// apiSession converts a session from the form used in SDK frames to the gRPC and REST form.
 func apiSession(h *pb.HeldSession) (*pb.Session, error) {
 	if h == nil {
 		return nil, nil
@@ -313,7 +313,7 @@ func (s *service) listStep(user sessions.UserKey, op uint8) serve.Step {
 	}
 }
 
-// revokeStep returns a step for a command that ends sessions.
+// revokeStep returns a step for a command that revokes sessions.
 func revokeStep(slot uint16, call fsm.Call) serve.Step {
 	return serve.Step{Slot: slot, Call: call, FastPath: func(r serve.StepResult) (proto.Message, error) {
 		if err := r.Err(); err != nil {
@@ -370,7 +370,7 @@ func planErase(req *pb.EraseUserRequest, _ serve.RequestIdentity) (serve.Step, e
 	return revokeStep(user.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: user})), nil
 }
 
-// planClearFlag plans the command that removes the flag of a session.
+// planClearFlag plans the command that clears a session's "suspicious" flag.
 func (s *service) planClearFlag(req *pb.ClearSessionFlagRequest, w serve.RequestIdentity) (serve.Step, error) {
 	return s.planWriteLive(req, w, req.SessionId, &pb.ClearSessionFlagResponse{}, func(k sessions.Key) fsm.Call {
 		return call(sessions.OpAmend, &sessions.AmendRequest{Session: k, Unflag: true})
@@ -402,7 +402,7 @@ func (s *service) planWriteLive(req proto.Message, w serve.RequestIdentity, sess
 	}), nil
 }
 
-// planLogout plans the command that ends the session of a token.
+// planLogout plans the command that revokes the session to which a token belongs.
 func (s *service) planLogout(req *pb.LogoutRequest, w serve.RequestIdentity) (serve.Step, error) {
 	token, err := sessiontoken.ParseAny(cmp.Or(req.RefreshToken, req.Token), s.acceptedTag())
 	if err != nil {

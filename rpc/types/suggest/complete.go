@@ -46,8 +46,8 @@ func queryOf(req *pb.SuggestQuery) (*rank.Query, error) {
 	return query, c.Err
 }
 
-// findReadable returns an index if the client may read it, or if it is public and mayBePublic is set. Other clients do not learn
-// whether the index exists.
+// findReadable returns an index if the client may read it, or if it is public and mayBePublic is set. Otherwise it returns an error
+// that does not reveal whether the index exists.
 func (s *service) findReadable(ctx context.Context, name string, mayBePublic bool) (index.Index, error) {
 	own := tenant.From(ctx, serve.Read, Area)
 	if own.Has(name) {
@@ -62,8 +62,8 @@ func (s *service) findReadable(ctx context.Context, name string, mayBePublic boo
 }
 
 func (s *service) complete(ctx context.Context, req *pb.SuggestQuery) (*pb.Suggestions, error) {
-	isForAnyone := req.User == "" && !req.Explain
-	x, err := s.findReadable(ctx, req.Index, isForAnyone)
+	mayBePublic := req.User == "" && !req.Explain
+	x, err := s.findReadable(ctx, req.Index, mayBePublic)
 	if err != nil {
 		return nil, err
 	}
@@ -79,8 +79,8 @@ func (s *service) complete(ctx context.Context, req *pb.SuggestQuery) (*pb.Sugge
 
 	c, err := s.copies.Get(ctx, x)
 
-	// Check access again, because the node may have received newer settings while it waited for the copy.
-	current, settingsErr := s.findReadable(ctx, req.Index, isForAnyone)
+	// Check access again, because the node may have received newer settings while it waited for the index's in-memory copy.
+	current, settingsErr := s.findReadable(ctx, req.Index, mayBePublic)
 	if settingsErr != nil {
 		return nil, settingsErr
 	}
@@ -116,7 +116,7 @@ func (s *service) suggestions(ctx context.Context, x index.Index, c *copies.Copy
 	return resp
 }
 
-// rulesOf returns an index's rules, for requests that do not need its in-memory copy.
+// rulesOf returns an index's ban, pin and boost rules, for requests that do not need the index's in-memory copy.
 func (s *service) rulesOf(x index.Index) *rank.Rules {
 	return copies.Compile(s.indexes.RulesOf(x.Name()), time.Now())
 }

@@ -20,9 +20,9 @@ import (
 )
 
 // setUnreadable makes reads fail on every shard, so that the node cannot revalidate its cached copies.
-func (n *node) setUnreadable(isCut bool) {
+func (n *node) setUnreadable(unreadable bool) {
 	for _, shard := range n.Shards {
-		shard.Unreadable.Store(isCut)
+		shard.Unreadable.Store(unreadable)
 	}
 }
 
@@ -106,7 +106,7 @@ func TestIncrementallyUpdatedCopyEqualsFreshLoad(t *testing.T) {
 			n.report("searched", text(), userRange(0, 1+rng.IntN(30))...)
 			n.post("/phrases:delete", object{"texts": []string{text()}}).wantStatus(http.StatusOK)
 
-			for range rng.IntN(4) { // after two iterations, the change pages have expired
+			for range rng.IntN(4) { // after two iterations, the partitions' change logs have expired
 				n.advance(11 * time.Minute)
 			}
 

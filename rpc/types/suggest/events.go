@@ -22,7 +22,8 @@ import (
 
 var eventTypes = []string{pb.Searched, pb.Shown, pb.Clicked, pb.Converted}
 
-// maxTicketEvents is the limit for one request with a ticket. countedPositions is the number of positions whose clicks are counted.
+// maxTicketEvents is the maximum number of events in a request that is authenticated with a ticket. Clicks are counted per position for
+// the first countedPositions positions of a suggestion list.
 const maxTicketEvents, countedPositions = 100, 10
 
 // summary aggregates a request's events by phrase and by user. Its lists preserve order, so that a retry produces the same
@@ -200,8 +201,9 @@ func (sum *summary) maxGrowth() int64 {
 	return bytes
 }
 
-// group returns the value of Report.Group. Users are reassigned to groups every day, so that an attacker cannot exhaust the limit
-// of the same users for long.
+// group returns the value of Report.Group, or 0 without a ticket. Ticket users are hashed into groups, each with a daily limit on new
+// candidate phrases. The groups are reshuffled every day, so that an attacker who exhausts a group's limit does not keep blocking the
+// same users.
 func (sum *summary) group() uint32 {
 	if sum.ticketUser == "" {
 		return 0
@@ -210,9 +212,9 @@ func (sum *summary) group() uint32 {
 	return 1 + uint32(hash.Uint64()%machine.Groups)
 }
 
-// items returns the reports for the partitions. id may be empty.
+// items returns the reports to append to the index's partitions. id is the result of requestID, and may be empty.
 func (sum *summary) items(id string, maxCost int64) (items []pages.Item[*state.Report]) {
-	const commandSize = 24 // without its report
+	const commandSize = 24 // bytes of overhead per command, excluding the report
 	for i := range machine.Partitions {
 		tallies := splitIntoCommands(sum.tallies[i])
 		visits := splitIntoCommands(sum.visits[i])

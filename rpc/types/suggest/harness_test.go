@@ -75,7 +75,7 @@ func (n *node) advance(d time.Duration) {
 	synctest.Wait()
 }
 
-// rows checks the invariants of the shards, and returns the keys and values of the type's rows.
+// rows checks the invariants of the shards, and returns the keys and values of all autocomplete rows.
 func (n *node) rows() (all []string) {
 	n.t.Helper()
 	synctest.Wait()
@@ -131,7 +131,7 @@ func (n *node) post(path string, body any) response {
 
 type object = map[string]any
 
-// add imports phrases such as "text" and "text*weight", and waits until the node has them.
+// add imports phrases such as "text" and "text*weight", and waits for the node's cached copy to refresh.
 func (n *node) add(phrases ...string) {
 	n.t.Helper()
 	var list []object
@@ -156,7 +156,7 @@ func (n *node) report(kind, text string, users ...string) {
 	n.advance(time.Second)
 }
 
-// userRange returns the user IDs numbered from (inclusive) to to (exclusive).
+// userRange returns the user IDs with numbers in the range [from, to).
 func userRange(from, to int) (users []string) {
 	for i := from; i < to; i++ {
 		users = append(users, fmt.Sprint("user", i))

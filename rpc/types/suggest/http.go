@@ -53,7 +53,7 @@ func (s *service) completeRequest(r *http.Request) (*pb.SuggestQuery, *pb.Sugges
 
 func writeJSON(w http.ResponseWriter, contentType string, value any) {
 	w.Header().Set("Content-Type", contentType)
-	_ = json.NewEncoder(w).Encode(value) // an error means that the client has left
+	_ = json.NewEncoder(w).Encode(value) // fails only if the client has disconnected
 }
 
 // serveComplete serves suggestions over HTTP. It avoids protobuf's JSON encoder, which would take longer than the search.
@@ -100,7 +100,7 @@ func (s *service) serveOpenSearch(w http.ResponseWriter, r *http.Request) error 
 	return nil
 }
 
-// description is a description document of OpenSearch 1.1.
+// description is an OpenSearch 1.1 description document.
 type description struct {
 	XMLName                                         xml.Name `xml:"http://a9.com/-/spec/opensearch/1.1/ OpenSearchDescription"`
 	ShortName, Description, Language, InputEncoding string
@@ -127,7 +127,7 @@ func (s *service) serveDescription(w http.ResponseWriter, r *http.Request) error
 
 	d.URLs = append(d.URLs, template{typeOpenSearch, s.env.Web.PublicURL + "/api/v1/suggest/" + url.PathEscape(x.Name()) + "/opensearch?q={searchTerms}"})
 	w.Header().Set("Content-Type", "application/opensearchdescription+xml")
-	_, _ = w.Write([]byte(xml.Header)) // an error means that the client has left
+	_, _ = w.Write([]byte(xml.Header)) // fails only if the client has disconnected
 	_ = xml.NewEncoder(w).Encode(d)
 	return nil
 }

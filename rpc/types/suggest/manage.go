@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
 
-// eachPartition calls f for the numbers of all partitions, several at a time.
+// eachPartition calls f with each partition number, running several calls concurrently.
 func eachPartition(f func(i int) error) error {
 	const concurrency = 4
 	var all errgroup.Group

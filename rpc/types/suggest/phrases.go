@@ -27,7 +27,7 @@ const (
 	itemsPerCommand, targetCommandBytes = 500, 48 << 10
 	// Limits for one phrase. maxPhraseBytes covers its text, category and normal forms together.
 	maxPhraseBytes, maxCategoryBytes, maxAliases = 8 << 10, 64, 8
-	// maxIndexCost keeps the offsets of an index's texts within 32 bits.
+	// maxIndexCost is the maximum memory size of an index, in bytes. It keeps the offsets of the index's texts within 32 bits.
 	maxIndexCost = 4 << 30
 	// expansionFactor is the typical factor by which normal forms and hashes increase the size of a request.
 	expansionFactor = 4
@@ -62,8 +62,8 @@ func (s *service) reserve(ctx context.Context, x index.Index, bytes int64) (done
 	}
 	container := quota.Container{ID: string(x.Id), Kind: "index", Quota: x.Index.GetQuotaBytes(), Measure: measure}
 
-	// Requests with a ticket get only half of the quota. An operator cannot list the candidate phrases that they add, and so could
-	// not free space for clients with an API key.
+	// Requests with a ticket get only half of the quota. They add candidate phrases, which an operator cannot list. If those filled the
+	// quota, the operator could not free space for clients with an API key.
 	if serve.IsPublic(ctx) {
 		container.Quota -= container.Quota / 2 // rounds up, because 0 means no limit
 	}

@@ -84,7 +84,7 @@ type service struct {
 	users     userCache
 
 	queries *prometheus.CounterVec
-	// byOutcome has the counters of queries.
+	// byOutcome caches the Prometheus counter in queries for each outcome.
 	byOutcome [outcomes]prometheus.Counter
 	events    *prometheus.CounterVec
 }
@@ -123,7 +123,7 @@ const (
 	outcomeEmpty
 	outcomePartial
 	outcomeUnavailable
-	outcomes // their number
+	outcomes // the number of outcomes
 )
 
 func (s *service) declareMetrics() {
@@ -168,7 +168,7 @@ func (s *service) ops() []serve.Op {
 	}
 }
 
-// request is a request that names an index.
+// request is a request message that contains an index name.
 type request[Q any] interface {
 	message[Q]
 	GetIndex() string

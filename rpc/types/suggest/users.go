@@ -82,7 +82,7 @@ func (s *service) deleteUser(ctx context.Context, x index.Index, req *pb.Suggest
 	return &pb.SuggestDone{}, err
 }
 
-// userCache caches the users that were read in the current second. Its zero value is empty. It is safe for concurrent use.
+// userCache caches users' personalization data, and is cleared every second. Its zero value is empty. It is safe for concurrent use.
 type userCache struct {
 	mu     sync.Mutex
 	since  time.Time
@@ -124,7 +124,7 @@ func (c *userCache) invalidate(hash index.Hash) {
 	delete(c.byHash, hash)
 }
 
-// userOf returns a user's personalization data. It falls back to an unknown user if the shard is slow.
+// userOf returns a user's personalization data. If the read fails or times out, it returns empty data, as for an unknown user.
 func (s *service) userOf(ctx context.Context, x index.Index, user string) rank.User {
 	const readTimeout, memoryFactor = 100 * time.Millisecond, 12
 	ref, _ := userRef(x, user) // the caller has validated user
@@ -186,7 +186,7 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 		return nil, serve.Errorf(serve.Unauthenticated, "the ticket is for an index that was deleted")
 	}
 
-	// The name appears in the audit log, so it must not be the user's id.
+	// The principal's name appears in the audit log, so it must not be the user's id.
 	hash := x.Hash(index.ForUser, t.Details[0])
 	grant := access.Grant{Role: access.Write, Area: Area, Pattern: t.Name}
 	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details, Public: true}, nil
@@ -200,7 +200,8 @@ func ticketUser(ctx context.Context) string {
 	return ""
 }
 
-// userFor returns the user that a request acts for. given is the user named in the request. Both may be empty.
+// userFor returns the user that a request acts for. That is given, the user in the request, or else the user of the client's ticket.
+// The result is empty if there is neither.
 func userFor(ctx context.Context, given string) (string, error) {
 	holder := ticketUser(ctx)
 	switch {

@@ -20,7 +20,8 @@ type Options struct {
 	AllowUnencrypted bool
 	// Rate limits the bytes per second, before compression. The default is 64 MiB.
 	Rate int64
-	// Progress is called with the current shard, which is 0 for the catalog, and the bytes received so far.
+	// Progress is called with the position of the current shard (0 for the catalog), the number of shards without the catalog,
+	// and the bytes received so far.
 	Progress func(shard, shards int, bytes int64)
 }
 
@@ -42,7 +43,7 @@ func ToDir(ctx context.Context, dir string, source Source, o Options) (Result, e
 
 	req := &pb.BackupRequest{BytesPerSecond: o.Rate, EncryptionDecided: o.Ring != nil || o.AllowUnencrypted}
 	err := source(ctx, req, func(p *pb.BackupPart) (err error) {
-		// The first part must have a header, and no other part may.
+		// The first part must have a header, and all later parts must have none.
 		isFirst := header == nil
 		hasHeader := p.Header != nil
 		if isFirst != hasHeader {

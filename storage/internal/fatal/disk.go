@@ -49,7 +49,7 @@ func (d disk) ReuseForWrite(from, to string, category vfs.DiskWriteCategory) (vf
 	return d.afterCreate(to, f, err)
 }
 
-// afterCreate checks the result of creating a file, and wraps the file.
+// afterCreate exits the process if a critical file could not be created, and otherwise passes the result to wrapFile.
 func (d disk) afterCreate(name string, f vfs.File, err error) (vfs.File, error) {
 	if d.isCritical(name) {
 		err = d.g.check("create", name, err)
@@ -131,7 +131,7 @@ func (d disk) OpenDir(name string) (vfs.File, error) {
 	return criticalFile{f, d.g, name}, nil
 }
 
-// check exits the process if err is not nil. what names the operation, and name the file.
+// check exits the process if err is not nil. The error message includes the operation (what) and the file (name).
 func (g *Guard) check(what, name string, err error) error {
 	if err != nil {
 		g.Stop(fmt.Errorf("%s: %s %s: %w", g.name, what, name, err))
@@ -181,7 +181,7 @@ type tableFile struct {
 }
 
 // Write implements vfs.File. A full disk is fatal only while the database is being opened, because pebble.Open waits
-// for this table and would retry it forever in a tight loop.
+// for this table and would retry writing it forever in a tight loop.
 func (t tableFile) Write(b []byte) (int, error) {
 	n, err := t.File.Write(b)
 	if errors.Is(err, syscall.ENOSPC) && !t.g.open.Load() {

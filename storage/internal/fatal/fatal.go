@@ -49,5 +49,5 @@ func (g *Guard) Fatalf(format string, args ...any) {
 	panic(err) // reached only if exit returns, as in tests: Pebble must not continue
 }
 
-// Stop exits the process because of err. Only the first call takes effect; concurrent callers block on it.
+// Stop exits the process because of err. Only the first call takes effect; concurrent callers block until that call returns.
 func (g *Guard) Stop(err error) { g.once.Do(func() { g.exit(err) }) }

@@ -1,4 +1,4 @@
-// Package opening holds back the compactions of a Pebble database until pebble.Open has succeeded. When Open fails, it
+// Package opening delays the compactions of a Pebble database until pebble.Open has succeeded. When Open fails, it
 // closes files that a running compaction may still use, and the process would crash before it could report the error.
 package opening
 

@@ -40,7 +40,7 @@ func TestAWaitingCompactionStartsWhenTheDatabaseIsOpen(t *testing.T) {
 	}
 }
 
-// A real database compacts under load, including work that was left when it was closed.
+// A real database compacts under load, and after a restart also runs the compactions that were pending when it was closed.
 func TestPebbleCompacts(t *testing.T) {
 	fs := vfs.NewMem()
 	for round := range 2 {
@@ -81,7 +81,7 @@ func TestPebbleCompacts(t *testing.T) {
 	}
 }
 
-// Pebble may ask for a compaction before the database is open, and does not ask again.
+// Pebble may request a compaction before the database is open, and does not repeat a request that was denied.
 func TestACompactionDeniedDuringOpenRunsAfterwards(t *testing.T) {
 	fs := vfs.NewMem()
 	options := &pebble.Options{FS: fs, L0CompactionThreshold: 2, DisableAutomaticCompactions: true}

@@ -3,8 +3,7 @@
 // requests then compete for CPU and disk on every node at once. A flush only has to finish before the next memtables
 // fill up, so FS limits it to a small multiple of the recent write rate.
 //
-// Compactions are not paced. The amount they will write is not known in advance, and Pebble stalls writes if they fall
-// behind.
+// Compactions are not paced. The amount they will write is not known in advance, and Pebble stalls writes if compactions fall behind.
 package pace
 
 import (
@@ -132,8 +131,8 @@ func (f *pacedFile) Write(b []byte) (int, error) {
 	return f.File.Write(b)
 }
 
-// reserve accounts for n bytes and returns how long to wait before writing them. The wait should end early if suspended
-// is closed.
+// reserve accounts for n bytes and returns how long to wait before writing them. The caller should stop waiting as soon as
+// the returned channel is closed.
 func (p *FS) reserve(n int) (delay time.Duration, suspended <-chan struct{}) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

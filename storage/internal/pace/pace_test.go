@@ -31,8 +31,7 @@ func relaxed() *FS {
 	return fs
 }
 
-// write returns how long it takes to write n bytes to files of the category. Tables and single writes are as large as
-// Pebble's.
+// write returns how long it takes to write n bytes to files of the category. It uses the same table size and write size as Pebble.
 func write(t *testing.T, fs vfs.FS, category vfs.DiskWriteCategory, n int) time.Duration {
 	t.Helper()
 	start := time.Now()
@@ -103,7 +102,8 @@ func TestATableIsWrittenFasterThanItsLogWasFilled(t *testing.T) {
 	}
 }
 
-// The rate of the newest log applies at once, so that a sudden load does not have to wait for memory.
+// The rate derived from the newest WAL applies even to a running flush, so that a burst of writes does not stall waiting for
+// a free memtable.
 func TestAFasterLogSpeedsUpATableThatIsBeingWritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fs := relaxed()
@@ -126,7 +126,8 @@ func TestAFasterLogSpeedsUpATableThatIsBeingWritten(t *testing.T) {
 	})
 }
 
-// A timer often fires later than a write of a few KiB takes, and a busy disk sometimes delays writes by much more.
+// A timer's lateness often exceeds the time that a write of a few KiB takes, and a busy disk can delay writes for much
+// longer. The pacer must therefore pause rarely, and catch up after a short delay.
 func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, err := relaxed().Create("table.sst", Flush)
@@ -164,7 +165,7 @@ func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 		} {
 			time.Sleep(test.late)
 			if took, pauses := write(test.write); took < test.least || took > test.most || pauses > int(test.write/minPause) {
-				t.Errorf("%v late, what fits in %v took %v with %d pauses, want %v to %v", test.late, test.write, took, pauses, test.least, test.most)
+				t.Errorf("after a delay of %v, writing the bytes allowed in %v took %v with %d pauses, want %v to %v", test.late, test.write, took, pauses, test.least, test.most)
 			}
 		}
 	})
@@ -190,7 +191,7 @@ func TestSuspendDisablesPacingUntilResume(t *testing.T) {
 
 		about(t, "a table, hurried after a second,", write(t, fs, Flush, logBytes), time.Second)
 		if took := write(t, fs, Flush, logBytes); took != 0 {
-			t.Errorf("still hurried, the next table took %v", took)
+			t.Errorf("with pacing still suspended, the next table took %v", took)
 		}
 
 		fs.Resume()
@@ -204,8 +205,8 @@ func TestSuspendDisablesPacingUntilResume(t *testing.T) {
 		defer f.Close()
 
 		fs.Suspend()
-		for _, relaxed := range []bool{false, true} {
-			if relaxed {
+		for _, resume := range []bool{false, true} {
+			if resume {
 				fs.Resume()
 			}
 			start := time.Now()
@@ -214,10 +215,10 @@ func TestSuspendDisablesPacingUntilResume(t *testing.T) {
 			}
 		}
 
-		time.Sleep(2 * time.Second) // for the second half
+		time.Sleep(2 * time.Second) // wait out the pause that the second, paced write has incurred
 		events.WriteStallBegin(pebble.WriteStallBeginInfo{})
 		if took := write(t, fs, Flush, logBytes); took != 0 {
-			t.Errorf("while writes are blocked, a table took %v", took)
+			t.Errorf("during a write stall, a table took %v", took)
 		}
 	})
 }

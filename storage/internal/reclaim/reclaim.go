@@ -13,8 +13,8 @@ import (
 // maxSteps bounds the number of compactions per call, so that CompactTombstones returns even if keys are deleted continuously.
 const maxSteps = 256
 
-// minBytes is the total size of tables and blob files below which reclaiming is not worthwhile: the flush starts a new
-// write-ahead log, which takes more space than would be freed.
+// minBytes is the total size of tables and blob files below which reclaiming is not worthwhile: reclaiming begins with a
+// memtable flush, and that starts a new write-ahead log, which takes more space than would be freed.
 const minBytes = 1 << 20
 
 // CompactTombstones flushes db and then compacts the tables that contain tombstones. It compacts one table at a time, because a

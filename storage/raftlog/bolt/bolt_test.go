@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// After a failed write it is unknown what is on disk, so the process must stop, as with the other kind of log.
+// After a failed write it is unknown what is on disk, so the process must stop, as it does with the Pebble-based log.
 func TestAFailedWriteIsFatal(t *testing.T) {
 	var fatal error
 	p, err := Open(Options{Dir: t.TempDir(), OnFatal: func(err error) { fatal = err }})
@@ -26,7 +26,7 @@ func TestAFailedWriteIsFatal(t *testing.T) {
 	if err := l.StoreLog(&raft.Log{Index: 1, Term: 1}); err != nil || fatal != nil {
 		t.Fatalf("a write: %v, fatal: %v", err, fatal)
 	}
-	if err := l.Close(); err != nil { // the closest we get to a disk that fails
+	if err := l.Close(); err != nil { // a closed file stands in for a failing disk
 		t.Fatal(err)
 	}
 	if err := l.StoreLog(&raft.Log{Index: 2, Term: 1}); err == nil || fatal == nil {
@@ -109,6 +109,6 @@ func TestTheStoredChecksumIsPinned(t *testing.T) {
 	}
 
 	if err := l.stripChecksum(301, &stored); err != nil || string(stored.Extensions) != "ext" {
-		t.Errorf("they are read as %q, %v", stored.Extensions, err)
+		t.Errorf("the extensions are read as %q, %v", stored.Extensions, err)
 	}
 }

@@ -23,11 +23,11 @@ import (
 //	page     number (8 bytes), kind (2), elements (2), overflow pages (4), elements, keys and values
 //	leaf     kind of the element (4), offset of the key from the element (4), sizes of key (4) and value (4)
 //	branch   offset of the key from the element (4), its size (4), page (8)
-//	meta     magic, version, size of a page, flags (4 each), root page (8), 16 more, pages in use (8), transaction ID (8), FNV-1a (8)
+//	meta     magic, version, size of a page, flags (4 each), root page (8), ignored (16), pages in use (8), transaction ID (8), FNV-1a (8)
 //
 // All numbers are in native byte order. Keys and values follow the elements in the same order and without
-// gaps. The value of a bucket is the number of its root page (8) and 8 more bytes. If the number is 0, the bucket is
-// inline and its page follows.
+// gaps. The value of a bucket is the number of its root page (8) and 8 bytes that are ignored here. If the page number is 0,
+// the bucket is inline and its page follows.
 const (
 	magic        = 0xed0cdaed
 	version      = 2
@@ -40,7 +40,7 @@ const (
 	kindBucket   = 0x01 // kind of an element
 )
 
-// The buckets of raft-boltdb: log entries by index, and values by key.
+// The buckets of raft-boltdb: log entries by index, and stable store values by key.
 const (
 	logBucket  = "logs"
 	confBucket = "conf"
@@ -240,7 +240,7 @@ func (p *pageWalker) walkElements(page []byte, within bounds, f visitFunc) (end 
 	count := int(binary.NativeEndian.Uint16(page[10:]))
 	end = pageHeader + count*elementBytes
 	knownKind := kind == kindBranch || kind == kindLeaf
-	mayBeEmpty := kind == kindLeaf && within.first == nil // only a root leaf
+	mayBeEmpty := kind == kindLeaf && within.first == nil // only a leaf that is the root may be empty
 	if !knownKind || end > len(page) || (count == 0 && !mayBeEmpty) {
 		return 0, p.log.corrupt("a page of kind %d with %d elements", kind, count)
 	}

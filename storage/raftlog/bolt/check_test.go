@@ -22,9 +22,9 @@ import (
 // Damage either prevents the log from opening or does not affect what is read. It never crashes the process, and
 // damaged data is never returned.
 func TestADamagedFileIsRejectedWithoutACrash(t *testing.T) {
-	whole := filepath.Join(t.TempDir(), "group-1.db")
-	good, entries := written(t, whole)
-	if !read(t, whole, "no damage", good, entries) {
+	path := filepath.Join(t.TempDir(), "group-1.db")
+	good, entries := written(t, path)
+	if !read(t, path, "no damage", good, entries) {
 		t.Fatal("the file is rejected without damage")
 	}
 
@@ -45,16 +45,16 @@ func TestADamagedFileIsRejectedWithoutACrash(t *testing.T) {
 		"zeroes after meta": func(b []byte) []byte { clear(b[2*page:]); return b },
 		"noise after meta":  func(b []byte) []byte { noise(b[2*page:]); return b },
 	} {
-		if read(t, whole, name, damage(slices.Clone(good)), entries) {
+		if read(t, path, name, damage(slices.Clone(good)), entries) {
 			t.Errorf("%s: opened", name)
 		}
 	}
 
 	for at := 0; at < len(good); at += page {
-		for _, from := range []int{0, 16} { // in the page's header, of which BoltDB checks a part, and after it
+		for _, from := range []int{0, 16} { // damage the page header, which BoltDB checks in part, or the bytes after it
 			b := slices.Clone(good)
 			noise(b[at+from:][:64])
-			if taken := read(t, whole, fmt.Sprint("noise in page ", at/page), b, entries); taken && at < 2*page {
+			if opens := read(t, path, fmt.Sprint("noise in page ", at/page), b, entries); opens && at < 2*page {
 				t.Errorf("noise in page %d: opened", at/page)
 			}
 		}
@@ -119,9 +119,9 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 }
 
 func TestAFlippedBitIsFound(t *testing.T) {
-	whole := filepath.Join(t.TempDir(), "group-1.db")
-	good, entries := written(t, whole)
-	if !read(t, whole, "no damage", good, entries) {
+	path := filepath.Join(t.TempDir(), "group-1.db")
+	good, entries := written(t, path)
+	if !read(t, path, "no damage", good, entries) {
 		t.Fatal("the file is rejected without damage")
 	}
 
@@ -134,19 +134,19 @@ func TestAFlippedBitIsFound(t *testing.T) {
 			flipped := slices.Clone(stored)
 			flipped[bit/8] ^= 1 << (bit % 8)
 			file := bytes.ReplaceAll(good, stored, flipped) // free pages may contain it too
-			if read(t, whole, "a flipped bit", file, entries) {
+			if read(t, path, "a flipped bit", file, entries) {
 				t.Errorf("bit %d of %.20q flipped: opened", bit, stored)
 			}
 		}
 	}
 }
 
-// A flipped bit in the structure around keys and values is found or does not matter. Page numbers are excluded: a wrong
-// one can lead to an older version of the page.
+// A flipped bit in the structure around keys and values must be either detected or harmless. Page numbers are not flipped: a
+// wrong one can point to an older version of the page.
 func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 	const every = 53 // testing every bit would take minutes
-	whole := filepath.Join(t.TempDir(), "group-1.db")
-	good, entries := written(t, whole)
+	path := filepath.Join(t.TempDir(), "group-1.db")
+	good, entries := written(t, path)
 	page := os.Getpagesize()
 
 	flipped := 0
@@ -165,7 +165,7 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 			b := slices.Clone(good)
 			b[at+bit/8] ^= 1 << (bit % 8)
 			flipped++
-			if !read(t, whole, fmt.Sprintf("bit %d of page %d", bit, at/page), b, entries) {
+			if !read(t, path, fmt.Sprintf("bit %d of page %d", bit, at/page), b, entries) {
 				rejected++
 			}
 		}
@@ -178,10 +178,10 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 	t.Logf("%d of %d flipped bits were rejected", rejected, flipped)
 }
 
-// BoltDB would find these errors in its own goroutine and crash the process.
+// If checkFile missed these errors, BoltDB would panic on them in its own goroutine and crash the process.
 func TestAWrongTreeOfPagesIsFound(t *testing.T) {
-	whole := filepath.Join(t.TempDir(), "group-1.db")
-	good, _ := written(t, whole)
+	path := filepath.Join(t.TempDir(), "group-1.db")
+	good, _ := written(t, path)
 	page := os.Getpagesize()
 
 	// element returns element i of a page.
@@ -243,7 +243,7 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 	}
 
 	top := good[root*uint64(page):][:page]
-	logs := element(top, 1) // the other is conf
+	logs := element(top, 1) // element 0 is the conf bucket
 	value := top[pageHeader+elementBytes+binary.NativeEndian.Uint32(logs[4:])+binary.NativeEndian.Uint32(logs[8:]):]
 
 	branch := binary.NativeEndian.Uint64(value)
@@ -263,11 +263,11 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 		}
 
 		test.damage(p)
-		if err := os.WriteFile(whole, b, 0o600); err != nil {
+		if err := os.WriteFile(path, b, 0o600); err != nil {
 			t.Fatal(err)
 		}
 
-		l := &log{provider: &Provider{}, path: whole, group: 1}
+		l := &log{provider: &Provider{}, path: path, group: 1}
 		if _, err := l.checkFile(); !errors.Is(err, raftlog.ErrCorrupt) {
 			t.Errorf("%s: %v", test.name, err)
 		}
@@ -287,14 +287,14 @@ func TestANewFileCannotBeOpenedReadOnly(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, test := range []struct{ readOnly, taken bool }{{true, false}, {false, true}, {true, true}} {
+	for _, test := range []struct{ readOnly, opens bool }{{true, false}, {false, true}, {true, true}} {
 		p, err := Open(Options{Dir: dir, ReadOnly: test.readOnly})
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		l, err := p.Open(1)
-		if test.taken != (err == nil) || errors.Is(err, raftlog.ErrCorrupt) {
+		if test.opens != (err == nil) || errors.Is(err, raftlog.ErrCorrupt) {
 			t.Errorf("read only %v: %v", test.readOnly, err)
 		}
 
@@ -310,9 +310,9 @@ func TestANewFileCannotBeOpenedReadOnly(t *testing.T) {
 }
 
 func TestABucketAmongEntriesIsRejected(t *testing.T) {
-	whole := filepath.Join(t.TempDir(), "group-1.db")
-	written(t, whole)
-	db, err := bbolt.Open(whole, 0o600, nil)
+	path := filepath.Join(t.TempDir(), "group-1.db")
+	written(t, path)
+	db, err := bbolt.Open(path, 0o600, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -324,7 +324,7 @@ func TestABucketAmongEntriesIsRejected(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	p, err := Open(Options{Dir: filepath.Dir(whole)})
+	p, err := Open(Options{Dir: filepath.Dir(path)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -336,7 +336,7 @@ func TestABucketAmongEntriesIsRejected(t *testing.T) {
 
 const currentTerm = 0x5a17_c0de_9e3b_7712 // occurs nowhere else in the file
 
-// written creates a log and returns its file and its entries.
+// written creates a log and returns the content of its file, and its entries.
 func written(t *testing.T, path string) (file []byte, entries []*raft.Log) {
 	t.Helper()
 	p, err := Open(Options{Dir: filepath.Dir(path)})
@@ -374,8 +374,8 @@ func written(t *testing.T, path string) (file []byte, entries []*raft.Log) {
 	return file, entries
 }
 
-// read replaces the file at path, opens it and reports whether that succeeded. In that case everything must read as it
-// was written.
+// read replaces the file at path, opens it and reports whether that succeeded. If so, it also checks that the entries, the
+// term and the vote are unchanged.
 func read(t *testing.T, path, name string, file []byte, entries []*raft.Log) bool {
 	t.Helper()
 	if err := errors.Join(os.Remove(path), os.WriteFile(path, file, 0o600)); err != nil { // as a new file, because a panic leaves the old one locked

@@ -9,7 +9,7 @@ import (
 )
 
 // BoltDB does not checksum its data pages, so a flipped bit in an entry or a vote would go unnoticed. Each entry and
-// each stable value therefore carries a CRC-32C, which also covers the group and the index or key. An entry's checksum
+// each stable store value therefore carries a CRC-32C, which also covers the group and the index or key. An entry's checksum
 // is appended to its Extensions, a field that hashicorp/raft reserves for middleware. A value's checksum is appended to
 // the value.
 //

@@ -36,8 +36,8 @@ func contentOf(t *rapid.T, l raftlog.Log) string {
 	return text
 }
 
-// torn returns a file as a power cut can leave it. BoltDB syncs the data pages of a transaction before it writes a meta page,
-// so either may have arrived in part.
+// torn returns the file content that a power cut during a transaction could leave, given the content before and after it.
+// BoltDB syncs the data pages before it writes a meta page, so either the data pages or the meta page may be partly written.
 func torn(t *rapid.T, before, after []byte) []byte {
 	file := append(slices.Clone(before), make([]byte, len(after)-len(before))...)
 	metaEnd, dataSynced := 2*os.Getpagesize(), rapid.Bool().Draw(t, "data synced")
@@ -53,7 +53,7 @@ func torn(t *rapid.T, before, after []byte) []byte {
 	return file
 }
 
-// The simulation cannot run this log, because BoltDB needs real files.
+// The cluster simulation cannot cover power cuts for this log, because BoltDB needs real files.
 func TestAPowerCutLeavesALogAsItWasBeforeOrAfterAWrite(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		must := func(err error) {

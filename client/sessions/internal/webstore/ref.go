@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// Ref identifies a session that a scan has found, where the session's token is unknown. With a Ref, a session can be
-// changed or ended, but not used.
+// Ref identifies a session found by a scan, which does not reveal tokens. A Ref can be used to modify or delete the session, but
+// not to authenticate.
 type Ref struct {
 	key  sessions.SavedKey
 	link *link // nil if the session belongs to no user
@@ -74,7 +74,7 @@ func (s *Store) lookupUser(ctx context.Context, l *link) (*user, error) {
 	return userOf(session, l)
 }
 
-// SaveRef replaces the data of a session. The session stays with its user.
+// SaveRef replaces the data of a session. It does not change which user the session belongs to.
 func (s *Store) SaveRef(ctx context.Context, r Ref, data []byte, expires time.Time) error {
 	if r.link == nil {
 		return s.Saved.Save(ctx, r.key, s.Space.Pack(data), expires)
@@ -89,7 +89,7 @@ func (s *Store) SaveRef(ctx context.Context, r Ref, data []byte, expires time.Ti
 	return s.saveEncrypted(ctx, user, r.key, data, expires)
 }
 
-// DropRef ends a session.
+// DropRef deletes a saved session and revokes the user session linked to it, if any.
 func (s *Store) DropRef(ctx context.Context, r Ref) error {
 	if r.link != nil {
 		if _, err := s.Users.Revoke(ctx, r.link.session); err != nil {

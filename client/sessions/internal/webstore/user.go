@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// link connects a saved session with the session of its user.
+// link connects a saved session (the framework's data) to its user session; see the package comment.
 type link struct {
 	session string // id of the user's session
 	// token is the access token of the user's session, encrypted with a key that is derived from the framework's token.
@@ -58,7 +58,7 @@ type user struct {
 	key  key // encrypts the framework's data
 }
 
-// keyAttribute is the attribute of a user's session that contains the key.
+// keyAttribute is the attribute of a user's session that contains the encryption key for the framework's data.
 const keyAttribute = "framework_key"
 
 // userOf extracts the user id and the data key from a user session.
@@ -71,7 +71,7 @@ func userOf(s *sessions.Session, l *link) (*user, error) {
 	return &user{s.UserID, l, key(k)}, nil
 }
 
-// UserID returns the id of the user in a value of the framework's data. It is empty if there is none.
+// UserID converts a value from the framework's session data to a user id. It returns "" for nil.
 func UserID(value any) string {
 	switch v := value.(type) {
 	case nil:
@@ -85,8 +85,8 @@ func UserID(value any) string {
 // MaxTimeout is the longest timeout of a session.
 const MaxTimeout = 400 * 24 * time.Hour
 
-// Timeout returns the timeout of a user's session whose data is saved for d. It is a little longer, because a session may
-// reach its idle timeout up to a minute early, and the clocks of the application and the cluster may differ.
+// Timeout returns the timeout to use for a user session whose saved data expires after d. The result is slightly longer than d,
+// because a session may reach its idle timeout up to a minute early, and the clocks of the application and the cluster may differ.
 func Timeout(d time.Duration) time.Duration { return min(max(d, 0)+2*time.Minute, MaxTimeout) }
 
 // create creates a session of a user.

@@ -42,9 +42,9 @@ type Users interface {
 type Store struct {
 	Saved Saved
 	// Space tags the application's anonymous sessions, and UserSpace tags those that belong to users. The data of a user's session
-	// is encrypted, and the separate tag keeps older versions, which cannot decrypt it, from accepting it.
+	// is encrypted, and the separate tag makes older SDK versions, which cannot decrypt it, ignore the session.
 	Space, UserSpace space.Space
-	// Users is nil if sessions do not belong to users.
+	// Users manages the user sessions. It is nil if the application does not link its sessions to users.
 	Users Users
 	// Logins deduplicates concurrent logins, keyed by token and user id.
 	Logins *singleflight.Group
@@ -91,7 +91,7 @@ func (s *Store) unpack(saved []byte) (data []byte, l *link, ours bool) {
 	return data, l, l != nil
 }
 
-// errEnded means that a session cannot be saved again.
+// errEnded means that the user session has ended, so the framework session linked to it cannot be saved again.
 var errEnded = fmt.Errorf("%w: the session of the user has ended", client.ErrConflict)
 
 // SessionID returns the id of the user's session, or "" if the session belongs to no user.
@@ -140,7 +140,7 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 		return s.Saved.Save(ctx, key, s.Space.Pack(data), expires)
 	}
 
-	// A page can save the session in several requests at once. They share one session of the user.
+	// Concurrent requests from one web page may all save the session. Deduplicate them, so that only one user session is created.
 	saved := false
 	result, err, _ := s.Logins.Do(token+"\x00"+login.UserID, func() (any, error) {
 		u, created, err := s.assignToUser(context.WithoutCancel(ctx), token, data, expires, login)
@@ -159,8 +159,8 @@ func (s *Store) saveEncrypted(ctx context.Context, u *user, key sessions.SavedKe
 	return s.Saved.Save(ctx, key, s.UserSpace.Pack(u.link.pack(u.key.encrypt(data))), expires)
 }
 
-// assignToUser assigns a session to a user. Unless it already belongs to that user, join creates the user's session, saves the data and
-// returns true.
+// assignToUser assigns a session to a user. Unless the session already belongs to that user, assignToUser creates the user's
+// session, saves the data and returns true.
 func (s *Store) assignToUser(ctx context.Context, token string, data []byte, expires time.Time, login sessions.Login) (u *user, created bool, err error) {
 	u, found, err := s.currentUser(ctx, token) // reload: a concurrent request may have changed the user
 	if err != nil || (u != nil && u.id == login.UserID) {
@@ -171,7 +171,8 @@ func (s *Store) assignToUser(ctx context.Context, token string, data []byte, exp
 	if u != nil {
 		err = s.logout(ctx, token, u.link)
 	} else if !found {
-		// This save fails if the session ended during the request. Without the check, a logged-out user would get a new session.
+		// Save an empty placeholder first, which fails if the session ended during the request. Without the check, a logged-out
+		// user would get a new session.
 		err = s.Saved.Save(ctx, key, s.UserSpace.Pack(nil), expires)
 	}
 
@@ -188,7 +189,7 @@ func (s *Store) assignToUser(ctx context.Context, token string, data []byte, exp
 	return u, true, nil
 }
 
-// Drop ends a session. It returns no error if there is none.
+// Drop deletes a saved session and logs out its user session, if any. A missing session is not an error.
 func (s *Store) Drop(ctx context.Context, token string) error {
 	if s.Users != nil {
 		_, l, _, err := s.find(ctx, token)

@@ -129,8 +129,8 @@ func (w *fixture) save(token, data, user string) {
 	}
 }
 
-// expect checks the data of a saved session, which is "" if the session does not exist, and the users of all active
-// sessions.
+// expect checks that the session saved under token has the data want ("" if it should not exist), and that users lists the user ids
+// of all active sessions.
 func (w *fixture) expect(token, want, users string) {
 	w.t.Helper()
 	data, found, err := w.Find(w.t.Context(), token)
@@ -235,7 +235,7 @@ func TestSavedSessionsOfUsersAreEncrypted(t *testing.T) {
 
 	w.Users = nil
 	if data, found, err := w.Find(t.Context(), "one"); err != nil || found {
-		t.Errorf("an application that does not know users gets %q, %v", data, err)
+		t.Errorf("a Store without Users returns %q, %v", data, err)
 	}
 }
 

@@ -1,4 +1,4 @@
-// Package activity checks activity events in whole clusters. At the end of a run, it compares a query's result with the writes and
+// Package activity checks activity events in cluster tests. At the end of a run, it compares a query's result with the writes and
 // erasures that were acknowledged to clients. It does not replay the shards' logs.
 package activity
 
@@ -28,7 +28,7 @@ const (
 // Keys of models.CheckResult.Examined.
 const examinedEvents, examinedErasures = "activity events counted once", "erased users that stayed erased"
 
-// Bounds that keep the final result small and the number of files low.
+// maxPeople keeps the result of the final query small. maxExports limits the number of Parquet files that exports create.
 const maxPeople, maxExports = 1500, 40
 
 // Type returns the data type.
@@ -46,7 +46,7 @@ type load struct {
 
 	mu      sync.Mutex
 	people  []*person
-	exports int // number of calls of exportWhileSending; only the first maxExports export
+	exports int // number of calls of exportWhileSending; only the first maxExports calls run an export
 	// violations holds the violations that clients observed during the run.
 	violations []models.Violation
 }
@@ -56,17 +56,18 @@ type person struct {
 	number int
 	// acknowledged records, for each device, whether its events were acknowledged.
 	acknowledged        [2]bool
-	erased, mayBeErased bool // an erasure was acknowledged; an erasure was sent
+	erased, mayBeErased bool // erased: an erasure was acknowledged; mayBeErased: one was attempted
 }
 
-// eventsPerDevice counts an anonymous page view, a login and an order, which are always sent in one request.
+// eventsPerDevice is the number of events that a device sends, always in one request: an anonymous page view, a login and an order.
 const eventsPerDevice = 3
 
 func (p *person) user() string { return fmt.Sprint("user-", p.number) }
 
 func (p *person) device(i int) string { return fmt.Sprint("device-", p.number, "-", i) }
 
-// eventLines returns the events of device i as lines of JSON. Their timestamps precede every test clock, and therefore every erasure.
+// eventLines returns the events of device i as lines of JSON. Their timestamps are earlier than any time during a test,
+// so every erasure applies to them.
 func (p *person) eventLines(i int) []string {
 	const line = `{"type":%[1]q,"event":"Order","messageId":"%[2]s-%[3]d","userId":%[4]q,"anonymousId":%[2]q,` +
 		`"timestamp":"1999-12-01T10:00:0%[3]dZ","properties":{"of":%[2]q},"traits":{"of":%[2]q}}`
@@ -213,7 +214,7 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) models.CheckRes
 	return res
 }
 
-// judge checks the final result, which has a row for each device with events.
+// judge checks the result of the final query, which has a row for each device with events.
 func judge(people []*person, rows []*pb.ActivityTrendRow) (res models.CheckResult) {
 	res.Examined = make(map[string]int)
 	byDevice := make(map[string]*pb.ActivityTrendRow)

@@ -1,4 +1,4 @@
-// Package counters provides the reference model and the workload with which cluster tests check counters.
+// Package counters provides the reference model and the cluster test workload for the counters data type.
 package counters
 
 import (
@@ -58,7 +58,7 @@ func (m *model) current(at *models.ExecContext, key string) (counter, bool) {
 	return counter{}, false
 }
 
-// newCounter returns a counter created at the given moment. ttl is in seconds, and 0 means no expiry.
+// newCounter returns a counter created at the current shard time. ttl is in seconds, and 0 means no expiry.
 func newCounter(at *models.ExecContext, value int64, ttl float64) counter {
 	if ttl == 0 {
 		return counter{value: value}
@@ -124,7 +124,7 @@ func (m *model) Divide(at uint16) (models.Model, func(string) bool) {
 
 // CommandSlots implements models.Divider.
 func (*model) CommandSlots(call fsm.Call) []uint16 {
-	var req pb.GetRequest                // the key is the first field of every request
+	var req pb.GetRequest                // works for any request type, because the key is always field 1
 	_ = proto.Unmarshal(call.Body, &req) // Apply reports unreadable commands
 	return []uint16{routing.Slot(req.Key)}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// load is the workload of the test clients. They share a few keys to create contention.
+// load is the counters workload. All test clients use the same few keys, to create contention.
 type load struct{}
 
 const numKeys = 12
@@ -65,7 +65,7 @@ func randomWrite(proc *models.Process) error {
 			return &pb.DeleteResponse{Deleted: deleted}, err
 		})
 	case 1:
-		req.Value = new(int64(math.MaxInt64)) // the next additions may overflow
+		req.Value = new(int64(math.MaxInt64)) // so that later Add calls may overflow
 	case 2, 3:
 		req.IfValue = new(proc.Rand.Int64N(3))
 		options = append(options, counters.IfValue(*req.IfValue))

@@ -28,11 +28,11 @@ const (
 
 // The kinds of violations.
 const (
-	Lost       = "file lost"  // an acknowledged file is missing or has different content, or an offset has decreased
-	Duplicated = "file twice" // one upload created two files, a deleted file reappeared, or a step has two results
+	Lost       = "file lost"  // an acknowledged file is missing or has different content, or an upload offset has decreased
+	Duplicated = "file twice" // one upload created two files, a deleted file reappeared, or a processing step has two results
 )
 
-// The names of the checker's counters.
+// Keys of models.CheckResult.Examined.
 const (
 	statFilesCompared = "files compared with what was uploaded"
 	statStepsCompared = "steps with two reports"
@@ -44,7 +44,8 @@ func Type() models.Type {
 		return func() models.Load { return &load{callers: callers} }
 	}
 
-	// A transfer takes several requests but counts as one operation, and waits a long time for an unresponsive node.
+	// Chaos runs need twice the usual number of clients, because uploads are slow: each takes several requests but counts as
+	// one operation, and waits a long time for an unresponsive node.
 	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(2 * models.ChaosCallers)}
 }
 
@@ -57,13 +58,14 @@ type load struct {
 	large   int // number of uploads that span several blocks
 }
 
-// upload is a client's record of one file. The file's name is its number.
+// upload is a client's record of one file. The file is named after the upload's number.
 type upload struct {
 	number, size int
 	id           string // empty unless the upload was acknowledged
-	// results holds the step's reason as returned by each report, or "" if the report failed. The reason identifies the winning report.
+	// results holds the processing step's Reason as returned by each Report call, or "" if the call failed. Each call sends a
+	// different Reason, so the returned one shows which call took effect.
 	results               []string
-	deleted, mayBeDeleted bool    // a deletion was acknowledged; a deletion was attempted
+	deleted, mayBeDeleted bool    // deleted: a deletion was acknowledged; mayBeDeleted: one was attempted
 	problems              []error // unexpected results of upload attempts
 }
 
@@ -97,7 +99,7 @@ func (l *load) Callers() []models.Caller {
 	return slices.Repeat([]models.Caller{{Step: l.step}}, l.callers)
 }
 
-// maxLarge keeps the total size of large entries in a run below 2 MiB. Beyond that, nodes truncate their logs regardless of
+// maxLarge keeps the total size of large Raft log entries in a run below 2 MiB. Beyond that, nodes truncate their logs regardless of
 // --trailing-entries, and the checks need complete logs.
 const maxLarge = 10
 

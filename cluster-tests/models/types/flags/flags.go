@@ -16,7 +16,7 @@ const name = "flags"
 func Type() models.Type { return models.Type{Name: name, Sim: newLoad, Chaos: newLoad} }
 
 // state holds the value of each test flag, indexed by flag number. A value is the ID of the write that defined the flag,
-// negated while the flag is killed, or 0 if the flag does not exist.
+// negated while the flag is killed (its kill switch is on), or 0 if the flag does not exist.
 type state [6]int64
 
 // observation records the flag values that one SDK or node served at one revision.
@@ -32,10 +32,10 @@ type action string
 const (
 	put    action = "put"
 	apply  action = "apply"
-	prune  action = "prune" // an apply that deletes all other flags, unless they are killed
+	prune  action = "prune" // an apply that also deletes every flag it does not list, except killed ones
 	remove action = "delete"
 	kill   action = "kill"
-	lift   action = "lift" // undoes a kill
+	lift   action = "lift" // turns a flag's kill switch off again
 )
 
 // write is the history.Input of an operation that changes flags. Its Output is the new revision, or a models.Rejection.
@@ -53,11 +53,11 @@ func (w write) Describe() string { return fmt.Sprint(w.Action, " of flags ", w.F
 
 // valueAfter returns the value that a flag has after the write, given its value before.
 func (w write) valueAfter(flag int, before int64) int64 {
-	named := slices.Contains(w.Flags, flag)
+	listed := slices.Contains(w.Flags, flag)
 	switch {
-	case !named && w.Action == prune && before >= 0, named && w.Action == remove:
+	case !listed && w.Action == prune && before >= 0, listed && w.Action == remove:
 		return 0
-	case !named:
+	case !listed:
 		return before
 	case w.Action == kill:
 		return min(before, -before)

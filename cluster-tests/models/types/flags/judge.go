@@ -24,7 +24,7 @@ type checker struct {
 	violations []models.Violation
 }
 
-// at returns the record of revision n, growing the slice if necessary.
+// at returns the writes and observations of revision n, growing c.revisions if necessary.
 func (c *checker) at(n uint32) *revision {
 	for int(n) >= len(c.revisions) {
 		c.revisions = append(c.revisions, revision{})
@@ -58,7 +58,8 @@ func judge(ops []history.Op, observations []observation) models.CheckResult {
 	}}
 }
 
-// addOps adds the writes, and checks that the revisions in all responses are consistent with real-time order.
+// addOps groups the writes by revision, and checks that the revisions in all responses are consistent with real-time order.
+// It returns the numbers of acknowledged writes and of successful waits.
 func (c *checker) addOps(ops []history.Op) (writes, waits int) {
 	var byCallTime []history.Op
 	for _, op := range ops {
@@ -100,14 +101,14 @@ func (c *checker) addOps(ops []history.Op) (writes, waits int) {
 }
 
 // replay applies the writes in revision order. Any write with an unknown outcome may have created a revision that was never
-// acknowledged, so replay tracks a set of possible values per flag, which observations narrow down.
+// acknowledged, so replay tracks a set of possible values per flag, and narrows it down with each observation.
 func (c *checker) replay() {
 	var possible [len(state{})][]int64
 	for flag := range possible {
 		possible[flag] = []int64{0}
 	}
 
-	unclaimed := 0 // revisions that no acknowledged write explains
+	unexplained := 0 // number of revisions that no acknowledged write created
 	for n, r := range c.revisions {
 		causes := r.writes
 		if len(causes) > 1 {
@@ -117,7 +118,7 @@ func (c *checker) replay() {
 		if n > 0 && len(causes) == 0 {
 			causes = slices.Concat(r.killWrites, c.unknown)
 			if len(r.killWrites) == 0 {
-				unclaimed++
+				unexplained++
 			}
 		}
 
@@ -129,8 +130,8 @@ func (c *checker) replay() {
 		}
 	}
 
-	if unclaimed > len(c.unknown) {
-		c.violate("%d revisions belong to no acknowledged write, but only %d writes have an unknown outcome", unclaimed, len(c.unknown))
+	if unexplained > len(c.unknown) {
+		c.violate("%d revisions belong to no acknowledged write, but only %d writes have an unknown outcome", unexplained, len(c.unknown))
 	}
 }
 

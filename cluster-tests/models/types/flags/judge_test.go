@@ -9,7 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// validHistory returns a history without violations. Operation i has revision i+1, except for the last two.
+// validHistory returns a history without violations. Operation i creates revision i+1, except that the last two
+// operations create no revision.
 func validHistory() ([]history.Op, []observation) {
 	ops := []history.Op{
 		{Input: write{apply, []int{0, 1}, 1}, Output: uint32(1)},
@@ -34,7 +35,7 @@ func validHistory() ([]history.Op, []observation) {
 
 func TestJudgeAcceptsValidHistory(t *testing.T) {
 	if j := judge(validHistory()); len(j.Violations)+len(j.Vacuous()) > 0 {
-		t.Errorf("got %+v, want no violations and no idle check", j)
+		t.Errorf("got %+v, want no violations and no vacuous check", j)
 	}
 }
 
@@ -54,9 +55,9 @@ func TestJudgeReportsViolations(t *testing.T) {
 		{"shared revision", "several writes", func(o []history.Op, _ []observation) { o[5].Call, o[5].Output = o[4].Call, o[4].Output }},
 		{"WaitFor returns early", "waited for", func(o []history.Op, _ []observation) { o[7].Output = uint32(5) }},
 	} {
-		ops, views := validHistory()
-		test.corrupt(ops, views)
-		if got := fmt.Sprint(judge(ops, views).Violations); !strings.Contains(got, test.want) {
+		ops, observations := validHistory()
+		test.corrupt(ops, observations)
+		if got := fmt.Sprint(judge(ops, observations).Violations); !strings.Contains(got, test.want) {
 			t.Errorf("%s: got %s, want %q", test.name, got, test.want)
 		}
 	}

@@ -37,7 +37,7 @@ type load struct {
 	sdks         sync.Map      // maps each *flags.Flags to its name in violation messages
 
 	mu           sync.Mutex
-	observations []observation // kept out of the history, where they would count as successful operations
+	observations []observation // not recorded in the history, which would count them as successful operations
 }
 
 func newLoad() models.Load { return &load{} }
@@ -56,9 +56,9 @@ func (l *load) record(v observation) uint32 {
 }
 
 // sdk returns the flag set of a test client's SDK. From the first call on, every update of that set is recorded.
-func (l *load) sdk(by *models.Process) *flags.Flags {
-	f := by.Client.Flags(project)
-	who := "the SDK of " + by.Name
+func (l *load) sdk(proc *models.Process) *flags.Flags {
+	f := proc.Client.Flags(project)
+	who := "the SDK of " + proc.Name
 	if _, known := l.sdks.LoadOrStore(f, who); !known {
 		f.OnUpdate(func(flags.Update) { l.record(evaluate(context.Background(), f, who)) })
 	}
@@ -79,18 +79,18 @@ func evaluate(ctx context.Context, f *flags.Flags, who string) observation {
 }
 
 // change performs one random write.
-func (l *load) change(by *models.Process) error {
+func (l *load) change(proc *models.Process) error {
 	actions := []action{put, put, put, apply, apply, prune, remove, kill, lift, lift, lift}
-	w := write{actions[by.Rand.IntN(len(actions))], by.Rand.Perm(len(state{}))[:3], l.ids.Add(1)}
-	if w.Action == prune && by.OldRules { // nodes of the older version also delete killed flags
+	w := write{actions[proc.Rand.IntN(len(actions))], proc.Rand.Perm(len(state{}))[:3], l.ids.Add(1)}
+	if w.Action == prune && proc.OldRules { // skip pruning, because older nodes would delete killed flags too
 		w.Action = apply
 	}
 	if w.Action != apply && w.Action != prune {
 		w.Flags = w.Flags[:1]
 	}
 
-	return by.Do(w, func(ctx context.Context) (any, error) {
-		resp, err := w.send(ctx, l.sdk(by))
+	return proc.Do(w, func(ctx context.Context) (any, error) {
+		resp, err := w.send(ctx, l.sdk(proc))
 		if errors.Is(err, client.ErrNotFound) {
 			return models.Rejection{Code: fsm.NotFound}, nil
 		}
@@ -127,15 +127,15 @@ func (w write) send(ctx context.Context, f *flags.Flags) (interface{ GetRevision
 }
 
 // wait waits until the client's SDK has a recently acknowledged revision, and records what the SDK then serves.
-func (l *load) wait(by *models.Process) error {
+func (l *load) wait(proc *models.Process) error {
 	in := wait{l.acknowledged.Load()}
-	return by.Do(in, func(ctx context.Context) (any, error) {
+	return proc.Do(in, func(ctx context.Context) (any, error) {
 		ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 		defer cancel()
-		if err := l.sdk(by).WaitFor(ctx, in.Revision); err != nil {
+		if err := l.sdk(proc).WaitFor(ctx, in.Revision); err != nil {
 			return nil, err
 		}
-		return l.record(evaluate(ctx, l.sdk(by), by.Name)), nil
+		return l.record(evaluate(ctx, l.sdk(proc), proc.Name)), nil
 	})
 }
 
@@ -147,8 +147,8 @@ func nodes(c *client.Client) iter.Seq[grpc.ClientConnInterface] {
 }
 
 // observeAnyNode calls observeNode on the nodes in random order until one responds.
-func (l *load) observeAnyNode(by *models.Process) (err error) {
-	for node := range nodes(by.Client) {
+func (l *load) observeAnyNode(proc *models.Process) (err error) {
+	for node := range nodes(proc.Client) {
 		if _, err = l.observeNode(context.Background(), node); err == nil {
 			break
 		}
@@ -187,9 +187,9 @@ func (l *load) observeNode(ctx context.Context, node grpc.ClientConnInterface) (
 }
 
 // Finish implements models.Finisher. All SDKs and nodes must reach the leader's revision.
-func (l *load) Finish(ctx context.Context, by *models.Process) (j models.CheckResult) {
+func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
 	for begin := time.Now(); ; time.Sleep(100 * time.Millisecond) {
-		err := l.checkConverged(ctx, by)
+		err := l.checkConverged(ctx, proc)
 		if err == nil {
 			return j
 		}
@@ -202,8 +202,8 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.CheckRe
 }
 
 // checkConverged returns an error unless every SDK and every responding node has the latest revision.
-func (l *load) checkConverged(ctx context.Context, by *models.Process) error {
-	last, err := l.sdk(by).Export(ctx, nil)
+func (l *load) checkConverged(ctx context.Context, proc *models.Process) error {
+	last, err := l.sdk(proc).Export(ctx, nil)
 	if err != nil {
 		return err
 	}
@@ -216,7 +216,7 @@ func (l *load) checkConverged(ctx context.Context, by *models.Process) error {
 	}
 
 	responded := 0
-	for node := range nodes(by.Client) {
+	for node := range nodes(proc.Client) {
 		if got, err := l.observeNode(ctx, node); err == nil {
 			responded++
 			if got != want {

@@ -19,7 +19,7 @@ func Usage() models.Type { return models.Type{Name: "flag usage", ID: usage.Type
 // expire.
 type usageModel struct {
 	models.Messages
-	flags map[[2]string]bool // keyed by set name and flag key
+	flags map[[2]string]bool // keyed by the flag set's name and the flag's key
 }
 
 func newModel() models.Model {
@@ -52,5 +52,5 @@ func (*usageModel) CommandSlots(call fsm.Call) []uint16 {
 	return []uint16{routing.Slot(req.RoutingKey())}
 }
 
-// QuerySlots implements models.Divider. Histories have no queries of usage.
+// QuerySlots implements models.Divider. No workload queries flag usage.
 func (*usageModel) QuerySlots(*history.Op) []uint16 { return nil }

@@ -10,8 +10,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// admissions records all tokens that one counter granted under one set of rules. check verifies the algorithm's rate
-// guarantee over every interval, independently of how the individual decisions were computed.
+// admissions records all tokens that one rate-limit counter granted under one set of rules (limit parameters). Its check
+// method verifies the algorithm's rate guarantee over every interval, independently of how the individual decisions
+// were computed.
 type admissions struct {
 	rules     limits.Params
 	all       []admission
@@ -47,12 +48,12 @@ func (a *admissions) withExactTimes() *admissions {
 func (a *admissions) add(id uint64, n int64, from, to fsm.Time) {
 	a.indexByID[id] = len(a.all)
 	if a.rules.Algorithm == limits.Concurrency {
-		to = from + fsm.Time(a.rules.Window) - 1 // a slot stays in use until it is released or expires
+		to = from + fsm.Time(a.rules.Window) - 1 // a concurrency slot is in use until it is released or expires
 	}
 	a.all = append(a.all, admission{from, to, n})
 }
 
-// reserve records a reservation. Its tokens count only once they are settled, because they are refunded otherwise.
+// reserve records a reservation. Its tokens count only after it is settled, because an unsettled reservation is refunded.
 // Concurrency slots count immediately.
 func (a *admissions) reserve(id uint64, n int64, now fsm.Time) {
 	if a.rules.Algorithm != limits.Concurrency {
@@ -92,7 +93,7 @@ func (a *admissions) check() error {
 	case limits.TokenBucket, limits.LeakyBucket:
 		return a.checkRate(int64(a.rules.Burst))
 	case limits.SlidingWindow:
-		return a.checkRate(int64(a.rules.Rate) + 1) // +1 because the algorithm rounds the previous window's share down
+		return a.checkRate(int64(a.rules.Rate) + 1) // +1 because the algorithm rounds the previous window's weighted count down
 	case limits.SlidingLog:
 		return a.checkWindows()
 	case limits.FixedWindow:
@@ -132,8 +133,8 @@ func (u *prefixSum) before(t fsm.Time) int64 {
 //	tokens in [x, y] ≤ burst + rate·(y-x)
 //
 // for all x ≤ y. The tokens that may have been used in [x, y] are F(y) - T(x): F(y) sums up those with from ≤ y, and T(x)
-// those with to < x. So F(y) - rate·y must not exceed T(x) - rate·x by more than burst. It is enough to look at moments y at
-// which F grows, and at moments x right after which T grows.
+// those with to < x. So F(y) - rate·y must not exceed T(x) - rate·x by more than burst. It is enough to test each y at
+// which an admission starts, and each x at which one ends.
 func (a *admissions) checkRate(burst int64) error {
 	if len(a.all) == 0 {
 		return nil
@@ -164,7 +165,7 @@ func (a *admissions) checkRate(burst int64) error {
 			consider(ends[i].to)
 		}
 
-		consider(y) // an interval of one moment
+		consider(y) // the interval [y, y]
 		if starts.before(y+1)*window-rate*int64(y-begin) > burst*window+minimum {
 			return fmt.Errorf("over-admission between %d and %d: more than a burst of %d and %d per %d ms", minimumAt, y, burst, rate, window)
 		}
@@ -187,7 +188,7 @@ func (a *admissions) checkWindows() error {
 	return nil
 }
 
-// checkFixed checks that each fixed window has at most rate tokens. Leases end with their window.
+// checkFixed checks that each fixed window has at most rate tokens. A lease must expire by the end of the window that granted it.
 func (a *admissions) checkFixed() error {
 	sums := make(map[fsm.Time]int64)
 	for _, x := range a.all {
@@ -206,7 +207,7 @@ func (a *admissions) checkFixed() error {
 	return nil
 }
 
-// checkSlots checks that at most rate slots are in use at any time.
+// checkSlots checks that at most rate concurrency slots are in use at any time.
 func (a *admissions) checkSlots() error {
 	starts := a.prefixSumBy(admissionStart)
 	ended := a.prefixSumBy(admissionEnd)

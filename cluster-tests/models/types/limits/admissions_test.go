@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// For each algorithm, the cases are the most that it allows and the smallest violation.
+// For each algorithm, the cases cover both sides of the boundary: the maximum allowed usage and the smallest violation.
 func TestAdmissionsCheckDetectsOverAdmission(t *testing.T) {
 	bucket := limits.Params{Algorithm: limits.TokenBucket, Rate: 2, Window: 1000, Burst: 3}
 	leaky := bucket
@@ -63,7 +63,7 @@ func TestAdmissionsCheckDetectsOverAdmission(t *testing.T) {
 	}
 }
 
-// Returned tokens can be used again, but only once.
+// Tokens that a reservation or lease returns unused may be admitted again, but the total must still respect the burst.
 func TestReturnedTokensCanBeUsedAgain(t *testing.T) {
 	a := newAdmissions(limits.Params{Algorithm: limits.TokenBucket, Rate: 1, Window: 1000, Burst: 3})
 	a.reserve(1, 3, 0)

@@ -13,15 +13,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// Bursts returns an additional workload for Type, in which each step runs size concurrent callers on counters spread over
-// all routing slots. The SDK batches their checks into few frames, which makes them cheap.
+// Bursts returns a rate limit workload to run in addition to that of Type. Each of its steps runs size concurrent callers on
+// counters spread over all routing slots. The checks are cheap, because the SDK batches them into few frames.
 func Bursts(size int) models.Type {
 	newLoad := func() models.Load { return &burstLoad{size: size} }
 	return models.Type{Name: limitsName, Sim: newLoad, Chaos: newLoad}
 }
 
 const (
-	// resourceSingle has one limit, by client. resourcePaired also has a limit by address, so a shard split may separate
+	// resourceSingle has one per-client limit. resourcePaired also has a per-IP limit, so a shard split may separate
 	// the two counters of one check.
 	resourceSingle, resourcePaired = "single", "paired"
 
@@ -72,14 +72,15 @@ func (l *burstLoad) step(proc *models.Process) error {
 			requests = l.pairs
 		}
 
-		for n := 0; n < 4 && err == nil; n++ { // a new goroutine costs more than a check
+		for n := 0; n < 4 && err == nil; n++ { // several checks per goroutine, to amortize the cost of starting it
 			_, err = decide(proc, KindCheck, requests[proc.Rand.IntN(len(requests))])
 		}
 		return err
 	})
 }
 
-// CountUnexpectedUnverifiable implements models.UnverifiableCounter. This workload sends no queries; the main workload accounts for its own.
+// CountUnexpectedUnverifiable implements models.UnverifiableCounter. It returns 0 because this workload records no
+// queries. The main rate limit workload counts the unverifiable queries that it sends.
 func (l *burstLoad) CountUnexpectedUnverifiable([]history.Op, []*history.Op) int { return 0 }
 
 // Finish implements models.Finisher: each counter must include every acknowledged check exactly once.
@@ -101,7 +102,7 @@ func (l *burstLoad) Finish(ctx context.Context, proc *models.Process) (j models.
 				break
 			}
 
-			if req.Resource == resourceSingle || time.Now().After(deadline) { // only pairs have reservations that may still expire
+			if req.Resource == resourceSingle || time.Now().After(deadline) { // retry only resourcePaired, whose reservations may not have expired yet
 				j.Violations = append(j.Violations, models.Violationf(models.KindSum, "%s of %s: got %+v, %v; want a count of %d to %d", req.Resource, req.Client, d.Limits, err, b.Min, b.Max))
 				break
 			}

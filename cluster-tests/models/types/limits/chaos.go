@@ -19,26 +19,26 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// Each shard has several callers. Writers and readers compete for the same keys, some callers reach the limits of every
-// algorithm, and one decides from leased tokens.
+// Each shard has several callers. Writers and readers compete for the same keys, some callers exceed limits of every
+// algorithm, and one has the SDK decide locally from leased tokens.
 const (
-	keysPerShard           = 2 // in use at a time
+	keysPerShard           = 2 // number of keys in use at the same time
 	writersPerKey          = 2
-	limitedCallersPerShard = 2 // callers of limits that deny
+	limitedCallersPerShard = 2 // callers that use denyingPolicies
 	// epochDuration is how long a key is used before the next one. It is short because the expensive checkers examine at
 	// most 1,000 operations per key.
 	epochDuration = 2 * time.Second
-	numEpochs     = 90 // then the first keys are used again
+	numEpochs     = 90 // after this many epochs, the keys are reused from the start
 )
 
 // resourceCounted has a limit that is never reached, so its counters include every check.
 const resourceCounted = "counted"
 
-// resourceOverload is the resource that HitHotKey uses. Its limit never denies, and its counters are not checked.
+// resourceOverload is the resource that HitHotKey uses. Its limit never denies, and the test does not verify its counters.
 const resourceOverload = "crowded"
 
-// resourceCrossShard has one policy by client and one by address, so a check must take tokens from counters in two shards
-// atomically. Only the policy by client denies.
+// resourceCrossShard has one per-client and one per-IP policy, so a check must take tokens from counters in two shards
+// atomically. Only the per-client policy ever denies.
 const resourceCrossShard = "crossed"
 
 // neverDenyingPolicies have limits that the test cannot reach.
@@ -165,7 +165,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 		}}, models.Caller{Step: func(proc *models.Process) error {
 			kind := KindLease
 			if proc.Rand.IntN(8) == 0 {
-				kind = KindCheck // competes with the leases, and shows the model which limits they belong to
+				kind = KindCheck // competes with the leases, and lets the model learn which limits apply to them
 			}
 			_, err := decide(proc, kind, sdklimits.Request{Client: l.key(shard, 0), Resource: leasedPolicy.Name})
 			return err
@@ -175,7 +175,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 	return all
 }
 
-// randomOtherShard returns a random other shard.
+// randomOtherShard returns a random shard other than the given one.
 func (l *chaosLoad) randomOtherShard(shard uint32, proc *models.Process) uint32 {
 	others := slices.DeleteFunc(slices.Clone(l.shards), func(s uint32) bool { return s == shard })
 	return others[proc.Rand.IntN(len(others))]
@@ -186,8 +186,8 @@ func (l *chaosLoad) HitHotKey(ctx context.Context, cl *client.Client, shard uint
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: l.keys[shard][0], Resource: resourceOverload})
 }
 
-// MayFail implements models.FailureAllower: the SDK waits only two seconds for a lease, and has no fallback before the first
-// one.
+// MayFail implements models.FailureAllower: the SDK waits only two seconds for a lease, and has no fallback until it has
+// received its first lease.
 func (l *chaosLoad) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)
 	return ok && in.Kind == KindLease
@@ -200,7 +200,8 @@ func (l *chaosLoad) Judge(ops []history.Op, at models.ShardTimes) models.CheckRe
 	return j
 }
 
-// CountUnexpectedUnverifiable implements models.UnverifiableCounter: the model does not know a counter's limits before the first acknowledged check.
+// CountUnexpectedUnverifiable implements models.UnverifiableCounter. Reads that precede a counter's first acknowledged check
+// are expected to be unverifiable, because the model does not know the counter's limits yet.
 func (l *chaosLoad) CountUnexpectedUnverifiable(ops []history.Op, unclear []*history.Op) (n int) {
 	for _, op := range unclear {
 		if _, ok := op.Input.(Op); ok {

@@ -23,7 +23,7 @@ func counterOp(kind string, call, end int, outcome history.Outcome, count uint32
 	return op
 }
 
-// Wrong counts are found, and counts that are possible after unknown outcomes are accepted.
+// checkCounters must report impossible counts, and accept any count that a write with an unknown outcome could explain.
 func TestCheckCountersDetectsWrongCounts(t *testing.T) {
 	const write, read, ok, unknown, failed = KindCheck, KindPeek, history.Definite, history.Unknown, history.Failed
 	for _, tt := range []struct {
@@ -52,7 +52,7 @@ func TestCheckCountersDetectsWrongCounts(t *testing.T) {
 	}
 }
 
-// A denied check over two shards takes no tokens, and one of unknown outcome may have taken some.
+// A denied cross-shard check takes no tokens. A check with an unknown outcome may have taken some.
 func TestCrossShardBoundsExcludeDeniedChecks(t *testing.T) {
 	check := func(outcome history.Outcome, allowed bool) history.Op {
 		op := history.Op{Outcome: outcome, Input: Op{Kind: KindCheck, Request: limits.Request{Client: "k", IP: "10.1.0.1", Resource: resourceCrossShard}}}
@@ -73,7 +73,7 @@ func TestCrossShardBoundsExcludeDeniedChecks(t *testing.T) {
 	}
 }
 
-// Reads are early if they come before the first known check in the log, or if there is none.
+// A read is early if it precedes its counter's first acknowledged check in the log, or if the counter has no such check.
 func TestCountEarlyReads(t *testing.T) {
 	at := func(kind, key string, index uint64, outcome history.Outcome) history.Op {
 		op := counterOp(kind, 0, 1, outcome, 1)

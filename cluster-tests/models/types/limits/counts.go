@@ -10,9 +10,10 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// checkCounters verifies the counts in all responses against the client history alone. A count must include all writes
-// that were acknowledged before the request, and none that began after the response. It never decreases, and no two writes
-// get the same count.
+// checkCounters verifies the used-token counts in all responses for resourceCounted, using only the client history.
+// A count must include all writes
+// that were acknowledged before the request, and none that began after the response.
+// Counts must never decrease, and no two writes may get the same count.
 func checkCounters(ops []history.Op) (j models.CheckResult) {
 	byKey := make(map[string][]history.Op)
 	for _, o := range ops {
@@ -79,7 +80,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 	byReturn := slices.Clone(observed)
 	slices.SortFunc(byReturn, func(a, b observedCount) int { return cmp.Compare(a.returnedAt, b.returnedAt) })
 
-	var seen uint64 // largest count in a response before this request
+	var seen uint64 // the largest count that any response returned before this call began
 	for _, a := range observed {
 		for len(byReturn) > 0 && byReturn[0].returnedAt < a.calledAt {
 			seen = max(seen, byReturn[0].count)

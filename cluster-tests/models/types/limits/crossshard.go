@@ -11,14 +11,14 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// The reservations of multi-shard checks expire within reservationExpiryTimeout. Until then, counters that disagree with
-// the history are read again every pollInterval.
+// The reservations of multi-shard checks expire within reservationExpiryTimeout. Until then, the test rereads counters
+// that disagree with the history every pollInterval.
 const (
 	reservationExpiryTimeout = 2 * time.Minute
 	pollInterval             = 50 * time.Millisecond
 )
 
-// Finish implements models.Finisher: it reads every counter that was used, and compares the counters by address with
+// Finish implements models.Finisher: it reads every counter that was used, and compares the per-address counters with
 // the history.
 func (l *chaosLoad) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
 	used := make(map[string]bool)
@@ -83,7 +83,7 @@ func (l *chaosLoad) compareCrossShardCounts(ctx context.Context, cl *client.Clie
 	return nil
 }
 
-// crossShardBounds returns the possible counts of each address. A check that one shard denies must not take tokens
+// crossShardBounds returns the allowed range of each IP address's counter. A check that one shard denies must not take tokens
 // in the other shard.
 func crossShardBounds(ops []history.Op) map[string]models.Bounds {
 	all := make(map[string]models.Bounds)

@@ -5,7 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// payDebt reduces the debt by up to n tokens, and returns the amount paid.
+// payDebt reduces the meter's debt (tokens charged beyond a window's limit) by up to n tokens, and returns the amount paid.
 func (m *meter) payDebt(n int64) int64 {
 	n = min(max(n, 0), m.debt)
 	m.debt -= n

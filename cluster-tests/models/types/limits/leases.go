@@ -13,9 +13,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// grantedLease is a lease, whose holder spends the tokens without contacting the shard. from and to are on the history's
-// clock, which holders also use. Both are safe bounds: the holder cannot have the tokens before the entry commits, and it
-// starts the TTL earlier, when it sends the request.
+// grantedLease is a lease of tokens, which its holder spends without contacting the shard. [from, to] contains the period in
+// which the holder may spend them, on the history's clock, which holders also use. The holder cannot have the tokens before the
+// log entry commits at from. Its lease expires no later than to, because it counts the TTL from when it sent the request.
 type grantedLease struct {
 	holder   [16]byte
 	from, to time.Duration
@@ -82,9 +82,9 @@ func (l *model) JudgeLocal(_ uint32, ops []*history.Op, holder func(op *history.
 	return checked, violations
 }
 
-// tokenDelta is n spent tokens, or leased tokens if n is negative. It counts in an interval that begins at or before first
-// and ends at or after last. So spent tokens count if the interval contains the whole call, and leased tokens if it
-// overlaps the lease.
+// tokenDelta is n spent tokens, or leased tokens if n is negative. It is included in an interval [x, y] if x ≤ first and
+// y ≥ last. For spent tokens, first and last are the call's start and end, so the interval must contain the whole call. For
+// leased tokens, first is the lease's end and last its start, so the interval need only overlap the lease.
 type tokenDelta struct {
 	last, first time.Duration
 	n           int64

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// The cases are the most that holders may spend and the smallest violations.
+// The cases cover both sides of the boundary: the maximum that a lease holder may spend, and the smallest violations.
 func TestCheckSpendingCoveredDetectsOverspending(t *testing.T) {
 	const ms = time.Millisecond
 	leased := func(from, to time.Duration, n int64) tokenDelta { return tokenDelta{from * ms, to * ms, -n} }

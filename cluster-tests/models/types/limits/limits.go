@@ -5,7 +5,8 @@
 // guarantee, both from the log and from the client history alone. Porcupine (porcupine.go) checks the linearizability of
 // single counters. sim.go and chaos.go contain the workloads for simulated and real clusters.
 //
-// A meter is the model of one counter. A hold is a reservation, a lease or a concurrency slot: tokens that are deducted
+// A counter is the stored state of one limit for one key, and a meter is the model of one counter. Rules are a limit's
+// parameters (limits.Params). A hold is a reservation, a lease or a concurrency slot: tokens that are deducted
 // but may still be returned.
 package limits
 
@@ -36,7 +37,7 @@ type model struct {
 	admissions      map[limits.Key]*admissions // tokens granted under each counter's current rules
 	leases          map[uint64]*grantedLease   // by lease id
 	routingSlots    map[limits.Key]uint16      // by counter; shared with the models that a split creates
-	violations      []string                   // found in admissions that have been closed
+	violations      []string                   // over-admissions that closeAdmissions has found
 	oldRules        bool                       // the last command was written below fsm.RulesLevel
 }
 
@@ -68,7 +69,7 @@ func (l *model) newCommand(m *models.ExecContext, requested []limits.Limit) *com
 			l.routingSlots[requested[i].Key] = requested[i].Home.Slot
 		}
 
-		if mtr.debt > 0 && cmd.moment.Now >= mtr.expiresAt && len(mtr.holds) == 0 { // the debt was paid under the earlier rules
+		if mtr.debt > 0 && cmd.moment.Now >= mtr.expiresAt && len(mtr.holds) == 0 { // the debt has since been paid off under the meter's previous rules
 			mtr = mtr.clone()
 			mtr.restart(mtr.rules.Algorithm)
 		}
@@ -80,7 +81,7 @@ func (l *model) newCommand(m *models.ExecContext, requested []limits.Limit) *com
 	return cmd
 }
 
-// advanceAndCheck advances the meters to now. It reports whether all limits have n tokens, except those in shadow mode.
+// advanceAndCheck advances the meters to now. It reports whether every limit that is not in shadow mode has n free tokens.
 func (cmd *command) advanceAndCheck(n int64) bool {
 	ok := true
 	for i, mtr := range cmd.counters {
@@ -340,7 +341,7 @@ func (l *model) settle(m *models.ExecContext, req *limits.SettleRequest) (*limit
 			continue
 		}
 
-		if mtr.oldRules || !mtr.hadHolds { // the state machine has no stored rules with which to advance the counter
+		if mtr.oldRules || !mtr.hadHolds { // the state machine cannot advance the counter, because it stored no rules for it
 			mtr.expireReservations(m.Now)
 		} else {
 			mtr.advance(mtr.rules, m.Now)
@@ -380,7 +381,7 @@ func (l *model) settle(m *models.ExecContext, req *limits.SettleRequest) (*limit
 			s.Charged = max(s.Charged, uint32(extra))
 		}
 
-		if h.kind != overdueHold { // a late charge is not an admission
+		if h.kind != overdueHold { // charging an expired reservation admits no new tokens
 			l.admissions[key].settle(req.ID, min(actual, h.n), m.Now)
 		}
 	}
@@ -499,7 +500,8 @@ func (l *model) reset(m *models.ExecContext, req *limits.ResetRequest) *limits.R
 	return r
 }
 
-// Observe implements models.Observer: it learns from take commands which limits apply to a request, for later queries.
+// Observe implements models.Observer: it learns from take commands which limits apply to a request, so that Query can
+// evaluate later reads for the same request.
 func (l *model) Observe(op *history.Op, done []models.Execution) {
 	if len(done) != 1 || done[0].Call.Op != limits.OpTake {
 		return
@@ -571,7 +573,8 @@ func (l *model) BrokenInvariants() []string {
 	return all
 }
 
-// admissionsFor returns the admissions of a limit. If the rules have changed, it closes the old record and starts a new one.
+// admissionsFor returns the admissions of a limit. If the limit's rules have changed, it closes the old admissions and
+// starts new ones.
 func (l *model) admissionsFor(limit *limits.Limit) *admissions {
 	a := l.admissions[limit.Key]
 	if a != nil && a.rules != limit.Params {
@@ -586,7 +589,8 @@ func (l *model) admissionsFor(limit *limits.Limit) *admissions {
 	return a
 }
 
-// closeAdmissions checks and discards a counter's admissions, once a reset, credit or rule change has ended their guarantee.
+// closeAdmissions checks and discards a counter's admissions. It is called on a reset, a credit or a rule change,
+// because the rate guarantee does not apply across those events.
 func (l *model) closeAdmissions(key limits.Key, a *admissions) {
 	if err := a.check(); err != nil {
 		l.violations = append(l.violations, fmt.Sprintf("counter %x: %v", key, err))

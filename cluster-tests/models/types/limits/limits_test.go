@@ -17,7 +17,7 @@ import (
 type harness struct {
 	*modelstest.Pair
 	t   *rapid.T  // draws random values; nil in tests with fixed logs
-	seq [4]uint64 // last frame number of each client
+	seq [4]uint64 // last frame sequence number of each client
 
 	calendar limits.Calendar
 	holds    []uint64    // ids of the holds created so far
@@ -72,7 +72,7 @@ func (b *harness) recordHolds(x models.Execution) {
 	}
 }
 
-// drawRules returns the rules of a key. If rulesMayChange is set, they may differ from the last ones.
+// drawRules returns the limit parameters for a key. If rulesMayChange is set, they may vary from call to call.
 func (b *harness) drawRules(key byte, rulesMayChange bool) limits.Params {
 	version := 0
 	if rulesMayChange {
@@ -146,7 +146,7 @@ func (b *harness) drawCall(rulesMayChange bool) fsm.Call {
 	return fsm.Call{Type: limits.TypeID, Op: op, Body: req.Append(nil)}
 }
 
-// drawFrame returns a new frame of one of four clients, or one that was sent before.
+// drawFrame returns a new frame from one of four clients, or a retry of an earlier frame.
 func (b *harness) drawFrame(rulesMayChange bool) fsm.Frame {
 	if len(b.sent) > 0 && rapid.IntRange(0, 4).Draw(b.t, "again") == 0 {
 		return b.sent[len(b.sent)-1-rapid.IntRange(0, min(len(b.sent)-1, 20)).Draw(b.t, "which")]
@@ -193,7 +193,8 @@ func TestModelMatchesStateMachineResults(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) { newRandomHarness(t).run(true) })
 }
 
-// The model and the state machine execute the same frames, whatever the frame numbers, acknowledgements, deadlines and pauses are.
+// The model and the state machine must agree on which frames to execute, for any sequence numbers, acknowledgements, deadlines
+// and pauses.
 func TestModelMatchesStateMachineFrameDeduplication(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := newRandomHarness(t)
@@ -233,8 +234,8 @@ func drawParams(t *rapid.T, a limits.Algorithm) limits.Params {
 	return p
 }
 
-// drawStep draws a pause. Most results change after the time of one token or one window, so it prefers these pauses, and
-// those that are a millisecond shorter or longer.
+// drawStep draws how far to advance the clock. Most results change after one token's refill time or after one window, so it
+// favors those durations and durations that differ from them by a millisecond.
 func drawStep(t *rapid.T, p limits.Params) fsm.Time {
 	token := max(p.Window/int64(p.Rate), 1)
 	return fsm.Time(rapid.SampledFrom([]fsm.Millis{
@@ -293,7 +294,7 @@ func (b *harness) do(op uint8, req interface{ Append([]byte) []byte }) {
 	b.recordHolds(models.Execution{Call: call, Result: b.Do(op, call.Body)})
 }
 
-// 2000 and 2024 are leap years, 2100 is not.
+// The years are chosen to cover the leap year rules: 2000 and 2024 are leap years, and 2023 and 2100 are not.
 func TestCalendarWindowsMatchPackageTime(t *testing.T) {
 	var all []limits.Limit
 	for c := limits.Minute; c.String() != ""; c++ {
@@ -309,7 +310,7 @@ func TestCalendarWindowsMatchPackageTime(t *testing.T) {
 				b.do(limits.OpTake, &limits.TakeRequest{Weight: 1, Limits: all})
 				for _, l := range all {
 					if start, end := calendarWindow(l.Calendar, b.Now, 0); int64(end-start) > l.Calendar.Window() {
-						t.Fatalf("a %v of %d ms is longer than Window returns", l.Calendar, end-start)
+						t.Fatalf("a %v of %d ms is longer than Calendar.Window()", l.Calendar, end-start)
 					}
 				}
 			}
@@ -328,7 +329,7 @@ func TestStateMachineNeverOverAdmits(t *testing.T) {
 	})
 }
 
-// Cases in which it is easy to write a model that differs from the state machine.
+// These fixed logs cover edge cases that a model can easily get wrong.
 func TestModelMatchesStateMachineInEdgeCases(t *testing.T) {
 	frame := func(b *harness, seq, acked uint64, calls ...fsm.Call) fsm.Frame {
 		return fsm.Frame{Client: [16]byte{1}, Seq: seq, AckUpTo: acked, Deadline: b.Now + 60_000, Calls: append(calls, fsm.Noop())}

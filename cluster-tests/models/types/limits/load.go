@@ -13,7 +13,7 @@ import (
 // endlessWindowSeconds is the length of a fixed window that outlasts every test, in seconds.
 const endlessWindowSeconds = 360 * 24 * 3600
 
-// rulesOf returns the rules of policies, by name.
+// rulesOf returns the limit parameters of each policy, keyed by policy name.
 func rulesOf(policies ...*pb.CreatePolicyRequest) map[string]limits.Params {
 	all := make(map[string]limits.Params)
 	for _, req := range policies {
@@ -23,7 +23,8 @@ func rulesOf(policies ...*pb.CreatePolicyRequest) map[string]limits.Params {
 	return all
 }
 
-// decide runs a check, peek or leased check and records it in the history. A limit must apply to the request.
+// decide runs a check, a peek or a check against leased tokens, depending on kind, and records it in the history.
+// At least one limit must apply to req.
 func decide(proc *models.Process, kind string, req sdklimits.Request) (d sdklimits.Decision, err error) {
 	err = proc.Do(Op{Kind: kind, Request: req, Limited: true}, func(ctx context.Context) (any, error) {
 		var err error

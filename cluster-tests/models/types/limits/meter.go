@@ -10,35 +10,35 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// meter models one counter. It follows the definitions of the algorithms, not the state machine's implementation.
+// meter models one rate-limit counter. It follows the definitions of the algorithms, not the state machine's implementation.
 type meter struct {
-	rules limits.Params // of the last command; its Algorithm is 0 after a reset
+	rules limits.Params // the limit parameters in the last command; Algorithm is 0 after a reset
 
-	// Buckets: tokens left (token bucket) or tokens ahead of the schedule (leaky bucket), multiplied by the window.
+	// level is the number of tokens left (token bucket) or not yet drained (leaky bucket), multiplied by the window length.
 	level      int64
 	refilledAt fsm.Time
-	// forgiven is what was used beyond a burst that has been reduced, multiplied by the window. It counts again if the
-	// burst grows.
+	// forgiven is the usage that was written off when the burst size was reduced, multiplied by the window length. It is
+	// charged again if the burst size is raised.
 	forgiven int64
-	// Windows: the current one, and the tokens used in it and in the previous one.
+	// start and end delimit the current window. used is the number of tokens used in it, and prevUsed in the previous window.
 	start, end     fsm.Time
 	prevUsed, used int64
 	// debt is the number of tokens charged beyond a window's limit. Later windows pay it off from their free quota. A
-	// sliding log pays one window's quota at a time, next at nextPaymentAt.
+	// sliding log pays one window's quota at a time, and its next payment is due at nextPaymentAt.
 	debt          int64
 	nextPaymentAt fsm.Time
 	// oldRules is set if the last command with limit parameters was written below fsm.RulesLevel. At those levels there is
 	// no debt, and a sliding window rounds up.
 	oldRules bool
-	// hadHolds is set if the meter had holds after the last command with limit parameters. Only then can a settlement,
-	// which carries no parameters, advance the meter.
+	// hadHolds is set if the meter had holds after the last command with limit parameters. A settle command carries no
+	// parameters, and can advance the meter only in that case.
 	hadHolds bool
 	// uses contains the entries of a sliding log.
 	uses []use
 
 	holds     []hold   // sorted by expiry
 	stored    bool     // the shard stores the meter
-	expiresAt fsm.Time // from then on the meter equals a new one and can be deleted
+	expiresAt fsm.Time // when the meter becomes equivalent to a new one and can be deleted
 }
 
 type use struct {
@@ -62,12 +62,12 @@ const (
 	maxOverdue       = 100
 )
 
-// hold is n tokens that are deducted from a meter but may be returned before until.
+// hold is n tokens that are deducted from a meter but may still be returned before the hold expires at until.
 type hold struct {
 	kind  holdKind
 	id    uint64
 	n     int64
-	at    fsm.Time // when its tokens count as used
+	at    fsm.Time // the time at which the tokens are counted as used
 	until fsm.Time
 }
 
@@ -99,7 +99,8 @@ func (m *meter) clone() *meter {
 	return &c
 }
 
-// findHold returns the index of the hold with the given id, or -1. isLease selects leases or the other kinds of holds.
+// findHold returns the index of the hold with the given id, or -1. It searches only leases if isLease is set, and only the
+// other kinds of holds otherwise.
 func (m *meter) findHold(id uint64, isLease bool) int {
 	return slices.IndexFunc(m.holds, func(h hold) bool { return h.id == id && (h.kind == leaseHold) == isLease })
 }
@@ -171,7 +172,7 @@ func (m *meter) expireHold(i int) {
 	}
 }
 
-// spent returns how many tokens were used under the current rules, to carry them over to another algorithm.
+// spent returns how many tokens were used under the current rules. advance carries them over when the algorithm changes.
 func (m *meter) spent(now fsm.Time) int64 {
 	if m.rules.Window == 0 || m.rules.Algorithm == limits.Concurrency || (m.rules.Algorithm == limits.FixedWindow && now >= m.expiresAt) {
 		return 0
@@ -193,25 +194,26 @@ func (m *meter) spent(now fsm.Time) int64 {
 	return max(n-m.outstanding(), 0)
 }
 
-// restart clears the meter for algorithm a, or for a reset if a is 0. It keeps leases, and reservations if
-// keepsReservations allows. It leaves rules.Window at 0, which marks a meter that has not counted anything yet.
+// restart clears the meter for algorithm a, or for a reset if a is 0. It always keeps leases, and keeps reservations
+// if keepsReservations(a) is true. It leaves rules.Window at 0, which marks a meter that has not counted anything yet.
 func (m *meter) restart(a limits.Algorithm) {
 	keeps := m.keepsReservations(a)
 	held := slices.DeleteFunc(m.holds, func(h hold) bool { return h.kind == slotHold || (h.kind != leaseHold && !keeps) })
 	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, expiresAt: m.expiresAt, holds: held, oldRules: m.oldRules}
 }
 
-// keepsReservations reports whether reservations outlast a change to algorithm a. They do not outlast a reset, nor a
+// keepsReservations reports whether reservations survive a change to algorithm a. They are dropped on a reset, and on a
 // change from or to a concurrency limit.
 func (m *meter) keepsReservations(a limits.Algorithm) bool {
 	slots := m.rules.Algorithm == limits.Concurrency || a == limits.Concurrency
 	return m.rules.Algorithm == a || (a != 0 && !slots)
 }
 
-// recountHolds counts leased and reserved tokens in a meter that was restarted, including holds that have ended since.
+// recountHolds charges the leased and reserved tokens again after restart has cleared the meter. It includes holds that
+// have expired since the last command.
 func (m *meter) recountHolds(rules limits.Params, now fsm.Time) {
 	if rules.Algorithm == limits.Concurrency {
-		m.holds = nil // slots cannot be leased
+		m.holds = nil // concurrency slots cannot be leased
 	}
 	if len(m.holds) == 0 {
 		return
@@ -232,7 +234,7 @@ func (m *meter) recountHolds(rules limits.Params, now fsm.Time) {
 	}
 }
 
-// expireReservations expires the holds other than leases that are due, without refilling the meter.
+// expireReservations expires all holds that are due, except leases, without refilling the meter.
 func (m *meter) expireReservations(now fsm.Time) {
 	for i := 0; i < len(m.holds); {
 		h := m.holds[i]
@@ -247,8 +249,8 @@ func (m *meter) expireReservations(now fsm.Time) {
 // fill refills buckets and rolls windows forward to now. out is the number of outstanding (reserved or leased) tokens,
 // which lower the level to which a bucket refills.
 func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
-	if oldRules := m.rules; oldRules.Algorithm.HasBurst() && oldRules.Window != 0 && oldRules != rules {
-		m.fill(oldRules, now, out)
+	if previous := m.rules; previous.Algorithm.HasBurst() && previous.Window != 0 && previous != rules {
+		m.fill(previous, now, out)
 		m.changeBucketRules(rules)
 	}
 
@@ -259,7 +261,7 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 	elapsed := max(int64(now-m.refilledAt), 0)
 
 	if rules.Algorithm.HasBurst() {
-		out = min(out, int64(rules.Burst)) // a larger burst may have allowed more
+		out = min(out, int64(rules.Burst)) // more may be outstanding if the burst size was reduced
 		m.forgiven = max(m.forgiven-min(elapsed, m.forgiven/rate+1)*rate, 0)
 	}
 
@@ -329,8 +331,8 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 	}
 }
 
-// changeBucketRules applies other rules to a bucket. Used tokens stay used, but a change never creates a debt: what a smaller
-// burst forgives counts again under a larger one.
+// changeBucketRules switches a bucket to new parameters and carries its used tokens over. The change never creates debt: usage
+// beyond a reduced burst size moves to m.forgiven, and is charged again if the burst size is raised.
 func (m *meter) changeBucketRules(rules limits.Params) {
 	old := m.rules
 	full := int64(rules.Burst) * rules.Window
@@ -393,7 +395,7 @@ func floorDiv(a, b *big.Int) int64 {
 	return q.Int64()
 }
 
-// use counts n tokens as used at a moment, which is in the future for a lease.
+// use counts n tokens as used at the given time. For a lease, that time may be in the future.
 func (m *meter) use(at fsm.Time, n int64) {
 	switch m.rules.Algorithm {
 	case limits.TokenBucket:
@@ -445,7 +447,7 @@ func (m *meter) refund(at fsm.Time, n int64) {
 	}
 }
 
-// credit returns n tokens that count as used, the latest first.
+// credit gives back n used tokens, starting with the most recently used ones.
 func (m *meter) credit(n int64) {
 	n -= m.payDebt(n)
 	switch m.rules.Algorithm {
@@ -474,11 +476,11 @@ func (m *meter) capacity() int64 {
 	return int64(m.rules.Rate)
 }
 
-// free returns how many tokens are free at a moment if nothing happens until then. The moment must not be before the
-// last fill.
+// free returns how many tokens will be free at the given time if no command runs before then. That time must not precede the
+// last call of fill.
 func (m *meter) free(at fsm.Time) int64 { return m.freeRounded(at, m.oldRules) }
 
-// freeRounded implements free. up selects whether the previous sliding window's share is rounded up or down.
+// freeRounded implements free. up selects whether the previous sliding window's weighted count is rounded up or down.
 func (m *meter) freeRounded(at fsm.Time, up bool) int64 {
 	if m.debt > 0 {
 		m = m.clone()
@@ -531,7 +533,7 @@ func (m *meter) fullQuotaAt(now fsm.Time) fsm.Time {
 	return earliest(now, func(at fsm.Time) bool { return m.freeRounded(at, true) == m.capacity() })
 }
 
-// expiryTime returns when the meter will equal a new one, whatever happens to its holds.
+// expiryTime returns when the meter will be equivalent to a new one, regardless of how its holds are settled.
 func (m *meter) expiryTime(now fsm.Time) fsm.Time {
 	end := m.fullQuotaAt(now)
 	if len(m.holds) == 0 {

@@ -9,14 +9,14 @@ import (
 // limitsName is the data type of operations on rate limits.
 const limitsName = "limits"
 
-// Op is the Input of an operation on rate limits. The Output is a limits.Decision of the SDK for a check, a peek and a
-// reservation, a []limits.State for a status and a record, and an int for a reset. The Output of other operations is not
-// checked.
+// Op is the Input of an operation on rate limits. The type of the Output depends on Kind: the SDK's limits.Decision
+// for KindCheck, KindPeek and KindReserve; []limits.State for KindStatus and KindRecord; and int for KindReset. The Output
+// of other operations is not checked.
 type Op struct {
 	Kind    string         `json:"kind"`
 	Request limits.Request `json:"request"`
-	Actual  uint32         `json:"actual,omitempty"` // tokens charged by a commit or a record
-	// Limited is set if a limit applies to the request. Then a response without limits is wrong.
+	Actual  uint32         `json:"actual,omitempty"` // tokens charged by KindCommit or KindRecord
+	// Limited is set if a limit applies to the request. The response must then list at least one limit.
 	Limited bool `json:"limited,omitempty"`
 }
 
@@ -39,11 +39,11 @@ const (
 	KindRefund  = "refund"
 	KindRecord  = "record"
 	KindRelease = "release"
-	// KindLease is a decision from leased tokens, made without a shard.
+	// KindLease is a check that the SDK decides locally from leased tokens, without contacting a shard.
 	KindLease = "lease"
 )
 
-// limitStatesOf returns the limits in a response.
+// limitStatesOf returns the state of each limit in a response.
 func limitStatesOf(output any) []limits.State {
 	switch o := output.(type) {
 	case limits.Decision:

@@ -12,10 +12,10 @@ import (
 )
 
 // checkOverAdmission verifies from the client history alone that no interval has more admissions than the rules allow.
-// Each resource must have one limit, which counts by client and does not change.
+// Each resource must have one limit, which is per client and never changes.
 //
 // A check takes its tokens at the shard time in its response. Leased tokens count only in intervals in which they were
-// certainly spent. shardTimes converts a time of the history to the earliest and latest possible shard time. If it is nil,
+// certainly spent. shardTimes converts a time on the history's clock to the earliest and latest possible shard time. If it is nil,
 // leases are ignored.
 func checkOverAdmission(ops []history.Op, rules map[string]limits.Params, shardTimes models.ShardTimes) models.CheckResult {
 	checked := 0
@@ -47,8 +47,8 @@ func checkOverAdmission(ops []history.Op, rules map[string]limits.Params, shardT
 	return models.CheckResult{Violations: violations, Examined: map[string]int{"allowed requests compared with the limits, without the log": checked}}
 }
 
-// betweenResets splits the operations on a counter at the resets. The operations are in the order of their calls. Those
-// that overlap a reset are left out.
+// betweenResets splits the operations on a counter into the runs between its resets. ops must be sorted by call time.
+// Operations that are concurrent with a reset are omitted.
 func betweenResets(ops []*history.Op) (parts [][]*history.Op) {
 	var resets []*history.Op
 	for _, op := range ops {
@@ -113,8 +113,8 @@ func (a *admissions) observe(ops []*history.Op, shardTimes models.ShardTimes) (c
 	return checked
 }
 
-// slotHeldUntil returns the last time at which a slot was certainly in use, before its release or expiry. A release of
-// unknown outcome may have freed it at once.
+// slotHeldUntil returns the last time at which the concurrency slot that op acquired was certainly in use. If the slot's
+// release has an unknown outcome, it assumes that the slot was freed immediately.
 func (a *admissions) slotHeldUntil(later []*history.Op, op *history.Op, now fsm.Time) fsm.Time {
 	end := now + fsm.Time(a.rules.Window) - 1
 	for _, r := range later {

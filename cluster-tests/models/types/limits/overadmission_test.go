@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// opAt returns an operation at a shard time. The clock of the history shows the same time.
+// opAt returns an operation whose shard time, call time and return time all equal at.
 func opAt(resource, kind string, at fsm.Time, allowed bool) history.Op {
 	clock := time.Duration(at) * time.Millisecond
 	return history.Op{

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// policiesName is the data type of policy updates. They are in the catalog's log, which no model replays, so they are
-// compared with the policy's change history instead.
+// policiesName is the data type of policy updates. The updates go through the catalog's log, which no model replays, so they
+// are compared with the policy's change history instead.
 const policiesName = "policies"
 
 // Policies returns the data type of policy updates. It has no workload of its own; the rate limit workload sends them.
@@ -29,8 +29,8 @@ func (PolicyOp) DataType() string { return policiesName }
 // Describe implements history.Input.
 func (p PolicyOp) Describe() string { return "change of policy " + p.PolicyID }
 
-// CreateAndAssignPolicy creates a policy for one resource and assigns it to all clients. The resource is named after the policy
-// unless the request has one.
+// CreateAndAssignPolicy creates a policy for one resource and assigns it to all clients. If req.Resource is empty, it
+// defaults to the policy's name.
 func CreateAndAssignPolicy(ctx context.Context, cl *client.Client, req *pb.CreatePolicyRequest) (*pb.Policy, error) {
 	if req.Resource == "" {
 		req.Resource = req.Name
@@ -48,8 +48,8 @@ func CreateAndAssignPolicy(ctx context.Context, cl *client.Client, req *pb.Creat
 	return p, nil
 }
 
-// checkPolicyHistory compares the changes of a policy with its history in the catalog. Every acknowledged change must
-// be there with its revision, and every change must have been requested.
+// checkPolicyHistory compares the updates that clients sent with the policy's change history in the catalog. Every
+// acknowledged update must appear there with its revision, and every recorded update must have been requested.
 func checkPolicyHistory(ctx context.Context, cl *client.Client, policyID string, ops []history.Op) []models.Violation {
 	h, err := pb.NewPoliciesClient(cl.Conn()).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: policyID})
 	if err != nil {

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// Every acknowledged change of a policy must be in its history as requested.
+// Every acknowledged policy update must appear in the policy's change history with the requested rate.
 func TestComparePolicyChangesDetectsLostUpdates(t *testing.T) {
 	update := func(requestedRate, revision, returnedRate uint32) history.Op {
 		op := history.Op{Outcome: history.Definite, Input: PolicyOp{Rate: requestedRate}, Output: &pb.Policy{Revision: revision, RateLimit: returnedRate}}

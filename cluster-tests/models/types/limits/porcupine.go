@@ -48,7 +48,7 @@ func Sequence(rules limits.Params) porcupine.Model {
 	}
 }
 
-// CanCheckSequence reports whether Sequence can check all operations of a key.
+// CanCheckSequence reports whether Sequence can check all of the given operations on one counter.
 func CanCheckSequence(rules limits.Params, ops []*history.Op) bool {
 	for _, op := range ops {
 		in, ok := op.Input.(Op)
@@ -70,8 +70,9 @@ func CanCheckSequence(rules limits.Params, ops []*history.Op) bool {
 // counterState is the state of a counter after some operations.
 type counterState struct {
 	m   *meter
-	now fsm.Time // 0 before the first response with a time
-	// untimedTokens is the number of tokens taken while now was 0. They count in the window of the first response.
+	now fsm.Time // 0 before the first response that carries a shard time
+	// untimedTokens is the number of tokens taken while now was 0. They are charged to the window of the first
+	// response that carries a shard time.
 	untimedTokens int64
 }
 
@@ -137,7 +138,7 @@ func (s counterState) step(rules limits.Params, op *history.Op) (bool, counterSt
 		ok = ok && d.Allowed == !insufficient
 	}
 	if in.Kind != KindCheck {
-		after.m = unchanged // a query changes only the time
+		after.m = unchanged // a query advances the time but leaves the meter unchanged
 	}
 
 	return ok, after

@@ -45,10 +45,11 @@ func (l *model) IsLocal(op *history.Op) bool {
 }
 
 // EndsWithOptionalMark implements models.Marker. A mark is a command that confirms hold 0, which never exists. It changes
-// no counter, but prevents other attempts of the request from refunding the reservation.
+// no counter, but prevents other attempts (retries) of the same request from refunding the reservation.
 //
-// The attempt that reserves from a single limit responds without a mark. Any other attempt finds the reservation and sends
-// one. If that attempt had stalled, the mark is logged after the response. TestLateMarkChangesNoCountersOrResponses in
+// If a request has a single limit, the attempt that creates the reservation responds without sending a mark. Any other
+// attempt finds the existing reservation and sends a mark. If such an attempt stalls, its mark can reach the log after the
+// client has received the response. TestLateMarkChangesNoCountersOrResponses in
 // rpc/types/limits shows that this is harmless.
 func (*model) EndsWithOptionalMark(executions []models.Execution) bool {
 	if len(executions) != 2 || executions[0].Call.Op != limits.OpReserve || executions[1].Call.Op != limits.OpSettle {

@@ -18,13 +18,13 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// Each resource has one policy, which counts by client.
+// Each resource has one policy with a per-client limit.
 const (
 	resourceSum     = "sum"     // never denies, and its window never ends: the count is the sum of all checks
 	resourceReserve = "reserve" // like resourceSum, but for reservations and recorded tokens
 	resourceLease   = "lease"
 	resourceSlots   = "slots"
-	resourceChanged = "changed" // its policy changes
+	resourceChanged = "changed" // the workload updates its policy during the test
 )
 
 var (
@@ -40,21 +40,21 @@ var (
 		{Name: resourceSlots, Algorithm: "concurrency", RateLimit: 3, TimeWindow: 20},
 		{Name: resourceChanged, Algorithm: "fixed_window", RateLimit: 10, TimeWindow: 30},
 	}
-	// simChecked are the resources of ordinary checks.
+	// simChecked are the resources from which ordinary checks pick at random.
 	simChecked = []string{"token_bucket", "sliding_window", "sliding_log", "fixed_window", "leaky_bucket", resourceLease, resourceChanged}
-	// simSequential are the resources that porcupine can check: callers only check, read and reset them.
+	// simSequential are the resources whose linearizability Porcupine can verify, because callers only check, read and reset them.
 	simSequential = []string{resourceSum, "token_bucket", "sliding_window", "sliding_log", "fixed_window", "leaky_bucket"}
-	// simSubjects are few, so that callers compete.
+	// simSubjects are the client IDs in requests. There are only a few, so that callers contend for the same counters.
 	simSubjects = []string{"ann", "bob", "cid", "dot"}
 )
 
 // reservationTTL is how long reservations last if they are not settled.
 const reservationTTL = 20 * time.Second
 
-// simLoad is the workload for simulations: every operation with every algorithm, and a policy that changes.
+// simLoad is the workload for simulations. It exercises every operation and every algorithm, and keeps updating one policy.
 type simLoad struct {
 	admin            *client.Client
-	changingPolicyID string        // the id of the policy that changes
+	changingPolicyID string        // the id of the policy for resourceChanged
 	changes          atomic.Uint32 // number of requested changes
 }
 
@@ -208,8 +208,8 @@ func (l *simLoad) HitHotKey(ctx context.Context, cl *client.Client, _ uint32) {
 // timeout, a request to an unreachable node would block until the injected fault ends.
 const plainCallTimeout = 10 * time.Second
 
-// MayFail implements models.FailureAllower. The SDK waits only two seconds for a lease, and has no fallback before the first
-// one. A change of a policy is a plain call to one node, which fails if the node dies or is cut off.
+// MayFail implements models.FailureAllower. The SDK waits only two seconds for a lease, and has no fallback until it has
+// received its first lease. A policy update is a raw gRPC call to one node, so it fails if that node crashes or is partitioned.
 func (l *simLoad) MayFail(op *history.Op) bool {
 	switch in := op.Input.(type) {
 	case Op:
@@ -220,8 +220,9 @@ func (l *simLoad) MayFail(op *history.Op) bool {
 	return false
 }
 
-// Finish implements models.Finisher: it compares the counters whose windows never end, and the policy that changes,
-// with the responses to clients. All reservations must have been settled or have expired.
+// Finish implements models.Finisher: it compares the counters of resourceSum and resourceReserve, and the history of the
+// updated policy, with the responses to clients.
+// All reservations must have been settled or have expired.
 func (l *simLoad) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
 	ops := proc.History.Ops()
 	want := simSums(ops)
@@ -288,7 +289,8 @@ func (l *simLoad) Judge(ops []history.Op, at models.ShardTimes) models.CheckResu
 	return checkOverAdmission(ops, simRules(), at)
 }
 
-// CountUnexpectedUnverifiable implements models.UnverifiableCounter: the model cannot know the rules of a policy that changes.
+// CountUnexpectedUnverifiable implements models.UnverifiableCounter. Queries on resourceChanged are expected to be
+// unverifiable, because the model cannot know which version of the policy applied.
 func (l *simLoad) CountUnexpectedUnverifiable(_ []history.Op, unclear []*history.Op) (n int) {
 	for _, op := range unclear {
 		if in, ok := op.Input.(Op); ok && in.Request.Resource != resourceChanged {

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// Divide implements models.Divider. Both halves keep all leases, because one lease can cover counters of both.
+// Divide implements models.Divider. Parent and child both keep all leases, because one lease can cover counters in both shards.
 func (l *model) Divide(at uint16) (models.Model, func(string) bool) {
 	return &model{
 		meters:          models.Extract(l.meters, func(k limits.Key, _ *meter) bool { return l.routingSlots[k] >= at }),
@@ -54,7 +54,7 @@ func decoded[Q any, P interface {
 	return req
 }
 
-// QuerySlots implements models.Divider. The workloads query only limits that count by client.
+// QuerySlots implements models.Divider. The workloads query only per-client limits.
 func (l *model) QuerySlots(op *history.Op) []uint16 {
 	return []uint16{routing.Slot("client:" + op.Input.(Op).Request.Client)}
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// Judge implements models.Judge. No response may show an older version of a link than a response that was returned before
-// the call began.
+// Judge implements models.Judge. Once a response has shown a version of a link, every call that begins later must show that
+// version or a newer one.
 func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.CheckResult) {
 	earlier := make(map[string][]*history.Op) // by title
 	for i := range ops {
@@ -35,15 +35,16 @@ func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.CheckResult)
 }
 
 // Finish implements models.Finisher.
-func (*load) Finish(ctx context.Context, by *models.Process) models.CheckResult {
-	listed, resolved, err := readAll(ctx, by.Client)
+func (*load) Finish(ctx context.Context, proc *models.Process) models.CheckResult {
+	listed, resolved, err := readAll(ctx, proc.Client)
 	if err != nil {
 		return models.CheckResult{Violations: []models.Violation{models.Violationf(models.KindLink, "%v", err)}}
 	}
-	return checkFinalState(by.History.Ops(), listed, resolved)
+	return checkFinalState(proc.History.Ops(), listed, resolved)
 }
 
-// readAll returns the links that a search lists, and the title that each alias resolves to, which is empty for a free alias.
+// readAll returns the links that a search lists and, for each alias, the title of the link that it resolves to. The title is
+// empty if the alias is unused.
 func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, resolved map[string]string, err error) {
 	for req := (&pb.SearchRequest{PageSize: 1000}); ; {
 		page, err := pb.NewLinksClient(cl.Conn()).Search(ctx, req)

@@ -22,13 +22,13 @@ import (
 
 const name = "links"
 
-// Type describes short links.
+// Type returns the model and the workload for short links.
 func Type() models.Type {
 	newLoad := func() models.Load { return new(load) }
 	return models.Type{Name: name, ID: links.TypeID, Model: newModel, Sim: newLoad, Chaos: newLoad}
 }
 
-// retentionMillis is how long a link can be read after it expired, or after its last change if that was later.
+// retentionMillis is how long a link can be read after its expiry or its last change, whichever is later.
 const retentionMillis = 30 * 24 * 3600 * 1000
 
 type address struct{ domain, code string }
@@ -37,11 +37,12 @@ type model struct {
 	models.Messages
 	links    map[uint64]*pb.Link  // by id
 	original map[address]*pb.Link // the links that were never renamed
+	// pointers holds the codes that renames have taken or reserved. Each refers to its link, which may be in another shard.
 	pointers map[address]*pb.Pointer
 
 	lastID, revision uint64
-	indexed          bool // a backfill has stored the head row; otherwise the first insert stores it
-	// splitOffTerms lists the index terms of links that splits left in other shards. The stored counts of these terms still
+	indexed          bool // a backfill has created the head row (pb.Head); otherwise the first insert creates it
+	// splitOffTerms lists the index terms of links that are in another shard since a split. The stored counts of these terms still
 	// include those links, so the count rows are never deleted.
 	splitOffTerms []string
 }
@@ -119,7 +120,8 @@ func (m *model) byRef(ref *pb.Ref) *pb.Link {
 	return nil
 }
 
-// find returns the link at an address. If there is none, it returns the operation's result instead.
+// find returns the link at an address. If there is none, it returns what the operation must return instead: an outcome with
+// the pointer stored at that address, or errNotFound.
 func (m *model) find(at *models.ExecContext, a *pb.Address) (*pb.Link, *pb.Outcome, error) {
 	l := m.original[address{a.Domain, a.Code}]
 	if a.Ref != nil {
@@ -326,8 +328,8 @@ func (m *model) release(_ *models.ExecContext, req *pb.Claim) (*pb.Outcome, erro
 	return &pb.Outcome{}, nil
 }
 
-// backfill models the command that a search sends to recount a term with many links after a split, or to complete the index of a
-// shard whose first row was a pointer. It changes no link.
+// backfill models a command that searches send in two cases: after a split, to recount an index term that has many links; and
+// to complete the index of a shard whose first row was a pointer. It changes no link.
 func (m *model) backfill(_ *models.ExecContext, req *pb.Backfill) (*pb.Head, error) {
 	if len(req.Term) > 0 {
 		return &pb.Head{}, nil
@@ -349,8 +351,8 @@ func (m *model) Sweep(at *models.ExecContext, key string) {
 	}
 }
 
-// Rows implements models.Model. Besides links and pointers, a shard stores the head row, the ring of changes, an index entry
-// for each term of each link, and a count for each term other than reuse terms.
+// Rows implements models.Model. Besides links and pointers, a shard stores the head row, the ring buffer of changes, an
+// index entry for each term of each link, and a count for each term. Reuse terms, which index reusable links, have no count.
 func (m *model) Rows() int {
 	rows := len(m.links) + len(m.pointers) + int(min(m.revision, links.ChangesKept))
 	if m.lastID > 0 || m.indexed {

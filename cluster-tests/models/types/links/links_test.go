@@ -63,9 +63,9 @@ func TestModelAndStateMachineSweepExpiredLinks(t *testing.T) {
 	p.Do(links.OpInsert, body)
 	p.Now += retentionMillis
 
-	p.Do(links.OpInsert, body) // takes the code before the sweep
+	p.Do(links.OpInsert, body) // reuses the code before the expired link is swept
 	if left := p.Drain(); left != 3 {
-		t.Errorf("got %d rows, want the head and two changes", left)
+		t.Errorf("got %d rows, want 3: the head row and two change rows", left)
 	}
 }
 

@@ -12,9 +12,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 )
 
-// load is the workload of the test clients. Each link has a unique title that never changes, by which the checks identify
-// it. Links with random codes are never changed.
-type load struct{ drawn, reused atomic.Int64 } // numbers of create requests with a random code, and with reuse
+// load is the workload of the test clients. Each link has a unique title that never changes, and the checker
+// identifies links by title. Links with random codes are never changed.
+type load struct{ drawn, reused atomic.Int64 } // drawn counts create requests for a random code; reused counts those with Reuse set
 
 // pool is a set of aliases. It is small, so that clients contend for them.
 type pool string
@@ -25,7 +25,7 @@ const (
 
 	poolSize    = 8
 	movingLinks = poolSize / 2
-	// maxShortCodes is the number of two-character codes that the workload draws, out of the 3,249 that exist.
+	// maxShortCodes is the number of two-character codes that the workload requests at most, out of the 3,249 that exist.
 	maxShortCodes = 3000
 )
 

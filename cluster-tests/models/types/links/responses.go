@@ -22,7 +22,7 @@ func outcomeOf(step models.Execution) *pb.Outcome {
 }
 
 // Decisive implements models.Stepper. A command decides the outcome if it is rejected, or if it does what the client
-// asked for. A request that needs a free code also ends, with a conflict, if it finds a pointer there twice.
+// asked for. A request that needs an unused code fails with a conflict if two of its commands find a pointer at that code.
 func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []models.Execution) {
 	var blocked []models.Execution
 	for _, step := range steps {
@@ -41,12 +41,12 @@ func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []mod
 	return decisive
 }
 
-// Compare implements models.Model. A response that a node has read from another shard has no position in a log, and is
-// checked by load.Judge instead.
+// Compare implements models.Model. A response for a renamed link, which the node reads from another shard, has no log
+// position and is checked by load.Judge instead.
 func (*model) Compare(op *history.Op, done []models.Execution) error {
 	got, _ := op.Output.(*pb.Link)
 	if req, _ := requestOf(op).(*pb.CreateRequest); req.GetReuse() && got != nil && len(done) == 0 {
-		return nil // nodes of the previous release, as in make upgrade, send no command for a link that they have found
+		return nil // in upgrade tests, nodes of the previous release send no command if they find a link to reuse
 	}
 	if len(done) != 1 {
 		return fmt.Errorf("acknowledged, but the logs have %d commands that decide it, want 1", len(done))

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// Divide implements models.Divider. A link is in the slot of its first code.
+// Divide implements models.Divider. A link belongs to the hash slot of the code with which it was created.
 func (m *model) Divide(at uint16) (models.Model, func(string) bool) {
 	child := newModel().(*model)
 	child.lastID = m.lastID

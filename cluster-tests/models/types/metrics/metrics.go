@@ -1,4 +1,4 @@
-// Package metrics checks time series in whole clusters. It compares each query result with the writes that were acknowledged
+// Package metrics checks time series in cluster tests. It compares each query result with the writes that were acknowledged
 // before the query began. It does not replay the shard logs.
 package metrics
 
@@ -30,7 +30,7 @@ const (
 // examinedSamples is a key of models.CheckResult.Examined.
 const examinedSamples = "samples found once"
 
-// Bounds that keep the responses short, and the segments few.
+// These limits on the workload keep query responses small, and bound the number of segments that compactions create.
 const metricCount, seriesCount, maxSamples, maxCompactions = 3, 4, 3000, 60
 
 // Type returns the data type.
@@ -47,7 +47,7 @@ type sampleKey struct {
 	time           int64
 }
 
-// value is what the first writer of a sample sends. Later writers send 0, but only after the first write was acknowledged.
+// value returns the value that the first write of a sample carries. Later writers send 0, but only after the first write was acknowledged.
 func (k sampleKey) value() float64 { return float64(k.time%1000 + 1) }
 
 func metricName(i int) string { return fmt.Sprint("load", i) }
@@ -106,7 +106,7 @@ func (l *load) step(proc *models.Process) error {
 	return l.send(proc, metric)
 }
 
-// send writes a new sample, and a conflicting value for an already stored sample of any metric.
+// send writes a new sample, and also sends a conflicting value for a random acknowledged sample, which must not change.
 func (l *load) send(proc *models.Process, metric int) error {
 	var fresh []sampleKey
 	var text string

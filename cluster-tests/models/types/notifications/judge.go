@@ -21,21 +21,21 @@ import (
 const (
 	Lost      = "notification lost"      // a message did not arrive or has no outcome, or its outcome disagrees with the sink
 	Twice     = "notification twice"     // a message was duplicated, or exists although its send definitely failed
-	Forbidden = "notification forbidden" // an attempt exceeded a cap, or started after an opt-out, cancellation or acknowledgement
+	Forbidden = "notification forbidden" // an attempt exceeded a frequency cap, or started after an opt-out, cancellation or acknowledgement
 )
 
-// The names of the checker's coverage counters.
+// Keys of models.CheckResult.Examined.
 const (
 	coverageDeliveries = "deliveries compared with what their sinks received"
 	coverageCapped     = "deliveries that a cap has skipped"
 	coverageStopped    = "deliveries that were stopped before they began"
 )
 
-// settleTimeout is how long deliveries may stay open once the cluster is healthy. It allows for lost attempts, backoff and open
+// settleTimeout is how long deliveries may remain unfinished once the cluster is healthy. It allows for lost attempts, backoff and open
 // circuit breakers.
 const settleTimeout = 3 * time.Minute
 
-// outcome is the final state of a user, as seen by the cluster and by the sinks.
+// outcome is a user's final delivery log, together with the messages that the sinks (the webhook and the inbox) received.
 type outcome struct {
 	log *pb.NotificationLog
 	got map[string][]arrival // the messages that arrived, by channel
@@ -78,7 +78,7 @@ func (l *load) await(ctx context.Context, c *client.Client, u *user, deadline ti
 	}
 }
 
-// read fetches a user's outcome once. It returns an error if a job or delivery is unfinished, or if the log changed during the
+// read fetches a user's outcome once. It returns an error if a job or delivery is unfinished, or if the delivery log changed during the
 // read.
 func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, err error) {
 	api := c.Notifications()
@@ -119,7 +119,7 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 		o.got[pb.InApp] = append(o.got[pb.InApp], arrival{item.Id, strings.Fields(item.Body)})
 	}
 
-	// A job whose response was lost may have reached the user just now.
+	// Read the delivery log again: a job whose Send response was lost was not awaited above, and may have just reached the user.
 	if again, err := readLog(ctx, c, u.id); err != nil || !proto.Equal(again, o.log) {
 		return o, errors.Join(err, errors.New("the log is still changing"))
 	}

@@ -1,5 +1,5 @@
-// Package notifications tests notifications in whole clusters. A checker compares what clients were promised with what a webhook
-// and the inboxes received, and with the users' delivery logs. It does not replay the shards' Raft logs.
+// Package notifications tests notifications in cluster tests. A checker compares the acknowledged sends with the messages that
+// a webhook and the inboxes received, and with the users' delivery logs. It does not replay the shards' Raft logs.
 package notifications
 
 import (
@@ -31,7 +31,7 @@ func Type() models.Type {
 	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(models.ChaosCallers / 2)}
 }
 
-// The ids of the templates. The body of each message lists the numbers of the sends that it delivers.
+// The ids of the templates. The body of each message lists the send.number of every send that it delivers.
 const (
 	plain    = "plain"
 	digested = "digested"
@@ -52,18 +52,18 @@ type load struct {
 	users []*user
 }
 
-// user is what the clients know about a user.
+// user records the operations that test clients performed for one recipient.
 type user struct {
 	id     string
 	sends  []*send
 	capped bool // frequencyCap applies to this user
-	// logAtStop is the user's log just after a successful opt-out, cancellation or acknowledgement, if it could be read.
+	// logAtStop is the user's delivery log just after a successful opt-out, cancellation or acknowledgement, if it could be read.
 	logAtStop *pb.NotificationLog
 	// mayBeStopped is true if an opt-out, cancellation or acknowledgement may have taken effect.
 	mayBeStopped bool
 }
 
-// send is a call of Send.
+// send records one call of the SDK's Send method.
 type send struct {
 	number int64  // unique; appears in the message body
 	job    string // empty unless the call succeeded
@@ -152,7 +152,7 @@ func putPreference(proc *models.Process, u *user, p *sdk.Preference) error {
 	})
 }
 
-// deliver sends notifications that must arrive, unless a cap forbids it.
+// deliver sends notifications that must arrive, unless they exceed the user's frequency cap.
 func (l *load) deliver(proc *models.Process) error {
 	template := plain
 	users := l.newUsers(1)
@@ -201,7 +201,7 @@ func (l *load) stop(proc *models.Process) error {
 		return err
 	}
 
-	// The templates delay a delivery by 500 ms, so the stop can land on either side of its start.
+	// The templates delay a delivery by 500 ms, so the stop may take effect before or after the delivery starts.
 	time.Sleep(time.Duration(proc.Rand.IntN(700)) * time.Millisecond)
 	api := proc.Client.Notifications()
 	first := users[0]

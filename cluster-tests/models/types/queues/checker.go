@@ -15,26 +15,26 @@ import (
 // taskChecker indexes a history by task and collects the violations found in it. Times are shard times in milliseconds.
 type taskChecker struct {
 	models.CheckResult
-	oldRules bool             // see models.Process
+	oldRules bool             // the cluster starts below fsm.RulesLevel
 	tasks    []*task          // every task that a client tried to enqueue
 	stored   []*task          // the tasks that exist at the end, grouped by queue, oldest first
 	byID     map[string]*task // stored, indexed by task ID
-	// responseTimes holds the times of all responses by queue, in order. A queue's shard can only have had an outage between two
-	// consecutive responses.
+	// responseTimes holds the times of all responses by queue, in order. Any outage of a queue's shard must lie
+	// within a gap between two consecutive responses.
 	responseTimes map[string][]int64
 	polls         map[string][]*history.Op // successful Lease calls, by queue, in log order
 }
 
-// task is all that is known about one task. Its payload identifies it, because its id may never reach the producer.
+// task is all that is known about one task. Tasks are identified by payload, because the producer may never learn the id.
 type task struct {
 	*pb.NewTask
 	origin   *history.Op       // the EnqueueBatch or Complete that enqueued it
-	response *pb.EnqueueResult // nil for follow-ups, and if the response was lost
+	response *pb.EnqueueResult // nil for a follow-up task, or if the response was lost
 	leases   []*lease          // the leases that workers received, in log order
 	cancels  []*history.Op
-	final    *pb.Task // nil if it does not exist at the end
-	// logPositionKnown is set if origin's trace gives the log entry that enqueued the task. It does not for batches with
-	// dependencies, which a node executes outside the client's frame.
+	final    *pb.Task // the task's state at the end of the run; nil if the task does not exist then
+	// logPositionKnown is set if origin's trace gives the log entry that enqueued the task. It is false for batches with
+	// dependencies, because a node executes those outside the client's frame.
 	logPositionKnown bool
 }
 
@@ -168,7 +168,8 @@ type requeueInfo struct {
 // After a shard has had no leader for at least minOutageMs, its leases are extended by outageGraceMs.
 const minOutageMs, outageGraceMs = 1000, 10_000
 
-// latestEnd returns the latest time at which a lease may have ended, allowing for outages. until is its end without an outage.
+// latestEnd returns the latest time at which a lease may have expired, given that outages extend leases. until is the
+// expiry time if there was no outage.
 func (tc *taskChecker) latestEnd(l *lease, until int64) int64 {
 	times := tc.responseTimes[l.Queue]
 	first, _ := slices.BinarySearch(times, timeOf(l.granted))
@@ -180,13 +181,13 @@ func (tc *taskChecker) latestEnd(l *lease, until int64) int64 {
 	return until
 }
 
-// backoffOf returns the shortest and the longest delay after a lease that has used up an attempt, in seconds.
+// backoffOf returns the shortest and the longest retry delay, in seconds, after the attempt under lease l fails.
 func backoffOf(l *lease) (minDelay, maxDelay float64) {
 	minDelay = backoffSeconds * float64(int(1)<<(l.Attempt-1))
 	return minDelay, minDelay * (1 + jitter)
 }
 
-// requeueAfter derives from the calls that used a lease when its task became available again.
+// requeueAfter returns when a task became available again after lease l. It derives this from the calls that used l's token.
 func (tc *taskChecker) requeueAfter(l *lease) requeueInfo {
 	minDelay, maxDelay := backoffOf(l)
 	expiry := func(op *history.Op, seconds float64) requeueInfo {

@@ -52,7 +52,8 @@ func (tc *taskChecker) checkExistence(t *task) {
 	mustExist := t.response.GetTaskId() != ""
 	mayExist := t.origin.Outcome == history.Unknown
 
-	// A follow-up task exists exactly if its Complete call took effect, which the parent's unique result reveals.
+	// A follow-up task must exist if and only if its Complete call took effect. Each call sends a unique result, so the
+	// parent task's stored result shows which call did.
 	if req, ok := request(t.origin).(*pb.CompleteRequest); ok {
 		parent := tc.byID[req.TaskId]
 		mustExist = parent != nil && bytes.Equal(parent.final.Result, req.Result)
@@ -74,10 +75,11 @@ func (tc *taskChecker) checkExistence(t *task) {
 	}
 }
 
-// checkFinalState checks that the final state of a task has a cause, and is consistent with all acknowledged states.
+// checkFinalState checks that some operation explains a task's final state, and that no acknowledged completion or
+// cancellation was lost.
 func (tc *taskChecker) checkFinalState(t *task) {
 	final := t.final
-	// explained holds the final states that some operation can have caused.
+	// explained holds the final states that some operation could have caused.
 	explained := map[string]bool{"cancelled": slices.ContainsFunc(t.cancels, mayHaveSucceeded)}
 	if slices.ContainsFunc(t.cancels, succeeded) && final.State != "cancelled" {
 		tc.violate(Lost, t, "an acknowledged cancellation is missing")
@@ -145,7 +147,7 @@ func (tc *taskChecker) checkLeases(t *task) {
 	}
 }
 
-// checkToken checks that a token was accepted while its lease was valid. After expiry, a token may be accepted only following an
+// checkToken checks that a lease token was accepted while its lease was valid. After expiry, a token may be accepted only following an
 // outage, and only before the next lease.
 func (tc *taskChecker) checkToken(t *task, l *lease) {
 	until := millis(l.LeaseExpiresAt)
@@ -176,8 +178,8 @@ func (tc *taskChecker) checkToken(t *task, l *lease) {
 	}
 }
 
-// checkDependencies checks that a lease includes the final outcomes of the task's dependencies. Results are unique and ended
-// tasks are never retried, so a match proves that the dependencies ended before the lease.
+// checkDependencies checks that a lease includes the final outcomes of the task's dependencies. Results are unique and the
+// workload never retries finished tasks, so a match proves that the dependencies finished before the lease was granted.
 func (tc *taskChecker) checkDependencies(t *task, l *lease) {
 	for _, id := range t.DependsOn {
 		tc.Examined["dependencies of leased tasks"]++
@@ -219,7 +221,7 @@ func (tc *taskChecker) checkSkipped(t *task, ready requeueInfo, leased *history.
 		}
 
 		tc.Examined[examinedSkips]++
-		wasFast := op.Return-op.Call < 400*time.Millisecond // a slow response omits leases that have already expired
+		wasFast := op.Return-op.Call < 400*time.Millisecond // a slow response may be short, because it omits expired leases
 		if (wasFast && len(got) < int(req.GetMax())) || (len(got) > 0 && compareLeaseOrder(t.final, got[len(got)-1]) < 0) {
 			tc.violate(OutOfOrder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, req, len(got), timeOf(op))
 			return
@@ -253,7 +255,7 @@ func (tc *taskChecker) checkBatches() {
 	}
 }
 
-// checkGroups checks that a task was not leased until the earlier tasks of its group had ended and no worker held them.
+// checkGroups checks that a task was not leased until the earlier tasks of its FIFO group had finished and no worker held them.
 func (tc *taskChecker) checkGroups() {
 	type hold struct {
 		by    *task
@@ -284,7 +286,8 @@ func (tc *taskChecker) checkGroups() {
 	}
 }
 
-// firstEnd returns when a task ended. A failed or skipped task can still be cancelled, which moves its finished_at.
+// firstEnd returns when a task first reached a final state. This can be earlier than finished_at, because cancelling a
+// failed or skipped task updates finished_at.
 func (t *task) firstEnd() int64 {
 	for _, step := range t.final.Timeline {
 		if step.State == "failed" || step.State == "skipped" {

@@ -19,7 +19,7 @@ import (
 const (
 	// All tasks use the same initial retry backoff and the same jitter fraction.
 	backoffSeconds, jitter = 0.25, 0.5
-	// drainTimeout is how long Finish waits for unfinished tasks after it last leased one.
+	// drainTimeout is how long Finish waits for unfinished tasks, measured from its last successful lease.
 	drainTimeout = 30 * time.Second
 )
 
@@ -30,10 +30,10 @@ type load struct {
 	maxBatch  int // maximum number of tasks in one enqueue or lease call
 	queues    []string
 	serial    atomic.Int64                       // source of unique payloads and results
-	recent    [16]atomic.Pointer[pb.TaskRequest] // acknowledged tasks, to cancel or to depend on
+	recent    [16]atomic.Pointer[pb.TaskRequest] // recently enqueued tasks, used as cancellation targets and as dependencies
 	postponed chan *pb.Task                      // leased tasks that a later step continues to work on
-	final     []*pb.Task                         // all tasks at the end
-	hasFinal  bool                               // final is complete
+	final     []*pb.Task                         // all tasks at the end of the run
+	hasFinal  bool                               // final has been read successfully
 }
 
 func transport(proc *models.Process) *conn.Conn { return proc.Client.Conn().(*conn.Conn) }
@@ -74,8 +74,8 @@ func pick[T any](rng *rand.Rand, of ...T) T { return of[rng.IntN(len(of))] }
 // nextPayload returns a unique payload that sorts after all earlier ones.
 func (l *load) nextPayload() []byte { return fmt.Appendf(nil, "%09d", l.serial.Add(1)) }
 
-// step enqueues a batch or leases one and works on it. Overall it requests more tasks than it enqueues, so queues often have
-// a backlog, but the backlog does not grow.
+// step either enqueues a batch of tasks, or leases a batch and works on it. On average it tries to lease more tasks than it
+// enqueues, so queues often have a backlog, but the backlog does not keep growing.
 func (l *load) step(proc *models.Process) error {
 	rng := proc.Rand
 	queue := pick(rng, l.queues...)
@@ -123,7 +123,7 @@ func (l *load) newTask(rng *rand.Rand, queue string) *pb.NewTask {
 	if rng.IntN(10) == 0 {
 		t.Requires = gpuLabels()
 	}
-	if rng.IntN(6) == 0 { // groups change over time, so that none gets long
+	if rng.IntN(6) == 0 { // FIFO group names rotate over time, so that no group accumulates many tasks
 		t.Group = fmt.Sprint(l.serial.Load()/int64(20*l.maxBatch), "/", rng.IntN(1+l.maxBatch/8))
 	}
 	return t

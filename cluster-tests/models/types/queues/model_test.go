@@ -12,8 +12,8 @@ import (
 // tick is the step of the model's clock, in seconds. All durations are multiples of it.
 const tick = 0.5
 
-// model is the reference model of one queue, written from the comments of the API. It has no indexes and no timers: it
-// derives each state from the facts about all tasks.
+// model is the reference model of one queue, written from the API documentation. It has no indexes and no timers: it
+// computes a task's state on demand by scanning all tasks.
 type model struct {
 	now        float64
 	tasks      []*modelTask      // oldest first
@@ -38,7 +38,7 @@ type modelTask struct {
 	workflowCancelled   bool    // the task's workflow was cancelled
 	finalState          string  // the final state, or "" if the task has not ended
 	dependencies        []*modelTask
-	observedStates      map[*modelTask]string // earlier states of dependencies that were cancelled after they had failed or were skipped
+	observedStates      map[*modelTask]string // by dependency: its failed or skipped state before it was cancelled
 	result              []byte
 
 	leased                                   bool
@@ -102,7 +102,7 @@ func (m *model) resetFrom(t *modelTask, req *pb.NewTask) {
 	}
 }
 
-// canReplace reports whether a request differs from a task only in what a replacement can change.
+// canReplace reports whether a request may replace a task, which requires that they differ only in replaceable fields.
 func canReplace(t *modelTask, req *pb.NewTask) bool {
 	return t.Type == req.Type && t.Group == req.Group && t.FairnessKey == req.FairnessKey && maps.Equal(t.Requires, req.Requires) && t.dependencies == nil
 }
@@ -159,7 +159,8 @@ func (m *model) settle() {
 	}
 }
 
-// admits reports whether pause and max_running allow another lease of a type, or of the queue for the empty type.
+// admits reports whether pause and max_running allow leasing another task of type typ. An empty typ checks the
+// queue-wide settings.
 func (m *model) admits(typ string) bool {
 	running := m.count(func(t *modelTask) bool { return t.leased && (typ == "" || t.Type == typ) })
 	return !m.paused[typ] && (m.maxRunning[typ] == 0 || running < m.maxRunning[typ])
@@ -221,7 +222,7 @@ func (m *model) lease(req *pb.LeaseRequest, response []*pb.Task, overSQS bool) (
 	return leased
 }
 
-// endReceive ends a lease by the rules of SQS: without a backoff, and without the default for max_attempts.
+// endReceive ends a lease with SQS semantics: there is no retry backoff, and the default max_attempts does not apply.
 func (m *model) endReceive(t *modelTask) {
 	if t.leased = false; t.finalState != "" {
 		return
@@ -236,7 +237,7 @@ func (m *model) endReceive(t *modelTask) {
 	t.cancelIfSuperseded()
 }
 
-// update changes the priority or the time of a task.
+// update changes a task's priority or due time, and reports whether the update is allowed.
 func (m *model) update(t *modelTask, req *pb.UpdateTaskRequest) (ok bool) {
 	due := t.due
 	if req.Delay != nil {

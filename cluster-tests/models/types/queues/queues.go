@@ -1,6 +1,7 @@
-// Package queues checks task queues in two ways. A test compares one queue with a reference model, request by request. In cluster
-// tests, a history checker (the judge) compares what producers and workers observed with the documented guarantees and with the
-// final contents of the queues. It orders the responses by log position and shard time, but does not replay the logs.
+// Package queues checks task queues in two ways. TestQueueMatchesModel compares one queue with a reference model, request by
+// request. In cluster tests, a history checker (judge) compares what producers and workers observed with the documented
+// guarantees and with the final contents of the queues. It orders the responses by log position and shard time, but does not
+// replay the logs.
 package queues
 
 import (

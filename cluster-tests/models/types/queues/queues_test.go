@@ -156,7 +156,7 @@ func (p *pair) send(t *rapid.T, req *pb.NewTask) {
 	}
 }
 
-// submit enqueues a workflow of one task, whose id is the task's payload.
+// submit enqueues a workflow of one task, using the task's payload as the workflow id.
 func (p *pair) submit(t *rapid.T) {
 	req := p.newTask(t)
 	req.Name = "only"
@@ -268,7 +268,7 @@ func (p *pair) complete(t *rapid.T) {
 	resp, err := p.tasks.Complete(t.Context(), req)
 	if requireTokenAccepted(t, err, repeated || (granted.valid() && granted.task.finalState == "")) && !repeated {
 		p.model.complete(granted.task, req)
-	} else if granted.valid() { // it was cancelled, and its worker has stopped
+	} else if granted.valid() { // the task was cancelled, and the rejected Complete releases its lease
 		granted.task.leased = false
 	}
 
@@ -328,7 +328,8 @@ func (p *pair) update(t *rapid.T) {
 	}
 }
 
-// changeMessage sends what DeleteMessage or ChangeMessageVisibility of SQS sends, and checks whether it succeeds.
+// changeMessage sends the command behind SQS's DeleteMessage (if visibilityMs is nil) or ChangeMessageVisibility. It requires
+// the command to succeed if and only if want is set, and returns want.
 func (p *pair) changeMessage(t *rapid.T, granted grantedLease, visibilityMs *int64, want bool) bool {
 	resp := &state.SQSOutcomes{}
 	command := &state.SQSChanges{Queue: "q", Changes: []*state.SQSChanges_Change{{Token: service.ParseToken(granted.token), VisibilityMs: visibilityMs}}}
@@ -349,7 +350,7 @@ func (p *pair) deleteMessage(t *rapid.T) {
 	switch {
 	case completes && task.leased:
 		p.model.complete(task, &pb.CompleteRequest{})
-	case completes: // after its visibility timeout, which has used up the attempt
+	case completes: // the visibility timeout has expired and already counted the attempt, so do not count it twice
 		task.attemptsUsed = max(task.attemptsUsed, 1) - 1
 		p.model.complete(task, &pb.CompleteRequest{})
 	case isLatest:
@@ -370,8 +371,8 @@ func (p *pair) changeVisibility(t *rapid.T) {
 	}
 }
 
-// manage cancels, retries or deletes a task. A task that has or is a dependency is only cancelled, because the model
-// does not cover the other two operations for such tasks.
+// manage cancels, retries or deletes a task. If the task has dependencies or dependents, it always cancels, because the
+// model does not cover retrying or deleting such tasks.
 func (p *pair) manage(t *rapid.T) {
 	task := p.drawTask(t)
 	call := p.tasks.Cancel
@@ -451,7 +452,7 @@ func (p *pair) compare(t *rapid.T) {
 	p.model.settle()
 	_, err := p.queues.GetQueue(t.Context(), &pb.QueueRequest{Queue: "q"}) // fires the timers that are due
 	must(t, err)
-	synctest.Wait() // for the outbox
+	synctest.Wait() // let the outbox deliver pending follow-up tasks
 
 	all, err := listTasks(t.Context(), p.queues, "q")
 	must(t, err)

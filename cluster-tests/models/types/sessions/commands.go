@@ -18,8 +18,8 @@ type request interface{ Decode([]byte) error }
 // result is implemented by every result type of the state machine.
 type result interface{ Append([]byte) []byte }
 
-// command returns an empty request for operation op, and a function that executes the request after the caller has decoded
-// into it. Both are nil for an unknown operation.
+// command returns an empty request for operation op, and a function that executes the request once the caller has decoded
+// the command's body into it. Both are nil for an unknown operation.
 func (s *model) command(m *models.ExecContext, op uint8) (request, func() (result, fsm.Code)) {
 	done := func(res result) (result, fsm.Code) { return res, fsm.OK }
 	switch op {
@@ -109,11 +109,12 @@ func (s *model) create(m *models.ExecContext, req *sessions.CreateRequest) (resu
 		}
 	}
 
-	// Expired sessions are ended here only if a limit would be exceeded with them. Guest sessions never count toward a limit.
+	// Expired sessions are ended here only if counting them would exceed a limit; otherwise a sweep ends them later.
+	// Impersonated sessions never count toward a limit.
 	if len(sessionsToEvict(u.live, req.Device, maxSessions, int(req.MaxDevices))) > 0 {
-		counted := func(ofKind bool) []*session {
+		counted := func(sameKindOnly bool) []*session {
 			return slices.DeleteFunc(slices.Clone(alive), func(sess *session) bool {
-				return sess.guest || (ofKind && sess.kind != req.Kind) || slices.Contains(evicted, sess)
+				return sess.guest || (sameKindOnly && sess.kind != req.Kind) || slices.Contains(evicted, sess)
 			})
 		}
 
@@ -163,7 +164,7 @@ func (s *model) create(m *models.ExecContext, req *sessions.CreateRequest) (resu
 	return &sessions.CreateResult{Session: sess.key, Until: sess.until, RefreshUntil: sess.refreshUntil, Evicted: uint32(len(evicted))}, fsm.OK
 }
 
-// sessionsToEvict returns the sessions in list that must end so that a new session on device fits the limits. It first
+// sessionsToEvict returns the sessions in list that must be evicted to make room for a new session on device. It first
 // evicts whole devices, starting with the device that has the oldest session, and then the oldest remaining sessions. A
 // maxDevices of 0 means no device limit.
 func sessionsToEvict(list []*session, device uint64, maxSessions, maxDevices int) (evicted []*session) {
@@ -276,7 +277,9 @@ func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (r
 		return nil, fsm.Conflict
 	}
 
-	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle <= m.Now && !m.OldRules { // tokens that went idle stay invalid
+	// A refresh resets the idle timeout, but must not revive access tokens that have already timed out. Feature levels below
+	// fsm.RulesLevel lack this rule.
+	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle <= m.Now && !m.OldRules {
 		for _, t := range sess.access.list {
 			if !t.exchanged {
 				t.end = min(t.end, idle)
@@ -323,7 +326,7 @@ func (s *model) rotate(m *models.ExecContext, req *sessions.RotateRequest) resul
 	}
 
 	for h := range sess.access.of {
-		if _, prev := sess.rotatedAt[h]; !prev {
+		if _, alreadyRotated := sess.rotatedAt[h]; !alreadyRotated {
 			sess.rotatedAt[h] = m.CommittedBy
 		}
 	}
@@ -359,10 +362,10 @@ func (s *model) logout(m *models.ExecContext, req *sessions.LogoutRequest) (resu
 	sess := s.sessionsByKey[req.Session]
 	res := &sessions.LogoutResult{Verdict: sess.verdict(req.Token, m.Now)}
 	if res.Verdict == sessions.Superseded || (sess != nil && sess.endReason == 0 && sess.refreshUntil != 0 && req.Token == sess.family) {
-		res.Verdict = sessions.Valid // any token of a session ends it
+		res.Verdict = sessions.Valid // a replaced access token or a refresh token may also log the session out
 	}
 
-	// The token of an ended session may log out other sessions only once, and only if it expired or was evicted.
+	// The token of an ended session may log out other sessions only once, and only if that session expired or was evicted.
 	switch {
 	case res.Verdict == sessions.Ended && !m.OldRules && (req.Scope == sessions.Everywhere || (req.Scope == sessions.WholeLogin && sess.historyLoginID != 0)):
 		rev := &sessions.RevokeUserRequest{User: req.Session.User, Reason: sessions.LoggedOut}
@@ -466,7 +469,7 @@ func (s *model) mark(m *models.ExecContext, req *sessions.MarkRequest) result {
 	return &sessions.FoundResult{Found: true}
 }
 
-// amend models the only effect of an amendment that the model tracks: clearing the risk flag.
+// amend clears a session's risk flag if req asks for that. The model does not track the profile, which req may also replace.
 func (s *model) amend(m *models.ExecContext, req *sessions.AmendRequest) result {
 	sess := s.activeSession(req.Session, m.Now)
 	if sess == nil {

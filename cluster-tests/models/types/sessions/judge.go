@@ -41,11 +41,12 @@ func judgeSessions(ops []history.Op) models.CheckResult {
 		examinedMustExist: 0, examinedAfterErasure: 0, examinedCrossService: 0, examinedExempted: 0, examinedSessionLimit: 0, examinedDeviceLimit: 0, examinedEndReasons: 0, examinedHistory: 0, examinedEvents: 0,
 	}}
 
-	// A count of 0 marks a check as vacuous, so these checks are required only if the history is long enough for them.
+	// A key whose count is still 0 at the end is reported as a check that examined nothing. The next two keys are therefore added
+	// only if the history is long enough to exercise their checks.
 	if len(ops) > 0 && ops[len(ops)-1].Call > longHistory {
 		res.Examined[examinedRequiredEvents] = 0
 	}
-	if len(ops) > 0 && ops[len(ops)-1].Call > 3*reuseDelay { // long enough to use stolen tokens
+	if len(ops) > 0 && ops[len(ops)-1].Call > 3*reuseDelay { // long enough for clients to reuse a stolen refresh token
 		res.Examined[examinedAfterGrace] = 0
 	}
 
@@ -70,8 +71,8 @@ func report(res *models.CheckResult, op *history.Op, format string, args ...any)
 	res.Violations = append(res.Violations, models.Violation{Kind: models.KindSession, Detail: fmt.Sprintf(format, args...), Op: op})
 }
 
-// judgeValidity checks one response. A session must be rejected after its end was acknowledged, and must be accepted while
-// no operation can have ended it.
+// judgeValidity checks one response. A session must be rejected after its end was acknowledged, and must be accepted as long
+// as no operation that might end it has been called.
 func (ls *lifetimes) judgeValidity(res *models.CheckResult, op *history.Op, in Op, out Response) {
 	used := []string{in.Session}
 	accepted := out.Reason == ""
@@ -139,7 +140,7 @@ func (ls *lifetimes) judgeConcurrentSessions(res *models.CheckResult) {
 		for _, id := range ids {
 			life := ls.byID[id]
 			if life.login.Input.(Op).MaxSessions != limit {
-				limit = 0 // the limit of the newest login applies, and it is not known which one that is
+				limit = 0 // skip this user: the newest login sets the limit, and the order of logins is unknown
 			}
 			if life.lastValidAt > life.login.Return {
 				boundaries = append(boundaries, boundary{life.login.Return, true, life.login}, boundary{life.lastValidAt, false, life.login})
@@ -175,8 +176,8 @@ func (ls *lifetimes) judgeConcurrentSessions(res *models.CheckResult) {
 	}
 }
 
-// judgeRefreshes checks that no refresh token is accepted after the grace period that begins with its first exchange, in shard
-// time.
+// judgeRefreshes checks that no refresh token is accepted after its grace period. The period begins at the token's first
+// exchange and is measured in shard time.
 func judgeRefreshes(res *models.CheckResult, ops []history.Op) {
 	first := make(map[string]time.Time) // time of the first exchange, by token
 	for i := range ops {
@@ -205,7 +206,7 @@ func judgeRefreshes(res *models.CheckResult, ops []history.Op) {
 	}
 }
 
-// judgeRotations checks that no refresh token is accepted after a rotation that began when the token was already issued.
+// judgeRotations checks that a rotation invalidates every refresh token that was issued before the rotation was called.
 func judgeRotations(res *models.CheckResult, ops []history.Op) {
 	issued := make(map[string]time.Duration)    // by refresh token
 	rotations := make(map[string][]*history.Op) // by session
@@ -274,7 +275,8 @@ func judgeVersions(res *models.CheckResult, ops []history.Op) {
 // judgeSaved checks that deleted sessions are neither found nor saved again, and that saved sessions are found until
 // they are deleted.
 func judgeSaved(res *models.CheckResult, ops []history.Op) {
-	// These are the first acknowledged save, the first acknowledged deletion, and the call of the first deletion.
+	// For one token: when its first save was acknowledged, when its first deletion was acknowledged, and when its first deletion
+	// was called.
 	type tokenTimes struct{ saved, dropped, firstDropCall time.Duration }
 	byToken := make(map[string]*tokenTimes)
 	for i := range ops {
@@ -294,7 +296,7 @@ func judgeSaved(res *models.CheckResult, ops []history.Op) {
 		switch {
 		case in.Kind == KindDrop:
 			times.firstDropCall = min(times.firstDropCall, op.Call)
-			if responded && out.Found { // deleting a session that does not exist has no effect on later ones
+			if responded && out.Found { // a deletion that finds no session does not prevent later saves
 				times.dropped = min(times.dropped, op.Return)
 			}
 		case responded:

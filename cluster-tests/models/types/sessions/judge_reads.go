@@ -31,7 +31,7 @@ func (ls *lifetimes) judgeRead(res *models.CheckResult, op *history.Op, in Op, o
 }
 
 // judgeListing checks a response that lists a user's sessions. No listed session may have been erased. judgeOne is called
-// for each known session of the user, with whether it is listed.
+// for each known session of the user; its found argument reports whether the response lists that session.
 func (ls *lifetimes) judgeListing(res *models.CheckResult, op *history.Op, in Op, out Response, judgeOne func(res *models.CheckResult, op *history.Op, id string, found bool)) {
 	if first, known := ls.firstErasure[in.User]; known && first < op.Call {
 		res.Examined[examinedAfterErasure]++
@@ -63,7 +63,7 @@ func (ls *lifetimes) judgeErased(res *models.CheckResult, op *history.Op, in Op,
 	}
 }
 
-// judgeExists checks that a session is found if no operation can have ended it yet.
+// judgeExists checks that a read finds a session, provided that the read returned before any call that might end the session.
 func (ls *lifetimes) judgeExists(res *models.CheckResult, op *history.Op, id string, found bool) {
 	life := ls.byID[id]
 	if life == nil || life.login.Return >= op.Call || op.Return >= life.validUntil {
@@ -76,7 +76,7 @@ func (ls *lifetimes) judgeExists(res *models.CheckResult, op *history.Op, id str
 	}
 }
 
-// judgeReason checks that some operation can have ended the session for the reported reason.
+// judgeReason checks that the reported end reason is plausible: an operation or a timeout could have caused it before op returned.
 func (ls *lifetimes) judgeReason(res *models.CheckResult, op *history.Op, id, reported string) {
 	life := ls.byID[id]
 	if life == nil || reported == "" {
@@ -101,7 +101,8 @@ func (ls *lifetimes) judgeInHistory(res *models.CheckResult, op *history.Op, id 
 		return
 	}
 
-	// Every session that was created before op returned, and had not ended before this one began, may have displaced it.
+	// The user's history keeps only the last maxEndedSessions. Count the sessions that may have pushed this session out: those
+	// that were created before op returned, minus those that ended before this session began.
 	created, _ := slices.BinarySearch(ls.loginTimes[life.user], op.Return)
 	endedEarlier, _ := slices.BinarySearch(ls.endTimes[life.user], life.login.Call)
 	if created-endedEarlier > maxEndedSessions {

@@ -46,7 +46,7 @@ func invalidAt(at int, id, reason string) history.Op {
 	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id}, Response{Reason: reason})
 }
 
-// cachedValidAt returns a successful validation that allows a cached response up to maxStale old.
+// cachedValidAt returns a successful validation whose response may come from a cache entry no older than maxStale.
 func cachedValidAt(at int, id string, maxStale time.Duration) history.Op {
 	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id, MaxStale: maxStale}, Response{Session: id, Valid: true})
 }
@@ -73,7 +73,7 @@ func savedAt(at int, kind string, found bool) history.Op {
 	return opAt(at, Op{Kind: kind, Token: "t"}, Response{Found: found})
 }
 
-// The responses to clients are enough to find violations; no log is needed.
+// judgeSessions must detect violations from the clients' responses alone, without the Raft logs.
 func TestJudgeSessionsDetectsWrongResponses(t *testing.T) {
 	logout := func(at int, id string, everywhere bool, n int) history.Op {
 		return opAt(at, Op{Kind: KindLogout, User: testUser, Session: id, Everywhere: everywhere}, Response{EndedCount: n})
@@ -220,7 +220,7 @@ func TestJudgeSessionsDetectsWrongResponses(t *testing.T) {
 	}
 }
 
-// The final list and counts of sessions must match the responses to clients.
+// The final session lists and the numbers of active, created and ended sessions must match the responses that clients received.
 func TestJudgeFinalStateDetectsWrongCounts(t *testing.T) {
 	ops := []history.Op{loginAt(0, "a"), loginAt(2, "b"), revokeAt(20, "b", 1), withLostResponse(loginAt(30, ""))}
 	for _, test := range []struct {
@@ -252,7 +252,7 @@ func TestJudgeFinalStateDetectsWrongCounts(t *testing.T) {
 	}
 }
 
-// To porcupine, a session is first absent, then active, then ended.
+// The porcupine model must accept only histories in which a session goes from absent to active to ended.
 func TestPorcupineModelEnforcesSessionLifecycle(t *testing.T) {
 	for _, test := range []struct {
 		name string

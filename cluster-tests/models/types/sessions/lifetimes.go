@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// lifetime is what the clients' responses prove about the lifetime of one session. All times are history times, and never
-// means that the event did not occur.
+// lifetime is what the clients' responses prove about the lifetime of one session. All times are history times. The
+// constant never marks an event that did not occur.
 type lifetime struct {
 	user  string
 	login *history.Op
@@ -19,15 +19,16 @@ type lifetime struct {
 	// operation.
 	endedBy time.Duration
 	endOp   *history.Op
-	// validUntil is the time before which no operation can have ended the session or replaced its tokens.
+	// validUntil is the earliest time at which the session may have ended or had its tokens replaced. Until then it must be valid.
 	validUntil time.Duration
 	// lastValidAt is the last time at which the session was definitely valid.
 	lastValidAt time.Duration
-	// exemptedAt is when a revocation of all of the user's sessions except this one was acknowledged.
+	// exemptedAt is when the cluster first acknowledged a KindRevokeUser that exempted this session (see Op.Except).
 	exemptedAt time.Duration
 	// possibleReasons holds the reasons for which the session may have ended, each with its earliest possible time.
 	possibleReasons map[sessions.Reason]time.Duration
-	// erasedBy is when the user's erasure was acknowledged. mayBeErasedFrom is the earliest time that it can have taken effect.
+	// erasedBy is when the user's erasure was acknowledged. mayBeErasedFrom is the earliest time at which an
+	// erasure may have taken effect.
 	erasedBy, mayBeErasedFrom time.Duration
 }
 
@@ -101,7 +102,8 @@ func sessionOp(op *history.Op) (in Op, out Response, ok bool) {
 	return in, out, ok
 }
 
-// recordPossibleEnd records that an operation may have ended a session for a reason, or replaced its tokens if the reason is 0.
+// recordPossibleEnd records that an operation may have ended a session for the reason why. A reason of 0 means that
+// it may only have replaced the session's tokens.
 func (ls *lifetimes) recordPossibleEnd(id string, op *history.Op, why sessions.Reason) {
 	life := ls.byID[id]
 	if life == nil {
@@ -228,7 +230,7 @@ func (ls *lifetimes) recordObservation(id string, op *history.Op, active, ended 
 	}
 }
 
-// judgeFinalState compares the cluster's final session lists and counters with the lifetimes. listed holds the IDs of the
+// judgeFinalState compares the cluster's final session lists and session statistics with the lifetimes. listed holds the IDs of the
 // sessions in the users' lists.
 func (ls *lifetimes) judgeFinalState(listed map[string]bool, active, created, ended int) (res models.CheckResult) {
 	add := func(format string, args ...any) {
@@ -250,7 +252,7 @@ func (ls *lifetimes) judgeFinalState(listed map[string]bool, active, created, en
 	return res
 }
 
-// judgeCreated compares the number of created sessions with the number of logins that succeeded or may have.
+// judgeCreated compares the number of created sessions with the number of logins that succeeded or may have succeeded.
 func judgeCreated(ops []history.Op, created int) (res models.CheckResult) {
 	var bounds models.Bounds
 	for i := range ops {

@@ -29,15 +29,15 @@ const (
 
 const (
 	sessionLimit = 3
-	maxTracked   = 5 // how many sessions per user, saved sessions and stolen tokens clients keep track of
+	maxTracked   = 5 // bounds each list that a clientGroup keeps: a user's sessions, saved sessions, and stolen tokens
 	// longTTL is longer than any history, even if clocks jump.
 	longTTL              = 30 * 24 * time.Hour
 	shortIdleTimeout     = 8 * time.Second
 	shortTTL             = 20 * time.Second
 	attributeName        = "value"
-	reuseDelay           = 11 * time.Second // longer than the grace period of an exchanged refresh token, with a margin for clocks
+	reuseDelay           = 11 * time.Second // longer than the grace period of an exchanged refresh token, with a margin for clock skew
 	independentUserCount = 4
-	// Clients use more devices than a user may have at a time.
+	// deviceCount exceeds deviceLimit, so that logins run into the device limit.
 	deviceLimit = 2
 	deviceCount = 5
 	loginCount  = 3
@@ -77,7 +77,7 @@ type clientSession struct {
 
 type savedToken struct{ token string }
 
-// stolenToken is a session whose first refresh token has been exchanged and will be reused later, as an attacker would.
+// stolenToken is a session whose first refresh token has been exchanged. A client later reuses that token, as an attacker would.
 type stolenToken struct {
 	*clientSession
 	exchangedAt time.Time
@@ -88,10 +88,10 @@ type stolenToken struct {
 func newSimLoad() models.Load   { return newLoad(1, 3*time.Second, 1) }
 func newChaosLoad() models.Load { return newLoad(4, 500*time.Millisecond, 20) }
 
-func newLoad(clientGroups int, stale time.Duration, burst int) *load {
+func newLoad(clientGroups int, maxStale time.Duration, queriesPerStep int) *load {
 	l := &load{}
 	for i := range clientGroups {
-		l.clientGroups = append(l.clientGroups, &clientGroup{suffix: fmt.Sprint("-", i), maxStale: stale, queriesPerStep: burst, tracked: make(map[string][]*clientSession)})
+		l.clientGroups = append(l.clientGroups, &clientGroup{suffix: fmt.Sprint("-", i), maxStale: maxStale, queriesPerStep: queriesPerStep, tracked: make(map[string][]*clientSession)})
 	}
 	return l
 }
@@ -122,7 +122,7 @@ func (c *clientGroup) independentUsers() (names []string) {
 	return names
 }
 
-// Callers implements models.Load: in each group, one of four clients only reads.
+// Callers implements models.Load: each group has one read-only client and several read-write clients.
 func (l *load) Callers() (all []models.Caller) {
 	if l.concurrentGroups {
 		each := func(step func(*clientGroup, *models.Process) error) func(*models.Process) error {
@@ -151,7 +151,7 @@ func (c *clientGroup) pick(proc *models.Process, user string) *clientSession {
 	return nil
 }
 
-// learn stores what a response says about a session.
+// learn stores the tokens and the attribute version from a response, and starts tracking the session if it is new.
 func (c *clientGroup) learn(in Op, out Response) {
 	if out.Session == "" {
 		return
@@ -412,11 +412,11 @@ func (l *load) users() (names []string) {
 // attributes first, the saved session was deleted, or a logout of several sessions used the token of an ended session.
 func (l *load) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)
-	full := in.Kind == KindLogin && in.MaxSessions+in.MaxDevices > 0 && !in.Evict
-	return ok && (full || in.Kind == KindSet || in.Kind == KindSave || in.Everywhere || in.WholeLogin)
+	mayHitLimit := in.Kind == KindLogin && in.MaxSessions+in.MaxDevices > 0 && !in.Evict
+	return ok && (mayHitLimit || in.Kind == KindSet || in.Kind == KindSave || in.Everywhere || in.WholeLogin)
 }
 
-// Finish implements models.Finisher: it compares the listed and counted sessions with the responses to clients.
+// Finish implements models.Finisher: it compares the final session lists and statistics with the responses that clients received.
 func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.CheckResult) {
 	l.watch.stopAndRecord(proc)
 	ops := proc.History.Ops()

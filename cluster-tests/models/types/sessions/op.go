@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// sessionsName is the data type of operations on sessions.
+// sessionsName is the data type name under which operations on sessions are recorded.
 const sessionsName = "sessions"
 
 // Op is the Input of an operation on sessions. The Output is a Response, except for KindWatch.
@@ -16,8 +16,8 @@ type Op struct {
 	Session string `json:"session,omitempty"`
 	// Token is the token that the client presents: an access token, a refresh token, or that of a saved session.
 	Token string `json:"token,omitempty"`
-	// Login names the login that a new session belongs to, or whose sessions end. Device is the id of the new session's
-	// device.
+	// Login is the name of a login (all sessions that one sign-in created). KindLogin adds the new session to it, and a logout or
+	// revocation ends its sessions. Device is the id of the new session's device.
 	Login  string `json:"login,omitempty"`
 	Device string `json:"device,omitempty"`
 	// MaxSessions and MaxDevices are how many sessions and devices the user may have, including the new one; 0 means no
@@ -32,14 +32,14 @@ type Op struct {
 	Forged bool `json:"forged,omitempty"`
 	// MaxStale is the maximum age that the client allows for a cached response.
 	MaxStale time.Duration `json:"stale,omitempty"`
-	// Except is the id of a session that must not end. With Everywhere, a logout ends all sessions of the user; with
-	// WholeLogin, it ends those of the same login.
-	Except     string `json:"except,omitempty"`
-	Everywhere bool   `json:"everywhere,omitempty"`
-	WholeLogin bool   `json:"whole_login,omitempty"`
+	// Except is the id of a session that KindRevokeUser must not revoke.
+	Except string `json:"except,omitempty"`
+	// With Everywhere, a logout ends all sessions of the user. With WholeLogin, it ends all sessions of the same login.
+	Everywhere bool `json:"everywhere,omitempty"`
+	WholeLogin bool `json:"whole_login,omitempty"`
 	// Version is the expected version of the attributes in a compare-and-set, or nil for an unconditional write.
 	Version *uint32 `json:"version,omitempty"`
-	Value   string  `json:"value,omitempty"` // unique, so that a read identifies its write
+	Value   string  `json:"value,omitempty"` // the value to write; unique, so that a read can be traced to its write
 }
 
 // DataType implements history.Input.
@@ -82,10 +82,11 @@ type Response struct {
 	Version    uint32        `json:"version,omitempty"`
 	Value      string        `json:"value,omitempty"`
 	Found      bool          `json:"found,omitempty"`
-	// EndReason is why the session has ended, and Device the device on which it began.
+	// EndReason is why the session has ended, and Device is the device on which it was created.
 	EndReason string `json:"ended,omitempty"`
 	Device    string `json:"device,omitempty"`
-	// SessionIDs holds session IDs. Devices and EndReasons are parallel to it and hold each session's device and end reason.
+	// SessionIDs lists the sessions that KindList or KindHistory returned. Devices and EndReasons contain each session's device
+	// and end reason at the same index.
 	SessionIDs []string `json:"list,omitempty"`
 	Devices    []string `json:"devices,omitempty"`
 	EndReasons []string `json:"ends,omitempty"`

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// independentUserPrefix starts the names of users whose sessions do not affect each other: clients end them individually and
+// independentUserPrefix is the name prefix of users whose sessions do not affect each other: clients end them individually and
 // never change their tokens. Porcupine can therefore check each session separately.
 const independentUserPrefix = "alone-"
 

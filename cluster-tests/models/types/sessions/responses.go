@@ -198,7 +198,8 @@ func (a Response) matches(b Response) bool {
 }
 
 // expectedResponse converts the model's result in x to the response that the client should have received. Values that the log
-// holds only as hashes or ciphertext, such as tokens and attributes, are verified against or copied from out, the actual response.
+// holds only as hashes or ciphertext, such as tokens and attributes, cannot be predicted. They are taken from out, the actual
+// response, and verified where a hash allows it.
 func (s *model) expectedResponse(in Op, x *models.Execution, out Response) (want Response, err error) {
 	read := func(res interface{ Decode([]byte) error }) { err = res.Decode(x.Result.Body) }
 	switch in.Kind {
@@ -239,13 +240,13 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Response) (want
 	case KindSet:
 		var res sessions.Version
 		read(&res)
-		want.Session, want.Version, want.Value = in.Session, uint32(res.V), out.Value // see judgeVersions
+		want.Session, want.Version, want.Value = in.Session, uint32(res.V), out.Value // judgeVersions checks the value
 	case KindSave, KindDrop:
 		var res sessions.FoundResult
 		read(&res)
 		want.Found = res.Found
 		if in.Kind == KindSave {
-			want.Found = out.Found // the SDK does not return it
+			want.Found = out.Found // the SDK's Save does not report whether the session existed
 		}
 	case KindValidate:
 		var res sessions.Info
@@ -265,7 +266,7 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Response) (want
 		}
 
 		want.Session, want.Found, want.EndReason, want.Until, want.Version = in.Session, true, res.Reason.String(), int64(res.Until), uint32(res.Version)
-		want.Value = out.Value // see judgeVersions
+		want.Value = out.Value // judgeVersions checks the value
 
 		if s.hasDevice(res.Session, out.Device) {
 			want.Device = out.Device
@@ -290,7 +291,7 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Response) (want
 		read(&res)
 		want.Found = res.Found
 		want.Value = string(res.Ciphertext)
-		if res.Found && want.Value == "" { // the outcome of the save is unknown
+		if res.Found && want.Value == "" { // the plaintext was not recorded, because the save's outcome is unknown
 			want.Value = out.Value
 		}
 	}
@@ -314,7 +315,8 @@ func (s *model) checkIssuedTokens(k sessions.Key, out Response) error {
 			return fmt.Errorf("the response has a token of another session")
 		}
 
-		// A retry after a lost response returns new tokens, which the session does not store if it has ended in the meantime.
+		// Ended sessions are exempt from this check. A retry after a lost response returns new tokens, and these are not stored
+		// if the session has ended in the meantime.
 		if sess.access.of[h] == nil && sess.refresh.of[h] == nil && sess.endReason == 0 {
 			return fmt.Errorf("the response has a token that the log does not have")
 		}

@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// Type describes sessions.
+// Type returns the reference model and the workloads of the sessions data type.
 func Type() models.Type {
 	return models.Type{Name: sessionsName, ID: sessions.TypeID, Model: newModel, Sim: newSimLoad, Chaos: newChaosLoad}
 }
@@ -73,32 +73,32 @@ type session struct {
 	family                 sessions.Hash // hash of the secret that all refresh tokens since the last rotation share
 	refresh                sessionTokens
 	chains                 int             // number of token chains; see sessionToken.chain
-	exchanged              []sessions.Hash // the most recently replaced access tokens and families, newest last
-	guest                  bool
-	flagged                bool   // a risk signal was raised
-	stepUp                 bool   // the user must authenticate again
-	version                uint64 // of the attributes
+	exchanged              []sessions.Hash // the most recently replaced access tokens and refresh token families, newest last
+	guest                  bool            // the session is impersonated, and does not count toward the user's limits
+	flagged                bool            // a risk signal was raised
+	stepUp                 bool            // the user must authenticate again
+	version                uint64          // of the attributes
 
 	// rotatedAt holds the history time at which a rotation invalidated each access token.
 	rotatedAt map[sessions.Hash]time.Duration
 
 	endReason       sessions.Reason // 0 if it was not ended
 	endedAt         fsm.Time
-	endCommittedAt  time.Duration // history time at which the ending entry was committed
+	endCommittedAt  time.Duration // history time at which the log entry that ended the session was committed
 	inHistory       bool          // the session is in its user's list of ended sessions
-	historyLoginID  uint64        // loginID as stored in that list; 0 at the old feature level
+	historyLoginID  uint64        // loginID as stored in that list; 0 below fsm.RulesLevel
 	mayLogoutOthers bool          // the session expired or was evicted, and its tokens may still log out other sessions once
 }
 
-// userSessions holds a user's sessions: in live those that no command or sweep has ended, oldest first, and in past the
-// retained ended sessions, in the order in which they ended.
+// userSessions holds a user's sessions. The live list has those that no command or sweep has ended yet, oldest first. The past
+// list has the ended sessions that are still retained, in the order in which they ended.
 type userSessions struct{ live, past []*session }
 
 // Limits on what a shard stores. They mirror those of the state machine.
 const (
 	maxEndedSessions = 100 // ended sessions that are retained for each user
 	endedRetentionMs = 30 * 24 * 3600 * 1000
-	maxCurrentTokens = 64 // current tokens of a session
+	maxCurrentTokens = 64 // tokens of a session that have not been replaced
 	maxHashPrefixes  = 8  // replaced tokens that a session still recognizes
 	// Stored rows are checked for expiry at least every recheckMs. A deleted saved session leaves a tombstone
 	// for tombstoneTTLMs.
@@ -111,7 +111,7 @@ func schedule(m *models.ExecContext, key string, t fsm.Time) {
 	m.ScheduleSweep(key, min(t, m.Now+recheckMs))
 }
 
-// accessEnd returns when the access token expires, by the idle timeout or the absolute timeout.
+// accessEnd returns when the newest access token expires: at the idle timeout or the absolute timeout, whichever comes first.
 func (sess *session) accessEnd() fsm.Time {
 	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle < sess.until {
 		return idle
@@ -119,7 +119,7 @@ func (sess *session) accessEnd() fsm.Time {
 	return sess.until
 }
 
-// tokenEnd returns when an access token expires, including one in its grace period.
+// tokenEnd returns when the access token with hash h expires. For a replaced token, that is the end of its grace period at the latest.
 func (s *session) tokenEnd(h sessions.Hash) fsm.Time { return min(s.accessEnd(), s.access.of[h].end) }
 
 // expiry returns when the session expires, which is when neither access nor refresh tokens are valid.
@@ -176,7 +176,7 @@ func (s *model) activeSession(k sessions.Key, t fsm.Time) *session {
 	return nil
 }
 
-// user returns the sessions of a user, and creates an empty record if there is none.
+// user returns the sessions of a user, and adds an empty userSessions if the user is unknown.
 func (s *model) user(k sessions.UserKey) *userSessions {
 	if s.users[k] == nil {
 		s.users[k] = &userSessions{}
@@ -202,7 +202,7 @@ func (s *model) endSession(m *models.ExecContext, sess *session, reason sessions
 	sess.inHistory = true
 	sess.mayLogoutOthers = !m.OldRules && !sess.guest && (reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted)
 
-	if m.OldRules { // the old feature level does not store the login of an ended session
+	if m.OldRules { // feature levels below fsm.RulesLevel do not store the login of an ended session
 		sess.historyLoginID = 0
 	} else {
 		sess.historyLoginID = sess.loginID

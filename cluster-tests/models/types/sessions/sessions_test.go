@@ -53,7 +53,7 @@ func (fz *fuzzer) sweep() {
 	fz.checkEvents()
 }
 
-// checkEvents fails the test if the last entry emitted an event for a session that had already ended.
+// checkEvents fails the test if the last log entry emitted an event for a session that had already ended.
 func (fz *fuzzer) checkEvents() {
 	for _, body := range fz.Events {
 		e, err := sessions.DecodeEvent(body.Body)
@@ -74,7 +74,7 @@ func mustDecode[T any, P interface {
 }](fz *fuzzer, res fsm.Result) T {
 	var v T
 	if res.Code != fsm.OK {
-		fz.t.Fatalf("refused: %v %s", res.Code, res.Body)
+		fz.t.Fatalf("rejected: %v %s", res.Code, res.Body)
 	}
 
 	if err := P(&v).Decode(res.Body); err != nil {
@@ -186,7 +186,7 @@ func (fz *fuzzer) rotate() {
 func (fz *fuzzer) reissue() {
 	ts := fz.drawSession()
 	req := &sessions.ReissueRequest{Session: ts.Key, At: fz.Now, Access: fz.secret()}
-	if sess := fz.model.sessionsByKey[ts.Key]; sess != nil { // close to its last exchange
+	if sess := fz.model.sessionsByKey[ts.Key]; sess != nil { // pick a time near the session's last token exchange
 		req.At = sess.issued + fsm.Time(fz.drawMillis("at", -minute, -1, 0, 0, 0, 1, minute))
 	}
 	if rapid.IntRange(0, 3).Draw(fz.t, "again") == 0 {
@@ -325,9 +325,9 @@ func (fz *fuzzer) checkGet(ts *testSession) {
 func (fz *fuzzer) checkLists(u sessions.UserKey) {
 	live := 0
 	past := 0
-	if choices := fz.model.users[u]; choices != nil {
-		past = len(choices.past)
-		for _, sess := range choices.live {
+	if stored := fz.model.users[u]; stored != nil {
+		past = len(stored.past)
+		for _, sess := range stored.live {
 			if sess.expiryReason(fz.Now) == 0 {
 				live++
 			} else {
@@ -346,7 +346,7 @@ func (fz *fuzzer) checkLists(u sessions.UserKey) {
 	}
 }
 
-// checkStats compares the shard's session counters with the model.
+// checkStats compares the shard's session statistics with the model.
 func (fz *fuzzer) checkStats() {
 	active := make(map[sessions.Kind]uint64)
 	created := make(map[sessions.Kind]uint64)
@@ -367,14 +367,14 @@ func (fz *fuzzer) checkStats() {
 		}
 	}
 
-	for res := sessions.LoggedOut; res <= sessions.Erased; res++ {
-		if got.Ended[res] != ended[res] {
+	for reason := sessions.LoggedOut; reason <= sessions.Erased; reason++ {
+		if got.Ended[reason] != ended[reason] {
 			fz.t.Fatalf("sessions that ended: got %v, want %v", got.Ended, ended)
 		}
 	}
 }
 
-// checkAll compares every session, token, list and counter with the model.
+// checkAll compares every session, token, list and statistic with the model.
 func (fz *fuzzer) checkAll() {
 	fz.Check()
 	for _, ts := range fz.created {

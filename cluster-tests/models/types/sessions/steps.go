@@ -127,7 +127,7 @@ func (c *clientGroup) logoutAcrossServices(proc *models.Process) error {
 
 	first := &clientSession{user: user, id: created[0].Session, login: login}
 	other := &clientSession{user: user, id: created[1].Session, login: login}
-	time.Sleep(time.Millisecond) // so that by the recorded times, the logins returned before the logout
+	time.Sleep(time.Millisecond) // so that the history shows the logout starting strictly after the logins returned
 	if err := c.logoutWithScopes(proc, first, created[0].Token, sessions.WholeLogin); err != nil {
 		return err
 	}
@@ -203,8 +203,8 @@ func (c *clientGroup) reuseStolenToken(proc *models.Process) error {
 	return nil
 }
 
-// takeStolenToken removes the oldest stolen token whose grace period has ended and returns it, or nil. It also reports whether maxTracked
-// stolen tokens are already waiting.
+// takeStolenToken dequeues the oldest stolen token and returns its session, or nil if no token's grace period has ended yet. It also
+// reports whether the queue still has maxTracked tokens, so that no more are needed.
 func (c *clientGroup) takeStolenToken() (sess *clientSession, enough bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -300,7 +300,7 @@ func (c *clientGroup) rotate(proc *models.Process, sess *clientSession) error {
 	}
 
 	time.Sleep(time.Millisecond)
-	return c.refresh(proc, sess) // p is a copy, so the token predates the rotation and must be rejected
+	return c.refresh(proc, sess) // sess is a copy, so its refresh token predates the rotation and must be rejected
 }
 
 func (c *clientGroup) logout(proc *models.Process, sess *clientSession, token string, everywhere bool) error {
@@ -313,7 +313,7 @@ func (c *clientGroup) logout(proc *models.Process, sess *clientSession, token st
 	return c.logoutWithScopes(proc, sess, token)
 }
 
-// logoutWithScopes logs out the token's session, and the further sessions that scopes select.
+// logoutWithScopes logs out the token's session, and any other sessions that scopes select.
 func (c *clientGroup) logoutWithScopes(proc *models.Process, sess *clientSession, token string, scopes ...sessions.LogoutScope) error {
 	in := Op{Kind: KindLogout, User: sess.user, Session: sess.id, Token: token, Everywhere: slices.Contains(scopes, sessions.Everywhere)}
 	if slices.Contains(scopes, sessions.WholeLogin) {

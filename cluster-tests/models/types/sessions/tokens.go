@@ -44,7 +44,8 @@ func (ts *sessionTokens) current() (list []*sessionToken) {
 	return list
 }
 
-// replaceAccessTokens marks the current access tokens that match as exchanged. They expire at end at the latest.
+// replaceAccessTokens replaces each current access token for which match returns true: it marks the token as exchanged and makes
+// it expire no later than end.
 func (sess *session) replaceAccessTokens(end fsm.Time, match func(*sessionToken) bool) {
 	for _, t := range sess.access.current() {
 		if match(t) {

@@ -43,7 +43,7 @@ type watch struct {
 }
 
 func startWatch(proc *models.Process) *watch {
-	ctx, stop := context.WithCancel(context.Background()) // a watch also ends with its client
+	ctx, stop := context.WithCancel(context.Background()) // closing the SDK client also stops the watch
 	w := &watch{stop: stop, done: make(chan struct{})}
 	go func() {
 		defer close(w.done)
@@ -75,9 +75,10 @@ func (w *watch) stopAndRecord(proc *models.Process) {
 }
 
 const (
-	// maxSilence exceeds the time after which an SDK reports a silent leader's shard as lost.
+	// maxSilence is how long an event may take to arrive. If a shard's leader sends nothing for that long, the SDK has
+	// already reported EventLost for the shard.
 	maxSilence = 20 * time.Second
-	// In a history that lasts longHistory, the watch definitely follows some shard for longer than maxSilence.
+	// longHistory is a test duration long enough that the watch is certain to follow some shard for longer than maxSilence.
 	longHistory = 5 * time.Minute
 )
 
@@ -132,22 +133,24 @@ func (ls *lifetimes) judgeWatch(res *models.CheckResult, events []WatchedEvent, 
 	}
 
 	for id, life := range ls.byID {
-		events := func(kind sdksessions.EventKind, acknowledged time.Duration) {
-			events := slices.Contains(kinds[id], kind)
+		requireEvent := func(kind sdksessions.EventKind, acknowledged time.Duration) {
+			received := slices.Contains(kinds[id], kind)
 			required := slices.ContainsFunc(followed[life.login.Shard()], func(s span) bool {
 				return s.from <= life.login.Call && acknowledged+maxSilence <= s.to
 			})
 			if required {
 				res.Examined[examinedRequiredEvents]++
 			}
-			if required && !events {
+			if required && !received {
 				violate("shard %d: no event says that session %s was %s, which was acknowledged at %s", life.login.Shard(), id, kind, acknowledged)
 			}
 		}
 
-		events(sdksessions.EventCreated, life.login.Return)
-		if life.endedBy != never && !life.login.Input.(Op).ShortLived { // a brief session may have expired instead, and ends with the next sweep
-			events(sdksessions.EventEnded, life.endedBy)
+		requireEvent(sdksessions.EventCreated, life.login.Return)
+
+		// A short-lived session may have expired instead of being ended by a client. Its EventEnded then waits for the next sweep.
+		if life.endedBy != never && !life.login.Input.(Op).ShortLived {
+			requireEvent(sdksessions.EventEnded, life.endedBy)
 		}
 	}
 }
@@ -164,10 +167,10 @@ func (s *model) emit(m *models.ExecContext, kind sdksessions.EventKind, k sessio
 }
 
 // judgeWatch compares the events that a watch received from a shard with the log. They must be in the log, in the same
-// order. No event may be missing between two that were received while the shard was followed, nor between two of the
-// same entry.
+// order. No event may be missing between two that were received while the shard was followed, nor between two from the
+// same log entry.
 func (s *model) judgeWatch(shard uint32, events []WatchedEvent) (violations []models.Violation) {
-	next := 0                  // the first event of the log that may come next
+	next := 0                  // position in s.events of the earliest event that may arrive next
 	var followed, gapless bool // gapless: the previous event arrived while the shard was followed, so none may be skipped
 	for _, e := range events {
 		switch {
@@ -200,7 +203,7 @@ func (s *model) judgeWatch(shard uint32, events []WatchedEvent) (violations []mo
 	return violations
 }
 
-// sharesEntryWithPrevious reports whether event i is from the same entry as the previous one.
+// sharesEntryWithPrevious reports whether event i is from the same log entry as the previous one.
 func (s *model) sharesEntryWithPrevious(i int) bool {
 	return i > 0 && i < len(s.events) && s.events[i].Index == s.events[i-1].Index
 }

@@ -16,7 +16,7 @@ func eventAt(at int, kind sessions.EventKind, id string, index uint64) WatchedEv
 	return WatchedEvent{ReceivedAt: time.Duration(at) * time.Second, Shard: watchedShard, Event: Event{Kind: kind, Session: id, Index: index}}
 }
 
-// Without the log, the events of a watch must be in order and include everything that was acknowledged.
+// Even without the Raft log, the checker must detect events that are out of order, and acknowledged changes that have no event.
 func TestJudgeWatchDetectsMissingAndReorderedEvents(t *testing.T) {
 	var (
 		followed = eventAt(0, sessions.EventFollowed, "", 0)
@@ -30,37 +30,37 @@ func TestJudgeWatchDetectsMissingAndReorderedEvents(t *testing.T) {
 
 	begin := loginAt(1000, "a")
 	begin.Trace.Shard = watchedShard
-	brief := begin
-	brief.Input = Op{Kind: KindLogin, User: testUser, ShortLived: true}
+	shortLived := begin
+	shortLived.Input = Op{Kind: KindLogin, User: testUser, ShortLived: true}
 
-	ends := []history.Op{begin, revokeAt(2000, "a", 1)}
+	loginAndRevoke := []history.Op{begin, revokeAt(2000, "a", 1)}
 	for _, test := range []struct {
 		name          string
 		ops           []history.Op
 		events        []WatchedEvent
-		end           int // of the watch, in seconds
+		end           int // when the watch stops, in seconds
 		wantViolation bool
 	}{
-		{"all of it", ends, []WatchedEvent{followed, created, changed, ended}, 60, false},
-		{"with a gap", ends, []WatchedEvent{followed, created, lost, again, ended}, 60, false},
+		{"all of it", loginAndRevoke, []WatchedEvent{followed, created, changed, ended}, 60, false},
+		{"with a gap", loginAndRevoke, []WatchedEvent{followed, created, lost, again, ended}, 60, false},
 		{"before it is followed", nil, []WatchedEvent{created, changed, followed, ended}, 60, false},
 		{"two events of an entry", nil, []WatchedEvent{followed, changed, other}, 60, false},
 		{"back to an earlier entry", nil, []WatchedEvent{followed, ended, other}, 60, true},
 		{"back after a gap", nil, []WatchedEvent{followed, ended, lost, again, other}, 60, true},
 		{"created twice", nil, []WatchedEvent{followed, created, created}, 60, true},
 		{"created after it changed", nil, []WatchedEvent{followed, changed, eventAt(7, sessions.EventCreated, "a", 8)}, 60, true},
-		{"ended twice, with a gap between", ends, []WatchedEvent{followed, created, ended, lost, again, ended}, 60, true},
-		{"changed after its end", ends, []WatchedEvent{followed, ended, eventAt(7, sessions.EventChanged, "a", 8)}, 60, true},
+		{"ended twice, with a gap between", loginAndRevoke, []WatchedEvent{followed, created, ended, lost, again, ended}, 60, true},
+		{"changed after its end", loginAndRevoke, []WatchedEvent{followed, ended, eventAt(7, sessions.EventChanged, "a", 8)}, 60, true},
 		{"followed twice", nil, []WatchedEvent{followed, again}, 60, true},
 		{"lost without having been followed", nil, []WatchedEvent{lost}, 60, true},
-		{"a missing end", ends, []WatchedEvent{followed, created}, 60, true},
-		{"an end that may still arrive", ends, []WatchedEvent{followed, created}, 20, false},
-		{"an end in a gap", ends, []WatchedEvent{followed, created, lost, again}, 60, false},
-		{"a missing end, long before a gap", ends, []WatchedEvent{followed, created, eventAt(50, sessions.EventLost, "", 0)}, 60, true},
-		{"an end before the watch", ends, []WatchedEvent{again}, 60, false},
-		{"a session that may have expired", []history.Op{brief, revokeAt(2000, "a", 1)}, []WatchedEvent{followed, created}, 60, false},
-		{"a missing creation", ends[:1], []WatchedEvent{followed}, 60, true},
-		{"a creation that may still arrive", ends[:1], []WatchedEvent{followed}, 20, false},
+		{"a missing end", loginAndRevoke, []WatchedEvent{followed, created}, 60, true},
+		{"an end that may still arrive", loginAndRevoke, []WatchedEvent{followed, created}, 20, false},
+		{"an end in a gap", loginAndRevoke, []WatchedEvent{followed, created, lost, again}, 60, false},
+		{"a missing end, long before a gap", loginAndRevoke, []WatchedEvent{followed, created, eventAt(50, sessions.EventLost, "", 0)}, 60, true},
+		{"an end before the watch", loginAndRevoke, []WatchedEvent{again}, 60, false},
+		{"a session that may have expired", []history.Op{shortLived, revokeAt(2000, "a", 1)}, []WatchedEvent{followed, created}, 60, false},
+		{"a missing creation", loginAndRevoke[:1], []WatchedEvent{followed}, 60, true},
+		{"a creation that may still arrive", loginAndRevoke[:1], []WatchedEvent{followed}, 20, false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			j := judgeSessions(append(test.ops, history.Op{

@@ -29,7 +29,7 @@ const typeName, index = "suggest", "load"
 const (
 	RemovedButShown = "removed phrase shown" // a phrase is returned after its ban or deletion should have taken effect
 	Missing         = "phrase missing"       // a node lacks a phrase for longer than max_stale
-	Miscounted      = "searches miscounted"  // a report is lost, or counts twice
+	Miscounted      = "searches miscounted"  // a reported search is lost or counted twice
 )
 
 // examinedResults is a key of models.CheckResult.Examined.
@@ -38,26 +38,28 @@ const examinedResults = "responses checked for removed phrases"
 // maxStale is the default of the index's max_stale setting. clockSlack allows for clock drift.
 const maxStale, clockSlack = 10 * time.Second, time.Second
 
-// Bounds that keep the catalog small. A group is a set of phrases with a common prefix, and each query matches one group.
+// Bounds that keep the catalog small. A group is a set of phrases with a common prefix, and each query matches the phrases
+// of exactly one group.
 const groupSize, maxGroups, maxBans = 10, 200, 60
 
 // reportedPhrase is the phrase for which clients report searches.
 const reportedPhrase = "counted"
 
-// Type returns the data type.
+// Type returns the state machine and the workloads of the suggest data type.
 func Type() models.Type {
 	loadWith := func(callers int) func() models.Load {
 		return func() models.Load { return &load{clientCount: callers} }
 	}
 
-	// A ban or a deletion waits for all nodes, so this workload needs more clients than others to reach its share of the operations.
+	// A ban or a deletion waits for all nodes, so this workload needs more clients than those of other data types to
+	// complete a comparable number of operations.
 	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(1), Chaos: loadWith(4 * models.ChaosCallers)}
 }
 
 // phrase records what the cluster has guaranteed about a phrase. A zero time means no guarantee yet.
 type phrase struct {
 	text string
-	// Every result must include the phrase starting at shownFrom, and must omit it starting at goneFrom.
+	// A query that begins at or after shownFrom must return the phrase. One that begins at or after goneFrom must omit it.
 	shownFrom, goneFrom time.Time
 	// removalStarted is set before a ban or deletion is sent. From then on, results may omit the phrase.
 	removalStarted bool
@@ -227,7 +229,7 @@ func (l *load) reportSearch(proc *models.Process) error {
 
 	l.withLock(func() { l.reportsAcked++ })
 
-	// Faults alone cause too few retries of reports that were already counted.
+	// Repeat half of the reports to exercise deduplication, because injected faults rarely cause a retry of a counted report.
 	if proc.Rand.IntN(2) == 0 {
 		return proc.Do(opInput{"report again", reportedPhrase}, report)
 	}

@@ -84,8 +84,8 @@ func (s *Shell) Start(t *testing.T, args ...string) (stdout, stderr *bufio.Scann
 	}
 }
 
-// CheckExit runs each command line that is a key of wantErrors. It checks that the exit code is want, and that standard error
-// contains the key's value.
+// CheckExit runs command lines and checks that each exits with the code want. wantErrors maps each command line to text that its
+// standard error must contain.
 func (s *Shell) CheckExit(t *testing.T, want int, wantErrors map[string]string) {
 	t.Helper()
 	for line, wantText := range wantErrors {
@@ -96,7 +96,8 @@ func (s *Shell) CheckExit(t *testing.T, want int, wantErrors map[string]string) 
 	}
 }
 
-// CheckFormats runs command lines and checks that each prints a table, JSON, and YAML with the same fields.
+// CheckFormats runs each command line in all three output formats. It checks that the default output is a table, and that the JSON and
+// YAML outputs are valid and have the same number of fields.
 func (s *Shell) CheckFormats(t *testing.T, lines ...string) {
 	t.Helper()
 	for _, line := range lines {

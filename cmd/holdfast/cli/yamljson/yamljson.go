@@ -1,4 +1,4 @@
-// Package yamljson converts between YAML and JSON, and keeps the order of keys and the digits of numbers.
+// Package yamljson converts between YAML and JSON, preserving the order of keys and the exact digits of numbers.
 package yamljson
 
 import (
@@ -68,10 +68,10 @@ const maxDepth = 500
 type writer struct {
 	out    []byte
 	line   int
-	budget int // nodes plus bytes that may still be visited; bounds alias expansion (a "billion laughs" attack)
+	budget int // remaining work, at 1 per node and 1 per byte of its value; bounds alias expansion (a "billion laughs" attack)
 }
 
-// visit resolves an alias, and charges the node to the budget.
+// visit returns n, or its target if n is an alias, and subtracts that node's size from w.budget.
 func (w *writer) visit(n *yaml.Node, depth int) (*yaml.Node, error) {
 	if n.Alias != nil {
 		n = n.Alias

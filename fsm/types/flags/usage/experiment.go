@@ -14,7 +14,7 @@ import (
 const (
 	// MaxMetrics is the maximum number of metrics in an experiment. Each takes one bit of UnitRow.Converted.
 	MaxMetrics = 32
-	// unitsPerSweep is the maximum number of unit rows of a dropped run that one sweep deletes.
+	// unitsPerSweep is the maximum number of unit rows that one sweep deletes after an experiment run was dropped.
 	unitsPerSweep = 256
 )
 
@@ -27,7 +27,8 @@ func runKey(run uint64) string { return string(binary.BigEndian.AppendUint64(nil
 
 func unitKey(req *pb.UnitEvent) string { return runKey(req.Run) + string(req.Unit) }
 
-// borrowRows returns the run and unit rows that an event refers to. unit is nil if the unit has not been exposed.
+// borrowRows returns the run and unit rows that an event refers to, without copying them. unit is nil if the unit has not yet
+// been exposed to any variant.
 func borrowRows(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
 	if req.Slot == nil && tx.Slots() != (fsm.SplitState{}).Slots() { // after a split, the unit may belong to another shard
 		return nil, nil, fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slot")
@@ -42,8 +43,9 @@ func borrowRows(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow
 	return run, unit, cmp.Or(runErr, err)
 }
 
-// storeRows writes the run and unit rows. If the event has a slot, the unit stores that slot and the name of its variant
-// instead of an arm index, so that the row can move to a shard whose arms are in a different order.
+// storeRows writes the run and unit rows. If the event carries a hash slot, the unit row stores that slot, and identifies its
+// variant by name instead of by an index into run.Arms. The row can then move to a shard whose run.Arms is in a different
+// order.
 func storeRows(tx *fsm.Tx, req *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
 	if req.Slot != nil {
 		unit.Variant = new(variantOf(run, unit))
@@ -68,7 +70,7 @@ func armIndex(run *pb.RunRow, variant string) int {
 	return slices.IndexFunc(run.Arms, func(a *pb.Arm) bool { return a.Variant == variant })
 }
 
-// ensureArm returns the arm (the totals) of a variant, and creates it if necessary.
+// ensureArm returns a variant's arm, which has its exposure and conversion totals. It creates the arm if necessary.
 func ensureArm(run *pb.RunRow, variant string) *pb.Arm {
 	if i := armIndex(run, variant); i >= 0 {
 		return run.Arms[i]

@@ -52,8 +52,9 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return message.ErrUnknownKey
 }
 
-// loadRun merges a run's row from a source shard into this shard. Only one target shard (from.OwnsFirstSlot) adds the source's totals,
-// so that they are counted once. Every target records the order of the source's arms, which loadUnit needs.
+// loadRun merges a run's row from a source shard into this shard. Only the one target shard for which from.OwnsFirstSlot is
+// true adds the source's totals, so that they are counted once. Every target records the order of the source's arms, which
+// loadUnit needs.
 func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	source, sourceErr := runs.Decode(value)
 	run, err := runs.Get(tx, key)
@@ -106,7 +107,8 @@ func loadUnit(tx *fsm.Tx, key string, value []byte) error {
 		unit.Arm = 0
 	}
 
-	if unit.Slot == nil { // a row without a slot may be a leftover from an earlier restore, so it never overwrites another
+	// A row without a slot may be a stale copy left by an earlier restore, so it must not overwrite an existing row.
+	if unit.Slot == nil {
 		if other, err := units.GetNoCopy(tx, key); err != nil || other != nil {
 			return err
 		}

@@ -18,7 +18,7 @@ func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 }
 
 // inherit implements fsm.Type.Inherit. The totals of a run stay with the parent. The child gets empty arms in the same
-// order, because inherited units (docs/operations/upgrade.md) refer to them by index.
+// order, because unit rows in the legacy format (see docs/operations/upgrade.md) refer to arms by index.
 func inherit(key, value []byte) ([]byte, bool) {
 	if key[0] != runs.Prefix {
 		return value, true

@@ -1,9 +1,10 @@
 // Package usage is the state machine for the feature flag data that is stored in shards: how often each variant was served,
 // and the data of experiments.
 //
-// An experiment's data belongs to a run, and restarting the experiment begins a new run. A shard has one row for each of its
-// units (such as users), which deduplicates exposures and conversions, and one row per run with the totals that the shard has
-// counted. In a split, units move with their slots and the totals stay with the parent, so the sum over all shards is unchanged.
+// An experiment's data belongs to a run, and restarting the experiment begins a new run. A unit is a subject of the experiment,
+// such as a user. For each run, a shard has one row per unit, which deduplicates exposures and conversions, and one row with
+// the totals that the shard has counted. In a split, units move with their slots and the totals stay with the parent, so the
+// sum over all shards is unchanged.
 package usage
 
 import (
@@ -30,7 +31,7 @@ const (
 )
 
 const (
-	// Day is the length of a day in milliseconds, the unit of shard time.
+	// Day is the length of a day in shard time, which is measured in milliseconds.
 	Day = 24 * 3600 * 1000
 	// RetentionDays is how long usage is kept.
 	RetentionDays = 90
@@ -118,7 +119,7 @@ func addCount(row *pb.UsageRow, s *pb.Served, now int64) {
 	*count += min(s.Count, math.MaxUint64-*count) // saturate instead of overflowing
 }
 
-// rewind implements fsm.Type.Rewind. Counts from days after the new time are added to that time's day.
+// rewind implements fsm.Type.Rewind. Counts for days that are now in the future are merged into the count for the new current day.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	today := uint32(r.To / Day)
 	moveUsage := func(row *pb.UsageRow) {

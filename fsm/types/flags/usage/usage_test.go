@@ -42,7 +42,7 @@ func TestUsageExpires(t *testing.T) {
 	}
 
 	if got := reportCount(t, s, "on", 3); len(got) != 1 || len(got[0].Days) != RetentionDays || got[0].Counts[RetentionDays-1] != 5 {
-		t.Errorf("got %v, want one variant with 90 days and 5 today", got)
+		t.Errorf("got %v, want one variant with 90 daily counts, and a count of 5 for today", got)
 	}
 
 	s.Now += RetentionDays * Day

@@ -1,5 +1,6 @@
-// Package dedup stores large task results with reference counting. Each slot keeps one copy of a result, however many outbox
-// messages and dependent tasks in the slot refer to it. A result never changes, so the id of its task identifies it.
+// Package dedup stores large task results with reference counting. Each hash slot keeps one copy of a result (also called an output),
+// however many outbox messages and dependent tasks in the slot refer to it. A result never changes, so the id of its task identifies
+// it.
 package dedup
 
 import (
@@ -12,7 +13,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// maxCopied is the largest output, in bytes, that is copied rather than shared. It is part of the stored format.
+// maxCopied is the size in bytes up to which each referrer gets its own copy of an output. It is part of the stored format.
 const maxCopied = 1024
 
 // The shared outputs and their reference counts. Both tables are keyed by slot and task id.
@@ -30,7 +31,8 @@ func IsShared(p *pb.Parent) bool {
 	return p.GetState() == pb.State_COMPLETED && p.OutputBytes > maxCopied
 }
 
-// Retain adds a reference to the output of p, and stores the output if this is the first reference. The output must not change.
+// Retain adds a reference to the output of p, and stores the output if this is the first reference. The caller must not modify the
+// output afterwards.
 func Retain(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	k := key(slot, p)
 	h, err := holders.GetNoCopy(tx, k)

@@ -9,7 +9,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// A channel is the stream of messages from one source slot to one target slot. Once its backlog reaches one of these limits,
+// A channel is the stream of messages from one source hash slot to one target hash slot. Once its backlog reaches one of these limits,
 // CheckCapacity rejects new tasks for it. Because each pair of slots has its own channel, an unavailable target does not delay other
 // queues. Changing the limits requires a new feature level.
 const (
@@ -19,7 +19,8 @@ const (
 
 func sourceKey(slot uint16) string { return string(binary.BigEndian.AppendUint16(nil, slot)) }
 
-// CheckCapacity returns an error if a channel is full. Send itself never rejects a message, because notifications must not be lost.
+// CheckCapacity returns an error if a channel is full. Send itself never rejects a message, because messages that report a task's state
+// must not be lost.
 func CheckCapacity(tx *fsm.Tx, source, target uint16) error {
 	c, err := channels.GetNoCopy(tx, key(uint32(source), uint32(target)))
 	if c.GetWaiting() >= MaxWaiting || c.GetWaitingBytes() >= MaxWaitingBytes {
@@ -28,7 +29,7 @@ func CheckCapacity(tx *fsm.Tx, source, target uint16) error {
 	return err
 }
 
-// PendingCount returns the number of messages that wait in the channels of a slot.
+// PendingCount returns the number of messages that are pending in all channels of a source slot.
 func PendingCount(r message.Reader, source uint16) (uint64, error) {
 	all, err := sources.GetNoCopy(r, sourceKey(source))
 	return all.GetWaiting(), err
@@ -52,7 +53,7 @@ func countSent(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
 
 // countDelivered subtracts m from the backlog counts. It is called after c.Acknowledged has advanced to m.
 func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
-	if c.Waiting <= c.Sent-c.Acknowledged && c.Sent/stride == c.Acknowledged/stride { // m was sent before counting began
+	if c.Waiting <= c.Sent-c.Acknowledged && c.Sent/stride == c.Acknowledged/stride { // m predates the backlog counts
 		return nil
 	}
 	if c.Waiting == 0 {
@@ -76,8 +77,8 @@ func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) err
 	return err
 }
 
-// backlog sums the backlogs of a shard's channels. In the result, Since is the minimum over all channels, and Sent is reused for
-// the largest backlog of a single channel.
+// backlog sums the backlogs of a shard's channels. In the result, Waiting is the total, Since is the earliest time over all channels,
+// and Sent does not have its usual meaning: it is the largest backlog of a single channel.
 func backlog(v *fsm.View, _ *pb.Empty) (*pb.Channel, error) {
 	sum := &pb.Channel{}
 	var readErr error

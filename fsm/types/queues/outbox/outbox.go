@@ -1,4 +1,4 @@
-// Package outbox is a transactional outbox that passes messages between slots, in order and exactly once.
+// Package outbox is a transactional outbox that passes messages between hash slots, in order and exactly once.
 //
 // A command stores a message atomically with its other changes. The leader of the source shard reads the message, delivers it to
 // the target with a command, and then acknowledges it. Any step may be repeated at any time, because the target permanently stores
@@ -31,10 +31,10 @@ const (
 	maxMessages = 128       // per delivery
 	maxBytes    = 224 << 10 // per delivery, unless it has only one message
 	pageSize    = 10_000
-	// maxCopied is the total Receiver.Cost, in bytes, at which a delivery stops early. Replicas must agree on it.
+	// maxCopied is the total Receiver.Cost, in bytes, at which a delivery stops early. It must be the same on all replicas.
 	maxCopied = 1 << 20
-	// After each recovery, sequence numbers continue at the next multiple of stride. The target may have received messages that
-	// the source has lost, and would discard new messages with the same numbers as duplicates.
+	// After each recovery from quorum loss, sequence numbers continue at the next multiple of stride. The target may have received
+	// messages that the source has lost, and would discard new messages with the same numbers as duplicates.
 	stride = 1 << 40
 )
 
@@ -61,7 +61,7 @@ func ChannelOf(key string) *pb.Cursor {
 // Receiver handles messages in their target slot. It cannot reject them: an error halts the replica.
 type Receiver struct {
 	Apply func(tx *fsm.Tx, slot uint16, m *pb.Message) error
-	// Cost estimates the bytes that Apply copies, which can be far more than the message has.
+	// Cost estimates the bytes that Apply copies, which can be far more than the size of the message.
 	Cost func(tx *fsm.Tx, slot uint16, m *pb.Message) (int, error)
 }
 
@@ -76,8 +76,8 @@ func Ops(r Receiver) []fsm.Op {
 	}
 }
 
-// sharedParent returns the parent that m describes if package dedup stores its output, and otherwise nil. Such a message is stored
-// without the output. In a delivery, only the first message about the parent carries the output.
+// sharedParent returns the parent task that m reports on, or nil unless that task's output is stored by package dedup. Such a message
+// is stored without the output. In a delivery, only the first message about the parent carries the output.
 func sharedParent(m *pb.Message) *pb.Parent {
 	if p := cmp.Or(m.GetNotice().GetParent(), m.GetFanOut().GetParent()); dedup.IsShared(p) {
 		return p
@@ -136,7 +136,7 @@ func read(v *fsm.View, req *pb.Cursor) (*pb.Delivery, error) {
 		if err != nil {
 			return nil, err
 		}
-		if m == nil { // see skipGap
+		if m == nil { // a recovery left this sequence number unused; see skipGap
 			break
 		}
 
@@ -156,7 +156,8 @@ func read(v *fsm.View, req *pb.Cursor) (*pb.Delivery, error) {
 	return d, nil
 }
 
-// deliver applies the messages that the target has not received yet, up to maxCopied, and returns its new position.
+// deliver applies the messages that the target has not received yet, until their total cost reaches maxCopied, and returns the target's
+// new position in the channel.
 func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 	k := key(d.After.Target, d.After.Source)
 	inbox, err := inboxes.GetNoCopy(tx, k)

@@ -73,7 +73,7 @@ func TestChannelsContinueAfterRecovery(t *testing.T) {
 			}
 
 			if !slices.Equal(got, want) || source.Rows() != 1 {
-				t.Errorf("received %v with %d rows left at the source, want %v and only the channel", got, source.Rows(), want)
+				t.Errorf("received %v with %d rows left at the source, want %v and only the channel's row", got, source.Rows(), want)
 			}
 		})
 	}

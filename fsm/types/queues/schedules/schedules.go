@@ -35,7 +35,7 @@ func key(slot uint32, name string) string {
 	return string(binary.BigEndian.AppendUint16(nil, uint16(slot))) + name
 }
 
-// RefOf returns the schedule for a key from an event or from OpKeys.
+// RefOf returns a reference to the schedule identified by a key from an event or from OpKeys.
 func RefOf(key string) *pb.ScheduleRef {
 	return &pb.ScheduleRef{Slot: uint32(binary.BigEndian.Uint16([]byte(key))), Name: key[2:]}
 }
@@ -159,7 +159,7 @@ func fire(tx *fsm.Tx, req *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 			s.Last = at
 		case at >= s.GapFrom && at < s.GapUntil:
 			s.GapFrom = at + 1
-		default: // may have fired already: a node with a slow clock has set the next time, or shard time was set back
+		default: // this occurrence may have fired already: a node with a slow clock computed Next, or shard time was set back
 			continue
 		}
 
@@ -178,7 +178,7 @@ func fire(tx *fsm.Tx, req *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 	return req.Schedule, nil
 }
 
-// RecordSkippedRun records that the queue of a schedule has dropped a run.
+// RecordSkippedRun records that the target queue of a schedule skipped one of the schedule's runs.
 func RecordSkippedRun(tx *fsm.Tx, slot uint16, run *pb.Origin) error {
 	k := key(uint32(slot), run.Schedule)
 	s, err := table.GetNoCopy(tx, k)
@@ -190,8 +190,8 @@ func RecordSkippedRun(tx *fsm.Tx, slot uint16, run *pb.Origin) error {
 	return err
 }
 
-// recordGap records the occurrences that a command skips. A gap may be caused by a jump in shard time, so it is kept until real time
-// has certainly passed it.
+// recordGap records the time range whose occurrences req skips, so that they can still fire if shard time is set back into that range.
+// Because a forward jump in shard time may have caused the gap, it is kept until real time has certainly passed it.
 func recordGap(s *pb.Schedule, req *pb.MoveSchedule) {
 	until := req.Next
 	if len(req.Times) > 0 {
@@ -218,7 +218,7 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 			tx.Emit(append([]byte(EventPrefix), key[1:]...))
 		}
 
-		if now := int64(r.To); s.First > now { // it has only run while the time was wrong
+		if now := int64(r.To); s.First > now { // all of the schedule's runs happened while shard time was wrong
 			s.First, s.GapFrom, s.GapUntil = now, now, s.First
 		}
 

@@ -61,7 +61,7 @@ func (l *fakeLeader) advance(minutes int) int {
 func TestScheduleSkipsOnlyFiredOccurrencesAfterClockRewind(t *testing.T) {
 	l := newFakeLeader(t)
 	l.advance(1)
-	l.advance(5) // the clocks jump
+	l.advance(5) // shard time jumps ahead
 	l.advance(1)
 	l.Rewind(5 * minute)
 	l.advance(0)

@@ -8,7 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// Once this many rows or bytes have been examined, a page ends at the next slot boundary.
+// Once list has examined this many rows or bytes, it ends the page of results at the next boundary between hash slots.
 const maxExamined, maxExaminedBytes = 5000, 8 << 20
 
 // StateOf returns the state of a workflow whose tasks have the given states. NONE stands for any unfinished state.
@@ -35,7 +35,7 @@ func list(v *fsm.View, req *pb.ListWorkflows) (*pb.WorkflowList, error) {
 	bytes := 0
 	lastSlot := ""
 	err := table.Each(v, string(req.After), func(key string, w *pb.Workflow) bool {
-		// The cursor is the bare slot, which sorts before all rows of that slot and reveals no workflow id.
+		// The cursor contains only the slot number, which sorts before all rows of that slot and reveals no workflow id.
 		if slot := key[:slotBytes]; slot != lastSlot && (examined >= maxExamined || bytes >= maxExaminedBytes) {
 			resp.Next = []byte(slot)
 			return false

@@ -1,8 +1,9 @@
-// Package workflows uses the outbox to coordinate sets of tasks that live in different slots.
+// Package workflows uses the outbox to coordinate sets of tasks that live in different hash slots.
 //
-// A workflow starts in two phases. First it creates all its tasks in a held state and collects their ids. Then it starts each
-// task, passing the list of the task's children. As a result, no task runs before all tasks exist, and no notification can miss
-// its child, regardless of the order in which slots receive their messages or how soon they delete finished tasks.
+// A workflow starts in two phases. First it creates all its tasks in a held state, in which they cannot run, and collects their ids.
+// Then it starts each task, passing the list of the task's children. As a result, no task runs before all tasks exist, and no message
+// about a finished parent arrives before the child task exists, regardless of the order in which slots receive their messages or how
+// soon they delete finished tasks.
 package workflows
 
 import (
@@ -52,7 +53,7 @@ func Ops() []fsm.Op {
 // Sweep deletes a workflow whose retention has ended.
 func Sweep(tx *fsm.Tx, key []byte) error { return table.Sweep(tx, key) }
 
-// Rewind moves the times of a workflow; see fsm.Type.Rewind. It ignores the rows of other packages.
+// Rewind adjusts a workflow's timestamps after shard time is set back; see fsm.Type.Rewind. It ignores the rows of other packages.
 func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return table.Rewind(tx, key, func(w *pb.Workflow) {
 		fsm.RewindTimes(r.Past, &w.CreatedAt)
@@ -93,7 +94,7 @@ func submit(tx *fsm.Tx, w *pb.Workflow) (*pb.Submitted, error) {
 	return &pb.Submitted{}, create(tx, w, 0)
 }
 
-// create sends the tasks of a stage to their slots.
+// create asks the target slots to create the tasks of one stage. A stage is created once all tasks of the lower stages exist.
 func create(tx *fsm.Tx, w *pb.Workflow, stage uint32) error {
 	for i, m := range w.Members {
 		if m.Stage != stage {
@@ -129,7 +130,7 @@ func RecordTaskID(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
 		return err
 	}
 	if tx.Recoveries() > 0 && (int(c.Index) >= len(w.Members) || w.Members[c.Index].Id != 0 || w.Members[c.Index].Task != nil) {
-		return nil // the task was created twice, or the entry that asked for it is lost
+		return nil // the task was created twice, or the recovery lost the log entry that requested it
 	}
 
 	w.Members[c.Index].Id = c.Id
@@ -210,7 +211,8 @@ func cancel(tx *fsm.Tx, req *pb.WorkflowRef) (*pb.Empty, error) {
 	return &pb.Empty{}, cancelMembers(tx, w)
 }
 
-// cancelMembers cancels in reverse order, so that no task reaches the head of its group in the meantime.
+// cancelMembers cancels a workflow's tasks in reverse order, so that cancelling one task does not move a later one to the head of its
+// task group, where it could start.
 func cancelMembers(tx *fsm.Tx, w *pb.Workflow) error {
 	for _, m := range slices.Backward(w.Members) {
 		if m.State == pb.State_COMPLETED { // any other finished task may have been retried just now

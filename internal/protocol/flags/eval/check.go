@@ -9,8 +9,8 @@ import (
 // maxChainLength is the largest number of items in a chain of prerequisites and segments.
 const maxChainLength = 64
 
-// Check validates the references in a set after a write that put or removed the changed items. It detects missing items and
-// variants, cycles, and chains that are too long. Its errors are of type *Error, and have a JSON pointer but no line number;
+// Check validates the references in a flag set after a write. changed lists the items that the write put or removed. It detects missing
+// items and variants, cycles, and chains that are too long. Its errors are of type *Error, and have a JSON pointer but no line number;
 // see Error.Locate.
 func (s *Set) Check(changed []Name) error {
 	c := checker{set: s, chainLengths: map[Name]int{}, usersChecked: map[Name]bool{}}
@@ -40,7 +40,8 @@ func errorf(name Name, pointer, format string, args ...any) error {
 	return &Error{Name: name, Pointer: pointer, Message: fmt.Sprintf(format, args...)}
 }
 
-// checkChanged checks the references of an item that was written, or that nothing still refers to an item that was removed.
+// checkChanged checks one changed item. If the item was written, its references must be valid. If it was removed, nothing may still
+// refer to it.
 func (c *checker) checkChanged(name Name) error {
 	if item := c.set.Get(name); item != nil {
 		return c.visit(item)

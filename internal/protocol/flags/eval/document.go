@@ -37,13 +37,13 @@ func ParseDocument(text []byte) ([]*Item, error) {
 	return items, nil
 }
 
-// Locate adds the line and column to an error from Check, given the definition of the item that the error names.
+// Locate adds the line and column to an error from Check, given the definition of the item e.Name.
 func (e *Error) Locate(definition []byte) {
 	e.Line, e.Column = jsonvalue.Locate(definition, e.Pointer)
 }
 
 // LocateInDocument adds the line and column to an error from Check, given the whole document. It does nothing if the document
-// lacks the item that the error names.
+// does not contain the item e.Name.
 func (e *Error) LocateInDocument(document []byte) {
 	entries, _ := readDocument(document) // an invalid document has no entries
 	for _, entry := range entries {
@@ -73,7 +73,7 @@ func (e entry) compile() (*Item, error) {
 	return item, err
 }
 
-// inDocument converts a pointer into the definition to one into the document.
+// inDocument converts a JSON pointer that is relative to the definition to one that is relative to the document.
 func (e entry) inDocument(pointer string) string {
 	switch {
 	case e.isEvaluator():
@@ -157,7 +157,7 @@ func (p *parser) flagEntries(f field) (entries []entry) {
 	return entries
 }
 
-// Document returns the set as compact JSON that ParseDocument reads. It has everything but the revisions.
+// Document returns the set as compact JSON that ParseDocument reads. Only the items' revisions are omitted.
 func (s *Set) Document() []byte { return s.document(schemaURL) }
 
 // ownerPrefix precedes the name of the set in a cache file. It is a fragment of the schema URL, so other readers ignore it.

@@ -11,19 +11,19 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// Reasons, as OpenFeature names them.
+// Evaluation reasons, as defined by OpenFeature.
 const (
-	ReasonStatic         = "STATIC"          // the flag has no rules, or is killed
+	ReasonStatic         = "STATIC"          // the flag has no rules, or its kill switch is on
 	ReasonTargetingMatch = "TARGETING_MATCH" // targeting, a rollout or an unmet prerequisite decided
 	ReasonDefault        = "DEFAULT"         // no rule matched
 	ReasonDisabled       = "DISABLED"
 	ReasonError          = "ERROR"
 )
 
-// Error codes, as OpenFeature names them.
+// Error codes, as defined by OpenFeature.
 const (
 	CodeFlagNotFound   = "FLAG_NOT_FOUND"
-	CodeParseError     = "PARSE_ERROR" // flagd's code for a rule that fails, as on an operand of the wrong type
+	CodeParseError     = "PARSE_ERROR" // flagd's code for a rule that fails, e.g. because an operand has the wrong type
 	CodeInvalidContext = "INVALID_CONTEXT"
 	CodeGeneral        = "GENERAL"
 )
@@ -44,13 +44,14 @@ type Result struct {
 // Evaluate evaluates a flag for an evaluation context at a given time. Go values in the context are treated like their JSON
 // encoding. Errors are reported in Result.ErrorCode. now matters only if the set DependsOnTime.
 //
-// The first of these that applies decides the result: a kill, the disabled state, an unmet prerequisite, the targeting rule,
+// The first of these that applies decides the result: the kill switch, the disabled state, an unmet prerequisite, the targeting rule,
 // the rollout, the default variant.
 func (s *Set) Evaluate(key string, context map[string]any, now time.Time) Result {
 	return s.evaluate(key, context, now, nil, nil)
 }
 
-// The budget of EvaluateAll starts at initialBulkSteps and grows with each flag, so expensive flags cannot make cheap ones fail.
+// The step budget of EvaluateAll starts at initialBulkSteps and grows by bulkStepsPerFlag for each flag, so expensive flags cannot make
+// cheap ones fail.
 const initialBulkSteps, bulkStepsPerFlag = 25_000_000, 500
 
 // EvaluateAll yields the results of all flags in key order. The flags share a budget of evaluation steps, and a flag that needs
@@ -73,7 +74,7 @@ func (s *Set) Explain(key string, context map[string]any, now time.Time) (Result
 	return r, trace.Lines
 }
 
-// Trace is like Explain, and also returns which part of the flag decided.
+// Trace is like Explain, and also returns which part of the flag's definition determined the result.
 func (s *Set) Trace(key string, context map[string]any, now time.Time) (Result, logic.Trace) {
 	var trace logic.Trace
 	r := s.evaluate(key, context, now, &trace, nil)

@@ -96,7 +96,8 @@ func TestSplitsAssignVariantsAsFlagdDoes(t *testing.T) {
 	expectResult(t, set, "plan", `{"targetingKey":"u1"}`, "b DEFAULT")
 }
 
-// expectValues checks for which values of the attribute x the flag f is on and off. A dash leaves x out.
+// expectValues checks that flag f is on for each value of the attribute x listed in on, and off for each value listed in off. Values
+// are separated by spaces, and "-" means that x is missing.
 func expectValues(t *testing.T, set *Set, on, off string) {
 	t.Helper()
 	for want, values := range map[string]string{"on": on, "off": off} {
@@ -313,7 +314,7 @@ func TestGoValuesEvaluateLikeTheirJSON(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		// The explanation has the bucket, which is a hash of the whole value.
+		// Compare the explanations, because they include the bucket, which is a hash of the whole value.
 		r, got := set.Explain("f", map[string]any{"x": v}, start)
 		if _, want := set.Explain("f", contextOf(t, `{"x":`+string(text)+`}`), start); r.Variant != "a" || !slices.Equal(got, want) {
 			t.Errorf("%T: got %q, want %q", v, got, want)

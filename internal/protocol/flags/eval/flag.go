@@ -14,7 +14,7 @@ const maxVariants, maxPrerequisites = 1000, 100
 
 // flag is the compiled definition of a flag.
 type flag struct {
-	key                        any // a string; see logic.Machine.Run
+	key                        any // the flag's key, always a string; see logic.Machine.Run
 	enabled                    bool
 	variants                   []variant // sorted by name
 	defaultVariant, offVariant string    // each may be empty
@@ -32,7 +32,7 @@ type variant struct {
 	value      any
 }
 
-// onOff is shared by the many flags that have these variants.
+// onOff is the variant list of a plain boolean flag. All such flags share it to save memory.
 var onOff = []variant{{"off", "false", false}, {"on", "true", true}}
 
 type prerequisite struct{ flag, variant string }

@@ -10,14 +10,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// The bytes that may be inlined into one flag, and into all flags of a document.
+// Limits in bytes on the segments and prerequisites that are inlined into one flag, and into all flags of a document.
 const maxInlinedPerFlag, maxInlinedPerDocument = 2 << 20, 16 << 20
 
 // Inlined operations and list elements are charged these sizes, which exceed their real sizes because they are slow to build.
 const operationBytes, elementBytes = 32, 4
 
 // Flagd returns the set as a document without extensions, from which flagd computes the same results. Segments,
-// prerequisites, rollouts and kills become plain targeting. Flags for which that is not possible are left out.
+// prerequisites, rollouts and kill switches are rewritten in flagd's own terms. Flags for which that is not possible are left out.
 func (s *Set) Flagd() (document []byte, leftOut []string) {
 	var top, flags members
 	budget := maxInlinedPerDocument
@@ -115,7 +115,7 @@ func (t *translator) translate() string {
 	}
 
 	if _, fixed := item.staticDecision(nil); !fixed {
-		// flagd looks a result up by its JSON text, so it does not find names that JSON escapes.
+		// flagd looks up a variant by the JSON text of the rule's result, so it cannot find names that need escaping in JSON.
 		t.failIf(strings.ContainsAny(strings.Join(item.Variants(), ""), "\"\\<>&\u2028\u2029"))
 		rule := t.withPrerequisites(item, t.targetingRule(item, fields), item.flag.offVariant)
 		if _, _, ok := logic.Operation(rule); !ok {
@@ -249,7 +249,7 @@ func (t *translator) targetingRule(item *Item, fields map[string]any) any {
 	return call("if", call("===", targeting, nil), rollout, t.rule(item, fields["targeting"]))
 }
 
-// rule returns a copy of a rule of the flag owner, with segments inlined.
+// rule returns a copy of a rule with its segments inlined. owner is the flag that the rule belongs to.
 func (t *translator) rule(owner *Item, rule any) any {
 	if t.spend(rule); t.failed {
 		return nil
@@ -295,7 +295,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 		}
 	case "fractional":
 		if settings := t.set.Get(Name{Kind: Settings}); t.set.oldSplit() {
-			t.failIf(!settings.providersUseOldSplit || isPrerequisite) // without a value, the old split also hashes the flag's key
+			t.failIf(!settings.providersUseOldSplit || isPrerequisite) // by default, the old algorithm hashes the flag's key too
 		}
 		t.failIf(isPrerequisite && !hasBucketingValue(argument))
 	case "==", "!=", "<", "<=", ">", ">=":

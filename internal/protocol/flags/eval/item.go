@@ -47,8 +47,8 @@ func (n Name) String() string {
 // Error is a validation error in a definition, a document or an evaluation context.
 type Error struct {
 	Name         Name   // zero if the error is not in a single item
-	Line, Column int    // from 1; 0 if the text is not known
-	Pointer      string // JSON pointer into the text that was parsed; from Check, into the item's definition
+	Line, Column int    // 1-based; 0 if the source text is not available
+	Pointer      string // JSON pointer into the parsed text or, for errors from Check, into the item's definition
 	Message      string
 }
 
@@ -90,7 +90,8 @@ type Item struct {
 
 	flag *flag       // set only for a flag
 	rule *logic.Rule // set only for a segment
-	// For the settings: whether splits hash as in flagd 0.15, and whether the project's in-process providers do so too.
+	// For the settings: whether percentage splits use the hash algorithm of flagd 0.15, and whether the project's in-process
+	// OpenFeature providers do so too.
 	oldSplit, providersUseOldSplit bool
 	dependsOnTime                  bool // the item's rules or rollout read the clock
 }
@@ -114,7 +115,7 @@ func (it *Item) Uses() (names []Name) {
 	return names
 }
 
-// OffVariant returns the variant for kills and unmet prerequisites, or "" if there is none.
+// OffVariant returns the variant to serve when the kill switch is on or a prerequisite is not met, or "" if there is none.
 func (it *Item) OffVariant() string {
 	if it.flag == nil {
 		return ""
@@ -146,7 +147,7 @@ func (it *Item) Owners() []string { return slices.Clone(cmp.Or(it.notes, &notes{
 // Description returns the item's description.
 func (it *Item) Description() string { return cmp.Or(it.notes, &notes{}).description }
 
-// Enabled reports whether the item is a flag in the state ENABLED, killed or not.
+// Enabled reports whether the item is a flag in the state ENABLED, regardless of its kill switch.
 func (it *Item) Enabled() bool { return it.flag != nil && it.flag.enabled }
 
 // definition returns a new copy of the item's fields.

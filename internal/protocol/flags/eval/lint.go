@@ -32,7 +32,7 @@ func (it *Item) Lint() error {
 	return it.lintOutcome(fields["targeting"], "/targeting")
 }
 
-// lintOutcome checks that a rule can give the name of a variant.
+// lintOutcome checks that a rule's constant results are names of variants.
 func (it *Item) lintOutcome(rule any, pointer string) error {
 	op, argument, isOperation := logic.Operation(rule)
 	name, _ := logic.VariantName(rule)

@@ -2,7 +2,8 @@ package eval
 
 import "github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 
-// The approximate bytes of a small Go map, and of a member, an element or a node of a rule.
+// objectMemory is the approximate size of a small Go map, in bytes.
+// elementMemory is the approximate size of one map entry, list element or compiled rule node, in bytes.
 const objectMemory, elementMemory = 320, 64
 
 // Memory estimates the memory that the items use, in bytes. The size of their JSON is a poor proxy: a few bytes can become a map.
@@ -13,7 +14,7 @@ func (s *Set) Memory() int64 {
 	return s.memory
 }
 
-// valueMemory estimates the bytes of a parsed value, without the text of its strings.
+// valueMemory estimates the memory that a parsed value uses, in bytes, excluding the contents of its strings.
 func valueMemory(v any) (bytes int) {
 	switch v := v.(type) {
 	case []any:
@@ -29,7 +30,8 @@ func valueMemory(v any) (bytes int) {
 	return bytes
 }
 
-// ruleMemory estimates the bytes of a compiled rule. Its operations are nodes, which are smaller than maps.
+// ruleMemory estimates the memory that a compiled JsonLogic rule uses, in bytes. An operation is a map in the parsed JSON, but
+// compiles to a smaller syntax tree node.
 func ruleMemory(rule any) (bytes int) {
 	if _, argument, ok := logic.Operation(rule); ok {
 		return elementMemory + ruleMemory(argument)

@@ -25,15 +25,15 @@ const (
 	maxOwners          = 100
 )
 
-// The values of the setting "split", which selects the flagd version whose hashing percentage splits follow.
+// The values of the setting "split". It selects which flagd version's hash algorithm is used for percentage splits.
 const (
 	CurrentSplit = "flagd-0.19"
 	OlderSplit   = "flagd-0.15"
-	// OlderSplitEverywhere is OlderSplit for a project whose in-process providers also hash in that way.
+	// OlderSplitEverywhere is OlderSplit for a project whose in-process flagd providers also use the older algorithm.
 	OlderSplitEverywhere = "flagd-0.15-in-process"
 )
 
-// Parse validates and compiles a definition. Its errors are of type *Error. Set.Check validates references.
+// Parse validates and compiles a definition. Its errors are of type *Error. References to other items are validated later, by Set.Check.
 func Parse(name Name, text []byte) (*Item, error) {
 	if len(text) > maxTextBytes {
 		return nil, &Error{Name: name, Message: fmt.Sprintf("the definition is larger than %d bytes", maxTextBytes)}
@@ -51,7 +51,7 @@ func Parse(name Name, text []byte) (*Item, error) {
 	return item, nil
 }
 
-// ParseContext reads an evaluation context, keeping 64-bit integers exact. An empty text and null are empty contexts.
+// ParseContext reads an evaluation context, keeping 64-bit integers exact. Empty input and JSON null both yield an empty context.
 // Its errors are of type *Error.
 func ParseContext(text []byte) (map[string]any, error) {
 	if len(text) > maxContextBytes {
@@ -99,7 +99,7 @@ func compile(name Name, definition any) (*Item, error) {
 		p.failf("", "the definition is larger than %d bytes", limit)
 	}
 
-	p.item.memoryBytes += objectMemory + 2*len(p.item.JSON) // the text, and the strings in it
+	p.item.memoryBytes += objectMemory + 2*len(p.item.JSON) // doubled: the JSON text, plus the strings parsed from it
 	return p.item, p.err
 }
 

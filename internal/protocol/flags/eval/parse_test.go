@@ -142,7 +142,7 @@ func FuzzDocument(f *testing.F) {
 		items, err := ParseDocument([]byte(text))
 		if err != nil {
 			if e := expectError(t, err, ""); e.Line < 1 || e.Line > strings.Count(text, "\n")+1 {
-				t.Fatalf("got %v, want a line of the text", e)
+				t.Fatalf("got %v, want a line number within the input", e)
 			}
 			return
 		}
@@ -152,7 +152,7 @@ func FuzzDocument(f *testing.F) {
 		if err != nil || len(again) != len(items) || slices.ContainsFunc(again, func(item *Item) bool {
 			return set.Get(item.Name).JSON != item.JSON || set.Get(item.Name).Killed != item.Killed
 		}) {
-			t.Fatalf("%s is read differently; error %v", set.Document(), err)
+			t.Fatalf("%s changed in the round trip; error %v", set.Document(), err)
 		}
 
 		if err := set.Check(names(items)); err != nil {
@@ -166,7 +166,7 @@ func FuzzDocument(f *testing.F) {
 	})
 }
 
-// Every rule gives a variant or an error, with and without an explanation.
+// Every targeting rule yields either a variant or an error, and Evaluate and Explain agree on the result.
 func FuzzEvaluate(f *testing.F) {
 	for _, rule := range []string{
 		`{"fractional":[{"var":"o"},["a",{"%":[{"var":"n"},7]}],["b"]]}`,

@@ -16,7 +16,8 @@ const (
 	firstYear, lastYear = 1970, 3999
 )
 
-// rollout serves a variant to the lowest buckets, so a context keeps the variant as long as the percentage does not decrease.
+// rollout is a scheduled percentage rollout. Each context is hashed to a bucket, and the lowest-numbered buckets get the variant, so a
+// context keeps it as long as the percentage does not decrease.
 type rollout struct {
 	variant  string
 	bucketBy *logic.Rule // nil for the targeting key
@@ -29,7 +30,7 @@ type step struct {
 	buckets  int64
 }
 
-// buckets returns how many buckets get the variant at a time.
+// buckets returns how many buckets get the variant at the Unix time now.
 func (r *rollout) buckets(now int64) int64 {
 	var last step
 	for i, next := range r.steps {
@@ -64,7 +65,7 @@ func (r *rollout) bucketsRule() any {
 	return call("if", append(branches, last.buckets)...)
 }
 
-// bucketingRule returns the rule that a bucketBy stands for, or nil for the targeting key.
+// bucketingRule converts a bucketBy field, which is an attribute name or a rule, to a rule. It returns nil for the targeting key.
 func bucketingRule(bucketBy any) any {
 	switch attribute, ok := bucketBy.(string); {
 	case !ok:

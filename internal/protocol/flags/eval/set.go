@@ -13,7 +13,7 @@ import (
 // empty.
 type Set struct {
 	revision           uint32
-	timeDependentItems int // items that depend on the time
+	timeDependentItems int // number of items whose result depends on the current time
 	memory             int64
 
 	copyMu                    sync.Mutex // serializes With: copying a B-tree writes to a field that readers do not use
@@ -148,7 +148,7 @@ func (s *Set) oldSplit() bool {
 	return settings != nil && settings.oldSplit
 }
 
-// WithDependencies returns those of the named items that exist, together with their transitive dependencies.
+// WithDependencies returns the given items and their transitive dependencies. Items that do not exist are omitted.
 func (s *Set) WithDependencies(names ...Name) map[Name]bool {
 	needed := make(map[Name]bool)
 	for queue := slices.Clone(names); len(queue) > 0; queue = queue[1:] {

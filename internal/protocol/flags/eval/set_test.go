@@ -105,7 +105,7 @@ func TestDependsOnTime(t *testing.T) {
 	}
 }
 
-// typical returns a set with equal numbers of static, targeted and split flags.
+// typical returns a set with equal numbers of static flags, targeted flags and percentage splits.
 func typical(t testing.TB, count int) *Set {
 	rules := []string{`{}`, `{"if":[{"ends_with":[{"var":"email"},"@example.com"]},"on","off"]}`, `{"fractional":[["on",25],["off",75]]}`}
 	items := make([]*Item, count)

@@ -41,7 +41,7 @@ func (it *Item) Warnings() (warnings []string) {
 	return warnings
 }
 
-// operationOf returns the operator of a rule and its arguments, or "".
+// operationOf returns a rule's operator and arguments. op is "" if the rule is not an operation.
 func operationOf(rule any) (op string, args []any) {
 	op, argument, _ := logic.Operation(rule)
 	if list, isList := argument.([]any); isList {

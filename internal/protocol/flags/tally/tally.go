@@ -17,14 +17,14 @@ const Interval = time.Minute
 // Counter counts evaluations. It is safe for concurrent use.
 type Counter struct {
 	stripes    []stripe
-	stripePool sync.Pool // of *stripe; it lets each processor keep to one stripe
+	stripePool sync.Pool // of *stripe; makes each processor tend to reuse the same stripe
 	next       atomic.Uint32
 }
 
-// stripe holds a part of the counts. Striping reduces lock contention.
+// stripe holds a subset of the evaluation counts. Striping reduces lock contention.
 type stripe struct {
 	mu    sync.Mutex
-	flags map[string]*count // by key alone, which is faster to hash than all four names
+	flags map[string]*count // by flag key only, which hashes faster than project, env, key and variant together
 	_     [112]byte         // keeps stripes in different cache lines
 }
 
@@ -77,8 +77,9 @@ func (c *Counter) Add(project, env, key, variant string, n uint64) {
 	c.stripePool.Put(s)
 }
 
-// Flush passes all counts to send. If send returns true, the counts of that report and of the rest of its flag set are
-// kept for the next Flush. send must return false if the report may have been counted.
+// Flush passes all evaluation counts to send, in one or more reports per flag set. If send returns true, that report and the flag
+// set's remaining reports are kept for the next Flush. To avoid double counting, send must return false if the report may have been
+// recorded.
 func (c *Counter) Flush(send func(*pb.UsageReport) (keep bool)) {
 	type set struct{ project, env string }
 	type variant struct {

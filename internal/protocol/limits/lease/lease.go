@@ -1,5 +1,5 @@
-// Package lease decides on requests locally from leased tokens, which avoids a round trip to the shard per request. The
-// SDK uses it, and so do nodes on behalf of REST and gRPC clients.
+// Package lease makes rate-limit decisions locally, using tokens leased from the shard. This avoids a round trip to the shard per
+// request. The SDK uses it, and so do nodes on behalf of REST and gRPC clients.
 //
 // The shard deducts the tokens of a lease when it grants the lease, so all holders together never exceed the limit. A
 // holder starts the lease's TTL when it sends the request, earlier than the shard does, so the lease always expires at the
@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// Request asks for a lease of Want tokens that lasts TTL, and gives back the leases in Returns.
+// Request asks the shard to lease Want tokens for the duration TTL, and releases the leases listed in Returns.
 type Request struct {
 	Want    uint32
 	TTL     time.Duration
@@ -38,7 +38,7 @@ type Grant struct {
 	Granted uint32
 	// TTL is the duration of the lease, counted from when the request was sent.
 	TTL time.Duration
-	// Leasable is false if the limits cannot be leased, so that the shard must decide on each request.
+	// Leasable is false if the limits cannot be leased, in which case every check must be sent to the shard.
 	Leasable bool
 	// RetryAfter is the time after which tokens may be available again, if none were granted.
 	RetryAfter time.Duration
@@ -93,7 +93,7 @@ const (
 	// maxDenialTTL caps how long a denial is cached. The shard is then asked again, because other holders may have returned
 	// tokens.
 	maxDenialTTL = 100 * time.Millisecond
-	// notLeasableTTL is how long no lease is requested for a key that cannot be leased.
+	// notLeasableTTL is how long the table remembers that a key cannot be leased before it asks the shard again.
 	notLeasableTTL = 30 * time.Second
 	// failureBackoff is the backoff after a failed request.
 	failureBackoff = 250 * time.Millisecond
@@ -151,8 +151,8 @@ type grant struct {
 }
 
 // New returns a table. hash distributes the keys over the lock stripes. Close must be called to stop it.
-func New[K comparable](ask RequestFunc[K], hash func(K) uint64) *Table[K] {
-	t := &Table[K]{requestLease: ask, hash: hash, ttl: DefaultTTL, keyAdded: make(chan struct{}, 1)}
+func New[K comparable](requestLease RequestFunc[K], hash func(K) uint64) *Table[K] {
+	t := &Table[K]{requestLease: requestLease, hash: hash, ttl: DefaultTTL, keyAdded: make(chan struct{}, 1)}
 	for i := range t.stripes {
 		t.stripes[i].buckets = make(map[K]*bucket)
 	}
@@ -162,7 +162,7 @@ func New[K comparable](ask RequestFunc[K], hash func(K) uint64) *Table[K] {
 	return t
 }
 
-// Take decides on a request for weight tokens of a key. If the leases have too few tokens, it requests a new one first.
+// Take allows or denies a request for weight tokens of a key. If too few leased tokens are left, it first requests a new lease.
 func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, error) {
 	s := &t.stripes[t.hash(key)%numStripes]
 	for {
@@ -195,7 +195,7 @@ func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, er
 	}
 }
 
-// TryTake decides on a request without blocking. ok is false if that is impossible, for example because the key has no lease
+// TryTake is like Take but never blocks. ok is false if it cannot decide locally, for example because the key has no lease
 // yet. Like Take, it requests a lease in the background when needed.
 func (t *Table[K]) TryTake(key K, weight uint32) (d Decision, ok bool) {
 	s := &t.stripes[t.hash(key)%numStripes]
@@ -213,7 +213,7 @@ func (t *Table[K]) TryTake(key K, weight uint32) (d Decision, ok bool) {
 	return d, done && err == nil
 }
 
-// TakeFallback decides on a request by the key's last known fallback, and returns false if there is none. Callers use it
+// TakeFallback allows or denies a request according to the key's last known Fallback, and returns false if there is none. Callers use it
 // for keys that cannot be leased, after their own check has failed to reach the cluster.
 func (t *Table[K]) TakeFallback(key K, weight uint32) (Decision, bool) {
 	s := &t.stripes[t.hash(key)%numStripes]
@@ -287,7 +287,7 @@ func (b *bucket) available(now time.Time) uint32 {
 	return left
 }
 
-// use takes n tokens, starting with the leases that end first. Exhausted leases stay in the list until they end, because
+// use takes n tokens, starting with the leases that expire first. Exhausted leases are kept until they expire, because
 // the shard still tracks them.
 func (b *bucket) use(n uint32) {
 	if inject.On(inject.OverSpend) {
@@ -305,8 +305,8 @@ func (b *bucket) use(n uint32) {
 	}
 }
 
-// needsRefill reports whether to request another lease: if the current request was not served, or if less than half of a lease
-// is left, so that the next lease arrives before this one runs out.
+// needsRefill reports whether to request another lease: if the current request was not served, or if fewer than half of the last
+// requested number of tokens are left, so that the next lease arrives before this one runs out.
 func (b *bucket) needsRefill(now time.Time, weight uint32, served bool) bool {
 	if now.Before(b.notLeasableUntil) || now.Before(b.deniedUntil) || now.Before(b.backoffUntil) {
 		return false
@@ -388,7 +388,7 @@ func (b *bucket) add(g grant) {
 	b.grants[i] = g
 }
 
-// decideByFallback decides according to the fallback.
+// decideByFallback allows or denies a request during an outage. If the fallback mode is unknown, it returns the last request's error.
 func (b *bucket) decideByFallback(now time.Time, weight uint32) (Decision, error) {
 	switch b.fallback.Mode {
 	case Allow:
@@ -481,7 +481,7 @@ func (b *bucket) returnGrants() []Return {
 	return returns
 }
 
-// Close stops the table and returns all leases. If ctx ends before that, the remaining leases expire.
+// Close stops the table and gives all leases back to the cluster. If ctx is done first, the remaining leases expire.
 func (t *Table[K]) Close(ctx context.Context) {
 	t.cancel()
 	t.wg.Wait()
@@ -504,7 +504,7 @@ func (l *localBucket) take(now time.Time, weight uint32, f Fallback) (bool, time
 	perSecond := float64(f.Rate) / f.Window.Seconds()
 	burst := float64(max(f.Burst, 1))
 	if l.refilledAt.IsZero() {
-		l.refilledAt = now // start empty, because the tokens used before are unknown
+		l.refilledAt = now // start empty, because the usage before the outage is unknown
 	}
 
 	l.tokens = min(l.tokens+now.Sub(l.refilledAt).Seconds()*perSecond, burst)

@@ -13,7 +13,7 @@ import (
 )
 
 // fakeShard simulates a shard with one fixed-window limit for each key, and a slow network that loses responses. As in the
-// real shard, granted tokens are deducted, and a lease ends with the window at the latest.
+// real shard, granted tokens are deducted, and a lease never outlasts its window.
 type fakeShard struct {
 	limit    uint32
 	length   time.Duration
@@ -186,7 +186,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 	}
 }
 
-// take decides on one token and fails the test on an error.
+// take calls Take for one token of key "k", and fails the test on an error.
 func take(t *testing.T, table *Table[string]) Decision {
 	t.Helper()
 	d, err := table.Take(t.Context(), "k", 1)
@@ -210,7 +210,7 @@ func TestLeaseExpiresAtHolderBeforeShard(t *testing.T) {
 		shardEnd := sent.Add(100*time.Millisecond + DefaultTTL)
 		b := table.stripes[xxh3.HashString("k")%numStripes].buckets["k"]
 		if until := b.grants[0].expiresAt; !until.Before(shardEnd) || until != sent.Add(DefaultTTL-clockDriftMargin) {
-			t.Errorf("the lease ends %v after the request, want %v; it ends in the shard after %v", until.Sub(sent), DefaultTTL-clockDriftMargin, shardEnd.Sub(sent))
+			t.Errorf("lease expires %v after the request, want %v; at the shard it expires after %v", until.Sub(sent), DefaultTTL-clockDriftMargin, shardEnd.Sub(sent))
 		}
 	})
 }
@@ -235,7 +235,7 @@ func TestLeaseIsRenewedBeforeTokensRunOut(t *testing.T) {
 			time.Sleep(500 * time.Microsecond)
 		}
 
-		if slow > 3 { // some wait until the table knows the demand
+		if slow > 3 { // a few calls wait until the lease size has adapted to the demand
 			t.Errorf("%d of 5000 takes waited for the shard, want at most 3", slow)
 		}
 

@@ -1,4 +1,4 @@
-// Package subject normalizes the values that rate limits count by, such as client names and IP addresses. These values are
+// Package subject normalizes the values that rate limits are keyed by, such as client names and IP addresses. These values are
 // untrusted: a client must not be able to bypass a limit with an invalid value or an alternative spelling.
 package subject
 

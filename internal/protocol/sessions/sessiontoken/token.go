@@ -5,7 +5,7 @@
 //
 //	cluster (4 bytes) | user key (16) | number (8) | secret (32) | family (32, refresh tokens only) | CRC-32C (4)
 //
-// The user key and the number identify the session. The first two bytes of the user key are its slot. The secret is
+// The user key and the number identify the session. The user key's first two bytes are the hash slot. The secret is
 // random, and only its holder can use the session. The checksum detects tokens that were cut off or mistyped. It does
 // not protect against forgery.
 package sessiontoken
@@ -46,10 +46,10 @@ const (
 	checksumBytes = 4
 )
 
-// MaxText is the maximum length of tokens and ids as text.
+// MaxText is the maximum length of an encoded token or id.
 const MaxText = 160
 
-// ID identifies a session. It has the user key, which begins with the slot, and the session's number.
+// ID identifies a session. It consists of the user key, which begins with the hash slot, followed by the session's number.
 type ID [IDBytes]byte
 
 // Slot returns the hash slot of the session.

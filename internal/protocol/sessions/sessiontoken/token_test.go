@@ -113,7 +113,7 @@ func TestParse(t *testing.T) {
 	}
 }
 
-// A token with one changed character, or without its end, is never valid.
+// A token that is truncated, or has one changed character, is never valid.
 func TestMistypedTokensAreDetected(t *testing.T) {
 	const alphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_=\n"
 	for _, kind := range []Kind{Access, Refresh} {
@@ -167,7 +167,7 @@ func TestClustersAndSecretsDiffer(t *testing.T) {
 	}
 }
 
-// FuzzParse checks that there is exactly one text for each token.
+// FuzzParse checks that each token has exactly one valid encoding.
 func FuzzParse(f *testing.F) {
 	for _, kind := range []Kind{Access, Refresh} {
 		token := sample(kind)

@@ -39,7 +39,7 @@ func (s *Space) Token(token string) string {
 func (s *Space) Pack(data []byte) []byte { return append(data[:len(data):len(data)], s.tag...) }
 
 // Unpack removes the tag from the data of a saved session. It returns false if the session belongs to another space.
-// Sessions without a tag belong to all applications without a namespace.
+// An untagged session is accepted by every application that has no namespace.
 func (s *Space) Unpack(saved []byte) (data []byte, ok bool) {
 	n := len(saved) - tagBytes
 	if n < 0 || !bytes.HasPrefix(saved[n:], []byte(tagPrefix)) {

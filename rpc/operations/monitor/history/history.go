@@ -25,14 +25,15 @@ const (
 // maxSampleGap is the longest interval that one sample may cover. A busy node samples late and skips some samples.
 const maxSampleGap = 30 * time.Second
 
-// A ring has spare slots, because a query ends before the slot that is being filled.
+// The lengths of the ring buffers. Each has spare slots, because a query's window ends before the slot that is being filled, and so
+// starts slightly more than a full span ago.
 const (
 	shortSlots = int64(ShortSpan/Interval) + 4
 	longSlots  = int64(LongSpan/time.Minute) + 4
 )
 
-// Cardinality limits. Each histogram bucket counts as one series. Every metric has a reserved number of series, so that
-// user-chosen label values cannot displace the node's own metrics.
+// Cardinality limits. Each histogram bucket counts as one series. Every metric may have reservedSeries series even after maxSeries is
+// reached, so that user-chosen label values cannot displace the node's own metrics.
 const (
 	maxSeries       = 4096
 	maxMetricSeries = 1024
@@ -74,11 +75,12 @@ type series struct {
 	sums      [shortSlots + longSlots]float32 // sum of the samples in each slot; History.slots has their count
 }
 
-// Bucket is the range of a histogram's bucket. Both bounds of the last bucket are the largest finite one. Bucket is zero
-// for other metrics.
+// Bucket is the range of a histogram's bucket. For the +Inf bucket, From and To both equal the largest finite bound. Bucket is zero for
+// counters and gauges.
 type Bucket struct{ From, To float64 }
 
-// isRecorded reports whether a metric is recorded in the history. Log indexes are excluded because their sum over shards is meaningless.
+// isRecorded reports whether a metric is recorded in the history. Raft log indexes are excluded because their sum over shards is
+// meaningless.
 func isRecorded(name string) bool {
 	switch name {
 	case "process_cpu_seconds_total", "process_resident_memory_bytes", "go_goroutines":
@@ -111,7 +113,7 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 	h.totals = make(map[string]float64, len(h.totals))
 	h.last = at
 
-	// Evict idle series, and do so earlier if the metric has just hit a cardinality limit.
+	// Evict series that have been idle for LongSpan, or for ShortSpan if their metric has just hit a cardinality limit.
 	for _, m := range h.metrics {
 		for key, x := range m.series {
 			x.latest = 0
@@ -138,7 +140,7 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 	}
 }
 
-// store adds the latest values to the slot of a tick.
+// store adds the latest value of every series to the slot for tick in ring r.
 func (h *History) store(r ring, tick int64) {
 	i := r.slot(tick)
 	stale := h.slots[i].tick != tick
@@ -218,8 +220,8 @@ func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float
 			return
 		}
 
-		// The set of largest queues changes constantly, so their names use up the series limit. The sum over all queues must still
-		// be correct.
+		// The set of largest queues changes constantly, so their names use up the series limit. Add the value to the queue "other", so
+		// that the sum over all queues is still correct.
 		labels = []*dto.LabelPair{{Name: new("queue"), Value: new("other")}, {Name: new("state"), Value: new(valueOf(labels, "state"))}}
 		key = keyOf(labels, b)
 	}

@@ -43,7 +43,7 @@ type Query struct {
 	Max bool
 }
 
-// Line has a value for each step of a window. NaN means that there was no sample.
+// Line is one series of a query result, with a value for each step of the window. NaN means that there was no sample.
 type Line struct {
 	Name   string
 	Bucket Bucket
@@ -54,7 +54,7 @@ type Line struct {
 // maxLines is the maximum number of lines that one node returns for a query.
 const maxLines = 500
 
-// Read returns this node's lines, for Merge. match selects series by their labels.
+// Read runs q on this node's history. The caller combines the lines of all nodes with Merge. match selects series by their labels.
 func (h *History) Read(now time.Time, q *Query, match func(label func(name string) string) bool) (lines []Line, incomplete bool) {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
@@ -75,7 +75,7 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 				if i := r.slot(tick); h.slots[i].tick == tick {
 					sum += float64(x.sums[i])
 					samples += float64(h.slots[i].samples)
-				} else if sampling && tick > newest { // the sample is late; without a value, the sum of all nodes would dip
+				} else if sampling && tick > newest { // the sample is late; repeat the last value, or the sum over all nodes would dip
 					sum += x.latest
 					samples++
 				}
@@ -184,7 +184,7 @@ func largestFirst(g groups) []string {
 	return slices.SortedFunc(maps.Keys(g), func(a, b string) int { return cmp.Or(cmp.Compare(sums[b], sums[a]), cmp.Compare(a, b)) })
 }
 
-// quantile interpolates within a bucket, as Prometheus does. It returns NaN without observations at point p.
+// quantile interpolates within a bucket, as Prometheus does. It returns NaN if point p has no observations.
 func quantile(q float64, buckets []Line, p int) float64 {
 	var total, below float64
 	for _, b := range buckets {

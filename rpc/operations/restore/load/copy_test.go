@@ -124,7 +124,7 @@ func TestRotatingSigningKeysRequiresGlobalAdmin(t *testing.T) {
 	})
 }
 
-// notificationRequest returns the request for a notification with a text, which is due after a delay.
+// notificationRequest returns a request that schedules a notification with the given text for users, due after delay.
 func notificationRequest(text string, delay time.Duration, users string) string {
 	at := time.Now().Add(delay).UTC().Format(time.RFC3339)
 	return fmt.Sprintf(`POST notifications/send {"template_id":"note","user_ids":[%s],"variables":{"text":%q},"scheduled_at":%q}`, users, text, at)

@@ -112,7 +112,7 @@ func (r *dryRun) apply(group uint32, call fsm.Call) error {
 	return nil
 }
 
-// scratch is the in-memory store of a dry run. To save memory, it discards the expiry index and all rows that belong to a slot,
+// scratch is the in-memory store of a dry run. To save memory, it discards the expiry index and all rows that belong to a hash slot,
 // which together are nearly all of the data. This is safe because Load reads only shard-wide rows, such as totals, to decide whether
 // it accepts a row.
 //

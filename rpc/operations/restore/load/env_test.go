@@ -119,7 +119,7 @@ func (w *testEnv) write(key string, data []byte) {
 	must(w.t, err)
 }
 
-// expectWebhooks checks that exactly one webhook call has each of the texts, and that there are no others.
+// expectWebhooks checks that one webhook call arrived per text, and that each text occurs in the body of a call.
 func (w *testEnv) expectWebhooks(texts ...string) {
 	w.t.Helper()
 	time.Sleep(10 * time.Second)
@@ -147,7 +147,7 @@ func (c cluster) setLevel(level int) {
 	c.SetTopology(&topology)
 }
 
-// field sends a request like rest, and returns a field of the response.
+// field sends a request like rest, and returns the response field at the given gjson path.
 func (c cluster) field(request, path string) string {
 	c.t.Helper()
 	_, body, _ := strings.Cut(c.rest(request, ok), "{")

@@ -59,7 +59,7 @@ type Options struct {
 	// Types are the names of the data types to restore. The default is every type that the source cluster had.
 	Types []string
 	// Bucket is an additional bucket, in the format of --bucket. Objects that are missing from the target cluster's bucket are
-	// looked up there, and then in the bucket that the backup names.
+	// looked up there, and then in the bucket recorded in the backup.
 	Bucket string
 	// AcceptDamaged restores rows even if they are inconsistent; see ErrInconsistent.
 	AcceptDamaged bool
@@ -76,9 +76,9 @@ type Result struct {
 	Types  []Size `json:"types"`
 	// DeliveriesHeld is true if the outbound deliveries of any data type are paused until ResumeDeliveries.
 	DeliveriesHeld bool `json:"deliveriesHeld"`
-	// Objects is the number of objects in a bucket that the cluster has inherited.
+	// Objects is the number of bucket objects that the restored cluster has inherited from the source cluster.
 	Objects int64 `json:"objects"`
-	// OlderCluster is true if the cluster is below fsm.IsolationLevel, and so still signs with the keys of the original.
+	// OlderCluster is true if the cluster is below fsm.IsolationLevel, and so still signs with the keys of the source cluster.
 	OlderCluster bool `json:"olderCluster,omitempty"`
 }
 
@@ -163,7 +163,8 @@ func (s *source) prepare(ctx context.Context, api pb.RestoreClient) error {
 func (s *source) finishRequest(attempt *pb.RestoreAttempt) *pb.FinishRestoreRequest {
 	req := &pb.FinishRestoreRequest{Attempt: attempt.Attempt}
 
-	// An older cluster has a single hold flag for all types, which also keeps it from deleting the original cluster's objects.
+	// An older cluster has a single flag that pauses the deliveries of all types. That flag also prevents it from deleting the source
+	// cluster's objects.
 	if attempt.Level < fsm.IsolationLevel {
 		req.HoldDeliveries = slices.Contains(s.delivers[:], true) || len(s.objects.folders) > 0
 		return req
@@ -187,7 +188,7 @@ func (s *source) finishRequest(attempt *pb.RestoreAttempt) *pb.FinishRestoreRequ
 	return req
 }
 
-// Abort undoes an unfinished restore. API keys and audit records that it has loaded stay.
+// Abort undoes an unfinished restore. API keys and audit records that the restore has already loaded are kept.
 func Abort(ctx context.Context, conn grpc.ClientConnInterface) (*pb.RestoreStatus, error) {
 	api := pb.NewRestoreClient(conn)
 	attempt, err := withRetry(ctx, api.BeginRestore, &pb.BeginRestoreRequest{})
@@ -202,7 +203,8 @@ func Status(ctx context.Context, conn grpc.ClientConnInterface) (*pb.RestoreStat
 	return withRetry(ctx, pb.NewRestoreClient(conn).GetRestore, &pb.GetRestoreRequest{})
 }
 
-// ResumeDeliveries lets restored data types call other services. req may be nil to resume all of them and drop nothing.
+// ResumeDeliveries resumes the outbound deliveries, such as webhooks, of restored data types. req may be nil to resume all of them and
+// drop nothing.
 func ResumeDeliveries(ctx context.Context, conn grpc.ClientConnInterface, req *pb.ResumeDeliveriesRequest) error {
 	_, err := withRetry(ctx, pb.NewRestoreClient(conn).ResumeDeliveries, cmp.Or(req, &pb.ResumeDeliveriesRequest{}))
 	return err

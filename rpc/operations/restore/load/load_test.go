@@ -183,7 +183,7 @@ func (c cluster) wantSameData(old cluster) {
 	}
 }
 
-// beginCall is the number of the call that begins a restore. The one before it only reads the status.
+// beginCall is the position of BeginRestore among the calls of a restore, counting from 1. The first call only reads the status.
 const beginCall = 2
 
 // faultyConn is a connection that executes every call, but returns err instead of the response to call number failAt, counting from 1.
@@ -410,7 +410,7 @@ func TestIncompatibleBackupIsRejectedWithoutChanges(t *testing.T) {
 	})
 }
 
-// The target cannot decrypt the secrets, so each attempt to deliver leaves an error without using the network.
+// The target cannot decrypt the secrets, so each delivery attempt records an error before it would use the network.
 func TestDeliveriesWaitForResume(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring, err := keyring.New()
@@ -494,7 +494,7 @@ func TestRejectedRestoreKeepsLogins(t *testing.T) {
 			users[shard] = fmt.Sprint(i)
 		}
 
-		for _, user := range users { // one of them is in the shard of the logins
+		for _, user := range users { // one of these users is in the shard that stores the console logins
 			conflictingWrites[`POST sessions {"user_id":"`+user+`"}`] = "sessions"
 		}
 

@@ -73,7 +73,7 @@ func (inv *inventory) find(stored, value []byte) (machine.Reference, *folder) {
 	return ref, f
 }
 
-// add counts the object to which a row refers. needed is false unless the backup depends on it.
+// add counts the object to which a row refers. needed reports whether the backup depends on that object.
 func (inv *inventory) add(stored, value []byte) (_ machine.Reference, needed bool) {
 	ref, f := inv.find(stored, value)
 	if ref.Record == nil {
@@ -111,7 +111,7 @@ func (s *source) inherited(f *folder) (_ fsm.ObjectSource, found bool) {
 	return restored.Sources[i], true
 }
 
-// namedBuckets returns the buckets that the options and the backup name for a folder.
+// namedBuckets returns the candidate buckets for a folder that are specified in the options or recorded in the backup.
 func (s *source) namedBuckets(f *folder) []string {
 	source, _ := s.inherited(f)
 	named := []string{s.Options.Bucket, source.Bucket, s.Backup.Bucket}
@@ -173,8 +173,8 @@ func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
 	return nil
 }
 
-// checkFolders checks each object in the current bucket of its folder. With an error, it returns the folders that lack objects,
-// or none if a bucket could not be read.
+// checkFolders checks each object in the current bucket of its folder. If objects are missing, it returns their folders along with the
+// error. If a bucket could not be read, it returns only the error.
 func (s *source) checkFolders(ctx context.Context, check checkFunc) (incomplete map[*folder]bool, _ error) {
 	incomplete = make(map[*folder]bool)
 	var done, missing int64

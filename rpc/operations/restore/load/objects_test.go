@@ -34,7 +34,7 @@ func TestRestoredCopyReadsButNeverDeletesSourceObjects(t *testing.T) {
 					t.Errorf("after an upload to the copy, the original has the objects %q, want %q", got, before)
 				}
 
-				// The copy's own object is behind the inherited one in the trash, and must not wait for it.
+				// The inherited object is first in the trash and is never deleted. It must not block the deletion of the copy's own object.
 				c.deleteFile(inherited)
 				c.deleteFile(own)
 				production.expectContent(inherited, "hello")
@@ -121,7 +121,7 @@ func TestCopyRestoredAtOlderLevelKeepsInheritedObjects(t *testing.T) {
 		must(t, c.restore(b, "files"))
 		must(t, ResumeDeliveries(t.Context(), c.Conn, nil))
 
-		// A later restore converts the state, and must not forget the first one.
+		// A later restore migrates the restore state to the per-type form, and must keep what the first restore recorded.
 		c.SetTopology(upgraded)
 		must(t, c.restore(w.start("", nil).fill().backup(nil), "links"))
 		c.deleteFile(file)
@@ -301,7 +301,7 @@ func TestTakeoverCoversOnlyObjectsOwnedBySourceCluster(t *testing.T) {
 		original.expectContent(file, "hello")
 		c.rest(`POST restore/take-over {"all":true,"dry_run":true}`, `"folders":[`+production+`]`)
 
-		// After a second disaster, the source cluster also owned the objects that it had inherited.
+		// Once staging has taken over production's objects, a takeover by c, which was restored from staging, covers them too.
 		staging.rest("POST restore/take-over {}", `"folders":[`+production+`]`)
 		c.rest("POST restore/take-over {}", `"folders":[`+production+`]`)
 	})
@@ -324,7 +324,7 @@ func TestRestoreFallsBackIfBucketReplicaLacksObjects(t *testing.T) {
 		}
 		b := old.backup(nil)
 
-		// Each object is the missing one in turn, so that it is sometimes among the samples and sometimes not.
+		// Omit each object from the replica in turn, so that the missing object is sometimes among the probed samples and sometimes not.
 		for i := range files {
 			replica := fmt.Sprint("west", i)
 			w.copyObjects(slices.Delete(w.objects("east/"), i, i+1), "east", replica)

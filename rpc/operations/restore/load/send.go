@@ -109,7 +109,8 @@ func (s *sender) batchersFor(from *backup.Shard, typeID uint8, key, value []byte
 		return nil, fmt.Errorf("shard %d has rows of data type %d, which cannot be restored into shards", from.ID, typeID)
 	}
 
-	// A row with a slot goes to one shard. A shard-wide row goes to every shard that overlaps the source shard's slots.
+	// A row with a hash slot goes to the shard that owns that slot. A shard-wide row goes to every shard that overlaps the source
+	// shard's slots.
 	first := from.First
 	last := from.Last
 	if slot, ok := s.slots[typeID](key, value); ok {

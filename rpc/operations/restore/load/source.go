@@ -33,7 +33,7 @@ type source struct {
 	types  []uint8
 	begin  pb.BeginRestoreRequest
 	sizes  [256]Size
-	// delivers is true for the types with a setting that makes the cluster call other services.
+	// delivers, indexed by type ID, is true for the data types that have a setting for outbound deliveries, such as a webhook.
 	delivers [256]bool
 	// restored is the source cluster's own restore record, in case that cluster was itself restored from a backup.
 	restored fsm.Restore
@@ -63,7 +63,8 @@ func (s *source) startPass(step string) {
 	}
 }
 
-// eachRow calls f for the needed rows of a shard. The expiry index comes last, so that sweeps postpone fewer entries.
+// eachRow calls f for the needed rows of a shard. The expiry index comes last, so that fewer of its entries exist during the restore,
+// when expiry sweeps can only postpone them.
 func (s *source) eachRow(ctx context.Context, shard *backup.Shard, f func(key, value []byte) error) error {
 	for _, t := range slices.Backward(shard.Types) {
 		if !s.needs(&t) {
@@ -84,13 +85,14 @@ func (s *source) eachRow(ctx context.Context, shard *backup.Shard, f func(key, v
 	return nil
 }
 
-// scan reads every row that will be restored, records the keys and objects that the rows depend on, and fills in s.begin.
+// scan reads every row that will be restored, records the encryption keys and bucket objects that the rows depend on, and fills in s.begin.
 func (s *source) scan(ctx context.Context) (err error) {
 	if s.Level > fsm.Level {
 		return fmt.Errorf("the backup has feature level %d and this binary has %d: use holdfast %s or later", s.Level, fsm.Level, s.Version)
 	}
 	if s.begin.Types = s.Types; len(s.Types) == 0 {
-		// The cluster may still have the level of the backup, and would then not know the names of newer types.
+		// List only the data types that existed at the backup's feature level: a cluster that is still at that level does not know newer
+		// ones.
 		s.begin.Types = all.Types.AtLevel(s.Level).BackupParts().Names()
 	}
 	if s.types, err = all.Types.BackupParts().IDs(s.begin.Types); err != nil {
@@ -128,7 +130,7 @@ func (s *source) scan(ctx context.Context) (err error) {
 	return nil
 }
 
-// examine adds a row to its type's size and records the keys and objects that it depends on.
+// examine adds a row to its type's size and records the encryption keys and bucket objects that the row depends on.
 func (s *source) examine(stored, value []byte) error {
 	typeID, key, _ := s.ownerOf(stored)
 	chosen := slices.Contains(s.types, typeID)
@@ -185,8 +187,8 @@ func (s *source) requireKey(sealed []byte, usedBy string) {
 	}
 }
 
-// sampleSession keeps one ciphertext for each key. The node must decrypt these even with Options.AcceptMissing, because sessions
-// are of no use without their key.
+// sampleSession keeps one session ciphertext for each encryption key. The node must decrypt these even with Options.AcceptMissing,
+// because sessions are of no use without their key.
 func (s *source) sampleSession(sealed, associatedData []byte) {
 	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(sample *pb.SealedSample) bool {

@@ -15,7 +15,7 @@ import (
 
 // VerifyOptions configures Verify. All fields are optional.
 type VerifyOptions struct {
-	// Bucket is searched for objects before the bucket that the backup names. It has the format of --bucket.
+	// Bucket is searched for objects before the bucket recorded in the backup. It has the format of --bucket.
 	Bucket string
 	// SkipObjects skips the checks of objects in the bucket.
 	SkipObjects bool
@@ -35,7 +35,7 @@ type Unchecked struct {
 	SessionKeys []uint32 `json:"sessionKeys,omitempty"`
 }
 
-// Verify applies the checks of Run without a cluster. If it returns no error and nothing unchecked, the backup can be restored.
+// Verify applies the checks of Run without a cluster. If it returns no error and an empty Unchecked, the backup can be restored.
 // Errors wrap backup.ErrCorrupt, ErrInconsistent or ErrMissing, unless the backup cannot be read.
 func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked Unchecked, _ error) {
 	src := &source{Backup: b, Options: Options{Bucket: o.Bucket, Progress: o.Progress}}
@@ -59,7 +59,7 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 		}
 	}
 
-	// Backups of older versions do not name their bucket.
+	// Backups made by older versions do not record their bucket.
 	hasNoKnownBucket := func(f *folder) bool { return f.needed > 0 && len(src.namedBuckets(f)) == 0 }
 	if o.SkipObjects || slices.ContainsFunc(src.objects.folders, hasNoKnownBucket) {
 		unchecked.Objects = src.objects.needed()

@@ -10,8 +10,8 @@ import (
 
 const commandTimeout = 30 * time.Second
 
-// Run runs a shell command that prints a ring, such as the client of a key management service. Errors contain neither
-// the command nor its output, because both may have secrets.
+// Run runs a shell command, such as the client of a key management service, and parses its output as a key ring. Errors contain neither
+// the command nor its output, because both may contain secrets.
 func Run(ctx context.Context, command string) (*Ring, error) {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()

@@ -70,7 +70,7 @@ func ring(m *keyset.Manager, primary uint32) (*Ring, error) {
 	return &Ring{h}, nil
 }
 
-// Prepare returns the ring with an additional key, which decrypts but does not encrypt yet. All nodes of a cluster must
+// Prepare returns a copy of the ring with an additional key, which decrypts but does not encrypt yet. All nodes of a cluster must
 // have the key before one of them encrypts with it.
 func (r *Ring) Prepare() (*Ring, error) {
 	if _, prepared := r.next(); prepared {
@@ -89,7 +89,7 @@ func (r *Ring) Prepare() (*Ring, error) {
 	return &Ring{h}, nil
 }
 
-// Rotate returns the ring with another primary key: the prepared one if there is one, otherwise a new one.
+// Rotate returns a copy of the ring with a different primary key: the prepared one if there is one, otherwise a new one.
 func (r *Ring) Rotate() (*Ring, error) {
 	id, prepared := r.next()
 	m := keyset.NewManagerFromHandle(r.handle)
@@ -103,8 +103,7 @@ func (r *Ring) Rotate() (*Ring, error) {
 	return ring(m, id)
 }
 
-// next returns the prepared key. It is the last enabled key after the primary one, because keys have the order in which
-// they were added.
+// next returns the prepared key. Keys are listed oldest first, so this is the last enabled key after the primary one.
 func (r *Ring) next() (id uint32, prepared bool) {
 	for _, k := range r.Keys() {
 		switch {
@@ -239,7 +238,7 @@ func Read(path string) (*Ring, error) {
 	return r, nil
 }
 
-// Sync makes a key file durable, which the tool that wrote it may not have done. It ignores errors, because the file
+// Sync fsyncs a key file and its directory, in case the tool that wrote the file did not. It ignores errors, because the file
 // systems for secrets are often read-only or cannot sync.
 func Sync(path string) {
 	if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {

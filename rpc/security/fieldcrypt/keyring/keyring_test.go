@@ -70,7 +70,7 @@ func TestDecryptNeedsSameKeyAndAssociatedData(t *testing.T) {
 
 	for i := range a {
 		changed := bytes.Clone(a)
-		changed[i] ^= 2 // the first byte must not become the value for plain text
+		changed[i] ^= 2 // not bit 0, which would turn the format byte into that of plaintext
 		if _, err := own.Decrypt(changed, []byte("here")); !errors.Is(err, fieldcrypt.ErrUnreadable) {
 			t.Errorf("byte %d changed: got error %v, want ErrUnreadable", i, err)
 		}
@@ -127,7 +127,7 @@ func TestPreparedKeyDecryptsBeforeItEncrypts(t *testing.T) {
 	}
 
 	rings := []*fieldcrypt.Cipher{cipherFor(t, first), cipherFor(t, prepared), cipherFor(t, rotated)}
-	for i := range rings[:2] { // nodes with adjacent rings run at the same time
+	for i := range rings[:2] { // during a rollout, nodes at consecutive steps run side by side
 		for _, pair := range [][2]*fieldcrypt.Cipher{{rings[i], rings[i+1]}, {rings[i+1], rings[i]}} {
 			if !decrypts(pair[1], mustEncrypt(t, pair[0], "x", "p"), "p", "x") {
 				t.Errorf("step %d: a node cannot decrypt the data of another one", i+1)
@@ -193,7 +193,7 @@ func TestFiles(t *testing.T) {
 	}
 }
 
-// The error must not repeat the text, because it may contain keys.
+// The error must not quote the input, because it may contain keys.
 func TestInvalidKeysetsAreRejected(t *testing.T) {
 	const secret = "GiBWyUfGgYk3RTRhj_LIUzSudIWlyjCftCOypTr0jCNSLg"
 	key := func(kind, value string) string {

@@ -44,7 +44,7 @@ func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
 		}
 	}
 
-	// Only the unpacked body is copied, so the copies are counted once its size is known.
+	// Reserve memory for the copies that will be made of the body. They depend on the decompressed size, which is only known now.
 	if err := reserve(r.Context(), (memoryFactor-1)*len(body)); err != nil {
 		return nil, err
 	}

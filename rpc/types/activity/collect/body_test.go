@@ -15,7 +15,7 @@ import (
 )
 
 func TestMaxSizeBodyFitsSmallestMemoryBudget(t *testing.T) {
-	// Random bytes are the worst case, because they are as large packed as unpacked.
+	// Random bytes are the worst case, because they do not compress.
 	data := make([]byte, maxBody-64<<10)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
 	var packed bytes.Buffer
@@ -26,9 +26,9 @@ func TestMaxSizeBodyFitsSmallestMemoryBudget(t *testing.T) {
 	}
 
 	read := func(budgetSize int64) ([]byte, error) {
-		claim := budget.New(budgetSize).NewReservation(access.Account{Name: "visitor", Public: true})
-		defer claim.Release()
-		ctx := budget.NewContext(t.Context(), claim)
+		reservation := budget.New(budgetSize).NewReservation(access.Account{Name: "visitor", Public: true})
+		defer reservation.Release()
+		ctx := budget.NewContext(t.Context(), reservation)
 		return readBody(httptest.NewRequestWithContext(ctx, http.MethodPost, "/", bytes.NewReader(packed.Bytes())), maxBody)
 	}
 

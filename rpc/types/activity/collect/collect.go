@@ -44,7 +44,7 @@ type Collector struct {
 	events, rejectedBatches *prometheus.CounterVec
 }
 
-// The values of the label reason.
+// The values of the "reason" label on the metric of rejected batches.
 const (
 	reasonKey         = "key"
 	reasonUnreadable  = "unreadable"
@@ -120,7 +120,7 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 	for e, reason := range request.Events(a) {
 		batch.Add(e, reason)
 
-		// Events that share a context can be much larger than their body.
+		// A batch's shared context is copied into each event, so the events can be much larger than the request body.
 		if batch.Size > memoryFactor*maxBody {
 			return nil, errTooLarge
 		}
@@ -134,7 +134,7 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 		}
 	}
 
-	p.Charge(max(batch.Stored+batch.Rejected-request.Size/chargedBytes, 1)) // its size was charged before
+	p.Charge(max(batch.Stored+batch.Rejected-request.Size/chargedBytes, 1)) // read already charged for the size
 	return batch, c.commit(r.Context(), batch)
 }
 
@@ -147,7 +147,7 @@ func (c *Collector) read(r *http.Request, a *segment.RequestInfo) (p *project.Pr
 	maxUnpacked := maxKeylessBody
 
 	key, _, _ := r.BasicAuth()
-	if strings.HasPrefix(key, access.WriteKeyPrefix) { // other credentials are meant for a proxy
+	if strings.HasPrefix(key, access.WriteKeyPrefix) { // any other credential is for a proxy, so ignore it
 		if p, err = c.admit(ctx, key); err != nil {
 			return nil, nil, err
 		}
@@ -262,7 +262,7 @@ func (c *Collector) reject(w http.ResponseWriter, err error) error {
 	return &runtime.HTTPStatusError{HTTPStatus: status, Err: serve.StatusOf(serve.Errorf(kind, "%v", err))}
 }
 
-// Settings serves SettingsRoute, from which Segment's library for browsers learns where to send its events.
+// Settings serves SettingsRoute, from which Segment's browser library learns where to send its events.
 func (c *Collector) Settings(w http.ResponseWriter, r *http.Request) error {
 	p, err := c.projects.ByWriteKey(r.Context(), r.PathValue("key"))
 	if err != nil {
@@ -275,7 +275,7 @@ func (c *Collector) Settings(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	if c.web.PublicURLGiven {
-		given, _ := url.Parse(c.web.PublicURL) // the flag was checked
+		given, _ := url.Parse(c.web.PublicURL) // --public-url was validated at startup
 		base = cmp.Or(given, base)
 	}
 

@@ -34,7 +34,7 @@ func (c *Collector) commit(ctx context.Context, batch *store.Batch) error {
 	return nil
 }
 
-// Import implements the method of the service.
+// Import implements the Import RPC. It stores events given as lines of Segment JSON or of an access log.
 func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (*pb.ActivityImportResponse, error) {
 	var fields check.Fields
 	fields.AtMost("lines", len(req.Lines), pb.MaxImportLines, "entries")
@@ -114,7 +114,7 @@ func readAccessLine(p *project.Project, a *segment.RequestInfo, line string) (_ 
 	segment.Enrich(e, a.Visitors, address, l.UserAgent)
 
 	properties := map[string]any{"method": l.Method[:min(len(l.Method), 16)], "status": l.Status}
-	if from, err := url.Parse(l.Referrer); err == nil && from.Host != "" { // the rest of the URL may contain secrets
+	if from, err := url.Parse(l.Referrer); err == nil && from.Host != "" { // drop the query and user info: they may be secret
 		referrer := from.Scheme + "://" + from.Host + from.EscapedPath()
 		properties["referrer"] = referrer[:min(len(referrer), serve.MaxFieldBytes)]
 	}

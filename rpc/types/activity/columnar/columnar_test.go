@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// The events fill several pages of each column, some of them only with nulls.
+// There are enough events to fill several Parquet pages per column. Some of those pages contain only nulls.
 func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	events := make([]*event.Event, 150_000)

@@ -13,13 +13,13 @@ import (
 
 var errUnknownLayout = errors.New("the file was not written by this version")
 
-// File is an open file of events.
+// File is an open Parquet file of events.
 type File struct {
 	rows   int
 	chunks []parquet.ColumnChunk // index i holds column 1<<i
 }
 
-// Open reads the footer of a file from Writer.Events.
+// Open reads the footer of a file written by Writer.Events.
 func Open(r io.ReaderAt, size int64) (*File, error) {
 	const buffer = 1 << 20
 	f, err := parquet.OpenFile(r, size, parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true), parquet.SkipMagicBytes(true),
@@ -60,7 +60,7 @@ func (f *File) MayContain(ids []string) (bool, error) {
 	return false, nil
 }
 
-// Table has some columns of a file in memory.
+// Table holds the decoded values of selected columns of a file.
 type Table struct {
 	rows    int
 	columns []*column
@@ -74,7 +74,7 @@ type column struct {
 	flags    []bool
 }
 
-// Read reads some columns.
+// Read decodes the given columns into memory.
 func (f *File) Read(columns event.Columns) (*Table, error) {
 	t := &Table{rows: f.rows}
 	for i, chunk := range f.chunks {
@@ -177,7 +177,7 @@ func (c *column) add(page parquet.Page, dictionary []string) {
 	}
 }
 
-// appendTexts appends the values of a page without a dictionary. They share one copy of its bytes.
+// appendTexts appends the values of a Parquet page that is not dictionary-encoded. The strings share one copy of the page's bytes.
 func appendTexts(texts []string, page parquet.Page) []string {
 	data := page.Data()
 	bytes, offsets := data.ByteArray()

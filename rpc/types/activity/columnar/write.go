@@ -63,7 +63,7 @@ func (c *codec) Encode(dst, src []byte) ([]byte, error) {
 		return c.Codec.Encode(dst, src)
 	}
 
-	sample := src[len(src)-sampleSize:] // a page begins with the lengths of its values
+	sample := src[len(src)-sampleSize:] // sample the end, because a Parquet page begins with its values' lengths
 	usual, usualErr := c.Codec.Encode(nil, sample)
 	plain, plainErr := c.huffmanOnly.Encode(nil, sample)
 	if usualErr == nil && plainErr == nil && len(plain) <= len(usual) {
@@ -72,7 +72,7 @@ func (c *codec) Encode(dst, src []byte) ([]byte, error) {
 	return c.Codec.Encode(dst, src)
 }
 
-// Writer makes files. It is safe for concurrent use.
+// Writer encodes Parquet files. It is safe for concurrent use.
 type Writer struct{ codec *codec }
 
 // NewWriter returns a Writer.
@@ -80,8 +80,8 @@ func NewWriter() *Writer {
 	return &Writer{&codec{gzip.Codec{Level: 3}, gzip.Codec{Level: gzip.HuffmanOnly}}}
 }
 
-// Events encodes the events, in order, as a file with one row group. It calls pause between steps, so that the caller can throttle
-// the work.
+// Events encodes the events, in order, as a file with one row group. It calls pause after each batch of rows, so that the
+// caller can throttle the work.
 func (w *Writer) Events(events []*event.Event, pause func()) ([]byte, error) {
 	var file bytes.Buffer
 	out := parquet.NewGenericWriter[row](&file, parquet.Compression(w.codec), parquet.SkipPageBounds("properties"),
@@ -113,7 +113,7 @@ type Identity struct {
 	Time int64 `parquet:"time,timestamp(millisecond)"`
 }
 
-// Identities returns a file with these rows.
+// Identities encodes rows as a Parquet file.
 func (w *Writer) Identities(rows []Identity) ([]byte, error) {
 	var file bytes.Buffer
 	err := parquet.Write(&file, rows, parquet.Compression(w.codec))

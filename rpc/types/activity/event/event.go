@@ -1,4 +1,4 @@
-// Package event defines the stored form of an event and its encoding in pages.
+// Package event defines the stored form of an event and its encoding in pages. A page is the events stored by one command.
 package event
 
 import (
@@ -23,7 +23,7 @@ const (
 // NoProperties is the value of Event.Properties if there are none.
 const NoProperties = "{}"
 
-// Event has a field for each column. Times are milliseconds since 1970, and texts are UTF-8.
+// Event has a field for each column. Times are milliseconds since 1970, and strings are UTF-8.
 type Event struct {
 	MessageID string
 	// Time is DeviceTime corrected for the device's clock skew.
@@ -54,12 +54,12 @@ func (e *Event) Identifies() bool {
 	return (e.Type == Identify || e.Type == Alias) && e.UserID != "" && e.AnonymousID != "" && e.UserID != e.AnonymousID
 }
 
-// texts returns the texts in their stored order.
+// texts returns pointers to the string fields, in the order in which they are encoded.
 func (e *Event) texts() [10]*string {
 	return [...]*string{&e.MessageID, &e.Type, &e.Name, &e.UserID, &e.AnonymousID, &e.Path, &e.Country, &e.DeviceType, &e.Browser, &e.Properties}
 }
 
-// Clone returns a copy whose texts do not keep a whole page or column in memory.
+// Clone returns a copy whose strings do not keep a whole page or column in memory.
 func (e *Event) Clone() *Event {
 	own := *e
 	for _, text := range own.texts() {
@@ -97,7 +97,7 @@ func (e *Event) Append(dst []byte) []byte {
 
 var errDamaged = errors.New("a page of events is damaged")
 
-// decode appends the events in raw. Their texts share one copy of it.
+// decode appends the events encoded in raw. Their strings all share one copy of raw.
 func decode(events []Event, raw []byte) ([]Event, error) {
 	all := string(raw)
 	at := 0
@@ -134,7 +134,7 @@ const pageFormat = 1
 // maxPage is an upper bound on the uncompressed size of a page, in bytes.
 const maxPage = 1 << 20
 
-// Codec makes and reads pages. It has no goroutines, and is safe for concurrent use.
+// Codec encodes and decodes pages. It has no goroutines, and is safe for concurrent use.
 type Codec struct {
 	encoder *zstd.Encoder
 	decoder *zstd.Decoder
@@ -142,7 +142,7 @@ type Codec struct {
 
 // NewCodec returns a Codec.
 func NewCodec() (*Codec, error) {
-	const concurrency = 2 // each has its own tables
+	const concurrency = 2 // kept low, because each concurrent encoder or decoder allocates its own tables
 	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(concurrency), zstd.WithWindowSize(maxPage/8))
 	if err != nil {
 		return nil, err
@@ -159,7 +159,7 @@ func FlushCost(rawSize int) int { return rawSize + 256 }
 // EncodePage returns the page for events that Append has encoded.
 func (c *Codec) EncodePage(raw []byte) []byte { return c.encoder.EncodeAll(raw, []byte{pageFormat}) }
 
-// DecodePage appends the events of a page, and returns its FlushCost.
+// DecodePage appends the events of a page to events. weight is the page's FlushCost.
 func (c *Codec) DecodePage(events []Event, page []byte) (_ []Event, weight int, _ error) {
 	if len(page) == 0 || page[0] != pageFormat {
 		return nil, 0, errDamaged

@@ -8,7 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 )
 
-// Timestamp converts one of an event's times.
+// Timestamp converts one of an event's times, in Unix milliseconds, to a protobuf timestamp.
 func Timestamp(ms int64) *timestamppb.Timestamp { return timestamppb.New(time.UnixMilli(ms)) }
 
 // ToProto converts the event to its API form.

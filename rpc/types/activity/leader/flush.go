@@ -25,14 +25,15 @@ const day = 24 * store.Hour
 
 var errVersionConflict = errors.New("another leader has changed the files of the partition")
 
-// job is a series of changes to one partition, each of which builds on the version of the previous one.
+// job is a series of changes to one partition's files. Each change is conditional on the partition version that the previous one
+// produced.
 type job struct {
 	*term
 	project   *project.Project
 	partition []byte
 	// staleSettings means that the project's settings may be outdated.
 	staleSettings bool
-	// row is the partition after the last change, or nil before the first list.
+	// row is the partition's metadata row after the job's last change. It is nil until list is first called.
 	row *state.Partition
 }
 
@@ -53,7 +54,7 @@ func (j *job) throttle(ctx context.Context) (pause func()) {
 	}
 }
 
-// list returns the partition and its files. It fails if another leader has changed them during the job.
+// list returns the partition's metadata row and its files. It fails if another leader has changed them during the job.
 func (j *job) list(ctx context.Context) (*state.Listed, error) {
 	listed, err := j.store.List(ctx, j.partition)
 	if err != nil {
@@ -86,7 +87,7 @@ func (j *job) cutoff() int64 {
 	return j.project.RetentionCutoff(int64(j.replica.Now()))
 }
 
-// flushOnce flushes the oldest open pages, if there are any.
+// flushOnce writes the oldest open pages (those not yet in a Parquet file) to files, if there are any.
 func (j *job) flushOnce(ctx context.Context) error {
 	return j.withFileSem(ctx, func() error {
 		listed, err := j.list(ctx)
@@ -94,12 +95,12 @@ func (j *job) flushOnce(ctx context.Context) error {
 			return err
 		}
 
-		markers, err := j.store.Tombstones(ctx, j.project, j.partition)
+		tombstones, err := j.store.Tombstones(ctx, j.project, j.partition)
 		if err != nil {
 			return err
 		}
 
-		open, err := j.store.Unflushed(ctx, j.partition, listed, markers, machine.FlushWeight, j.throttle(ctx))
+		open, err := j.store.Unflushed(ctx, j.partition, listed, tombstones, machine.FlushWeight, j.throttle(ctx))
 		if err != nil {
 			return err
 		}
@@ -110,8 +111,9 @@ func (j *job) flushOnce(ctx context.Context) error {
 	})
 }
 
-// splitByPeriod groups events into files. A file covers an hour, or a month for events that are far from their arrival time. Both
-// periods are lengthened while there would be too many files, so that wrong clocks and old events cannot cause a flood of files.
+// splitByPeriod groups events into files. A file covers an hour, or a month for events whose device time is far from their
+// arrival time. If that yields too many files, longer periods are tried, so that wrong clocks and old events cannot cause a flood
+// of files.
 func splitByPeriod(events []*event.Event) [][]*event.Event {
 	const maxFiles = 48
 	var periods map[int64][]*event.Event
@@ -133,7 +135,7 @@ func splitByPeriod(events []*event.Event) [][]*event.Event {
 // the others.
 type periodLength struct{ near, far int64 }
 
-// periodOf returns the same number for events that belong into one file.
+// periodOf returns a key for the event's period. Events with the same key belong in the same file.
 func (l periodLength) periodOf(e *event.Event) int64 {
 	const twentyYears = 20 * 365 * day
 	switch age := e.Received - e.DeviceTime; {
@@ -147,14 +149,14 @@ func (l periodLength) periodOf(e *event.Event) int64 {
 	return e.DeviceTime / l.near
 }
 
-// monthOf returns a positive number for the month of a time.
+// monthOf returns the month that contains the Unix millisecond time ms, as the number of months since year 0.
 func monthOf(ms int64) int64 {
 	year, month, _ := time.UnixMilli(ms).UTC().Date()
 	return int64(year)*12 + int64(month-1)
 }
 
-// replace writes one or more files for each list of events, and commits them with req. If a write fails, the command discards the
-// files already staged. kind is the metric label.
+// replace writes one or more files for each list of events, and commits them with req. If a write fails, req instead discards
+// the files that were already written. kind is the value of the "cause" label in the metric of written bytes.
 func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, req *state.Replace) error {
 	const concurrency = 4
 	staged := make([][]*state.File, len(lists))

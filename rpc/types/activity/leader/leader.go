@@ -1,6 +1,6 @@
-// Package leader runs the leader job for activity events. It flushes open pages to Parquet files, and rewrites files to apply
-// erasures and retention and to merge small files. Every change is conditional on the partition version that the leader read, so a
-// deposed leader can do no harm.
+// Package leader runs the leader job for activity events. It flushes open pages (events that are not yet in a file) to Parquet
+// files, and rewrites files to apply erasures and retention and to merge small files. Every change is conditional on the partition
+// version that the leader read, so a deposed leader can do no harm.
 package leader
 
 import (
@@ -26,17 +26,17 @@ import (
 const (
 	// leadershipCheckInterval is how often the node checks which shards it leads.
 	leadershipCheckInterval = time.Second
-	// flushAfter is how long a page may stay open.
+	// flushAfter is the longest that a page of events waits to be flushed to a file.
 	flushAfter = time.Hour
 	// mergeInterval is the interval between merges of small files. It is also the longest that an erasure waits for a rewrite.
 	mergeInterval = 24 * time.Hour
-	// After a deletion, a rewrite waits for minPause, and for pauseFactor times as long as the previous one took.
+	// After an erasure, the rewrite is delayed by pauseFactor times the duration of the previous rewrite, but at least by minPause.
 	minPause, pauseFactor = 2 * time.Second, 50
 	// After failures, retries back off exponentially from minBackoff to maxBackoff.
 	minBackoff, maxBackoff = 500 * time.Millisecond, 30 * time.Second
 )
 
-// Leader works for the shards that its node leads. It has no goroutine until a project exists.
+// Leader runs the job for all shards that its node leads. It starts no goroutines until a project exists.
 type Leader struct {
 	node     serve.Node
 	log      *slog.Logger
@@ -75,14 +75,14 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 // Metrics returns the leader's metrics.
 func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
 
-// Close ends all work.
+// Close stops all jobs and waits for them to exit.
 func (l *Leader) Close() {
 	l.stopWatch()
 	l.stop()
 	l.work.Wait()
 }
 
-// term is the work for one shard while this node leads it.
+// term is the state of the job for one shard while this node leads it.
 type term struct {
 	*Leader
 	replica   serve.Replica
@@ -108,7 +108,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 		if id == findAll {
 			return leaderjob.NoRequeue, t.scan(reqCtx)
 		}
-		return t.visit(ctx, id), nil // a rewrite takes longer than a request
+		return t.visit(ctx, id), nil // not reqCtx, whose timeout is too short for a rewrite
 	})
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
@@ -203,7 +203,8 @@ func (t *term) maintain(ctx context.Context, id []byte, p *partitionSchedule) (t
 		return flushAfter, err // if err is nil, the project is being deleted
 	}
 
-	// A node can lead a shard while it is cut off from the catalog's leader. In that case only retention has to wait.
+	// A node can lead a shard while it is cut off from the catalog's leader. Its settings may then be stale, so it flushes
+	// and applies erasures, but postpones retention and merges.
 	j := &job{term: t, project: owner, partition: id, staleSettings: err != nil}
 	if untilRewrite > 0 {
 		return 0, j.flushOnce(ctx)
@@ -221,7 +222,7 @@ func (t *term) maintain(ctx context.Context, id []byte, p *partitionSchedule) (t
 	return 0, nil
 }
 
-// until returns the time remaining until d after the shard time since.
+// until returns how much remains of a period of length d that began at since, a shard time in milliseconds.
 func (t *term) until(since int64, d time.Duration) time.Duration {
 	return d - time.Duration(int64(t.replica.Now())-since)*time.Millisecond
 }

@@ -13,11 +13,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
-// filesPerChange bounds the size and the execution time of a command.
+// filesPerChange is the maximum number of files that one command drops. It bounds the command's size and execution time.
 const filesPerChange = 256
 
-// rewrite applies all events, erasures and flush requests so far, as well as the retention, to the files. If merges is true, it
-// also merges small files.
+// rewrite brings the partition's files up to date: it flushes all events received so far, removes erased and expired events, and
+// marks pending flush requests as done. If merges is true, it also merges small files.
 func (j *job) rewrite(ctx context.Context, merges bool) error {
 	start, err := j.list(ctx)
 	if err != nil {
@@ -40,12 +40,12 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 		}
 	}
 
-	markers, err := j.store.Tombstones(ctx, j.project, j.partition)
+	tombstones, err := j.store.Tombstones(ctx, j.project, j.partition)
 	if err != nil {
 		return err
 	}
 
-	r := &rewriter{j, markers, cutoff, start.Partition.Applied < start.Partition.Marked}
+	r := &rewriter{j, tombstones, cutoff, start.Partition.Applied < start.Partition.Marked}
 	var damage error
 	for _, files := range mergeGroups(slices.DeleteFunc(start.Files, func(f *state.File) bool { return f.MaxTime < cutoff }), merges) {
 		switch err := j.withFileSem(ctx, func() error { return r.rewriteFiles(ctx, files) }); {
@@ -87,7 +87,7 @@ func blobsOf(files []*state.File) (ids [][]byte) {
 }
 
 // mergeGroups splits files into groups that can each be merged into one file: small files of the same day, or of the same month for
-// monthly files.
+// files that span several days. If merges is false, each file is a group of its own.
 func mergeGroups(files []*state.File, merges bool) (lists [][]*state.File) {
 	if !merges {
 		return slices.Collect(slices.Chunk(files, 1))
@@ -137,8 +137,8 @@ type rewriter struct {
 	hasDeletions bool
 }
 
-// rewriteFiles replaces files with a single file, or with none if no events remain. A lone file that would not change is left
-// alone.
+// rewriteFiles replaces files with a single file, or with none if no events remain. It does nothing if there is only one file
+// and that file would not change.
 func (r *rewriter) rewriteFiles(ctx context.Context, files []*state.File) error {
 	if len(files) == 1 {
 		if isStale, err := r.isStale(ctx, files[0]); !isStale || err != nil {

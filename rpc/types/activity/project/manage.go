@@ -134,7 +134,7 @@ func (s *Set) Get(ctx context.Context, req *pb.ActivityRequest) (*pb.ActivityPro
 	return proto.CloneOf(p.Settings), nil
 }
 
-// List implements ListProjects. It includes projects whose deletion is unfinished, so that they can be found.
+// List implements ListProjects. It includes projects whose deletion is unfinished, so that an operator can find them and retry it.
 func (s *Set) List(ctx context.Context, req *pb.ListActivityProjectsRequest) (*pb.ListActivityProjectsResponse, error) {
 	size, err := serve.PageSize(req.PageSize)
 	if err := cmp.Or(err, serve.CheckText("page_token", req.PageToken)); err != nil {

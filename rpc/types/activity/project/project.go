@@ -1,4 +1,4 @@
-// Package project keeps the projects of activity events, which are settings in the catalog.
+// Package project manages activity projects. A project is a named container for events, and is stored as a setting in the catalog.
 package project
 
 import (
@@ -25,7 +25,7 @@ const Area = "activity"
 
 const secretSize = 32
 
-// Settings are the projects, by name.
+// Settings is the kind of catalog setting that stores the projects, keyed by name.
 var Settings = serve.SettingKind[pb.StoredActivityProject, *pb.StoredActivityProject]{
 	Name: "activity project",
 	Validate: func(s *pb.StoredActivityProject) bool {
@@ -34,7 +34,7 @@ var Settings = serve.SettingKind[pb.StoredActivityProject, *pb.StoredActivityPro
 	},
 }
 
-// Project is a project as this node knows it. It is safe for concurrent use.
+// Project is this node's cached view of one project. It is safe for concurrent use.
 type Project struct {
 	// Settings must not be changed.
 	Settings *pb.ActivityProject
@@ -80,7 +80,7 @@ const (
 	ForNewID  Purpose = 'n'
 )
 
-// Hash returns the hash of a text.
+// Hash returns the hash of text, keyed with the project's secret and purpose.
 func (p *Project) Hash(purpose Purpose, text string) Hash {
 	keyed := append(append(make([]byte, 0, 128), p.stored.Secret...), byte(purpose))
 	sum := sha256.Sum256(append(keyed, text...))
@@ -97,9 +97,10 @@ func (p *Project) RetentionCutoff(now int64) int64 {
 }
 
 const (
-	// burst is how far the write key may be ahead of its rate.
+	// burst is the rate limiter's burst allowance: a write key may send this much time's worth of events at once.
 	burst = time.Second
-	// maxDebt is the longest time for which one sender can lock out the others with a single request.
+	// maxDebt caps how far paidUntil can be in the future, so that one huge request cannot lock out the write key's other senders
+	// for longer than this.
 	maxDebt = time.Minute
 )
 
@@ -119,7 +120,7 @@ func (p *Project) Charge(events int) {
 	p.paidUntil = time.Now().Add(min(debt, maxDebt))
 }
 
-// Set has all projects. It is safe for concurrent use.
+// Set is this node's view of all projects. It is safe for concurrent use.
 type Set struct {
 	node      serve.Node
 	hasBucket bool
@@ -141,7 +142,7 @@ func Open(env serve.Env, hasBucket bool) (*Set, error) {
 	return &Set{node: env.Node, hasBucket: hasBucket, settings: settings, index: &index{}}, err
 }
 
-// Close stops following the projects.
+// Close stops watching the projects in the catalog.
 func (s *Set) Close() { s.settings.Close() }
 
 // Cap returns the cap on the number of projects.
@@ -156,7 +157,7 @@ func (s *Set) current() *index {
 
 	all := s.settings.All()
 	old := s.index
-	if len(all) == len(old.source) && (len(all) == 0 || &all[0] == &old.source[0]) { // each change makes a new list
+	if len(all) == len(old.source) && (len(all) == 0 || &all[0] == &old.source[0]) { // same slice, so nothing has changed
 		return old
 	}
 
@@ -197,8 +198,8 @@ func (s *Set) Find(ctx context.Context, name string) (*Project, error) {
 
 var errWriteKey = serve.Errorf(serve.Unauthenticated, "the write key is missing or unknown: holdfast activity get shows the right one")
 
-// ByWriteKey returns the project of a write key. Clients discard their events if the key is rejected, so it rejects a key only when
-// this node's copy of the projects is current.
+// ByWriteKey returns the project of a write key. Clients discard their events if the key is rejected, so ByWriteKey catches up
+// with the catalog before it reports a key as unknown.
 func (s *Set) ByWriteKey(ctx context.Context, key string) (*Project, error) {
 	if !strings.HasPrefix(key, access.WriteKeyPrefix) {
 		return nil, errWriteKey

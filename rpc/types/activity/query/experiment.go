@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// exposureEvent is the name that Segment's specification gives to the view of a variant.
+// exposureEvent is the name, from Segment's specification, of the event that records that a person saw a variant.
 const exposureEvent = "Experiment Viewed"
 
 // experiment evaluates an A/B test. A person belongs to the first variant they saw, and converts by reaching the goal afterwards.
@@ -151,8 +151,8 @@ func (x *experiment) result(ctx context.Context, into *pb.ActivityAnswer) error 
 	return nil
 }
 
-// checkRatio reports whether there is a sample ratio mismatch with the query's weights. Without weights, an uneven split may be
-// intentional.
+// checkRatio reports whether there is a sample ratio mismatch with the query's weights. If the query has no weights, an uneven
+// split may be intentional, so it only adds a warning and returns false.
 func (x *experiment) checkRatio(ctx context.Context, samples map[string]abtest.Sample) (isMismatch bool) {
 	intended := x.req.Weights
 	names := slices.Sorted(maps.Keys(intended))

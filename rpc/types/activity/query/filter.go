@@ -20,10 +20,10 @@ const (
 	maxFilters     = 20
 )
 
-// field is a column, or a property.
+// field is a value of an event that a query refers to: either a column, or a property within the properties column.
 type field struct {
 	column event.Columns
-	// property is the name of a property, and nested its parts if it has dots.
+	// property is the property's name, or "" for a column. If the name contains dots, nested is the name split at the dots.
 	property string
 	nested   []string
 }
@@ -161,7 +161,8 @@ func (f *filter) matches(e *event.Event) bool {
 	return f.compare(text) < 0
 }
 
-// equals treats 1.0 as equal to 1, but not the string "01". Integers that a float64 would round must match digit for digit.
+// equals compares a numeric field by value, so 1.0 equals 1, and any other field as text, so the string "01" does not equal 1.
+// Integers that a float64 would round must match digit for digit.
 func (f *filter) equals(text string, isNumber bool) bool {
 	const exactUpTo = 1 << 53
 	if !isNumber || f.number == nil || math.Abs(*f.number) >= exactUpTo {
@@ -182,7 +183,7 @@ func (f *filter) compare(text string) int {
 	return 0
 }
 
-// condition selects events. Its zero value matches all.
+// condition selects events. Its zero value matches every event.
 type condition struct {
 	name    string
 	filters []filter
@@ -218,7 +219,7 @@ func (c *condition) matches(e *event.Event) bool {
 // grouping assigns a number to each distinct value of a field.
 type grouping struct {
 	interner
-	by *field // nil for one group, whose name is empty
+	by *field // if nil, all events are in one group, whose name is empty
 }
 
 func (p *planner) grouping(name string) grouping {

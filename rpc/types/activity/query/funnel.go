@@ -14,9 +14,11 @@ import (
 
 const maxSteps = 16
 
-// funnel counts the people who complete a sequence of steps within a time window. It keeps a record for each event that matches a
-// step: owner is the person, first has a bit for each matching step, and second is the group if the event matches the first step
-// (otherwise none).
+// funnel counts the people who complete a sequence of steps within a time window. It keeps an eventRecord for each event that
+// matches a step, with these fields:
+//   - owner is the person.
+//   - first has a bit for each step that the event matches.
+//   - second is the event's group_by group if it matches the first step, and none otherwise.
 type funnel struct {
 	people  *people
 	steps   []condition
@@ -69,7 +71,7 @@ func (f *funnel) size() (int, error) {
 
 func (f *funnel) result(ctx context.Context, into *pb.ActivityAnswer) error {
 	if f.groups.by == nil {
-		f.groups.of("") // so that a funnel without people has its row
+		f.groups.of("") // so that an ungrouped funnel has one result row even if it counts no people
 	}
 
 	rows := make([]*pb.ActivityFunnelRow, len(f.groups.texts))
@@ -99,7 +101,7 @@ type start struct {
 }
 
 // furthest returns the number of steps that a person completed from their best start, and the group of that start. The best start
-// is the latest one from which they first got that far.
+// is the one that reached that number of steps first. On a tie, it is the latest such start.
 func (f *funnel) furthest(ownerRecords []eventRecord) (reached int, group int32) {
 	// latest[n] is the latest start from which n steps were reached. A later start leaves more of the window.
 	var latest [maxSteps + 1]start
@@ -118,7 +120,8 @@ func (f *funnel) furthest(ownerRecords []eventRecord) (reached int, group int32)
 		before := latest
 		instant = f.pruneInstant(instant)
 
-		// Later starts come first, and each attempt begins where it stood before this instant.
+		// Try new starts first, because a later start is better. Then extend each earlier attempt from the progress that it had
+		// before this instant, so that no event is used for two steps.
 		steps := reached
 		for _, m := range instant {
 			if m.second != none {
@@ -140,8 +143,8 @@ func (f *funnel) furthest(ownerRecords []eventRecord) (reached int, group int32)
 	return reached, group
 }
 
-// pruneInstant sorts the events of one instant by group name, so that the result does not depend on the read order. Among events that
-// match the same steps, it keeps only as many as there are steps.
+// pruneInstant sorts the events of one instant (those with the same timestamp) by group name, so that the result does not depend
+// on the read order. Among events that match the same steps, it keeps only as many as the funnel has steps.
 func (f *funnel) pruneInstant(instant []eventRecord) []eventRecord {
 	if len(instant) == 1 {
 		return instant

@@ -12,7 +12,7 @@ const sessionGapMillis = 30 * 60 * 1000
 // eventRecord is the compact form in which an analysis keeps an event. Each analysis defines the meaning of first and second.
 type eventRecord struct {
 	time int64
-	// owner is the number of a device or of a person.
+	// owner is the interned id of a device or of a person.
 	owner         int32
 	first, second int32
 }
@@ -37,10 +37,10 @@ func (m *recordList) add(one eventRecord) {
 	m.count++
 }
 
-// size includes the sorted copy that byOwner makes.
+// size returns the list's memory usage in bytes, including the sorted copy that byOwner makes.
 func (m *recordList) size() int {
-	const bytesPerMoment = 24
-	return 2 * bytesPerMoment * m.count
+	const bytesPerRecord = 24
+	return 2 * bytesPerRecord * m.count
 }
 
 // byOwner drains the list and yields each owner's records in time order. All owners must be less than n.
@@ -79,7 +79,7 @@ func (m *recordList) byOwner(n int) iter.Seq[[]eventRecord] {
 	}
 }
 
-// splitAtGaps splits sorted records at every gap longer than pause. With a pause of 0, it yields the records of each instant.
+// splitAtGaps splits sorted records at every gap longer than pause. With a pause of 0, it groups records by timestamp.
 func splitAtGaps(sorted []eventRecord, pause int64) iter.Seq[[]eventRecord] {
 	return func(yield func([]eventRecord) bool) {
 		start := 0
@@ -95,12 +95,12 @@ func splitAtGaps(sorted []eventRecord, pause int64) iter.Seq[[]eventRecord] {
 	}
 }
 
-// pairs is a list of (person, row number) pairs. It may contain duplicates.
+// pairs is a list of (result row, person) pairs, for counting the distinct people in each row. It may contain duplicates.
 type pairs []uint64
 
 func (p *pairs) add(row, person int32) { *p = append(*p, uint64(row)<<32|uint64(person)) }
 
-// size includes spare capacity.
+// size estimates the memory usage in bytes, including the slice's spare capacity.
 func (p pairs) size() int { return 2 * 8 * len(p) }
 
 // count returns the number of different people in each of n rows.

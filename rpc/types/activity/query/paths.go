@@ -13,8 +13,10 @@ import (
 
 const defaultDepth, maxDepth, maxPaths = 3, 10, 100
 
-// paths finds the most common event sequences within sessions. It keeps a record for each event of a partition: owner is the device,
-// first is the event's label (or none), and second is the person if the event can start a path (otherwise none).
+// paths finds the most common event sequences within sessions. It keeps an eventRecord for each event of a partition:
+//   - owner is the device.
+//   - first is the event's label (its interned name or page path), or none if the event cannot be part of a path.
+//   - second is the person if the event can start a path, and none otherwise.
 type paths struct {
 	people *people
 	start  condition
@@ -62,9 +64,10 @@ func (p *paths) endPartition() {
 	}
 }
 
-// follow counts the path from the first start in a session.
+// follow records the path that begins at a session's first start event. steps are the session's labeled events.
 func (p *paths) follow(steps []eventRecord) {
-	// Within an instant, sort starts first and then by label, so that the result does not depend on the read order.
+	// Among events with the same timestamp, put start events first and then sort by label, so that the result does not depend on
+	// the read order.
 	for instant := range splitAtGaps(steps, 0) {
 		slices.SortFunc(instant, func(a, b eventRecord) int {
 			return cmp.Or(cmp.Compare(min(b.second, 0), min(a.second, 0)), strings.Compare(p.labels.texts[a.first], p.labels.texts[b.first]))

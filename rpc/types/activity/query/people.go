@@ -19,7 +19,7 @@ type interner struct {
 }
 
 func (n *interner) of(text string) int32 {
-	if len(n.texts) > 0 && n.texts[n.last] == text { // files are sorted by device, so the same text often comes again
+	if len(n.texts) > 0 && n.texts[n.last] == text { // files are sorted by device, so consecutive calls often pass the same text
 		return n.last
 	}
 
@@ -38,7 +38,7 @@ func (n *interner) of(text string) int32 {
 	return number
 }
 
-// people numbers the people of a project, and the devices of the current partition.
+// people resolves events to people. It assigns an integer to each person in the project, and to each device in the current partition.
 type people struct {
 	all, devices interner
 	// recent caches, for each device, the person that was last resolved for it.
@@ -64,7 +64,7 @@ func (p *people) endPartition() { *p = people{all: p.all, owners: make(map[strin
 
 func (p *people) size() int { return p.all.bytes + p.devices.bytes + p.ownerBytes }
 
-// idOf returns the id of the person of an event.
+// idOf returns the id of an event's person: its user id, or else the user linked to its anonymous id, or else the anonymous id.
 func (p *people) idOf(e *event.Event) string {
 	if e.UserID != "" {
 		return e.UserID
@@ -81,7 +81,8 @@ func (p *people) deviceOf(e *event.Event) int32 {
 	return device
 }
 
-// of returns the number of an event's person. People stay in memory until the query ends, so call it only for events that count.
+// of returns the number of an event's person. Each person is kept in memory until the query ends, so call it only for events that
+// contribute to the result.
 func (p *people) of(e *event.Event) int32 {
 	device := p.deviceOf(e)
 	r := &p.recent[device]

@@ -57,10 +57,10 @@ func (e *Engine) Cap() serve.Cap { return e.limiter.Cap("activity_questions") }
 // HealthIssues implements serve.Service.HealthIssues.
 func (e *Engine) HealthIssues() []serve.HealthIssue { return e.limiter.HealthIssues() }
 
-// consumer gets the events of a scan.
+// consumer receives the events of a scan.
 type consumer interface {
 	// add is called for each event in the time range, in any order, and must not retain e. matches reports whether the event passes
-	// the query's filters. Events that do not match matter only for sessions.
+	// the query's filters. Events that do not match matter only for finding session boundaries.
 	add(e *event.Event, matches bool)
 	// endPartition is called after each partition. At that point, all events of the partition's devices have been added.
 	endPartition()
@@ -71,7 +71,7 @@ type consumer interface {
 // analysis computes the result of one kind of query.
 type analysis interface {
 	consumer
-	// result writes the result to into. It may take long, and stops when ctx is done.
+	// result fills in the response into. It may take a long time, and stops when ctx is done.
 	result(ctx context.Context, into *pb.ActivityAnswer) error
 }
 
@@ -101,13 +101,13 @@ type planner struct {
 	mentionsBots bool
 }
 
-// Range is a range of corrected times in milliseconds. It includes From and excludes To.
+// Range is a range of event times (corrected for clock skew), in Unix milliseconds. It includes From and excludes To.
 type Range struct{ From, To int64 }
 
-// RangeOf converts a range, of which either end may be nil.
+// RangeOf validates the from and to fields of a request and converts them to a Range. A nil field leaves that end unbounded.
 func RangeOf(c *check.Fields, from, to *timestamppb.Timestamp) Range {
 	r := Range{math.MinInt64, math.MaxInt64}
-	if from != nil && c.TimeCeil("from", from) > 1 { // earlier times become 1, but events can have 0
+	if from != nil && c.TimeCeil("from", from) > 1 { // TimeCeil clamps early times to 1, which would exclude events at time 0
 		r.From = c.TimeCeil("from", from)
 	}
 	if to != nil {
@@ -122,7 +122,7 @@ func RangeOf(c *check.Fields, from, to *timestamppb.Timestamp) Range {
 // Overlaps reports whether the range overlaps the closed interval [first, last].
 func (r Range) Overlaps(first, last int64) bool { return last >= r.From && first < r.To }
 
-// Query implements the method of the service.
+// Query implements the Query RPC.
 func (e *Engine) Query(ctx context.Context, p *project.Project, req *pb.ActivityQuestion) (*pb.ActivityAnswer, error) {
 	k, known := kinds()[req.Kind]
 	if !known {

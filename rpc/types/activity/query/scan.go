@@ -26,14 +26,15 @@ type scan struct {
 	filter       condition
 	people       *people
 	consumer     consumer
-	// person, if set, restricts the scan to one person. Other people's links and files are then skipped.
+	// person, if set, restricts the scan to one person. Other people's identity links, and files without this person, are skipped.
 	person string
 
 	// tombstoneBytes is the memory used by the current partition's tombstones, in bytes.
 	tombstoneBytes int
 }
 
-// Memory estimates for a partition: bytes per byte of open weight, and bytes per tombstone.
+// Estimates of the memory that scanning a partition needs. weightCost is the bytes needed per byte of unflushed events (the
+// partition's OpenWeight), and markerCost is the bytes needed per tombstone.
 const weightCost, markerCost = 3, 160
 
 func (s *scan) run(ctx context.Context) error {
@@ -96,16 +97,16 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 		return err
 	}
 
-	markers, err := s.store.Tombstones(ctx, s.project, partition)
+	tombstones, err := s.store.Tombstones(ctx, s.project, partition)
 	if err != nil {
 		return err
 	}
 
-	if s.tombstoneBytes = markers.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
+	if s.tombstoneBytes = tombstones.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
 		return serve.Errorf(serve.Unavailable, "too many events wait to be written to files: try again in a moment")
 	}
 
-	open, err := s.store.Unflushed(ctx, partition, listed, markers, listed.Partition.OpenWeight+1, func() {})
+	open, err := s.store.Unflushed(ctx, partition, listed, tombstones, listed.Partition.OpenWeight+1, func() {})
 	if err != nil {
 		return err
 	}
@@ -117,12 +118,12 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 	columns := s.columns | event.TombstoneColumns
 	if listed.Partition.Applied == listed.Partition.Marked {
 		columns = s.columns
-		markers = new(store.Tombstones)
+		tombstones = new(store.Tombstones)
 	}
 
 	for table, err := range s.tables(ctx, s.inRange(listed.Files), columns, ids) {
 		if err == nil && table != nil {
-			err = s.add(ctx, table.All(), markers)
+			err = s.add(ctx, table.All(), tombstones)
 		}
 		if err != nil {
 			return err
@@ -131,7 +132,8 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 	return nil
 }
 
-// readLinks gives the links of a partition to s.people. With s.person, it returns the ids of that person.
+// readLinks loads a partition's identity links (anonymous id to user id) into s.people. If s.person is set, it loads only that
+// person's links, and returns all of that person's ids.
 func (s *scan) readLinks(ctx context.Context, partition []byte) (ids []string, _ error) {
 	var only [][]byte
 	if s.person != "" {
@@ -153,7 +155,7 @@ func (s *scan) readLinks(ctx context.Context, partition []byte) (ids []string, _
 	return ids, err
 }
 
-func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], markers *store.Tombstones) error {
+func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], tombstones *store.Tombstones) error {
 	const checkEvery = 1024
 	seen := 0
 	for e := range events {
@@ -164,7 +166,7 @@ func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], markers *
 		}
 
 		isLeftOut := e.Time < s.From || e.Time >= s.To || (e.Bot && !s.includesBots)
-		if !isLeftOut && markers.Apply(e) != machine.Erased {
+		if !isLeftOut && tombstones.Apply(e) != machine.Erased {
 			s.consumer.add(e, s.filter.matches(e))
 		}
 	}

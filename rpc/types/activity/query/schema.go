@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// schema finds the properties at the top level of each event.
+// schema is the analysis that lists, for each event name, the top-level properties that occur in such events.
 type schema struct {
 	selected    condition
 	rows        map[property]*usage
@@ -28,7 +28,7 @@ type usage struct {
 	types       []string
 	events      uint32
 	first, last int64
-	// lastEvent keeps an event that repeats a name from counting twice.
+	// lastEvent is the value of schema.seen when the property was last counted, so that a duplicate key in one event counts once.
 	lastEvent int
 }
 

@@ -23,7 +23,7 @@ import (
 // maxListed is the maximum number of events, and of anonymous ids, in a response.
 const maxListed = 1000
 
-// timeline keeps the events of one person.
+// timeline is the consumer that collects the events of one person.
 type timeline struct {
 	id           string
 	people       *people

@@ -16,8 +16,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// trend counts events, people and sessions by interval and group. It keeps a record for each event of a partition: owner is the
-// device, first is the result row (or none), and second is the person.
+// trend counts events, people and sessions by interval and group. It keeps an eventRecord for each event of a partition:
+//   - owner is the device.
+//   - first is the index of the event's result row, or none if the event does not match the query.
+//   - second is the person.
 type trend struct {
 	people    *people
 	selected  condition
@@ -31,7 +33,7 @@ type trend struct {
 	rows     []trendRow
 	rowBytes int
 	present  pairs
-	sessions int // so far
+	sessions int // number of sessions seen so far, which also identifies the current one
 }
 
 type cell struct {
@@ -105,7 +107,7 @@ func (t *trend) endPartition() {
 	}
 }
 
-// count counts the current session and a person in a row.
+// count adds the current session and the given person to the result row with the given number.
 func (t *trend) count(number, person int32) {
 	row := &t.rows[number]
 	if row.session != t.sessions {
@@ -156,7 +158,7 @@ type intervals struct {
 	// length is in milliseconds on the wall clock, or 0 for one interval.
 	length int64
 	zone   *time.Location
-	// midnights has the beginnings of days, by their number on the wall clock.
+	// midnights caches the start time of each local day, keyed by its day number (wallClock / day).
 	midnights map[int64]int64
 }
 
@@ -192,7 +194,7 @@ func (in *intervals) startOf(at int64) int64 {
 
 	start, known := in.midnights[wall/day]
 	if !known {
-		// The clocks may have changed since midnight, or skipped it.
+		// Search for the day's first minute, because the UTC offset may have changed since midnight, or midnight may not exist.
 		start = at - at%minute - day - 2*hour
 		for in.wallClock(start)/day < wall/day {
 			start += minute

@@ -17,7 +17,7 @@ import (
 // Sizes in bytes.
 const (
 	maxEvent = 32 << 10
-	// MaxIDLength also applies to the names of events.
+	// MaxIDLength is the maximum length of an id or an event name.
 	MaxIDLength = 256
 	maxPath     = 1024
 
@@ -47,7 +47,8 @@ type RequestInfo struct {
 	NoSkewCorrection bool
 	// Type is the default event type.
 	Type string
-	// Address and Agent belong to the connection. They describe the visitor if IsBrowser is true, or if the event says so.
+	// Address and Agent are the request's remote address and User-Agent header. They are attributed to the visitor only if
+	// IsBrowser is true or the event sets context.direct.
 	Address   netip.Addr
 	Agent     string
 	IsBrowser bool
@@ -58,7 +59,7 @@ type RequestInfo struct {
 	DropProperties []string
 }
 
-// message has the members of an event that are used.
+// message holds the JSON members of an incoming event that Holdfast uses.
 type message struct {
 	kind, name, messageID, userID, anonymousID, previousID string
 	timestamp, original, sentAt, receivedAt                gjson.Result
@@ -248,7 +249,7 @@ func (m *message) setContent(e *event.Event, a *RequestInfo, shared eventContext
 	return ""
 }
 
-// allProperties returns the properties or traits, with the members of the event that have no column.
+// allProperties returns the properties or traits, plus the event's top-level members that have no column of their own.
 func (m *message) allProperties(kind string) string {
 	switch kind {
 	case event.Page, event.Screen:
@@ -299,7 +300,7 @@ func (v eventContext) describe(e *event.Event, a *RequestInfo, shared eventConte
 	}
 
 	if text := cmp.Or(v.address, shared.address); text != "" {
-		address, _ = netip.ParseAddr(text) // an invalid one has no country
+		address, _ = netip.ParseAddr(text) // an invalid address yields no country
 	}
 
 	Enrich(e, a.Visitors, address, agent)
@@ -313,7 +314,7 @@ func (v eventContext) describe(e *event.Event, a *RequestInfo, shared eventConte
 	}
 }
 
-// Enrich sets the country, the device and the browser of an event. An event without an agent is not from a bot.
+// Enrich sets the country, the device and the browser of an event. If agent is empty, it sets only the country.
 func Enrich(e *event.Event, visitors *visitor.Classifier, address netip.Addr, agent string) {
 	e.Country = visitors.Country(address)
 	if agent != "" {

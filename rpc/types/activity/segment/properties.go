@@ -11,14 +11,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// maxDepth is far below the nesting limits of consumers' JSON libraries.
+// maxDepth is the maximum nesting depth of properties. It is far below the limits of the JSON libraries that read exported events.
 const maxDepth = 32
 
 func isEmpty(properties string) bool {
 	return properties == "" || properties == "null" || properties == "[]" // PHP encodes an empty map as a list
 }
 
-// withMember adds a member to properties that lack it.
+// withMember returns the JSON object properties with the member name set to value, unless it already has such a member.
 func withMember(properties, name string, value gjson.Result) string {
 	if isEmpty(properties) {
 		properties = event.NoProperties
@@ -44,7 +44,7 @@ func CleanProperties(raw string, drop []string) (clean, reason string) {
 		return "", reasonProperties
 	}
 
-	// Escapes can hide a name, or be half of a surrogate pair.
+	// JSON with escapes must be rewritten, because an escape can disguise a name in drop, or encode an unpaired surrogate.
 	isPlain := !strings.Contains(raw, `\`) && strings.Count(raw, "{")+strings.Count(raw, "[") <= maxDepth
 	if isPlain && !slices.ContainsFunc(drop, func(name string) bool { return strings.Contains(raw, name) }) {
 		return raw, ""

@@ -20,7 +20,7 @@ var ErrMalformed = errors.New(`cannot read the JSON: send an object, which for a
 // MaxBatch is the maximum number of events in a request. Clients send a few thousand at most.
 const MaxBatch = 100_000
 
-// Request is a body with valid JSON. Its events may still be unusable.
+// Request is a parsed request body. Its JSON is valid, but its events have not been validated yet.
 type Request struct {
 	// WriteKey is empty if the body has none.
 	WriteKey string
@@ -32,8 +32,8 @@ type Request struct {
 	sentAt, context gjson.Result
 }
 
-// Parse parses the body of a batch or of a single event. Invalid characters are replaced, so that they do not fail the other
-// events.
+// Parse parses the body of a batch or of a single event. Invalid UTF-8 is replaced with U+FFFD, so that one bad event does not
+// fail the whole batch.
 func Parse(body []byte, isBatch bool) (*Request, error) {
 	if !jsontext.Value(body).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)) {
 		return nil, ErrMalformed
@@ -92,7 +92,7 @@ func (r *Request) messages() iter.Seq[gjson.Result] {
 	}
 }
 
-// timeLayouts has RFC 3339, and what clients send by mistake. Times without a zone are UTC.
+// timeLayouts lists RFC 3339 and the nonstandard formats that clients send by mistake. Times without a zone are UTC.
 var timeLayouts = [...]string{
 	time.RFC3339, "2006-01-02T15:04:05Z0700", "2006-01-02T15:04:05Z07", "2006-01-02T15:04Z07:00", "2006-01-02T15:04:05",
 	"2006-01-02 15:04:05Z07:00", "2006-01-02 15:04:05Z07", "2006-01-02 15:04:05 -0700", "2006-01-02 15:04:05 UTC", time.DateTime, time.DateOnly,
@@ -113,7 +113,7 @@ func parseTime(value gjson.Result) (ms int64, ok bool) {
 	return 0, false
 }
 
-// isAbsent also reports true for the zero time of Go.
+// isAbsent reports whether value is missing, null, an empty string, or Go's zero time, which Go clients send for an unset time.
 func isAbsent(value gjson.Result) bool {
 	return value.Type == gjson.Null || value.Raw == `""` || strings.HasPrefix(value.Str, "0001-01-01T00:00:00")
 }

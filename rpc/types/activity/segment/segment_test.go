@@ -48,7 +48,7 @@ func FuzzParse(f *testing.F) {
 			}
 
 			var properties any
-			_ = json.Unmarshal([]byte(e.Properties), &properties) // numbers may be too large for it
+			_ = json.Unmarshal([]byte(e.Properties), &properties) // may fail on numbers that overflow a float64
 
 			isStrict := jsontext.Value(e.Properties).IsValid(jsontext.AllowDuplicateNames(true)) && e.Properties[0] == '{'
 			isText := utf8.ValidString(e.MessageID + " " + e.Name + " " + e.UserID + " " + e.AnonymousID + " " + e.Path)

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 )
 
-// chunk has events of one request for one partition.
+// chunk holds encoded events from one request that belong to the same partition.
 type chunk struct {
 	raw    []byte
 	links  []*state.Link
@@ -24,12 +24,13 @@ type chunk struct {
 // targetChunkBytes is the size at which a chunk stops taking events. One more event always fits into pages.MaxItemBytes.
 const targetChunkBytes = pages.MaxItemBytes / 2
 
-// maxClockAheadMillis limits how far, in milliseconds, one device's clock can push the time of everyone's tombstones into the future.
+// maxClockAheadMillis is how far, in milliseconds, a device time may be ahead of the arrival time and still raise chunk.latest.
+// Tombstones take their time from that value, so without a limit one wrong clock would move every user's tombstone into the future.
 const maxClockAheadMillis = 5 * 60 * 1000
 
 // Batch collects the events of one request. It is not safe for concurrent use.
 type Batch struct {
-	// Stored and Rejected are numbers of events.
+	// Stored and Rejected count the events that Add has accepted and rejected.
 	Stored, Rejected int
 	// Size is the size of the stored events in bytes.
 	Size int
@@ -70,7 +71,9 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 	c.raw = e.Append(c.raw)
 	c.latest = max(c.latest, e.Received)
 
-	if e.DeviceTime <= e.Received+maxClockAheadMillis { // the original is capped at its arrival time, but a later duplicate is not
+	// An event's time is capped at its arrival time, so a duplicate that arrives later can have a later time, up to its device
+	// time. Tombstones must cover that duplicate too.
+	if e.DeviceTime <= e.Received+maxClockAheadMillis {
 		c.latest = max(c.latest, e.DeviceTime)
 	}
 

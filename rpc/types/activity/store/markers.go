@@ -16,7 +16,7 @@ type Tombstones struct {
 	project *project.Project
 	byHash  map[project.Hash]*state.Marker
 
-	// Files are sorted by device, so the same id often comes again.
+	// lastSubject and last cache the most recent lookup. Files are sorted by device, so consecutive events often have the same id.
 	lastSubject subject
 	last        *state.Marker
 }
@@ -99,9 +99,9 @@ func (m *Tombstones) Apply(e *event.Event) machine.ErasureEffect {
 		m.lastSubject, m.last = s, m.byHash[m.project.Hash(s.kind, s.id)]
 	}
 
-	fate := machine.ErasureEffectOf(m.last, e.Time, e.DeviceTime, e.Received)
-	if fate != machine.Anonymized {
-		return fate
+	effect := machine.ErasureEffectOf(m.last, e.Time, e.DeviceTime, e.Received)
+	if effect != machine.Anonymized {
+		return effect
 	}
 
 	if ofAlias := m.byHash[m.project.Hash(project.ForUser, m.last.Alias)]; machine.ErasureEffectOf(ofAlias, e.Time, e.DeviceTime, e.Received) == machine.Erased {
@@ -111,7 +111,7 @@ func (m *Tombstones) Apply(e *event.Event) machine.ErasureEffect {
 	// Equal ids map to equal pseudonyms, so that devices keep their sessions and duplicates are still detected.
 	e.UserID, e.AnonymousID, e.MessageID = m.last.Alias, m.pseudonym(e.AnonymousID), m.pseudonym(e.MessageID)
 	e.Properties = event.NoProperties
-	return fate
+	return effect
 }
 
 func (m *Tombstones) pseudonym(id string) string {

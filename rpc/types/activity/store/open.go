@@ -16,32 +16,32 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
-// Hour is in milliseconds.
+// Hour is the length of an hour in milliseconds.
 const Hour = 3600 * 1000
 
-// ReadPages returns the head of a partition and its pages, starting at page number from. It stops after the page that reaches
-// maxBytes.
+// ReadPages returns a partition's pages of events, starting at page number from, and its head (the range of page numbers that
+// exist). It stops once the pages total at least maxBytes.
 func (s *Store) ReadPages(ctx context.Context, partition []byte, from uint64, maxBytes int) (*pagestate.Pages, error) {
 	return Do[pagestate.Pages](ctx, s, pages.OpRead, &pagestate.Read{Partition: partition, From: from, MaxBytes: uint32(maxBytes)})
 }
 
-// Decode appends the events of a page, and returns its weight.
+// Decode appends the events of a page to events, and returns the page's weight; see event.FlushCost.
 func (s *Store) Decode(events []event.Event, page *pagestate.Page) (_ []event.Event, weight int, _ error) {
 	return s.codec.DecodePage(events, page.Data)
 }
 
-// Unflushed holds the events of a partition's oldest open pages.
+// Unflushed holds the events of a partition's oldest open pages. A page is open until it has been flushed to a Parquet file.
 type Unflushed struct {
 	// Events are the events that are not in any file yet, deduplicated and with erasures applied.
 	Events []*event.Event
-	// End is the number after the last of these pages, and Weight the sum of their weights.
+	// End is one more than the number of the last page read. Weight is the total weight of the pages read.
 	End    uint64
 	Weight int64
 }
 
 // Unflushed reads the open pages of a listed partition. It stops after the page that reaches maxWeight, and calls pause between
 // steps so that the caller can throttle the work.
-func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.Listed, markers *Tombstones, maxWeight int64, pause func()) (*Unflushed, error) {
+func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.Listed, tombstones *Tombstones, maxWeight int64, pause func()) (*Unflushed, error) {
 	const bytesPerQuery, usualSize = 512 << 10, 140
 	u := &Unflushed{End: listed.Partition.Sealed}
 	events := make([]event.Event, 0, min(listed.Partition.OpenWeight, maxWeight)/usualSize)
@@ -71,7 +71,7 @@ func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.L
 	}
 
 	var err error
-	u.Events, err = s.deduplicate(ctx, events, listed.Files, markers, pause)
+	u.Events, err = s.deduplicate(ctx, events, listed.Files, tombstones, pause)
 	return u, err
 }
 
@@ -84,7 +84,7 @@ func dedupKey(e *event.Event) xxh3.Uint128 {
 }
 
 // deduplicate keeps the first occurrence of each event, unless the event is erased or already in a file.
-func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*state.File, markers *Tombstones, pause func()) ([]*event.Event, error) {
+func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*state.File, tombstones *Tombstones, pause func()) ([]*event.Event, error) {
 	kept := make([]*event.Event, 0, len(events))
 	times := make([]int64, 0, len(events))
 
@@ -102,11 +102,11 @@ func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*
 		}
 
 		indexByKey[key] = int32(len(kept))
-		switch markers.Apply(e) {
+		switch tombstones.Apply(e) {
 		case machine.Erased:
 			indexByKey[key] = erased
 			continue
-		case machine.Anonymized: // a file has it under either id, depending on whether it was rewritten yet
+		case machine.Anonymized: // a file may hold it with the original or the anonymized ids, so index both
 			indexByKey[dedupKey(e)] = indexByKey[key]
 		case machine.Kept:
 		}
@@ -130,9 +130,9 @@ func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*
 	return slices.DeleteFunc(kept, func(e *event.Event) bool { return e == nil }), nil
 }
 
-// mayHaveDuplicates returns the files whose range of device times covers one of times. It also returns the latest files of the same
-// hours, for senders that put a new timestamp on each retry. It cannot return all files of those hours, because a busy partition
-// has hundreds.
+// mayHaveDuplicates returns the files whose range of device times covers one of times. Some senders put a new timestamp on
+// each retry, so it also returns the newest files that cover the same hours as times. It cannot return all files of those hours,
+// because a busy partition has hundreds.
 func mayHaveDuplicates(files []*state.File, times []int64) (chosen []*state.File) {
 	slices.Sort(times)
 	hasTimeIn := func(first, last int64) bool {

@@ -1,4 +1,4 @@
-// Package store reads and writes the partitions of projects: their pages, files, links and tombstones.
+// Package store reads and writes the partitions of projects: their pages of events, Parquet files, identity links and tombstones.
 package store
 
 import (
@@ -51,13 +51,13 @@ func Open(env serve.Env) (_ *Store, err error) {
 	return s, nil
 }
 
-// Close ends all work.
+// Close stops the page batcher and closes the blob store.
 func (s *Store) Close() {
 	s.collector.Close()
 	s.Blobs.Close()
 }
 
-// Call returns an operation of the state machine with its request.
+// Call encodes a request for an operation of the activity state machine.
 func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
 // request is a state machine request that addresses one partition.
@@ -85,7 +85,7 @@ func EachPartition(ctx context.Context, p *project.Project, f func(ctx context.C
 	return group.Wait()
 }
 
-// Status returns the row of a partition, and the end of its pages.
+// Status returns a partition's metadata row and the number of its next page, without listing its files.
 func (s *Store) Status(ctx context.Context, partition []byte) (*state.Listed, error) {
 	return Do[state.Listed](ctx, s, machine.OpPartition, &state.Ref{Partition: partition})
 }
@@ -104,8 +104,8 @@ func (s *Store) Each(ctx context.Context, op uint8, partition []byte, only [][]b
 	}
 }
 
-// List returns a consistent snapshot of a partition's row and all its files. The files and the open pages stay readable for ten
-// minutes.
+// List returns a consistent snapshot of a partition's row and all its files. The files and the unflushed pages remain readable
+// for ten minutes, even if they are replaced in the meantime.
 func (s *Store) List(ctx context.Context, partition []byte) (*state.Listed, error) {
 	for {
 		var all *state.Listed

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 )
 
-// UsedBytes returns what counts against the quota of a project.
+// UsedBytes returns the number of bytes that count against a project's quota.
 func (s *Store) UsedBytes(ctx context.Context, p *project.Project) (int64, error) {
 	var sum atomic.Int64
 	err := EachPartition(ctx, p, func(ctx context.Context, _ int, partition []byte) error {
@@ -31,7 +31,8 @@ func (s *Store) bytesOf(ctx context.Context, partition []byte) (int64, error) {
 		return bytes, nil
 	}
 
-	// A partition from before feature level 14 has no count. Its links are too many to list, so only its files count.
+	// A partition from before feature level 14 has no StoredBytes. Add up the sizes of its files instead, and ignore its identity
+	// links, which are too many to list.
 	listed, err := s.List(ctx, partition)
 	for _, f := range listed.GetFiles() {
 		bytes += int64(f.Bytes)

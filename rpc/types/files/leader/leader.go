@@ -1,5 +1,6 @@
-// Package leader runs the leader jobs for files: it enqueues a task for each due step, fails the steps whose tasks finished without
-// a report, and delivers webhook events. Every action can be repeated safely, so a deposed leader does no harm.
+// Package leader runs the leader jobs for files: it enqueues a task for each processing step (such as a virus scan) that is due, fails
+// the steps whose tasks finished without reporting a result, and delivers webhook events. Every action can be repeated safely, so a
+// deposed leader does no harm.
 package leader
 
 import (
@@ -78,7 +79,7 @@ type term struct {
 	replica serve.Replica
 	// Both queues hold file ids. Webhook deliveries have a separate queue, so that a slow webhook does not delay steps.
 	files, deliveries *leaderjob.Queue
-	// catalogSynced is true once this node has applied all catalog changes from before the term.
+	// catalogSynced is true once this node has applied all catalog changes made before it became the shard's leader.
 	catalogSynced atomic.Bool
 }
 
@@ -136,8 +137,8 @@ func (t *term) scan(ctx context.Context) error {
 	}
 }
 
-// process performs the pending work for a file. If that includes a webhook delivery and mayDeliver is false, it moves the file to the
-// webhook queue.
+// process performs the pending work for a file. If that includes a webhook delivery and mayDeliver is false, it moves the file to
+// t.deliveries.
 func (t *term) process(ctx context.Context, id string, mayDeliver bool) error {
 	row, err := calls.QueryReplica[state.Appended](ctx, t.replica, store.Call(machine.OpRow, &state.Ref{File: []byte(id)}))
 	if serve.CodeOf(err) == fsm.Moved {
@@ -172,8 +173,8 @@ func (t *term) process(ctx context.Context, id string, mayDeliver bool) error {
 	return err
 }
 
-// spaceOf returns the file's space. It first waits for the catalog once per term, so that a node with a stale view does not drop an
-// event because it has not seen the webhook yet.
+// spaceOf returns the file's space. The first call in a term catches up with the catalog, so that a node with a stale view does not
+// drop an event because it has not seen the webhook yet.
 func (t *term) spaceOf(ctx context.Context, f *state.File) (*pb.FileSpace, error) {
 	if !t.catalogSynced.Load() {
 		if err := serve.AwaitCatalog(ctx, t.node); err != nil {

@@ -22,8 +22,8 @@ const (
 	maxReason          = 300 // bytes
 )
 
-// reconcileSteps enqueues a task for each due step that has none, and fails the steps whose tasks finished without a report. It returns the
-// steps that got a new task.
+// reconcileSteps enqueues a task for each processing step that is due and has no task, and fails the steps whose tasks finished
+// without reporting a result. It returns the steps that got a new task.
 func (t *term) reconcileSteps(ctx context.Context, f *state.File) (started []*state.Step, _ error) {
 	for _, step := range machine.DueSteps(f) {
 		if step.Task != "" {
@@ -71,7 +71,7 @@ func (t *term) failIfTaskFinished(ctx context.Context, f *state.File, step *stat
 		return err
 	}
 
-	// If files were restored without queues, the id may belong to an unrelated task.
+	// If files were restored without queues, the step's task id may now belong to an unrelated task.
 	if task.Queue != pb.Queue || task.UniqueKey != hex.EncodeToString(f.Id)+"/"+step.Name {
 		return serve.Errorf(serve.NotFound, "the step has no task")
 	}

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// deliveryTimeout limits one delivery attempt, which leaves term.process enough time to store the outcome.
+	// deliveryTimeout limits one delivery attempt. It is short, so that term.process has time left to store the outcome.
 	deliveryTimeout = 5 * time.Second
 	// maxRetryAge is how long an event is retried before it is dropped.
 	maxRetryAge = 3 * 24 * time.Hour
@@ -30,7 +30,7 @@ type event struct {
 type eventData struct {
 	FileID string `json:"file_id"`
 	Space  string `json:"space"`
-	// URLs has the URL of the content, and then of each derived file.
+	// URLs lists the URL of the file's content, followed by the URL of each derived file.
 	URLs []string `json:"urls"`
 }
 

@@ -30,7 +30,7 @@ const (
 	SharePath  = "/api/v1/shares/"
 )
 
-// ShareIDSize is the size of the id of a share in bytes.
+// ShareIDSize is the size in bytes of the id of a share, which is a revocable download link for one file.
 const ShareIDSize = 8
 
 // Settings holds the signing keys. They are created with the first space, so their presence also shows that files are in use.
@@ -122,7 +122,7 @@ const userAction = "user"
 // Holder is the user of a ticket. It is the zero value for clients with another kind of credential.
 type Holder struct {
 	User string
-	// MaxBytes is the size of the largest file, or 0 to use the limit of the space.
+	// MaxBytes is the maximum size of a file that the user may upload, or 0 to use the limit of the space.
 	MaxBytes int64
 }
 
@@ -153,7 +153,7 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 		return nil, ticketError(ticket.ErrExpired)
 	}
 
-	// The name appears in the audit log, so it must not be the user's id.
+	// The principal's name appears in the audit log, so use a keyed hash instead of the user's id.
 	name := "ticket:" + hex.EncodeToString(s.Derive("principal", t.Name, t.Details[0])[:8])
 	return &access.Principal{Name: name, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}}, Details: t.Details, Public: true}, nil
 }
@@ -171,8 +171,8 @@ func HolderOf(p *access.Principal) Holder {
 	return Holder{p.Details[0], maxBytes}
 }
 
-// UploadURLPrincipal returns the principal to pass to serve.Trust after an upload URL has been verified. All uploads with the same space and
-// owner share one account.
+// UploadURLPrincipal returns the principal to pass to serve.Trust after an upload URL has been verified. All uploads with the same
+// space and owner count against the same memory and connection limits.
 func UploadURLPrincipal(space, owner string) *access.Principal {
 	return &access.Principal{Name: "guest:" + space + "\x00" + owner, Public: true}
 }

@@ -17,7 +17,7 @@ import (
 
 const (
 	maxName = 200
-	// The default and maximum values of max_bytes. With full-size parts, a file of the maximum size uses half of its part limit.
+	// The default and maximum values of max_bytes. If its parts are full-size, the largest file needs half of the parts allowed per file.
 	defaultMaxBytes, maxFileBytes = 10 << 30, 256 << 30
 	maxTypes, maxSteps, maxImages = 100, 8, 16
 	maxPixels                     = 8192
@@ -36,7 +36,7 @@ func CheckName(name string) error {
 
 var labelPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
-// CheckLabel checks the name of a step or of a derived file.
+// CheckLabel validates the name of a processing step or of a derived file. what names the field in the error.
 func CheckLabel(what, name string) error {
 	if !labelPattern.MatchString(name) {
 		return serve.Invalidf("%s %.64q: use up to 64 letters, digits, dots, dashes and underscores, and begin with a letter or digit", what, name)

@@ -86,14 +86,14 @@ func (s *Set) QuotaOf(space *pb.FileSpace) int64 {
 		return space.QuotaBytes
 	}
 
-	// An upgrade must not put a limit on a space that had none.
+	// With a bucket, spaces created before default quotas existed remain unlimited, so that an upgrade does not impose a limit.
 	if stored, _ := s.settings.Get(space.Space); s.hasBucket && !stored.Value.GetHasDefaultQuota() {
 		return 0
 	}
 	return quota.Default(s.hasBucket)
 }
 
-// Ticket returns a ticket for a space that exists.
+// Ticket returns a signed ticket for the named space. The caller must have checked that the space exists.
 func (s *Set) Ticket(name string, h secret.Holder, expires time.Time) string {
 	stored, _ := s.settings.Get(name)
 	return s.signer.Ticket(name, stored.Value.GetEpoch(), h, expires)
@@ -108,7 +108,7 @@ func (s *Set) Redeem(ctx context.Context, text string) (*access.Principal, error
 	})
 }
 
-// WebhookKey returns the key that signs the events of a space, or nil.
+// WebhookKey returns the key that signs a space's webhook requests, or nil if the space has no webhook secret.
 func (s *Set) WebhookKey(name string) ([]byte, error) {
 	stored, _ := s.settings.Get(name)
 	if len(stored.Value.GetSealedSecret()) == 0 {
@@ -245,8 +245,8 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 	return err
 }
 
-// checkSteps prevents a tenant from adding custom steps. Their tasks would pile up in the shared queue, which the tenant cannot
-// consume.
+// checkSteps prevents a tenant from adding custom processing steps. Their tasks would pile up in the shared queue, which the
+// tenant cannot consume.
 func (s *Set) checkSteps(ctx context.Context, space, old *pb.FileSpace) error {
 	area := tenant.From(ctx, serve.Admin, secret.Area)
 	for _, step := range space.Steps {
@@ -309,7 +309,7 @@ func (s *Set) Effects(_ context.Context, matchesAuthor func(principal string) bo
 
 const webhookKind = "webhook of a space"
 
-// HeldWork implements serve.Service.PausedWork. It omits the event count, which would require reading all files.
+// HeldWork implements serve.Service.PausedWork. It does not count pending webhook events, which would require reading all files.
 func (s *Set) HeldWork(context.Context) (held []serve.PausedWork, _ error) {
 	for _, stored := range s.settings.All() {
 		if stored.Value.Space.WebhookUrl != "" {

@@ -10,11 +10,12 @@ import (
 // maxBufferBytes is the maximum memory for the part buffers of all uploads on a node.
 const maxBufferBytes = 256 << 20
 
-// buffers limits the memory of part buffers. An upload acquires its bytes from every semaphore, in order.
+// buffers limits the memory of part buffers. It is a list of semaphores, and an upload acquires a buffer's size from each, in order.
 type buffers []*semaphore.Weighted
 
 // newBuffers returns the limits for uploads with an API key and for public uploads, given the value of --memory. Public uploads are
-// limited to half of the total. They acquire that limit first, so that waiting public uploads do not delay uploads with a key.
+// limited to half of the total. They acquire their own semaphore before the shared one, so that waiting public uploads do not delay
+// uploads with a key.
 func newBuffers(memory int) (keyed, public buffers) {
 	quarter := int64(cmp.Or(memory, 4*maxBufferBytes) / 4)
 	size := min(max(quarter, 2*maxPartSize), maxBufferBytes)

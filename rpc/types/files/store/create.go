@@ -39,8 +39,9 @@ func CheckReplaces(h http.Header) error {
 	return nil
 }
 
-// checkReplaced rejects a create request whose client does not know that the file with its idempotency key was deleted. The request
-// may have been delayed in the network while a retry created that file.
+// checkReplaced rejects a create request if an earlier file with the same idempotency key was deleted, and the request's
+// pb.HeaderReplaces header is set to something other than that file's id. Such a request may have been delayed in the network
+// while a retry created the file, and must not bring it back.
 func checkReplaced(deleted []byte, replaces string) error {
 	id := hex.EncodeToString(deleted)
 	if id == "" || replaces == "" || strings.EqualFold(replaces, id) {
@@ -105,8 +106,8 @@ func assignID(f *state.File) {
 	}
 }
 
-// findByKey returns the existing upload with the new file's idempotency key, or nil. If it finds a tombstone, it sets
-// req.Replaces.
+// findByKey returns the existing upload with the new file's idempotency key, or nil. If the file with that key was deleted, it
+// returns nil and sets req.Replaces to the deleted file's id.
 func (s *Store) findByKey(ctx context.Context, req *state.Create) (*Upload, error) {
 	f := req.File
 	if f.Key == nil {
@@ -140,7 +141,8 @@ func (s *Store) resumeRetry(f, earlier *state.File) (*Upload, error) {
 	return s.Resume(earlier), nil
 }
 
-// ErrIdempotencyKeyReused is the error for a request that differs from an earlier one with its idempotency key, or with its partial uploads.
+// ErrIdempotencyKeyReused is the error for a request that has the same idempotency key or partial uploads as an earlier request,
+// but describes a different file.
 var ErrIdempotencyKeyReused = serve.Errorf(serve.Conflict, "the idempotency key or the partial uploads were already used for another file")
 
 // Join creates a file by concatenating complete partial uploads of the same space and owner, without copying their content. f.Key must

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 )
 
-// Size limits in bytes. maxMetadata applies to all entries from one source, which is the uploader or one step.
+// Size limits in bytes. maxMetadata limits the total metadata from one source: the uploader, or a single processing step.
 const (
 	MaxUser             = 256
 	maxName             = 1024
@@ -34,7 +34,7 @@ type Description struct {
 	Metadata map[string]string
 }
 
-// NewFile checks a description, and returns the row for a file without its id and length.
+// NewFile validates a description, and returns the new file's row, with id and length not yet set.
 func NewFile(space *pb.FileSpace, holder secret.Holder, d Description) (*state.File, error) {
 	var c check.Fields
 	f := &state.File{Space: space.Space, Name: d.Name, Owner: cmp.Or(d.Owner, holder.User)}
@@ -66,7 +66,7 @@ func CheckName(name string) error {
 	return serve.CheckLongText("the name of the file", name, maxName)
 }
 
-// ParseDigest checks and decodes a SHA-256 in hex, or "".
+// ParseDigest validates and decodes a hex-encoded SHA-256 digest. An empty text is valid and yields an empty digest.
 func ParseDigest(c *check.Fields, text string) []byte {
 	digest, err := hex.DecodeString(text)
 	if text != "" && (err != nil || len(digest) != sha256.Size) {

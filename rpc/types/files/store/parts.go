@@ -23,7 +23,8 @@ const (
 	// The first unpooledSize bytes of a buffer count only against the client's memory budget, not against the node's buffer pool, so
 	// small files never wait for other uploads.
 	unpooledSize = 64 << 10
-	// A part of at least minEarlyFlush is flushed instead of waiting for memory or evicting other requests.
+	// If a buffer of at least minEarlyFlush bytes cannot grow, it is flushed early, rather than waiting for memory or evicting
+	// other requests.
 	minEarlyFlush = 1 << 20
 	// bufferWaitTimeout is how long an upload without a buffer waits for one.
 	bufferWaitTimeout = 30 * time.Second
@@ -35,15 +36,15 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	ctx, cancel := u.store.detach(ctx)
 	defer cancel()
 
-	claim := budget.FromContext(ctx)
-	if err := claim.Reserve(ctx, readSize); err != nil {
+	reservation := budget.FromContext(ctx)
+	if err := reservation.Reserve(ctx, readSize); err != nil {
 		return 0, err
 	}
-	defer claim.ForceReserve(-readSize)
+	defer reservation.ForceReserve(-readSize)
 
 	start := u.File.Offset
 	chunk := make([]byte, readSize)
-	p := &partWriter{ctx: ctx, upload: u, claim: claim, buffers: u.store.apiKeyBuffers, lock: make(chan struct{}, 1)}
+	p := &partWriter{ctx: ctx, upload: u, claim: reservation, buffers: u.store.apiKeyBuffers, lock: make(chan struct{}, 1)}
 	if serve.IsPublic(ctx) {
 		p.buffers = u.store.publicBuffers
 	}
@@ -69,7 +70,7 @@ type partWriter struct {
 	buffers buffers
 
 	lock      chan struct{} // a mutex that may be held during blocking calls; guards upload and the fields below
-	data      []byte        // the current part; its capacity is reserved from claim and buffers
+	data      []byte        // the current part; its capacity counts against the request's budget and the node's buffer pool
 	startedAt time.Time     // when the current part received its first byte
 	timer     *time.Timer
 	err       error
@@ -151,8 +152,8 @@ func (p *partWriter) reserve(capacity int) bool {
 		tryReserve = p.claim.TryReserveOptional
 		wait = 0
 	case p.data != nil:
-		// Only an upload that has a buffer is protected from eviction. Otherwise uploads without one could fill the public budget
-		// and deadlock.
+		// Only an upload that has a buffer is protected from eviction. If uploads that still wait for their first buffer were
+		// protected too, they could fill the memory budget of public clients and deadlock.
 		defer p.claim.MarkBusy()()
 		wait = flushInterval - time.Since(p.startedAt)
 	}

@@ -108,7 +108,8 @@ func (r *Reader) locate() (_ *state.Part, partOffset int64) {
 	return nil, 0
 }
 
-// loadPage loads the page that contains the current offset.
+// loadPage loads the page of the file's part list that covers the current offset. A file has one segment for each upload that it
+// was concatenated from, and each segment has its own pages.
 func (r *Reader) loadPage() (err error) {
 	var start int64
 	for _, segment := range r.file.Segments {

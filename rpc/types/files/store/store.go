@@ -64,7 +64,7 @@ func (s *Store) Close() { s.cancel() }
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector{s.bytes, s.uploads} }
 
-// RejectedError is an error with an HTTP status that rejects an upload or a download.
+// RejectedError is the rejection of an upload or a download, with the HTTP status to respond with.
 type RejectedError struct {
 	Status int
 	Reason string
@@ -112,7 +112,7 @@ func (s *Store) Find(ctx context.Context, id []byte) (*state.File, error) {
 		return nil, errGone
 	}
 
-	// The space's settings apply to the rest of an upload, so this node must know the space.
+	// The space's settings apply to the rest of an upload, so make sure that this node's cache includes the space.
 	if err := s.spaces.Await(ctx, row.File.Space); err != nil {
 		return nil, err
 	}

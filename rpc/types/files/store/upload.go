@@ -28,7 +28,7 @@ const headSize = 3072
 // Upload is one request's handle on a file that is being uploaded. It is not safe for concurrent use.
 type Upload struct {
 	store *Store
-	// File is the row after the last command of this request.
+	// File is the file's row as of this request's most recent command.
 	File *state.File
 }
 
@@ -85,7 +85,7 @@ func (s *Store) rejectionReason(f *state.File, contentType string, digest []byte
 	return ""
 }
 
-// endingOf returns the steps, TTL and webhook flag for a completed file, from the space's current settings.
+// endingOf returns the processing steps, TTL and webhook flag for a completed file, from the space's current settings.
 func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *state.Ending {
 	settings := s.spaces.Of(f.Space)
 	end := &state.Ending{Sha256: digest, Lifetime: int64(settings.ExpireDays) * machine.Day, Announce: settings.WebhookUrl != ""}
@@ -181,7 +181,7 @@ func (u *Upload) buildAppend(data []byte, isLast bool) (*state.Append, error) {
 	}
 
 	if req.ContentType == "" {
-		// Accumulate the head across parts, so that a tiny first part cannot evade type detection.
+		// Accumulate the file's first headSize bytes across parts, so that a tiny first part cannot evade type detection.
 		req.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
 		if isComplete := len(req.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
 			req.ContentType = detectType(req.Head)

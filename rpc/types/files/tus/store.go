@@ -105,7 +105,7 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was rejected: "+f.Reason, http.StatusGone)
 	}
 
-	// Outside a create request, the upload URL is the credential. In a create request, the token names a partial upload to join.
+	// Outside a create request, the upload URL is the credential. In a create request, the token identifies a partial upload to join.
 	if req.space == nil {
 		if err := serve.Trust(req.ctx, secret.UploadURLPrincipal(f.Space, f.Owner)); err != nil {
 			return nil, toTusError(err)
@@ -168,7 +168,7 @@ func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
 	return info, nil
 }
 
-// WriteChunk implements tusd.Upload. tusd has compared the offset with the result of GetInfo.
+// WriteChunk implements tusd.Upload. It ignores the offset, which tusd has already checked against the result of GetInfo.
 func (u *upload) WriteChunk(ctx context.Context, _ int64, body io.Reader) (int64, error) {
 	req := requestOf(ctx)
 	n, err := u.stored.Write(req.ctx, body)
@@ -200,7 +200,7 @@ func (u *upload) Terminate(ctx context.Context) error {
 // ConcatUploads implements tusd.ConcatableUpload. It does nothing, because NewUpload has already joined the uploads.
 func (*upload) ConcatUploads(context.Context, []tusd.Upload) error { return nil }
 
-// FinishUpload implements tusd.Upload. It does nothing: the last append finishes the file, because tusd skips this call on a retry.
+// FinishUpload implements tusd.Upload. It does nothing. tusd skips this call on a retry, so the last append finishes the file instead.
 func (*upload) FinishUpload(context.Context) error { return nil }
 
 // GetReader implements tusd.Upload. Downloads do not go through tusd.

@@ -1,5 +1,5 @@
-// Package tus serves the tus protocol for resumable uploads, using tusd's handler. It needs no locker, because the shard rejects an
-// append whose offset does not match.
+// Package tus serves the tus protocol for resumable uploads, using tusd's handler. It needs no tusd.Locker, because the shard
+// rejects an append whose offset does not match.
 package tus
 
 import (
@@ -177,7 +177,7 @@ func (b body) Read(p []byte) (int, error) {
 // deadlines.
 type responseWriter struct {
 	http.ResponseWriter
-	method string // before tusd has applied X-HTTP-Method-Override
+	method string // the request's original method, before tusd applies X-HTTP-Method-Override
 }
 
 // WriteHeader implements http.ResponseWriter.

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// expose validates an exposure and returns the step that records it. Exposures are not counted while the flag is killed or
-// disabled.
+// expose validates an exposure and returns the serve.Step (a command for one shard) that records it. Exposures are not counted
+// while the flag is killed or disabled.
 func (s *Service) expose(req *pb.ExposeRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	e, set, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
@@ -54,7 +54,8 @@ func (s *Service) convert(req *pb.ConvertRequest, _ serve.RequestIdentity) (serv
 	return s.record(e.Value, state.OpConvert, req.Unit, &pb.UnitEvent{Metric: uint32(i)})
 }
 
-// record adds the run, the hashed unit and the slot to event, and returns the step that sends it to the unit's shard.
+// record sets the run ID, the hash of the unit and the unit's routing slot in event, and returns the step that sends it to the
+// unit's shard.
 func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *pb.UnitEvent) (step serve.Step, err error) {
 	if unit == "" {
 		return step, serve.Invalidf("unit is empty: pass the id of a user, or of whatever the experiment counts")
@@ -68,7 +69,7 @@ func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *p
 		return uncounted(step.Slot), nil
 	}
 
-	// The hash is stored, so its input must not change. The run ID is a salt that prevents correlating units across
+	// The hash is persisted, so the way it is computed must not change. The run ID is a salt that prevents correlating units across
 	// experiments.
 	hash := sha256.Sum256(append(binary.BigEndian.AppendUint64(nil, e.Run), unit...))
 	event.Run = e.Run

@@ -1,7 +1,8 @@
 // Package experiments implements A/B tests: it counts exposures and conversions, and compares the variants of a flag.
 //
 // A unit is the subject of an experiment, usually a user. An exposure records that a unit saw a variant, and a conversion that
-// the unit reached a goal (a metric). The counts belong to a run, and restarting an experiment begins a new run.
+// the unit reached a goal (a metric). Exposures and conversions are counted per run: restarting an experiment begins a new run,
+// which counts from zero.
 //
 // Experiments are defined in the catalog. Their units are spread over all shards (fsm/types/flags/usage), and results are the
 // sum of the shards' totals.
@@ -55,7 +56,7 @@ func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	return &Service{node: env.Node, flags: flags, settings: settings}, nil
 }
 
-// Close stops following the catalog.
+// Close stops watching the catalog for changes to experiments.
 func (s *Service) Close() { s.settings.Close() }
 
 // Ops returns the operations.
@@ -184,8 +185,8 @@ func (s *Service) delete(ctx context.Context, req *pb.ExperimentRequest) (*pb.Ac
 	return &pb.Acknowledged{}, s.settings.Delete(ctx, e.Name)
 }
 
-// discard drops the current run in all shards. It first marks the experiment as discarded in the catalog, so that a failure
-// partway exposes no partial results and leaves no orphaned rows.
+// discard deletes the data of the current run from all shards. It first marks the experiment as discarded in the catalog, so that a
+// failure partway exposes no partial results and leaves no orphaned rows.
 func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 	if s.node.Topology() == nil {
 		return e, serve.ErrNoTopology
@@ -255,5 +256,5 @@ func ownedBy(caller tenant.Names) func(setting) bool {
 	return func(e setting) bool { return caller.Owns(strings.TrimSuffix(e.Name, "/"+e.Value.Experiment.Key)) }
 }
 
-// Cap returns the cap on experiments, for metrics.
+// Cap returns the limit on the number of experiments and its current usage, for export as metrics.
 func (s *Service) Cap() serve.Cap { return s.settings.Cap("flag_experiments", catalog.MaxSettings) }

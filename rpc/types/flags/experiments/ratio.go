@@ -15,7 +15,7 @@ import (
 
 // checkSampleRatio tests for a sample ratio mismatch (SRM): exposure counts that deviate from the configured weights by more
 // than chance explains. It tests against the weights at both the start and the end of the experiment and reports the better
-// fit, so the split may be set up before or after the start. flag may be nil.
+// fit, so that the flag's percentage split may be configured before or after the start. flag may be nil.
 func checkSampleRatio(resp *pb.ExperimentResults, e *pb.StoredExperiment, flag *eval.Item, arms map[string]*arm) {
 	last := e.LastWeights
 	if e.Experiment.StoppedAt == nil {

@@ -63,7 +63,8 @@ func (s *Service) results(ctx context.Context, req *pb.ResultsRequest) (*pb.Expe
 	return resp, nil
 }
 
-// totals adds up the totals of all shards.
+// totals sums the exposures and conversions of each variant over all shards. crossovers is the number of units that were exposed to
+// more than one variant.
 func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[string]*arm, crossovers uint32, err error) {
 	query, err := newCall(state.OpTotals, &pb.ExperimentRun{Run: e.Run})
 	if err != nil {

@@ -23,11 +23,11 @@ const (
 
 type event = evaluationpb.EventStreamResponse
 
-// eventStream sends the keys of changed flags, so that providers evict them from their caches. Without a selector, it covers
-// all sets that the client may read, because the Node.js provider sends its selector with evaluations but not with this call.
+// eventStream sends the keys of changed flags, so that providers evict them from their caches. Without a selector, it covers all
+// flag sets that the client may read, because the Node.js provider sends its selector with evaluations but not with this call.
 //
 // Providers can miss changes while they reconnect, yet keep their cached values. A stream therefore begins with a change event
-// without flags, which makes the Go provider clear its cache, and then replays the recent changes for the other providers.
+// without flags, which makes the Go provider clear its cache. For the other providers, the stream then replays the recent changes.
 func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStreamRequest, event]) error {
 	if _, err := st.Recv(); err != nil {
 		return err

@@ -1,8 +1,8 @@
 // Package flagd serves the gRPC protocols of flagd from the node's copy of the flags: flagd.evaluation.v2 for providers
 // that evaluate remotely, and flagd.sync.v1 for providers that evaluate in-process. A provider is an OpenFeature client plugin.
 //
-// The generated messages come from the same module that flagd's Go provider uses. Protobuf names are global, so with a second
-// copy, a binary that links both would panic at startup.
+// The generated messages come from the same module that flagd's Go provider uses. Protobuf names are global, so if Holdfast
+// generated its own copy, a binary that linked both copies would panic at startup.
 package flagd
 
 import (
@@ -36,7 +36,7 @@ type service struct {
 	documents  documentCache
 }
 
-// Ops returns the operations of both services. They report each evaluation to count, for usage statistics.
+// Ops returns the operations of both services. They call count once per flag evaluation, for usage statistics.
 func Ops(env serve.Env, sets *store.Store, count func(id store.ID, key, variant string)) []serve.Op {
 	s := &service{countUsage: count, sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documentCache{log: env.Log}}
 	return []serve.Op{
@@ -60,7 +60,7 @@ func selectorOf(ctx context.Context) string {
 	return ""
 }
 
-// selectSet returns the ID of the set that a selector names. It fails if the selector is invalid, the client may not read the
+// selectSet returns the ID of the flag set identified by selector. It fails if the selector is invalid, the client may not read the
 // set, or the node has no copy of the flags yet.
 func (s *service) selectSet(ctx context.Context, selector string) (store.ID, error) {
 	id, err := store.ParseSelector(store.SelectorOrDefault(ctx, selector))

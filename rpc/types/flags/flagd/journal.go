@@ -16,7 +16,8 @@ import (
 const (
 	// journalTTL is how long changes are kept. It is much longer than the reconnect delay of providers.
 	journalTTL = time.Minute
-	// maxJournalKeys limits the number of flag keys in the journal. The newest update may exceed it.
+	// maxJournalKeys limits the number of flag keys in the journal. The limit is enforced before each update, so the journal can
+	// exceed it by the keys of one update.
 	maxJournalKeys = 200_000
 	// maxEventKeys limits the number of flag keys in one event, because clients limit the size of messages.
 	maxEventKeys = 1000
@@ -24,8 +25,8 @@ const (
 
 var errBehind = serve.Errorf(serve.Unavailable, "the stream has missed changes because it was read too slowly: connect again")
 
-// journal holds the recent changes of all sets as events, which all streams share. It is updated lazily by its readers, so it
-// costs nothing on a node without streams. The first reader sees all flags as new.
+// journal holds the recent changes of all flag sets as events, which all event streams share. It is updated lazily by its readers,
+// so it costs nothing on a node without streams. The first reader sees all flags as new.
 type journal struct {
 	sets *store.Store
 
@@ -33,7 +34,7 @@ type journal struct {
 	seen    map[store.ID]*eval.Set // each set as of the last update
 	changed <-chan struct{}        // closed when seen is out of date
 	entries []entry
-	dropped uint64 // number of entries before entries[0]
+	dropped uint64 // number of entries that have been evicted so far
 	keys    int    // total number of flag keys in entries
 }
 
@@ -45,8 +46,8 @@ type entry struct {
 	event *event
 }
 
-// read returns the entries from the cursor *next on, and advances the cursor. Entries are numbered from 1, and a cursor of 0
-// means the oldest retained entry. changed is closed when there may be more.
+// read returns the journal entries starting at the cursor *next, and advances the cursor past them. Entries are numbered from 1,
+// and a cursor of 0 means the oldest retained entry. changed is closed when there may be more.
 func (j *journal) read(next *uint64) (entries []entry, changed <-chan struct{}, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -142,7 +143,7 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 		}
 	}
 
-	// Look for deleted flags only if the counts show that there are some.
+	// Look for deleted flags only if fewer flags were kept than the earlier set had.
 	if kept < before.Len(eval.Flag) {
 		for flag := range before.All(eval.Flag, "") {
 			if after.Get(flag.Name) == nil {

@@ -26,7 +26,7 @@ type resolveRequest interface {
 	GetContext() *structpb.Struct
 }
 
-// resolution has the fields common to all responses. Without value and variant, the client uses its own default.
+// resolution has the fields common to all responses. If value and variant are nil, the client uses its own default.
 type resolution[T any] struct {
 	value    *T
 	variant  *string
@@ -77,7 +77,7 @@ func resolve[T any](ctx context.Context, s *service, req resolveRequest, typeNam
 	return res, nil
 }
 
-// integer is an int64 that can also be written as 1.0 or 1e3.
+// integer is an int64 that also decodes from JSON numbers such as 1.0 or 1e3.
 type integer int64
 
 func (i *integer) UnmarshalJSON(text []byte) error {

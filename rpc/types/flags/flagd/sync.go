@@ -23,7 +23,7 @@ func syncSelector(ctx context.Context, req interface{ GetSelector() string }) st
 	return cmp.Or(selectorOf(ctx), req.GetSelector())
 }
 
-// syncFlags sends the whole set immediately and after each change. A slow client skips revisions.
+// syncFlags sends the whole flag set immediately and after each change. A slow client skips revisions.
 func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest, syncpb.SyncFlagsResponse]) error {
 	req, err := st.Recv()
 	if err != nil {
@@ -116,7 +116,7 @@ func (d *documentCache) get(id store.ID, set *eval.Set) string {
 	return doc.text
 }
 
-// render returns a set in flagd's format. Flags that flagd cannot evaluate identically are omitted, and listed in the member
+// render returns a set in flagd's format. Flags that flagd cannot evaluate identically are omitted, and listed in the JSON field
 // $leftOut, which providers ignore. The list is not in the metadata, because providers copy the metadata into every result.
 func (d *documentCache) render(set *eval.Set) string {
 	if set.Len(eval.Segment) > 0 { // segments are inlined, so the document can be far larger than the set

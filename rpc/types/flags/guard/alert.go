@@ -16,8 +16,8 @@ type alert struct {
 	since time.Time
 }
 
-// parseAlert reads the webhook format of Alertmanager, which Grafana also uses. Any other body is a firing alert, unless
-// it is a JSON object whose status or state says otherwise.
+// parseAlert reads the webhook format of Alertmanager, which Grafana also uses. Any other body is treated as a firing alert, unless
+// it is a JSON object with a status or state such as "resolved" or "ok".
 func parseAlert(body []byte) alert {
 	var payload struct {
 		Status, State, Title string
@@ -27,7 +27,7 @@ func parseAlert(body []byte) alert {
 		}
 	}
 
-	_ = json.Unmarshal(body, &payload) // fields of other types stay empty
+	_ = json.Unmarshal(body, &payload) // fields with an unexpected JSON type are left empty
 	a := alert{firing: len(payload.Alerts) == 0, name: payload.Title}
 	for _, entry := range payload.Alerts {
 		// Grafana sends alerts with these names when its queries fail, and when a contact point is tested.

@@ -30,7 +30,7 @@ import (
 // Pattern is the route of the guard.
 const Pattern = "POST /api/v1/flags/{project}/{key}/guard"
 
-// guardAction marks the guard's entries in the history. It is stored and must not change.
+// guardAction is the action recorded in a flag's history for changes made by the guard. It is persisted and must not change.
 const guardAction = "guard"
 
 // Guard handles alerts.
@@ -101,7 +101,8 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 	}
 }
 
-// handle acts on an alert. It returns a Conflict error if the flag changes concurrently, so simultaneous alerts act only once.
+// handle acts on an alert. It returns a Conflict error if the flag changes concurrently, so that simultaneous alerts cause only one
+// rollback.
 func (g Guard) handle(ctx context.Context, req *pb.GetRequest, a alert, forceKill bool) (outcome, error) {
 	flag, err := g.flags.Get(ctx, req, eval.Flag)
 	if err != nil {
@@ -164,8 +165,9 @@ func (g Guard) handle(ctx context.Context, req *pb.GetRequest, a alert, forceKil
 type releaseEffect struct {
 	// offForAll means that the flag currently serves its off value to every client.
 	offForAll bool
-	// widened means that the release disabled the feature for no client, so reverting it enables the feature for none.
-	// narrowed means that the release enabled the feature for no client. Both are set for a flag without an off variant.
+	// widened means that every client that had the feature before the release still has it, so reverting is safe.
+	// narrowed means that every client that has the feature now also had it before the release. Both are true for a flag without an
+	// off variant.
 	widened, narrowed bool
 	// noEffect means that the release changed nothing for any client.
 	noEffect bool
@@ -259,8 +261,8 @@ func featureValues(off string, definitions ...*eval.Item) map[string]bool {
 	return values
 }
 
-// history returns the flag's changes, newest first, until they include the last release and, if since is set, a change before
-// since. It reads no further, because diffing all versions of a large flag can exceed the request timeout.
+// history returns the flag's changes, newest first. It stops once it has found the last release and, if since is set, a change
+// older than since. It stops early because diffing all versions of a large flag can exceed the request timeout.
 func (g Guard) history(ctx context.Context, req *pb.GetRequest, since time.Time) (changes []*pb.Change, _ error) {
 	next := &pb.HistoryRequest{Project: req.Project, Env: req.Env, Key: req.Key, PageSize: 1}
 	for {

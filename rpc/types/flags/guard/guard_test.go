@@ -135,7 +135,7 @@ func TestGuardKillsOnRequestOrWithoutPreviousDefinition(t *testing.T) {
 	})
 }
 
-// Fields of boolean flags, from the smallest reach to the largest.
+// JSON fields of boolean flags, ordered by their reach (the clients that get the feature), from smallest to largest.
 const (
 	off     = `"defaultVariant":"off"`
 	staff   = off + `,"targeting":{"if":[{"$ref":"staff"},"on"]}`
@@ -143,7 +143,7 @@ const (
 	half    = staff + `,"rollout":{"variant":"on","steps":[{"at":"1999-01-01T00:00:00Z","percent":50}]}`
 	growing = staff + `,"rollout":{"variant":"on","steps":[{"at":"1999-01-01T00:00:00Z","percent":50},{"at":"2030-01-01T00:00:00Z","percent":100}]}`
 	on      = `"defaultVariant":"on"`
-	// The reach of these two is neither a subset nor a superset of that of half.
+	// Each of these two reaches some clients that the constant half does not, and misses some that it does.
 	lastTenth = off + `,"targeting":{"if":[{"$ref":"staff"},"on",{"fractional":[["off",9],["on",1]]}]}`
 	paying    = off + `,"targeting":{"if":[{"var":"paying"},"on"]}`
 )

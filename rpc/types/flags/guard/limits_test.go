@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
 
-// fullNode simulates a full cluster: it rejects the guard's reverts, but not its kills.
+// fullNode simulates a cluster that has reached its storage limit for flags: it rejects the guard's reverts, but not its kills.
 type fullNode struct{ serve.Node }
 
 func (n fullNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {

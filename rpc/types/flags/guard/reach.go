@@ -15,10 +15,11 @@ import (
 // Each node is a condition, a percentage split, or one of the leaves offForAll and onForAll. Conditions are not interpreted:
 // two conditions are equal only if their text is.
 type reach struct {
-	// condition selects then if it holds, and otherwise if not. It is empty in a split and in a leaf.
+	// condition chooses the subtree: the field then if it is true, and the field otherwise if it is false. It is empty in a split
+	// and in a leaf.
 	condition string
 	then      *reach
-	// bucketBy identifies the expression that a split hashes to the range from 0 to 1. It is empty unless the node is a split.
+	// bucketBy identifies the expression whose hash, scaled to between 0 and 1, places a client in a split. It is set only in a split.
 	bucketBy string
 	// certain lists the hash ranges that definitely get the feature now, and possible those that may get it now or later.
 	certain, possible []span
@@ -173,8 +174,8 @@ func (ro *rollout) reach(to, from *reach, now time.Time) *reach {
 		return opaque(textOf(ro) + strconv.FormatBool(to == onForAll))
 	}
 
-	// The current share lies between those of the last step that has begun and the next step. maxShare also covers all later
-	// steps.
+	// The fraction of clients that get the feature now lies between the fractions of the current rollout step and the next one.
+	// minShare is the lower of the two. maxShare is the highest fraction of the current step and all later steps.
 	var minShare, maxShare float64
 	awaitingNextStep := true
 	for _, step := range ro.Steps {
@@ -233,7 +234,7 @@ func isSubset(a, b *reach) bool {
 	return subset(a, b)
 }
 
-// covers reports whether spans, which must be in ascending order, fully include each of others.
+// covers reports whether spans, which must be in ascending order, together contain every span in others.
 func covers(spans, others []span) bool {
 	return !slices.ContainsFunc(others, func(rest span) bool {
 		for _, s := range spans {

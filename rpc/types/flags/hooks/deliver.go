@@ -26,7 +26,7 @@ const (
 	maxBackoff   = 5 * time.Minute
 	// batchSize is the approximate number of changes that are delivered between checkpoints.
 	batchSize = 64
-	// eventBytes is the encoded size at which a revision's changes continue in another event.
+	// eventBytes is the approximate maximum encoded size of a webhook event. A larger revision is split into several events.
 	eventBytes = 32 << 10
 )
 
@@ -107,7 +107,8 @@ func (s *Service) deliverRound(ctx context.Context, name string, w *pb.StoredWeb
 		}
 	}
 
-	// Write to the catalog only after progress or a change of state, so that a dead receiver causes a single write.
+	// Write to the catalog only if something was delivered, or if deliveries began or stopped failing. An unreachable receiver thus
+	// causes a single write instead of one per retry.
 	unchanged := len(advanced) == 0 && (failure == "") == (w.Webhook.Error == "")
 	if ctx.Err() != nil || unchanged {
 		return failure == ""
@@ -125,7 +126,7 @@ func (s *Service) deliverRound(ctx context.Context, name string, w *pb.StoredWeb
 			advance(current, b.id.Env, b.delivered)
 		}
 
-		// The error says nothing about a URL that was set in the meantime.
+		// If the URL was replaced during this round, the result applies to the old URL and is not recorded.
 		if current.Webhook.Url == w.Webhook.Url {
 			current.Webhook.Error = failure
 		}

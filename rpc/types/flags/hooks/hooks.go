@@ -182,7 +182,7 @@ func (s *Service) delete(ctx context.Context, req *pb.DeleteWebhookRequest) (*pb
 // follows reports whether a webhook receives the changes of an environment. An empty Envs means all environments.
 func follows(w *pb.Webhook, env string) bool { return len(w.Envs) == 0 || slices.Contains(w.Envs, env) }
 
-// backlog is the range of revisions of a set that a webhook has not received.
+// backlog is the range of revisions of a flag set that a webhook has not received.
 type backlog struct {
 	id                store.ID
 	delivered, latest uint32
@@ -221,7 +221,7 @@ func advance(w *pb.StoredWebhook, env string, revision uint32) {
 	}
 }
 
-// Cap returns the cap on webhooks, for metrics.
+// Cap returns the limit on the number of webhooks and its current usage, for export as metrics.
 func (s *Service) Cap() serve.Cap { return s.settings.Cap("flag_webhooks", maxWebhooks) }
 
 // Effects implements serve.Service.Effects.

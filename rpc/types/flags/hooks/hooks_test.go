@@ -46,7 +46,7 @@ type replica struct {
 
 func (r replica) IsLeader() bool { return r.leads }
 
-// Applied is never behind, because the nodes share their catalog.
+// Applied reports that the replica is fully caught up, because both fake nodes use the same catalog.
 func (replica) Applied() fsm.Applied { return fsm.Applied{Index: math.MaxUint64} }
 
 func (m *fakeNode) Replica(uint32) (serve.Replica, bool) { return replica{leads: m.leads.Load()}, true }
@@ -56,7 +56,7 @@ func (m *fakeNode) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	return m.Node.Catalog(ctx, call)
 }
 
-// encoder is a fake cipher that only encodes.
+// encoder is a fake cipher that applies base64 instead of encrypting.
 type encoder struct{}
 
 func (encoder) Encrypt(b, _ []byte) ([]byte, error) {
@@ -145,7 +145,7 @@ func (s *fixture) receive(r *http.Request) bool {
 	return true
 }
 
-// addWebhook creates or replaces a webhook whose receiver has the host name name.
+// addWebhook creates or replaces a webhook. name is also the host name of its receiver.
 func (s *fixture) addWebhook(name string, envs ...string) {
 	s.t.Helper()
 	req := &pb.PutWebhookRequest{Project: "p", Name: name, Url: "http://" + name, Envs: envs, Secret: "whsec_" + base64.StdEncoding.EncodeToString([]byte(key))}

@@ -58,7 +58,7 @@ func parseBody(body []byte) (map[string]any, error) {
 	return eval.ParseContext(fields.Context)
 }
 
-// respond evaluates a request against the node's own copy and writes the response.
+// respond evaluates a request against the node's own copy of the flags and writes the response.
 func (h *Handler) respond(ctx context.Context, w http.ResponseWriter, req *request) {
 	id, err := store.ParseSelector(req.Selector)
 	if err != nil {
@@ -127,7 +127,7 @@ func (h *Handler) respondBulk(ctx context.Context, w http.ResponseWriter, id sto
 	}
 
 	if ctx.Err() != nil {
-		return // an incomplete list must not be valid JSON
+		return // leave the JSON unterminated, so that the client cannot mistake a partial list for a full one
 	}
 
 	_, _ = fmt.Fprintf(w, `],"metadata":{"flagSetId":%q,"revision":%d},"eventStreams":[{"type":"sse","endpoint":{"requestUri":%q}}]}`+"\n",
@@ -138,7 +138,7 @@ func (h *Handler) respondBulk(ctx context.Context, w http.ResponseWriter, id sto
 // flag depends on time, the results are hashed too, so that the tag changes when a result does.
 func (h *Handler) etag(id store.ID, set *eval.Set, attributes map[string]any, results iter.Seq2[string, eval.Result]) string {
 	hash := sha256.New()
-	if t := h.node.Topology(); t != nil { // a new cluster uses the same revisions again
+	if t := h.node.Topology(); t != nil { // revision numbers are unique only within one cluster
 		_, _ = io.WriteString(hash, t.Cluster.ID)
 	}
 

@@ -25,7 +25,7 @@ func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 
 	sentRevision := int64(-1)
 	heartbeatDue := false
-	for h.sets.Ready() { // without a copy, the stream ends and the client connects again
+	for h.sets.Ready() { // if the node has no copy of the flags, close the stream so that the client reconnects
 		set, changed := h.sets.Set(id)
 		switch revision := int64(set.Revision()); {
 		case revision != sentRevision || (heartbeatDue && set.DependsOnTime()):

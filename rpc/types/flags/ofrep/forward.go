@@ -13,7 +13,7 @@ import (
 
 const (
 	forwardTopic = "flags/ofrep"
-	// forwardTimeout is how long a node without a copy tries to get a response.
+	// forwardTimeout is how long a node that has no copy of the flags yet tries to get a response from another node.
 	forwardTimeout = 5 * time.Second
 	// forwardRetryInterval is the delay between attempts.
 	forwardRetryInterval = 100 * time.Millisecond
@@ -45,7 +45,8 @@ func (r *response) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// forward retries a request on other nodes until one of them responds, this node has a copy, or forwardTimeout has passed.
+// forward retries a request on other nodes until one of them responds, this node has its own copy of the flags, or forwardTimeout
+// has passed.
 func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, req *request) {
 	forwardCtx, cancel := context.WithTimeout(ctx, forwardTimeout)
 	defer cancel()

@@ -1,7 +1,7 @@
 // Package ofrep serves the OpenFeature Remote Evaluation Protocol (OFREP) from the node's copy of the flags.
 //
 // It avoids the statuses 429 and 5xx, because after a single 429, some providers return the defaults of all flags for a
-// while. The exception is a large request body for which the memory budget is exhausted.
+// while. It returns 429 only if the memory budget cannot accommodate a large request body.
 package ofrep
 
 import (
@@ -60,7 +60,7 @@ func deny(w http.ResponseWriter, r *http.Request, err error) {
 	writeError(w, status, key, eval.CodeGeneral, err.Error())
 }
 
-// authorizeSet returns the ID of the set that a selector names. If the selector is invalid or access is denied, it writes an
+// authorizeSet returns the ID of the flag set identified by selector. If the selector is invalid or access is denied, it writes an
 // error response and returns false.
 func authorizeSet(w http.ResponseWriter, r *http.Request, selector string) (store.ID, bool) {
 	id, err := store.ParseSelector(store.SelectorOrDefault(r.Context(), selector))
@@ -95,7 +95,7 @@ type Handler struct {
 }
 
 // New returns a handler, and registers it for the requests that other nodes forward.
-// The handler reports each evaluation to count, for usage statistics.
+// The handler calls count once per flag evaluation, for usage statistics.
 func New(node Node, sets Sets, count func(id store.ID, key, variant string)) *Handler {
 	h := &Handler{node: node, sets: sets, countUsage: count}
 	node.HandleGather(forwardTopic, h.serveForwarded)
@@ -109,11 +109,11 @@ type request struct {
 	Key         string
 	Body        []byte
 	IfNoneMatch string
-	// Revision is the revision of the event that caused the request, or 0.
+	// Revision is the flag set revision announced by the server-sent event that triggered this refetch, or 0.
 	Revision uint32
 }
 
-// keyOf returns the flag key in the path, and reports whether the path is that of an evaluation.
+// keyOf returns the flag key in the path, and reports whether the path is an evaluation endpoint (single or bulk).
 func keyOf(r *http.Request) (key string, ok bool) {
 	if key, ok := strings.CutPrefix(r.URL.Path, flagsPath+"/"); ok {
 		return key, true

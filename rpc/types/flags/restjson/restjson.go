@@ -82,7 +82,7 @@ func (e envelope) decode(body []byte) error {
 	return nil
 }
 
-// member is a name and a value of a JSON object. start and end are its byte offsets, including the preceding comma.
+// member is one name-value pair of a JSON object. start and end are its byte offsets, including the preceding comma.
 type member struct {
 	name       string
 	value      json.RawMessage
@@ -122,8 +122,8 @@ func parseMembers(text []byte) ([]member, error) {
 	return all, nil
 }
 
-// keepMembers returns a copy of a JSON object in which all members but keep are blanked, so that lines and columns are
-// preserved.
+// keepMembers returns a copy of a JSON object in which the members that are not in keep are overwritten with spaces, so that line
+// and column numbers are preserved.
 func keepMembers(object []byte, keep []member) []byte {
 	text := blank(object)
 	text[bytes.IndexByte(object, '{')], text[bytes.LastIndexByte(object, '}')] = '{', '}'
@@ -207,7 +207,7 @@ func rewriteField(f protoreflect.FieldDescriptor, m member) (_ []member, err err
 	return []member{m}, err
 }
 
-// snakeCase returns the fields of a definition with the names that REST uses.
+// snakeCase returns the fields of a flag definition, renamed from camelCase to the snake_case that REST uses.
 func snakeCase(definition []byte) ([]member, error) {
 	all, err := parseMembers(definition)
 	for i := range all {

@@ -17,7 +17,7 @@ type setRequest[Q any] interface {
 	GetEnv() string
 }
 
-// On scopes the authorization of an operation to the flag set that its request names.
+// On scopes the authorization of an operation to the flag set specified in its request.
 func On[Q any, P setRequest[Q]](o serve.Op) serve.Op {
 	return serve.On(o, func(req *Q) string { return GrantName(P(req).GetProject(), P(req).GetEnv()) })
 }

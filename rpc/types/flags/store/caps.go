@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Limits on the total over all sets. Every node keeps all definitions in memory and their history on disk.
+// Cluster-wide limits, summed over all flag sets. Every node keeps all definitions in memory and their history on disk.
 const (
 	// maxSets counts only sets that have a flag or a segment.
 	maxSets = 10_000
@@ -54,7 +54,8 @@ func definitionBytes(set *eval.Set) (n int64) {
 }
 
 // checkCaps rejects a change from base to next that would exceed a cap or the tenant's fair share of it. written is the
-// size of the new definitions in bytes. The check uses the node's copy, so concurrent writes can exceed a share by their own size.
+// size of the new definitions in bytes. The check uses the node's copy of the flags, so a tenant can overshoot its fair share by
+// the size of its concurrent writes.
 func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int64) error {
 	if err := s.checkStoredCaps(ctx, base, next, written); err != nil {
 		return err
@@ -75,7 +76,7 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 		{tenant.Cap{Max: maxBytes, Unit: "bytes of flags and segments", Advice: deleteSome}, used.GetBytes() + written, definitionBytes},
 		{tenant.Cap{Max: s.memoryCap, Unit: "bytes of memory for flags", Advice: deleteSome + ", or raise --memory"}, s.memory + next.Memory(), (*eval.Set).Memory},
 	} {
-		// While at most half of a cap is in use, no tenant can be over its share.
+		// While at most half of a cap is in use, no tenant can exceed its fair share, so skip the exact count.
 		if c.upperBound <= c.Max/2 {
 			continue
 		}
@@ -131,7 +132,7 @@ func (s *Store) checkStoredCaps(ctx context.Context, base, next *eval.Set, writt
 		tenant.Cap{Max: maxHistoryBytes, Unit: "bytes of flag history", Advice: "delete some flags, which are then forgotten after a day"}.Check(caller, history))
 }
 
-// Caps returns the caps of flags, for metrics.
+// Caps returns the capacity limits for flags and their current usage, for export as metrics.
 func (s *Store) Caps() []serve.Cap {
 	stored := func(name string, limit int64, used func(*pb.Capacity) int64) serve.Cap {
 		return serve.Cap{Name: name, Max: limit, Used: func() int64 {

@@ -27,7 +27,7 @@ func (d *draft) describe() (*change.Plan, error) {
 			})
 		}
 
-		// A kill that turns the feature off lists no affected flags, which exempts it from approval.
+		// A kill that turns the feature off needs no approval. Clearing Affects is what exempts it.
 		if d.commit.Isolation != pb.Isolation_ISOLATION_KILL {
 			add(old.JSON, e.Definition)
 		} else if switchesOff(old, e.KilledVariant) {
@@ -43,7 +43,7 @@ func (d *draft) describe() (*change.Plan, error) {
 }
 
 // switchesOff reports whether killing a flag with the given variant turns the feature off. A kill that serves any other
-// variant could release the feature, so it is not exempt from approval.
+// variant could turn the feature on, so it is not exempt from approval.
 func switchesOff(flag *eval.Item, variant string) bool {
 	return variant != "" && (variant == flag.OffVariant() || (flag.OffVariant() == "" && flag.Killed == ""))
 }
@@ -69,8 +69,8 @@ func (d *draft) affected() (flags []string) {
 	return flags
 }
 
-// basis implements change.Plan.Basis. It lists the revisions of the items that the new definitions depend on. These items may
-// not be protected by an approval policy yet, so they could change while an approval is pending.
+// basis implements change.Plan.Basis. It lists the revisions of the items that the new definitions depend on. Those items might
+// have no approval policy of their own, so they could change while this change awaits approval.
 func (d *draft) basis() string {
 	var used []eval.Name
 	for _, item := range d.written {

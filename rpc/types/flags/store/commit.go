@@ -28,12 +28,12 @@ import (
 )
 
 const (
-	// chunkBytes is the size of a staged chunk, and the largest commit that is sent without staging. It leaves space in a
-	// frame for the other fields of a command.
+	// chunkBytes is the size of the largest commit that is sent as one command. A larger commit is first uploaded (staged) in
+	// chunks of this size. The value leaves space in a frame for the other fields of a command.
 	chunkBytes = 192 << 10
 	// parallelChunks limits the chunks in flight. It is small so that other commands do not queue behind a whole upload.
 	parallelChunks = 3
-	// killKeyTimeout is how long a kill waits for the shard of its idempotency key.
+	// killKeyTimeout is how long a request to kill a flag waits for the shard that stores its idempotency key.
 	killKeyTimeout = 500 * time.Millisecond
 	// maxRetryDelay is the maximum random delay between two attempts of a write that conflicts with other writes.
 	maxRetryDelay = 10 * time.Millisecond
@@ -60,7 +60,7 @@ func (s *Store) Current(ctx context.Context, id ID) (*eval.Set, error) {
 }
 
 // catchUp reads the catalog's sequence number with a linearizable query, and waits until the node's copy has reached it.
-// If the query names a request that has already been executed, catchUp returns its idempotency record, and otherwise nil.
+// If req.Request identifies a request that has already been executed, catchUp returns its idempotency record. Otherwise it returns nil.
 func (s *Store) catchUp(ctx context.Context, req *pb.HeadQuery) (*pb.Receipt, error) {
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
@@ -87,8 +87,8 @@ func (s *Store) catchUp(ctx context.Context, req *pb.HeadQuery) (*pb.Receipt, er
 	return head.Receipt, s.await(ctx, head.Sequence)
 }
 
-// execute commits a write and waits, for up to catchUpTimeout, until the other nodes serve it. respond builds the response
-// from the stored rows, so a retried request gets the same response as the original.
+// execute commits a write and waits, for up to catchUpTimeout, until the other nodes have applied it to their copies. respond
+// builds the response from the stored rows, so a retried request gets the same response as the original.
 func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.View, write, *pb.Receipt) (*R, error)) (*R, error) {
 	if err := serve.CheckText("reason", w.request.GetReason()); err != nil {
 		return nil, err
@@ -121,7 +121,8 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 	if receipt.Edits > 0 {
 		ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 		if len(s.node.Topology().Nodes) > 1 {
-			// Followers learn the commit index with the next entry, or only after Raft's commit timeout. A no-op entry avoids that delay.
+			// Followers learn the commit index with the next entry, or else after Raft's commit timeout. Proposing a no-op avoids
+			// that delay.
 			propagation.Go(func() { _, _ = s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{fsm.Noop()}) })
 		}
 
@@ -188,7 +189,8 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 	}
 
 	// The write lost a race. Queue behind this node's other retrying writers, so that they do not keep invalidating each
-	// other. A kill is too urgent to queue, and a write that holds the reservation would block the writers ahead of it.
+	// other. A kill is too urgent to queue, and a write that has reserved the set must not queue either, because the writers ahead
+	// of it cannot commit until it finishes.
 	if !a.isKill && !a.mayHoldReservation {
 		lock := a.retryLocks[xxh3.HashString(a.id.String())%uint64(len(a.retryLocks))]
 		select {
@@ -216,7 +218,8 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 	}
 }
 
-// requestReservation makes later commits ask the state machine to reserve the set for this write if they turn out to be stale.
+// requestReservation assigns the write a writer ID. If a commit with that ID is stale, the state machine reserves the set for the
+// write's next attempt.
 func (a *attempts) requestReservation() { a.writer = cmp.Or(a.writer, rand.Uint64()|1) }
 
 // try makes one attempt: it brings the node's copy up to date, validates the write against it, and proposes the commit.
@@ -251,7 +254,7 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	c.Capacity = &pb.Capacity{Sets: maxSetsWithHistory, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
 
 	if c.SizeVT() > chunkBytes {
-		a.requestReservation() // already on the first attempt, because each one uploads the edits again
+		a.requestReservation() // do not wait for a conflict: every retry has to upload the edits again
 		if err := a.stage(ctx, c); err != nil {
 			return nil, err
 		}
@@ -278,7 +281,8 @@ func (a *attempts) reject(ctx context.Context, cause error) (*pb.Receipt, error)
 	return a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Request: a.requestID, Refusal: refusal})
 }
 
-// stage uploads the edits of a commit that is too large for one frame as chunks, and makes c refer to the chunks instead.
+// stage handles a commit that is too large for one frame: it uploads the edits in chunks, and replaces them in c with a reference
+// to the upload.
 func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 	data, err := (&pb.Commit{Edits: c.Edits}).MarshalVT()
 	if err != nil {
@@ -304,7 +308,7 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 		})
 	}
 
-	// Chunks have no effect without a commit, so the outcome of the write is known even if that of a chunk is not.
+	// Chunks have no effect without a commit, so even if the outcome of a chunk is unknown, the write has definitely failed.
 	if err = uploads.Wait(); errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return serve.Errorf(serve.Unavailable, "the change could not be sent to the catalog and had no effect: try again")
 	}

@@ -20,21 +20,22 @@ import (
 )
 
 const (
-	// topicCopy is the peer topic that requests a node's revision and watchers of a set, as a pb.NodeCopy.
+	// topicCopy is the node-to-node topic that asks a node which revision of a flag set it has, and which clients watch the set.
+	// The response is a pb.NodeCopy.
 	topicCopy   = "flags/copy"
 	copyTimeout = 400 * time.Millisecond
 
 	// The maximum numbers of open and of closed watches that a node lists for a set.
 	maxListedOpen, maxListedEnded = 20, 10
 	// A node remembers up to maxEndedWatches closed watches for endedWatchTTL, because an SDK that cannot reconnect keeps
-	// evaluating its last rules.
+	// evaluating the last revision that it received, which operators need to see.
 	maxEndedWatches = 1024
 	endedWatchTTL   = 24 * time.Hour
 )
 
 // watches tracks the open and recently closed streams of all sets on a node.
 type watches struct {
-	mu    sync.Mutex // guards the fields below and watch.done
+	mu    sync.Mutex // guards the fields below and watch.ended
 	open  map[*watch]bool
 	ended []*watch // oldest first
 }

@@ -17,7 +17,7 @@ import (
 // draft collects the edits of a write against one revision of a set. Each item may be edited once.
 type draft struct {
 	base *eval.Set
-	// settings is the set's settings item, or nil. A new set inherits it from its project's template.
+	// settings is the set's settings item, or nil. A new set inherits it from its project's template (see ID.template).
 	settings *eval.Item
 	commit   *pb.Commit
 	written  []*eval.Item
@@ -92,7 +92,7 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 	return d, nil
 }
 
-// checkWritten rejects a definition that cannot work, or that would bypass a kill by changing the value that the kill serves.
+// checkWritten rejects a definition that fails Item.Lint, or that would bypass a kill by changing the value that the kill serves.
 func (d *draft) checkWritten(item *eval.Item) error {
 	if old := d.base.Get(item.Name); old != nil && old.ValueOf(old.Killed) != item.ValueOf(old.Killed) {
 		return &eval.Error{Name: item.Name, Pointer: "/variants", Message: fmt.Sprintf("is killed, so the value of %.64q cannot change: lift the kill first", old.Killed)}
@@ -120,7 +120,8 @@ func invalid(err error) error {
 	return serve.Invalidf("%v", err)
 }
 
-// expect checks the expected revision of a compare-and-set. A nil want always matches, and 0 means that the item must not exist.
+// expect checks the expected revision of a compare-and-set. If want is nil, any revision matches. Revision 0 means that the item
+// must not exist.
 func (d *draft) expect(name eval.Name, want *uint32) error {
 	item := d.base.Get(name)
 	switch {
@@ -169,8 +170,8 @@ func (d *draft) remove(item *eval.Item) {
 	d.commit.Edits = append(d.commit.Edits, &pb.Edit{Item: storedName(item.Name), Action: "delete"})
 }
 
-// raiseIsolation raises the commit's isolation to the whole set if the item refers to other items or is referred to, because
-// validating references reads items that the commit does not edit.
+// raiseIsolation makes the commit conflict with any concurrent write to the set if item has dependencies or dependents. This is
+// needed because validating references reads items that the commit does not edit.
 func (d *draft) raiseIsolation(item *eval.Item) {
 	if d.commit.Isolation != pb.Isolation_ISOLATION_SET && (len(item.Uses()) > 0 || len(d.base.Dependents(item.Name)) > 0) {
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET

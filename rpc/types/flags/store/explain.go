@@ -13,7 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxExplained is the maximum page size of ExplainAll. It keeps a page within the step budget of a bulk evaluation.
+// maxExplained is the maximum page size of ExplainAll. It keeps the cost of a page within the limit on evaluation steps that
+// applies to a bulk evaluation.
 const maxExplained = 100
 
 // explainer holds the inputs of an explained evaluation: a set, an evaluation context and a time.

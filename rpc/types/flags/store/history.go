@@ -65,7 +65,8 @@ func (s *Store) History(ctx context.Context, req *pb.HistoryRequest, kind eval.K
 	return resp, nil
 }
 
-// logEntry identifies a version in the history of a set. Entries are ordered by revision, then by item.
+// logEntry identifies one version of one item in the change log of a flag set (not the Raft log). Entries are ordered by revision,
+// then by item.
 type logEntry struct {
 	revision uint32
 	item     string
@@ -127,8 +128,8 @@ func (s *Store) SetHistory(ctx context.Context, req *pb.SetHistoryRequest) (*pb.
 	return resp, nil
 }
 
-// entriesBefore returns the last n entries before end, oldest first. The log has gaps and can only be read forwards, so the
-// scan starts exponentially further back until it finds enough entries.
+// entriesBefore returns the last n entries before end, oldest first. The change log has gaps and can only be read forwards, so the
+// scan is repeated, each time starting exponentially further back, until it finds enough entries.
 func entriesBefore(rows *fsm.View, id ID, end logEntry, n int) (entries []logEntry, _ error) {
 	for span := uint64(n); ; span *= 8 {
 		after := end.revision - uint32(min(span, uint64(end.revision)))
@@ -146,8 +147,8 @@ func entriesBefore(rows *fsm.View, id ID, end logEntry, n int) (entries []logEnt
 	}
 }
 
-// Changes returns the changes of a set after a revision that are still in the history, oldest first. It never returns part
-// of a revision, so the result can have more than limit changes.
+// Changes returns a set's changes that are newer than the revision after, oldest first. Changes that have been trimmed from the
+// history are omitted. It never returns part of a revision, so the result can have more than limit changes.
 func (s *Store) Changes(id ID, after uint32, limit int) (changes []*pb.Change, err error) {
 	last := s.published(id).set.Revision()
 	if after >= last {
@@ -167,7 +168,7 @@ func (s *Store) Changes(id ID, after uint32, limit int) (changes []*pb.Change, e
 	return changes, err
 }
 
-// LastRevisionBefore returns the highest revision among those items that were written before t, or 0 if there is none. It
+// LastRevisionBefore returns the revision of the newest element of items that was written before t, or 0 if there is none. It
 // uses binary search, because write times increase with revisions.
 func (s *Store) LastRevisionBefore(id ID, items []*eval.Item, t time.Time) (revision uint32, _ error) {
 	items = slices.SortedFunc(slices.Values(items), func(a, b *eval.Item) int { return cmp.Compare(a.Revision, b.Revision) })

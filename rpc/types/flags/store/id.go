@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// ID names a flag set.
+// ID identifies a flag set.
 type ID struct{ Project, Env string }
 
 const maxNameBytes = 64
@@ -67,7 +67,7 @@ type itemRequest interface {
 	GetKey() string
 }
 
-// parseTarget validates and returns the set and the item that a request names.
+// parseTarget validates and returns the set and the item specified in a request.
 func parseTarget(req itemRequest, kind eval.Kind) (ID, eval.Name, error) {
 	id, err := ParseID(req.GetProject(), req.GetEnv())
 	if err == nil && req.GetKey() == "" {

@@ -81,12 +81,12 @@ func TestEmptySetDoesNotCountAgainstCap(t *testing.T) {
 		s.put("f", 1)
 		addFakeSets(s, maxSets-1, s.onlySet())
 		if got := s.putAs(t, "write:flags", "bank", "new"); got != fsm.Exhausted {
-			t.Errorf("with all sets in use: got %v, want Exhausted", got)
+			t.Errorf("at the limit on the number of sets: got %v, want Exhausted", got)
 		}
 
 		s.noError(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f"}, eval.Flag))
 		if got := s.putAs(t, "write:flags", "bank", "new"); got != fsm.OK {
-			t.Errorf("after one was emptied: got %v, want OK", got)
+			t.Errorf("after one set was emptied: got %v, want OK", got)
 		}
 	})
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Item returns an item of the node's copy, or a NotFound error.
+// Item returns a flag, segment or settings item from the node's in-memory copy, or a NotFound error.
 func (s *Store) Item(id ID, name eval.Name) (*pb.Item, error) {
 	item := s.published(id).set.Get(name)
 	if item == nil {
@@ -92,7 +92,7 @@ func parsePage(requestedSize uint32, token string) (size int, position string, e
 	return size, string(text), err
 }
 
-// List lists flags or segments by key.
+// List lists flags or segments, sorted by key.
 func (s *Store) List(ctx context.Context, req *pb.ListRequest, kind eval.Kind) (*pb.ListResponse, error) {
 	id, idErr := ParseID(req.Project, req.Env)
 	size, after, pageErr := parsePage(req.PageSize, req.PageToken)
@@ -168,7 +168,7 @@ func stateOf(flag *eval.Item) string {
 	return "disabled"
 }
 
-// ListSets lists sets by project and environment.
+// ListSets lists flag sets, sorted by project and environment.
 func (s *Store) ListSets(ctx context.Context, req *pb.ListSetsRequest) (*pb.ListSetsResponse, error) {
 	size, after, err := parsePage(req.PageSize, req.PageToken)
 	if err == nil && req.Project != "" {
@@ -184,7 +184,8 @@ func (s *Store) ListSets(ctx context.Context, req *pb.ListSetsRequest) (*pb.List
 	return s.listSets(ctx, req.Project, strings.ToLower(req.Text), idOf(after), size), nil
 }
 
-// mentions reports whether the name of a set or one of its keys contains text, ignoring case. text must be in lower case.
+// mentions reports whether the name of a set or the key of one of its flags or segments contains text, ignoring case. text must be
+// in lower case.
 func (s *Store) mentions(id ID, text string) bool {
 	if strings.Contains(strings.ToLower(id.String()), text) {
 		return true
@@ -224,7 +225,7 @@ func (s *Store) listSets(ctx context.Context, project, text string, after ID, si
 	return resp
 }
 
-// Export returns a set as a document.
+// Export returns a whole flag set as one JSON document.
 func (s *Store) Export(ctx context.Context, req *pb.ExportRequest) (*pb.ExportResponse, error) {
 	id, err := ParseID(req.Project, req.Env)
 	if err != nil {

@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// SelectorHeader names the flag set in requests of OFREP and flagd's protocols.
+// SelectorHeader is the header that selects the flag set in OFREP and flagd requests.
 const SelectorHeader = "Flagd-Selector"
 
 // ParseSelector parses "flagSetId=PROJECT/ENV" or "flagSetId=PROJECT". An empty selector means default/default.
@@ -24,5 +24,5 @@ func ParseSelector(selector string) (ID, error) {
 	return ParseID(project, env)
 }
 
-// Selector returns the selector that names the set.
+// Selector returns the selector that identifies this flag set.
 func (id ID) Selector() string { return "flagSetId=" + id.String() }

@@ -27,8 +27,9 @@ func settingsOf(item *eval.Item) (s settings) {
 	return s
 }
 
-// configure updates the settings with the fields that are set in next. With prune, metadata that next lacks is removed. The
-// split is kept even then, because changing it reassigns users to other variants.
+// configure updates the settings with the fields that are set in next. If prune is true and next has no metadata, the existing
+// metadata is removed. The split (the hashing scheme for percentage splits) is never pruned, because changing it reassigns users to
+// other variants.
 func (d *draft) configure(next settings, prune bool) error {
 	old := settingsOf(d.settings)
 	next.Split = cmp.Or(next.Split, old.Split)
@@ -64,10 +65,10 @@ func (s *Store) SetSplit(ctx context.Context, req *pb.SetSplitRequest) (*pb.List
 		return nil, err
 	}
 
-	// The whole change has been reviewed above, so the individual commits skip the review.
+	// Announce has already submitted the whole change for auditing and approval, so the individual commits skip both.
 	ctx = change.WithReview(ctx, nil)
 
-	// Update the template first, so that no new environment is created with the previous split.
+	// Update the project's template (see ID.template) first, so that no new environment is created with the previous split.
 	template := ID{Project: req.Project}
 	w := write{id: template, request: req, plan: func(d *draft) error { return d.configure(settings{Split: req.Split}, false) }}
 	if _, err := execute(ctx, s, w, changesResponse); err != nil {

@@ -7,7 +7,7 @@
 // # Writes
 //
 // Writes use optimistic concurrency control. The node that receives a request brings its copy up to date, builds a draft of
-// the edits (write.go), validates it (draft.go, caps.go), and proposes a commit that names the revision it has read
+// the edits (write.go), validates it (draft.go, caps.go), and proposes a commit that includes the revision it has read
 // (commit.go). The state machine, fsm/types/flags, does not interpret definitions. It only reports a commit as stale if a
 // conflicting one came first, and the node then starts again. A writer that loses repeatedly reserves the set for a short
 // time, so that faster writers cannot starve it.
@@ -24,7 +24,7 @@
 //
 // # From a commit to the SDK
 //
-// One goroutine, started by Open and stopped by Close, follows the node's catalog. It compiles the changed items, syncs the
+// One goroutine, started by Open and stopped by Close, watches the node's catalog. It compiles the changed items, syncs the
 // catalog to disk, and publishes a new immutable revision of each changed set (store.go). That wakes the watchers, each of
 // which sends its client a delta or a snapshot (watch.go). Package client/flags applies these updates, and evaluates flags
 // with internal/protocol/flags/eval.
@@ -54,14 +54,14 @@ import (
 )
 
 const (
-	// topicAwait is the peer topic on which a node responds once its copy has reached the requested sequence number.
+	// topicAwait is the node-to-node topic on which a node responds once its copy has reached the requested sequence number.
 	topicAwait = "flags/await"
 	// catchUpTimeout is how long writers and watchers wait for a node that is behind.
 	catchUpTimeout = 2 * time.Second
 	// joinPollInterval is how often a joining node checks whether it has the whole catalog.
 	joinPollInterval = 20 * time.Millisecond
-	// maxJitterMs is the largest backward step of the node's time that Now hides. A larger step is treated as a clock
-	// correction.
+	// maxJitterMs is the largest backward jump of the node's time that Now ignores by repeating its last result. A larger jump is
+	// treated as a clock correction.
 	maxJitterMs = 1000
 )
 
@@ -194,7 +194,7 @@ func (s *Store) Now() time.Time {
 	}
 }
 
-// IDs lists the sets by project and environment.
+// IDs returns the IDs of all flag sets except templates, sorted by project and environment.
 func (s *Store) IDs() []ID {
 	var ids []ID
 	s.mu.RLock()
@@ -215,7 +215,7 @@ func (s *Store) Changed() <-chan struct{} {
 	return advanced
 }
 
-// currentTotals returns the totals of the copy, and a channel that is closed when they change.
+// currentTotals returns the sequence number and capacity usage of the node's copy, and a channel that is closed when they change.
 func (s *Store) currentTotals() (*pb.CatalogRow, <-chan struct{}) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -271,7 +271,7 @@ func (s *Store) follow(ctx context.Context, notify <-chan struct{}) {
 
 // refresh brings the copy up to date with the node's catalog.
 func (s *Store) refresh() error {
-	complete, _ := s.node.CatalogStatus() // before taking the view, so that the view is at least this complete
+	complete, _ := s.node.CatalogStatus() // read first, so that if it is true, it is also true of the view
 	view := s.node.CatalogView()
 	defer view.Close()
 
@@ -326,7 +326,8 @@ func (s *Store) load(rows *fsm.View, id ID) (*publishedSet, error) {
 		return nil, err
 	}
 
-	// If a tombstone newer than the published revision has expired, the log lacks that deletion. Load the set from scratch.
+	// If a tombstone newer than the published revision has expired, the set's change log no longer shows that deletion. Load the
+	// set from scratch.
 	old := s.published(id).set
 	if old.Revision() < row.Forgotten {
 		old = nil
@@ -344,7 +345,7 @@ func (s *Store) load(rows *fsm.View, id ID) (*publishedSet, error) {
 
 		item, err := eval.Parse(name, []byte(v.Definition))
 		if err != nil {
-			// Keep the previous definition, so that one bad item blocks neither the other changes nor its own kill.
+			// Keep the previous definition, so that the other changes still take effect and this item can still be killed.
 			s.log.Error("cannot compile a stored flag or segment; upgrade this node", "revision", v.Revision)
 			previous := s.published(id).set.Get(name)
 			if previous == nil {

@@ -20,7 +20,7 @@ import (
 
 var shop = ID{"shop", "default"}
 
-// slowNode delays commands and the node's copy, so that writers race.
+// slowNode delays commands and updates to the node's copy of the flags, so that writers race.
 type slowNode struct {
 	serve.Node
 	delay time.Duration
@@ -260,7 +260,7 @@ func TestStalledWatcherIsDisconnected(t *testing.T) {
 		close(s.leave)
 		want("UNAVAILABLE")
 		if got := time.Since(start); got != stallTimeout {
-			t.Errorf("got %v, want %v for the first watch and no time for the one on a closing node", got, stallTimeout)
+			t.Errorf("got %v, want %v: the stall timeout of the first watch, and no delay for the watch on a closing node", got, stallTimeout)
 		}
 	})
 }

@@ -14,7 +14,7 @@ func (d *draft) warnf(format string, args ...any) {
 	d.warnings = append(d.warnings, fmt.Sprintf(format, args...))
 }
 
-// warnOfEffects adds warnings about surprising effects of the draft, such as clients that will not get the new definitions.
+// warnOfEffects adds warnings about surprising effects of the draft, for example that some clients will not get the new definitions.
 // next is the set after the write.
 func (d *draft) warnOfEffects(next *eval.Set) {
 	var killed, leftOut []eval.Name

@@ -20,7 +20,7 @@ const (
 	heartbeatInterval = 4 * time.Second
 	// stallTimeout is how long a watcher may take to accept a message. A blocked watcher pins an old revision in memory.
 	stallTimeout = 30 * time.Second
-	// updateBytes is the size at which an update continues in another message.
+	// updateBytes is the approximate maximum size of a message. A larger update is split into several messages.
 	updateBytes = 128 << 10
 	// maxDeltaItems is the number of missed items at which a watcher gets a snapshot instead of a delta. A snapshot is
 	// streamed from the shared set, whereas a delta is built for each watcher.
@@ -61,7 +61,8 @@ func (s *Store) Watch(ctx context.Context, req *pb.WatchRequest, send func(*pb.U
 		w.revision = req.Revision
 	}
 
-	// The client may come from a node that is ahead of this one. Its revision must never go backwards.
+	// The client may previously have watched a node that is ahead of this one. Wait to catch up, because the client's revision must
+	// never go backwards.
 	r, err := w.next(ctx, w.revision, catchUpTimeout)
 	if err == nil && r.set.Revision() < w.revision {
 		return serve.Errorf(serve.Unavailable, "this node has revision %d of %s, not yet %d: watch another node", r.set.Revision(), id, w.revision)
@@ -159,7 +160,8 @@ func (w *watcher) missed(r *publishedSet) (items []*pb.Item, ok bool, err error)
 		return nil, false, nil
 	}
 
-	// The scan includes writes after r, because they may have trimmed earlier versions of their items from the log.
+	// Also scan the writes that are newer than r: such a write may have trimmed from the change log the version that the watcher
+	// missed, so it may be the only evidence that the item changed.
 	var names []eval.Name
 	seen := make(map[string]bool)
 	err = flags.Log(rows, w.id.String(), w.revision, func(_ uint32, item string) bool {
@@ -191,7 +193,7 @@ func (w *watcher) send(u *pb.Update) error {
 	u.Isolated = !hasLeader
 
 	sent := make(chan error, 1)
-	go func() { sent <- w.deliver(u) }() // only returning from the handler interrupts a blocked stream
+	go func() { sent <- w.deliver(u) }() // a blocked gRPC Send is interrupted only when the handler returns
 
 	select {
 	case err := <-sent:

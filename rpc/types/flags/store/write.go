@@ -93,7 +93,7 @@ func (s *Store) DeleteSet(ctx context.Context, req *pb.DeleteSetRequest) (*pb.Wr
 	}})
 }
 
-// Switch enables a boolean flag and makes a variant with the given value its default. It returns a Conflict error if the flag
+// Switch enables a boolean flag and sets its default variant to one that has the given value. It returns a Conflict error if the flag
 // has no such variant, or if targeting, a rollout or a kill would override the default.
 func (s *Store) Switch(ctx context.Context, req *pb.SwitchRequest, value bool) (*pb.Item, error) {
 	id, name, err := parseTarget(req, eval.Flag)
@@ -201,7 +201,8 @@ func (s *Store) Kill(ctx context.Context, req *pb.KillRequest, action string) (*
 	}}, itemResponse)
 }
 
-// Revert writes an earlier definition again. action is recorded in the history; the default is revert.
+// Revert restores an earlier definition of a flag or segment, as a new revision. action is recorded in the history; the default is
+// revert.
 func (s *Store) Revert(ctx context.Context, req *pb.RevertRequest, kind eval.Kind, action string) (*pb.Item, error) {
 	id, name, err := parseTarget(req, kind)
 	if err != nil {
@@ -317,7 +318,7 @@ func missingDependencies(target, source *eval.Set, item *eval.Item) (missing []e
 	return missing
 }
 
-// Apply atomically writes the items of a document.
+// Apply atomically writes all flags, segments and settings in a JSON document.
 func (s *Store) Apply(ctx context.Context, req *pb.ApplyRequest) (*pb.WriteResponse, error) {
 	id, err := ParseID(req.Project, req.Env)
 	if err != nil {
@@ -339,7 +340,7 @@ func (s *Store) Apply(ctx context.Context, req *pb.ApplyRequest) (*pb.WriteRespo
 			return fsm.Errorf(fsm.Conflict, "%s has revision %d, not %d: read it again", id, d.base.Revision(), *req.Revision)
 		}
 
-		d.commit.Isolation = pb.Isolation_ISOLATION_SET // the result also depends on the items that need no edit
+		d.commit.Isolation = pb.Isolation_ISOLATION_SET // a concurrent write to an unedited item must also conflict
 		for _, item := range items {
 			if item.Kind != eval.Settings {
 				d.put(item, "", item.Killed)

@@ -16,14 +16,14 @@ import (
 )
 
 const (
-	// maxExamined is the number of flags after which a page ends, even if it is not full.
+	// maxExamined is the maximum number of flags that one request examines, even if its page of results is not full yet.
 	maxExamined = 10_000
-	// keysPerQuery bounds the duration of a shard query, because the shard's commands wait for it.
+	// keysPerQuery is the maximum number of flags in one shard query. Queries must be short, because they block the shard's commands.
 	keysPerQuery = 256
 )
 
-// listStale lists the flags that can probably be deleted: those that have neither changed nor served more than one variant in
-// the requested number of days.
+// listStale lists the flags that can probably be deleted: those that, for the requested number of days, have been unchanged and
+// have served at most one variant.
 func (s *Service) listStale(ctx context.Context, req *pb.ListStaleRequest) (*pb.ListStaleResponse, error) {
 	days, daysErr := checkDays(req.Days)
 	size, sizeErr := serve.PageSize(req.PageSize)
@@ -68,7 +68,7 @@ func (s *Service) listStale(ctx context.Context, req *pb.ListStaleRequest) (*pb.
 	return resp, nil
 }
 
-// candidates returns the flags that a request examines, by key.
+// candidates returns the flags that a request examines, sorted by key.
 func candidates(set *eval.Set, req *pb.ListStaleRequest) iter.Seq[*eval.Item] {
 	if len(req.Keys) == 0 {
 		return set.All(eval.Flag, req.PageToken)
@@ -83,8 +83,9 @@ func candidates(set *eval.Set, req *pb.ListStaleRequest) iter.Seq[*eval.Item] {
 	return slices.Values(flags)
 }
 
-// unchangedFlags returns the keys of the flags that are not prerequisites and that neither a write nor a rollout has changed
-// since the given time. If it stops at maxExamined flags, next is the last key examined; otherwise next is empty.
+// unchangedFlags returns the keys of the flags that have been unchanged, by writes and by rollouts, since the given time. It skips
+// flags that are prerequisites of other flags. If it stops at maxExamined flags, next is the last key examined; otherwise next is
+// empty.
 func (s *Service) unchangedFlags(id store.ID, set *eval.Set, flags iter.Seq[*eval.Item], since time.Time) (keys []string, next string, err error) {
 	var examined []*eval.Item
 	for flag := range flags {

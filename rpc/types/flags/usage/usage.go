@@ -26,7 +26,7 @@ const (
 	leaveTimeout = time.Second
 )
 
-// Service implements holdfast.flags.v1.FlagUsage, and reports the evaluations of its node.
+// Service implements holdfast.flags.v1.FlagUsage, and periodically flushes this node's evaluation counts to the shards.
 type Service struct {
 	node    serve.Node
 	flags   *store.Store
@@ -67,16 +67,16 @@ func (s *Service) Ops() []serve.Op {
 	}
 }
 
-// Count counts an evaluation by this node. The flag must exist.
+// Count records that this node served a variant of a flag. The flag must exist.
 func (s *Service) Count(id store.ID, key, variant string) {
 	s.counter.Add(id.Project, id.Env, key, variant, 1)
 	s.byNode.Inc()
 }
 
-// Leave reports the remaining evaluations before the node shuts down.
+// Leave flushes the buffered evaluation counts before the node shuts down.
 func (s *Service) Leave(ctx context.Context) { s.flush(ctx, leaveTimeout) }
 
-// Close stops the reports.
+// Close stops the periodic flush.
 func (s *Service) Close() {
 	s.stop()
 	s.running.Wait()

@@ -7,15 +7,15 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// Size limits of a file. Every node parses the file, on import and on each start, and YAML aliases can expand a short text
-// enormously.
+// Size limits of an Envoy YAML configuration file. Every node parses the file, on import and on each start, and YAML aliases can
+// expand a short text enormously.
 const (
 	maxYAML  = 1 << 20
 	maxDepth = 16
-	// maxMarks limits the number of marks: punctuation characters that can start a YAML node. The parser builds all nodes
-	// before they can be counted, so the marks are counted first.
+	// maxMarks limits the number of punctuation marks that can start a YAML node. The parser allocates all nodes before they can be
+	// counted, so the marks serve as an estimate that is available before parsing.
 	maxMarks = 1 << 17
-	// maxNodes and maxExpanded limit the nodes and the bytes of their text, with each alias replaced by its target.
+	// maxNodes and maxExpanded limit the number of YAML nodes and the total bytes of their values, after aliases are expanded.
 	maxNodes, maxExpanded = 2 * maxMarks, 2 * maxYAML
 	maxScalar             = 4096
 	// maxKeys limits the keys of a mapping, because the decoder compares all pairs of them.
@@ -33,7 +33,7 @@ func countMarks(text string) (n int) {
 	return n
 }
 
-// ParseMemory estimates how many bytes Parse needs for a text while it runs.
+// ParseMemory estimates the peak memory, in bytes, that Parse needs for text.
 func ParseMemory(text string) int64 {
 	const markMemory = 400 // estimated bytes of parser memory per mark
 	return int64(markMemory*min(countMarks(text), maxMarks) + 4*min(len(text), maxYAML))
@@ -87,7 +87,8 @@ func (e *expansion) add(n *yaml.Node, depth int) error {
 	return nil
 }
 
-// checkKeys rejects a mapping with a duplicate key. The decoder would keep an error for each pair of equal keys.
+// checkKeys rejects a mapping with a duplicate key. The YAML decoder would reject it too, but would allocate an error for each pair
+// of equal keys, which takes quadratic memory.
 func checkKeys(n *yaml.Node) error {
 	if n.Kind != yaml.MappingNode {
 		return nil

@@ -1,8 +1,8 @@
 // Package envoyrls implements Envoy's rate limit service, envoy.service.ratelimit.v3.RateLimitService. Its limits have
 // the YAML format of the reference implementation, github.com/envoyproxy/ratelimit.
 //
-// There is one intended difference: if one descriptor denies a request, the request takes nothing from the others.
-// Otherwise, it behaves like the reference, including the windows and the order of matching.
+// There is one intended difference: if one descriptor denies a request, no tokens are taken from the other descriptors' limits. In
+// all other respects, the service behaves like the reference, including the windows and the order of matching.
 package envoyrls
 
 import (
@@ -25,7 +25,7 @@ type Domain struct {
 	root *level
 	// Rules is the number of rate limits.
 	Rules int
-	// Memory estimates the bytes of the file and of its compiled form.
+	// Memory is the estimated size in bytes of the YAML text plus its compiled form.
 	Memory int64
 }
 
@@ -119,7 +119,7 @@ func Parse(text string) (*Domain, error) {
 	return domain, err
 }
 
-// compile compiles the descriptors that are nested in the last of parents.
+// compile compiles a list of sibling descriptors. parents are their ancestors, outermost first, and path identifies them in errors.
 func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDescriptor) (*level, error) {
 	if len(parents) >= maxDepth {
 		return nil, fmt.Errorf("%s: nested more than %d levels deep", path, maxDepth)
@@ -221,12 +221,12 @@ func (r *rule) window() fsm.Millis {
 	return min(unitMillis[r.unit]*fsm.Millis(units), limits.MaxWindow)
 }
 
-// entry is an entry of a request's descriptor.
+// entry is one key-value pair of a descriptor in an Envoy request.
 type entry struct{ key, value string }
 
 // find returns the rule for a descriptor, and the parts of its counter's name. The rule is nil if none matches. As in
-// the reference, exact values come before wildcards, and wildcards before descriptors without a value. The rule must
-// have the same depth as the descriptor.
+// the reference, exact values come before wildcards, and wildcards before descriptors without a value. A rule matches only if its
+// nesting depth equals the number of entries.
 func (d *Domain) find(entries []entry) (*rule, []string) {
 	l := d.root
 	var name []string

@@ -174,7 +174,7 @@ descriptors:
   - {key: path, rate_limit: {unit: year, requests_per_unit: 5}}
 `
 
-// racingCatalog is a catalog that gets a domain just before the service begins to watch it.
+// racingCatalog is a catalog to which a domain is added just before the service begins to watch it.
 type racingCatalog struct{ *catalogtest.Shard }
 
 func (l racingCatalog) CatalogView() kv.View { return l.View() }
@@ -218,7 +218,7 @@ func (takeFunc) Credit(context.Context, []uint32, []policy.Match) ([]limits.Limi
 
 func (takeFunc) Decided(Decision) {}
 
-// newSimulatedService returns a service that decides like a shard. All weights must be the same.
+// newSimulatedService returns a service whose counters are kept by limits.Simulator instead of a shard. All weights must be the same.
 func newSimulatedService(t *testing.T) *Service {
 	sim := limits.NewSimulator()
 	s := &Service{now: time.Now, counters: takeFunc(func(_ context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error) {

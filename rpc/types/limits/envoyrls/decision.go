@@ -7,17 +7,17 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
 )
 
-// Decision is the decision of a rule on one descriptor.
+// Decision records whether a rule allowed or denied one descriptor of a request.
 type Decision struct {
 	Domain string
 	// Name is the name of the rule. It may be empty.
 	Name string
 	// Path is the position of the rule in the descriptor tree, such as "plan_free.user".
 	Path string
-	// Detail is Path with values from the request, such as "plan_free.user_ann". It is empty unless the file asks for
-	// them with detailed_metric or value_to_metric.
+	// Detail is Path with values from the request, such as "plan_free.user_ann". It is empty unless the configuration enables
+	// detailed_metric or value_to_metric.
 	Detail string
-	// Client names the counter, such as "plan=free user=ann". It is only set if Denied is.
+	// Client identifies the counter, such as "plan=free user=ann". It is set only if Denied is true.
 	Client         string
 	Denied, Shadow bool
 }
@@ -29,7 +29,7 @@ const overridePath = "(override)"
 type label struct {
 	path    string
 	values  []string // descriptor values from the configuration
-	dynamic []bool   // the value of the request replaces the one in the file
+	dynamic []bool   // whether the label shows the request's value instead of the configured one
 }
 
 // labelOf returns the label for the rule of the last descriptor in a chain of nested descriptors. As in the reference

@@ -29,10 +29,10 @@ import (
 
 // Counters gives access to the cluster's counters. Take and Credit return one result per limit, in the same order.
 type Counters interface {
-	// Take takes weights[i] tokens from limit i. If any limit denies the request, only the limits that deny it count the
-	// tokens.
+	// Take takes weights[i] tokens from limit i. If any limit denies the request, the tokens are charged only to the limits that
+	// denied it.
 	Take(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error)
-	// Credit returns weights[i] tokens to each limit.
+	// Credit gives weights[i] tokens back to limit i.
 	Credit(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error)
 	// Decided counts the decision of a rule for the node's statistics.
 	Decided(Decision)
@@ -48,11 +48,11 @@ type Service struct {
 	log      *slog.Logger
 
 	domains  atomic.Pointer[map[string]*Domain]
-	mu       sync.Mutex // serializes refresh and guards seen
+	mu       sync.Mutex // serializes refresh and guards revision
 	revision uint64     // catalog revision that domains reflects
 }
 
-// New returns a service. It follows changes of the domains in the catalog until Close is called.
+// New returns a service. It watches the catalog for changes to domains until Close is called.
 func New(source policy.Source, counters Counters, log *slog.Logger) (*Service, error) {
 	s := &Service{counters: counters, source: source, log: log, now: time.Now}
 	s.domains.Store(&map[string]*Domain{})
@@ -64,7 +64,7 @@ func New(source policy.Source, counters Counters, log *slog.Logger) (*Service, e
 	return s, nil
 }
 
-// Close stops following the catalog.
+// Close stops watching the catalog.
 func (s *Service) Close() { s.stop() }
 
 func (s *Service) refresh() error {
@@ -152,11 +152,11 @@ type matchedRule struct {
 	name   []string // name of the counter: the key and value of each entry
 	match  policy.Match
 	weight uint32
-	credit bool // return the weight instead of taking it
+	credit bool // give weight tokens back instead of taking them
 }
 
-// maxDescriptors is the maximum number of descriptors in a request. A request with more is denied instead of failed,
-// because Envoy fails open on errors.
+// maxDescriptors is the maximum number of descriptors in a request. A larger request gets OVER_LIMIT instead of an error, because
+// Envoy fails open on errors.
 const maxDescriptors = 256
 
 // ShouldRateLimit implements the service.
@@ -247,8 +247,8 @@ func override(l *ratelimit.RateLimitDescriptor_RateLimitOverride, entries []entr
 	return r, name
 }
 
-// limitOf returns the limit of a rule. In quota mode, the limit only counts, because the decision depends on all quotas
-// of the request.
+// limitOf returns the limit of a rule. A rule in quota mode becomes a shadow limit, which counts hits but never denies, because the
+// decision depends on all quota rules of the request (see Service.response).
 func limitOf(domain string, r *rule, name []string) policy.Match {
 	b := []byte("envoy")
 	unit := r.unit

@@ -34,5 +34,6 @@ func Outranks(p *catalog.Policy, a *catalog.Assignment, q *catalog.Policy, b *ca
 	) > 0
 }
 
-// NamesOverlap reports whether assignments with different names can apply to one request, such as an address and a network.
+// NamesOverlap reports whether two assignments of p with different names, such as an IP address and a network that contains it, can
+// apply to the same request.
 func NamesOverlap(p *catalog.Policy) bool { return !CountsByClient(p) || CountsByIP(p) }

@@ -23,7 +23,7 @@ func (req *Request) appendCounter(b []byte, policy uint32, scope int) []byte {
 	return b
 }
 
-// CounterName returns the name of the counter that a policy has for the request.
+// CounterName returns the name of the counter that p uses for this request.
 func (req *Request) CounterName(p *catalog.Policy) []byte {
 	scope, _ := scopeBits(p.Scope) // the scope of a policy is valid
 	return req.appendCounter(nil, p.Number, scope)
@@ -50,8 +50,8 @@ func ParseCounter(name []byte) (key limits.Key, policy uint32, client string) {
 // CountsByClient reports whether each counter of a policy belongs to one client.
 func CountsByClient(p *catalog.Policy) bool { return strings.HasPrefix(p.Scope, dimNames[0]) }
 
-// Owner returns the owner under which a client's counters are indexed, for policies whose scope has the client and other
-// fields.
+// Owner returns a hash of client. If a policy's scope combines the client with other fields, shards index its counters by this
+// hash, so that Reset can find all counters of a client.
 func Owner(client string) limits.Owner {
 	sum := sha256.Sum256([]byte(client))
 	return limits.Owner(max(binary.BigEndian.Uint64(sum[:]), 1))

@@ -44,7 +44,7 @@ func TestEachSubjectHasItsOwnCounter(t *testing.T) {
 
 			got := location{m.RoutingKey, m.Limit.Key}
 			if prev, seen := locations[desc]; seen && prev != got {
-				t.Errorf("%s: got place %v, want %v as before", desc, got, prev)
+				t.Errorf("%s: got routing key and counter key %v, want %v as before", desc, got, prev)
 			}
 
 			locations[desc] = got
@@ -67,7 +67,7 @@ func TestEachSubjectHasItsOwnCounter(t *testing.T) {
 	}
 }
 
-// Otherwise a client could use its quota once with and once without a client id.
+// If fields outside the scope affected routing, a client could use its quota once with and once without a client id.
 func TestCounterRoutingIgnoresFieldsOutsideScope(t *testing.T) {
 	s := newSource(t)
 	s.put("p", func(p *catalog.Policy) { p.Scope = "ip+resource" })

@@ -28,7 +28,7 @@ type rule struct {
 	// policies.
 	class  int
 	prefix bool // whether the policy's resource is a prefix
-	// specificity is the specificity of the policy's resource.
+	// specificity ranks how narrowly the policy's resource matches. See the function specificity.
 	specificity int
 	// everyone is the assignment to every client, or nil.
 	everyone *catalog.Assignment
@@ -46,14 +46,14 @@ func specificity(resource string) int {
 	return math.MaxInt
 }
 
-// entry is a rule that is assigned to every client.
+// entry is a rule that is assigned to every client ("*"), together with that assignment.
 type entry struct {
 	*rule
 	assignment catalog.Assignment
 	priority   int32
 }
 
-// index has the compiled policies of a catalog revision. It is immutable.
+// index holds the compiled policies as of one catalog revision. It is immutable.
 type index struct {
 	byNumber map[uint32]*rule
 	byName   map[string]*rule
@@ -80,7 +80,7 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 
 		zone, zoneErr := Location(p)
 		if err != nil || paramsErr != nil || zoneErr != nil {
-			continue // created by a newer version, and unknown to this one
+			continue // the policy was created by a newer version, with settings that this one does not support
 		}
 
 		r := &rule{policy: p, params: params, zone: zone, scope: scope, prefix: strings.HasSuffix(p.Resource, "*"), specificity: specificity(p.Resource)}
@@ -151,8 +151,8 @@ func Params(p *catalog.Policy) (limits.Params, error) {
 	return params, params.Validate()
 }
 
-// UsesDefaultBurst reports whether a policy has the default burst, which follows the rate. A policy written by an older version
-// (see docs/operations/upgrade.md) may store the default explicitly.
+// UsesDefaultBurst reports whether a policy has the default burst, which equals the rate and changes with it. A policy written by
+// an older version (see docs/operations/upgrade.md) may store the default explicitly.
 func UsesDefaultBurst(p *catalog.Policy) bool {
 	return p.Algorithm == limits.TokenBucket.String() && (p.Burst == 0 || (!p.BurstGiven && p.Burst == p.Rate))
 }
@@ -200,10 +200,10 @@ func (r *rule) paramsUnder(a *catalog.Assignment) limits.Params {
 	return p
 }
 
-// match returns the limit with the overrides of an assignment, which may be nil.
+// match returns the rule's limit for req, with the overrides of assignment a, which may be nil. subject is the result of req.subject.
 //
-// The first field of the scope determines the shard of the counter. So all counters of a client are in one shard, and a
-// counter is in the same shard whatever other fields a request has.
+// The first field of the scope determines the shard of the counter. So all counters of a client are in one shard, and a counter's
+// shard does not depend on request fields outside the scope.
 func (r *rule) match(req *Request, w *workspace, subject int, a *catalog.Assignment, clock *lazyClock) Match {
 	m := Match{Policy: r.policy, Blocked: a != nil && a.Blocked, Limit: limits.Limit{
 		Policy: r.policy.Number, Shadow: r.policy.Shadow, Params: r.paramsUnder(a), Key: r.key(req, w),

@@ -11,7 +11,7 @@ import (
 // Request holds the fields of a check that limits can count by.
 type Request struct {
 	Client, APIKey, IP, Region, Resource string
-	// Policies has ids or names of policies to apply instead of those that match.
+	// Policies lists, by id or name, the policies to apply. If it is empty, the policies are chosen by their assignments.
 	Policies []string
 
 	subjectKey string // cached result of SubjectKey
@@ -29,7 +29,7 @@ const (
 
 var dimNames = [...]string{"client", "api_key", "ip", "region", "resource"}
 
-// ParseScope returns the standard form of a scope such as "client" or "client+resource".
+// ParseScope returns the canonical form of a scope such as "client" or "client+resource".
 func ParseScope(scope string) (string, error) {
 	bits, err := scopeBits(scope)
 	if err != nil {
@@ -73,7 +73,7 @@ func (req *Request) values() [len(dimNames)]string {
 	return [...]string{req.Client, req.APIKey, req.IP, req.Region, req.Resource}
 }
 
-// subject returns the index of the first field that is set. Its value determines the shard that decides on the request.
+// subject returns the index of the first field that is set. Its value determines the shard to which an SDK sends the request.
 func (req *Request) subject() int {
 	for i, v := range req.values() {
 		if v != "" {
@@ -83,7 +83,7 @@ func (req *Request) subject() int {
 	return 0
 }
 
-// first returns the value of the first field of a scope.
+// first returns the request's value for the first field in scope, in the order of dimNames.
 func (req *Request) first(scope int) string {
 	for i, v := range req.values() {
 		if scope&(1<<i) != 0 {
@@ -93,7 +93,7 @@ func (req *Request) first(scope int) string {
 	return ""
 }
 
-// SubjectKey returns the routing key of the shard that decides on the request.
+// SubjectKey returns the routing key of the request's subject (its first non-empty field), such as "client:ann".
 func (req *Request) SubjectKey() string {
 	if req.subjectKey == "" {
 		i := req.subject()

@@ -38,7 +38,7 @@ type Match struct {
 	Limit limits.Limit
 	// Blocked is set if the policy denies all requests of the client.
 	Blocked bool
-	// Own is set if the policy is assigned to this client, and not to every client.
+	// Own is set if the policy applies through an assignment to this particular client, instead of the assignment to every client.
 	Own bool
 	// RoutingKey determines the shard of the counter.
 	RoutingKey string
@@ -54,7 +54,7 @@ type Resolver struct {
 
 	// assigned is true if any individual client has an assignment. If none has, Resolve skips the lookup.
 	assigned atomic.Bool
-	// valueFields is the set of request fields, other than the client, that assignments may name; see values.go.
+	// valueFields is the set of request fields, other than the client, that assignments can match; see values.go.
 	valueFields atomic.Int32
 	networks    networks
 	// restoring is true while limits are being restored from a backup. Resolve then fails, because a missing policy would
@@ -72,7 +72,7 @@ type Resolver struct {
 // maxCachedClients is the maximum number of clients whose assignments are cached.
 const maxCachedClients = 100_000
 
-// New returns a resolver. It follows changes of the catalog until Close is called.
+// New returns a resolver. It watches the catalog for changes until Close is called.
 func New(source Source) (*Resolver, error) {
 	r := &Resolver{source: source, clients: make(map[string][]catalog.Assignment), workspaces: sync.Pool{New: newWorkspace}}
 	r.index.Store(&index{})
@@ -91,7 +91,7 @@ func New(source Source) (*Resolver, error) {
 	return r, nil
 }
 
-// Close stops following the catalog.
+// Close stops watching the catalog.
 func (r *Resolver) Close() { r.stop() }
 
 // refresh updates the index and the cache to the newest revision.
@@ -214,8 +214,8 @@ type candidate struct {
 	own        bool // assigned to this client, not to every client
 }
 
-// offer adds c to the candidates and keeps only those that rank highest in their class: by priority, then by how specific
-// the resource is.
+// offer adds c to the candidates and keeps only those that rank highest in their class (see rule.class): by priority, then by how
+// specific the resource is.
 func offer(list []candidate, c candidate) []candidate {
 	for i := range list {
 		other := &list[i]
@@ -283,8 +283,8 @@ func compareBool(a, b bool) int {
 	return -1
 }
 
-// lazyClock is the time at which a request is resolved, the same for all policies. The clock is read lazily, because most
-// policies and assignments do not depend on it.
+// lazyClock is the time at which a request is resolved. It is read at most once, so that all policies see the same time. The clock
+// is read lazily, because most policies and assignments do not depend on it.
 type lazyClock struct {
 	read  func() fsm.Time
 	valid bool
@@ -300,7 +300,7 @@ func (c *lazyClock) now() fsm.Time {
 }
 
 // Resolve appends the limits that currently apply to req to matches, and returns the extended slice. It calls now at most
-// once. It fails with fsm.Restoring during a restore, and with fsm.NotFound or fsm.Invalid if req names a policy that does
+// once. It fails with fsm.Restoring during a restore, and with fsm.NotFound or fsm.Invalid if req.Policies includes a policy that does
 // not exist or cannot apply.
 func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) ([]Match, error) {
 	if r.restoring.Load() {
@@ -353,7 +353,8 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 		}
 	}
 
-	// The client's own blocks apply regardless of rank. Otherwise another policy of the same scope could lift them.
+	// An assignment that blocks this particular client applies regardless of rank. Otherwise a higher-ranking policy of the same
+	// scope would unblock the client.
 	for i := range own {
 		a := &own[i]
 		rule := idx.byNumber[a.Policy]
@@ -370,7 +371,7 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 }
 
 // AppendBlocks appends the policies that block the request's client, address or other values, so that a client cannot evade
-// a block by naming other policies. It does nothing if the request names no policies, because Resolve then includes the
+// a block by listing other policies in req.Policies. It does nothing if req.Policies is empty, because Resolve then includes the
 // blocks.
 func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Time) ([]Match, error) {
 	if len(req.Policies) == 0 || !r.assigned.Load() {
@@ -388,9 +389,9 @@ func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Tim
 	return matches, err
 }
 
-// offerHighestPriority passes to offer the applicable entries of list that have the highest priority in their class. It stops after
-// the oldest limits.MaxLimits+1 per class, because no more can take part in a check. It skips policies to which the client
-// has its own assignment, which replaces the assignment to every client.
+// offerHighestPriority passes to offer the applicable entries of list that have the highest priority in their class. It offers only
+// the oldest limits.MaxLimits+1 entries per class, because a check enforces at most MaxLimits. It skips policies to which the
+// client has its own assignment, which replaces the assignment to every client.
 func offerHighestPriority(found []candidate, list []entry, req *Request, own []catalog.Assignment, presentFields int, clock *lazyClock) []candidate {
 	class := -1
 	priority := int32(0)
@@ -418,7 +419,7 @@ func offerHighestPriority(found []candidate, list []entry, req *Request, own []c
 	return found
 }
 
-// named appends the limits of the policies that the request names.
+// named appends the limits of the policies listed in req.Policies.
 func (idx *index) named(matches []Match, req *Request, w *workspace, own []catalog.Assignment, presentFields int, clock *lazyClock) ([]Match, error) {
 	if len(req.Policies) > limits.MaxLimits {
 		return nil, fsm.Errorf(fsm.Invalid, "the request names more than %d policies", limits.MaxLimits)

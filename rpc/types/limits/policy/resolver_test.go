@@ -260,10 +260,10 @@ func TestResolve(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newSource(t)
-			before := resolver(t, s) // follows the changes
+			before := resolver(t, s) // applies the changes incrementally
 			tt.setup(s)
 
-			after := resolver(t, s) // reads the result
+			after := resolver(t, s) // loads the final state
 			for which, r := range map[string]*policy.Resolver{"before": before, "after": after} {
 				if got := resolveSummary(t, r, tt.req); got != tt.want {
 					t.Errorf("resolver created %s the changes: got %q, want %q", which, got, tt.want)
@@ -428,7 +428,7 @@ func TestParseScope(t *testing.T) {
 	}
 }
 
-// The time must not depend on the number of policies and assignments.
+// The time per Resolve call must not depend on the number of policies and assignments.
 func BenchmarkResolve(b *testing.B) {
 	for _, size := range []struct{ policies, assignments int }{{1, 0}, {10_000, 0}, {10_000, 1_000_000}} {
 		b.Run(fmt.Sprintf("policies=%d/assignments=%d", size.policies, size.assignments), func(b *testing.B) {

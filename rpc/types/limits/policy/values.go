@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// This file handles assignments to values other than clients. An assignment usually names a client, but if its policy does
-// not count by client, it can also name a value that the policy counts by: an API key, a region or a resource. In a policy
+// This file handles assignments to values other than clients. The name in an assignment is usually a client ID, but if the policy
+// does not count by client, the name can also be a value that the policy counts by: an API key, a region or a resource. In a policy
 // that counts by ip, a name that is an address or a network matches the request's IP address, never its client ID.
 
 // ParseNetwork parses the name in an assignment as an IP address or a CIDR network. It returns false if the name is neither.
@@ -114,7 +114,7 @@ func (n *networks) containing(ip string) (names []string) {
 	return names
 }
 
-// valueFields returns the fields of a request, other than the client, by which assignments of the policy are found.
+// valueFields returns the bit set of the request fields, other than the client, that the names in the policy's assignments can match.
 func (r *rule) valueFields() int {
 	if r.scope&dimClient != 0 {
 		return r.scope & dimIP
@@ -161,8 +161,8 @@ func (r *Resolver) refreshValues(reader kv.Reader, changes []catalog.Change, all
 	return nil
 }
 
-// ownAssignments returns the assignments that name the request's client or another of its values, in order of precedence: blocks first,
-// then in the order of the request's fields. For each policy, the first effective assignment wins.
+// ownAssignments returns the assignments that match the request's client or one of its other fields, in order of precedence: blocks
+// first, then in the order of the request's fields. For each policy, the first effective assignment wins.
 func (r *Resolver) ownAssignments(idx *index, req *Request, clock *lazyClock) (own []catalog.Assignment, err error) {
 	if !r.assigned.Load() {
 		return nil, nil

@@ -23,15 +23,16 @@ func Location(p *catalog.Policy) (*time.Location, error) {
 	}
 
 	zone, err := time.LoadLocation(p.TimeZone)
-	// Names that begin with a lower-case letter are other files of the database. One of them, localtime, is the machine's own
-	// time zone, which can differ between nodes.
+	// Names that begin with a lower-case letter are special files in the time zone database, not zones. One of them, localtime, is
+	// the machine's own time zone, which can differ between nodes.
 	if err != nil || zone == time.Local || p.TimeZone[0] >= 'a' {
 		return nil, fmt.Errorf("time_zone %q: use a name such as Europe/Zurich", p.TimeZone)
 	}
 	return zone, nil
 }
 
-// inZone converts calendar rules to limits.Zoned rules that describe the window containing now in the given time zone.
+// inZone converts the parameters of a calendar limit to limits.Zoned parameters, which describe the window containing now in the
+// given time zone.
 func inZone(p limits.Params, zone *time.Location, now fsm.Time) limits.Params {
 	t := time.UnixMilli(int64(now)).In(zone)
 	year, month, day := t.Date()
@@ -57,8 +58,8 @@ func inZone(p limits.Params, zone *time.Location, now fsm.Time) limits.Params {
 		return time.Date(year+n*years, month+time.Month(n*months), day+n*days, 0, 0, 0, 0, zone).UnixMilli()
 	}
 
-	// Clocks that are put back can make a leap year longer than MaxWindow, and a place that moves across the date line can
-	// skip a day.
+	// Clamp the length of a window. A change of UTC offset can make a leap year longer than MaxWindow, and a zone that moves across
+	// the date line skips a day, whose length would be 0.
 	length := func(from, to int64) fsm.Millis { return min(max(to-from, 1), limits.MaxWindow) }
 	p.Calendar, p.Begin = limits.Zoned, fsm.Time(start(0))
 	p.Window, p.Before = length(start(0), start(1)), length(start(-1), start(0))

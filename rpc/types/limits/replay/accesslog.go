@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/accesslog"
 )
 
-// keyOf returns the field of a log line with the given name, which must be one of Keys.
+// keyOf returns one field of an access log line. name selects the field, and must be one of Keys.
 func keyOf(l *accesslog.Line, name string) string {
 	switch name {
 	case "ip":
@@ -29,8 +29,8 @@ func Keys() []string { return []string{"ip", "user", "path", "user-agent"} }
 
 const maxLogLine = 1 << 20
 
-// readLog calls each for every line in order, with the line's length in bytes. It returns the number of lines that it
-// could not parse.
+// readLog parses an access log. It passes every line, in order, to the callback each, with the line's length in bytes. It returns
+// the number of lines that it could not parse.
 func readLog(r io.Reader, each func(l *accesslog.Line, bytes int) error) (skipped int, err error) {
 	scanner := bufio.NewScanner(r)
 	scanner.Buffer(make([]byte, 64<<10), maxLogLine)

@@ -41,14 +41,14 @@ func Read(log io.Reader, key string, progress func(bytes int) error) (list []Req
 	return list, skipped, nil
 }
 
-// Limit has the fields of a policy that a replay uses.
+// Limit is the subset of a rate-limit policy's fields that a replay uses.
 type Limit struct {
 	Algorithm, Calendar string
 	Rate, Burst         uint32
 	Window              float64 // seconds
 }
 
-// params returns the parameters of the limit.
+// params validates l and converts it to the state machine's parameters. See NewLimiter for prefix.
 func (l Limit) params(prefix string) (limits.Params, error) {
 	p := limits.Params{Rate: l.Rate, Window: fsm.Millis(math.Round(l.Window * 1000)), Burst: l.Burst}
 	var ok bool
@@ -76,7 +76,7 @@ func (l Limit) params(prefix string) (limits.Params, error) {
 	return p, p.Validate()
 }
 
-// Limiter applies a limit to each client, with the code that shards run.
+// Limiter applies a limit to each client, using the same algorithm implementations as the shards.
 type Limiter struct {
 	sim   *limits.Simulator
 	limit [1]limits.Limit
@@ -92,7 +92,7 @@ func NewLimiter(l Limit, prefix string) (*Limiter, error) {
 	return &Limiter{limits.NewSimulator(), [1]limits.Limit{{Policy: 1, Params: p}}}, nil
 }
 
-// Allow decides on a request, which must not be older than the previous one.
+// Allow reports whether the limit allows req. Requests must be passed in chronological order.
 func (l *Limiter) Allow(req Request) bool {
 	sum := sha256.Sum256([]byte(req.Client))
 	copy(l.limit[0].Key[:], sum[:])
@@ -119,7 +119,7 @@ type Result struct {
 	clients map[string]*Denials
 }
 
-// Count adds a decision.
+// Count records whether req was allowed or denied.
 func (r *Result) Count(req Request, allowed bool) {
 	if r.clients == nil {
 		r.clients = make(map[string]*Denials)

@@ -1,7 +1,7 @@
 // Package top finds the clients that are denied most often, in bounded memory.
 //
-// It keeps a Misra-Gries summary for each minute ("Finding repeated elements", 1982). Summaries of several minutes and
-// nodes can be added, and so can their errors. Nodes exchange Query and Report as JSON, so field names must not change.
+// It keeps a Misra-Gries summary for each minute ("Finding repeated elements", 1982). Summaries from different minutes and nodes are
+// merged by adding up their counts and their error bounds. Nodes exchange Query and Report as JSON, so field names must not change.
 package top
 
 import (
@@ -14,14 +14,13 @@ import (
 const (
 	// Minutes is the number of minutes that are kept in addition to the current one.
 	Minutes = 60
-	// capacity bounds memory. It is the maximum number of rows in a summary or in a node's report, and of limits in a
-	// summary.
+	// capacity bounds memory. A summary tracks at most this many rows and this many limits, and a node's report has at most this many rows.
 	capacity = 1000
 	// others is the policy name under which limits beyond the capacity are counted.
 	others = "(others)"
 )
 
-// Limit identifies a policy. Only limits of Envoy have a domain.
+// Limit identifies a policy. Domain is set only for limits checked through Envoy's rate limit API.
 type Limit struct{ Policy, Domain string }
 
 // Key identifies a row.
@@ -40,7 +39,7 @@ func (c *Counts) add(d Counts) {
 	c.Shadow += d.Shadow
 }
 
-// Row has the denials of one client by one limit.
+// Row counts the requests of one client that one limit denied.
 type Row struct {
 	Key
 	Counts
@@ -86,16 +85,17 @@ type summary struct {
 	minute int64
 	rows   map[Key]*candidate
 	totals map[Limit]*Counts
-	rounds uint64 // calls of evict; each loses at most one denial of any key
+	rounds uint64 // number of evict calls; each undercounts any key by at most one denial
 }
 
 // candidate is a key that the summary currently tracks.
 type candidate struct {
 	Counts        // since the row was added
-	weight uint64 // the sum of Counts, minus the rounds since then
+	weight uint64 // the sum of Counts, minus the number of evict calls since the row was added
 }
 
-// Add counts a denial in a minute since 1970. It copies the strings that it keeps. The caller must limit their length.
+// Add counts one denial. minute is the time of the denial in minutes since the Unix epoch. It copies the strings that it keeps. The
+// caller must limit their length.
 func (r *Recorder) Add(minute int64, l Limit, client string, shadow bool) {
 	delta := Counts{Denied: 1}
 	if shadow {

@@ -53,7 +53,7 @@ func (l *List) Close() {
 	l.wg.Wait()
 }
 
-// Failed reports whether an older version is in use because the file cannot be read.
+// Failed reports whether the last reload failed, in which case the previous version of the list is still in use.
 func (l *List) Failed() bool { return l.failed.Load() }
 
 // watch polls the file and reloads it when it changes. It logs only the first of consecutive failures.

@@ -3,15 +3,15 @@
 // # Validation
 //
 // Cached links are validated per shard, not per link. While the links of a shard have visitors, the node polls the shard
-// for the links that have changed since the last known revision, and drops those. The query is a linearizable read, so
-// its result confirms all other links as of the time when it was sent. This works like a lease: the confirmation expires
-// one staleness interval after that time. Without a confirmation, Get misses and the caller reads the link from its shard
-// with Load. Unknown codes are not cached, so a new link works immediately.
+// for the links that have changed since the last known revision, and drops those. The query is a linearizable read, so its result
+// confirms that all other cached links were up to date when the query was sent. This works like a lease: the confirmation expires one
+// staleness interval after that time. Without a confirmation, Get misses and the caller reads the link from its shard with Load.
+// Unknown codes are not cached, so a new link works immediately.
 //
 // # Splits
 //
-// A result confirms only the slots that the shard still owns, so a split drops all links cached from that shard. Both
-// halves continue the parent's revisions, so either can confirm a link that was read before the split.
+// A result confirms only the slots that the shard still owns, so a split drops all links cached from that shard. Both resulting shards
+// continue the parent's revision sequence, so either can confirm a link that was read before the split.
 //
 // # Concurrency
 //
@@ -67,7 +67,7 @@ type shard struct {
 	id         uint32
 	refreshing atomic.Bool
 
-	mu             sync.Mutex    // held to change the fields below, and to add a link; Get reads the atomics without it
+	mu             sync.Mutex    // held to change the fields below or add a link; Get reads the atomics lock-free
 	slots          fsm.SlotRange // covers all cached links of the current generation
 	revision       uint64        // links that changed up to this revision have been dropped
 	invalidations  uint64        // counts Invalidate calls, so that a refresh notices a concurrent one
@@ -166,8 +166,8 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	// If a refresh has advanced past the revision of this read, it may have consumed a change of this link, and no later
-	// refresh would drop the link.
+	// If a refresh has advanced past the revision of this read, it may already have processed a change to this link. No later refresh
+	// would then drop the stale copy, so it must not be cached.
 	if out.Revision >= s.revision && s.slots.Has(slot) {
 		l.shard = s
 		l.generation = s.generation.Load()
@@ -258,7 +258,7 @@ func (c *Cache) refresh(s *shard) {
 	s.revision = changes.Revision
 	s.slots = ownedSlots
 
-	// If Invalidate was called in the meantime, the result may predate the change that it announced.
+	// If Invalidate was called in the meantime, the query result may predate the change that caused the invalidation.
 	if s.invalidations == invalidations {
 		s.confirmedUntil.Store(int64(sentAt + c.staleness))
 	}

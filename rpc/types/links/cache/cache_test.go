@@ -40,7 +40,7 @@ func (n *node) Query(ctx context.Context, shard uint32, calls []fsm.Call) ([]fsm
 	return n.Cluster.Query(ctx, shard, calls)
 }
 
-// run calls f with a node that has cached the link docs but has not confirmed it yet.
+// run calls f with a node that has cached the link "docs" but has not confirmed it yet.
 func run(t *testing.T, f func(*testing.T, *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &node{Cluster: servetest.New(t, nil, service.Type), t: t}
@@ -96,7 +96,7 @@ func TestCacheRefreshesOnlyWhileVisited(t *testing.T) {
 			t.Errorf("got %d queries, want at most 12", got)
 		}
 		if time.Sleep(time.Hour); n.QueryCount.Load() != 0 || n.hit() {
-			t.Error("an idle cache sent queries or used an old copy")
+			t.Error("an idle cache sent queries or served a stale link")
 		}
 	})
 }

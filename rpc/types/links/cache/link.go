@@ -21,7 +21,7 @@ type Link struct {
 	Conditions   *Conditions
 	Status       uint16
 	ForwardQuery bool
-	// Gone is true if the link is switched off, taken down or expired, or has an invalid target.
+	// Gone is true if the link is disabled, taken down or expired, or has an invalid target.
 	Gone bool
 
 	dropped    atomic.Bool // removed from the table
@@ -30,7 +30,7 @@ type Link struct {
 	shard      *shard
 }
 
-// Conditions decide whether a visitor is redirected, and where to.
+// Conditions holds the link settings that must be evaluated on each visit: expiry, click limit, password and targeting rules.
 type Conditions struct {
 	ExpiresAt    time.Time // zero for never
 	Limited      bool      // the link has max_clicks
@@ -47,7 +47,7 @@ func FromStored(stored *pb.Link) *Link {
 		Gone: links.Disabled(stored) || stored.Expired,
 	}
 
-	// The target of an inherited link may not be canonical.
+	// A link stored in the legacy format may have a non-canonical target.
 	if stored.Private == nil || stored.Private.RawUrl {
 		var err error
 		if stored.LongUrl, err = target.Canonical(stored.LongUrl); err != nil {
@@ -73,7 +73,7 @@ func FromStored(stored *pb.Link) *Link {
 	return l
 }
 
-// Usable reports whether the link is switched on and has not expired.
+// Usable reports whether the link is enabled and has not expired.
 func (l *Link) Usable(now time.Time) bool {
 	return !l.Gone && (l.Conditions == nil || l.Conditions.ExpiresAt.IsZero() || now.Before(l.Conditions.ExpiresAt))
 }

@@ -16,11 +16,12 @@ import (
 const (
 	// maxBatchBytes bounds the size of a command, and thus how long it delays other commands.
 	maxBatchBytes = 96 << 10
-	// Upper bounds on the encoded size of a group (excluding its link and referrer) and of a visitor's mark.
+	// groupBytes bounds the encoded size of a click group, excluding its link and referrer. markBytes bounds the encoded size of a
+	// visitor hash (see visitorMark).
 	groupBytes, markBytes = 80, 3
 )
 
-// batch holds the clicks for one command, or for several if their shard splits.
+// batch holds the clicks for one command, or for several commands if the shard splits before the batch is sent.
 type batch struct {
 	index  map[groupKey]*group
 	groups []*group
@@ -46,14 +47,14 @@ type group struct {
 	groupKey
 	link              *pb.Ref
 	clicks, uncounted uint32   // uncounted is the number of clicks that are not yet in Link.Clicks
-	marks             []uint32 // the visitors; see visitorMark
+	marks             []uint32 // hashes of the visitors; see visitorMark
 }
 
 func newBatch() *batch { return &batch{index: make(map[groupKey]*group), done: make(chan struct{})} }
 
 func (b *batch) canAdd() bool { return !b.sealed && b.bytes < maxBatchBytes }
 
-// add counts a click in its group. If the visitor key is nil, the click does not count towards unique visitors.
+// add counts a click in its group. key is the secret for hashing visitors; if it is nil, the click does not count towards unique visitors.
 func (b *batch) add(c *Click, visitors *visitor.Classifier, key []byte) {
 	agent := visitors.Agent(c.UserAgent)
 	t := groupKey{code: c.Link.FirstCode, id: c.Link.Id, hour: uint32(max(c.At.Unix(), 0) / 3600), bot: agent.Bot, values: [...]string{

@@ -129,7 +129,7 @@ func (r *Recorder) waiting() int {
 	return n
 }
 
-// drop counts lost clicks in the metric.
+// drop adds lost clicks to holdfast_link_clicks_dropped_total.
 func (r *Recorder) drop(reason string, clicks int) {
 	r.dropped.WithLabelValues(reason).Add(float64(clicks))
 }
@@ -171,8 +171,8 @@ func (r *Recorder) run() {
 	}
 }
 
-// aggregate moves the queued clicks into the backlogs of their shards. It returns a copy of the backlogs, taken before a
-// sender can finish any of the new batches.
+// aggregate moves the queued clicks into the backlogs of their shards. It returns a copy of the backlogs. The copy is made under the
+// same lock, so it includes every new batch.
 func (r *Recorder) aggregate(ctx context.Context) map[fsm.SlotRange][]*batch {
 	r.queueMu.Lock()
 	n := len(r.queue)
@@ -218,7 +218,7 @@ func (r *Recorder) copyBacklogs() map[fsm.SlotRange][]*batch {
 }
 
 // visitorKey returns the cluster's key for hashing visitors, and creates it first if necessary. It returns nil if that
-// fails. Clicks are then counted without their visitors.
+// fails. Clicks are then still counted, but do not count towards unique visitors.
 func (r *Recorder) visitorKey(ctx context.Context) []byte {
 	const name = "default"
 	s, ok := r.keys.Get(name)
@@ -233,7 +233,8 @@ func (r *Recorder) visitorKey(ctx context.Context) []byte {
 	return s.Value.GetKey()
 }
 
-// openBatch returns a batch that can take another click, or nil if the backlog is full. The caller must hold mu.
+// openBatch returns a batch with room for another click, or nil if the backlog is full. It starts the sender of a new backlog. The
+// caller must hold mu.
 func (r *Recorder) openBatch(slots fsm.SlotRange) *batch {
 	backlog := r.backlogs[slots]
 	switch n := len(backlog); {

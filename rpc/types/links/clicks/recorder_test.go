@@ -152,7 +152,7 @@ func TestUnresponsiveShardHasBoundedBacklogAndDelaysNoOthers(t *testing.T) {
 		f.mu.Unlock()
 
 		if waiting == n {
-			f.Errorf("all %d clicks wait, want some dropped", n)
+			f.Errorf("all %d clicks are pending, want some dropped", n)
 		}
 
 		f.expectCounts("a", 1, float64(n-waiting))
@@ -186,7 +186,7 @@ func TestVisitorMarkDependsOnKeyLinkAddressAndAgent(t *testing.T) {
 		"agent":   visitorMark(&Click{Link: link, UserAgent: "x"}, key),
 	} {
 		if got == base || got >= 1<<18 {
-			t.Errorf("other %s: got mark %d, want 18 bits other than %d", name, got, base)
+			t.Errorf("different %s: got hash %d, want an 18-bit value other than %d", name, got, base)
 		}
 	}
 }

@@ -18,14 +18,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// Lengths of codes, in bytes.
+// Bounds and defaults for the lengths of random codes and of aliases, in bytes.
 const (
 	MinCode, defaultCode, MaxCode    = 2, 7, 20
 	defaultMinAlias, defaultMaxAlias = 3, 20
 	MaxAlias                         = 255
 )
 
-// Settings are the domains in the catalog.
+// Settings is the kind of catalog setting that stores the domains.
 var Settings = serve.SettingKind[pb.Domain, *pb.Domain]{Name: "link domain"}
 
 // Domains is a node's view of the cluster's domains. The domains that it returns are shared and must not be modified.
@@ -42,7 +42,7 @@ type Domains struct {
 
 // cachedDefault caches the default domain for one version of the settings.
 type cachedDefault struct {
-	version *serve.Setting[*pb.Domain] // the first element of the list; each change makes a new list
+	version *serve.Setting[*pb.Domain] // address of the first setting; every change allocates a new list
 	domain  *pb.Domain
 }
 
@@ -100,8 +100,8 @@ func (ds *Domains) Verified(host string) *pb.Domain {
 	return nil
 }
 
-// Lookup looks up a domain by the name in a request or a stored link. For a domain that is unknown or only claimed, it
-// returns one with default settings and Verified set to false.
+// Lookup looks up a domain by the name in a request or a stored link. For a domain that is unknown or not yet verified, it returns a
+// placeholder with default settings and Verified set to false.
 func (ds *Domains) Lookup(name string) (*pb.Domain, error) {
 	if name == "" {
 		return ds.Default(), nil
@@ -120,7 +120,7 @@ func (ds *Domains) Lookup(name string) (*pb.Domain, error) {
 	return cmp.Or(ds.Verified(name), unknown), nil
 }
 
-// Address returns the address of the link that a request names.
+// Address returns the address of the link identified by a request's domain and code.
 func (ds *Domains) Address(domain, code string) (*pb.Address, error) {
 	if err := serve.CheckText("short_code", code); err != nil {
 		return nil, err
@@ -150,8 +150,8 @@ func hostName(text string) (string, error) {
 	return name, nil
 }
 
-// Serves reports whether a request for a canonical URL may reach the links of d, which may be nil. If the base URL has a
-// path, the rest of the host belongs to another service.
+// Serves reports whether a request for a canonical URL may reach the links of d. It returns false if d is nil. If d's base URL has a
+// path, URLs on the same host but outside that path belong to another service.
 func Serves(d *pb.Domain, canonical string) bool {
 	if host, _ := target.Host(canonical); d == nil || host != d.Name {
 		return false

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// AddressFor returns the address of the link that a request names, restricted to what p may access: the shard reports the
+// AddressFor returns the address of the link identified by domain and code, restricted to what p may access: the shard reports the
 // link as not found unless p has the role for the link's owner.
 func (ds *Domains) AddressFor(p *access.Principal, role access.Role, domain, code string) (*pb.Address, error) {
 	a, err := ds.Address(domain, code)
@@ -27,5 +27,5 @@ func (ds *Domains) GrantName(domain string) string {
 	return StoredName(d)
 }
 
-// names returns the names that the client's grants must cover for req.
+// names returns the resource names that the client's grants must cover for req.
 func (ds *Domains) names(req *pb.DomainName) []string { return tenant.NonEmpty(ds.GrantName(req.Name)) }

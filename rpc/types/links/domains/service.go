@@ -36,7 +36,7 @@ func (ds *Domains) Ops(onNewBaseURL func(context.Context, *pb.Domain)) []serve.O
 	}
 }
 
-// find returns a copy of a domain, and its revision.
+// find returns a copy of the named domain and the revision of its catalog setting.
 func (ds *Domains) find(ctx context.Context, name string) (*pb.Domain, uint64, error) {
 	name, err := hostName(name)
 	if err != nil {
@@ -137,8 +137,8 @@ func (ds *Domains) configure(d *pb.Domain, req *pb.DomainRequest) error {
 	return nil
 }
 
-// setURL sets a URL field of d if value is not nil. The base URL must point to the domain itself, and the other URLs must
-// not point to this service.
+// setURL sets a URL field of d if value is not nil. value is the new URL, or "" to clear it. The base URL must point to the domain
+// itself, and the other URLs must not point to this service.
 func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error {
 	if value == nil || *value == "" {
 		*field = *cmp.Or(value, field)

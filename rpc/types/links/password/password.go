@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// MaxBytes is the length up to which bcrypt reads a password.
+	// MaxBytes is the maximum length of a password; bcrypt does not read beyond it.
 	MaxBytes = 72
-	// maxCost bounds the work that a visitor can cause with an imported hash.
+	// maxCost is the highest bcrypt cost of an imported hash. It bounds the CPU time of a visitor's password attempt.
 	maxCost   = 12
 	hashBytes = 60 // length of a bcrypt hash
 )
@@ -50,7 +50,7 @@ func (h *Hasher) Hash(ctx context.Context, password string) (string, error) {
 	return string(hash), err
 }
 
-// Verify reports whether a password matches a hash. It returns an error only if ctx ends while it waits for a concurrency
+// Verify reports whether a password matches a hash. It returns an error only if ctx is done while it waits for a concurrency
 // slot.
 func (h *Hasher) Verify(ctx context.Context, hash, password string) (bool, error) {
 	if err := h.acquire(ctx); err != nil {

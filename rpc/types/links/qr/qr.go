@@ -12,7 +12,7 @@ import (
 	"github.com/boombuler/barcode/qr"
 )
 
-// margin is the width of the light border in modules, as ISO/IEC 18004 requires it.
+// margin is the width of the light border (the quiet zone) that ISO/IEC 18004 requires, in modules. A module is one square of a QR code.
 const margin = 4
 
 var levels = map[string]qr.ErrorCorrectionLevel{"L": qr.L, "M": qr.M, "Q": qr.Q, "H": qr.H}
@@ -20,7 +20,7 @@ var levels = map[string]qr.ErrorCorrectionLevel{"L": qr.L, "M": qr.M, "Q": qr.Q,
 // Code is a QR code with its border. It has rows of modules, and dark modules are true.
 type Code [][]bool
 
-// Encode encodes a text with the error correction L, M, Q or H.
+// Encode encodes a text with error correction level L, M, Q or H.
 func Encode(text, correction string) (Code, error) {
 	level, ok := levels[strings.ToUpper(correction)]
 	if !ok {
@@ -82,7 +82,7 @@ func (c Code) SVG(size int) []byte {
 	return append(b, "\"/></svg>\n"...)
 }
 
-// Text returns a line of block characters for every two rows. The blocks are the light modules.
+// Text renders the code with Unicode block characters, two rows of modules per line. Filled blocks represent light modules.
 func (c Code) Text() []byte {
 	blocks := map[[2]bool]string{{false, false}: "█", {false, true}: "▀", {true, false}: "▄", {true, true}: " "}
 	var b []byte

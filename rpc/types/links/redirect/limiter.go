@@ -13,7 +13,7 @@ import (
 
 const (
 	maxBuckets = 1 << 16
-	// evictionSample is the number of buckets that an eviction samples. The fullest of them is evicted.
+	// evictionSample is the number of buckets that an eviction samples. The one with the most tokens left is evicted.
 	evictionSample = 8
 )
 
@@ -24,7 +24,7 @@ type limiter struct {
 	tolerance      time.Duration // time to refill all tokens but one
 	start          time.Time     // times are durations since start
 	seed           maphash.Seed
-	throttledUntil atomic.Int64 // after this time no client is throttled, so wait can skip the lock
+	throttledUntil atomic.Int64 // after this time no client is throttled, so limiter.wait can skip the lock
 
 	mu      sync.RWMutex // guards buckets
 	buckets map[client]bucket
@@ -46,7 +46,7 @@ func clientOf(addr netip.Addr, secret string) client {
 
 type bucket struct {
 	fullAt time.Duration // when the bucket is full again
-	recent [8]uint32     // hashes of the last codes that were charged
+	recent [8]uint32     // hashes of the unknown codes that most recently cost a token; see charge
 }
 
 func newLimiter(burst int, interval time.Duration) *limiter {

@@ -45,7 +45,7 @@ input, button { font: inherit; padding: .4rem .7rem }
 </html>
 `
 
-// form has no action, so the browser keeps the path and the query.
+// form is the password form. It has no action attribute, so the browser posts it to the current path and query.
 const form = `
 <form method="post">
 <label>Password <input type="password" name="password" required autofocus></label>
@@ -112,8 +112,8 @@ func (v *visit) retryAfter(wait time.Duration, p page) {
 	v.show(p)
 }
 
-// redirectToFallback redirects to the domain's root_url or not_found_url, given as to. If that URL is empty or not allowed,
-// it writes nothing and returns false.
+// redirectToFallback redirects to the URL in to, which is the domain's root_url or not_found_url. result is the metric label. If that
+// URL is empty or not allowed, it writes nothing and returns false.
 func (v *visit) redirectToFallback(to, result string) bool {
 	if to == "" || v.checkTarget(to, v.host) != nil {
 		return false
@@ -134,7 +134,7 @@ func (v *visit) notFound() {
 	}
 }
 
-// showPreview responds with a page that shows the target URL to. If to is empty, the page says that the target is hidden.
+// showPreview responds with a page that shows the link's target, passed in to. If to is empty, the page says that the target is hidden.
 func (v *visit) showPreview(to string) {
 	body := "This link has a password or a limited number of clicks, so its target is not shown."
 	if to != "" {

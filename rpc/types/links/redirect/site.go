@@ -11,7 +11,7 @@
 //
 // Redirects have bounded staleness (Options.Staleness). In addition, the API calls Site.Invalidate before it acknowledges a
 // change, which invalidates the caches of all live nodes. Only a node that is considered dead can still serve the old
-// link after that, until the staleness bound expires. Invalidations name slots instead of shards, so they work during a
+// link after that, until the staleness bound expires. Invalidations specify slot ranges instead of shard ids, so they work during a
 // split.
 //
 // # Concurrency
@@ -158,7 +158,7 @@ const (
 	// topicChanged is the broadcast that announces a change. Its payload is big-endian: the shard id (4 bytes), and the first
 	// and last affected slot (2 bytes each). Receivers use only the slots, because nodes learn of a split at different times.
 	topicChanged = "links/changed"
-	// confirmTimeout is how long a node may take to confirm a change.
+	// confirmTimeout is how long a node may take to acknowledge the broadcast.
 	confirmTimeout = time.Second
 )
 
@@ -178,7 +178,7 @@ func (s *Site) Invalidate(ctx context.Context, slots fsm.SlotRange) {
 
 	confirmed := err == nil && s.node.Broadcast(confirmCtx, topicChanged, request)
 	if !confirmed {
-		_ = sleep.For(ctx, time.Until(cachesExpireAt)) // ctx never ends
+		_ = sleep.For(ctx, time.Until(cachesExpireAt)) // ctx cannot be canceled
 	}
 }
 

@@ -89,7 +89,7 @@ func (v *visit) location(l *cache.Link) []string {
 	return to
 }
 
-// firstMatch returns the first rule whose conditions the visitor meets, or nil. A rule with a language is skipped if
+// firstMatch returns the first targeting rule whose conditions the visitor meets, or nil. A rule with a language is skipped if
 // another rule matches with a language that the visitor prefers.
 func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
 	country := v.parts.Visitors.Country(v.addr)
@@ -122,7 +122,7 @@ type language struct {
 	weight float64
 }
 
-// acceptedLanguages returns the entries of Accept-Language that have a weight above 0, the preferred ones first.
+// acceptedLanguages returns the languages in Accept-Language that have a weight above 0, highest weight first.
 func acceptedLanguages(h http.Header) (accepted []language) {
 	for item := range strings.SplitSeq(strings.Join(h["Accept-Language"], ","), ",") {
 		tag, parameter, _ := strings.Cut(item, ";")
@@ -142,7 +142,7 @@ func acceptedLanguages(h http.Header) (accepted []language) {
 	return accepted
 }
 
-// covers reports whether tag is language or one of its variants. For example, es covers es-AR.
+// covers reports whether tag equals the given language or is a variant of it. For example, es covers es-AR.
 func covers(language, tag string) bool {
 	n := len(language)
 	return n > 0 && (len(tag) == n || (len(tag) > n && tag[n] == '-')) && strings.EqualFold(tag[:n], language)

@@ -38,7 +38,7 @@ type visit struct {
 	domain       *pb.Domain
 	key          cache.Key
 	password     string // from a submitted form
-	verifiedHash string // the hash against which password has been verified
+	verifiedHash string // the link's password hash, set once the submitted password has matched it
 	preview      bool   // the path ends with +
 	rateLimited  bool   // the limit on unknown codes applies to this client
 }
@@ -56,7 +56,7 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 		return
 	}
 
-	// Read the form before the link, so that a client cannot use a link after its takedown by sending the body slowly.
+	// Read the form before looking up the link. Otherwise a client could send the body slowly and use a link after its takedown.
 	if r.Method == http.MethodPost {
 		r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
 		v.password = r.PostFormValue("password")
@@ -178,8 +178,8 @@ var errNoLink = fsm.Errorf(fsm.NotFound, "no link can have this address")
 
 // find returns the link for v.key, from the cache if possible.
 func (v *visit) find() (*cache.Link, error) {
-	// A cached link does not know how many clicks are left. With a click limit, it is therefore usable only if the next step
-	// is admit, which asks the shard.
+	// A cached link does not know how many clicks are left. If the link has a click limit, the cached copy can therefore be used only
+	// when admit runs next, because admit checks the limit in the shard.
 	if l := v.cache.Get(v.key, v.now); l != nil {
 		admitIsNext := !v.isPreviewOrHead() && l.PasswordHash() == v.verifiedHash
 		if !l.Limited() || admitIsNext {
@@ -289,7 +289,7 @@ func (v *visit) admit(hash string) {
 
 	l := cache.FromStored(out.Link)
 	if l.Gone || !out.Counted {
-		v.cache.Forget(v.key) // once reloaded, the link rejects visitors without a write in the shard
+		v.cache.Forget(v.key) // later visits reload the link and are rejected without a write to the shard
 	}
 
 	switch {
@@ -312,8 +312,8 @@ func (v *visit) redirectAndRecord(l *cache.Link, to []string, admitted bool) {
 
 	switch {
 	case l.PasswordHash() != "" || (v.password != "" && len(v.r.PostForm) == 1):
-		// After a 307 or 308, the browser would post the password to the target, even if the link no longer has one. A form with
-		// other fields is not the password form, and is meant for the target.
+		// After a 307 or 308, the browser would post the password to the target, so use 303, even if the link's password has since been
+		// removed. A form with other fields is not the password form, and is meant for the target.
 		status = http.StatusSeeOther
 		referrer = noReferrer
 	case l.Conditions == nil && (status == http.StatusMovedPermanently || status == http.StatusPermanentRedirect):

@@ -96,7 +96,7 @@ func (s *site) api(method, path, body string, want int) map[string]any {
 	return respBody
 }
 
-// create creates a link to shop with further fields in JSON.
+// create creates a link to the shop URL. fields are additional "name": value pairs for the JSON request.
 func (s *site) create(alias string, fields ...string) {
 	s.t.Helper()
 	s.api("POST", "links", fmt.Sprintf(`{"alias": %q, %s}`, alias, strings.Join(append(fields, `"long_url": "`+shop+`"`), ",")), 200)
@@ -122,7 +122,7 @@ func (s *site) expect(request string, status int, location string, headers ...st
 	return w
 }
 
-// warm visits a link twice, so that it is cached and confirmed.
+// warm visits a link twice, so that it is cached and its shard has confirmed the cached copy.
 func (s *site) warm(code string) {
 	s.t.Helper()
 	for range 2 {

@@ -11,8 +11,8 @@ func OwnerPatterns(p *access.Principal, role access.Role) []string {
 	return tenant.Of(p, role, access.Links).Patterns()
 }
 
-// KeepTakenDown reports whether p is forbidden to free the code of a link that is taken down. Only an admin of all links
-// may.
+// KeepTakenDown reports whether a link that is taken down must keep its code when p changes or deletes links. It is true unless p is an
+// admin of all links.
 func KeepTakenDown(p *access.Principal) bool {
 	return !p.MayAll(access.Admin, access.Links, "")
 }

@@ -6,8 +6,9 @@
 // results instead of executing the commands again. For this to work, a request must choose its next command only from the
 // results of earlier ones.
 //
-// All shards that descend from the same initial shard share one sequence of numbers, so a split between two attempts
-// renumbers nothing. Queries are not numbered; they are linearizable reads (see node/shard).
+// The initial shards are those with which the cluster was created. All shards split off from the same initial shard share one sequence
+// of numbers, so a split between two attempts renumbers nothing. Queries are not numbered; they are linearizable reads (see
+// node/shard).
 //
 // The package has no locks, goroutines or shared state. shards.go has Request and the handling of pointers, slots.go the
 // topology helpers, and owners.go the permissions that commands carry.
@@ -46,7 +47,7 @@ type Request struct {
 	sent map[uint32]uint64 // number of commands sent, by initial shard; see initialShard
 }
 
-// Begin returns a Request with the identity c. If c is Named, the Request must send fewer than fsm.MaxWindow commands.
+// Begin returns a Request with the identity c. If c.Idempotent is set, the Request must send fewer than fsm.MaxWindow commands.
 func Begin(n serve.Node, c serve.Caller) *Request {
 	return &Request{Caller: c, node: n, sent: make(map[uint32]uint64)}
 }
@@ -102,8 +103,8 @@ func (r *Request) DoByCode(ctx context.Context, code string, op uint8, req Messa
 	return out, nil
 }
 
-// DoAtAddress executes an operation on the link at address a. req must be a or contain it: if the code holds a pointer, DoAtAddress sets
-// a.Ref and sends req again, to the link's own shard. On success, the outcome has a link.
+// DoAtAddress executes an operation on the link at address a. req must be the same pointer as a, or contain that pointer: if the code
+// holds a pointer, DoAtAddress sets a.Ref and sends req again, to the link's own shard. On success, the outcome has a link.
 func (r *Request) DoAtAddress(ctx context.Context, a *pb.Address, op uint8, req Message) (*pb.Outcome, error) {
 	out, err := r.DoByCode(ctx, a.RoutingKey(), op, req)
 	if err != nil {
@@ -122,7 +123,8 @@ func Lookup(ctx context.Context, n serve.Node, a *pb.Address) (*pb.Outcome, erro
 	return OneShot(n).DoAtAddress(ctx, a, links.OpLookup, a)
 }
 
-// TakeCode executes a command that needs a free code. If a stale pointer occupies the code, TakeCode deletes it and tries again.
+// TakeCode executes a command that requires the given short code to be unused. If a stale pointer occupies the code, TakeCode deletes
+// it and tries again.
 // If the code belongs to a renamed link, TakeCode returns that link as occupant, together with a Conflict error.
 func (r *Request) TakeCode(ctx context.Context, code string, op uint8, req Message) (out *pb.Outcome, occupant *pb.Link, err error) {
 	out, err = r.DoByCode(ctx, code, op, req)
@@ -144,7 +146,7 @@ func (r *Request) TakeCode(ctx context.Context, code string, op uint8, req Messa
 	return out, nil, err
 }
 
-// Reclaim deletes a pointer if it is stale, and first aborts the rename that stored it if that is still pending. If the
+// Reclaim deletes a stale pointer. If the rename that stored the pointer is still pending, Reclaim aborts that rename first. If the
 // link currently has the pointer's code, Reclaim keeps the pointer and returns the link.
 func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (occupant *pb.Link, err error) {
 	out, err := OneShot(n).DoByCode(ctx, c.Pointer.Ref.FirstCode, links.OpFence, c)

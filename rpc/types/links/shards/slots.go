@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// HomeSlot returns the slot in which a link is stored.
+// HomeSlot returns the slot in which a link is stored: that of its original code, even after a rename.
 func HomeSlot(l *pb.Link) uint16 { return routing.Slot(links.RefOf(l).FirstCode) }
 
 // Overlap reports whether two ranges share a slot.

@@ -40,8 +40,8 @@ func calendarOf(req *pb.StatsRequest) (c calendar, err error) {
 	return c, err
 }
 
-// parse parses text, the value of the named field, into t. It does nothing if text is empty. A date without a time is moved
-// forward by addDays and means the start of that day, so 1 makes an end date inclusive.
+// parse parses text, the value of the named field, into t. It does nothing if text is empty. A date without a time means the start of
+// the day addDays later; pass 1 to make an end date inclusive.
 func (c calendar) parse(t *time.Time, name, text string, addDays int) error {
 	if text == "" {
 		return nil
@@ -52,7 +52,7 @@ func (c calendar) parse(t *time.Time, name, text string, addDays int) error {
 		return nil
 	}
 
-	parsed, err := time.Parse(time.RFC3339, strings.Replace(text, " ", "+", 1)) // a query turns + into a space
+	parsed, err := time.Parse(time.RFC3339, strings.Replace(text, " ", "+", 1)) // URL query decoding turns + into a space
 	if err != nil {
 		return serve.Invalidf("%s %.64q: use a date such as 2026-03-01, or a time such as 2026-03-01T12:00:00Z", name, text)
 	}
@@ -72,7 +72,7 @@ func (c calendar) startOfDay(year int, month time.Month, day int) time.Time {
 	return t
 }
 
-// start returns the start of the interval that contains t. Hours are in UTC, as clicks are stored.
+// start returns the start of the interval that contains t. Hourly intervals are aligned to UTC, because clicks are stored by UTC hour.
 func (c calendar) start(t time.Time) time.Time {
 	year, month, day := t.In(c.zone).Date()
 	switch c.interval {
@@ -84,8 +84,8 @@ func (c calendar) start(t time.Time) time.Time {
 	return c.startOfDay(year, month, day)
 }
 
-// intervalOf returns the start of the interval in which a period is counted, and whether the period lies entirely within
-// both that interval and the range.
+// intervalOf returns the start of the reporting interval in which a stored period is counted. exact reports whether the period lies
+// entirely within both that interval and the requested range.
 func (c calendar) intervalOf(p *pb.Period) (start time.Time, exact bool) {
 	first := timeOf(p.FirstHour)
 	last := timeOf(p.FirstHour + p.Hours).Add(-1)
@@ -94,7 +94,8 @@ func (c calendar) intervalOf(p *pb.Period) (start time.Time, exact bool) {
 		return first, exact
 	}
 
-	// A period that straddles two intervals is counted in the one with its midpoint, clamped to the range.
+	// A period that straddles two intervals is counted in the one that contains its midpoint. The midpoint is first clamped to the
+	// requested range.
 	middle := first.Add(last.Sub(first) / 2)
 	if middle.Before(c.from) {
 		middle = c.from

@@ -28,7 +28,7 @@ func estimate(r *links.Registers, clicks uint32) uint32 {
 	return uint32(min(math.Round(m*m/(2*math.Ln2*z)), float64(clicks)))
 }
 
-// seriesTerms is the number of terms after which the series in sigma and tau have converged.
+// seriesTerms is the number of terms after which the infinite sums in sigma and tau have converged.
 const seriesTerms = 50
 
 func sigma(x float64) float64 {

@@ -19,7 +19,7 @@ const (
 	otherValue   = "other"
 )
 
-// report aggregates periods, which must be added oldest first.
+// report aggregates a link's stored periods (click totals for an hour or longer) into a response. Add the oldest period first.
 type report struct {
 	calendar
 	excludeBots bool

@@ -25,7 +25,7 @@ type service struct {
 	recorder *clicks.Recorder
 }
 
-// Ops returns the operations of the service.
+// Ops returns the operations of the Statistics gRPC service.
 func Ops(n serve.Node, ds *domains.Domains, r *clicks.Recorder) []serve.Op {
 	s := &service{n, ds, r}
 	return []serve.Op{
@@ -51,7 +51,7 @@ func (s *service) find(ctx context.Context, role access.Role, domain, code strin
 	shard, err := serve.ShardAt(s.node, home)
 	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
 	defer cancel()
-	_ = s.recorder.Flush(ctx, fsm.OneSlot(home)) // statistics may lag
+	_ = s.recorder.Flush(ctx, fsm.OneSlot(home)) // on failure, the statistics only lack the latest clicks
 	return out.Link, shard, err
 }
 

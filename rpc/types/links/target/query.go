@@ -37,7 +37,7 @@ func WithQuery(canonical, query string) string {
 	return base + "?" + kept.String() + strings.ReplaceAll(query, "#", "%23") + canonical[len(beforeFragment):]
 }
 
-// nameOf returns the name of a parameter as a server reads it.
+// nameOf returns the decoded name of a name=value query parameter.
 func nameOf(parameter string) string {
 	name, _, _ := strings.Cut(parameter, "=")
 	if decoded, err := url.QueryUnescape(name); err == nil {

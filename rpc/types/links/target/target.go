@@ -23,13 +23,13 @@ var errURL = errors.New("use an http or https URL with a valid host and port, su
 
 var parser = url.NewParser(url.WithPreParseHostFunc(rejectMisread))
 
-// misread matches hosts that the library, unlike browsers, turns into other hosts: those with repeated brackets, and
-// those that look like IPv4 addresses but have signs. It would read -1 as 255.255.255.255.
+// misread matches hosts that the whatwg-url library, unlike browsers, parses as a different host: those with repeated brackets, and
+// those that look like IPv4 addresses but contain a plus or minus sign. The library would read -1 as 255.255.255.255.
 var misread = regexp.MustCompile(`\[\[|\]\]|(^|\.)(0?[+-]\d+|0x[+-][\da-f]+)(\.(\d+|0x[\da-f]*))*\.?$`)
 
 // rejectMisread replaces a host that the library would misparse with one that it rejects.
 func rejectMisread(_ *url.Url, host string) string {
-	name, _ := neturl.PathUnescape(host) // the library reports the errors of both steps
+	name, _ := neturl.PathUnescape(host) // errors from both conversions are ignored: the parser reports them later
 	name, _ = idna.Lookup.ToUnicode(name)
 	if strings.ContainsAny(name, "[+-") && misread.MatchString(name) {
 		return "<"

@@ -94,7 +94,7 @@ func TestHostNameAcceptsOnlyBareNames(t *testing.T) {
 	}
 }
 
-// A browser reads the canonical URL again, and must come to the same result.
+// Browsers parse the canonical URL again, so Canonical must be idempotent.
 func FuzzCanonicalURLsAreStable(f *testing.F) {
 	for _, seed := range []string{"HTTP://a.example:80/b/../c?d=%zz#é", `http:\\0x7f.1\x`, "https://faß.example/ ^", "http://[::ffff:1.2.3.4]"} {
 		f.Add(seed)

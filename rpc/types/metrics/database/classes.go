@@ -34,7 +34,8 @@ type Class struct {
 	Name        string
 	LowPriority bool
 	MaxSeries   uint32
-	// Retention is the retention of each level in milliseconds. Queries skip levels whose retention is 0.
+	// Retention is indexed by resolution level (0 is raw, higher levels are coarser rollups), and is in milliseconds. Queries skip
+	// levels whose retention is 0.
 	Retention [machine.NumLevels]int64
 }
 

@@ -103,8 +103,8 @@ func CheckName(name string) error {
 // CheckSettingName validates the name of a class, rule file or receiver.
 func CheckSettingName(name string) error { return check.Name("name", name, maxName) }
 
-// Resolve resolves the database of a request and checks that the client has the operation's role for it. given holds the names that
-// the request specifies outside of gRPC metadata.
+// Resolve returns the name of a request's database, and checks that the client has the role that the operation requires on it. given
+// holds the database names from the request's message or HTTP headers; Resolve reads the gRPC metadata itself.
 func Resolve(ctx context.Context, given ...string) (string, error) {
 	names := slices.Concat(given, metadata.ValueFromIncomingContext(ctx, pb.HeaderDatabase))
 	names = slices.Compact(slices.DeleteFunc(names, func(name string) bool { return name == "" }))
@@ -114,8 +114,8 @@ func Resolve(ctx context.Context, given ...string) (string, error) {
 
 	name := pb.DefaultDatabase
 
-	// A client with access to exactly one database uses it by default. The Read role decides this, so that all of the client's
-	// operations get the same default.
+	// A client with access to exactly one database uses it by default. Access is judged by the Read role, whatever the operation, so
+	// that all of the client's operations get the same default.
 	switch usable := slices.Compact(tenant.From(ctx, serve.Read, Area).Patterns()); {
 	case len(names) == 1:
 		name = names[0]
@@ -140,7 +140,7 @@ type Set struct {
 	index *classIndex
 }
 
-// Open watches the settings until Close is called.
+// Open returns a Set that watches the database and class settings in the catalog until Close is called.
 func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 	s := &Set{node: env.Node, hasBucket: hasBucket, index: &classIndex{}}
 	if s.databases, err = Settings.Open(env); err != nil {
@@ -160,7 +160,7 @@ func (s *Set) Close() {
 	s.classes.Close()
 }
 
-// Caps returns the caps on the numbers of databases and classes.
+// Caps returns the limits on the number of databases and classes.
 func (s *Set) Caps() []serve.Cap {
 	return []serve.Cap{s.databases.Cap("metric_databases", catalog.MaxSettings), s.classes.Cap("metric_classes", catalog.MaxSettings)}
 }
@@ -171,7 +171,7 @@ func (s *Set) Cached(name string) (_ Database, exists bool) {
 	return Database{name, stored.Value.GetId()}, exists
 }
 
-// Find returns a database. If it does not exist, its ID is nil.
+// Find returns the named database. If there is no such database, the result has a nil ID.
 func (s *Set) Find(ctx context.Context, name string) (Database, error) {
 	err := s.databases.Await(ctx, name)
 	d, _ := s.Cached(name)

@@ -24,11 +24,11 @@ import (
 const (
 	// MaxLabels limits the labels of one series, and maxLabelBytes the total size of their names and values.
 	MaxLabels, maxLabelBytes = 128, 16 << 10
-	// MaxBuckets limits the buckets of one native histogram, which ensures that any sample fits into a page.
+	// MaxBuckets limits the buckets of one native histogram, which ensures that any sample fits into a stored page.
 	MaxBuckets = 2048
 	// MaxSamples limits both the samples and the series in one batch.
 	MaxSamples = 500_000
-	// MaxHelp and MaxUnit are in bytes.
+	// MaxHelp and MaxUnit limit the help text and the unit in a metric's metadata, in bytes.
 	MaxHelp, MaxUnit = 1024, 64
 )
 
@@ -56,7 +56,7 @@ func (c Counts) Sum() int { return c.Values + c.Histograms }
 type Batch struct {
 	// Now is the arrival time of the request, in Unix milliseconds.
 	Now int64
-	// Stored is set by Writer.Write.
+	// Stored counts the samples that were stored. Writer.Write sets it.
 	Stored Counts
 	// Rejected is the number of permanently rejected samples.
 	Rejected int
@@ -65,7 +65,7 @@ type Batch struct {
 	metrics map[string]*metric
 	// count and seriesCount are the samples and series seen so far, including rejected ones.
 	count, seriesCount int
-	// accepted is the number of samples in metrics.
+	// accepted is the number of samples that passed validation and were added to Batch.metrics.
 	accepted int
 	labels   []byte // the encoded labels of all series
 
@@ -104,7 +104,7 @@ func (b *Batch) Err() error { return b.err }
 
 // grow charges size bytes to the memory meter.
 func (b *Batch) grow(size int) {
-	const step, copies = 32 << 10, 3 // lists grow by doubling, and are copied into commands
+	const step, copies = 32 << 10, 3 // copies allows for slice doubling and for the copy in the command
 	if b.unmetered += size; b.unmetered >= step && b.err == nil {
 		b.err = b.meter(copies * b.unmetered)
 		b.unmetered = 0
@@ -157,7 +157,7 @@ func (b *Batch) metric(name []byte) *metric {
 	return m
 }
 
-// StartSeries starts a new series for subsequent calls to Add. It sorts all in place and drops labels with an empty value.
+// StartSeries starts a new series for subsequent calls to Add. It sorts the given labels in place and drops labels with an empty value.
 func (b *Batch) StartSeries(all []Label) {
 	if b.seriesCount++; b.seriesCount > MaxSamples {
 		b.err = ErrTooLarge

@@ -19,10 +19,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// A command is closed once it reaches targetCommandBytes, and a frame once it reaches targetFrameBytes or commandsPerFrame commands.
+// No more series are added to a Declare command once it reaches targetCommandBytes. No more commands are added to a frame once it
+// reaches targetFrameBytes or has commandsPerFrame commands.
 const targetCommandBytes, targetFrameBytes, commandsPerFrame = 48 << 10, 64 << 10, 128
 
-// declaration is a Declare command together with the part of the attempt that needs it.
+// declaration is a Declare command together with the write state of the metric that it is for.
 type declaration struct {
 	*part
 	command *state.Declare
@@ -66,7 +67,7 @@ func (a *attempt) declare(ctx context.Context) error {
 	}
 
 	// Without this check, a node with a stale catalog could write to a deleted database. If the catalog is unreachable, OnlyIfUsed
-	// restricts the write to metrics that already have series, because deleting a database empties its metrics.
+	// restricts the write to metrics that already have series. That is safe because the metrics of a deleted database have none.
 	isConfirmed, err := a.databases.CheckExists(ctx, a.database)
 	if err != nil {
 		return err
@@ -132,7 +133,7 @@ func (a *attempt) applyResult(d declaration, result fsm.Result) error {
 		d.rejected[id] = "other labels have the same hash"
 	}
 
-	// The samples depend on every declaration of their series, so they carry the earliest epoch.
+	// Send the samples with the earliest epoch of all declarations, so that the shard rejects them if any declaration is stale.
 	d.epoch = min(cmp.Or(d.epoch, resp.Epoch), resp.Epoch)
 	a.declared.grow(d.known.add(d.command, resp.Epoch, d.rejected))
 	return nil
@@ -197,7 +198,8 @@ func (d *declarationCache) forget(parts []*part) {
 	}
 }
 
-// knownMetric caches the declarations of a metric in one epoch. It is safe for concurrent use.
+// knownMetric caches the declarations of a metric in one epoch. The epoch changes when the metric is deleted or restored. It is safe
+// for concurrent use.
 type knownMetric struct {
 	mu     sync.Mutex
 	epoch  uint64 // 0 before the first response
@@ -295,8 +297,8 @@ func (m *knownMetric) add(req *state.Declare, epoch uint64, rejected map[uint64]
 	return size
 }
 
-// isFirstInMinute reports whether load shedding should keep a sample: either the last kept sample is from a different minute, or
-// this is a retry of it.
+// isFirstInMinute reports whether load shedding should keep a sample: either the series' last kept sample is from a different minute,
+// or this is the same sample, sent again by a retry.
 func (m *knownMetric) isFirstInMinute(id uint64, t int64) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

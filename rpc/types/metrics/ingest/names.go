@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// maxMetrics limits the metrics per database. Nodes that add metrics concurrently can exceed it.
+// maxMetrics limits the metrics per database. It is a soft limit: nodes that add metrics concurrently can exceed it.
 const maxMetrics = 20_000
 
 const errTooManyMetrics = "the database has 20,000 metrics already: delete some, or use another database"
@@ -31,7 +31,7 @@ type nameSet struct {
 	// lock guards hashes. It is a channel so that waiting can be canceled.
 	lock      chan struct{}
 	createdAt time.Time
-	hashes    map[uint64]bool // nil until they are read
+	hashes    map[uint64]bool // hashes of the metrics' partition keys; nil until loaded from the shards
 }
 
 func newNames(s *store.Store) *names { return &names{store: s, byID: make(map[string]*nameSet)} }
@@ -55,7 +55,8 @@ func (n *names) setOf(d database.Database) *nameSet {
 	return set
 }
 
-// admit reports whether the metric exists or may be created. Metrics with only metadata are admitted up to half of the limit.
+// admit reports whether the metric exists or may be created. A metric with metadata but no samples may be created only while the
+// database has fewer than maxMetrics/2 metrics.
 func (n *names) admit(ctx context.Context, d database.Database, name string, isOnlyMetadata bool) (bool, error) {
 	set := n.setOf(d)
 	select {

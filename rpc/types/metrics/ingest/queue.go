@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// maxQueued limits the samples in flight on a node. A principal's fair share is half of the capacity that others leave free.
+// maxQueued limits the samples in flight on a node. A client's fair share is half of the remaining capacity after subtracting the usage
+// of all other clients.
 const maxQueued = 800_000
 
 var errFull = fmt.Errorf("%w: too many samples of this client wait for their shards", fsm.ErrOverloaded)

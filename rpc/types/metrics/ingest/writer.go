@@ -37,7 +37,7 @@ type Writer struct {
 	samples *prometheus.CounterVec
 }
 
-// run is a sample.Run with the epoch in which its series were declared.
+// run is a sample.Run (encoded samples of one metric) with the metric's epoch at the time when its series were declared.
 type run struct {
 	sample.Run
 	epoch uint64
@@ -68,7 +68,7 @@ func (w *Writer) Close() { w.collector.Close() }
 // Metrics returns the writer's metrics.
 func (w *Writer) Metrics() prometheus.Collector { return w.samples }
 
-// Cap returns the cap on samples in flight.
+// Cap returns the limit on the number of samples in flight.
 func (w *Writer) Cap() serve.Cap {
 	return serve.Cap{Name: "metric_samples_waiting", Max: maxQueued, Used: w.queue.used}
 }
@@ -110,7 +110,7 @@ func (w *Writer) Write(ctx context.Context, d database.Database, b *Batch) error
 
 // reserve counts a batch against the quota of its database; see quota.Tracker.Reserve.
 func (w *Writer) reserve(ctx context.Context, d database.Database, b *Batch) (done func(), _ error) {
-	// The estimate assumes that all series are new. The next measurement corrects it.
+	// The estimate assumes that all series are new. The quota tracker corrects it when it next measures the database's size.
 	const sampleBytes = 16
 	bytes := int64(b.accepted) * sampleBytes
 	for _, m := range b.metrics {
@@ -138,7 +138,7 @@ type attempt struct {
 	shed   int
 }
 
-// part is the state of an attempt for one metric.
+// part is the portion of a write attempt that belongs to one metric.
 type part struct {
 	*metric
 	class     *database.Class
@@ -179,13 +179,13 @@ func (a *attempt) write(ctx context.Context, b *Batch) error {
 	return a.collector.Append(ctx, items)
 }
 
-// targetRunBytes is the size at which a run is closed. It leaves space for one more sample within pages.MaxItemBytes.
+// targetRunBytes is the size at which appendRuns starts a new run. It leaves space for one more sample within pages.MaxItemBytes.
 const targetRunBytes = pages.MaxItemBytes / 3
 
 // appendRuns encodes the accepted samples of p as runs and appends them to items. During a burst, it sheds the samples of a
 // low-priority metric down to one per series per minute.
 func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*run] {
-	const commandSize = 48 // without its page
+	const commandSize = 48 // bytes of an Append command, excluding the page of samples
 	first := len(items)
 	shouldShed := a.isBurst && p.class.LowPriority
 	for i, one := range p.series {

@@ -34,7 +34,7 @@ type job struct {
 	staged []*state.Segment
 }
 
-// Compact compacts, downsamples and expires a metric immediately, and returns the sizes of its segments.
+// Compact compacts, downsamples and expires a metric immediately, and returns the total size of its raw and rollup segments.
 func (l *Leader) Compact(ctx context.Context, d database.Database, name string) (*pb.FoldedMetric, error) {
 	// Catch up with the catalog first: a stale class could delete samples whose retention has been extended.
 	if _, err := l.databases.ByID(ctx, d.ID); err != nil {
@@ -87,8 +87,8 @@ func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 	return resp, nil
 }
 
-// checkVersion wraps a read of the metric. It returns errConcurrentChange if another job has changed the metric since this job last
-// saw it. Otherwise it refreshes j.metric and returns listed.
+// checkVersion takes the results of a store call that reads the metric. It returns errConcurrentChange if another job has changed the
+// metric since this job last saw it. Otherwise it refreshes j.metric and returns listed.
 func (j *job) checkVersion(listed *state.Listed, err error) (*state.Listed, error) {
 	if err != nil {
 		return nil, err
@@ -169,7 +169,7 @@ func (j *job) stageRaw(ctx context.Context, samplesByID map[uint64]*[]sample.Sam
 	return j.stage(ctx, &b, 0)
 }
 
-// stage uploads the builder's finished segments and queues them for the next change.
+// stage uploads the builder's finished segments and adds them to j.staged, so that the next call to job.change commits them.
 func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 	for _, segment := range b.Finished {
 		row, err := j.store.Stage(ctx, j.partition, segment)

@@ -2,8 +2,8 @@
 // retention and moves old segments to the bucket. A level is a resolution: level 0 holds the raw samples, and higher levels hold
 // increasingly coarse rollups.
 //
-// Each change is a compare-and-set on the metric's version. This fences off a deposed leader, and lets any node do the same work on
-// request.
+// Each change is a compare-and-set on the metric's version. This fences off a deposed leader, and lets any node run a compaction when a
+// client requests one.
 package leader
 
 import (
@@ -34,7 +34,7 @@ const (
 	leadershipCheckInterval = time.Second
 	// compactAfter is how long a page may stay open before it is compacted.
 	compactAfter = 30 * time.Minute
-	// maintenanceInterval is how often job.maintain runs for each metric. It equals the block length of the finest rollups.
+	// maintenanceInterval is how often job.maintain runs for each metric. It equals the time span of one block of the finest rollups.
 	maintenanceInterval = 2 * time.Hour
 	// Retries use exponential backoff from minBackoff to maxBackoff.
 	minBackoff, maxBackoff = 500 * time.Millisecond, time.Minute
@@ -155,7 +155,7 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 		return wait
 	case errors.Is(err, errConcurrentChange):
 		return minBackoff
-	case backoff == minBackoff: // log only the second failure: one is normal when leaders change
+	case backoff == minBackoff: // log only the second consecutive failure: a single one is normal after a leader change
 		t.log.Warn("cannot compact or downsample a metric; will retry", "error", err)
 	}
 
@@ -178,7 +178,7 @@ func (t *term) runDueWork(ctx context.Context, partition []byte) (time.Duration,
 	m := listed.Metric
 	untilMaintenance := t.until(m.TidiedAt, maintenanceInterval)
 
-	// Maintenance waits for the next compaction, because an extra compaction would produce short chunks.
+	// If there are open pages, postpone maintenance until their compaction is due. Compacting early would produce short chunks.
 	wait := untilMaintenance
 	if m.OpenedAt != 0 {
 		wait = t.until(m.OpenedAt, compactAfter)
@@ -203,8 +203,8 @@ func (t *term) runDueWork(ctx context.Context, partition []byte) (time.Duration,
 	return 0, j.maintain(ctx, t.databases.ClassOf(d.Name, listed.Entry.GetName()))
 }
 
-// until returns the time remaining until d has elapsed after the shard time since. The result is capped at d, in case shard time
-// jumps back.
+// until returns the time remaining until since+d, where since is a shard time in milliseconds. The result is capped at d, in case shard
+// time jumps back.
 func (t *term) until(since int64, d time.Duration) time.Duration {
 	return d - time.Duration(max(int64(t.replica.Now())-since, 0))*time.Millisecond
 }

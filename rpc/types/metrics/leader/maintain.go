@@ -33,7 +33,7 @@ func (j *job) maintain(ctx context.Context, class *database.Class) error {
 		}
 	}
 
-	// Retention must free space even if a full disk, a corrupt segment or a failing bucket stops the other steps.
+	// Expiry must still run and free space if a full disk, a corrupt segment or a failing bucket makes the other steps fail.
 	firstErr := j.compactAll(ctx)
 	for level := 1; level < machine.NumLevels && firstErr == nil; level++ {
 		firstErr = j.rollUp(ctx, level)
@@ -73,7 +73,8 @@ func advanceWatermark(level int, until int64) *state.Change {
 	return req
 }
 
-// rollUp downsamples every closed block at this level. A block is closed once its source data can no longer change.
+// rollUp downsamples every closed block at this level. A block is a fixed time span (machine.BlockDuration), and is closed once its
+// source data can no longer change.
 func (j *job) rollUp(ctx context.Context, level int) error {
 	block := machine.BlockDuration(level)
 	immutableUntil := j.metric.Closed
@@ -176,8 +177,8 @@ func (j *job) expireAndMove(ctx context.Context, class *database.Class, level in
 		return err
 	}
 
-	// A segment outlives its own level's retention until it has been downsampled, unless the coarser levels would have expired it
-	// too.
+	// A segment past its level's retention is dropped only once it has been downsampled, or once it is also past the retention of all
+	// coarser levels.
 	var expired, toMove []*state.Segment
 	for _, s := range old {
 		isRolledUp := level+1 < machine.NumLevels && s.MaxTime+machine.Lookback < j.metric.Rolled[level+1]

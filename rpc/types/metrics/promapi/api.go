@@ -34,7 +34,8 @@ type API struct {
 	Rules     *rules.Runner
 }
 
-// endpoint returns the "data" field of a response. It must read all its parameters before it checks c.Err.
+// endpoint returns the "data" field of a response. It must read all its parameters before it checks call.Err, which reports the first
+// invalid one.
 type endpoint func(*API, *call) (data any, _ error)
 
 func endpoints() map[string]endpoint {
@@ -160,7 +161,7 @@ func (c *call) time(name string, defaultValue time.Time) time.Time {
 	return t
 }
 
-// bound parses one end of a time range and returns it in Unix milliseconds. It also accepts the extreme times
+// bound parses the start or end of a time range and returns it in Unix milliseconds. It also accepts the extreme times
 // that Prometheus clients send to mean "unbounded".
 func (c *call) bound(name string, defaultValue int64) int64 {
 	const extremeYearPrefix = "292"
@@ -208,7 +209,7 @@ func (c *call) limit(name string) int {
 // truncate cuts list to limit entries, and adds a warning if any were dropped. It never returns nil, which would be null in JSON.
 func truncate[S ~[]E, E any](c *call, list S, limit int) S {
 	if len(list) > limit {
-		c.warnings = append(c.warnings, "results truncated due to limit") // clients look for these words
+		c.warnings = append(c.warnings, "results truncated due to limit") // clients match this exact text
 	}
 	if list == nil {
 		return S{}

@@ -52,7 +52,7 @@ func (a *API) run(c *call, req query.Request) (any, error) {
 	return result, err
 }
 
-// The functions below ignore write errors, which mean that the client has disconnected.
+// The functions below ignore write errors, because such an error only means that the client has disconnected.
 
 func writeJSON(out *bufio.Writer, v any) {
 	text, _ := json.Marshal(v) // cannot fail with the types of this package

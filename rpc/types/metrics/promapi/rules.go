@@ -93,7 +93,7 @@ func (a *API) rules(c *call) (any, error) {
 	return object{"groups": all}, nil
 }
 
-// rulesOf returns the rules of a group that pass the filter, and the duration of the group's last evaluation.
+// rulesOf returns the JSON objects for the rules in g that match the filter, and the duration of g's last evaluation in seconds.
 func (f *ruleFilter) rulesOf(g *rules.Group, s *rules.State) (shown []object, seconds float64) {
 	for _, r := range g.Rules {
 		outcome, wasEvaluated := s.Outcomes[r.Key]

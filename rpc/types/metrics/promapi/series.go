@@ -36,7 +36,7 @@ func searchOf(c *call) search {
 }
 
 // find calls add with the labels of each series that matches a selector, or of all series if there are no selectors. add returns
-// the number of bytes that it adds to the response. After an error, add may still be running.
+// the number of bytes that it adds to the response. If find returns an error, add may still be running in another goroutine.
 func (a *API) find(c *call, s search, add func(labels.Labels) int) error {
 	if c.Err != nil {
 		return c.Err
@@ -159,7 +159,7 @@ func (a *API) eachMetric(c *call, f func(*state.Named)) error {
 func (a *API) metadata(c *call) (any, error) {
 	only := c.text("metric")
 	limit := c.limit("limit")
-	c.limit("limit_per_metric") // each metric has one entry
+	c.limit("limit_per_metric") // validated but unused: a metric has only one metadata entry
 
 	all := make(map[string][]map[string]string)
 	return all, a.eachMetric(c, func(named *state.Named) {

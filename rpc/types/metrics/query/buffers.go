@@ -8,9 +8,9 @@ import (
 	"github.com/prometheus/prometheus/util/zeropool"
 )
 
-// The engine limits the samples that it holds, but not the capacity of their buffers. It takes the buffer of each intermediate
-// series from a pool, and allocates one for all steps, up to 80 KB, if the pool is empty. With many short-lived series, that is
-// far more than the samples need.
+// The Prometheus engine limits the number of samples in memory, but not the capacity of their buffers. It takes the buffer of each
+// intermediate series from a pool. If the pool is empty, it allocates a buffer with room for every query step, up to 80 KB. With many
+// short-lived series, that is far more than the samples need.
 //
 // So we make empty pools return a small buffer, which grows by append. The library has no option for this and does not export the
 // pools. TestShortLivedSeriesNeedMemoryOnlyForTheirSamples fails if an upgrade renames them or stops using them.
@@ -30,7 +30,7 @@ func init() {
 // sampleLimitFraction returns the fraction of the default sample limit that applies to an expression.
 //
 // An operand with few samples may still hold large pooled buffers that were released earlier in the query. So every operand that is
-// in memory at the same time is assumed to have reached the limit.
+// in memory at the same time is assumed to use as much memory as the sample limit allows.
 func sampleLimitFraction(expr parser.Expr) float64 {
 	const baselineOperands = 3 // as in a / (b + c)
 	return min(1, baselineOperands/float64(max(liveOperands(expr), 1)))

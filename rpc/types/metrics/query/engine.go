@@ -23,7 +23,8 @@ import (
 
 // The limits of one query.
 const (
-	// MaxDuration is the longest a query may run. It must be shorter than the time for which compacted pages stay readable.
+	// MaxDuration is the longest a query may run. It must be shorter than the grace period during which pages of samples remain
+	// readable after compaction.
 	MaxDuration = time.Minute
 	maxSteps    = 11_000
 	// MaxLength is the size limit of an expression, in bytes.
@@ -62,7 +63,8 @@ type Engine struct {
 	memory int
 }
 
-// New returns an Engine that runs up to concurrency queries at a time. work describes the queries in health issues.
+// New returns an Engine that runs up to concurrency queries at a time. work is the phrase, such as "PromQL queries", that health issues
+// use for these queries.
 func New(env serve.Env, databases *database.Set, s *store.Store, work string, concurrency int) *Engine {
 	const maxWaiting, minMemory = 512, 256 << 20
 	memory := max(store.MemoryOf(env), minMemory) / 4

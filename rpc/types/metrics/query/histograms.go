@@ -63,7 +63,7 @@ func haveSameBuckets(h, other *histogram.FloatHistogram) bool {
 		slices.Equal(h.PositiveSpans, other.PositiveSpans) && slices.Equal(h.NegativeSpans, other.NegativeSpans)
 }
 
-// addBuckets records the positive or negative buckets of a histogram. next must have index 0.
+// addBuckets adds the buckets in spans to s.buckets. next gives their schema and sign, and its index must be 0.
 func (s *Source) addBuckets(next bucket, spans []histogram.Span) {
 	for _, span := range spans {
 		next.index += span.Offset

@@ -10,13 +10,13 @@ import (
 // its context or its memory. Its only extension point is the table promql.FunctionCalls, whose functions get no context. So a
 // query attaches a hook to the arguments of a call, and the functions in the table run that hook first.
 
-// hookFunction names an identity function that exists only to carry a hook. The parser does not know the name, so only instrument can
-// put it into a query.
+// hookFunction is the name of an identity function that exists only to carry a hook. The parser does not know the name, so only
+// instrument can put it into a query.
 const hookFunction = "holdfast_hook"
 
 // hook is a callback that receives the instant vector arguments on each evaluation of a call. Returning an error aborts the query.
 type hook struct {
-	parser.Expr // nil: the engine never sees a hook
+	parser.Expr // always nil; embedded only so that a hook fits into an argument slice
 	run         func([]promql.Vector) error
 }
 
@@ -27,7 +27,7 @@ func init() {
 	}
 
 	for name, call := range promql.FunctionCalls {
-		if call != nil { // the engine itself implements the others
+		if call != nil { // nil entries are functions built into the engine
 			promql.FunctionCalls[name] = withHook(call)
 		}
 	}
@@ -44,8 +44,8 @@ func withHook(call promql.FunctionCall) promql.FunctionCall {
 	}
 }
 
-// attach hides a hook in the spare capacity of the argument slice. It cannot be a regular argument, because the engine would
-// evaluate it and rejects unknown node types.
+// attach hides a hook in the spare capacity of the argument slice. It cannot be a regular argument, because the engine would try to
+// evaluate it and fail on the unknown node type.
 func attach(call *parser.Call, run func([]promql.Vector) error) {
 	count := len(call.Args)
 	call.Args = append(call.Args, &hook{run: run})[:count]
@@ -71,7 +71,8 @@ func observed(operand parser.Expr, observe func(promql.Vector) error) parser.Exp
 	return call
 }
 
-// instrument adds hooks so that every function checks for cancellation, and joins and count_values account for their memory.
+// instrument adds hooks so that every function call checks for cancellation, and so that the memory of joins and of count_values is
+// metered.
 func (s *Source) instrument(node parser.Node) {
 	for child := range parser.ChildrenIter(node) {
 		s.instrument(child)

@@ -9,7 +9,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// countdown is a context that is cancelled after some calls of Err, so that a test needs no clock.
+// countdown is a context that is cancelled after a fixed number of calls to Err, so that a test needs no clock.
 type countdown struct {
 	context.Context
 	left int
@@ -24,7 +24,7 @@ func (c *countdown) Err() error {
 }
 
 func TestRangeFunctionStopsAtStepOfCancellation(t *testing.T) {
-	// Each has a constant subquery, for which vector is called once, and 1,001 steps of a range function.
+	// Each expression evaluates a range function at 1,001 steps. Its subquery is constant, so vector() is called only once.
 	for _, expr := range []string{
 		"quantile_over_time(0.5, vector(1)[1h:1s])",
 		"1 + sum(stddev_over_time(vector(1)[1h:1s]))",

@@ -9,8 +9,8 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// canMultiplyLabels reports whether an operator can pair one series with many others, in one step or over time. Without on and
-// ignoring, the two series of a pair have the same labels, so the operator needs no more memory than its operands.
+// canMultiplyLabels reports whether an operator can pair one series with many others, in one step or over time. Without an on() or
+// ignoring() clause, the two series of a pair have the same labels, so the operator needs no more memory than its operands.
 func canMultiplyLabels(e *parser.BinaryExpr) bool {
 	m := e.VectorMatching
 	if m == nil || m.Card == parser.CardManyToMany { // set operators make no pairs
@@ -27,7 +27,8 @@ type join struct {
 	// names are the sorted label names in the on or ignoring clause.
 	names []string
 
-	// known maps, for each side, the label hash of a series to its group. groups is keyed by the hash of the matching labels.
+	// known has one map per side of the join, from the label hash of a series to its matchGroup. groups is keyed by the hash of the
+	// matching labels.
 	known  [2]map[uint64]*matchGroup
 	groups map[uint64]*matchGroup
 	buffer []byte
@@ -51,7 +52,8 @@ type joinCost struct {
 	resultSize, otherSize float64
 }
 
-// cost returns the worst-case cost of the group, in which every series pairs with every series of the other side at some step.
+// cost returns the worst-case cost of the group. It assumes that every series is paired with every series of the other side at some
+// query step.
 func (g *matchGroup) cost() joinCost {
 	overPairs := func(size [2]float64) float64 {
 		return size[manySide]*g.series[oneSide] + size[oneSide]*g.series[manySide]

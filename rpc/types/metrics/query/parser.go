@@ -78,7 +78,8 @@ func checkPatterns(patterns ...string) error {
 const (
 	// maxClassWork limits the total classWork of a query, because parsing cannot be interrupted.
 	maxClassWork = 500_000
-	// maxGrowth limits how far the instruction count of a query's regular expressions may exceed twice their length.
+	// maxGrowth limits the expansion caused by repeat counts: a query's regular expressions may compile to at most 2*length + maxGrowth
+	// instructions.
 	maxGrowth = 1000
 )
 
@@ -104,8 +105,8 @@ var (
 	rangeEnd = regexp.MustCompile(`-(?:([^\x00-\xff])|\\x\{([0-9a-fA-F]+)\})`)
 )
 
-// classWork estimates, without parsing, how many characters the parser visits for the classes of a regular expression. It copies
-// the table of each Unicode class, and with (?i) it looks up the other cases of each character in a range.
+// classWork estimates, without parsing, how many characters the parser visits for the character classes of a regular expression. The
+// parser copies the table of each Unicode class, and with (?i) it looks up the other cases of each character in a range.
 func classWork(pattern string) int {
 	const unicodeClass, lastWithCases = 2000, 0x1ffff
 	work := unicodeClass * (strings.Count(pattern, `\p`) + strings.Count(pattern, `\P`))
@@ -135,7 +136,8 @@ func SizeOfPattern(pattern string) int {
 	return sizeOfTree(tree)
 }
 
-// ParsingCost estimates the work of parsing a regular expression, in characters. Check it before SizeOfPattern, which parses.
+// ParsingCost estimates the work of parsing a regular expression, in characters. Check this cost before calling SizeOfPattern, because
+// SizeOfPattern parses the pattern.
 func ParsingCost(pattern string) int { return len(pattern) + classWork(pattern) }
 
 func sizeOfTree(tree *syntax.Regexp) int {

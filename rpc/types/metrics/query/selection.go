@@ -38,9 +38,9 @@ type selection struct {
 	lacksSamples bool
 }
 
-// levelFor picks the resolution for a query that starts at from, and returns the oldest time that it retains. Among the levels that
-// reach back to from, it picks the coarsest that the client accepts, or else the finest. If no level reaches back that far, it picks
-// the one with the oldest data. m may be nil.
+// levelFor picks the resolution level for a query that starts at time from, and also returns the oldest time that this level retains.
+// Among the levels that reach back to from, it picks the coarsest that the client accepts, or else the finest. If no level reaches back
+// that far, it picks the one with the oldest data. m may be nil.
 func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (chosen int, keptFrom int64) {
 	from = max(from, int64(m.GetFirstHour())*machine.Hour)
 	chosen = -1
@@ -56,7 +56,7 @@ func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (c
 		}
 
 		since := s.now - retention
-		if m != nil { // a shorter, earlier retention may already have deleted data
+		if m != nil { // data may have been deleted while the retention was set shorter
 			since = max(since, m.Expired[level]+1)
 		}
 

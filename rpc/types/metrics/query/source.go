@@ -35,7 +35,7 @@ type Source struct {
 	database database.Database
 	now      int64
 	cost     cost
-	// Names returns the metrics of the database, ordered by name.
+	// Names returns the metrics of the database, ordered by name. They are loaded on the first call.
 	Names func() ([]*state.Named, error)
 
 	mu                     sync.Mutex
@@ -125,7 +125,8 @@ func (s *Source) charge(size, work float64) error {
 	return s.Meter(int(min(size, float64(s.engine.memory+1))))
 }
 
-// fail records the first error, because the engine may hide its kind, and returns err.
+// fail returns err, and records it if it is the query's first error. The copy is needed because the engine may wrap the error in a way
+// that loses its serve.Kind.
 func (s *Source) fail(err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -199,7 +200,7 @@ func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, fro
 		if err != nil || listed.Metric == nil {
 			return none, err
 		}
-		defer func() { _ = s.Meter(-used) }() // an error here is caused by other allocations, and is reported to their owners
+		defer func() { _ = s.Meter(-used) }() // releases the memory; any error is due to other allocations, which report it
 
 		retainedFrom := s.now - s.engine.databases.ClassOf(s.database.Name, name).MaxRetentionFrom(0)
 		found, err := s.engine.store.Series(ctx, partition, listed, store.Selector{Matchers: matchers, From: max(from, retainedFrom), To: to}, func(bytes int) error {

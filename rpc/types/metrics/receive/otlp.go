@@ -53,8 +53,8 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// writeStatus writes an error in the protobuf format that OTLP exporters expect. If it cannot handle the error, it returns the error
-// for the server to write.
+// writeStatus writes an error in the protobuf format that OTLP exporters expect. If err has no HTTP status or cannot be encoded,
+// writeStatus returns it, and the server writes its default error response.
 func writeStatus(w http.ResponseWriter, err error) error {
 	statusErr, ok := errors.AsType[*runtime.HTTPStatusError](err)
 	if !ok {
@@ -92,7 +92,8 @@ func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.Expor
 	var size int
 
 	if kind == typeJSON {
-		// OTLP encodes exemplar IDs as hex, while protojson expects base64. Hex also parses as base64, and the IDs are unused.
+		// OTLP encodes exemplar IDs as hex, while protojson expects base64. That is harmless: hex also parses as base64, and the IDs
+		// are unused.
 		unmarshal = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
 		size = len(body) + objectCost*bytes.Count(body, []byte("{")) + valueCost*bytes.Count(body, []byte(","))
 	} else {

@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 )
 
-// The patterns of the routes.
+// The http.ServeMux patterns of the ingest endpoints.
 const (
 	WriteRoute = "POST /api/v1/write"
 	OTLPRoute  = "POST /api/v1/otlp/v1/metrics"
@@ -98,7 +98,7 @@ func reserve(ctx context.Context, size int) error {
 // decoder adds the samples of a decompressed body to a batch.
 type decoder func(body []byte, b *ingest.Batch) error
 
-// receive stores the samples of a request. encoding names the compression of its body.
+// receive stores the samples of a request. encoding is the Content-Encoding of its body.
 func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*ingest.Batch, error) {
 	ctx := r.Context()
 	name, err := database.Resolve(ctx, r.Header.Values(pb.HeaderDatabase)...)
@@ -175,7 +175,7 @@ func decodeSnappy(ctx context.Context, body []byte) ([]byte, error) {
 	return body, nil
 }
 
-// respond sends 204 if all samples of a batch were stored.
+// respond sends 204 if all samples of a batch were stored. Otherwise it returns the error with its HTTP status attached.
 func respond(w http.ResponseWriter, b *ingest.Batch, err error) error {
 	if err == nil {
 		err = b.RejectionError()

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// Requests are decoded field by field. With a full unmarshal, two bytes of a body could expand to hundreds in memory.
+// Requests are decoded field by field. With a full unmarshal, two bytes of a body could expand to hundreds of bytes in memory.
 
 // Values of the "proto" parameter in Content-Type, which select the remote write version.
 const version1, version2 = "prometheus.WriteRequest", "io.prometheus.write.v2.Request"
@@ -48,7 +48,7 @@ func remoteDecoder(r *http.Request) (decoder, error) {
 	}
 
 	given := r.Header.Get("Content-Type")
-	kind, parameters, _ := mime.ParseMediaType(given) // after an error, no case matches
+	kind, parameters, _ := mime.ParseMediaType(given) // an invalid Content-Type is rejected below
 	switch isProtobuf := given == "" || kind == "application/x-protobuf"; {
 	case isProtobuf && (parameters["proto"] == "" || parameters["proto"] == version1):
 		return decodeVersion1, nil

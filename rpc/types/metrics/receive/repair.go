@@ -7,7 +7,7 @@ import (
 )
 
 // repairTexts replaces invalid UTF-8 bytes in the strings of an encoded message with '?', and reports whether it found any. The
-// OpenTelemetry Collector forwards such strings, and one of them would make the whole request undecodable.
+// OpenTelemetry Collector forwards such strings, and a single invalid string would make the whole request undecodable.
 func repairTexts(message []byte, desc protoreflect.MessageDescriptor, depth int) (isChanged bool) {
 	for len(message) > 0 && depth > 0 {
 		f, length := consumeField(message)

@@ -46,7 +46,7 @@ func (c *Receiver) Push(ctx context.Context, req *pb.PushMetricsRequest) (*pb.Pu
 		return nil, serve.Invalidf("%v", ingest.ErrTooLarge)
 	case errors.As(err, new(quota.ExceededError)):
 		return nil, err
-	case b != nil && kind != serve.DiskFull: // other shards may have taken their samples
+	case b != nil && kind != serve.DiskFull: // some shards may already have stored their samples
 		return nil, fmt.Errorf("%w: send the samples again: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 
@@ -60,7 +60,7 @@ var errUnreadable = errors.New("it has more than 64 KiB, or is not text in UTF-8
 
 // decodeText parses each line separately, because the parser cannot continue after an error. now is the default timestamp.
 func decodeText(body []byte, b *ingest.Batch, now int64) error {
-	if bytes.Count(body, []byte("\n")) > 2*ingest.MaxSamples { // comments cost as much as samples
+	if bytes.Count(body, []byte("\n")) > 2*ingest.MaxSamples { // comment lines are as expensive to parse as samples
 		return ingest.ErrTooLarge
 	}
 

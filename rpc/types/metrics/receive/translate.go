@@ -76,7 +76,7 @@ func (t *translator) addTargetInfo(attributes []*common.KeyValue) {
 	}
 
 	t.batch.Add(sample.Sample{T: t.last, F: 1})
-	t.batch.Rejected = rejected // target_info is not a data point of the request
+	t.batch.Rejected = rejected // the client did not send target_info, so do not report it as rejected
 }
 
 func label(name, value string) ingest.Label {
@@ -220,7 +220,7 @@ type point struct {
 	isStale bool
 }
 
-// addPoints calls add for each point. add returns why the point is rejected, or "".
+// addPoints calls add for each OTLP data point. add returns the reason for rejecting the point, or "" if it was accepted.
 func addPoints[P dataPoint](f family, points []P, add func(*point, P) string) {
 	for _, p := range points {
 		if f.batch.Err() != nil {

@@ -16,7 +16,7 @@ type Fill struct {
 	// Interval is the interval between synthetic points, in milliseconds.
 	Interval int64
 	// Interpolate replaces each continuous run of samples with evenly spaced, linearly interpolated points, because PromQL's rate
-	// extrapolates from the mean sample interval. If it is false, each sample is repeated until the next one.
+	// extrapolates from the mean sample interval. If Interpolate is false, each sample is repeated until the next one.
 	Interpolate bool
 	// IsCounter makes a decrease count as a counter reset. Nothing is filled in across a reset.
 	IsCounter bool
@@ -97,8 +97,8 @@ func (it *Iterator) fillPoint(t int64) sample.Sample {
 	return interpolate(it.samples[it.next-1], it.samples[it.next], t)
 }
 
-// interpolate returns the linear interpolation at t. It adds a fraction of the difference, because a weighted mean could round a
-// constant value down, which would look like a counter reset.
+// interpolate returns the linear interpolation at t. It computes a + (b-a)*fraction instead of a weighted mean. Rounding in a weighted
+// mean could make a constant value decrease, which would look like a counter reset.
 func interpolate(a, b sample.Sample, t int64) sample.Sample {
 	if t == b.T {
 		return b

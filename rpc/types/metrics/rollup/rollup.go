@@ -4,7 +4,7 @@
 // next finer resolution. A downsampled sample carries the timestamp of the last raw sample that it covers.
 //
 // The Last column records every gap in the series as a stale marker. Queries can therefore treat the series as continuous between any
-// other two samples, however far apart they are.
+// two consecutive samples that are not stale markers, however far apart they are.
 package rollup
 
 import (
@@ -50,8 +50,8 @@ func markGaps(raw []sample.Sample) []sample.Sample {
 	return marked
 }
 
-// Downsample downsamples finer, which holds the same column at a finer resolution, to intervals of step milliseconds. It appends the
-// result to dst.
+// Downsample aggregates the samples in finer into intervals of step milliseconds. finer holds the same column at a finer resolution. It
+// appends the result to dst.
 func Downsample(dst []sample.Sample, column sample.Column, finer []sample.Sample, step int64, isCounter bool) []sample.Sample {
 	if column == sample.Last {
 		return keepLast(dst, finer, step, isCounter)

@@ -59,7 +59,7 @@ func (s *State) Active(r *Rule) []Alert {
 	return slices.DeleteFunc(slices.Clone(s.Alerts), func(a Alert) bool { return a.Rule != r.Key || a.ResolvedAt != 0 })
 }
 
-// Of returns the state of a rule.
+// Of returns the state of rule r: pb.Recording for a recording rule, and otherwise pb.Firing, pb.Pending or pb.Inactive.
 func (s *State) Of(r *Rule) string {
 	active := s.Active(r)
 	switch {
@@ -119,7 +119,7 @@ func (s *State) migrateAlerts(rules []*Rule) *State {
 }
 
 // mergeTruncated merges the truncated results of a rule with its active alerts. An alert that is absent from truncated results may
-// still hold, so all active alerts are kept, and new ones only fill the remaining capacity.
+// still be active, so all active alerts are kept, and new ones only fill the remaining capacity.
 func mergeTruncated(active, found []Alert) []Alert {
 	all := slices.Clone(active)
 	index := make(map[string]int)
@@ -137,8 +137,8 @@ func mergeTruncated(active, found []Alert) []Alert {
 	return all
 }
 
-// advance returns a rule's alerts after a tick, given its active alerts and the results of its expression. It includes the alerts
-// that the tick resolves.
+// advance returns a rule's alerts after the evaluation at time tick. active holds the previous alerts, and found those that the
+// expression has just returned. The result includes the alerts that this evaluation resolves.
 func advance(r *Rule, active, found []Alert, tick int64) (next []Alert) {
 	before := make(map[string]Alert, len(active))
 	for _, a := range active {

@@ -24,14 +24,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// alertsMetric names the metric that has one series per pending or firing alert, as in Prometheus.
+// alertsMetric is the name of the metric that has one series per pending or firing alert, as in Prometheus.
 const alertsMetric, stateLabel = "ALERTS", "alertstate"
 
 // retryTimeout is how long a tick is retried while a shard is unavailable. After that, the rule fails so that the other rules of its
 // group can continue.
 const retryTimeout = 30 * time.Second
 
-// evaluation is the evaluation of a group at one tick.
+// evaluation is one evaluation of a rule group. Its scheduled time is called the tick.
 type evaluation struct {
 	*Runner
 	group     *Group
@@ -88,7 +88,7 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 			continue
 		}
 		if d, _ := e.Databases.Cached(e.database.Name); bytes.Equal(d.ID, e.database.ID) {
-			_ = e.write(ctx, key, nil) // without markers, the series end five minutes later
+			_ = e.write(ctx, key, nil) // on failure, the series go stale after the 5-minute lookback
 		}
 		delete(e.written, key)
 	}
@@ -96,8 +96,8 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 	return next, nil
 }
 
-// isTemporary reports whether repeating a tick may help. A retry delays the alerts of the whole group, so it is not worth waiting
-// for a full database or disk, which stays full until an operator acts or samples expire.
+// isTemporary reports whether repeating a tick may help. A full database or disk is not temporary: it stays full until an operator acts
+// or samples expire, and retrying would delay the alerts of the whole rule group.
 func isTemporary(err error) bool {
 	if err == nil || errors.As(err, new(quota.ExceededError)) {
 		return false
@@ -154,7 +154,7 @@ func (e *evaluation) evaluate(ctx context.Context, r *Rule) ([]Alert, error) {
 		}
 	}
 
-	// Alerts must also fire while no samples can be stored.
+	// Return the alerts even if the write fails, so that they still fire while samples cannot be stored.
 	if err := e.write(ctx, r.Key, alertSamples); err != nil {
 		return alerts, serve.Invalidf("cannot store %s: %v", alertsMetric, err)
 	}

@@ -34,8 +34,8 @@ import (
 )
 
 const (
-	// maxYAML is the size limit of a file in bytes. Expanding YAML aliases may grow it by a factor of maxGrowth, counting ruleCost
-	// bytes per rule.
+	// maxYAML is the size limit of a file in bytes. After YAML aliases are expanded, the file may be at most maxGrowth times its
+	// original size. In that calculation each rule has an overhead of ruleCost bytes.
 	maxYAML, maxGrowth, ruleCost = 120 << 10, 16, 200
 	// maxFiles limits the files per database, maxGroups the groups per file, and maxRules the rules per group.
 	maxFiles, maxGroups, maxRules = 100, 100, 200
@@ -68,10 +68,10 @@ type Group struct {
 
 func (g *Group) isPaused() bool { return g.stored.Paused }
 
-// share returns the name of the fair share that the group is charged to.
+// share returns the account that stored the group's rule file. The group's work counts against that account's fair share.
 func (g *Group) share() string { return g.stored.Share }
 
-// withoutRules returns the empty group that replaces a removed one until its alerts are resolved.
+// withoutRules returns a copy of g with no rules. It stands in for a removed group until that group's alerts are resolved.
 func (g *Group) withoutRules(now int64) *Group {
 	const interval = 15 * time.Second
 	stored := &pb.StoredMetricRuleFile{Share: g.share()}
@@ -94,7 +94,7 @@ func identityOf(key string) string {
 // Name returns the name of the recorded metric or of the alert.
 func (r *Rule) Name() string { return cmp.Or(r.Record, r.Alert) }
 
-// checkSize rejects a file whose aliases make it large, before its expressions are parsed.
+// checkSize rejects a rule file that is too large, either as written or after YAML alias expansion. It does not parse expressions.
 func checkSize(text string) error {
 	if len(text) > maxYAML {
 		return errors.New("it has more than 120 KiB: divide it")
@@ -231,7 +231,7 @@ func OpenFiles(env serve.Env, databases *database.Set) (*Files, error) {
 // Close stops watching the files.
 func (f *Files) Close() { f.settings.Close() }
 
-// Cap returns the cap on the number of files.
+// Cap returns the limit on the number of rule files.
 func (f *Files) Cap() serve.Cap { return f.settings.Cap("metric_rule_files", catalog.MaxSettings) }
 
 // groupsIn returns the groups of the given rule files. Parsed files are cached by revision.
@@ -350,7 +350,7 @@ func (f *Files) List(_ context.Context, req *pb.MetricDatabaseRequest) (*pb.Metr
 	return resp, nil
 }
 
-// Effects returns the rule files whose author matches by.
+// Effects returns a serve.Effect for each rule file whose author satisfies the predicate by.
 func (f *Files) Effects(by func(author string) bool) (effects []serve.Effect) {
 	for _, stored := range f.settings.All() {
 		if s := stored.Value; by(s.By) {

@@ -62,10 +62,10 @@ func OpenReceivers(env serve.Env) (*Receivers, error) {
 // Close stops watching the receivers.
 func (r *Receivers) Close() { r.settings.Close() }
 
-// Cap returns the cap on the number of receivers.
+// Cap returns the limit on the number of receivers.
 func (r *Receivers) Cap() serve.Cap { return r.settings.Cap("metric_receivers", maxReceivers) }
 
-// of returns the receivers of a database, which the caller must not change.
+// of returns the receivers of a database. The caller must not modify them.
 func (r *Receivers) of(database string) (found []*pb.MetricReceiver) {
 	for _, stored := range r.settings.All() {
 		if stored.Value.Database == database {
@@ -113,7 +113,7 @@ func (r *Receivers) Put(ctx context.Context, req *pb.MetricReceiver) (*pb.Metric
 	return req, err
 }
 
-// Effects returns the receivers whose author matches by.
+// Effects returns a serve.Effect for each receiver whose author satisfies the predicate by.
 func (r *Receivers) Effects(by func(author string) bool) (effects []serve.Effect) {
 	for _, stored := range r.settings.All() {
 		if by(stored.Value.Author) {
@@ -130,7 +130,8 @@ func (r *Receivers) Effects(by func(author string) bool) (effects []serve.Effect
 
 const receiverKind = "receiver of alerts"
 
-// PausedWork implements serve.Service.PausedWork. Alerts describe the present, so receivers have no backlog to count or to drop.
+// PausedWork implements serve.Service.PausedWork. Receivers are sent the current alert state instead of a queue of events, so they have
+// no backlog to count or drop.
 func (r *Receivers) PausedWork(context.Context) (held []serve.PausedWork, _ error) {
 	for _, stored := range r.settings.All() {
 		held = append(held, serve.PausedWork{Kind: receiverKind, Name: stored.Name})

@@ -33,7 +33,7 @@ type Deps struct {
 	Writer    *ingest.Writer
 }
 
-// Runner evaluates the groups whose slots its node leads. It starts no goroutine until a rule file exists.
+// Runner evaluates the rule groups that belong to the shards that this node leads. It starts no goroutine until a rule file exists.
 type Runner struct {
 	Deps
 	node serve.Node
@@ -55,7 +55,7 @@ func Start(env serve.Env, parts Deps) *Runner {
 	const concurrency = 2
 	r := &Runner{Deps: parts, node: env.Node, log: env.Log, client: webhook.NewClient(env.Dial)}
 	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", concurrency)
-	base, _ := url.Parse(env.Web.PublicURL) // the flag was checked
+	base, _ := url.Parse(env.Web.PublicURL) // validated at startup
 	r.externalURL = cmp.Or(base, new(url.URL))
 
 	counter := func(name, help string) *prometheus.CounterVec {
@@ -110,7 +110,7 @@ func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {
 	return s, err
 }
 
-// States returns the groups of a database, and the state of each.
+// States returns the rule groups of a database, and the state of each.
 func (r *Runner) States(ctx context.Context, d database.Database, meter store.Meter) ([]*Group, []*State, error) {
 	if d.ID == nil {
 		return nil, nil, nil

@@ -26,7 +26,7 @@ const (
 	minBackoff = time.Second
 )
 
-// delivery tracks which changes of a group one receiver has received.
+// delivery tracks which alert state changes of a rule group have been delivered to one receiver.
 type delivery struct {
 	// delivered is the tick up to which the receiver has all changes.
 	delivered int64
@@ -61,8 +61,8 @@ func (d *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duratio
 		}
 	}
 
-	// Send older alerts first. An alert that fires again has the same labels as its resolved predecessor, which must not overwrite
-	// it.
+	// Send older alerts first. An alert that fires again has the same labels as its resolved predecessor, and the predecessor must not
+	// overwrite it at the receiver.
 	slices.SortStableFunc(alerts, func(a, b Alert) int { return cmp.Compare(a.FiredAt, b.FiredAt) })
 	switch {
 	case d.backoff > 0 && lastChange > d.attemptedTick: // retry soon: a receiver that rejected one alert may accept newer ones
@@ -76,8 +76,8 @@ func (d *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duratio
 	return alerts, wait - min(time.Since(d.sentAt), wait)
 }
 
-// send delivers a group's due alerts to a receiver, and returns the delay until the next check. key is the partition followed by
-// the receiver's name.
+// send delivers a group's due alerts to a receiver, and returns the delay until the next check. key is the group's partition key
+// followed by the receiver's name.
 func (t *term) send(ctx context.Context, key string) time.Duration {
 	receiver, exists := t.Receivers.settings.Get(key[pages.IDSize:])
 	t.mu.Lock()

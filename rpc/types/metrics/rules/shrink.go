@@ -50,7 +50,8 @@ func (s *State) dropAnnotations() bool {
 	return s.recordLoss(rule, "the annotations of this rule are left out")
 }
 
-// dropNewest drops the newest matching alerts of the rule whose matching alerts are largest. It reports whether there were any.
+// dropNewest considers the alerts for which isChosen is true. It finds the rule for which their total size is largest, and drops the
+// newest quarter of that rule's chosen alerts. It reports whether it dropped any.
 func (s *State) dropNewest(isChosen func(Alert) bool) bool {
 	rule := s.largestRule(func(a Alert) int {
 		if !isChosen(a) {
@@ -95,7 +96,8 @@ func (s *State) largestRule(size func(Alert) int) (largest string) {
 	return largest
 }
 
-// recordLoss sets a rule's error to say that some of its data was dropped. It reports whether rule is non-empty.
+// recordLoss sets a rule's error to say that some of its data was dropped. rule is a Rule.Key, or "" if nothing was dropped; recordLoss
+// reports whether something was dropped.
 func (s *State) recordLoss(rule, loss string) bool {
 	if _, exists := s.Outcomes[rule]; exists {
 		s.Outcomes[rule] = Outcome{Error: "the alerts of the group need more than 120 KiB, so " + loss + ": aggregate them, or divide the group"}

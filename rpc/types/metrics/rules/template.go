@@ -19,12 +19,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
 )
 
-// Templates are untrusted input. A Go template can loop forever or double a string at each step, and cannot be interrupted. So
-// templates are rewritten to pass every value, and every list before it is ranged over, through a function that charges it to the
-// alert's budget.
+// Templates are untrusted input. A Go template can loop forever or double a string at each step, and cannot be interrupted. Templates
+// are therefore rewritten to call functions that charge the alert's work budget: charge for every value, and chargeLoop before every
+// range loop.
 
 const (
-	// maxText limits a template and its output, and maxValue any intermediate value, in bytes.
+	// maxText limits the bytes of a template and of its output. maxValue limits the bytes of any intermediate value.
 	maxText, maxValue = 8 << 10, 32 << 10
 	// maxWork is the budget for all templates of an alert: the bytes of their values and loops, plus callCost per call.
 	maxWork, callCost = 1 << 20, 64
@@ -113,7 +113,7 @@ func instrumentPipe(pipe *syntax.PipeNode) {
 	pipe.Cmds = commands
 }
 
-// command returns a command node that prints as text verbatim.
+// command returns a command node whose String method returns text verbatim.
 func command(text string) *syntax.CommandNode {
 	return &syntax.CommandNode{NodeType: syntax.NodeCommand, Args: []syntax.Node{syntax.NewIdentifier(text)}}
 }

@@ -54,7 +54,8 @@ type workerPool struct {
 	expanding chan struct{}
 }
 
-// activeGroup is the in-memory state of a group during a term. All fields except written are guarded by term.mu.
+// activeGroup is the in-memory state of a rule group while this node leads its shard. All fields except activeGroup.written are guarded
+// by term.mu.
 type activeGroup struct {
 	group    *Group
 	database database.Database
@@ -63,7 +64,7 @@ type activeGroup struct {
 	// isRemoved is set once the group was removed from its file. The group keeps running without rules until its alerts are resolved
 	// and its series are marked stale.
 	isRemoved bool
-	// state is nil until the row is read, and is replaced as a whole.
+	// state is nil until the group's stored state has been read. It is never modified, only replaced.
 	state *State
 	// deliveries is keyed by receiver name.
 	deliveries map[string]*delivery
@@ -77,7 +78,7 @@ func (r *Runner) lead(ctx context.Context, shard uint32, replica serve.Replica) 
 		return leaderjob.NoRequeue, t.findGroups(reqCtx)
 	})
 
-	stop := r.node.WatchCatalog(func() { discovery.Add("") }) // also after a split
+	stop := r.node.WatchCatalog(func() { discovery.Add("") }) // a shard split is a catalog change too
 	defer stop()
 
 	discovery.Add("")
@@ -102,8 +103,8 @@ func (t *term) poolOf(g *Group) *workerPool {
 	return t.pools[g.share()]
 }
 
-// findGroups updates the set of groups that this shard evaluates. If it cannot catch up with the catalog, it uses the stale files,
-// because alerts matter most during a failure, and returns an error so that it is retried.
+// findGroups updates the set of groups that this shard evaluates. If it cannot catch up with the catalog, it uses the possibly stale
+// rule files, because alerts matter most during a failure. It then also returns an error, so that it is retried.
 func (t *term) findGroups(ctx context.Context) error {
 	catalogErr := t.Files.settings.CatchUp(ctx)
 	if catalogErr == nil {
@@ -151,8 +152,8 @@ func (t *term) findGroups(ctx context.Context) error {
 	return catalogErr
 }
 
-// nextTick returns the tick that follows previous (0 if there was none), and the number of ticks skipped for being too old. Each
-// group has its own phase, so that groups do not all run at once.
+// nextTick returns the evaluation time after previous, which is 0 if the group has never been evaluated. It also returns the number of
+// ticks skipped for being too old. Each group has its own phase, so that groups do not all run at once.
 func nextTick(partition string, g *Group, previous, now int64) (tick, skipped int64) {
 	step := g.Interval.Milliseconds()
 	phase := int64(binary.BigEndian.Uint32([]byte(partition)[pages.IDSize-4:])) % step
@@ -202,7 +203,7 @@ func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, er
 	e := &evaluation{Runner: t.Runner, group: snapshot.group, database: snapshot.database, tick: tick, prevState: snapshot.state, written: snapshot.written, pool: snapshot.pool}
 	next, err := e.run(access.With(ctx, &access.Principal{Name: snapshot.group.share()}))
 	if err != nil {
-		return time.Second, nil //nolint:nilerr // the rule fails visibly if this goes on
+		return time.Second, nil //nolint:nilerr // after retryTimeout, the error is recorded in the rule's outcome
 	}
 
 	t.skipped.Add(float64(skipped))
@@ -239,7 +240,8 @@ func (t *term) wakeSends(partition string, active *activeGroup) {
 	}
 }
 
-// commit stores the state after a tick, including each receiver's high-water mark. It fails if the stored tick is not previous.
+// commit stores the state after a tick, including each receiver's high-water mark. It is a compare-and-set that fails unless the stored
+// tick equals the argument previous.
 func (t *term) commit(ctx context.Context, partition string, active *activeGroup, previous int64, next *State) error {
 	t.mu.Lock()
 	next.Delivered = make(map[string]int64)

@@ -7,12 +7,12 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 )
 
-// A page is a format byte followed by runs. A run is a sample count followed by one record per sample. A record holds the series ID,
-// a varint and the value. The varint is the timestamp delta shifted left by one, with the low bit set for a histogram. The value is
-// either the bits of a float64 or a length-prefixed prompb.Histogram.
+// A page holds newly written samples. It is encoded as a format byte followed by runs (see Run). A run is a sample count followed by one
+// record per sample. A record holds the series ID, a varint and the value. The varint is the timestamp delta shifted left by one, with the
+// low bit set for a histogram. The value is either the bits of a float64 or a length-prefixed prompb.Histogram.
 const pageFormat = 1
 
-// Run holds samples of one request for one metric. Its zero value is empty.
+// Run holds the encoded samples that one write request adds to one metric. Its zero value is empty.
 type Run struct {
 	// MinTime is the earliest timestamp in the run.
 	MinTime int64
@@ -45,8 +45,8 @@ func (r *Run) Add(id uint64, s Sample) {
 
 // Grow preallocates space for the given number of float samples.
 func (r *Run) Grow(values int) {
-	const usualSize, firstTime = 18, 8
-	r.records = append(make([]byte, 0, len(r.records)+values*usualSize+firstTime), r.records...)
+	const typicalRecordBytes, firstTimestampBytes = 18, 8
+	r.records = append(make([]byte, 0, len(r.records)+values*typicalRecordBytes+firstTimestampBytes), r.records...)
 }
 
 // Size returns an upper bound on the bytes that the run adds to a page.
@@ -102,7 +102,7 @@ func DecodePage(page []byte, listOf func(id uint64) *[]Sample) (size int, _ erro
 	return size, nil
 }
 
-// record is a sample in a page whose value is not decoded yet.
+// record is one sample of a page, with its value still encoded.
 type record struct {
 	id          uint64
 	time        int64

@@ -27,7 +27,7 @@ type Sample struct {
 	H *histogram.FloatHistogram
 }
 
-// FixedSize is the memory of a Sample without its histogram, in bytes.
+// FixedSize is the in-memory size of a Sample, excluding its histogram, in bytes.
 const FixedSize = 24
 
 // Size returns the sample's memory use in bytes.
@@ -45,7 +45,8 @@ func StaleMarker(t int64) Sample { return Sample{T: t, F: math.Float64frombits(v
 // its histogram addition loops forever on NaN.
 func IsValidZeroThreshold(threshold float64) bool { return threshold >= 0 && !math.IsInf(threshold, 1) }
 
-// repairZeroThreshold replaces an invalid zero threshold, which feature level 13 accepted, in a histogram that was just decoded.
+// repairZeroThreshold sets a decoded histogram's zero threshold to 0 if it is invalid. Histograms written at feature level 13 can have
+// such a threshold.
 func repairZeroThreshold(h *histogram.FloatHistogram) {
 	if !IsValidZeroThreshold(h.ZeroThreshold) {
 		h.ZeroThreshold = 0

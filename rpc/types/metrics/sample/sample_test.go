@@ -149,7 +149,7 @@ func FuzzPagesAndLabels(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, stored []byte) {
 		if all, err := DecodeLabels(new(labels.ScratchBuilder), "up", stored); err == nil && all.IsEmpty() {
-			t.Error("the labels lack the name of the metric")
+			t.Error("the decoded labels do not include the metric name")
 		}
 		if samples, err := readPage(stored); err == nil && len(samples) > len(stored)/8 {
 			t.Errorf("got %d samples from %d bytes", len(samples), len(stored))
@@ -169,7 +169,7 @@ func FuzzChunksOfASegment(f *testing.F) {
 		}
 
 		if size > len(segment) {
-			t.Errorf("got chunks of %d bytes from %d", size, len(segment))
+			t.Errorf("got chunks totaling %d bytes from a segment of only %d bytes", size, len(segment))
 		}
 	})
 }

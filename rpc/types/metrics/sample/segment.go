@@ -13,7 +13,7 @@ import (
 // Column identifies the aggregate that a chunk holds. The numeric values are part of the stored format.
 type Column uint8
 
-// The columns. Raw samples have only Last.
+// The columns of a downsampled series. Raw samples are stored in the column Last.
 const (
 	Last Column = iota
 	Min
@@ -30,7 +30,8 @@ const headerSize = 8 + 1 + 1
 const (
 	// segmentSize is the size at which a segment is full. It is chosen so that a segment usually fits in one blob block.
 	segmentSize = 120 << 10
-	// maxChunkSamples exceeds the usual number of samples per series in one compaction.
+	// maxChunkSamples is the maximum number of samples in a chunk. A series usually has fewer than this in one compaction, so it needs
+	// only one chunk.
 	maxChunkSamples = 240
 	// maxChunkBuckets limits the decoded size of a histogram chunk, in which every histogram is widened to the union of all buckets.
 	maxChunkBuckets = 256 << 10
@@ -45,7 +46,7 @@ type Segment struct {
 
 // Builder encodes samples into segments. Its zero value is ready to use.
 type Builder struct {
-	// Finished holds the finished segments. The caller may remove them.
+	// Finished holds the finished segments. The caller may remove segments from the slice once it has consumed them.
 	Finished []*Segment
 	open     *Segment
 }
@@ -77,7 +78,7 @@ func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
 	return nil
 }
 
-// Finish moves the last segment to Finished.
+// Finish appends the segment under construction, if any, to Finished.
 func (b *Builder) Finish() {
 	if b.open != nil {
 		b.Finished = append(b.Finished, b.open)
@@ -108,7 +109,7 @@ func encodeHistograms(samples []Sample) (chunk chunkenc.Chunk, n int, _ error) {
 		if buckets := len(h.PositiveBuckets) + len(h.NegativeBuckets); h.CounterResetHint == histogram.GaugeType {
 			width += buckets
 		} else {
-			width = max(width, buckets) // a counter loses no bucket without a reset
+			width = max(width, buckets) // until it is reset, a counter histogram keeps all its earlier buckets
 		}
 
 		if n*width > maxChunkBuckets {

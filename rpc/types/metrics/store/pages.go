@@ -13,8 +13,8 @@ import (
 
 var errChanged = serve.Errorf(serve.Unavailable, "the metric has changed while it was read: try again")
 
-// EachOpenPage calls f, in order, for each page that was open (not yet compacted) when listed was read. It stops when f returns false
-// or an error.
+// EachOpenPage calls f, in order, for each page of samples that was open (not yet compacted) in listed, a snapshot of the metric's state.
+// It stops when f returns false or an error.
 func (s *Store) EachOpenPage(ctx context.Context, partition []byte, listed *state.Listed, f func(*pagestate.Page) (bool, error)) error {
 	const bytesPerQuery = 512 << 10
 	req := &pagestate.Read{Partition: partition, From: listed.Metric.Folded, MaxBytes: bytesPerQuery}

@@ -28,7 +28,7 @@ type SeriesData struct {
 	peakBytes, currentBytes int
 }
 
-// seriesData holds the chunks of one series by level, and its samples from open pages.
+// seriesData holds the chunks of one series by downsampling level (0 is raw), and its samples from open (not yet compacted) pages.
 type seriesData struct {
 	chunks [machine.NumLevels][]sample.Chunk
 	open   []sample.Sample
@@ -38,7 +38,7 @@ func newReading(req *state.List, listed *state.Listed, meter Meter) *SeriesData 
 	return &SeriesData{listed: listed, req: req, meter: meter, series: make(map[uint64]*seriesData)}
 }
 
-// Read returns a SeriesData of the given series. listed is the result of Segments for req, which must set WithSources.
+// Read loads the data of the series with the given ids. req must have WithSources set, and listed must be what Segments returned for req.
 func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed, ids []uint64, meter Meter) (*SeriesData, error) {
 	const seriesCost = 256
 	if err := meter(seriesCost * len(ids)); err != nil {
@@ -51,11 +51,11 @@ func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed,
 	}
 
 	slices.Sort(ids)
-	hasAny := func(segment *state.Segment) bool {
+	overlapsIDs := func(segment *state.Segment) bool {
 		i, _ := slices.BinarySearch(ids, segment.MinId)
 		return i < len(ids) && ids[i] <= segment.MaxId
 	}
-	if err := r.addSegments(ctx, hasAny, s.cachedSegment, func(id uint64) *seriesData { return r.series[id] }); err != nil {
+	if err := r.addSegments(ctx, overlapsIDs, s.cachedSegment, func(id uint64) *seriesData { return r.series[id] }); err != nil {
 		return nil, err
 	}
 
@@ -72,11 +72,11 @@ func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed,
 	})
 }
 
-// ReadCompacted is like Read for all series with an ID in [minID, maxID]. It skips open pages and bypasses the cache.
+// ReadCompacted is like Read, but loads all series with an ID in [minID, maxID], skips open pages and bypasses the cache.
 func (s *Store) ReadCompacted(ctx context.Context, req *state.List, listed *state.Listed, minID, maxID uint64) (*SeriesData, error) {
 	r := newReading(req, listed, Unmetered)
-	hasAny := func(segment *state.Segment) bool { return segment.MaxId >= minID && segment.MinId <= maxID }
-	return r, r.addSegments(ctx, hasAny, s.segment, func(id uint64) *seriesData {
+	overlapsIDs := func(segment *state.Segment) bool { return segment.MaxId >= minID && segment.MinId <= maxID }
+	return r, r.addSegments(ctx, overlapsIDs, s.segment, func(id uint64) *seriesData {
 		if r.series[id] == nil && id >= minID && id <= maxID {
 			r.series[id] = &seriesData{}
 		}
@@ -104,9 +104,9 @@ func (s *Store) cachedSegment(ctx context.Context, row *state.Segment) ([]byte, 
 	return data, err
 }
 
-// addSegments fetches the wanted segments concurrently, and distributes their chunks to the series. partsOf returns nil for a series
+// addSegments fetches the wanted segments concurrently, and distributes their chunks to the series. seriesByID returns nil for a series
 // that should be skipped.
-func (r *SeriesData) addSegments(ctx context.Context, isWanted func(*state.Segment) bool, fetch func(context.Context, *state.Segment) ([]byte, error), partsOf func(uint64) *seriesData) error {
+func (r *SeriesData) addSegments(ctx context.Context, isWanted func(*state.Segment) bool, fetch func(context.Context, *state.Segment) ([]byte, error), seriesByID func(uint64) *seriesData) error {
 	rows := slices.DeleteFunc(slices.Clone(r.listed.Segments), func(s *state.Segment) bool { return !isWanted(s) })
 	// Order segments by the pages they came from, so that the first write wins if two samples have the same timestamp.
 	slices.SortFunc(rows, func(a, b *state.Segment) int {
@@ -129,7 +129,7 @@ func (r *SeriesData) addSegments(ctx context.Context, isWanted func(*state.Segme
 		}
 
 		for i, row := range batch {
-			size, err := addChunks(contents[i], row.Level, partsOf)
+			size, err := addChunks(contents[i], row.Level, seriesByID)
 			if err := cmp.Or(err, r.meter(size.bytes+chunkCost*size.chunks)); err != nil {
 				return err
 			}
@@ -143,13 +143,13 @@ type addedSize struct{ chunks, bytes int }
 
 // addChunks adds the wanted chunks to their series. It copies them unless they make up most of the segment, so that a query for a
 // few series does not keep every segment in memory.
-func addChunks(segment []byte, level uint32, partsOf func(uint64) *seriesData) (size addedSize, _ error) {
+func addChunks(segment []byte, level uint32, seriesByID func(uint64) *seriesData) (size addedSize, _ error) {
 	var wanted []sample.Chunk
 	for chunk, err := range sample.Chunks(segment) {
 		if err != nil {
 			return size, err
 		}
-		if partsOf(chunk.ID) != nil {
+		if seriesByID(chunk.ID) != nil {
 			wanted, size.bytes = append(wanted, chunk), size.bytes+chunk.Size()
 		}
 	}
@@ -159,7 +159,7 @@ func addChunks(segment []byte, level uint32, partsOf func(uint64) *seriesData) (
 		if !aliasSegment {
 			chunk = chunk.Clone()
 		}
-		p := partsOf(chunk.ID)
+		p := seriesByID(chunk.ID)
 		p.chunks[level] = append(p.chunks[level], chunk)
 	}
 
@@ -194,7 +194,8 @@ func (r *SeriesData) column(p *seriesData, level int, column sample.Column) ([]s
 		return nil, err
 	}
 
-	// Ignore samples past the level's watermark: they belong to an unfinished rollup.
+	// Downsampling to this level is complete only before the time Rolled[level]. Ignore later samples: they belong to an unfinished
+	// rollup.
 	rolled := r.listed.Metric.Rolled[level]
 	stored = sample.Between(sample.Merge(stored), math.MinInt64, rolled-1)
 	if rolled > r.req.To {

@@ -61,7 +61,7 @@ func byLabels(a, b Series) int { return labels.Compare(a.Labels, b.Labels) }
 func (s *Store) Series(ctx context.Context, partition []byte, listed *state.Listed, wanted Selector, meter Meter) (found []Series, _ error) {
 	m := listed.Metric
 
-	// Clamping the range to the metric's hours lets more queries share a cache entry.
+	// Clamp the range to the hours in which the metric has samples, so that more queries share a cache entry.
 	req := &state.List{Partition: partition, From: int64(max(machine.HourOf(wanted.From), m.FirstHour)), To: int64(min(machine.HourOf(wanted.To), m.LastHour))}
 	if req.From > req.To {
 		return nil, nil
@@ -77,7 +77,7 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 	all := &seriesList{epoch: m.Epoch, version: m.SeriesVersion}
 	size := 0
 	tempBytes := 0
-	defer func() { _ = meter(-tempBytes) }() // an error here is caused by other allocations, and is reported to their owners
+	defer func() { _ = meter(-tempBytes) }() // a refund fails only because of other charges, which report the error
 
 	for more := true; more; more = len(req.After) > 0 {
 		page, err := s.nextSeries(ctx, req, listed)
@@ -111,7 +111,8 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 	return found, nil
 }
 
-// nextSeries returns the next page of series and advances the cursor in req. It returns nil on error or if the metric was deleted.
+// nextSeries returns the next batch of a paginated series listing and advances the cursor in req. It returns nil on error or if the metric
+// was deleted.
 func (s *Store) nextSeries(ctx context.Context, req *state.List, listed *state.Listed) ([]Series, error) {
 	page, err := Do[state.Listed](ctx, s, machine.OpSeries, req)
 	if err != nil || page.Metric.GetEpoch() != listed.Metric.Epoch {

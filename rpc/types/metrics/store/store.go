@@ -1,4 +1,5 @@
-// Package store reads and writes the rows, pages and segments of metrics.
+// Package store reads and writes the stored form of metrics: state machine rows, pages (newly written samples) and segments (compacted
+// samples).
 package store
 
 import (
@@ -91,7 +92,8 @@ func Do[R any, P message.Pointer[R]](ctx context.Context, s *Store, op uint8, re
 	return calls.DoAtSlot[R, P](ctx, s.node, pages.SlotOf(req.GetPartition()), Call(op, req))
 }
 
-// Meter charges bytes of memory to an operation, and returns an error if it exceeds its limit. It is safe for concurrent use.
+// Meter charges bytes of memory to an operation, and returns an error if the operation then exceeds its memory limit. A negative value
+// refunds memory. It is safe for concurrent use.
 type Meter func(bytes int) error
 
 // Unmetered is a Meter without a limit, for work whose memory use is bounded by other means.
@@ -117,7 +119,7 @@ func (s *Store) MetricNames(ctx context.Context, d database.Database, meter Mete
 		return page.GetNext(), len(page.GetNext()) > 0, err
 	})
 
-	// Hide deleted metrics that have received neither samples nor metadata since. They are only waiting to be swept.
+	// Hide metrics that were deleted and have not received samples or metadata again. Their rows are only awaiting garbage collection.
 	all = slices.DeleteFunc(all, func(n *state.Named) bool { return n.LastHour == 0 && n.Entry.GetMetadata().SizeVT() == 0 })
 	slices.SortFunc(all, func(a, b *state.Named) int { return strings.Compare(a.Entry.GetName(), b.Entry.GetName()) })
 	return all, err
@@ -157,7 +159,7 @@ func (s *Store) Segments(ctx context.Context, req *state.List) (*state.Listed, e
 			return nil, err
 		case all == nil:
 			all = page
-		case page.Metric.GetVersion() != all.Metric.Version || page.Metric.GetEpoch() != all.Metric.Epoch: // changed between pages: start over
+		case page.Metric.GetVersion() != all.Metric.Version || page.Metric.GetEpoch() != all.Metric.Epoch: // the metric changed: start over
 			all = nil
 			req.After = nil
 			continue
@@ -171,7 +173,8 @@ func (s *Store) Segments(ctx context.Context, req *state.List) (*state.Listed, e
 	}
 }
 
-// Stage compresses a segment and stores it as a blob in the cluster. The blob expires unless an OpChange commits the returned row.
+// Stage compresses a segment and stores it as a blob in the cluster. It returns the row that describes the segment. The blob expires
+// unless that row is committed with an OpChange command.
 func (s *Store) Stage(ctx context.Context, partition []byte, segment *sample.Segment) (*state.Segment, error) {
 	stored := s.Compress(segment.Data)
 	blob, err := s.Blobs.PutInCluster(ctx, pages.SlotOf(partition), stored)

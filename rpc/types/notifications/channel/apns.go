@@ -111,7 +111,7 @@ func classifyAPNs(resp webhook.Response, result *Result) {
 		Timestamp int64
 	}
 
-	_ = json.Unmarshal(resp.Body, &body) // without a reason, the status decides
+	_ = json.Unmarshal(resp.Body, &body) // if the body has no reason, the HTTP status determines the outcome
 	result.appendDetail(body.Reason)
 
 	switch result.Outcome = outcomeForStatus(resp.Status); {

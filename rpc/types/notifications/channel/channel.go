@@ -47,9 +47,9 @@ type Message struct {
 	Title, Body string
 	HTML        string
 	Language    string
-	// Address is an e-mail address, a phone number, the token of a device or the endpoint of a subscription.
+	// Address is an e-mail address, a phone number, a device's push token or the endpoint of a Web Push subscription.
 	Address string
-	// PublicKey and Auth are the keys of a subscription.
+	// PublicKey and Auth are the encryption keys of a Web Push subscription.
 	PublicKey, Auth []byte
 	// Unsubscribe is the opt-out link, or empty. Callback is the URL for delivery receipts.
 	Unsubscribe, Callback string
@@ -67,7 +67,7 @@ const (
 	Unknown
 	// Denied means that the provider rejected the credentials.
 	Denied
-	// Declined means that this provider will not carry the message, but another one may.
+	// Declined means that this provider will not accept the message, but another provider may.
 	Declined
 	// Rejected means that the message can never be sent.
 	Rejected
@@ -141,7 +141,8 @@ func Open(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	return nil, fmt.Errorf("kind %.64q: use smtp, webpush, fcm, apns, twilio or webhook", p.Kind)
 }
 
-// NewSecret returns a random secret for a kind, or "" if its secrets come from the provider.
+// NewSecret generates a random secret for a provider of the given kind. It returns "" for kinds whose secrets are issued by the external
+// service.
 func NewSecret(kind string) string {
 	switch kind {
 	case Webhook:

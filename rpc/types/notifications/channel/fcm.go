@@ -98,8 +98,8 @@ func parsePrivateKey(text string) any {
 	return nil
 }
 
-// accessToken returns a valid access token other than the rejected one. Concurrent callers share one token request and its
-// error.
+// accessToken returns the cached access token, or fetches a new one if the cached token has expired or equals rejected. Concurrent callers
+// share one token request and its error.
 func (t *fcm) accessToken(ctx context.Context, rejected string) (string, error) {
 	t.lock <- struct{}{}
 	defer func() { <-t.lock }()
@@ -170,7 +170,7 @@ func classifyFCM(resp webhook.Response, result *Result) {
 		}
 	}
 
-	_ = json.Unmarshal(resp.Body, &body) // without details, the status decides
+	_ = json.Unmarshal(resp.Body, &body) // if the body has no details, the HTTP status determines the outcome
 	result.appendDetail(body.Error.Message)
 	if result.Outcome = outcomeForStatus(resp.Status); resp.Status == http.StatusNotFound {
 		result.Outcome = Declined // the project or the URL is wrong
@@ -182,7 +182,7 @@ func classifyFCM(resp webhook.Response, result *Result) {
 		case d.ErrorCode == "UNREGISTERED", d.ErrorCode == "SENDER_ID_MISMATCH", badToken && resp.Status == http.StatusBadRequest:
 			result.Outcome = Gone
 			return
-		case d.ErrorCode == "THIRD_PARTY_AUTH_ERROR": // FCM's own key for Apple is wrong, which does not affect Android
+		case d.ErrorCode == "THIRD_PARTY_AUTH_ERROR": // FCM's APNs credentials are invalid; Android devices are not affected
 			result.Outcome = Retry
 			result.AddressSpecific = true
 		}

@@ -13,13 +13,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// httpTransport holds the code that the HTTP transports share.
+// httpTransport is embedded by all transports that use HTTP, and implements what they have in common.
 type httpTransport struct{ client *webhook.Client }
 
 // Close implements Transport.
 func (p httpTransport) Close() { p.client.Close() }
 
-// post sends a request. For a non-2xx response, it calls classify to set the Outcome of an otherwise complete Result.
+// post sends a request. For a non-2xx response, it fills in the Result's Detail and RetryAfter, and then calls classify to set its
+// Outcome.
 func (p httpTransport) post(ctx context.Context, m *Message, target string, header http.Header, body []byte, classify func(webhook.Response, *Result)) Result {
 	if !time.Now().Before(m.Expires) {
 		return expiredResult()

@@ -38,7 +38,7 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 		return nil, err
 	}
 
-	// The id does not use the sender's domain, because a retry through another provider needs the same id.
+	// The Message-ID uses a fixed domain instead of the sender's, so that it is the same if the mail is retried through another provider.
 	msg.SetMessageIDWithValue(hex.EncodeToString(m.ID[:]) + "@holdfast.invalid")
 	msg.SetGenHeaderPreformatted(mail.HeaderSubject, encodeSubject(m.Title))
 	msg.SetGenHeader("Auto-Submitted", "auto-generated") // suppresses out-of-office replies (RFC 3834)
@@ -62,8 +62,8 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 	return text.Bytes(), err
 }
 
-// encodeSubject encodes a title so that every mail client decodes it unchanged. go-mail would not fold a word that is too long
-// for a line, and would not escape a title that looks like an encoded word.
+// encodeSubject encodes a title so that every mail client decodes it unchanged. go-mail's own encoding is not enough: it does not wrap a
+// word that is too long for a header line, or escape a title that looks like an RFC 2047 encoded word.
 func encodeSubject(title string) string {
 	const maxPlain, wordBytes = 900, 39 // 39 bytes encode to a word that fits on the "Subject: " line (RFC 2047, section 2)
 	isPlain := !strings.ContainsFunc(title, func(r rune) bool { return r > '~' }) && !strings.Contains(title, "=?")

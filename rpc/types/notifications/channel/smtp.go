@@ -23,9 +23,11 @@ import (
 )
 
 const (
-	// commandTimeout can be short: until the dot that ends the mail data is sent, it is safe to give up and try another relay.
+	// commandTimeout limits each step of an SMTP session before the end of the mail data. It can be short: until the dot that ends the
+	// mail data is sent, it is safe to give up and try another relay.
 	commandTimeout = 15 * time.Second
-	// endOfDataTimeout is long, because timing out after the final dot can send the mail twice (RFC 5321, section 4.5.3.2.6).
+	// endOfDataTimeout limits the wait for the reply to the final dot. It is long, because a retry after this timeout can deliver the mail
+	// twice (RFC 5321, section 4.5.3.2.6).
 	endOfDataTimeout = 10 * time.Minute
 	// idleTimeout is how long an idle connection is kept for reuse.
 	idleTimeout = 5 * time.Second
@@ -49,14 +51,14 @@ type relay struct {
 	closed bool
 }
 
-// session is a connection that is ready for a mail.
+// session is an SMTP connection that has completed the greeting and login, and is ready to send a mail.
 type session struct {
 	conn   *limitedConn
 	client *smtp.Client
 	expiry *time.Timer // closes the session after idleTimeout in the pool
 }
 
-// limitedConn fails once it has read too much. Otherwise an endless reply would use up the node's memory.
+// limitedConn is a connection whose reads fail after a limited number of bytes, so that an endless reply cannot exhaust the node's memory.
 type limitedConn struct {
 	net.Conn
 	left int // the number of bytes that may still be read
@@ -143,7 +145,7 @@ func (t *relay) Send(ctx context.Context, m *Message) Result {
 	return result
 }
 
-// connect returns a new session, or nil and the reason.
+// connect returns a new session, or nil and a Result that describes the failure.
 func (t *relay) connect(ctx context.Context) (*session, Result) {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
@@ -220,7 +222,7 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 	s.conn.left = maxReplyBytes
 	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout)) // if this fails, so does the next command
 
-	isASCII := !strings.ContainsFunc(t.from.Address+to, func(result rune) bool { return result >= utf8.RuneSelf })
+	isASCII := !strings.ContainsFunc(t.from.Address+to, func(r rune) bool { return r >= utf8.RuneSelf })
 	if offered, _ := s.client.Extension("SMTPUTF8"); !offered && !isASCII {
 		return resultf(Declined, "the address needs SMTPUTF8, which the relay does not offer"), false
 	}
@@ -280,7 +282,7 @@ func failure(command string, err error, permanent Outcome) Result {
 		return resultf(permanent, "%s: %d %s", command, code, text)
 	default:
 		result := resultf(Retry, "%s: %d %s", command, code, text)
-		result.AddressSpecific = strings.HasPrefix(text, "4.2.") // about the mailbox (RFC 3463)
+		result.AddressSpecific = strings.HasPrefix(text, "4.2.") // 4.2.x codes concern only the recipient's mailbox (RFC 3463)
 		return result
 	}
 }
@@ -291,7 +293,8 @@ var relayRejection = regexp.MustCompile(`(?i)^5\.7\.|^5\.4\.5\b|\b(sender|relay(
 // noMailbox matches the enhanced status codes for an address that does not exist (RFC 3463, RFC 7505).
 var noMailbox = regexp.MustCompile(`^5\.1\.(1|6|10)\b`)
 
-// senderRejection matches Postfix's reply for a rejected sender, which it sends only after RCPT TO.
+// senderRejection matches Postfix's reply for a rejected sender address. Postfix delays that reply until RCPT TO, where it could be
+// mistaken for an unknown recipient.
 var senderRejection = regexp.MustCompile(`(?i)\bsender (address|verify)\b`)
 
 // recipientFailure classifies the error of RCPT TO.
@@ -307,7 +310,7 @@ func recipientFailure(err error) Result {
 	return result
 }
 
-// takeIdle removes and returns the most recently used idle session, or nil. It skips sessions that their timer is closing.
+// takeIdle removes and returns the most recently used idle session, or nil. It skips sessions whose idle timer has already fired.
 func (t *relay) takeIdle() *session {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -101,22 +101,22 @@ func classifyTwilio(resp webhook.Response, result *Result) {
 		Message string
 	}
 
-	_ = json.Unmarshal(resp.Body, &body) // without a code, the status decides
+	_ = json.Unmarshal(resp.Body, &body) // if the body has no code, the HTTP status determines the outcome
 	if body.Code != 0 {
 		result.appendDetail(strconv.Itoa(body.Code) + " " + body.Message)
 	}
 
 	switch result.Outcome = outcomeForStatus(resp.Status); {
-	case resp.Status >= http.StatusInternalServerError: // Twilio has no idempotency key, and may have sent it
+	case resp.Status >= http.StatusInternalServerError: // the message may have been sent, and Twilio has no idempotency keys
 		result.Outcome = Unknown
 	case IsGoneCode(strconv.Itoa(body.Code)):
 		result.Outcome = Gone
-	case result.Outcome == Rejected: // most other errors are about the account or its number
+	case result.Outcome == Rejected: // most other errors concern the Twilio account or the sending number
 		result.Outcome = Declined
 	}
 }
 
-// IsGoneCode reports whether an error code of Twilio means that a number is unsubscribed, invalid or not mobile.
+// IsGoneCode reports whether a Twilio error code means that a number is unsubscribed, invalid or not mobile.
 func IsGoneCode(code string) bool { return code == "21610" || code == "21211" || code == "21614" }
 
 // SignedByTwilio reports whether a callback has a valid Twilio signature. target is the callback URL that Twilio was given.

@@ -29,7 +29,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// maxWebPushBytes is the size of a payload that all push services must accept (RFC 8291, section 4).
+// maxWebPushBytes is the largest payload that every push service is required to accept (RFC 8291, section 4).
 const maxWebPushBytes = 3993
 
 // defaultHosts are the push services of Google, Mozilla, Apple and Microsoft.
@@ -97,9 +97,9 @@ func openWebPush(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	return &webPush{httpTransport{webhook.NewClient(dial)}, p, key, public}, nil
 }
 
-// AllowsEndpoint reports whether a provider may post to a subscription's endpoint. Browsers choose their endpoints, so this
-// allowlist prevents server-side request forgery (SSRF). A host without a port allows HTTPS on port 443. A loopback endpoint may
-// also use HTTP, and any port if its allowlist entry has none.
+// AllowsEndpoint reports whether a provider may post to a subscription's endpoint. Browsers choose their endpoints, so this allowlist
+// prevents server-side request forgery (SSRF). An allowlist entry without a port allows only HTTPS on port 443. A loopback endpoint may
+// also use HTTP, and may use any port if its allowlist entry does not specify one.
 func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
 	u, err := url.Parse(endpoint)
 	// Reject IPv6 zone identifiers: "[::1%.push.example]" would end with an allowed suffix.
@@ -167,7 +167,7 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 		switch result.Outcome = outcomeForStatus(resp.Status); {
 		case resp.Status == http.StatusNotFound, resp.Status == http.StatusGone:
 			result.Outcome = Gone
-		case result.Outcome == Denied: // the browser has subscribed with another key
+		case result.Outcome == Denied: // the browser subscribed with a different VAPID key
 			result.Outcome = Rejected
 		}
 	})

@@ -20,10 +20,11 @@ import (
 )
 
 const (
-	// The number of concurrency slots per provider and priority on a node. SMTP relays allow few connections.
+	// httpSlots and mailSlots are the numbers of concurrency slots per provider and priority on a node, for HTTP and SMTP providers
+	// respectively. mailSlots is lower because SMTP relays allow few connections.
 	httpSlots, mailSlots = 128, 20
-	// stallTimeout is how long all slots can be held without progress before the provider counts as Slow and the next one is
-	// used.
+	// stallTimeout is how long all concurrency slots can be held without progress before Acquire returns Slow, which makes the sender fail
+	// over to the next provider.
 	stallTimeout = 3 * time.Second
 
 	// The circuit breaker opens after this many consecutive failures. Each time it reopens, it stays open twice as long.
@@ -40,17 +41,18 @@ const causeRetryAfter, causePolicy = "retry_after", "rate_policy"
 type Provider struct {
 	// Config includes the decrypted secret. It must not be modified.
 	Config *pb.Provider
-	// Transport is nil if this node cannot use the provider, which is then always paused.
+	// Transport is nil if this node cannot use the provider, for example because it cannot decrypt the secret. Such a provider is always
+	// reported as paused.
 	Transport channel.Transport
 
 	log      *slog.Logger
-	revision uint64                // of the catalog setting
+	revision uint64                // the revision of the provider's catalog setting
 	slots    [pb.Critical]slotPool // indexed by priority-1
 	rate     *rateLimiter          // nil without a policy
 
 	mu          sync.Mutex
 	failures    int           // consecutive failed attempts
-	pause       time.Duration // how long the breaker last opened for after failures; reset by a success
+	pause       time.Duration // the breaker's current backoff; doubled when it reopens, reset by a success
 	pausedUntil time.Time
 	cause       string    // why the breaker last opened: an outcome label, causeRetryAfter or causePolicy
 	probedAt    time.Time // when Probe last allowed a message

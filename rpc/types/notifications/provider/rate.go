@@ -20,7 +20,8 @@ const (
 	tokenTTL = 100 * time.Millisecond
 	// maxTokenWait is the longest wait before the policy is checked again, because it may have changed.
 	maxTokenWait = time.Second
-	// reservationTTL is how long after a token becomes available it stays reserved for a waiting higher priority.
+	// reservationTTL is how long a newly available token is reserved for a waiting message. Messages of lower priority cannot take it
+	// during that time.
 	reservationTTL = 100 * time.Millisecond
 )
 
@@ -36,15 +37,15 @@ type rateLimiter struct {
 	remaining     uint32        // the policy's remaining quota at the last fetch
 	fetchedAt     time.Time
 	notBefore     time.Time              // the earliest time of the next fetch
-	reservedUntil [pb.Critical]time.Time // by priority-1: until when lower priorities must not take a token
+	reservedUntil [pb.Critical]time.Time // indexed by priority-1; lower priorities get no token before this time
 }
 
 func newRateLimiter(limits limitspb.LimitsClient, name, policy string) *rateLimiter {
 	return &rateLimiter{limits: limits, name: name, policy: policy, lock: make(chan struct{}, 1)}
 }
 
-// checkRequest returns the rate limit check for a provider's tokens. A policy with the scope "client" limits each provider
-// separately, and a policy with the scope "resource" limits all its providers together.
+// checkRequest returns the rate limit request that takes weight tokens for the named provider. A policy with the scope "client" limits
+// each provider separately, and a policy with the scope "resource" limits all its providers together.
 func checkRequest(name, policy string, weight uint32) *limitspb.CheckRequest {
 	return &limitspb.CheckRequest{ClientId: "provider:" + name, Resource: "notifications", Policies: []string{policy}, Weight: &weight}
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
 )
 
-// The limits of providers.
+// Limits on the number of providers and on the size of their fields.
 const (
 	maxProviders = 32
 	maxName      = 64
@@ -98,8 +98,8 @@ func checkFields(req *pb.Provider) error {
 	return c.Err
 }
 
-// canKeepSecret reports whether an update that omits the secret keeps the stored one. A stored password is never sent to a
-// different server.
+// canKeepSecret reports whether an update that omits the secret keeps the stored one. Changing the URL discards it, so that a stored
+// password is never sent to a different server. Webhooks are exempt, because their secret only signs requests.
 func canKeepSecret(old, next *pb.Provider) bool {
 	return old.Kind == next.Kind && (old.Url == next.Url || next.Kind == channel.Webhook)
 }
@@ -136,7 +136,7 @@ func (s *Set) Delete(ctx context.Context, req *pb.ProviderRequest) (*pb.Accepted
 // Cap returns the cap on the number of providers.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("notification_providers", maxProviders) }
 
-// Effects lists the providers that were stored by the principals for which by returns true.
+// Effects lists the providers whose author (the principal that stored them) satisfies by.
 func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
 	for _, setting := range s.settings.All() {
 		if by(setting.Value.Author) {

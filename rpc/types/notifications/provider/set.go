@@ -45,7 +45,8 @@ func (s *Set) Close() {
 	s.replace(nil)
 }
 
-// All returns the providers in name order. A provider that was stored again starts with a closed circuit breaker.
+// All returns the providers in name order. If a provider's setting has a new revision, All recreates the provider, which resets its
+// circuit breaker.
 func (s *Set) All() []*Provider {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -108,7 +109,7 @@ func secretAAD(name string) []byte { return []byte("notification provider\x00" +
 // Await waits until this node knows about the named provider, if it exists.
 func (s *Set) Await(ctx context.Context, name string) error { return s.settings.Await(ctx, name) }
 
-// Named returns the provider with a name, or nil.
+// Named returns the provider with the given name, or nil if there is none.
 func (s *Set) Named(name string) *Provider {
 	for _, p := range s.All() {
 		if p.Config.Name == name {
@@ -128,7 +129,7 @@ func (s *Set) OfKind(kind string) (list []*Provider) {
 	return list
 }
 
-// KindFor returns the provider kind for a device that does not name a provider.
+// KindFor returns the provider kind for a device that was registered without an explicit provider.
 func KindFor(d *state.Device) string {
 	switch {
 	case len(d.PublicKey) > 0:

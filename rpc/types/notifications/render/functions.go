@@ -41,7 +41,7 @@ func usageIfWrongArity(function string, arguments int) (usage string) {
 
 var errBuiltTooLarge = fmt.Errorf("functions would build more than %d bytes of text", maxBuiltBytes)
 
-// charge counts the size of values, multiplied by times, against the maxBuiltBytes budget.
+// charge adds the printed size of values, multiplied by times, to p.builtBytes, and returns an error if the total exceeds maxBuiltBytes.
 func (p *program) charge(times int, values ...any) error {
 	for _, value := range values {
 		text, isText := value.(string)
@@ -65,7 +65,8 @@ func (p *program) limited(build func(...any) string) func(...any) (string, error
 	}
 }
 
-// checkBuilt rejects a string that is too long to be output. Such a string could only serve to make comparisons slow.
+// checkBuilt rejects a function result that is longer than maxOutputBytes. A template could never print such a string, but could use it to
+// waste CPU time in comparisons.
 func checkBuilt(text string) (string, error) {
 	if len(text) > maxOutputBytes {
 		return "", errOutputTooLarge
@@ -73,7 +74,8 @@ func checkBuilt(text string) (string, error) {
 	return text, nil
 }
 
-// wideVerb matches a verb that could make a short value long, or use one value many times.
+// wideVerb matches a printf verb that could inflate the output: one with * or a number above 99 as its width or precision, or with an
+// argument index, which can repeat a value.
 var wideVerb = regexp.MustCompile(`%[-+# 0-9.]*(\*|\[|[1-9][0-9]{2})`)
 
 var verb = regexp.MustCompile(`%[-+# 0-9.]*[a-zA-Z%]`)
@@ -84,7 +86,7 @@ func (p *program) printf(format string, values ...any) (string, error) {
 		return "", errors.New("the format must not have *, [n] or a width above 99")
 	}
 
-	// The width of a verb applies to each element of a list.
+	// A verb's width pads each element of a list separately, so charge values other than strings for the worst case.
 	const maxWidth = 100
 	for _, value := range values {
 		times := 1
@@ -100,7 +102,7 @@ func (p *program) printf(format string, values ...any) (string, error) {
 		return "", err
 	}
 
-	// JSON does not distinguish 5 from 5.0, so a price must be printable with %.2f in both cases.
+	// JSON does not distinguish 5 from 5.0, so convert an integer to a float if its verb expects one, as %.2f does.
 	next := 0
 	for _, v := range verb.FindAllString(format, -1) {
 		if v[len(v)-1] == '%' || next == len(values) {
@@ -150,8 +152,8 @@ var formNames = map[plural.Form]string{
 	plural.Zero: "zero", plural.One: "one", plural.Two: "two", plural.Few: "few", plural.Many: "many", plural.Other: "other",
 }
 
-// plural returns the text for a number, with # replaced by the number. choices are pairs of a form and a text. A form is a CLDR
-// plural category, or an exact number such as "=0". As a shorthand, two choices can be just the singular and the plural text.
+// plural returns the text for a number, with # replaced by the number. choices are pairs of a form and a text. A form is a CLDR plural
+// category, or an exact number such as "=0". As a shorthand, choices may consist of only two texts, the singular and the plural.
 func (p *program) plural(count any, choices ...string) (string, error) {
 	number := fmt.Sprint(count)
 	form, err := p.formOf(number)
@@ -199,7 +201,7 @@ func (p *program) formOf(number string) (plural.Form, error) {
 	// CLDR's plural rules depend only on the last digits of large operands, so reduce them to fit an int.
 	operand := func(digits string) int {
 		const modulus = 10_000_000
-		n, _ := strconv.ParseInt(digits, 10, 64) // no digits mean 0
+		n, _ := strconv.ParseInt(digits, 10, 64) // an empty string yields 0
 		if n >= modulus {
 			n = modulus + n%modulus
 		}

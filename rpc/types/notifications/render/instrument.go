@@ -8,17 +8,17 @@ import (
 )
 
 const (
-	// maxDefined is the maximum number of templates that one text can define.
+	// maxDefined is the maximum number of templates that one text (a title, body or HTML source) can declare with {{define}}.
 	maxDefined = 50
 	// maxDepth limits the nesting of actions, parentheses and template calls, which bounds stack use. Each "else if" adds a level.
 	maxDepth = 200
-	// maxEscaping limits how many times html/template reads the source of a text. It reads the body of each loop twice, and
-	// each called template up to twice, so nesting multiplies its work before the first step is counted.
+	// maxEscaping limits the work of html/template's escaping pass, as a multiple of the source size. That pass reads each loop body twice
+	// and each called template up to twice, so nesting multiplies its work. It runs before execution, where maxSteps cannot limit it.
 	maxEscaping = 64
 )
 
-// instrument validates all branches of a text's templates, and inserts calls that count steps at run time. escaping estimates
-// the work that html/template needs to escape them, in bytes of source.
+// instrument validates the parse trees of a text, including branches that may never run, and inserts calls that count steps (loop
+// iterations and template calls) at run time. escaping estimates how many bytes of source html/template will read to escape the templates.
 func instrument(trees map[string]*parse.Tree) (escaping float64, _ error) {
 	w := walker{trees: trees, done: make(map[string]*cost)}
 	for _, name := range slices.Sorted(maps.Keys(trees)) {
@@ -177,7 +177,8 @@ func (w *walker) insertLoopCall(pipe *parse.PipeNode) {
 	pipe.Cmds = append(pipe.Cmds, &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{name}})
 }
 
-// insertStepCall puts {{$_ := step SIZE}} at the beginning of a list. A declaration prints nothing, so HTML is not affected.
+// insertStepCall puts {{$_ := step SIZE}} at the beginning of a list. A variable declaration prints nothing, so it does not affect the
+// output or HTML escaping.
 func (w *walker) insertStepCall(list *parse.ListNode, size int) {
 	at := list.Position()
 	call := &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{
@@ -185,7 +186,7 @@ func (w *walker) insertStepCall(list *parse.ListNode, size int) {
 		&parse.NumberNode{NodeType: parse.NodeNumber, Pos: at, IsInt: true, Int64: int64(size), Text: fmt.Sprint(size)},
 	}}
 
-	result := &parse.VariableNode{NodeType: parse.NodeVariable, Pos: at, Ident: []string{"$ "}} // a name that templates cannot write
+	result := &parse.VariableNode{NodeType: parse.NodeVariable, Pos: at, Ident: []string{"$ "}} // the space prevents clashes
 	pipe := &parse.PipeNode{NodeType: parse.NodePipe, Pos: at, Decl: []*parse.VariableNode{result}, Cmds: []*parse.CommandNode{call}}
 	list.Nodes = append([]parse.Node{&parse.ActionNode{NodeType: parse.NodeAction, Pos: at, Pipe: pipe}}, list.Nodes...)
 }

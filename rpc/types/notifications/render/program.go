@@ -13,7 +13,7 @@ import (
 	"golang.org/x/text/language"
 )
 
-// The limits of one text.
+// Resource limits for rendering one text: a title, a body or an HTML body.
 const (
 	maxOutputBytes = 256 << 10
 	maxTitle       = 1000 // characters
@@ -29,8 +29,8 @@ type executable interface {
 	Execute(io.Writer, any) error
 }
 
-// program holds the parsed texts of a translation. Their functions are bound to the state of the current run, so a program is
-// not safe for concurrent use.
+// program holds the parsed texts of a translation. Their template functions are methods of the program and update its per-run state, so a
+// program is not safe for concurrent use.
 type program struct {
 	language          language.Tag
 	title, body, html executable
@@ -136,8 +136,8 @@ func rewordError(err error) error {
 // not report a missing variable: it returns nil, which makes the next operation fail.
 var dependsOnVariables = regexp.MustCompile(noVariable + `|at <[^>]*(\bindex\b|\battribute\b|\$)|at <\.`)
 
-// tryWithoutVariables does a dry run to find errors that only show during execution, such as an unclosed HTML attribute. It
-// checks each text only up to its first variable.
+// tryWithoutVariables does a dry run to find errors that are only detected during execution, such as an unclosed HTML attribute. Execution
+// stops at the first use of a variable, so the rest of each text is not checked.
 func (p *program) tryWithoutVariables(in *Input) error {
 	for _, text := range []executable{p.title, p.body, p.html} {
 		if text == nil {
@@ -151,7 +151,7 @@ func (p *program) tryWithoutVariables(in *Input) error {
 	return nil
 }
 
-// stepFunction is added after parsing, so templates cannot call it themselves.
+// stepFunction is the template function name of program.step. It is registered after parsing, so templates cannot call it themselves.
 const stepFunction = "step"
 
 var errTooManySteps = fmt.Errorf("the template takes more than %d loop iterations and template calls, or too much work in them", maxSteps)
@@ -166,10 +166,11 @@ func (p *program) step(size int) (string, error) {
 	return "", p.input.stopwatch.tick(1 + size/bytesPerTick)
 }
 
-// loopFunction is added after parsing, like stepFunction. It passes the operand of a range through unchanged.
+// loopFunction is the template function name of program.loop. Like stepFunction, it is registered after parsing.
 const loopFunction = "loop"
 
-// loop counts an object's keys, because range sorts them all before the first iteration, even if that iteration breaks.
+// loop returns the operand of a range action unchanged. If the operand is a map, loop limits the total number of keys to maxSteps, because
+// range sorts all keys up front, even if the first iteration breaks out of the loop.
 func (p *program) loop(over any) (any, error) {
 	object, _ := over.(map[string]any)
 	p.sortedKeys += len(object)

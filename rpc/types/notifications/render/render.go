@@ -43,8 +43,8 @@ type translation struct {
 	programs  sync.Pool // of *program, each of which renders one message at a time
 }
 
-// Compile validates and prepares a template. Errors name the field and the line. Like the methods of Template, it also fails if
-// ctx is cancelled, which does not mean that the template is invalid.
+// Compile validates and prepares a template. Errors include the field and the line number. Like the methods of Template, Compile also
+// fails if ctx is cancelled; such an error does not mean that the template is invalid.
 func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template, error) {
 	t := &Template{Source: source, variants: make(map[string]*translations), scheduler: s}
 	dryRunInput := &Input{stopwatch: s.start(ctx)}
@@ -67,7 +67,7 @@ func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template
 	return t, nil
 }
 
-// add compiles and dry-runs the translations of one variant. field names them in errors.
+// add compiles and dry-runs the translations of one variant. field is the path of contents in the request, for error messages.
 func (t *Template) add(variant, field string, contents []*pb.Content, dryRunInput *Input) error {
 	if len(contents) == 0 {
 		return nil
@@ -139,7 +139,7 @@ func (t *Template) Render(ctx context.Context, in Input) (Output, error) {
 
 	chosen := all.list[0]
 	if in.Language != "" && len(all.list) > 1 {
-		// A low confidence means another language that the user may merely understand.
+		// Ignore a low-confidence match: it is a different language, which the user might not understand.
 		if _, i, confidence := all.matcher.Match(language.Make(in.Language)); confidence >= language.High {
 			chosen = all.list[i]
 		}
@@ -152,7 +152,7 @@ func (t *Template) Render(ctx context.Context, in Input) (Output, error) {
 	return chosen.render(&in, data)
 }
 
-// Check renders the variables in every language and variant, and returns the first error.
+// Check renders every language and variant of the template with the given variables, and returns the first error.
 func (t *Template) Check(ctx context.Context, variables []byte, withHTML bool) error {
 	in := Input{Variables: [][]byte{variables}, WithHTML: withHTML, stopwatch: t.scheduler.start(ctx)}
 	defer in.stopwatch.releaseSlot()
@@ -171,8 +171,8 @@ func (t *Template) Check(ctx context.Context, variables []byte, withHTML bool) e
 	return nil
 }
 
-// data returns the variables of the last notification. For a digest template, it adds .items, which lists the variables of all
-// notifications.
+// data returns the value to execute the template with: the variables of the last notification. For a digest template, it adds .items,
+// which lists the variables of all notifications.
 func (t *Template) data(variables [][]byte) (map[string]any, error) {
 	var items []any
 	last := map[string]any{}

@@ -162,7 +162,7 @@ func TestSlowRenderingsShareOneSlotAndStopOnCancel(t *testing.T) {
 			})
 		}
 
-		// This is longer than renderTimeout, which waiting for the slot must not use up.
+		// Sleep for longer than renderTimeout, to check that time spent waiting for the concurrency slot does not count toward it.
 		time.Sleep(3 * time.Second)
 		synctest.Wait()
 		if got := busy.Load(); got != 1 {

@@ -8,23 +8,23 @@ import (
 )
 
 const (
-	// renderTimeout limits how long rendering one message, or one check, may take. The step counters cannot see work inside Go's
-	// built-in functions, such as comparing long strings.
+	// renderTimeout limits how long rendering one message, or one Check call, may take. It is needed because maxSteps and maxExecutedBytes
+	// do not cover the work inside Go's built-in functions, such as comparing long strings.
 	renderTimeout = time.Second
-	// The clock is read once every ticksPerClockRead writes and steps, so small texts never read it. A large step counts as several
-	// ticks.
+	// Work is measured in ticks: one for each write or step (a loop iteration or template call), plus one for every bytesPerTick bytes of
+	// source in a step. The clock is read once every ticksPerClockRead ticks, so rendering a small text never reads it.
 	ticksPerClockRead, bytesPerTick = 64, 64
 	// maxClockInterval caps the time counted between two clock reads, so that a stalled process does not fail a message.
 	maxClockInterval = renderTimeout / 4
-	// timeSlice is how long a rendering runs before it needs a slot, and how long it then keeps the slot.
+	// timeSlice is how long a rendering runs before it needs one of the Scheduler's concurrency slots, and how long it may then hold that
+	// slot.
 	timeSlice = 2 * time.Millisecond
 )
 
 var errSlow = errors.New("the template takes too long for these variables")
 
-// Scheduler keeps slow renderings from using all processors of a node. They share a few concurrency slots round-robin, so a slow
-// template delays another one by time slices, and not by whole renderings. Fast renderings need no slot. It is safe for
-// concurrent use.
+// Scheduler keeps slow renderings from using all processors of a node. They share a few concurrency slots round-robin, so a slow rendering
+// waits only for the time slices of the others, not for them to finish. Fast renderings need no slot. It is safe for concurrent use.
 type Scheduler struct{ slots chan struct{} }
 
 // NewScheduler returns a Scheduler with a slot for every four processors, and at least one.
@@ -32,7 +32,7 @@ func NewScheduler() *Scheduler {
 	return &Scheduler{slots: make(chan struct{}, max(runtime.GOMAXPROCS(0)/4, 1))}
 }
 
-// stopwatch measures the time that the texts of one call take, not counting waits for a slot.
+// stopwatch measures the rendering time of one Compile, Render or Check call, excluding the time spent waiting for a concurrency slot.
 type stopwatch struct {
 	ctx       context.Context
 	scheduler *Scheduler

@@ -21,14 +21,15 @@ import (
 const (
 	// maxInboxItemBytes limits the combined size of an inbox item's title and body, in bytes.
 	maxInboxItemBytes = 64 << 10
-	// maxUnknownMailAttempts is how many times a mail may be sent without a response. Not every mail client hides duplicates.
+	// maxUnknownMailAttempts is how many attempts to send a mail may have an unknown outcome. Each may have delivered a copy, and not
+	// every mail client hides duplicates.
 	maxUnknownMailAttempts = 5
 	// reportTimeout is how long a node keeps trying to store an outcome. If it gives up, the leader records the outcome as unknown.
 	reportTimeout = 10 * time.Minute
 )
 
-// compose renders a delivery's message. If a digest is too large, its later items are left out and stay due. If no message can
-// be rendered, compose returns the step to apply instead.
+// compose renders a delivery's message. If a digest is too large, its later items are left out and remain queued for another message. If
+// no message can be rendered, compose instead returns a step (a state machine command) that postpones or fails the delivery.
 func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Message) bool) (*channel.Message, *state.Step) {
 	template, err := t.Templates.Version(ctx, d.plan.Template, d.plan.Version)
 	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
@@ -44,7 +45,7 @@ func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Mess
 		switch {
 		case err == nil && fits(m):
 			return m, nil
-		case ctx.Err() != nil: // the rendering was cancelled, which is no fault of the template
+		case ctx.Err() != nil: // the rendering was cancelled, so the template may still be valid
 			return nil, postponeStep(t.now()+notReadyDelay.Milliseconds(), machine.ReasonRetry)
 		case count > 1:
 			d.work.Notifications = d.work.Notifications[:count/2]
@@ -69,8 +70,8 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 		Track:     func(url string) string { return t.Tickets.ClickLink(d.ticketDelivery(), url) },
 	}
 
-	// The id covers all items. A digest with different items is a different message, which a receiver must not discard as a
-	// duplicate.
+	// The message id is a hash over all notifications in the message. A digest with different items is a different message, which a
+	// receiver must not discard as a duplicate.
 	id := sha256.New()
 	expires := int64(never)
 	id.Write([]byte(n.User + "\x00" + d.Channel + "\x00"))
@@ -102,7 +103,8 @@ func (d *delivery) ticketDelivery() tickets.Delivery {
 	return tickets.Delivery{User: d.notification.User, Notification: d.notification.Id, Channel: d.Channel}
 }
 
-// deliverToInbox renders a delivery and adds it to the user's inbox. moved is false if any part of it is still due.
+// deliverToInbox renders a delivery and adds it to the user's inbox. moved reports whether the delivery has left its queue position; it is
+// false if some notifications of a digest are still due.
 func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ error) {
 	memberCount := len(d.work.Notifications)
 	m, step := t.compose(ctx, d, func(m *channel.Message) bool { return len(m.Title)+len(m.Body) <= maxInboxItemBytes })
@@ -132,7 +134,7 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 			step = &state.Step{Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt, Provider: o.provider.Config.Name}}}
 		}
 
-		// Keep waiting even if the term ends: once the step has committed, the message can still be sent.
+		// Wait for the step's result even if this node loses leadership: if the Begin step commits, this node can still send the message.
 		stepCtx, cancel := context.WithTimeout(t.sendCtx, serve.RequestTimeout)
 		defer cancel()
 
@@ -152,7 +154,8 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 	})
 }
 
-// send performs an attempt whose step has committed, releases its concurrency slot, and returns the report.
+// send performs an attempt whose Begin step has committed, releases its concurrency slot, and returns the command that reports the
+// outcome.
 func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *state.Report {
 	t.observeDelay(d)
 	if o.device != nil {
@@ -256,7 +259,7 @@ func (s *Sender) report(req *state.Report) {
 		ctx, cancel := context.WithTimeout(retryCtx, serve.RequestTimeout)
 		dropped, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, req)
 		if err == nil {
-			_ = shards.ReleaseAddresses(ctx, s.Node, dropped.Devices) // a leftover claim is replaced by the next registration
+			_ = shards.ReleaseAddresses(ctx, s.Node, dropped.Devices) // on failure, the next registration takes the address over
 		}
 
 		cancel()

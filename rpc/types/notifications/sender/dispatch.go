@@ -20,8 +20,9 @@ import (
 )
 
 const (
-	// busyWaitTimeout is how long a page waits for a busy provider before its deliveries are parked. parkedWaitTimeout is how long
-	// a page of parked deliveries waits for its provider before the queue is read again.
+	// busyWaitTimeout is how long a page (a batch of queue entries) waits for a busy provider before its deliveries are parked, that is,
+	// moved to a separate queue for that provider. parkedWaitTimeout is how long a page of parked deliveries waits for its provider before
+	// the queue is read again.
 	busyWaitTimeout, parkedWaitTimeout = 50 * time.Millisecond, time.Second
 	// notReadyDelay is how long a delivery is postponed if this node does not yet have its template, signing key or providers.
 	notReadyDelay = time.Second
@@ -92,13 +93,14 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 	})
 }
 
-// plan returns either the step for a delivery that should not be sent now, or the options for sending it. It returns neither for
-// an inbox delivery that is ready.
+// plan decides what happens to a delivery next. If it should be sent now, plan returns the options for sending it. Otherwise plan returns
+// a step: the state machine command that schedules, postpones or finishes it. Both results are nil for an inbox delivery that is ready.
 func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 	now := t.now()
 	user := d.work.User
 
-	// A step without an action makes the state machine end a forbidden or capped delivery itself.
+	// If the delivery is forbidden, or over its frequency cap (checked below), send a step without an action. The state machine then
+	// repeats the check and finishes the delivery itself.
 	if d.work.Forbidden {
 		return &state.Step{}, nil
 	}
@@ -172,7 +174,7 @@ func (t *term) shouldDrop(ctx context.Context, d *delivery) (bool, error) {
 	return found.GetJob() != nil && found.Job.CreatedAt < cutoff, err
 }
 
-// wasDue reports whether the original cluster could have sent a delivery before cutoff.
+// wasDue reports whether the cluster from which the backup was taken could have sent a delivery before cutoff.
 func (t *term) wasDue(d *delivery, cutoff int64) bool {
 	// Due is meaningless if the notification has not been scheduled yet, or was scheduled only after the restore.
 	n := d.notification
@@ -181,12 +183,13 @@ func (t *term) wasDue(d *delivery, cutoff int64) bool {
 		return t.startOf(d.plan, d.work.User) < cutoff
 	}
 
-	// Dropping one channel activates the next one with a new due time, so that one must be dropped too.
+	// Dropping one channel activates the next one with a new due time, so also treat a delivery as due if another channel of its
+	// notification was dropped.
 	wasDropped := func(other *state.Delivery) bool { return other.Reason == machine.ReasonDropped }
 	return d.Due < cutoff || slices.ContainsFunc(n.Deliveries, wasDropped)
 }
 
-// startOf returns when a plan begins for a user.
+// startOf returns a job's start time for a user, in Unix milliseconds. A local start time is resolved in the user's time zone.
 func (s *Sender) startOf(plan *state.Plan, user *state.User) int64 {
 	if !plan.Local {
 		return plan.Start
@@ -241,7 +244,8 @@ func (o option) key() string {
 	return o.provider.Config.Name
 }
 
-// optionsFor returns the options that are not in done. Push must use all of them; other channels need only one.
+// optionsFor returns the options that are not in done. A push notification must be sent through every option, one per device; other
+// channels need only one option to succeed.
 func (s *Sender) optionsFor(user *state.User, channelName string, done []string) (options []option) {
 	if channelName == pb.Push {
 		for _, device := range slices.Backward(user.Devices) { // the newest is most likely to be in use
@@ -262,7 +266,7 @@ func (s *Sender) HasProvider(user *state.User, channel string) bool {
 	return channel == pb.InApp || len(s.optionsFor(user, channel, nil)) > 0
 }
 
-// acquire returns an option for which it has acquired a concurrency slot and a token. If there is none, it returns the provider
+// acquire returns an option for which it has acquired a concurrency slot and a rate limit token. If there is none, it returns the provider
 // that the delivery should wait for, or nil if all circuit breakers are open.
 func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *page) (chosen *option, blocker *provider.Provider) {
 	usable := slices.DeleteFunc(slices.Clone(options), func(o option) bool { return o.provider.PausedFor() > 0 })
@@ -303,8 +307,8 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 	return preferred, nil
 }
 
-// inRetryOrder returns the options to try, starting with those that have not failed since the last backoff. The failed ones are
-// appended if there are no others, or if the delivery has already waited for the others.
+// inRetryOrder returns the options to try, starting with those that have not failed since the last backoff. The failed ones are appended
+// if there are no others, or if the delivery has already been delayed because the untried providers were busy.
 func (d *delivery) inRetryOrder(options []option) []option {
 	var untried, failed []option
 	for _, o := range options {
@@ -321,8 +325,8 @@ func (d *delivery) inRetryOrder(options []option) []option {
 	return untried
 }
 
-// outageDelay returns how long to postpone a delivery while all its providers are paused. The delay grows with the delivery's age,
-// so that a long outage does not flood the shard with Postpone steps.
+// outageDelay returns how long to postpone a delivery while the circuit breakers of all its providers are open. The delay grows with the
+// delivery's age, so that a long outage does not flood the shard with Postpone steps.
 func (t *term) outageDelay(d *delivery, options []option) time.Duration {
 	pause := notReadyDelay
 	for i, o := range options {

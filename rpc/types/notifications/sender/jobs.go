@@ -15,7 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
-// UsersPerPage returns how many users one FanOut command covers. Each user gets a copy of the variables.
+// UsersPerPage returns how many users one FanOut command covers. Each user's notification stores a copy of the variables, so large
+// variables reduce the number.
 func UsersPerPage(plan *state.Plan) int {
 	const limit, bytesPerCommand = 50, 512 << 10
 	return min(limit, bytesPerCommand/(len(plan.Variables)+1))
@@ -50,7 +51,8 @@ func (t *term) advance(ctx context.Context, w *state.Work) error {
 	return err
 }
 
-// fanOut adds the notifications for the users at the cursor of a job, and returns the next cursor, or nil at the end of the run.
+// fanOut creates the notifications for the page of users at a job's cursor. It returns the next cursor, or nil after the last page of the
+// job's current run.
 func (t *term) fanOut(ctx context.Context, w *state.Work) (next *state.Cursor, _ error) {
 	j := w.Job
 	users, next, err := t.nextUsers(ctx, w)

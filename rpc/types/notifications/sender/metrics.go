@@ -29,7 +29,7 @@ func newMetrics() metrics {
 		}, []string{"priority"}),
 	}
 
-	for _, channel := range pb.Channels() { // initialize to 0, or alerts would miss the first increase
+	for _, channel := range pb.Channels() { // export the series at 0, so that alerts see their first increase
 		for _, reason := range []string{machine.ReasonExpired, machine.ReasonTemplate, machine.ReasonTooLarge} {
 			m.unsent.WithLabelValues(channel, reason)
 		}

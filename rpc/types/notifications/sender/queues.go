@@ -17,20 +17,21 @@ import (
 )
 
 const (
-	// The number of queue entries that are processed at a time. The pages are small because the shard's other commands wait
-	// behind their steps, and one step of a job creates many notifications.
+	// The sender processes queue entries in batches called pages, and proposes a command (a step) for each entry. These are the page
+	// sizes. They are small because the shard's other commands wait behind those steps, and because a single step of a job creates many
+	// notifications.
 	deliveryPageSize, jobPageSize         = 128, 4
 	bulkDeliveryPageSize, bulkJobPageSize = 32, 1
-	// While a queue has a backlog from bulk sends, it is throttled: after each page, it sleeps for this multiple of the time that
-	// the page took. Bulk sends thus leave capacity for other clients, and back off further when the cluster is slow. Job queues
-	// sleep longer, because creating notifications faster than they are sent only fills the cache.
+	// While a queue has a backlog from bulk sends, it is throttled: after each page, it sleeps for this multiple of the time that the page
+	// took. Bulk sends thus leave capacity for other clients, and back off further when the cluster is slow. Job queues sleep longer,
+	// because creating notifications faster than they are sent only fills the cache with waiting notifications.
 	deliveryThrottle, jobThrottle = 1, 3
 	maxThrottleDelay              = 250 * time.Millisecond
 	// staleRetryDelay is the delay before rereading entries that changed while they were being processed.
 	staleRetryDelay = 5 * time.Millisecond
 	// runningRecheckInterval is the interval for rechecking attempts that run longer than machine.ReportTimeoutMillis.
 	runningRecheckInterval = 5 * time.Second
-	// maxSleep limits the harm of a clock that jumps while a timer runs.
+	// maxSleep caps the wait between reads of a queue, so that a clock jump during the wait delays due work by at most this long.
 	maxSleep = time.Minute
 	never    = math.MaxInt64
 )
@@ -131,7 +132,7 @@ func pageSizeAndThrottle(queue string, hasBulkBacklog bool) (limit uint32, throt
 // isBulk reports whether work belongs to a multi-user job that may be throttled in favor of other clients.
 func isBulk(w *state.Work) bool {
 	if w.Job != nil {
-		return w.Job.Cursor != nil && w.Job.Plan.Priority != pb.Critical // a small job ends with its first step
+		return w.Job.Cursor != nil && w.Job.Plan.Priority != pb.Critical // a job that fits in one step is not bulk
 	}
 	first := w.Notifications[0]
 	return !first.Single && first.Plan.Priority != pb.Critical
@@ -151,7 +152,8 @@ func (t *term) processPage(ctx context.Context, req *state.FindWork, p *page) (n
 	now := req.Until
 	found, err := query[state.FoundWork](ctx, t, machine.OpFindWork, req)
 
-	// Attempts that are still running stay in the sending queue. Read past them, so that they do not hide lost attempts.
+	// Attempts that are still running stay in the sending queue. Read past them, so that the later entries, whose senders may have
+	// crashed, are recovered too.
 	for err == nil {
 		t.processEntries(ctx, name, found.Work, p)
 		if name != machine.SendingQueue || found.Next == nil || found.NextDue > now {
@@ -193,7 +195,7 @@ type page struct {
 	providerWait time.Duration
 
 	mu             sync.Mutex
-	firstRemaining []byte // the first position that may still have an entry
+	firstRemaining []byte // the lowest queue position that must be read again
 	err            error
 }
 

@@ -1,5 +1,5 @@
-// Package sender runs on shard leaders. It fans jobs out into notifications, and sends the deliveries that are due. The state
-// machine validates every step, so a deposed leader can do no harm.
+// Package sender runs on shard leaders. It fans jobs out into notifications, and sends the deliveries that are due. The state machine
+// validates every command from the sender, so a deposed leader can do no harm.
 package sender
 
 import (
@@ -104,7 +104,7 @@ func (s *Sender) isRunning(attempt uint64) bool {
 
 // newAttempt returns a random attempt id, which counts as running until release is called.
 func (s *Sender) newAttempt() (attempt uint64, release func()) {
-	attempt = rand.Uint64() | 1 // 0 means none
+	attempt = rand.Uint64() | 1 // must be nonzero, because 0 means no attempt
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -116,14 +116,15 @@ func (s *Sender) newAttempt() (attempt uint64, release func()) {
 	}
 }
 
-// term holds the sender's state for one shard, for as long as the shard's leader and slots stay the same.
+// term holds the sender's state for one shard, for as long as the shard's leader and slot range stay the same. It is not a Raft term.
 type term struct {
 	*Sender
 	replica   serve.Replica
 	workQueue *leaderjob.Queue // schedules the reads; its keys are queue names
 	// catalogCaughtUp is true once this node has applied all catalog changes from before the term.
 	catalogCaughtUp atomic.Bool
-	// dropBefore is the cutoff that the operator set after a restore, or 0; see shouldDrop.
+	// dropBefore is the cutoff time that the operator set after a restore, or 0. Deliveries that were due before it are dropped; see
+	// shouldDrop.
 	dropBefore atomic.Int64
 
 	cursorsMu sync.Mutex
@@ -191,8 +192,8 @@ func (t *term) processKey(ctx context.Context, key string) (time.Duration, error
 	return t.processQueue(ctx, key)
 }
 
-// catchUpWithCatalog waits for the catalog, so that a node that has just started does not skip deliveries because it has not yet
-// learned about their provider.
+// catchUpWithCatalog waits until this node's copy of the catalog is up to date, so that a node that has just started does not skip
+// deliveries because it has not yet learned about their provider.
 func (t *term) catchUpWithCatalog(ctx context.Context) error {
 	if err := serve.AwaitCatalog(ctx, t.Node); err != nil {
 		return err

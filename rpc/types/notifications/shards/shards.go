@@ -1,4 +1,4 @@
-// Package shards routes notification commands and queries to the shards that own their slots.
+// Package shards routes notification commands and queries to the shards that own their hash slots.
 package shards
 
 import (
@@ -25,7 +25,8 @@ func slotOf(req proto.Message) uint16 {
 	return slots.First
 }
 
-// Step returns the step of a planned operation. finish converts the result into the response.
+// Step returns the serve.Step for an API operation that needs a single state machine call (see serve.Planned). finish converts that call's
+// result into the API response.
 func Step[R any, P message.Pointer[R]](op uint8, req proto.Message, finish func(P) proto.Message) serve.Step {
 	return calls.Step(slotOf(req), Call(op, req), finish)
 }
@@ -68,7 +69,7 @@ func Next[R any, P message.Pointer[R]](ctx context.Context, r *Request, op uint8
 	return calls.Decode[R, P](serve.SingleResult(out))
 }
 
-// AddressKey returns the name under which the owner of a device's address is stored.
+// AddressKey returns the key of the row that records which user owns a device address.
 func AddressKey(address string) string {
 	hash := sha256.Sum256([]byte(address))
 	return hex.EncodeToString(hash[:])

@@ -30,7 +30,7 @@ type Templates struct {
 type readers struct {
 	lock  chan struct{} // held by the caller that queries the shard
 	count int           // the number of waiting callers
-	// started counts the queries that have started. completed is the number of the last one that succeeded, and version is its
+	// started counts the queries that have started. completed is the sequence number of the last query that succeeded, and version is its
 	// result.
 	started, completed uint64
 	version            string
@@ -41,7 +41,7 @@ func NewTemplates(n serve.Node) *Templates {
 	return &Templates{node: n, scheduler: render.NewScheduler(), versions: make(map[[2]string]*render.Template), readers: make(map[string]*readers)}
 }
 
-// Current returns the version of a template that is current at some moment during the call.
+// Current returns the latest version of a template. The read is linearizable.
 func (t *Templates) Current(ctx context.Context, id string) (*render.Template, error) {
 	version, err := t.currentVersion(ctx, id)
 	if err != nil {
@@ -96,7 +96,7 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 	return ref.Version, nil
 }
 
-// Version returns a version of a template.
+// Version returns the given version of a template. On a cache miss, it fetches and compiles it.
 func (t *Templates) Version(ctx context.Context, id, version string) (*render.Template, error) {
 	key := [2]string{id, version}
 	t.mu.Lock()

@@ -18,10 +18,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Area is the area of the grants for notifications.
+// Area is the name under which access grants refer to notifications, as in "write:notifications".
 const Area = "notifications"
 
-// The paths of links.
+// The URL paths of the signed links that are put into messages or given to providers.
 const (
 	UnsubscribePath = "/api/v1/notifications/unsubscribe"
 	ClickPath       = "/api/v1/notifications/click"
@@ -32,7 +32,7 @@ const inboxAction = "inbox"
 
 const (
 	inboxTicketTTL = time.Hour
-	// linkTTL is long, because people keep mails.
+	// linkTTL is how long a signed link is valid. It is long because people click links in old e-mails.
 	linkTTL = 10 * 365 * 24 * time.Hour
 )
 
@@ -64,7 +64,7 @@ func (s *Signer) link(path, user string, details ...string) string {
 	return s.publicURL + path + "?ticket=" + s.sign(path, user, time.Now().Add(linkTTL), details...)
 }
 
-// verifyLink verifies and returns the ticket in a link's request. The ticket must have the given number of details.
+// verifyLink verifies and returns the ticket in the URL of r. details is the required length of the ticket's Details.
 func (s *Signer) verifyLink(r *http.Request, path string, details int) (ticket.Ticket, error) {
 	if err := s.AwaitKey(r.Context()); err != nil {
 		return ticket.Ticket{}, err
@@ -94,8 +94,8 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
 	}
 
-	// Each user is a separate principal with its own fair share. The principal's name appears in the audit log, so it is an HMAC
-	// of the user id.
+	// Each user is a separate principal with its own fair share. The principal's name appears in the audit log, so it contains an HMAC of
+	// the user id instead of the id itself.
 	mac := hmac.New(sha256.New, s.Secret())
 	mac.Write([]byte("principal\x00" + t.Name))
 
@@ -136,14 +136,14 @@ func (s *Signer) OptOutOf(r *http.Request) (OptOut, error) {
 	return OptOut{t.Name, t.Details[0], t.Details[1]}, nil
 }
 
-// Delivery names a notification on one channel.
+// Delivery identifies the delivery of one user's notification on one channel.
 type Delivery struct {
 	User         string
 	Notification []byte
 	Channel      string
 }
 
-// ClickLink returns a link that counts a click and leads to target.
+// ClickLink returns a link that records a click and redirects to target.
 func (s *Signer) ClickLink(d Delivery, target string) string {
 	return s.link(ClickPath, d.User, string(d.Notification), d.Channel, target)
 }

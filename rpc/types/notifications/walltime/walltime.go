@@ -9,7 +9,7 @@ import (
 	"io/fs"
 	"sync"
 	"time"
-	_ "time/tzdata" // so that all nodes know the same zones, also in a container without them
+	_ "time/tzdata" // embed the zone database, so that zones also load on hosts and containers without one
 )
 
 // Zones loads and caches time zones. The zero value is ready to use, and is safe for concurrent use.
@@ -31,7 +31,8 @@ func (z *Zones) Load(name string) (*time.Location, error) {
 	return zone, err
 }
 
-// isZoneName rejects the node's local zone, and non-canonical paths to a zone file.
+// isZoneName reports whether name may be passed to time.LoadLocation. It excludes the names of the node's local zone, and non-canonical
+// paths to a zone file.
 func isZoneName(name string) bool {
 	return name == "" || (name != "Local" && name != "localtime" && fs.ValidPath(name))
 }
@@ -54,7 +55,7 @@ func Instants(wallClock time.Time, zone *time.Location) (first, last time.Time) 
 	for start := wallClock.Add(-maxOffset).In(zone); ; {
 		_, offset := start.Zone()
 		_, end := start.ZoneBounds()
-		if !end.IsZero() && !end.After(start) { // ZoneBounds can end a leap year a day early
+		if !end.IsZero() && !end.After(start) { // on the last day of a leap year, ZoneBounds can return an end in the past
 			end = start.Add(time.Hour)
 		}
 

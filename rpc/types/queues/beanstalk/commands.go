@@ -48,7 +48,7 @@ func (c *conn) execute(ctx context.Context, req request) error {
 	return c.inspect(ctx, req)
 }
 
-// inspect executes the commands that change nothing.
+// inspect executes the read-only commands.
 func (c *conn) inspect(ctx context.Context, req request) error {
 	switch req.command {
 	case "peek":
@@ -120,7 +120,8 @@ func (c *conn) changeReserved(ctx context.Context, op uint8, req request, reply 
 	var resp state.BeanstalkResult
 	if err := c.tubes.write(ctx, op, change, &resp); err != nil {
 		if serve.KindOf(err) == serve.NotFound && op != machine.OpBeanstalkKickJob {
-			// If the task was cancelled, its lease still blocks its group. After a failure, the lease expires.
+			// The task may have been cancelled, in which case its lease still blocks its group, so release the lease. An error can be
+			// ignored, because the lease eventually expires.
 			_ = c.abandon(ctx, req.id, false)
 			delete(c.reserved, req.id)
 		}
@@ -134,8 +135,8 @@ func (c *conn) changeReserved(ctx context.Context, op uint8, req request, reply 
 	return c.reply("%s", reply)
 }
 
-// kick kicks up to bound jobs, with several Raft commands if there are many. The bound shrinks to the number of jobs left, so jobs
-// that are buried in the meantime cannot keep the loop running.
+// kick kicks up to bound jobs, with several Raft commands if there are many. After each command, the bound is lowered to the number of
+// jobs that remain to be kicked, so jobs that are buried in the meantime cannot keep the loop running.
 func (c *conn) kick(ctx context.Context, bound uint32) error {
 	var total uint32
 	for req := (&state.BeanstalkKick{Tube: c.used, Bound: bound}); req.Bound > 0 && c.server.servingCtx.Err() == nil; {
@@ -188,7 +189,8 @@ func (c *conn) find(ctx context.Context, req *state.BeanstalkPeek) (*state.Beans
 	return v, err
 }
 
-// findTube returns a tube, or errNotFound if it is idle and no connection of this node refers to it.
+// findTube returns a tube, or errNotFound if the tube is idle and no connection to this node uses or watches it. The default tube always
+// exists.
 func (c *conn) findTube(ctx context.Context, name string) (*state.BeanstalkTube, error) {
 	v, err := c.tubes.read(ctx, &state.BeanstalkPeek{Tube: name})
 	if err != nil {

@@ -154,7 +154,7 @@ func TestTubesExistWhileTheyHaveJobsOrUsers(t *testing.T) {
 		c.wantLines("list-tubes", "- default", "- t0", "- t999")
 		c.do("use default", "USING default")
 		c.do("stats-tube t999", "NOT_FOUND")
-		fx.cluster.SplitBefore(4) // between pages
+		fx.cluster.SplitBefore(4) // split a shard while stats is paging through the tubes
 		c.wantLines("stats", "current-tubes: 1000", "current-jobs-ready: 999", "total-jobs: 1000")
 	})
 }
@@ -166,7 +166,7 @@ func TestDeleteCompletesReservedAPITask(t *testing.T) {
 		c.do("reserve", reservedReply(id))
 		time.Sleep(30 * time.Second)
 		c.do("delete "+id, "NOT_FOUND")
-		time.Sleep(2 * time.Second) // the backoff
+		time.Sleep(2 * time.Second) // wait out the retry backoff
 		c.do("reserve", reservedReply(id))
 		c.do("delete "+id, "DELETED")
 		fx.wantState(id, "completed")

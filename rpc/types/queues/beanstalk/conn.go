@@ -15,7 +15,7 @@ import (
 
 const defaultTube = "default"
 
-// errHangUp ends a connection without a reply.
+// errHangUp makes the server close the connection without a reply.
 var errHangUp = errors.New("the connection has ended")
 
 // conn is a client connection. One goroutine executes its commands, in order.
@@ -125,7 +125,7 @@ func (c *conn) interrupt() {
 	_ = c.socket.SetWriteDeadline(time.Now().Add(stopTimeout))
 }
 
-// setDeadline sets the deadline of the socket without undoing interrupt.
+// setDeadline sets the socket's deadline. If the server is stopping, it then restores the shorter deadlines that interrupt sets.
 func (c *conn) setDeadline(t time.Time) {
 	_ = c.socket.SetDeadline(t)
 	if c.server.servingCtx.Err() != nil {
@@ -188,8 +188,8 @@ func (c *conn) replyWithBody(head string, body []byte) error {
 	return c.reply("%s %d\r\n%s", head, len(body), body)
 }
 
-// untilHangUp returns a context that ends when the client closes its side or the server stops. The connection must not
-// be read until stop is called.
+// untilHangUp returns a context that is cancelled when the client closes its side or the server stops. The connection must not be read
+// until stop is called.
 func (c *conn) untilHangUp() (ctx context.Context, stop func()) {
 	ctx, cancel := context.WithCancel(c.server.servingCtx)
 	done := make(chan struct{})

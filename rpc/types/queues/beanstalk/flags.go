@@ -13,13 +13,14 @@ import (
 // Type registers the beanstalk listener. It requires queues.Type.
 var Type = serve.Type{Options: func() serve.Options { return &Flags{JobSize: DefaultJobSize} }}
 
-// Flags are a node's settings for the port.
+// Flags holds the command-line flags of the beanstalk listener.
 type Flags struct {
 	// Addr is the listen address. If it is empty, the listener is disabled.
 	Addr string
-	// JobSize is Options.MaxJobSize.
+	// JobSize is the maximum size of a job's body, in bytes.
 	JobSize int
-	// KeyFile and Open are described in serve.ThirdPartyPort, as KeyFile and AllowRemote.
+	// KeyFile is the file with the API key that all clients act as. Open lets remote clients connect without a client certificate. See
+	// KeyFile and AllowRemote in serve.ThirdPartyPort.
 	KeyFile string
 	Open    bool
 }

@@ -70,7 +70,7 @@ func (fx *fixture) Close() error {
 	return nil
 }
 
-// duplex has a pipe for each direction, so that it can be half closed.
+// duplex is a connection with a separate pipe for each direction, so that a test can close only its write side.
 type duplex struct {
 	net.Conn
 	out net.Conn
@@ -105,7 +105,7 @@ func (c *client) send(text string) {
 	synctest.Wait()
 }
 
-// read returns a reply that arrives within 200 ms, without its last CRLF, or the text of the error.
+// read returns the next reply without its final CRLF. If the read fails or takes more than 200 ms, it returns the error's text instead.
 func (c *client) read() string {
 	_ = c.SetReadDeadline(time.Now().Add(200 * time.Millisecond))
 	line, err := c.in.ReadString('\n')

@@ -44,12 +44,12 @@ var prefixes = [...]string{
 	"stats-job ", "stats-tube ", "stats", "list-tubes-watched", "list-tube-used", "list-tubes", "pause-tube", "quit",
 }
 
-// request is a command line. Durations are in seconds.
+// request is a parsed command line. Durations are in seconds.
 type request struct {
 	command, tube                     string
 	id                                uint64
 	priority, delay, ttr, size, bound uint32
-	timeout                           int64 // negative for none
+	timeout                           int64 // negative means no timeout
 }
 
 // readLine returns the next line without its CRLF. It skips a line that is too long and returns errBadFormat.
@@ -72,7 +72,8 @@ func readLine(r *bufio.Reader) (string, error) {
 	}
 }
 
-// parse parses a line as beanstalkd 1.12 does. After an error, the request has a command only if stats counts it.
+// parse parses a line as beanstalkd 1.12 does. If it returns an error, request.command is set only in the cases where beanstalkd still
+// counts the command in its stats.
 func parse(line string, maxJobSize int) (request, error) {
 	if strings.IndexByte(line, 0) >= 0 {
 		return request{}, errBadFormat

@@ -24,13 +24,14 @@ import (
 )
 
 const (
-	// safetyMargin is the final part of a job's time to run (TTR), during which reserve does not wait.
+	// safetyMargin is the final part of a job's time to run (TTR), during which a reserve on the same connection replies DEADLINE_SOON
+	// instead of waiting.
 	safetyMargin = time.Second
-	// rankTimeout is how long an unresponsive shard may delay jobs from other shards.
+	// rankTimeout limits the reads in tubesByUrgency, so that an unresponsive shard delays jobs from other shards only briefly.
 	rankTimeout = time.Second
-	// maxPoll is the longest wait that the engine accepts.
+	// maxPoll is the longest long-poll wait that queues.Engine accepts.
 	maxPoll = time.Minute
-	// parallelReleases is how many jobs a closed connection releases at a time.
+	// parallelReleases is how many reserved jobs are released concurrently when a connection closes.
 	parallelReleases = 64
 )
 
@@ -42,7 +43,7 @@ type reservation struct {
 }
 
 func (c *conn) reserve(ctx context.Context, timeout int64) error {
-	_, watched, err := c.tubes.allowed(ctx, access.Write, c.watched...) // many clients never ignore the default tube
+	_, watched, err := c.tubes.allowed(ctx, access.Write, c.watched...) // skip forbidden tubes: many clients keep watching "default"
 	if err != nil {
 		return err
 	}
@@ -131,7 +132,8 @@ func (c *conn) tubesByUrgency(ctx context.Context, watched []string) []string {
 	return names
 }
 
-// await waits for a job, also while shards have no leader. It returns nil if there is none in time.
+// await waits for a job, and keeps waiting through transient errors such as a shard without a leader. It returns nil if no job is
+// available before until.
 func (c *conn) await(until time.Time) (*pb.Task, error) {
 	u := &c.server.usage
 	u.waiting.Add(1)
@@ -199,7 +201,7 @@ func (c *conn) recordReservation(tube string, lease *state.BeanstalkResult) {
 	c.reserved[lease.Id] = reservation{tube, lease.Fence, time.Now().Add(left)}
 }
 
-// full reports whether the connection may reserve no more jobs.
+// full reports whether the connection has reached maxReserved, not counting expired reservations.
 func (c *conn) full() bool {
 	if len(c.reserved) >= maxReserved {
 		maps.DeleteFunc(c.reserved, func(_ uint64, held reservation) bool { return time.Since(held.expires) > 0 })
@@ -214,7 +216,7 @@ func (c *conn) becomeWorker() {
 	}
 }
 
-// abandon makes a reserved job ready again. This counts as an attempt only if the worker has disconnected. It is idempotent,
+// abandon makes a reserved job ready again. This uses up one of the job's attempts only if the worker has disconnected. It is idempotent,
 // because the command carries the lease's fencing token.
 func (c *conn) abandon(ctx context.Context, id uint64, disconnected bool) error {
 	held := c.reserved[id]

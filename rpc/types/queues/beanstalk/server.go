@@ -31,13 +31,14 @@ const (
 	maxConnections = 10_000
 	// maxTubeScans is how many connections may list all tubes at a time.
 	maxTubeScans = 4
-	// Limits of one connection.
+	// The maximum numbers of watched tubes and of reserved jobs per connection.
 	maxWatched, maxReserved = 100, 1000
-	// bufferSize is the size of a connection's input buffer. Larger bodies share transferMemory.
+	// bufferSize is the size of a connection's input buffer. Job bodies larger than this are charged to a budget of transferMemory bytes
+	// that all connections share.
 	bufferSize     = 4096
 	transferMemory = 64 << 20
-	// transferTimeout is how long a client may take to send a body or to accept a reply. When the server stops, it is
-	// stopTimeout, so that there is time left to release jobs.
+	// transferTimeout is how long a client may take to send a body or to accept a reply. While the server is stopping, the shorter
+	// stopTimeout applies to replies instead, so that there is time left to release jobs.
 	transferTimeout, stopTimeout = 30 * time.Second, 500 * time.Millisecond
 	// retryInterval is the delay after a transient failure.
 	retryInterval = 100 * time.Millisecond
@@ -72,7 +73,7 @@ type Server struct {
 	work       sync.WaitGroup
 }
 
-// Start serves the connections of l until Close is called. local has the services of the node.
+// Start serves the connections of l until Close is called. local gives access to the node's services, which must include task queues.
 func Start(l net.Listener, n serve.Node, local serve.Local, log *slog.Logger, o Options) *Server {
 	o.MaxJobSize = min(cmp.Or(o.MaxJobSize, DefaultJobSize), MaxJobSize)
 	o.Connections = min(cmp.Or(o.Connections, maxConnections), maxConnections)
@@ -112,7 +113,8 @@ func (s *Server) accept(ctx context.Context) {
 			warn(err)
 			_ = sleep.For(s.servingCtx, retryInterval)
 		case s.usage.connections.Load() >= int64(s.options.Connections):
-			// Unlike on the other ports, an idle connection is not evicted: it may belong to a busy worker.
+			// Reject the new connection. The node's other ports evict an idle one instead, but here an idle connection may belong to a
+			// worker that is running a job.
 			warn("too many connections")
 			_ = socket.Close()
 		default:
@@ -122,8 +124,8 @@ func (s *Server) accept(ctx context.Context) {
 	}
 }
 
-// Close finishes the commands in progress, releases all reserved jobs and closes the connections. If ctx ends first, the
-// remaining jobs stay reserved until their time to run is over.
+// Close finishes the commands in progress, releases all reserved jobs and closes the connections. If ctx is done first, the remaining jobs
+// stay reserved until their time to run is over.
 func (s *Server) Close(ctx context.Context) {
 	defer s.abort()
 	defer context.AfterFunc(ctx, s.abort)()

@@ -14,10 +14,11 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// version begins with the release of beanstalkd whose protocol is served, for clients that check it.
+// version is reported by stats. It begins with the beanstalkd release whose protocol this package implements, because some clients check
+// that.
 const version = "1.12+holdfast"
 
-// maxListed is the number of tubes at which list-tubes fails and stats stops counting them.
+// maxListed limits how many tube names a scan collects. At this limit, list-tubes fails, and current-tubes in stats stops increasing.
 const maxListed = 100_000
 
 // field is a line of a YAML mapping. Many clients split these lines themselves, so values are written as beanstalkd

@@ -19,9 +19,9 @@ import (
 )
 
 const (
-	// callTimeout is longer than the deadline of commands, so that their outcome is known by then.
+	// callTimeout exceeds a command's own deadline, so that the command's outcome is known before the call times out.
 	callTimeout = serve.RequestTimeout + 2*time.Second
-	// maxAdvances limits how many times a read fires timers, because a busy tube always has more that are due.
+	// maxAdvances limits how many times one read fires a tube's overdue timers, because more timers keep becoming due on a busy tube.
 	maxAdvances = 3
 )
 
@@ -35,10 +35,11 @@ type tubes struct {
 	principal func(context.Context) (*access.Principal, error)
 }
 
-// errDenied is not a reply of beanstalkd, which has no access control.
+// errDenied is Holdfast's extension to the protocol: beanstalkd has no access control, and so no such reply.
 const errDenied errorReply = "PERMISSION_DENIED"
 
-// withRole returns a context in which serve.Allow checks a role. It fails if the principal has that role for no tube.
+// withRole returns a context in which serve.Allow checks for the given role. It fails unless the principal has that role for at least
+// one tube.
 func (t tubes) withRole(ctx context.Context, role access.Role) (context.Context, error) {
 	p, err := t.principal(ctx)
 	if err != nil {
@@ -48,7 +49,7 @@ func (t tubes) withRole(ctx context.Context, role access.Role) (context.Context,
 	return serve.WithRule(access.With(ctx, p), rule), rule.Admit(p)
 }
 
-// allowed returns the tubes for which the principal has a role. It fails if there is none.
+// allowed filters names down to the tubes for which the principal has the given role. It fails if none are left.
 func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (context.Context, []string, error) {
 	ctx, err := t.withRole(ctx, role)
 	if err != nil {
@@ -62,7 +63,7 @@ func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (
 	return ctx, names, nil
 }
 
-// audited authorizes and audits run as if it were a call of the given API method, and executes it if it is allowed.
+// audited calls run if the principal may call the given API method, and records it in the audit log as a call of that method.
 func (t tubes) audited(ctx context.Context, method, tube string, req proto.Message, run func() error) error {
 	p, err := t.principal(ctx)
 	if err != nil {
@@ -71,7 +72,7 @@ func (t tubes) audited(ctx context.Context, method, tube string, req proto.Messa
 	return t.engine.Table.Observe(peer.NewContext(access.With(ctx, p), &peer.Peer{Addr: t.addr}), method, tube, req, run)
 }
 
-// command is a request that affects only the tube that it names.
+// command is a request that affects a single tube, the one returned by GetTube.
 type command interface {
 	proto.Message
 	GetTube() string

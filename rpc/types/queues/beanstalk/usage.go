@@ -11,10 +11,10 @@ type usage struct {
 
 	mu       sync.Mutex
 	commands map[string]uint64
-	tubes    map[string]users // only tubes with users
+	tubes    map[string]users // only tubes that a connection refers to
 }
 
-// users counts the connections that refer to a tube.
+// users counts the connections that use, watch or wait on a tube.
 type users struct{ using, watching, waiting int }
 
 func (u *usage) add(change users, tubes ...string) {
@@ -36,7 +36,7 @@ func (u *usage) of(tube string) users {
 	return u.tubes[tube]
 }
 
-// names returns the default tube and the tubes with users, up to limit.
+// names returns up to limit tube names: the default tube, and the tubes that connections refer to.
 func (u *usage) names(limit int) map[string]bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -56,11 +56,11 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 		move.Missed = 0
 		move.LastMissed = 0
 	}
-	return leaderjob.NoRequeue, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event schedules the next run
+	return leaderjob.NoRequeue, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // the command's event triggers the next run
 }
 
-// sleepFor returns how long to sleep for an occurrence that is ms away. Timers do not follow clock corrections, so a long sleep
-// ends a minute early.
+// sleepFor returns how long to sleep for an occurrence that is due in ms milliseconds. Timers do not follow clock corrections, so a
+// long sleep is cut short by a minute and the caller checks the time again.
 func sleepFor(ms int64) time.Duration {
 	d := time.Duration(min(ms, 24*time.Hour.Milliseconds())) * time.Millisecond
 	if d > 2*time.Minute {
@@ -76,7 +76,7 @@ func planDue(move *state.MoveSchedule, c *cron.Schedule, s *state.Schedule, now 
 	var times []int64
 	next := s.Next
 	for steps := 0; next <= now; steps++ {
-		if steps == maxSteps { // later times may still displace the ones found so far
+		if steps == maxSteps { // enqueue nothing yet: later occurrences may turn the ones found so far into missed ones
 			limit = 0
 			break
 		}

@@ -1,5 +1,5 @@
 // Package leader runs the leader jobs of task queues: it delivers the outbox and fires schedules. It is driven by events and
-// timers, so an idle shard costs nothing. Every step is safe even if a deposed leader also executes it.
+// timers, so an idle shard costs nothing. Every command that it proposes is safe even if a deposed leader proposes it too.
 package leader
 
 import (
@@ -36,7 +36,7 @@ type Config struct {
 	QuotaReached func(ctx context.Context, queue string) bool
 }
 
-// term is the state of the leader jobs for one shard, for as long as its leader and its slots stay the same.
+// term is the state of the leader jobs for one shard, for as long as the shard keeps its leader and its slot range.
 type term struct {
 	Config
 	ctx       context.Context
@@ -45,7 +45,7 @@ type term struct {
 	schedules *leaderjob.Queue
 
 	mu       sync.Mutex
-	channels map[uint32]*leaderjob.Queue // by target shard, so that a shard without a leader delays no other
+	channels map[uint32]*leaderjob.Queue // outbox channels by target shard, so that a leaderless shard does not delay others
 }
 
 // Run runs the leader jobs of a shard until ctx is done.
@@ -98,14 +98,14 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 	}
 }
 
-// scan finds the pending channels and the schedules that existed before the term began, for which no event will arrive.
+// scan finds the pending outbox channels and the schedules that existed before the term began, because no event will arrive for them.
 func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
 	return leaderjob.NoRequeue, errors.Join(
 		t.eachKey(ctx, outbox.OpPending, t.addChannel),
 		t.eachKey(ctx, schedules.OpKeys, t.schedules.Add))
 }
 
-// eachKey calls f for the keys on all pages of a query.
+// eachKey runs the paginated query op and calls f for every key that it returns.
 func (t *term) eachKey(ctx context.Context, op uint8, f func(key string)) error {
 	for after := []byte(nil); ; {
 		body, err := codec.Marshal(&state.KeyPage{After: after})

@@ -8,7 +8,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 )
 
-// unmarshalJob rejects an empty filter. After decoding, it would be the same as no filter, and the job would change all tasks.
+// unmarshalJob decodes a job request and rejects filter fields that are present but empty. Once decoded, such a field would look like
+// an absent filter, and the job would change all tasks.
 func unmarshalJob(text []byte, job *pb.JobRequest) error {
 	if err := Unmarshal(text, job); err != nil || len(bytes.TrimSpace(text)) == 0 {
 		return err

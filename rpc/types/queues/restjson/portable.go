@@ -9,7 +9,8 @@ import (
 // Common parsers have limits: Ruby's allows 100 levels of nesting, and Java's Jackson allows 1,000 digits in a number.
 const maxDepth, maxDigits = 90, 1000
 
-// portable reports whether common parsers accept a valid JSON value. One task must not make the others in a response unreadable.
+// portable reports whether common parsers accept text, which must be valid JSON. A payload that they reject would make the whole
+// response unreadable, including the other tasks in it.
 func portable(text []byte) bool {
 	depth := 0
 	for i := 0; i < len(text); i++ {
@@ -55,7 +56,7 @@ func escapeAt(text []byte) (size int, lone bool) {
 		if len(text) < at+unitSize || !bytes.HasPrefix(text[at:], []byte(`\u`)) {
 			return 0
 		}
-		n, _ := strconv.ParseUint(string(text[at+2:at+unitSize]), 16, 16) // 0 is no surrogate
+		n, _ := strconv.ParseUint(string(text[at+2:at+unitSize]), 16, 16) // an error yields 0, which is not a surrogate
 		return rune(n)
 	}
 
@@ -68,8 +69,8 @@ func escapeAt(text []byte) (size int, lone bool) {
 	return 2 * unitSize, false
 }
 
-// repairText replaces invalid Unicode in a JSON text. Workers truncate their error messages at arbitrary positions, and rejecting
-// the report would make them repeat the work.
+// repairText replaces invalid Unicode in a JSON text. Workers truncate their error messages at arbitrary positions, and rejecting the
+// failure report would make them repeat the work.
 func repairText(text []byte) (repaired []byte) {
 	for rest := bytes.ToValidUTF8(text, []byte("\uFFFD")); len(rest) > 0; {
 		size := 1

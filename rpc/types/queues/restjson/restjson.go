@@ -55,7 +55,7 @@ func Unmarshal(text []byte, m proto.Message) error {
 		return errors.New("the JSON is not UTF-8")
 	}
 	if !jsontext.Value(text).IsValid(lenient()) {
-		return fmt.Errorf("invalid JSON: %w", json.Unmarshal(text, new(json.RawMessage))) // the wording of the other routes
+		return fmt.Errorf("invalid JSON: %w", json.Unmarshal(text, new(json.RawMessage))) // for the same error text as on other routes
 	}
 
 	standard, err := convert(text, m.ProtoReflect().Descriptor(), toBase64)
@@ -71,14 +71,15 @@ func lenient() jsontext.Options {
 	return jsonv2.JoinOptions(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 }
 
-// openContainer returns a decoder for the members of an object or the items of a list. Its values alias text.
+// openContainer returns a decoder for the members of an object or the items of a list. The values that the decoder returns alias text.
 func openContainer(text []byte) (*jsontext.Decoder, error) {
 	in := jsontext.NewDecoder(bytes.NewBuffer(text), lenient())
 	_, err := in.ReadToken()
 	return in, err
 }
 
-// hasBytes reports whether d is a message of task queues with bytes in it. None of these messages contains itself.
+// hasBytes reports whether d is a task queue message with a bytes field at any depth. The recursion terminates because none of these
+// messages is recursive.
 func hasBytes(d protoreflect.MessageDescriptor) bool {
 	if d == nil || d.ParentFile().Package() != "holdfast.queues.v1" {
 		return false
@@ -114,7 +115,7 @@ func fromBase64(name string, value []byte) (string, []byte, error) {
 	return name + suffix, value, nil
 }
 
-// convert rewrites every bytes field in the JSON of a message with change. text must be valid JSON. Values of the wrong type are
+// convert applies change to every bytes field in the JSON of a message. text must be valid JSON. Values of the wrong type are
 // left as they are, for protojson to report.
 func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([]byte, error) {
 	if !hasBytes(d) || text[0] != '{' {
@@ -162,7 +163,7 @@ func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([
 }
 
 func convertList(text []byte, d protoreflect.MessageDescriptor, change converter) ([]byte, error) {
-	const maxItems = 10_000 // the longest list of the API; a decoded message is far larger than its shortest JSON
+	const maxItems = 10_000 // the API's longest list; bounds memory, since a decoded item can be far larger than its JSON
 	if !hasBytes(d) || text[0] != '[' {
 		return text, nil
 	}

@@ -16,9 +16,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// This file converts between the attributes of queues and their settings.
+// This file converts between SQS queue attributes and Holdfast's queue settings.
 
-// numbersIn returns the settings that are numbers, by the names of their attributes.
+// numbersIn returns pointers to the numeric settings in s, keyed by SQS attribute name.
 func numbersIn(s *pb.SQSSettings) map[string]**uint32 {
 	return map[string]**uint32{
 		"VisibilityTimeout":             &s.VisibilityTimeout,
@@ -29,7 +29,7 @@ func numbersIn(s *pb.SQSSettings) map[string]**uint32 {
 	}
 }
 
-// parseAttributes converts the attributes that a client sets. The API checks their ranges.
+// parseAttributes converts the attributes that a client sets. Their ranges are validated later, by the queue API.
 func parseAttributes(queue string, given map[string]string) (*pb.SQSSettings, error) {
 	s := &pb.SQSSettings{}
 	numbers := numbersIn(s)
@@ -60,7 +60,7 @@ func parseAttributes(queue string, given map[string]string) (*pb.SQSSettings, er
 	return s, nil
 }
 
-// parseRedrivePolicy stores a policy in s, and reports whether it is valid. The empty text removes the policy.
+// parseRedrivePolicy stores a policy in s, and reports whether it is valid. An empty string removes the policy.
 func parseRedrivePolicy(text string, s *pb.SQSSettings) bool {
 	if text == "" {
 		s.MaxReceives = new(uint32(0))
@@ -85,7 +85,7 @@ func parseRedrivePolicy(text string, s *pb.SQSSettings) bool {
 	return err == nil && count > 0 && (isARN || policy.Target == "")
 }
 
-// attributesOf returns the attributes for the settings that are set. An attribute that does not apply has an empty value.
+// attributesOf returns the attributes for the non-nil fields of s. An attribute that does not apply has an empty value.
 func (c *call) attributesOf(queue string, s *pb.SQSSettings) map[string]string {
 	all := make(map[string]string)
 	for name, value := range numbersIn(s) {
@@ -127,7 +127,7 @@ func (c *call) redrivePolicyOf(s *pb.SQSSettings) string {
 		policy["deadLetterTargetArn"] = c.arnOf(target)
 	}
 
-	text, _ := json.Marshal(policy) // cannot fail for a number and a text
+	text, _ := json.Marshal(policy) // cannot fail for a number and a string
 	return string(text)
 }
 

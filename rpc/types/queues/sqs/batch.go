@@ -48,7 +48,7 @@ type failedEntry struct {
 
 // batchResultOf splits the entries of a batch into failed and successful ones, and calls result for each successful entry.
 func batchResultOf[E interface{ id() string }, R any](entries []E, errs []error, result func(i int) R) *batchResult[R] {
-	// Some SDKs omit a null list, which breaks the applications that use them.
+	// Return empty lists, not null: some SDKs omit a null list from their result, which breaks applications that expect it.
 	r := &batchResult[R]{Successful: []R{}, Failed: []failedEntry{}}
 	for i, err := range errs {
 		if err == nil {

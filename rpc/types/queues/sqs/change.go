@@ -116,7 +116,7 @@ func (c *call) deleteMessage(ctx context.Context, req *deleteRequest) (empty, er
 type visibilityRequest struct {
 	onQueue
 	ReceiptHandle string
-	// SDKs for Go leave out a 0.
+	// VisibilityTimeout is not a pointer, because SDKs for Go omit the field when it is 0.
 	VisibilityTimeout int
 }
 

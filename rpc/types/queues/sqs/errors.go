@@ -10,14 +10,14 @@ import (
 
 // code is a kind of error in SQS.
 type code struct {
-	// name is the type in the JSON protocol. legacy is the code of the older query protocol, which SDKs still show.
+	// name is the error's __type in the JSON protocol. legacy is the code of the older query protocol, which SDKs still show.
 	name, legacy string
 	status       int
 }
 
 const legacyPrefix = "AWS.SimpleQueueService."
 
-// The errors that Holdfast uses.
+// The SQS error codes that Holdfast returns.
 var (
 	queueDoesNotExist    = code{"QueueDoesNotExist", legacyPrefix + "NonExistentQueue", http.StatusBadRequest}
 	queueNameExists      = code{"QueueNameExists", "QueueAlreadyExists", http.StatusBadRequest}
@@ -48,7 +48,7 @@ var (
 
 func (c code) isSenderFault() bool { return c.status < http.StatusInternalServerError }
 
-// failure is an error with an SQS error code. It wraps an error with a serve.Kind, for the node's metrics and limits.
+// failure is an error with an SQS error code. The wrapped error carries a serve.Kind, which the node uses for its metrics and limits.
 type failure struct {
 	code
 	error

@@ -94,7 +94,7 @@ func (n *node) wantError(code, text, action, members string, args ...any) {
 	}
 }
 
-// rest makes a call below /api/v1, which must succeed.
+// rest sends a REST request to a path under /api/v1, and fails the test unless the status is 200.
 func (n *node) rest(method, path, body string) object {
 	n.t.Helper()
 	status, resp := n.REST(method, "/api/v1/"+path, body)

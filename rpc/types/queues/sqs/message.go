@@ -21,7 +21,7 @@ const (
 	traceAttribute = "AWSTraceHeader"
 )
 
-// encodingName is the attribute of a message whose payload is not text.
+// encodingName names the message attribute that marks a body as base64-encoded, because the task's payload is not UTF-8.
 const encodingName = "holdfast.encoding"
 
 const maxAttributes = 10
@@ -38,7 +38,7 @@ type attribute struct {
 
 func (a *attribute) isBinary() bool { return strings.HasPrefix(a.DataType, "Binary") }
 
-// check validates what the task API does not.
+// check enforces the SQS rules for an attribute that the task API does not enforce itself.
 func (a *attribute) check(name string) error {
 	switch {
 	case len(a.StringListValues)+len(a.BinaryListValues) > 0:
@@ -51,7 +51,7 @@ func (a *attribute) check(name string) error {
 	return checkText("the message attribute "+name, a.StringValue)
 }
 
-// checkText returns an error for the characters that SQS rejects because XML cannot carry them.
+// checkText returns an error if text contains a character that SQS rejects because XML cannot carry them.
 func checkText(what, text string) error {
 	isInvalid := func(r rune) bool {
 		return (r < ' ' && r != '\t' && r != '\n' && r != '\r') || r == 0xFFFE || r == 0xFFFF
@@ -83,8 +83,8 @@ func digestOf(b []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// digestOfAttributes returns the digest that SDKs compare, or "" for no attributes. Its input is defined in the Amazon SQS
-// Developer Guide, under "Calculating the MD5 message digest for message attributes".
+// digestOfAttributes returns the MD5 digest that SDKs use to verify message attributes, or "" if there are none. Its input is defined
+// in the Amazon SQS Developer Guide, under "Calculating the MD5 message digest for message attributes".
 func digestOfAttributes(attributes map[string]attribute) string {
 	const textValue, binaryValue = 1, 2
 	if len(attributes) == 0 {

@@ -21,7 +21,7 @@ var validQueueName = regexp.MustCompile(`^[\w/:-]{1,80}$|^[\w/:-]{1,75}\.fifo$`)
 
 const (
 	maxListed = 1000
-	// purgeWait is how long PurgeQueue waits for its job. A longer job continues in the background.
+	// purgeWait is how long PurgeQueue waits for the job that deletes the messages. A job that takes longer continues in the background.
 	purgeWait = 3 * time.Second
 )
 
@@ -79,9 +79,9 @@ func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*onQue
 	return &onQueue{c.urlOf(name)}, c.checkSame(name, settings, wanted)
 }
 
-// checkSame returns an error unless a queue has the attributes that are set in wanted.
-func (c *call) checkSame(queue string, has *state.SQSSettings, wanted *pb.SQSSettings) error {
-	present := c.attributesOf(queue, queues.SQSSettingsOf(has))
+// checkSame returns an error if a setting in wanted differs from the queue's current one. Unset fields are ignored.
+func (c *call) checkSame(queue string, current *state.SQSSettings, wanted *pb.SQSSettings) error {
+	present := c.attributesOf(queue, queues.SQSSettingsOf(current))
 	given := c.attributesOf(queue, wanted)
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		if present[name] != given[name] {

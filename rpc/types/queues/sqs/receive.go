@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// Limits of parameters.
+// Upper limits for request parameters.
 const (
 	maxVisibility = 12 * 3600 // seconds
 	maxWait       = 20        // seconds
@@ -57,7 +57,7 @@ type receiveResult struct {
 func (c *call) receiveMessage(ctx context.Context, req *receiveRequest) (*receiveResult, error) {
 	queue, err := req.name()
 
-	// Validate the names before leasing. A later error would hide the messages for their visibility timeout.
+	// Validate the attribute names before leasing. A later error would hide the messages for their visibility timeout.
 	_, namesErr := selectAttributes(c.systemAttributes(&pb.Task{}), req.systemNames())
 	switch err = cmp.Or(err, namesErr); {
 	case err != nil:
@@ -87,7 +87,7 @@ func (c *call) lease(ctx context.Context, queue string, req *receiveRequest, s *
 		return nil, err
 	}
 
-	if req.AttemptID != "" { // an attempt with other parameters is a new one
+	if req.AttemptID != "" { // the same attempt id with different parameters is treated as a new attempt
 		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, req.AttemptID, maxMessages, visibility, wait))
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
 	}
@@ -99,13 +99,14 @@ func (c *call) lease(ctx context.Context, queue string, req *receiveRequest, s *
 		return leased.GetTasks(), err
 	}
 
-	// A lease lasts at least a second. If releasing it fails here, it expires after that second.
+	// The client asked for a visibility timeout of 0, but a lease lasts at least a second, so release the leases now. If that fails,
+	// they expire after that second.
 	changes := make([]change, len(leased.Tasks))
 	for i, t := range leased.Tasks {
 		changes[i] = change{ReceiptHandle: t.LeaseToken, VisibilityTimeout: new(0)}
 	}
 
-	ctx, cancel := serve.LongPoll(ctx, 0) // the wait may have used up the time of the request
+	ctx, cancel := serve.LongPoll(ctx, 0) // a new deadline, because the long poll may have used up the request's
 	defer cancel()
 	_, _ = c.apply(ctx, queue, changes)
 	return leased.Tasks, nil
@@ -143,7 +144,7 @@ func isRequested(name string, patterns []string) bool {
 	})
 }
 
-// systemAttributes returns all system attributes of a message. Those that it lacks are empty.
+// systemAttributes returns all system attributes of a message. Attributes that the message lacks have an empty value.
 func (c *call) systemAttributes(t *pb.Task) map[string]string {
 	all := map[string]string{
 		"SentTimestamp":                    fmt.Sprint(t.CreatedAt.AsTime().UnixMilli()),

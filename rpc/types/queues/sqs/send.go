@@ -21,7 +21,7 @@ const (
 	maxTraceBytes = 1024
 )
 
-// groupOrDedupID is the form of MessageGroupId and MessageDeduplicationId.
+// groupOrDedupID matches valid values of MessageGroupId and MessageDeduplicationId.
 var groupOrDedupID = regexp.MustCompile(`^[!-~]{0,128}$`)
 
 // newMessage is a message to send.
@@ -34,7 +34,7 @@ type newMessage struct {
 	DedupID                 string `json:"MessageDeduplicationId"`
 }
 
-// size returns the bytes that count for MaximumMessageSize.
+// size returns the number of bytes that count toward MaximumMessageSize.
 func (m *newMessage) size() int {
 	size := len(m.MessageBody)
 	for name, a := range m.MessageAttributes {
@@ -104,7 +104,7 @@ func (m *newMessage) envelope(queue, sender string, s *state.SQSSettings) (queue
 
 	e.System[dedupName] = e.DedupID
 	if s.GetDeduplicateInGroup() {
-		e.DedupID = m.GroupID + " " + e.DedupID // neither has a space
+		e.DedupID = m.GroupID + " " + e.DedupID // unambiguous, because neither id can contain a space
 	}
 	return e, nil
 }
@@ -134,7 +134,7 @@ func (m *newMessage) task(queue string, s *state.SQSSettings) (*pb.NewTask, erro
 	return t, nil
 }
 
-// sent is the result for a message.
+// sent is the result of sending one message.
 type sent struct {
 	entry
 	MessageID                    string `json:"MessageId"`

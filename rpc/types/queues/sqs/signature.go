@@ -15,7 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// This file verifies AWS Signature Version 4, as far as the JSON protocol uses it. AWS's libraries can only sign.
+// This file verifies AWS Signature Version 4, as far as the JSON protocol uses it. AWS's libraries can sign requests but cannot verify
+// them.
 
 const (
 	algorithm  = "AWS4-HMAC-SHA256"
@@ -28,7 +29,7 @@ const (
 var authorizationForm = regexp.MustCompile(`^` + algorithm +
 	` Credential=([^/,]{0,128})/(\d{8})/([\w-]{1,64})/(\w{1,64})/aws4_request, ?SignedHeaders=([a-z0-9_;.-]{1,1000}), ?Signature=([0-9a-f]{64})$`)
 
-// authorization is the header Authorization.
+// authorization is a parsed Authorization header.
 type authorization struct {
 	keyID, day, region, service, signedHeaders, signature string
 }
@@ -81,7 +82,7 @@ func (a *authorization) checkScope(r *http.Request) error {
 	switch {
 	case err != nil || !strings.HasPrefix(date, a.day):
 		return fail(wrongSignature, "the header X-Amz-Date must have a time on the day in the credential")
-	case time.Since(at).Abs() > maxSkew: // SDKs recognize these first words, and correct their clock
+	case time.Since(at).Abs() > maxSkew: // SDKs recognize the prefix "Signature expired" and correct their clock offset
 		return fail(wrongSignature, "Signature expired: %s is more than %v from the node's time", date, maxSkew)
 	case a.service != "sqs":
 		return fail(wrongSignature, "the signature is for the service %s, not for sqs", a.service)
@@ -104,7 +105,8 @@ func (a *authorization) checkScope(r *http.Request) error {
 
 // sign returns the signature that a request must have.
 func (a *authorization) sign(r *http.Request, payload []byte, secret string) string {
-	// The path is escaped a second time. Characters that Go leaves alone in a path do not occur in the URLs of queues.
+	// Signature Version 4 escapes the path twice. Escaping only "%" is enough, because queue URLs contain no other character that the
+	// second pass would change.
 	path := strings.ReplaceAll(cmp.Or(r.URL.EscapedPath(), "/"), "%", "%25")
 	lines := []string{r.Method, path, ""}
 	for name := range strings.SplitSeq(a.signedHeaders, ";") {

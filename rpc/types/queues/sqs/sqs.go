@@ -27,7 +27,7 @@ import (
 // Type registers the SQS listener. It requires queues.Type.
 var Type = serve.Type{Options: func() serve.Options { return &Flags{} }}
 
-// Flags are a node's settings for the port.
+// Flags are a node's settings for the SQS listener.
 type Flags struct {
 	// Addr is the listen address. If it is empty, the listener is disabled.
 	Addr string
@@ -47,7 +47,7 @@ func (o *Flags) Listeners() []serve.Listener {
 	return []serve.Listener{{Name: "sqs", Addr: o.Addr, Signed: port}}
 }
 
-// account is the AWS account in URLs and ARNs. Tenants are separated by the names of their queues instead.
+// account is the AWS account in URLs and ARNs. It is fixed, because tenants are separated by queue name, not by account.
 const account = "000000000000"
 
 // call is a request in progress.
@@ -167,15 +167,15 @@ func (c *call) arnOf(queue string) string {
 	return "arn:aws:sqs:" + c.region + ":" + account + ":" + queue
 }
 
-// onQueue is the part of a request that names its queue.
+// onQueue is the part of a request that identifies its queue.
 type onQueue struct {
 	QueueURL string `json:"QueueUrl"`
 }
 
-// beforeName matches a queue's URL up to its account, or else up to its host.
+// beforeName matches the part of a queue URL before the queue name: through the account id or, if there is none, through the host.
 var beforeName = regexp.MustCompile(`^(.*?/)??\d{12}/|^\w+://[^/]*/`)
 
-// name returns the name of the queue. Host and account do not matter, so URLs of all nodes, and URLs from AWS, work.
+// name returns the name of the queue. The host and the account are ignored, so a URL issued by any node, or by AWS, works.
 func (q *onQueue) name() (string, error) {
 	if q.QueueURL == "" {
 		return "", fail(missingParameter, "the request needs the parameter QueueUrl")
@@ -210,7 +210,7 @@ func (c *call) withQueue(ctx context.Context, method, queue string, req proto.Me
 	})
 }
 
-// settingsOf returns the settings of a queue that exists.
+// settingsOf returns the settings of a queue, or an error if the queue does not exist.
 func (c *call) settingsOf(ctx context.Context, queue string) (settings *state.SQSSettings, err error) {
 	err = c.withQueue(ctx, pb.Queues_GetQueue_FullMethodName, queue, &pb.QueueRequest{Queue: queue}, func(s *state.SQSSettings) error {
 		settings = s

@@ -27,7 +27,7 @@ const (
 	// The retry backoff doubles from minBackoff to maxBackoff.
 	minBackoff = time.Second
 	maxBackoff = time.Minute
-	// maxInFlight is the maximum number of requests in flight for one queue.
+	// maxInFlight is the maximum number of requests in flight for one queue of an outbox (first attempts or retries).
 	maxInFlight = 8
 )
 
@@ -44,7 +44,7 @@ func (s signal) notify() {
 // supervise delivers the notices of the shards that this node leads.
 func (s *service) supervise(ctx context.Context) {
 	s.awaitSettings(ctx)
-	if sleep.For(ctx, checkInterval) != nil { // the request that stored the first receiver subscribes the shards itself
+	if sleep.For(ctx, checkInterval) != nil { // no hurry: PutReceiver itself sends the first receiver to the shards
 		return
 	}
 
@@ -55,7 +55,7 @@ func (s *service) supervise(ctx context.Context) {
 	})
 }
 
-// leadUntilChanged runs lead until ctx is canceled or the settings change.
+// leadUntilChanged delivers a shard's notices until ctx is canceled or the settings change.
 func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica serve.Replica) {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -75,7 +75,7 @@ func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica se
 	}
 }
 
-// awaitSettings waits until the catalog has settings, so that a cluster that never had a receiver does not poll. It
+// awaitSettings waits until the catalog has receiver settings, so that a cluster that never had a receiver does not poll. It
 // reads the catalog itself, because s.settings may learn of a change later.
 func (s *service) awaitSettings(ctx context.Context) {
 	changed := make(signal, 1)
@@ -145,11 +145,11 @@ func (s *service) webhookSender(r *pb.StoredReceiver) sender {
 	}
 }
 
-// deliveryWorker delivers the notices of one outbox.
+// deliveryWorker delivers the notices of one outbox, that is, from one shard to one receiver.
 type deliveryWorker struct {
 	*service
 	shard    uint32
-	version  uint64 // of the settings
+	version  uint64 // version of the settings that the worker was started with
 	receiver *pb.StoredReceiver
 	send     sender
 	failed   signal // wakes deliverRetries after a failed first attempt
@@ -185,12 +185,12 @@ func (c *deliveryWorker) deliverRetries(ctx context.Context) {
 		case err != nil:
 			backoff = max(backoff, minBackoff)
 		case len(attempts.Outcomes) == 0:
-			waitForSignal(ctx, c.failed, maxBackoff) // failures of a former leader are not signaled
+			waitForSignal(ctx, c.failed, maxBackoff) // also poll, because failures under a former leader are not signaled
 			backoff = minBackoff
 		case attempts.Error == "" || slices.Contains(attempts.Outcomes, pb.Attempts_DELIVERED):
 			backoff = 0
 		default:
-			if backoff < maxBackoff && 2*backoff >= maxBackoff { // once for each outage
+			if backoff < maxBackoff && 2*backoff >= maxBackoff { // log once per outage, when the backoff reaches its maximum
 				c.Log.Warn("cannot deliver back-channel logouts; see holdfast session receiver list", "receiver", c.receiver.Receiver.Name, "shard", c.shard)
 			}
 			backoff = min(max(2*backoff, minBackoff), maxBackoff)
@@ -237,7 +237,7 @@ func (c *deliveryWorker) attempt(ctx context.Context, retries bool) (*pb.Attempt
 		attempts.Error = strings.ToValidUTF8(fmt.Sprintf("%.200s", err), "?")
 	}
 	if err := ctx.Err(); err != nil {
-		return nil, err // not the receiver's failure
+		return nil, err // canceled: do not record this as a failure of the receiver
 	}
 	return attempts, c.call(ctx, c.shard, sessions.OpAttempts, attempts, &pb.None{})
 }

@@ -1,7 +1,7 @@
 // Package notices implements back-channel logout: it notifies other services that sessions have ended, by webhook or OpenID
 // Connect Back-Channel Logout.
 //
-// The catalog stores all receivers in one versioned record. Each shard has a copy of the list and an outbox per receiver
+// The catalog stores all receivers in one versioned record. Each shard has a copy of the receiver list and an outbox per receiver
 // (fsm/types/sessions/outbox.go). The shard's leader keeps the copy up to date and delivers the notices.
 package notices
 
@@ -57,7 +57,7 @@ type service struct {
 	describe func(*pb.Notice) (Ended, error)
 }
 
-// Open starts to deliver notices, and returns the operations. describe decrypts a notice.
+// Open starts delivering notices, and returns the service that manages receivers. describe decrypts a notice.
 func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Service, error) {
 	settings, err := Settings.Open(env)
 	if err != nil {

@@ -30,11 +30,11 @@ const (
 	logoutEvent = "http://schemas.openid.net/event/backchannel-logout"
 	tokenTTL    = 2 * time.Minute
 
-	keyContext  = "logout key" // for package fieldcrypt; must not change
+	keyContext  = "logout key" // fieldcrypt encryption context of the signing key; must not change
 	maxPEMBytes = 8 << 10
 )
 
-// tokenSender returns a sender of logout tokens. Each attempt has a new token, because tokens expire and receivers
+// tokenSender returns a sender of logout tokens. Each attempt signs a new token, because tokens expire and receivers
 // may reject a jti that they have seen.
 func (s *service) tokenSender(r *pb.Receiver, encryptedKey []byte) sender {
 	load := sync.OnceValues(func() (jose.Signer, error) { return s.signer(encryptedKey) })
@@ -70,7 +70,7 @@ func (s *service) signer(encryptedKey []byte) (jose.Signer, error) {
 	}
 
 	if k, ok := key.Key.(*rsa.PrivateKey); ok {
-		k.Precompute() // otherwise each signature does it
+		k.Precompute() // otherwise every signature repeats the precomputation
 	}
 	return jose.NewSigner(jose.SigningKey{Algorithm: jose.SignatureAlgorithm(key.Algorithm), Key: key}, new(jose.SignerOptions).WithType("logout+jwt"))
 }
@@ -106,8 +106,8 @@ func (s *service) ensureKey(all *pb.NoticeSettings) error {
 	return s.setKey(all, key)
 }
 
-// setKey replaces the key. The previous public key stays published for tokens that are in flight, unless it has the
-// same id.
+// setKey replaces the signing key. The previous public key remains published so that tokens in flight can be verified, unless the new
+// key has the same id.
 func (s *service) setKey(all *pb.NoticeSettings, key *jose.JSONWebKey) error {
 	private, err := key.MarshalJSON()
 	if err != nil {

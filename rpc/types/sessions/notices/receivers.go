@@ -70,7 +70,7 @@ func (s *service) PutReceiver(ctx context.Context, req *pb.PutReceiverRequest) (
 	}
 
 	resp.MissingShards = s.subscribeAll(ctx, stored)
-	if resp.MissingShards > 0 && resp.Secret == "" { // with a generated secret, succeed anyway: the client sees it only once
+	if resp.MissingShards > 0 && resp.Secret == "" { // if a secret was generated, succeed anyway: only this response has it
 		return nil, fmt.Errorf("%w: the receiver is stored, but not all shards have confirmed it: repeat the request", fsm.ErrOutcomeUnknown)
 	}
 	return resp, nil
@@ -170,7 +170,7 @@ func findReceiver(all *pb.NoticeSettings, name string) (int, bool) {
 	return slices.BinarySearchFunc(all.Receivers, name, func(r *pb.StoredReceiver, name string) int { return strings.Compare(r.Receiver.Name, name) })
 }
 
-// DeleteReceiver implements the service. The leaders of the shards close its outboxes when they see the change.
+// DeleteReceiver implements the service. Each shard's leader closes the receiver's outbox when it sees the change.
 func (s *service) DeleteReceiver(ctx context.Context, req *pb.DeleteReceiverRequest) (*pb.DeleteReceiverResponse, error) {
 	_, err := s.updateSettings(ctx, func(all *pb.NoticeSettings) error {
 		i, found := findReceiver(all, req.Name)

@@ -18,7 +18,7 @@ import (
 // statusTimeout is the maximum time to wait for the status of a shard.
 const statusTimeout = 2 * time.Second
 
-// eachOutbox calls f with the outbox of receivers[i] in every shard that responds. Calls to f are serialized.
+// eachOutbox calls f for each receiver's outbox in every shard that responds; i is the index into receivers. Calls to f are serialized.
 func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver, shards []uint32, f func(i int, o *pb.Outbox)) {
 	if len(receivers) == 0 {
 		return

@@ -1,5 +1,5 @@
-// Package copies keeps an in-memory copy of each index that this node serves, and keeps it current by following the pages of the
-// index's partitions.
+// Package copies keeps an in-memory copy of each index that this node serves, and keeps it current by tailing the change log of each of
+// the index's partitions. A change log is a sequence of numbered pages; see package pages.
 package copies
 
 import (
@@ -20,10 +20,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
 )
 
-// topic is the invalidation broadcast: it tells nodes to refresh a copy before using it again. The payload is the index name.
+// topic is the Gather topic for invalidations. A node that receives one refreshes its copy before using it again. The payload is the
+// index name.
 const topic = "suggest/confirm"
 
-// minCopyBytes is the minimum number of bytes charged for a copy, to account for the work of following it.
+// minCopyBytes is the minimum number of bytes charged for a copy, to account for the work of keeping it current.
 const minCopyBytes = 256 << 10
 
 // Set holds a node's copies. It runs no goroutines while it is empty, and is safe for concurrent use.
@@ -37,13 +38,13 @@ type Set struct {
 	closeCtx  context.Context
 	cancel    context.CancelFunc
 	followers sync.WaitGroup
-	// buildSem is a semaphore that is held while large trees are built, which takes several times their final memory.
+	// buildSem allows only one large tree build at a time, because a build needs several times the memory of the finished trees.
 	buildSem chan struct{}
 	loads    prometheus.Counter
 
 	mu     sync.RWMutex
 	byName map[string]*entry
-	used   atomic.Int64 // the sum of their costs
+	used   atomic.Int64 // the sum of the entries' costs, in bytes
 }
 
 // New returns an empty Set. The caller must call Close.
@@ -77,8 +78,8 @@ func (s *Set) Cap() serve.Cap {
 	return serve.Cap{Name: "suggest_memory_bytes", Max: s.Memory, Used: s.used.Load}
 }
 
-// Invalidate invalidates an index on all nodes, so that they see all changes made before the call. It adds a warning for nodes that
-// do not respond within two seconds.
+// Invalidate invalidates an index on all nodes, so that they see all changes made before the call. If a node does not respond within
+// two seconds, it adds a warning to the client's response.
 func (s *Set) Invalidate(ctx context.Context, x index.Index) {
 	responses := s.node.Gather(ctx, topic, []byte(x.Name()))
 	var missing []string
@@ -111,7 +112,8 @@ func (s *Set) Get(ctx context.Context, x index.Index) (*Copy, error) {
 	return e.await(ctx, x.MaxStaleness())
 }
 
-// start returns the entry for an index, starting its follower if necessary. It returns nil after Close.
+// start returns the cache entry for an index, starting the goroutine that keeps it current (its follower) if necessary. It returns nil
+// after Close.
 func (s *Set) start(x index.Index) *entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -180,16 +182,16 @@ func (s *Set) victimFor(newcomer *entry) *entry {
 	now := time.Now()
 	victim := newcomer
 
-	byShare := make(map[string]int64)
+	bytesByTenant := make(map[string]int64)
 	for _, e := range s.byName {
 		if e.cost > 0 && e != newcomer && e.idleFor(now) >= idleAfter {
 			return e
 		}
-		byShare[e.index.Share] += e.cost
+		bytesByTenant[e.index.Share] += e.cost
 	}
 
 	for _, e := range s.byName {
-		if cmp.Or(cmp.Compare(byShare[e.index.Share], byShare[victim.index.Share]), cmp.Compare(e.cost, victim.cost)) > 0 {
+		if cmp.Or(cmp.Compare(bytesByTenant[e.index.Share], bytesByTenant[victim.index.Share]), cmp.Compare(e.cost, victim.cost)) > 0 {
 			victim = e
 		}
 	}

@@ -18,7 +18,7 @@ var (
 	errStale   = serve.Errorf(serve.Unavailable, "this node cannot confirm that its copy of the index is current: try another one")
 )
 
-// How long a query waits for a copy to be loaded, and to be confirmed.
+// A query waits up to loadTimeout for a copy to be loaded, and up to confirmTimeout for a loaded copy to be confirmed as current.
 const loadTimeout, confirmTimeout = 8 * time.Second, 2 * time.Second
 
 // Copy is an immutable snapshot of an index.
@@ -41,11 +41,11 @@ type Copy struct {
 	replaced chan struct{}
 }
 
-// entry is the state shared between an index's queries and its follower.
+// entry is the state shared between an index's queries and its follower, the goroutine that refreshes the copy.
 type entry struct {
 	index index.Index
 	stop  context.CancelFunc
-	// cost is guarded by the mutex of the Set.
+	// cost is the memory charged for the copy, in bytes. It is guarded by Set.mu.
 	cost int64
 
 	latest        atomic.Pointer[Copy]
@@ -91,13 +91,13 @@ func (e *entry) publish(next Copy) {
 
 // await returns a copy that was refreshed after all earlier invalidations and is no older than maxStale.
 func (e *entry) await(ctx context.Context, maxStale time.Duration) (*Copy, error) {
-	announced := e.invalidations.Load()
+	wantGen := e.invalidations.Load()
 	began := time.Now()
 	e.usedAt.Store(int64(began.Sub(e.createdAt)))
 
 	for now := began; ; now = time.Now() {
 		c := e.latest.Load()
-		isUsable := c.View != nil && c.confirmedGen >= announced && max(now.Sub(c.ConfirmedAt), now.Sub(c.catalogAt)) <= maxStale
+		isUsable := c.View != nil && c.confirmedGen >= wantGen && max(now.Sub(c.ConfirmedAt), now.Sub(c.catalogAt)) <= maxStale
 		timeout := confirmTimeout
 		timeoutErr := errStale
 
@@ -110,7 +110,7 @@ func (e *entry) await(ctx context.Context, maxStale time.Duration) (*Copy, error
 		switch {
 		case isUsable && (!c.isIdle || remaining <= 0):
 			return c, nil
-		case c.failure == errClosed, c.failure != nil && c.attemptedGen >= announced && !c.isIdle: //nolint:errorlint // it is not wrapped
+		case c.failure == errClosed, c.failure != nil && c.attemptedGen >= wantGen && !c.isIdle: //nolint:errorlint // it is not wrapped
 			return nil, c.failure
 		case remaining <= 0:
 			return nil, timeoutErr

@@ -16,11 +16,12 @@ import (
 )
 
 const (
-	// pollInterval is the pause between two refreshes, and catalogInterval between two confirmations of the settings.
+	// pollInterval is the pause between two refreshes, and catalogInterval the pause between two checks that the node's settings are
+	// current.
 	pollInterval, catalogInterval = 250 * time.Millisecond, 500 * time.Millisecond
-	// A copy that is unused for idleAfter is refreshed only at that interval. It is evicted after evictAfter.
+	// A copy that is unused for idleAfter is then refreshed only once per idleAfter. A copy that is unused for evictAfter is evicted.
 	idleAfter, evictAfter = time.Minute, 24 * time.Hour
-	// largeIndexBytes is the index cost in bytes at which the node builds trees for only one index at a time.
+	// largeIndexBytes is the memory size from which an index is considered large. The node builds trees for one large index at a time.
 	largeIndexBytes = 16 << 20
 )
 
@@ -30,11 +31,11 @@ type follower struct {
 	*entry
 	next Copy
 
-	// corpus is nil until the index is loaded. It includes all pages before the cursors.
+	// corpus is nil until the index is loaded. It includes all change log pages before cursors.
 	corpus  *corpus.Corpus
 	cursors Positions
 	rising  rank.TrendTracker
-	// rules is the snapshot of the settings from which compiled was built.
+	// rules is the snapshot of the ban, pin and boost rules from which compiled was built.
 	rules     []serve.Setting[*pb.SuggestRule]
 	compiled  *rank.Rules
 	rulesCost int64
@@ -68,7 +69,7 @@ func (f *follower) run(ctx context.Context) {
 		select {
 		case m := <-f.merged:
 			f.corpus.EndMerge(m)
-			f.isChanged = true // otherwise the rules would keep the old segments in memory
+			f.isChanged = true // otherwise the rules would keep the corpus's old segments in memory
 		case <-f.wake:
 		case <-time.After(pause):
 		case <-ctx.Done():
@@ -90,7 +91,7 @@ func (f *follower) refresh(ctx context.Context) {
 		f.next.Rules = nil
 	}
 
-	if isAnnounced := f.next.attemptedGen > f.next.confirmedGen; err == nil && (isAnnounced || time.Since(f.next.catalogAt) >= catalogInterval) {
+	if isInvalidated := f.next.attemptedGen > f.next.confirmedGen; err == nil && (isInvalidated || time.Since(f.next.catalogAt) >= catalogInterval) {
 		err = f.confirmCatalog(ctx)
 	}
 
@@ -143,7 +144,7 @@ func (f *follower) compileRules() {
 	}
 }
 
-// Compile returns the rules that apply at a time.
+// Compile compiles the rules in settings that are in effect at now.
 func Compile(settings []serve.Setting[*pb.SuggestRule], now time.Time) *rank.Rules {
 	all := make([]*pb.SuggestRule, len(settings))
 	for i, s := range settings {
@@ -162,7 +163,7 @@ func (f *follower) refreshPhrases(ctx context.Context) error {
 	return err
 }
 
-// catchUp applies the new pages. It returns errGap if the index must be reloaded in full.
+// catchUp applies the new change log pages. It returns errGap if the index must be reloaded in full.
 func (f *follower) catchUp(ctx context.Context) error {
 	if f.corpus == nil {
 		return errGap
@@ -206,7 +207,8 @@ func (f *follower) locate(ctx context.Context) (Positions, error) {
 	return ends, f.set.reserve(f.entry, ends.MemoryBytes()+f.rulesCost)
 }
 
-// load reads all phrases. Some may be newer than the cursors, which is harmless because the pages replay the changes in order.
+// load reads all phrases. Some may already include changes after the cursors. That is harmless, because catchUp then replays those
+// changes in order.
 func (f *follower) load(ctx context.Context) error {
 	starts, err := f.locate(ctx)
 	if err != nil {
@@ -246,7 +248,7 @@ func (f *follower) beginMerge(ctx context.Context) {
 	})
 }
 
-// limitBuild calls build, which builds the trees for an index of the given cost. Large builds run one at a time.
+// limitBuild calls build, which builds the trees for an index that needs cost bytes of memory. Large builds run one at a time.
 func (s *Set) limitBuild(ctx context.Context, cost int64, build func() error) error {
 	if cost < largeIndexBytes {
 		return build()

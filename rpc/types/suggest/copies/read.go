@@ -50,7 +50,7 @@ func QueryPartitions[R any, P message.Pointer[R]](ctx context.Context, n serve.N
 	return responses, err
 }
 
-// Positions holds the position of each partition, indexed by partition number.
+// Positions holds each partition's change log position and size, indexed by partition number.
 type Positions [machine.Partitions]*state.Position
 
 // FetchPositions returns the current positions of an index's partitions.
@@ -58,7 +58,7 @@ func FetchPositions(ctx context.Context, n serve.Node, x index.Index) (Positions
 	return QueryPartitions[state.Position](ctx, n, x, machine.OpPosition)
 }
 
-// MemoryBytes returns the memory for all phrases in bytes.
+// MemoryBytes returns the number of bytes that all phrases need in memory.
 func (all Positions) MemoryBytes() (sum int64) {
 	for _, p := range all {
 		sum += p.Partition.GetCost()
@@ -66,7 +66,7 @@ func (all Positions) MemoryBytes() (sum int64) {
 	return sum
 }
 
-// UsedBytes returns what counts against the quota of the index.
+// UsedBytes returns the number of bytes that count against the index's quota.
 func (all Positions) UsedBytes() (sum int64) {
 	for _, p := range all {
 		sum += machine.UsedBytes(p.GetPartition())
@@ -119,7 +119,7 @@ func readPages(ctx context.Context, n serve.Node, partition []byte, from, end ui
 		}
 
 		for _, page := range found.Pages[:min(uint64(len(found.Pages)), end-req.From)] {
-			// Numbers jump where pages were trimmed, and after a recovery. Decoding appends to the list.
+			// Page numbers have gaps where pages were trimmed, and after a recovery. UnmarshalVT appends to changes.Phrases.
 			if page.Number != req.From || changes.UnmarshalVT(page.Data) != nil {
 				return nil, errGap
 			}

@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 )
 
-// layer is a segment together with a record of which of its phrases later changes have hidden.
+// layer is a segment plus a bitmap of its hidden phrases: those that later changes have replaced or deleted.
 type layer struct {
 	*segment
 	// hidden has a bit for each phrase, or is nil. Views share it.
@@ -20,7 +20,7 @@ type layer struct {
 
 // Bans describes the phrases that searches must not return.
 type Bans struct {
-	// Version is the same for the same bans, and 0 for none.
+	// Version identifies the set of bans: equal sets have equal versions. It is 0 if nothing is banned.
 	Version uint64
 	Has     func(text, form string) bool
 }
@@ -54,7 +54,7 @@ func (l *layer) hide(forms []string) {
 
 // Corpus is a mutable set of phrases. It is not safe for concurrent use, but its views are.
 type Corpus struct {
-	// Bans lets merges move phrases into segments that searches leave out.
+	// Bans is used by merges to move banned phrases into separate segments, which searches skip.
 	Bans Bans
 
 	hasSounds bool
@@ -113,7 +113,7 @@ func (c *Corpus) mergeStart(maxPhrases int) int {
 	for i := len(c.layers) - 1; i >= c.frozen && live+c.layers[i].live <= maxPhrases; i-- {
 		l := &c.layers[i]
 		isSmall := i < len(c.layers)-1 && l.live <= ratio*live
-		if l.bannedBy != 0 && from != i+1 { // the merge would only split it off again
+		if l.bannedBy != 0 && from != i+1 { // a merge would only put these banned phrases into their own layer again
 			isSmall = false
 		}
 
@@ -158,7 +158,8 @@ type Merge struct {
 	result    []layer
 }
 
-// BeginMerge returns nil unless a merge is due and none is under way. The caller must then call Run and EndMerge.
+// BeginMerge starts a merge, or returns nil if none is due or one is already in progress. If it returns a Merge, the caller must call
+// Run and then EndMerge.
 func (c *Corpus) BeginMerge() *Merge {
 	from := c.mergeStart(1 << 31)
 	if c.needsMerge.Load() {
@@ -175,7 +176,7 @@ func (c *Corpus) BeginMerge() *Merge {
 // Run performs the merge. It may run concurrently with changes to the corpus.
 func (m *Merge) Run() { m.result = mergeLayers(m.sources, m.hasSounds, m.bans) }
 
-// EndMerge replaces the merged segments.
+// EndMerge replaces the source segments of m with its result, and hides the phrases that changed while m ran.
 func (c *Corpus) EndMerge(m *Merge) {
 	var changed []string
 	for i, before := range m.sources {

@@ -16,14 +16,15 @@ import (
 // ScorePerDoubling is the score that a phrase gains when its search count doubles. Scores are logarithmic.
 const ScorePerDoubling = 256
 
-// Score penalties. An edit counts like 64 times fewer searches, and a match on a later word like 8 times fewer.
+// Score penalties. Each edit (typo) is equivalent to dividing the phrase's search count by 64. A match that starts after the first word
+// is equivalent to dividing it by 8.
 const EditPenalty, LaterWordCost = 6 * ScorePerDoubling, 3 * ScorePerDoubling
 
-// Phrase is a phrase that all users see.
+// Phrase is a published phrase, which may be suggested to any user.
 type Phrase struct {
 	// Text is empty in a change that deletes the phrase.
 	Normalized, Text, Category string
-	// Aliases has normal forms, each followed by NUL.
+	// Aliases is the concatenation of the aliases' normal forms, each followed by a NUL byte.
 	Aliases string
 	Score   int32
 }
@@ -48,7 +49,8 @@ type Key struct {
 	Penalty int32
 }
 
-// Keys returns one key for each position at which a query may start to match the phrase. It is for matching without a tree.
+// Keys returns one key for each position at which a query may start to match the phrase. The keys are used to match a phrase directly,
+// without a tree.
 func (p *Phrase) Keys() (keys []Key) {
 	for _, form := range p.forms() {
 		for start := range normal.MatchOffsets(form) {

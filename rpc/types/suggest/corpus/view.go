@@ -14,7 +14,7 @@ type View struct {
 	needsMerge *atomic.Bool
 }
 
-// Find returns the phrase with a normal form.
+// Find returns the phrase with the given normal form.
 func (v *View) Find(form string) (_ Phrase, found bool) {
 	for i := range v.layers {
 		l := &v.layers[i]
@@ -37,7 +37,7 @@ type Match struct {
 type Search struct {
 	view  *View
 	trees tree.Search
-	// wasted is about how many visits were for hidden or banned phrases.
+	// wasted estimates how many tree node visits were spent on hidden or banned phrases.
 	wasted int
 }
 
@@ -52,7 +52,7 @@ func (v *View) Search() *Search {
 // IsPartial reports whether the search has exhausted its work budget.
 func (s *Search) IsPartial() bool { return s.trees.Budget < 0 }
 
-// Reject records that a match was banned, and charges the check to the work budget.
+// Reject records that a match was banned, and charges the cost of the ban check to the work budget.
 func (s *Search) Reject(m Match) {
 	const bytesPerVisit = 8
 	s.trees.Budget -= len(m.Normalized) / bytesPerVisit
@@ -66,8 +66,8 @@ func (s *Search) waste(visits int) {
 	}
 }
 
-// Matches yields the phrases that match any of the word or sound patterns, best first. A phrase may be yielded again with a higher
-// cost. A match by sound counts as one edit.
+// Matches yields the phrases that match any of the text patterns (words) or phonetic patterns (sounds), best first. A phrase may be
+// yielded again with a higher penalty. A phonetic match counts as one edit.
 func (s *Search) Matches(words, sounds []*tree.Pattern) iter.Seq[Match] {
 	return func(yield func(Match) bool) {
 		s.trees.Reset()

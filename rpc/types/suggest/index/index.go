@@ -1,4 +1,4 @@
-// Package index keeps the settings and the rules of indexes in the catalog.
+// Package index stores the settings of autocomplete indexes, and their ban, pin and boost rules, in the catalog.
 package index
 
 import (
@@ -26,10 +26,10 @@ import (
 // Area is the grant area for autocomplete. Grants in it refer to indexes by name.
 const Area = "suggest"
 
-// The maximum length of a name and the size of an index's hash key, in bytes.
+// maxName is the maximum length of an index, rule or profile name. secretSize is the size of an index's hash key. Both are in bytes.
 const maxName, secretSize = 128, 32
 
-// Settings are the indexes, by name.
+// Settings is the kind of catalog setting that stores the indexes, keyed by name.
 var Settings = serve.SettingKind[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]{
 	Name: "suggest index",
 	Validate: func(s *pb.StoredSuggestIndex) bool {
@@ -85,7 +85,8 @@ func (x Index) Hash(purpose Purpose, text string) Hash {
 	return Hash(sum[:])
 }
 
-// ProfileOf returns the number of a user's profile. Each experiment reassigns the users.
+// ProfileOf returns the position in Profiles of the ranking profile that a user is assigned to. Each new experiment, that is, each
+// change to the profiles, reshuffles the users.
 func (x Index) ProfileOf(user string) int {
 	profiles := x.Index.Profiles
 	sum := 0.0
@@ -107,7 +108,7 @@ func (x Index) ProfileOf(user string) int {
 	return 0
 }
 
-// Call returns an operation of the state machine with its request.
+// Call encodes req as a call of the state machine operation op.
 func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
 // Request is a state machine request that addresses one partition.
@@ -149,14 +150,14 @@ func CheckName(name string) error {
 	return check.Name("index", name, maxName)
 }
 
-// Set has all indexes and their rules. It is safe for concurrent use.
+// Set is this node's cache of all indexes' settings and rules. It is safe for concurrent use.
 type Set struct {
 	node    serve.Node
 	indexes *serve.Settings[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]
 	rules   *serve.Settings[pb.SuggestRule, *pb.SuggestRule]
 }
 
-// Open follows the settings until Close is called.
+// Open returns a Set that tracks the catalog's settings until Close is called.
 func Open(env serve.Env) (_ *Set, err error) {
 	s := &Set{node: env.Node}
 	if s.indexes, err = Settings.Open(env); err != nil {

@@ -66,7 +66,8 @@ func checkSettings(x *pb.SuggestIndex) error {
 	return c.Err
 }
 
-// ownedBy returns the argument for serve.Settings.CheckFairShare, for settings whose names begin with the name of their index.
+// ownedBy returns a predicate for serve.Settings.CheckFairShare that reports whether the client owns a setting, or nil if the client
+// administers all indexes. A setting's name must begin with the name of its index.
 func ownedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
 	own := tenant.From(ctx, serve.Admin, Area)
 	if own.All() {

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
 
-// RuleSettings are the rules, keyed by index name, a space, and rule name.
+// RuleSettings is the kind of catalog setting that stores the ban, pin and boost rules, keyed by "<index name> <rule name>".
 var RuleSettings = serve.SettingKind[pb.SuggestRule, *pb.SuggestRule]{
 	Name:     "suggest rule",
 	Validate: func(r *pb.SuggestRule) bool { return checkRule(r) == nil },
@@ -27,7 +27,7 @@ var RuleSettings = serve.SettingKind[pb.SuggestRule, *pb.SuggestRule]{
 // An index may have maxRules rules that use maxRulesCost bytes of memory in total. A rule may have maxWords words.
 const maxRules, maxRulesCost, maxWords = 1000, 3 << 20, 5000
 
-// RuleMemoryBytes returns about how much memory a node needs for a rule, in bytes. It is more than the size of the rule.
+// RuleMemoryBytes returns about how much memory a node needs for a rule, in bytes. This exceeds the rule's encoded size.
 func RuleMemoryBytes(r *pb.SuggestRule) int64 {
 	const textCost, byteCost = 48, 8
 	cost := proto.Size(r)
@@ -37,8 +37,8 @@ func RuleMemoryBytes(r *pb.SuggestRule) int64 {
 	return int64(cost)
 }
 
-// Normalize returns the normal form of text, which may be empty, or an error of the kind serve.Invalid. what is the field name to use
-// in the error.
+// Normalize returns the normal form of text, or an error of the kind serve.Invalid. The normal form may be empty. what is the field
+// name to use in the error.
 func Normalize(what, text string) (string, error) {
 	if !utf8.ValidString(text) || utf8.RuneCountInString(text) > normal.MaxLength {
 		return "", serve.Invalidf("%s must be UTF-8 with at most %d characters", what, normal.MaxLength)
@@ -114,7 +114,7 @@ func (s *Set) RulesOf(name string) []serve.Setting[*pb.SuggestRule] {
 	return all[search(name+" "):search(name+"!")]
 }
 
-// PutRule stores a rule of an index that exists.
+// PutRule creates or replaces a rule. The rule's index must exist.
 func (s *Set) PutRule(ctx context.Context, c serve.Caller, req *pb.SuggestRule) error {
 	if err := checkRule(req); err != nil {
 		return err

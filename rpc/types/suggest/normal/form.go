@@ -20,8 +20,8 @@ const (
 	tatweel   = '\u0640'
 )
 
-// Form returns the normal form of a text in UTF-8. It is the same in all languages: Turkish needs no rule of its own, because both
-// kinds of i lose their dots.
+// Form returns the normal form of a UTF-8 text: case-folded, without accents, and with whitespace collapsed. It does not depend on the
+// language. Even Turkish needs no special case, because dotted and dotless i both become a plain i.
 func Form(text string) string {
 	if isASCII(text) {
 		text = strings.ToLower(text)
@@ -76,7 +76,7 @@ func isDropped(base, r rune) bool {
 	return base < utf8.RuneSelf || unicode.In(base, unicode.Latin, unicode.Greek, unicode.Cyrillic, unicode.Arabic, unicode.Hebrew)
 }
 
-// replacementFor returns what replaces a character that has no decomposition, or "".
+// replacementFor returns the replacement for a character that Unicode decomposition does not simplify, or "" to keep it.
 func replacementFor(r rune) string {
 	switch r {
 	case 'ł':
@@ -129,7 +129,7 @@ func keystrokesOf(r rune) string {
 	return norm.NFKD.String(keys)
 }
 
-// Sanitize sanitizes user input for display to others. It removes invisible characters and long runs of combining marks.
+// Sanitize prepares user input for display to others. It removes invisible characters and long runs of combining marks.
 func Sanitize(text string) string {
 	const joiner, maxMarks = '\u200d', 4
 	marks := 0
@@ -152,7 +152,7 @@ func isInvisible(r rune) bool {
 // Script is a group of letters that are typed on the same keyboard.
 type Script uint8
 
-// Unspaced stands for all scripts without spaces between words. Latin includes digits and the signs of ASCII.
+// Unspaced stands for all scripts without spaces between words. Latin includes all of ASCII, even digits and punctuation.
 const (
 	Latin Script = iota
 	Unspaced

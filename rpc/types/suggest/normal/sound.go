@@ -34,7 +34,7 @@ func withoutSilentStart(text string) string {
 
 type word string
 
-// at returns 0 outside of the word.
+// at returns the byte at position i, or 0 if i is out of range.
 func (w word) at(i int) byte {
 	if i < 0 || i >= len(w) {
 		return 0
@@ -64,7 +64,7 @@ func either(condition bool, yes, no string) string {
 	return no
 }
 
-// codeAt returns the code for a letter. x stands for the sound of sh, and # for the one of th.
+// codeAt returns the Metaphone code for the letter at position i. In a code, "x" stands for the sound "sh", and "#" for "th".
 func (w word) codeAt(i int) string {
 	own := string(w[i : i+1])
 	switch w[i] {

@@ -10,8 +10,8 @@ import (
 	"github.com/rivo/uniseg"
 )
 
-// A query can match from any of a text's first firstWords words or, in scripts without spaces, its first firstCharacters
-// characters.
+// A match can start only near the beginning of a text. firstWords is the number of leading words at which it can start. In scripts
+// without spaces, firstCharacters is the number of leading characters at which it can start.
 const firstWords, firstCharacters = 4, 8
 
 // MatchOffsets yields the offsets in a normal form at which a match can start. The first offset is 0.
@@ -46,7 +46,7 @@ func MatchOffsets(form string) iter.Seq[int] {
 	}
 }
 
-// segments yields the parts between the word boundaries of Unicode, with their offsets.
+// segments splits form at Unicode word boundaries, and yields each piece with its offset.
 func segments(form string) iter.Seq2[int, string] {
 	isPlain := !strings.ContainsFunc(form, func(r rune) bool { return r != ' ' && (r < 'a' || r > 'z') })
 	return func(yield func(int, string) bool) {
@@ -54,7 +54,7 @@ func segments(form string) iter.Seq2[int, string] {
 			var word string
 			at := len(form) - len(rest)
 
-			if isPlain { // much faster
+			if isPlain { // fast path for text with only a-z and spaces
 				word, rest, _ = strings.Cut(rest, " ")
 			} else {
 				word, rest, state = uniseg.FirstWordInString(rest, state)
@@ -70,7 +70,7 @@ func segments(form string) iter.Seq2[int, string] {
 // MaxWord is the maximum size of a normal form in a WordSet, in bytes.
 const MaxWord = 128
 
-// WordSet has words, or series of words, in normal form. Its zero value is empty.
+// WordSet is a set of entries, each a word or a sequence of words in normal form. Its zero value is empty.
 type WordSet struct {
 	// parts maps each entry to true, and each of its prefixes that ends at a word boundary to false.
 	parts map[string]bool
@@ -95,14 +95,14 @@ func punctuationToSpaces(form string) string {
 	}
 
 	words := strings.FieldsFunc(form, func(r rune) bool { return r == ' ' || unicode.IsPunct(r) })
-	if len(words) <= 1 { // c# is not c
+	if len(words) <= 1 { // keep a single word's punctuation, so that "c#" does not become "c"
 		return form
 	}
 	return strings.Join(words, " ")
 }
 
-// Matches reports whether text, whose normal form is form, contains one of the entries as a whole word. In scripts without spaces, any
-// substring counts.
+// Matches reports whether text, whose normal form is form, contains one of the entries as a whole word. In scripts without spaces, an
+// entry matches as any substring.
 func (s *WordSet) Matches(text, form string) bool {
 	if s.parts == nil {
 		return false
@@ -111,7 +111,8 @@ func (s *WordSet) Matches(text, form string) bool {
 		return isIn
 	}
 
-	// A reader may not notice a character that the normal form treats as a space, and may see a gap where the normal form has none.
+	// Unusual characters can disguise a banned word. Try the text again without the barely visible characters that the normal form
+	// turns into spaces (joined), and with spaces for the characters that can separate words without being spaces (split).
 	const thinSpace, hairSpace = '\u2009', '\u200a'
 	joined := strings.Map(replacing(-1, func(r rune) bool { return r == nonJoiner || r == thinSpace || r == hairSpace }), text)
 	split := strings.Map(replacing(' ', func(r rune) bool { return isInvisible(r) || r == '™' || r == '℠' }), text)

@@ -1,4 +1,5 @@
-// Package rank chooses and orders the suggestions for a query: by popularity, by trends, by the user's own history, and by rules.
+// Package rank chooses and orders the suggestions for a query: by popularity, by trends, by the user's own history, and by the index's
+// ban, pin and boost rules.
 package rank
 
 import (
@@ -43,10 +44,10 @@ type Query struct {
 	// Rules must be the result of Resolve for View.
 	Rules *Rules
 	User  User
-	// Forms has the normal forms of the text and of its alternatives, apart from empty ones.
+	// Forms holds the non-empty normal forms of the query text and of its alternatives.
 	Forms []string
 	Limit int
-	// Trending and Personal are the weights of the profile.
+	// Trending and Personal are the weights that the user's ranking profile gives to trends and to personalization.
 	Trending, Personal float64
 	Phonetic, Explain  bool
 	// EndsWord means that the text ends with a space.
@@ -60,7 +61,7 @@ type candidate struct {
 	// trend, boost and category are added to the score.
 	trend, boost, category int32
 	rank                   int64
-	// rule names the rule that pinned the phrase, if any.
+	// rule is the name of the rule that pinned the phrase, if any.
 	rule string
 }
 
@@ -69,7 +70,7 @@ type ranking struct {
 	*Query
 	search        *corpus.Search
 	words, sounds []*tree.Pattern
-	// leading holds the pins and recent searches, which precede the ranked suggestions in others.
+	// leading holds the pins and recent searches, which come first in the result. others holds the ranked suggestions that follow.
 	leading, others []candidate
 }
 
@@ -149,7 +150,8 @@ func (r *ranking) addPins() {
 	}
 }
 
-// addRecent adds the user's recent searches. It leaves half of the results for other suggestions, if there can be any.
+// addRecent adds the user's recent searches. They take at most half of the results, except that for an empty query they also fill the
+// positions that trending phrases leave free.
 func (r *ranking) addRecent() {
 	limit := len(r.leading) + (r.Limit+1)/2
 	if len(r.words) == 0 {
@@ -218,7 +220,7 @@ func (r *ranking) sort() {
 	slices.SortFunc(r.others, func(a, b candidate) int { return cmp.Compare(b.rank, a.rank) })
 }
 
-// allowEdits sets the edits that the patterns allow, and reports whether any pattern is long enough for that many.
+// allowEdits sets the number of edits (typos) that the patterns allow, and reports whether any pattern is long enough for that many.
 func (r *ranking) allowEdits(edits int, anyStart bool) (isPossible bool) {
 	for _, p := range r.words {
 		p.Edits = min(edits, p.MaxEdits())
@@ -306,7 +308,8 @@ func (r *ranking) collectAdjusted() {
 	}
 }
 
-// keepExact gives the last positions to exact matches if popular corrections would otherwise leave fewer than three of them.
+// keepExact replaces the lowest-ranked typo matches with exact matches, so that popular typo matches cannot crowd those out. It
+// reserves a third of the positions for exact matches, but at most three.
 func (r *ranking) keepExact() {
 	limit := max(r.Limit-len(r.leading), 0)
 	r.others = r.others[:min(len(r.others), limit)]
@@ -339,7 +342,7 @@ func (r *ranking) keepExact() {
 
 // formatRounded formats a number with two significant digits.
 func formatRounded(number float64) string {
-	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(number, 'e', 1, 64), 64) // it is valid
+	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(number, 'e', 1, 64), 64) // cannot fail on the output of FormatFloat
 	return strconv.FormatFloat(rounded, 'f', -1, 64)
 }
 

@@ -11,13 +11,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
 
-// Rules has the rules of an index that apply at some time. It is safe for concurrent use.
+// Rules holds the compiled ban, pin and boost rules of an index that are in effect during one period. It is safe for concurrent use.
 type Rules struct {
 	// The period during which these rules apply. until is zero if no rule starts or ends later.
 	from, until time.Time
 
 	banned normal.WordSet
-	// banHash is 0 without bans.
+	// banHash is a hash of the banned words, or 0 if there are none.
 	banHash uint64
 	pins    []pin
 	// boosts maps normal forms to score adjustments. promoted holds the phrases that have a rule with a factor above 1.
@@ -34,7 +34,7 @@ func phraseFor(text string) keyedPhrase {
 	return withKeys(corpus.Phrase{Normalized: normal.Form(text), Text: text})
 }
 
-// Compile returns the rules that apply at a time. Pins keep their order.
+// Compile compiles the rules that are in effect at now. Pins keep their order.
 func Compile(all []*pb.SuggestRule, now time.Time) *Rules {
 	const maxBoost = 40 * corpus.ScorePerDoubling
 	r := &Rules{from: now, boosts: make(map[string]int32)}
@@ -74,7 +74,7 @@ func (r *Rules) endAt(t time.Time) {
 	}
 }
 
-// ValidAt reports whether the same rules apply at another time.
+// ValidAt reports whether t is within the period for which r was compiled.
 func (r *Rules) ValidAt(t time.Time) bool {
 	return !t.Before(r.from) && (r.until.IsZero() || t.Before(r.until))
 }

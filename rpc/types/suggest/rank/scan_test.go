@@ -20,7 +20,7 @@ import (
 func referenceEdits(query, key []rune, isEditable []bool, maxEdits int) int {
 	const tooManyEdits = 3
 
-	// Each column is for one more character of the key.
+	// The matrix has one column per character of the key. Only the last three columns are kept.
 	var columns [3][32]int
 	before := columns[0][:len(query)+1]
 	previous := columns[1][:len(query)+1]
@@ -60,7 +60,7 @@ func referenceEdits(query, key []rune, isEditable []bool, maxEdits int) int {
 		}
 
 		if best = min(best, column[len(query)]); slices.Min(column) > maxEdits {
-			break // a longer key has no fewer edits
+			break // further characters of the key cannot lower the distance
 		}
 	}
 
@@ -294,13 +294,13 @@ func compareWithReference(t *testing.T, size, queries int) {
 	}
 
 	if compared < queries*99/100 {
-		t.Errorf("only %d of %d results are complete", compared, queries)
+		t.Errorf("only %d of %d results were not partial", compared, queries)
 	}
 
-	t.Logf("%d of %d results on %d phrases are complete, and equal to the scan", compared, queries, size)
+	t.Logf("%d of %d results on %d phrases were not partial, and equal the reference scan", compared, queries, size)
 }
 
-// make suggest-scan sets SCAN_QUERIES, and the test then uses more phrases.
+// SCAN_QUERIES, which "make suggest-scan" sets, overrides the number of queries and makes the test use more phrases.
 func TestResultsEqualAPlainScanWhilePhrasesChange(t *testing.T) {
 	size := 6000
 	queries := 1000

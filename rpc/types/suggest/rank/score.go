@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/tree"
 )
 
-// scoreOfFactor returns what a factor adds to a score.
+// scoreOfFactor returns the score increase that corresponds to multiplying a search count by factor.
 func scoreOfFactor(factor float64) int32 {
 	return int32(math.Round(corpus.ScorePerDoubling * math.Log2(factor)))
 }
@@ -26,7 +26,7 @@ func scoreOf(s *state.Sum) int32 {
 	return int32(s.GetEra())*corpus.ScorePerDoubling + scoreOfFactor(float64(max(s.GetUnits(), 1))/machine.UnitWeight)
 }
 
-// singleSearchScore returns the score of a single search at a time.
+// singleSearchScore returns the score of a phrase with exactly one search, made at now.
 func singleSearchScore(now time.Time, halfLife int64) int32 {
 	return scoreOf(machine.WeightAt(machine.UnitWeight, fsm.Time(now.UnixMilli()), halfLife))
 }
@@ -80,7 +80,7 @@ type trend struct {
 }
 
 // lift returns the ratio of the phrase's recent search rate to its usual rate, as a score. It is 0 unless the phrase is trending.
-// oneSlow and oneFast are the results of singleSearchScore.
+// oneSlow and oneFast are the results of singleSearchScore for the popularity half-life and the trend half-life.
 func (t *trend) lift(oneSlow, oneFast int32) int32 {
 	// The threshold is just under 20, because searches have decayed slightly by the time they are published.
 	const minSearches, minRatio = 19.5, 4
@@ -126,7 +126,8 @@ type Trends struct {
 	lifts map[string]int32
 }
 
-// Trends returns the trends that are not banned. Without a change, they stay the same within a minute.
+// Trends returns the trending phrases that are not banned. The result is cached until the next full minute, or until a phrase or the
+// bans change.
 func (r *TrendTracker) Trends(bans corpus.Bans) *Trends {
 	const maxTrends = 1000
 	now := time.Now().Truncate(time.Minute) // so that all nodes compute the same trends
@@ -137,7 +138,7 @@ func (r *TrendTracker) Trends(bans corpus.Bans) *Trends {
 	oneSlow := singleSearchScore(now, machine.PopularityHalfLife)
 	oneFast := singleSearchScore(now, machine.TrendHalfLife)
 
-	// A lift can only fall until the phrase next changes, so phrases without one can be forgotten.
+	// A lift can only fall until the phrase next changes, so phrases whose lift is 0 need not be tracked.
 	maps.DeleteFunc(r.byForm, func(_ string, t *trend) bool { return t.lift(oneSlow, oneFast) == 0 })
 	best := slices.SortedFunc(maps.Values(r.byForm), func(a, b *trend) int {
 		return cmp.Or(cmp.Compare(b.fast, a.fast), strings.Compare(a.Normalized, b.Normalized))

@@ -11,14 +11,15 @@ import (
 // Pattern is a non-empty query in normal form. It matches keys that start with it, allowing for some edits: an insertion, a
 // deletion, a substitution or a transposition. Words with digits and scripts without spaces allow no edits.
 type Pattern struct {
-	// Edits is the number of edits allowed, up to MaxEdits. With AnyStart, they may change the first character.
+	// Edits is the number of edits allowed, up to MaxEdits. If AnyStart is set, an edit may also change the first character.
 	Edits    int
 	AnyStart bool
 
 	text     string
 	head     rune
 	maxEdits int
-	// In these masks, bit i stands for character i. end is the bit after the last one.
+	// In these masks, bit i stands for the pattern's character i. ascii and others give the positions at which each rune occurs,
+	// editable marks the positions that allow edits, and end is the bit after the last character.
 	ascii         [utf8.RuneSelf]uint64
 	others        map[rune]uint64
 	editable, end uint64
@@ -38,7 +39,7 @@ func NewPattern(form string) *Pattern {
 	for word := range strings.SplitAfterSeq(form, " ") {
 		hasDigit := strings.ContainsFunc(word, unicode.IsDigit)
 		if hasDigit {
-			p.editable &^= p.end >> 1 // the space before it
+			p.editable &^= p.end >> 1 // the space before a word with digits allows no edit either
 		}
 
 		for _, r := range word {
@@ -82,10 +83,10 @@ func (p *Pattern) MaxEdits() int { return p.maxEdits }
 // automaton follows all alignments of a pattern with a key at once, as in Wu and Manber, "Fast text searching allowing errors" (1992).
 type automaton struct {
 	// Bit i of reached[k] means that the key so far matches the first i characters of the pattern with k edits. swapped tracks
-	// transpositions: it holds the same bits from one character earlier, if the key then had the pattern's next character but one.
-	// It has no entry for zero edits.
+	// transpositions: bit i of swapped[k] means that the key's last character was the pattern's character i+1 where character i was
+	// expected, so the match continues with k edits if character i comes next. swapped[0] is unused.
 	reached, swapped [3]uint64
-	// levels is the number of entries that can still give a better match.
+	// levels is the number of leading elements of reached that are in use: only matches with fewer than levels edits are still sought.
 	levels int
 }
 

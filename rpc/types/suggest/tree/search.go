@@ -15,7 +15,7 @@ type Match struct {
 	Tag, Edits int
 }
 
-// Search finds the matches in several trees, best first. It first walks to all nodes at which a pattern is complete, and then
+// Search finds the matches in several trees, best first. It first walks to all nodes at which a pattern has been fully matched, and then
 // follows only the best paths below them. It is not safe for concurrent use.
 type Search struct {
 	// EditPenalty is subtracted from a key's rank for each edit.
@@ -26,7 +26,7 @@ type Search struct {
 	frontier branches
 }
 
-// branch is a node whose keys all match.
+// branch is a subtree whose keys all match the pattern.
 type branch struct {
 	Match
 	tree *Tree
@@ -54,14 +54,14 @@ func (s *Search) push(b branch) {
 // Reset removes all trees from the search. It does not restore the budget.
 func (s *Search) Reset() { s.frontier = s.frontier[:0] }
 
-// Add adds the matches of p in t. Each match counts as having at least leastEdits edits.
+// Add adds the matches of p in t. Each match counts as having at least minEdits edits.
 func (s *Search) Add(t *Tree, tag int, p *Pattern, minEdits int) {
 	if len(t.nodes) == 0 {
 		return
 	}
 
 	w := walk{s, p, branch{Match: Match{Tag: tag, Edits: minEdits}, tree: t}}
-	w.addExact() // exact matches first, so that the work budget cannot hide them
+	w.addExact() // exact matches first, so that they are found even if the budget runs out
 	if p.Edits > 0 {
 		start := p.start()
 		w.visitChildren(&t.nodes[0], &start)

@@ -25,9 +25,9 @@ type Key struct {
 type node struct {
 	// rank is the highest rank in the subtree.
 	rank int64
-	// The shared prefix is the size bytes at this offset.
+	// offset and size locate the shared prefix in Tree.texts.
 	offset uint32
-	// first is the index of the first child, or the id of a leaf.
+	// first is the index of the first child or, in a leaf, the key's ID.
 	first uint32
 	// head is the first character after the parent's prefix, or endOfKey for keys that end there.
 	head   rune
@@ -59,7 +59,7 @@ func (t *Tree) Bytes() int { return cap(t.nodes) * int(unsafe.Sizeof(node{})) }
 
 func (t *Tree) textOf(k Key) string { return t.texts[k.At : k.At+uint32(k.Size)] }
 
-// Build returns the tree for some keys, which it sorts. The texts must be UTF-8.
+// Build builds a tree from keys, which it sorts in place. texts must be valid UTF-8.
 func Build(texts string, keys []Key) *Tree {
 	t := &Tree{texts: texts}
 	if len(keys) == 0 {
@@ -83,7 +83,8 @@ func (t *Tree) headOf(k Key, depth uint16) rune {
 	return r
 }
 
-// groupSize returns how many sorted keys belong to the first child. Keys that are all equal become a leaf each.
+// groupSize returns how many sorted keys belong to the first child. If the keys all end at depth, they are equal and each becomes its
+// own leaf.
 func (t *Tree) groupSize(keys []Key, depth uint16) int {
 	if keys[len(keys)-1].Size == depth {
 		return 1

@@ -28,7 +28,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
 )
 
-// Where Debian puts the words and the misspellings.
+// Paths of the word lists and the misspellings that the Debian packages install.
 const (
 	wordsDir         = "/usr/share/dict/scowl"
 	misspellingsFile = "/usr/lib/python3/dist-packages/codespell_lib/data/dictionary.txt"
@@ -36,7 +36,7 @@ const (
 
 const phraseCount = 1_000_000
 
-// phraseSet collects up to phraseCount phrases. Of phrases with the same normalized form, it keeps the first.
+// phraseSet collects up to phraseCount phrases. If several have the same normalized form, it keeps only the first.
 type phraseSet struct {
 	all  []*suggest.Phrase
 	seen map[string]bool
@@ -96,7 +96,7 @@ func (s *phraseSet) addWords() error {
 	}
 
 	for _, size := range slices.Sorted(maps.Keys(bySize)) {
-		// By Zipf's law, frequency is inversely proportional to rank. All words of a level get its median rank.
+		// By Zipf's law, frequency is inversely proportional to rank. Every word is given the median rank of its SCOWL level.
 		weight := 1e8 / float64(len(s.all)+len(bySize[size])/2)
 		for _, word := range bySize[size] {
 			if utf8.ValidString(word) {
@@ -156,7 +156,8 @@ func (s *phraseSet) addCities(path string) error {
 // Misspelling pairs a mistyped word with its correction, which is normalized.
 type Misspelling struct{ Wrong, Right string }
 
-// Misspellings returns codespell's misspellings that have exactly one correction, if that correction is a phrase in all.
+// Misspellings returns codespell's misspellings that have exactly one correction, provided that the list all contains that
+// correction.
 func Misspellings(all []*suggest.Phrase) (list []Misspelling, _ error) {
 	known := make(map[string]bool, len(all))
 	for _, p := range all {
@@ -180,7 +181,7 @@ type Index struct {
 	query rank.Query
 }
 
-// NewIndex builds an index as a node does.
+// NewIndex builds an index of the given phrases in the same way as a Holdfast node.
 func NewIndex(all []*suggest.Phrase) *Index {
 	converted := make([]corpus.Phrase, len(all))
 	for i, p := range all {

@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits/grpclimit"
 )
 
-// service is the limited service: gRPC's own health service, which has a unary and a streaming method.
+// service is the service behind the rate limiter. It implements gRPC's health API, which has both a unary and a streaming method.
 type service struct {
 	grpc_health_v1.UnimplementedHealthServer
 	calls atomic.Int32
@@ -80,14 +80,14 @@ func serve(t *testing.T, l *grpclimit.Limiter) *testClient {
 	return c
 }
 
-// outcome is what the client observed of a call.
+// outcome is the result of a call as seen by the client.
 type outcome struct {
 	messages int
 	err      error
 	trailer  metadata.MD
 }
 
-// contextWithKey returns a context that sends an API key. An empty key sends none.
+// contextWithKey returns a context that sends an API key. If key is empty, no API key is sent.
 func (c *testClient) contextWithKey(key string) context.Context {
 	if key == "" {
 		return c.t.Context()
@@ -220,7 +220,7 @@ func TestLeasedDecisionsHaveRetryInfoButNoRateLimitTrailer(t *testing.T) {
 			t.Errorf("unexpected outcome of the call: %+v", o)
 		}
 
-		// However many tokens the leases have, five calls must not all pass.
+		// Regardless of how many tokens the client has leased, the limit of 3 must deny the fifth call.
 		var last outcome
 		for range 4 {
 			last = call(c, clientID)
@@ -235,7 +235,7 @@ func TestLeasedDecisionsHaveRetryInfoButNoRateLimitTrailer(t *testing.T) {
 	})
 }
 
-// closedLimits returns the limits of a closed client, which cannot decide anything.
+// closedLimits returns the Limits API of a closed client. All its calls fail, which simulates an outage.
 func closedLimits(t *testing.T) *limits.Limits {
 	t.Helper()
 	c := cluster.ClientFor(t)
@@ -273,7 +273,7 @@ func TestOutageFailsOpenUnlessFailClosedIsSet(t *testing.T) {
 				t.Errorf("fail closed, leased %v: got %+v, want UNAVAILABLE", leased, o)
 			}
 			if o := call(c, ""); o.err != nil {
-				t.Errorf("a call that is not limited needs no decision: %v", o.err)
+				t.Errorf("call without an API key during an outage: got %v, want success", o.err)
 			}
 		}
 	})

@@ -30,7 +30,7 @@ func (s *countingHandler) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	_, _ = io.WriteString(w, "hello")
 }
 
-// get sends a request with a key to a handler.
+// get sends a GET request to h, with key in the X-Api-Key header unless key is empty.
 func get(h http.Handler, key string) *httptest.ResponseRecorder {
 	req := httptest.NewRequest(http.MethodGet, "/orders", nil)
 	if key != "" {
@@ -45,8 +45,8 @@ func get(h http.Handler, key string) *httptest.ResponseRecorder {
 // rateLimitPattern matches the values of RateLimit and RateLimit-Policy. For a quota of a year, RateLimit-Policy has no window.
 var rateLimitPattern = regexp.MustCompile(`^"(\S+)";[qr]=(\d+)(?:;t=(\d+))?$`)
 
-// parseRateLimit parses a RateLimit or RateLimit-Policy value of the named policy. It returns the r or q parameter, and
-// the t parameter or 0.
+// parseRateLimit parses a RateLimit or RateLimit-Policy value of the named policy. tokens is the r (remaining) or q (quota)
+// parameter. resetSeconds is the t parameter, or 0 if that is absent.
 func parseRateLimit(t *testing.T, value, name string) (tokens, resetSeconds int) {
 	t.Helper()
 	m := rateLimitPattern.FindStringSubmatch(value)
@@ -206,7 +206,7 @@ func TestKeySetsRequestWeight(t *testing.T) {
 func TestLeasedDecisionsHaveNoRateLimitHeaders(t *testing.T) {
 	defer cluster.Quota("leased", "client", "leaser", 3)()
 	next := &countingHandler{}
-	l := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key")) // a new client, without leases or denials of an earlier round
+	l := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key")) // a new client has no cached leases or denials
 	l.Leased = true
 
 	h := l.Wrap(next)
@@ -214,7 +214,7 @@ func TestLeasedDecisionsHaveNoRateLimitHeaders(t *testing.T) {
 		t.Errorf("got status %d and headers %v, want 200 without rate limit headers", w.Code, w.Header())
 	}
 
-	// However many tokens the leases have, four requests must not all pass. A denial says when to retry.
+	// Regardless of how many tokens the client has leased, the limit of 3 must deny the fifth request, with a Retry-After header.
 	var last *httptest.ResponseRecorder
 	for range 4 {
 		last = get(h, "leaser")
@@ -225,7 +225,7 @@ func TestLeasedDecisionsHaveNoRateLimitHeaders(t *testing.T) {
 	}
 }
 
-// closedLimits returns the limits of a closed client, which cannot decide anything.
+// closedLimits returns the Limits API of a closed client. All its calls fail, which simulates an outage.
 func closedLimits(t *testing.T) *limits.Limits {
 	t.Helper()
 	c := cluster.ClientFor(t)
@@ -278,7 +278,7 @@ func TestOnErrorHandlesRequestsDuringOutage(t *testing.T) {
 		t.Errorf("passed on by the hook: %d, served %d", w.Code, next.n)
 	}
 	if w := get(h, ""); w.Code != http.StatusOK || next.n != 2 {
-		t.Errorf("a request that is not limited needs no decision: %d", w.Code)
+		t.Errorf("request without an API key during an outage: got status %d, want 200", w.Code)
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 )
 
 // app is a web application with logins. It returns status 500 for store errors. A request to /slow loads its session and
-// saves it only when the test sends to resume.
+// then waits to save it until the test sends on the resume channel.
 type app struct {
 	*httptest.Server
 	entered, resume chan struct{}
@@ -62,7 +62,7 @@ func newApp(t *testing.T, store *gorillastore.Store) *app {
 	return a
 }
 
-// browser returns a client with cookies.
+// browser returns an HTTP client with its own cookie jar.
 func (a *app) browser(t *testing.T) *http.Client {
 	t.Helper()
 	jar, err := cookiejar.New(nil)
@@ -72,7 +72,7 @@ func (a *app) browser(t *testing.T) *http.Client {
 	return &http.Client{Jar: jar, Transport: a.Client().Transport}
 }
 
-// response is what the application returned. The body is the name of the user who is logged in.
+// response is what the application returned. user is the response body, which is normally the name of the logged-in user.
 type response struct {
 	status  int
 	cookies []*http.Cookie

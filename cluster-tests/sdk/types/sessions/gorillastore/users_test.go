@@ -31,7 +31,7 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 
 	currentID := a.get(t, laptop, "/id").user
 	if n, err := sdk.Sessions().RevokeUser(t.Context(), "carol", sessions.Except(currentID)); err != nil || n != 1 {
-		t.Errorf("%d sessions ended, %v; want all but %s", n, err, currentID)
+		t.Errorf("revoked %d sessions, %v; want all but %s", n, err, currentID)
 	}
 
 	for b, want := range map[*http.Client]string{laptop: "carol", phone: anonymous, other: "dave"} {

@@ -68,7 +68,7 @@ func addressOf(a *httptest.Server) *url.URL {
 	return &url.URL{Scheme: "https", Host: a.Listener.Addr().String()}
 }
 
-// Several users log in and out, each with a page that sends many requests at once.
+// Several users log in and out, and each user loads web pages that send many concurrent requests.
 func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 	for name, stale := range map[string]time.Duration{"asking the cluster": 0, "from memory": 300 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {

@@ -17,7 +17,8 @@ func newHeaderGuard(sessions httpsession.Sessions) *httpsession.Guard {
 	return guard
 }
 
-// Browsers and proxies send all kinds of values. None may cause an error, even if the login had the same value.
+// Browsers and proxies send all kinds of User-Agent and X-Real-Ip values. No value may cause an error, either at login or in a
+// later request.
 func TestUnusualHeadersDoNotCauseErrors(t *testing.T) {
 	guard := newHeaderGuard(sdk.Sessions())
 	for name, value := range map[string]string{

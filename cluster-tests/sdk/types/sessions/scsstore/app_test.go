@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
-// app is a web application with logins. A request to /slow stays in its handler until the test sends to resume.
+// app is a web application with logins. A request to /slow blocks in its handler until the test sends on the resume channel.
 type app struct {
 	*httptest.Server
 	manager *scs.SessionManager
@@ -72,7 +72,7 @@ func newApp(t *testing.T, sessions scsstore.Sessions, options ...scsstore.Option
 	return a
 }
 
-// browser returns a client with cookies.
+// browser returns an HTTP client with its own cookie jar.
 func browser(t *testing.T) *http.Client {
 	t.Helper()
 	jar, err := cookiejar.New(nil)
@@ -107,7 +107,7 @@ func get(t *testing.T, c *http.Client, url string) (int, string) {
 	return a.StatusCode, string(b)
 }
 
-// response is the result of a late request.
+// response is the result of a request to /slow.
 type response struct {
 	status  int
 	cookies []*http.Cookie
@@ -143,8 +143,8 @@ func (a *app) startSlowRequests(t *testing.T, b *http.Client, requests int) (fin
 	}
 }
 
-// Stores without tombstones have this bug: a page's requests load the session, the user logs out or in, and then the
-// requests save what they loaded.
+// Requests load the session, the user logs out or logs in, and then the requests save the stale session. In a store without
+// tombstones, those saves would undo the logout or login.
 func TestOlderRequestsDoNotUndoLogoutOrLogin(t *testing.T) {
 	for nextPath, want := range map[string]string{"/logout": "", "/login?user=bob": "bob"} {
 		t.Run(nextPath, func(t *testing.T) {
@@ -178,7 +178,7 @@ func TestOlderRequestsDoNotUndoLogoutOrLogin(t *testing.T) {
 	}
 }
 
-// The browser has deleted the cookie of the expired session, so the logout does not name it.
+// The browser has deleted the cookie of the expired session, so the logout request does not identify that session.
 func TestOlderRequestsDoNotRestoreExpiredSession(t *testing.T) {
 	a := newApp(t, sdk.Sessions().Saved())
 	a.manager.IdleTimeout = time.Second
@@ -233,7 +233,7 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 					otherBrowser := browser(t)
 					otherBrowser.Jar.SetCookies(mustURL(t, otherApp.URL), b.Jar.Cookies(mustURL(t, a.URL)))
 					if _, gotUser := get(t, otherBrowser, otherApp.URL+"/whoami"); other != name && gotUser != "" {
-						t.Errorf("%s is %q in the application %s", user, gotUser, other)
+						t.Errorf("the cookie of %s authenticates as %q in the application %s", user, gotUser, other)
 					}
 				}
 			})

@@ -89,7 +89,7 @@ func TestWebApplicationSurvivesLeaderFailure(t *testing.T) {
 	}
 }
 
-// leaderOf returns the number of the node that leads the shard of a token.
+// leaderOf returns the index of the node that leads the shard in which the token's session is stored.
 func leaderOf(t *testing.T, cluster *holdfasttest.Cluster, token string) int {
 	t.Helper()
 	key := sessions.KeyOf(token)

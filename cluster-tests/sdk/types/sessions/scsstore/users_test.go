@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
-// A user with two browsers is logged out everywhere, while a page of one of them loads.
+// A user with two browsers is logged out everywhere, while one of the browsers has requests in flight.
 func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 	for name, end := range map[string]func(context.Context, string) (int, error){
 		"revoked": func(ctx context.Context, user string) (int, error) { return sdk.Sessions().RevokeUser(ctx, user) },
@@ -37,7 +37,7 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 
 			finish := a.startSlowRequests(t, laptop, 8)
 			if n, err := end(t.Context(), alice); err != nil || n != 2 {
-				t.Errorf("%d sessions ended, %v; want 2", n, err)
+				t.Errorf("revoked or erased %d sessions, %v; want 2", n, err)
 			}
 			for _, late := range finish() {
 				if late.status != http.StatusOK || len(late.cookies) != 0 {
@@ -67,7 +67,7 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 	}
 }
 
-// Users log in and out, each with a page that sends many requests at once.
+// Users log in and out, and each user loads web pages that send many concurrent requests.
 func TestUserSessionListReflectsLoginsAndLogouts(t *testing.T) {
 	a := newApp(t, sdk.Sessions().Saved(), scsstore.Users(sdk.Sessions(), "user"), scsstore.Describe(
 		func(values map[string]any, login *sessions.Login) {
@@ -117,8 +117,8 @@ func TestUserSessionListReflectsLoginsAndLogouts(t *testing.T) {
 	all.Wait()
 }
 
-// The user logged in before the application was configured with Users. A page with many requests is the first to save the
-// session since then.
+// The user logged in before the application was configured with scsstore.Users. The first saves of the session after that
+// change come from many concurrent requests.
 func TestConcurrentRequestsCreateOneUserSession(t *testing.T) {
 	before := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(t.Name()))
 	now := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(t.Name()), scsstore.Users(sdk.Sessions(), "user"))

@@ -69,7 +69,7 @@ func (s summary) addTo(t *cli.Table, extraColumns ...string) {
 	t.Add(append([]string{s.ID, fmt.Sprint(s.Shards), fmt.Sprint(s.Rows), sizeText(s.Bytes), key}, extraColumns...)...)
 }
 
-// sizeText formats a number of bytes. Unlike cli.FormatBytes, it prints zero as "0 B" and not as a dash.
+// sizeText formats a number of bytes. Unlike cli.FormatBytes, it prints zero as "0 B" rather than as a dash.
 func sizeText(n int64) string {
 	if n == 0 {
 		return "0 B"
@@ -98,13 +98,13 @@ grant admin:*. If create is interrupted, earlier backups stay intact.`,
 }
 
 // create runs holdfast backup create.
-func (t *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
+func (w *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
 	if dir == "" {
 		return cli.UsageErrorf("DIR is empty: choose a directory for the backups")
 	}
 
-	ring, err := t.load(ctx)
-	if err := cmp.Or(t.check(), err); err != nil {
+	ring, err := w.load(ctx)
+	if err := cmp.Or(w.check(), err); err != nil {
 		return err
 	}
 
@@ -117,7 +117,7 @@ func (t *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
 	bar := c.Progress("backing up", 0)
 	begin := time.Now()
 	result, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
-		Ring: ring, AllowUnencrypted: t.plain, Rate: int64(t.rate),
+		Ring: ring, AllowUnencrypted: w.plain, Rate: int64(w.rate),
 		Progress: func(shard, shards int, bytes int64) {
 			bar.SetMessage(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, sizeText(bytes), rateText(bytes, time.Since(begin))))
 		},

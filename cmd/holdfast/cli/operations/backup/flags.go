@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// keyFlags holds the flags that locate the backup key ring. It never defaults to the data directory's key ring, because old keys are
-// removed from that ring after a rotation while old backups still need them.
+// keyFlags holds the flags that locate the key ring for backups. There is deliberately no fallback to the data directory's key ring:
+// old keys are removed from that ring after a rotation, but old backups still need them.
 type keyFlags struct{ prefix, file, command string }
 
 func (k *keyFlags) add(f *pflag.FlagSet, prefix string) {
@@ -77,19 +77,19 @@ type writeFlags struct {
 	rate  bytesize.Size
 }
 
-func (t *writeFlags) add(f *pflag.FlagSet, prefix string) {
-	t.keyFlags.add(f, prefix)
-	f.BoolVar(&t.plain, prefix+"plain", false, "allow unencrypted backups of a cluster that is encrypted at rest")
-	t.rate = service.DefaultRate
-	f.Var(&t.rate, prefix+"rate", "maximum rate at which a backup reads data, in bytes per second")
+func (w *writeFlags) add(f *pflag.FlagSet, prefix string) {
+	w.keyFlags.add(f, prefix)
+	f.BoolVar(&w.plain, prefix+"plain", false, "allow unencrypted backups of a cluster that is encrypted at rest")
+	w.rate = service.DefaultRate
+	f.Var(&w.rate, prefix+"rate", "maximum rate at which a backup reads data, in bytes per second")
 }
 
-func (t *writeFlags) check() error {
+func (w *writeFlags) check() error {
 	switch {
-	case t.plain && t.isSet():
-		return cli.UsageErrorf("use either --%splain or keys", t.prefix)
-	case t.rate < service.MinRate:
-		return cli.UsageErrorf("--%srate must be at least %dKiB", t.prefix, service.MinRate>>10)
+	case w.plain && w.isSet():
+		return cli.UsageErrorf("use either --%splain or keys", w.prefix)
+	case w.rate < service.MinRate:
+		return cli.UsageErrorf("--%srate must be at least %dKiB", w.prefix, service.MinRate>>10)
 	}
 	return nil
 }
@@ -128,25 +128,25 @@ func (s *ScheduleFlags) Add(f *pflag.FlagSet) {
 // Schedule validates the flags and returns the backup schedule, which is zero without --backup-dir. encrypted says whether the
 // node is encrypted at rest.
 func (s *ScheduleFlags) Schedule(ctx context.Context, encrypted bool) (none service.Schedule, _ error) {
-	t := &s.target
+	target := &s.target
 	switch {
-	case s.dir == "" && (t.isSet() || (s.flags != nil && s.flags.Changed("backup-every"))):
+	case s.dir == "" && (target.isSet() || (s.flags != nil && s.flags.Changed("backup-every"))):
 		return none, cli.UsageErrorf("scheduled backups need --backup-dir")
 	case s.dir == "":
 		return none, nil
 	case s.interval < time.Minute:
 		return none, cli.UsageErrorf("--backup-every must be at least 1m")
-	case encrypted && !t.isSet() && !t.plain:
+	case encrypted && !target.isSet() && !target.plain:
 		return none, cli.UsageErrorf("the node is encrypted at rest, but its backups would not be: add --backup-keys, or --backup-plain")
 	}
 
 	// Check a key file now, but do not run a key command: a KMS outage must not keep the node from starting.
-	if t.file != "" {
-		if _, err := t.load(ctx); err != nil {
+	if target.file != "" {
+		if _, err := target.load(ctx); err != nil {
 			return none, err
 		}
 	}
 
-	return service.Schedule{Dir: s.dir, Interval: s.interval, Keep: s.keep, Ring: t.load, Unencrypted: t.plain, Rate: int64(t.rate)},
-		errors.Join(t.check(), checkRetention("backup-", s.keep))
+	return service.Schedule{Dir: s.dir, Interval: s.interval, Keep: s.keep, Ring: target.load, Unencrypted: target.plain, Rate: int64(target.rate)},
+		errors.Join(target.check(), checkRetention("backup-", s.keep))
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// restoreCommands returns the restore command and the commands that follow up on a restore.
+// restoreCommands returns the restore command, and the commands used after a restore: status, abort, resume and take-over.
 func restoreCommands(c *cli.CLI) []*cobra.Command {
 	return []*cobra.Command{newRestore(c), newStatus(c), newAbort(c), newResume(c), newTakeOver(c)}
 }

@@ -21,8 +21,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// fileStepsQueue is the queue of file processing steps. Steps store their results in the cluster, so work that the original cluster
-// did after the backup is lost and must be repeated.
+// fileStepsQueue is the queue of file processing tasks, such as virus scans. --drop-due-before does not cancel its tasks. They store
+// their results in the cluster, so any that the original cluster ran after the backup are lost and must run again.
 const fileStepsQueue = "files"
 
 func newStatus(c *cli.CLI) *cobra.Command {
@@ -181,7 +181,7 @@ func (r *resumeFlags) run(ctx context.Context, c *cli.CLI, isFlagSet func(flag s
 func resume(ctx context.Context, cluster *client.Client, req *pb.ResumeDeliveriesRequest) (result resumeResult, _ error) {
 	isChosen := func(name string) bool { return len(req.Types) == 0 || slices.Contains(req.Types, name) }
 
-	// An older node would ignore the options, and resume everything.
+	// Check the feature level first: an older node would ignore --type and --drop-due-before, and resume everything.
 	before, err := load.Status(ctx, cluster.Conn())
 	if err != nil {
 		return result, err

@@ -127,7 +127,8 @@ func (v *verifier) verify(ctx context.Context, c *cli.CLI, dir, id string) (veri
 	}
 	defer b.Close()
 
-	// Read all rows first. This pass reports every damaged shard and data type, whereas load.Verify stops at the first error.
+	// Read all rows before calling load.Verify. b.Verify reports every damaged shard and data type, whereas load.Verify stops at the
+	// first error.
 	_, total := b.Size()
 	bar := c.Progress(b.ID, total)
 	err = b.Verify(ctx, func(bytes int) {
@@ -149,7 +150,7 @@ func (v *verifier) verify(ctx context.Context, c *cli.CLI, dir, id string) (veri
 	return result, err
 }
 
-// warnUnchecked prints a single hint on how to run the checks that were skipped.
+// warnUnchecked explains how to run the checks that were skipped. It prints each warning once, rather than once per backup.
 func (v *verifier) warnUnchecked(c *cli.CLI, results []verifyResult) {
 	var hasObjects bool
 	var keys []uint32

@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// The cluster has four nodes and three replicas per shard. One node is drained, put back into use and removed. Another
-// one stops and starts.
+// The cluster has four nodes and three replicas per shard. Node n4 is drained, undrained and then removed. Node n3 is stopped and
+// restarted.
 func TestCommandsThatMoveReplicas(t *testing.T) {
 	c := holdfasttest.Start(t, 4)
 	for _, step := range []struct {
@@ -73,7 +73,7 @@ func runOn(ctx context.Context, c *holdfasttest.Cluster, line string) (stdout, s
 func TestInterruptedCommandPrintsHint(t *testing.T) {
 	c := holdfasttest.Start(t, 2)
 	c.StopNode(1)                                  // without a quorum, the command has to wait
-	ctx, cancel := context.WithCancel(t.Context()) // not a deadline: the server would see it and respond first
+	ctx, cancel := context.WithCancel(t.Context()) // with a deadline, the server would time out first
 	defer time.AfterFunc(2*time.Second, cancel).Stop()
 
 	_, errs, code := runOn(ctx, c, "cluster replicas 1")

@@ -48,7 +48,8 @@ until you use --release. An unhealthy or drained node still gives up leadership.
 	return cmd
 }
 
-// waitUntilLeadershipDrained waits until a node whose leadership is drained no longer leads any group.
+// waitUntilLeadershipDrained implements the wait of drain --leaders. It waits until every Raft group has a leader other than node, and
+// then prints the outcome.
 func (o *operation) waitUntilLeadershipDrained(ctx context.Context, node string, plan *pb.PlacementPlan) error {
 	o.interruptedHint = fmt.Sprintf("%[1]s keeps handing over; to stop that, run holdfast cluster undrain %[1]s", node)
 	err := o.waitForSteps(ctx, "drain "+node, func(resp *pb.ClusterStatusResponse, _ *pb.PlacementPlan) (left int) {

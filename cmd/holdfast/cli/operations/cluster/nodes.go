@@ -58,7 +58,8 @@ func (o *operation) waitUntilDrained(ctx context.Context, node string) error {
 			return 0 // the node was removed in the meantime
 		}
 
-		// A node that is up and not draining was undrained, unless the status is still stale.
+		// If the node's state is "up" rather than "draining", another user has undrained it. Ignore that state for the first
+		// maxStatusDelay, because the status may predate the drain.
 		if undrained = n.State == "up" && time.Since(begun) > maxStatusDelay; undrained {
 			return 0
 		}
@@ -115,7 +116,7 @@ directory and --join.`,
 	return cmd
 }
 
-// remove drains a node unless force is set, removes it from the cluster, and waits until no group has a replica on it.
+// remove drains a node unless force is set, removes it from the cluster, and waits until no Raft group has a replica on it.
 func (o *operation) remove(ctx context.Context, node string, force, dryRun bool) error {
 	status, err := callWithTimeout(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
 	if err != nil {
@@ -142,7 +143,7 @@ func (o *operation) remove(ctx context.Context, node string, force, dryRun bool)
 
 	req := &pb.RemoveNodeRequest{Node: node, Force: force, DryRun: dryRun}
 	if n != nil {
-		req.Node = n.NodeId // the id still identifies a removed node
+		req.Node = n.NodeId // unlike the name, the id still resolves after removal, for the retry below
 	}
 
 	plan, err := callWithTimeout(ctx, o.cluster.RemoveNode, req)

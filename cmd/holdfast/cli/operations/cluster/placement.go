@@ -16,11 +16,11 @@ import (
 )
 
 // Commands that move replicas store the desired placement in the catalog and then wait until the cluster has reached it.
-// If the command is interrupted, the cluster continues.
+// If the command is interrupted, the cluster keeps moving the replicas.
 
 const (
 	pollInterval = 300 * time.Millisecond
-	// stallTimeout is how long a command waits without progress or without a response.
+	// stallTimeout is how long a command keeps waiting while the cluster makes no progress or does not respond.
 	stallTimeout = 30 * time.Second
 )
 
@@ -58,9 +58,9 @@ func callWithTimeout[Q, R any](ctx context.Context, f func(context.Context, Q, .
 	return f(ctx, req)
 }
 
-// waitForSteps polls the cluster until left, which counts the remaining steps, returns 0. It fails after stallTimeout
-// without progress. label names the operation in messages.
-func (o *operation) waitForSteps(ctx context.Context, label string, left func(*pb.ClusterStatusResponse, *pb.PlacementPlan) int) error {
+// waitForSteps polls the cluster's status and placement plan until countRemaining, which returns the number of remaining steps,
+// returns 0. It fails after stallTimeout without progress. label is the operation's name in the progress bar and in errors.
+func (o *operation) waitForSteps(ctx context.Context, label string, countRemaining func(*pb.ClusterStatusResponse, *pb.PlacementPlan) int) error {
 	bar := o.Progress(label, 0)
 	defer bar.Done()
 
@@ -75,7 +75,7 @@ func (o *operation) waitForSteps(ctx context.Context, label string, left func(*p
 		}
 
 		if err == nil {
-			n := left(status, plan)
+			n := countRemaining(status, plan)
 			if n == 0 {
 				return nil
 			}
@@ -109,7 +109,7 @@ func noProgressError(label string, h *pb.ClusterHealth) error {
 	return &cli.ExitError{Code: cli.ExitRejected, Err: err}
 }
 
-// remainingSteps returns the number of steps that are planned or under way. A joining node counts as one step, because the plan does
+// remainingSteps returns the number of placement steps that are planned or in progress. A joining node adds one, because the plan does
 // not include it yet.
 func remainingSteps(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
 	left := len(p.Steps) + int(p.UnderWay)
@@ -174,7 +174,7 @@ rebalance waits until no replica needs to move.`,
 	return cmd
 }
 
-// printPlan prints the plan of a dry run, or returns err.
+// printPlan returns err if it is not nil. Otherwise it prints plan, as the output of a dry run.
 func (o *operation) printPlan(plan *pb.PlacementPlan, err error) error {
 	if err != nil {
 		return err

@@ -33,8 +33,8 @@ over its nodes. Shards never merge, and more shards only add throughput if there
 	return cmd
 }
 
-// split splits a shard and waits for the split to finish. It starts with a dry run to learn the shard's last slot. Sending
-// that slot with the real request keeps a retry from splitting the shard a second time.
+// split splits a shard and waits for the split to finish. It starts with a dry run to learn the last hash slot of the shard's range,
+// and sends that slot with the real request as a precondition. A split changes the last slot, so a retry cannot split the shard again.
 func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error {
 	resp, err := callWithTimeout(ctx, o.cluster.SplitShard, &pb.SplitShardRequest{Shard: shard, DryRun: true})
 	if err != nil {
@@ -127,7 +127,7 @@ func (o *operation) autoSplit(ctx context.Context, req *pb.ConfigureRequest) err
 	}
 
 	s := status.Settings
-	if req.SplitBytes != nil { // the response may come from another node with a stale catalog
+	if req.SplitBytes != nil { // prefer the new values: the status may come from a node with a stale catalog
 		s.SplitBytes = *req.SplitBytes
 	}
 	if req.SplitAfter != nil {

@@ -60,7 +60,7 @@ func newShards(c *cli.CLI) *cobra.Command {
 	}
 }
 
-// ignorableIssues lists the kinds of health issue that do not make it unsafe to restart a node.
+// ignorableIssues lists the kinds of health issue that --ignore accepts. It is safe to restart a node despite these issues.
 var ignorableIssues = []string{"settings_differ", "clock_wrong", "shard_time", "zone_at_risk"}
 
 // healthError returns cli.ErrDenied if the cluster is unhealthy. It returns nil if h is nil, or if the cluster is only
@@ -114,7 +114,7 @@ Failing backups and paused work are only warnings.`,
 }
 
 // waitHealthy polls the cluster until it is healthy or the time is up, and returns the last response. It reconnects
-// for each call, because the previous node may be restarting.
+// for each call, because the node that served the previous call may be restarting.
 func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []string) (h *pb.ClusterHealth, err error) {
 	bar := c.Progress("waiting", 0)
 	defer bar.Done()
@@ -179,7 +179,7 @@ func nodeNames(resp *pb.ClusterStatusResponse) map[string]string {
 }
 
 func statusTable(resp *pb.ClusterStatusResponse) *cli.Table {
-	leads := map[string]int{}
+	shardsLed := map[string]int{}
 	replicas := map[string]int{}
 	catalog := map[string]string{}
 	for _, s := range resp.Shards {
@@ -193,7 +193,7 @@ func statusTable(resp *pb.ClusterStatusResponse) *cli.Table {
 
 		switch {
 		case s.Info.Shard != 0:
-			leads[s.Info.Leader]++
+			shardsLed[s.Info.Leader]++
 		case s.Info.Leader != "":
 			catalog[s.Info.Leader] = "leader"
 		}
@@ -201,7 +201,7 @@ func statusTable(resp *pb.ClusterStatusResponse) *cli.Table {
 
 	t := &cli.Table{Header: []string{"node", "state", "leads", "replicas", "catalog", "grpc", "http", "zone"}}
 	for _, n := range resp.Nodes {
-		t.Add(n.Name, n.State, strconv.Itoa(leads[n.NodeId]), strconv.Itoa(replicas[n.NodeId]), catalog[n.NodeId], n.GrpcAddr, n.HttpAddr, n.Zone)
+		t.Add(n.Name, n.State, strconv.Itoa(shardsLed[n.NodeId]), strconv.Itoa(replicas[n.NodeId]), catalog[n.NodeId], n.GrpcAddr, n.HttpAddr, n.Zone)
 	}
 
 	if slices.ContainsFunc(resp.Nodes, func(n *pb.NodeInfo) bool { return n.CertificateExpiresAt != "" }) {

@@ -63,7 +63,7 @@ func (o *operation) resetTime(ctx context.Context, yes bool) error {
 	return o.Print(resp, t)
 }
 
-// awaitRewinds waits until all shards have finished rewinding their time, which can be slow for large shards.
+// awaitRewinds waits until all shards have finished resetting their shard time. This can be slow for large shards.
 func (o *operation) awaitRewinds(ctx context.Context) error {
 	bar := o.Progress("setting the time", 0)
 	defer bar.Done()

@@ -68,7 +68,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 				}
 
 				var line bytes.Buffer
-				_ = json.Compact(&line, text) // protojson adds spaces at random
+				_ = json.Compact(&line, text) // protojson deliberately randomizes its whitespace
 				if _, err := fmt.Fprintln(c.Stdout, &line); err != nil {
 					return err
 				}

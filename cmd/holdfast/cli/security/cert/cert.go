@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/all"
 )
 
-// Lifetimes in days.
+// Certificate lifetimes in days: the default for a CA, the default for a node or client, and the maximum of --days.
 const caDays, leafDays, maxDays = 3650, 365, 36500
 
 var (
@@ -30,7 +30,7 @@ var (
 	clientName = regexp.MustCompile(`^\w[\w.@/-]{0,127}$`)
 )
 
-// certInfo describes a written certificate in a command's output.
+// certInfo is what a command prints about a certificate that it has written.
 type certInfo struct {
 	Name      string    `json:"name"`
 	Directory string    `json:"directory"`
@@ -222,7 +222,8 @@ func (cc *commands) issueNodes(args []string, lifetime time.Duration) (list []ce
 	return list, nil
 }
 
-// parseNode parses NAME[=HOST,...]. Without a host list, it uses hostsOf. The loopback names are always added.
+// parseNode parses NAME[=HOST,...]. Without a host list, it uses the hosts in the node's existing certificate, or NAME if there is
+// none. It always adds localhost and the loopback addresses.
 func (cc *commands) parseNode(arg string) (name string, hosts []string, err error) {
 	name, list, hasHosts := strings.Cut(arg, "=")
 	if !hostName.MatchString(name) || name[0] == '*' {
@@ -278,7 +279,7 @@ func (cc *commands) newClient() *cobra.Command {
 	})
 }
 
-// subjectOf returns the subject from which nodes read a client's name, owner and grants.
+// subjectOf returns the X.509 subject of a client certificate. It encodes the client's name, owner and grants, for nodes to read.
 func subjectOf(name, owner string, grants []string) (pkix.Name, error) {
 	subject := pkix.Name{CommonName: name}
 	if !clientName.MatchString(name) {

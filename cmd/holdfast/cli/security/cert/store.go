@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/certs/authority"
 )
 
-// The files in the directory of a node.
+// The names of the files in a node's TLS directory (--tls-dir).
 const (
 	CAFile         = "ca.crt"
 	NodeCertFile   = "node.crt"
@@ -22,7 +22,7 @@ const (
 )
 
 const (
-	// caKeyFile also contains the CA's certificate, so that a single rename replaces both atomically.
+	// caKeyFile contains the CA's private key together with its certificate, so that a single rename replaces both atomically.
 	caKeyFile            = "ca.key"
 	nodesDir, clientsDir = "nodes", "clients"
 )

@@ -12,12 +12,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 )
 
-// Commands returns the subcommands create, rotate and list. parent is the parent command line, for use in examples.
+// Commands returns the subcommands create, rotate and list. parent is the path of their parent command, such as "holdfast encryption",
+// for use in examples. rotateHelp is the long help text of rotate.
 func Commands(c *cli.CLI, parent, rotateHelp string) []*cobra.Command {
 	return []*cobra.Command{newCreate(c, parent), newRotate(c, parent, rotateHelp), newList(c, parent)}
 }
 
-// Change replaces the ring in a file and prints its keys.
+// Change applies change to the key ring in the file at path, writes the result back, and prints the id and use of each key.
 func Change(c *cli.CLI, path string, change func(*keyring.Ring) (*keyring.Ring, error)) error {
 	ring, err := keyring.Read(path)
 	if err == nil {

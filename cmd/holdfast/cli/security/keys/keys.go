@@ -183,7 +183,8 @@ and expire with its current secret. A second call replaces them at once; to repl
 	}
 }
 
-// printSecret prints only the secret, so that the output can be redirected to a file. A certificate name has no secret.
+// printSecret prints only the secret to standard output, so that it can be redirected to a file. A key created with --certificate has
+// no secret, so its details are printed instead.
 func printSecret(c *cli.CLI, key *pb.Key) error {
 	if key.Certificate {
 		return c.Print(key, keysTable(key))

@@ -73,7 +73,8 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// inProject returns the RunE of a command whose first argument is a project. It does not set a timeout.
+// inProject returns the RunE of a command whose first argument is a project. The RunE connects to the cluster, and calls run with the
+// project's client and the remaining arguments. It does not set a timeout.
 func inProject(c *cli.CLI, run func(ctx context.Context, api *activity.Activity, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		cl, err := c.Dial(cmd.Context())
@@ -97,7 +98,7 @@ func (m restJSON) MarshalJSON() ([]byte, error) {
 	return protocol.RewriteJSON(m.Message, protoJSON)
 }
 
-// timeFlag is a time flag. It accepts RFC 3339, a date, or a duration before now.
+// timeFlag is a flag value that accepts an RFC 3339 time, a date, or a duration before now.
 type timeFlag struct {
 	// For a date, Time is midnight in UTC.
 	time.Time
@@ -122,7 +123,7 @@ func (m *timeFlag) Set(text string) error {
 	return nil
 }
 
-// in returns the time, interpreting a date in the given zone, or nil if the flag was not set.
+// in returns the flag's time, or nil if the flag was not set. A date means midnight in zone.
 func (m *timeFlag) in(zone *time.Location) *timestamppb.Timestamp {
 	switch {
 	case m.IsZero():
@@ -179,7 +180,7 @@ func newTail(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// printEvents prints a line for each event, also in JSON, so that other programs can follow the output.
+// printEvents prints one line per event, even with -o json, so that other programs can consume the output as a stream.
 func printEvents(c *cli.CLI, events []*pb.ActivityEvent) error {
 	t := &cli.Table{}
 	for _, e := range events {

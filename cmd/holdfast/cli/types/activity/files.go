@@ -84,7 +84,7 @@ type importer struct {
 }
 
 func (i *importer) run(ctx context.Context, file io.Reader) error {
-	// Longer lines are rejected anyway, so they can be truncated.
+	// The server rejects lines longer than maxLine anyway, so it is safe to truncate them.
 	const maxLine, maxBatch = 64 << 10, 1 << 20
 	r := bufio.NewReaderSize(file, maxLine)
 	if magic, _ := r.Peek(2); bytes.Equal(magic, []byte{0x1f, 0x8b}) { // a Peek error resurfaces on the next read
@@ -183,13 +183,14 @@ func newExport(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// download syncs a directory so that it has exactly the listed event and identity files.
+// download makes dir match the export: it downloads the given files, and deletes files of earlier exports that are not among them.
 func download(ctx context.Context, api *activity.Activity, files []*activity.File, dir string, progress *cli.Progress) error {
 	defer progress.Done()
 	for _, f := range files {
 		path := filepath.Join(dir, filepath.Base(f.Name))
 
-		// Skip event files that are already downloaded. Identity files reuse their names, so they are always fetched again.
+		// Skip event files that are already downloaded. Identity files (identities-N.parquet) keep their names when their content
+		// changes, so they are always downloaded again.
 		if stat, err := os.Stat(path); err == nil && f.Events > 0 && stat.Size() == int64(f.Bytes) {
 			progress.Add(stat.Size())
 			continue

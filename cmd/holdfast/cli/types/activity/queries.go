@@ -46,7 +46,7 @@ func queryCommand(c *cli.CLI, cmd *cobra.Command, req *pb.ActivityQuestion, pars
 	return cmd
 }
 
-// bar draws a value as a fraction of the largest value, in eighths of a character.
+// bar returns a text bar whose length is proportional to value/largest, with a resolution of one eighth of a character.
 func bar(value, largest uint32) string {
 	const width = 30
 	eighths := int(math.Ceil(8 * width * float64(value) / float64(max(largest, 1))))

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// help maps flag specifications to their help text.
+// help maps request fields to the help text of their flags; see cli.RPCCommand.Flags.
 type help = map[string]string
 
 const (

@@ -54,7 +54,8 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 	}
 	defer cl.Close()
 
-	// The digest identifies the upload to resume, and lets the node reject a file that changes during the upload.
+	// Hash the file first. The digest identifies the upload when it is resumed, and lets the node reject a file that changes during
+	// the upload.
 	digest := sha256.New()
 	if err := copyWithProgress(ctx, c.Progress("reading", stat.Size()), digest, content); err != nil {
 		return err
@@ -171,7 +172,8 @@ func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bo
 	return writeAtomically(path, func(w io.Writer) error { return copyWithProgress(ctx, bar, w, content) })
 }
 
-// writeAtomically replaces a regular file only after write has succeeded. Devices and pipes are written directly.
+// writeAtomically calls write with a temporary file, and renames that file to path only if write succeeds. If path exists and is not a
+// regular file, such as a device or a pipe, it is written directly.
 func writeAtomically(path string, write func(io.Writer) error) error {
 	mode := os.FileMode(0o666) // before the umask
 	switch stat, err := os.Lstat(path); {

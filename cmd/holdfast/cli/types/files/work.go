@@ -66,6 +66,7 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 	return cmd
 }
 
+// decoderName is the name of the hidden subcommand that decodes an image.
 const decoderName = "decode-image"
 
 // newDecoder returns the hidden command that the worker runs as a subprocess to decode one image.

@@ -14,32 +14,32 @@ import (
 func (s *scope) experiment() *cobra.Command {
 	const service, example = "holdfast.flags.v1.Experiments/", "  holdfast flag experiment "
 	columns := []string{"key", "control", "metrics", "started_at", "stopped_at"}
-	set := map[string]*string{"project": &s.project, "env": &s.env}
+	flagSetFields := map[string]*string{"project": &s.project, "env": &s.env}
 	cmd := s.CommandGroup("experiment", "Compare the conversion rates of a flag's variants",
 		cli.RPCCommand{
 			Use: "start KEY", Short: "Start an experiment, or resume a stopped one", Example: example + "start new-checkout --control off --metric paid",
-			Method: service + "StartExperiment", Inherited: set, Args: []string{"key"}, Columns: columns,
+			Method: service + "StartExperiment", Inherited: flagSetFields, Args: []string{"key"}, Columns: columns,
 			Flags: help{"control": "the variant to compare with", "metrics as metric": "name of a goal, repeatable", "restart": "discard all exposures and conversions"},
 		},
 		cli.RPCCommand{
 			Use: "stop KEY", Short: "Stop counting and keep the results", Example: example + "stop new-checkout",
-			Method: service + "StopExperiment", Inherited: set, Args: []string{"key"}, Columns: columns,
+			Method: service + "StopExperiment", Inherited: flagSetFields, Args: []string{"key"}, Columns: columns,
 		},
 		cli.RPCCommand{
 			Use: "delete KEY", Short: "Delete an experiment with its results", Example: example + "delete new-checkout",
-			Method: service + "DeleteExperiment", Inherited: set, Args: []string{"key"},
+			Method: service + "DeleteExperiment", Inherited: flagSetFields, Args: []string{"key"},
 		},
 		cli.RPCCommand{
 			Use: "list", Short: "List the experiments", Example: example + "list",
-			Method: service + "ListExperiments", Inherited: set, Flags: pageHelp, Columns: columns,
+			Method: service + "ListExperiments", Inherited: flagSetFields, Flags: pageHelp, Columns: columns,
 		},
 		cli.RPCCommand{
 			Use: "expose KEY UNIT VARIANT", Short: "Record that a unit saw a variant", Example: example + "expose new-checkout ann on",
-			Method: service + "Expose", Inherited: set, Args: []string{"key", "unit", "variant"}, Columns: []string{"counted"},
+			Method: service + "Expose", Inherited: flagSetFields, Args: []string{"key", "unit", "variant"}, Columns: []string{"counted"},
 		},
 		cli.RPCCommand{
 			Use: "convert KEY UNIT METRIC", Short: "Record that a unit reached a goal", Example: example + "convert new-checkout ann paid",
-			Method: service + "Convert", Inherited: set, Args: []string{"key", "unit", "metric"}, Columns: []string{"counted"},
+			Method: service + "Convert", Inherited: flagSetFields, Args: []string{"key", "unit", "metric"}, Columns: []string{"counted"},
 		},
 	)
 

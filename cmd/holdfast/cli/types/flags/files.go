@@ -32,10 +32,10 @@ larger one in parts.
 Exit codes: 0 done; 1 rejected, or diff found differences; 2 invalid file or usage; 3 the cluster did not respond.`
 )
 
-// documentReader reads the file named in a command's arguments and returns it as a JSON flag document.
+// documentReader reads the file given as a command's argument, and returns it as a JSON flag document.
 type documentReader func(context.Context, invocation) (string, error)
 
-// readUnmodified is the documentReader of apply and diff. Unlike the reader of import, it removes nothing from the file.
+// readUnmodified is the documentReader of the apply and diff commands. Unlike readFlagd, it removes nothing from the file.
 func readUnmodified(_ context.Context, c invocation) (string, error) { return readFile(c.args[0]) }
 
 func (s *scope) apply() *cobra.Command {
@@ -68,7 +68,7 @@ func (s *scope) diff() *cobra.Command {
 	return bindOptions(cmd, req, help{"prune": "also show the flags and segments that the file does not have"})
 }
 
-// applyFile applies the file that the command names, prints the changes and returns their number.
+// applyFile applies the file given as the command's argument, prints the changes, and returns how many there are.
 func (s *scope) applyFile(ctx context.Context, c invocation, req *pb.ApplyRequest, read documentReader) (changes uint32, err error) {
 	if req.Document, err = read(ctx, c); err != nil {
 		return 0, err
@@ -96,7 +96,7 @@ func (s *scope) export() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if resp.Revision == 0 { // an empty file would let apply --prune delete everything
+			if resp.Revision == 0 { // the flag set does not exist; applying an empty export with --prune would delete everything
 				return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("there is no flag set %s/%s: see holdfast flag sets", s.project, s.env)}
 			}
 

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// scope is the state that the commands share: the CLI, and the flag set that --project and --env name.
+// scope is the state that the commands share: the CLI, and the flag set selected by --project and --env.
 type scope struct {
 	*cli.CLI
 	project, env string
@@ -56,9 +56,9 @@ type invocation struct {
 	api    pb.FlagsClient // the generated client, for reads that need the raw response, such as a single page
 }
 
-// command returns a command that connects to the cluster and calls run. The number of arguments is derived from the usage line
-// use, in which brackets mark an optional argument. A command that takes a FILE has no overall deadline, because it may make
-// any number of calls.
+// command returns a command that connects to the cluster and calls run. The number of arguments is derived from use, the usage line,
+// in which brackets mark an optional argument. A command that takes a FILE has no overall deadline, because it may make any number of
+// calls.
 func (s *scope) command(use, short, example string, run func(context.Context, invocation) error) *cobra.Command {
 	numArgs := strings.Count(use, " ")
 	hasFile := strings.Contains(use, "FILE")
@@ -100,13 +100,14 @@ type help = map[string]string
 
 const reasonHelp = "why the change is made, for the history"
 
-// Groups of options that several commands have.
+// Command-line options that several commands share. This package says "option" for a command-line flag, to avoid confusion with
+// feature flags.
 var (
 	writeHelp = help{"reason": reasonHelp, "revision": "write only if this is the current revision; 0 means that there must be none"}
 	pageHelp  = help{"page_size": "rows to show", "page_token": "continue an earlier list"}
 )
 
-// bindOptions adds a command-line option to cmd for each field of request that groups name.
+// bindOptions adds a command-line option to cmd for each request field that is listed in groups, and returns cmd.
 func bindOptions(cmd *cobra.Command, request proto.Message, groups ...help) *cobra.Command {
 	for _, group := range groups {
 		cli.AddFlags(cmd, request, group)

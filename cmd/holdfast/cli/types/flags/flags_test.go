@@ -119,7 +119,7 @@ flags:
 func TestLargeFileIsValidatedThenWrittenInParts(t *testing.T) {
 	p := newProject(t)
 	var flags []string
-	for i := range 6 { // each flag needs the next, which may be in another part
+	for i := range 6 { // each flag has the next as a prerequisite, which may be sent in a different request
 		flags = append(flags, fmt.Sprintf(`"f%d":{"state":"ENABLED","variants":{"on":%q,"off":""},"defaultVariant":"on",
 			"prerequisites":[{"flag":"f%d","variant":"on"}]}`, i, strings.Repeat("x", partBytes/3), i+1))
 	}

@@ -35,8 +35,8 @@ func (s *scope) importFile() *cobra.Command {
 	return cmd
 }
 
-// readFlagd is the documentReader of import. It reads the file, removes the parts that flagd ignores, and prints a warning for
-// each.
+// readFlagd is the documentReader of the import command. It reads the file, removes the parts that flagd ignores, and prints a warning
+// for each removed part.
 func (s *scope) readFlagd(ctx context.Context, c invocation, o flagdfile.Options) (string, error) {
 	path := c.args[0]
 	text, err := readFileWith(path, yamljson.StreamToJSON)

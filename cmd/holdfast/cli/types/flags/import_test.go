@@ -2,7 +2,7 @@ package flags
 
 import "testing"
 
-// Anchors in unknown fields: thomaspoignant/go-feature-flag#5026.
+// Users define YAML anchors under unknown fields such as x-base; see thomaspoignant/go-feature-flag#5026.
 func TestImportWarnsAboutFieldsThatApplyRejects(t *testing.T) {
 	p := newProject(t)
 	p.writeFile("f.yaml", `x-base: &base
@@ -39,7 +39,7 @@ spec:
 	p.expect("import f.yaml --skip-invalid", 0, "create flag c 1 changed")
 }
 
-// open-feature/flagd#1596
+// One file can define the same flag key under several flagSetIds; see open-feature/flagd#1596.
 func TestImportSelectsFlagSetByID(t *testing.T) {
 	p := newProject(t)
 	p.writeFile("f.yaml", `metadata: {flagSetId: web}

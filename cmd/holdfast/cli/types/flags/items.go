@@ -13,11 +13,11 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// kind contains what differs between the commands for flags and those for segments.
+// kind describes one kind of item, flags or segments, for the commands that exist for both.
 type kind struct {
 	name                  string
 	path, key, definition string // command path, sample key and sample definition for the examples in the help
-	filters, deletion     help   // extra options of list and of delete
+	filters, deletion     help   // extra options of the list and delete commands, respectively
 
 	put     func(*flags.Flags, context.Context, *pb.PutRequest) (*pb.Item, error)
 	get     func(*flags.Flags, context.Context, string) (*pb.Item, error)

@@ -17,7 +17,8 @@ const (
 	// maxDocumentBytes is the size of the largest document that is sent in one request. It leaves 16 KiB of the 4 MiB request
 	// limit for the other fields.
 	maxDocumentBytes = 4<<20 - 16<<10
-	// partBytes is the target size of a part. Parts are small so that they do not block other writers.
+	// partBytes is the target size of a part, which is one of the requests that a larger document is split into. Parts are small so
+	// that they do not block other writers.
 	partBytes = 512 << 10
 	// maxListedChanges limits the changes that are listed in the combined response.
 	maxListedChanges = 100
@@ -26,7 +27,7 @@ const (
 // plan lists the writes that apply a document. They are ordered so that no intermediate revision has a dangling reference.
 type plan struct {
 	kept        []eval.Name // killed flags, which pruning does not delete
-	base        *eval.Set   // the set before the writes
+	base        *eval.Set   // the flag set before the writes
 	settings    *eval.Item  // nil if the document has no settings
 	put, remove []*eval.Item
 }
@@ -52,7 +53,7 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyR
 	}
 
 	w := &partWriter{f, req, &pb.WriteResponse{Revision: base.Revision()}}
-	if p.settings != nil { // always sent: the server merges them, so only the server can tell whether they change
+	if p.settings != nil { // always send settings: the server merges them, so only it knows whether they change
 		if err := w.put(ctx, p.settings); err != nil {
 			return nil, err
 		}
@@ -67,7 +68,7 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyR
 	defer progress.Done()
 
 	switch err := w.write(ctx, p, progress.Add); {
-	case errors.Is(err, client.ErrInvalid): // not wrapped, because its line number refers to the part, not the file
+	case errors.Is(err, client.ErrInvalid): // do not wrap err: its line number refers to the part, not to the file
 		return nil, fmt.Errorf("a part was rejected after %d changes: %s", w.sum.Total, positionPattern.ReplaceAllString(err.Error(), ""))
 	case err != nil:
 		return nil, fmt.Errorf("%w (%d changes were written; run the command again for the others)", err, w.sum.Total)
@@ -86,7 +87,7 @@ func fetchSet(ctx context.Context, f *flags.Flags) (*eval.Set, error) {
 	}
 
 	items, err := eval.ParseDocument([]byte(resp.Document))
-	if err != nil { // not wrapped, because it is not about the user's file
+	if err != nil { // do not wrap err, or it would be reported as an error in the user's file
 		return nil, errors.New("cannot read the cluster's flags; use the version of its nodes: " + err.Error())
 	}
 	return setOf(resp.Revision, items), nil
@@ -104,10 +105,10 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 	}
 
 	p := &plan{base: base}
-	named := make(map[eval.Name]bool)
+	inDocument := make(map[eval.Name]bool)
 	var written, removed []eval.Name
 	for _, item := range items {
-		named[item.Name] = true
+		inDocument[item.Name] = true
 		old := base.Get(item.Name)
 		if old != nil {
 			item.Killed = old.Killed
@@ -122,7 +123,7 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 
 	if prune {
 		var gone []*eval.Item
-		gone, p.kept = base.Prunable(func(name eval.Name) bool { return named[name] })
+		gone, p.kept = base.Prunable(func(name eval.Name) bool { return inDocument[name] })
 		for _, item := range gone {
 			removed = append(removed, item.Name)
 		}

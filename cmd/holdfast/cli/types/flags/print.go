@@ -28,7 +28,7 @@ func (s *scope) Print(m proto.Message, t *cli.Table) error {
 	return s.PrintValue(json.RawMessage(text), t)
 }
 
-// printItem prints the result of a call, or returns its error.
+// printItem returns err if it is not nil, and otherwise prints item. It accepts the results of an SDK call directly.
 func (s *scope) printItem(item *pb.Item, err error) error {
 	if err != nil {
 		return err
@@ -51,7 +51,7 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 			Rule                  json.RawMessage
 		}
 
-		_ = json.Unmarshal([]byte(item.Definition), &d) // a field of another shape only leaves its cell empty
+		_ = json.Unmarshal([]byte(item.Definition), &d) // a field of an unexpected type just leaves its cell empty
 		revision := fmt.Sprint(item.Revision)
 		at := cli.FormatTime(item.UpdatedAt)
 		state := strings.ToLower(d.State)
@@ -75,7 +75,7 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 	return t
 }
 
-// printSets prints the result of a call, or returns its error.
+// printSets returns err if it is not nil, and otherwise prints the flag sets in resp.
 func (s *scope) printSets(resp *pb.ListSetsResponse, err error) error {
 	if err != nil {
 		return err
@@ -106,7 +106,8 @@ func (s *scope) printChanges(resp *pb.WriteResponse, dryRun bool) error {
 	return s.Print(resp, t)
 }
 
-// addChange adds a row for each difference of a change. The first row starts with the given cells.
+// addChange adds a row for each difference between the old and the new definition in change. The first row starts with the given
+// cells.
 func addChange(t *cli.Table, change *pb.Change, cells ...string) {
 	if len(change.Differences) == 0 || change.Action == "create" || change.Action == "delete" {
 		t.Add(append(cells, "")...)

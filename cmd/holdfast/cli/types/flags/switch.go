@@ -46,7 +46,7 @@ func (s *scope) create() *cobra.Command {
 	return bindOptions(cmd, req, help{"reason": reasonHelp})
 }
 
-// putDefinition stores definition under the key in the command's first argument, and prints the flag.
+// putDefinition stores definition as the flag whose key is the command's first argument, and prints that flag.
 func (s *scope) putDefinition(ctx context.Context, c invocation, req *pb.PutRequest, definition map[string]any) error {
 	text, err := json.Marshal(definition)
 	if err != nil {
@@ -67,7 +67,8 @@ func (s *scope) switchCommands() []*cobra.Command {
 	}
 }
 
-// stateCommand returns a command that changes the state of a flag with a read followed by a compare-and-set.
+// stateCommand returns a command that sets a flag's state. It reads the flag, and writes it back with a compare-and-set on its
+// revision.
 func (s *scope) stateCommand(name, short, state string) *cobra.Command {
 	req := &pb.PutRequest{}
 	return bindOptions(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c invocation) error {

@@ -32,7 +32,7 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// addRequestFlags adds the flags that describe a request. The client is an argument.
+// addRequestFlags adds the flags that describe the request to be rate limited. The client id is a positional argument instead.
 func addRequestFlags(cmd *cobra.Command, req *limits.Request) {
 	f := cmd.Flags()
 	f.StringVar(&req.APIKey, "api-key", "", "API key of the request")
@@ -53,8 +53,8 @@ func policyArg(req *limits.Request) (string, error) {
 	return "", cli.UsageErrorf("--policy %s: name one policy", strings.Join(req.Policies, ","))
 }
 
-// applyClientArg sets req.Client from the optional argument. It returns a usage error if the request then has no field to
-// count by.
+// applyClientArg sets req.Client from the optional argument. It returns a usage error if req has none of the fields that a limit can
+// be keyed by: client, API key, resource, IP address or region.
 func applyClientArg(req *limits.Request, args []string) error {
 	if len(args) > 0 {
 		req.Client = args[0]
@@ -147,7 +147,7 @@ func printDecision(c *cli.CLI, resp *pb.CheckResponse) error {
 	return nil
 }
 
-// limitText formats a limit, such as 5 per 1m.
+// limitText formats a rate limit for a table, such as "5 per 1m".
 func limitText(quota uint32, window float64, calendar string, concurrency bool) string {
 	switch {
 	case quota == 0:
@@ -160,7 +160,7 @@ func limitText(quota uint32, window float64, calendar string, concurrency bool) 
 	return fmt.Sprintf("%d per %s", quota, cli.FormatDuration(time.Duration(window*float64(time.Second))))
 }
 
-// secondsText formats a retry delay in seconds. A negative delay means that waiting does not help.
+// secondsText formats a retry delay given in seconds. A negative delay means that a retry can never succeed.
 func secondsText(s float64) string {
 	switch {
 	case s < 0:

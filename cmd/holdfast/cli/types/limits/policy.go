@@ -33,7 +33,7 @@ func NewPolicy(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// withPolicies connects and calls f with the client of the Policies service.
+// withPolicies connects to the cluster and calls f with a client for the Policies service.
 func withPolicies(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.PoliciesClient) error) error {
 	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 		return f(ctx, pb.NewPoliciesClient(cl.Conn()))

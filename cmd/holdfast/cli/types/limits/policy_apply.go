@@ -51,7 +51,7 @@ unless you use --prune. Policies without clients in the file keep all their clie
 			}
 
 			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				// The server applies as much as its time budget allows. Repeat the request until it is complete.
+				// The server stops applying changes when its time budget runs out. Repeat the request until all are applied.
 				all := &pb.ApplyPoliciesResponse{}
 				for more := true; more; {
 					resp, err := api.ApplyPolicies(ctx, req)
@@ -83,9 +83,9 @@ unless you use --prune. Policies without clients in the file keep all their clie
 	return cmd
 }
 
-// protojsonErrorPrefix matches the line and column at the start of a protojson error. They refer to the JSON that
-// parsePolicies generates from the YAML, so they would mislead users. protojson randomly uses no-break spaces to
-// discourage parsing its messages.
+// protojsonErrorPrefix matches the line and column at the start of a protojson error. That position refers to the JSON that
+// parsePolicies generates from the YAML, so it would mislead users. The pattern also accepts no-break spaces, which protojson inserts
+// at random to discourage parsing its messages.
 var protojsonErrorPrefix = regexp.MustCompile(`^proto:[\s\x{a0}]*(syntax error[\s\x{a0}]*)?(\(line \d+:\d+\):[\s\x{a0}]*)?`)
 
 // parsePolicies reads a file of policies. Unknown fields are an error.
@@ -97,7 +97,7 @@ func parsePolicies(text []byte) ([]*pb.PolicySpec, error) {
 		return nil, fmt.Errorf("not a list of policies: %w", err)
 	}
 
-	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) { // --prune would delete the policies of the later documents
+	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) { // if later documents were ignored, --prune would delete their policies
 		return nil, fmt.Errorf("the file has several YAML documents: put all policies into one list, without lines of ---")
 	}
 
@@ -176,7 +176,8 @@ func specOf(p *pb.Policy) *pb.PolicySpec {
 	return s
 }
 
-// writePolicies writes YAML, or JSON if the output format or the file's name asks for it. The path - means standard output.
+// writePolicies writes m to path, or to standard output if path is "-". It writes JSON for -o json or a .json file, and YAML
+// otherwise.
 func writePolicies(c *cli.CLI, m proto.Message, path string) error {
 	b, err := protojson.MarshalOptions{UseProtoNames: true, Multiline: true}.Marshal(m)
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// readFile reads a file, or standard input if the path is -.
+// readFile reads a file, or standard input if path is "-".
 func readFile(path string) ([]byte, error) {
 	read := func() ([]byte, error) { return os.ReadFile(path) }
 	if path == "-" {

@@ -67,7 +67,7 @@ responds. It creates a temporary policy for this, unless you choose an existing 
 	return cmd
 }
 
-// readRequests reads the log in a file, or standard input if the path is -. It also returns the number of unparsable lines.
+// readRequests parses the access log at path, or standard input if path is "-". It also returns the number of unparsable lines.
 func readRequests(c *cli.CLI, path, key string) ([]replay.Request, int, error) {
 	var in io.Reader = os.Stdin
 	var size int64
@@ -161,7 +161,7 @@ func runReplay(ctx context.Context, c *cli.CLI, opts *replayFlags, path string) 
 	return c.PrintValue(report, report.table())
 }
 
-// replayOffline decides on each request locally, at the time that the log records for it.
+// replayOffline checks each request against a local limiter, at the time that the access log records for the request.
 func replayOffline(c *cli.CLI, limiter *replay.Limiter, requests []replay.Request, report *replayReport) {
 	bar := c.Progress("deciding", int64(len(requests)))
 	defer bar.Done()
@@ -189,7 +189,8 @@ func replayLive(ctx context.Context, c *cli.CLI, opts *replayFlags, requests []r
 			return err
 		}
 
-		// Put the log's key into the request field that the policy counts by.
+		// If the policy is keyed by IP address or resource, pass the value selected by --key in that field rather than as the client
+		// id.
 		switch {
 		case p.Scope == "ip" && opts.key == "ip":
 			toCheck = func(req replay.Request) limits.Request { return limits.Request{IP: req.Client} }

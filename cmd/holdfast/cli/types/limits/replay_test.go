@@ -28,7 +28,7 @@ func accessLog(t *testing.T, n int) (string, []replay.Request) {
 	at := begin
 	for range n {
 		at = at.Add(time.Duration(random.IntN(3)) * time.Second)
-		seen := at.Add(-time.Duration(random.IntN(3)) * time.Second) // lines are not in order
+		seen := at.Add(-time.Duration(random.IntN(3)) * time.Second) // log lines are slightly out of order
 		ip := fmt.Sprintf("192.0.2.%d", random.IntN(20)*random.IntN(3))
 		fmt.Fprintf(&lines, "%s - - [%s] \"GET /%d HTTP/1.1\" 200 12 \"-\" \"agent\"\n", ip, seen.Format("02/Jan/2006:15:04:05 -0700"), random.IntN(9))
 		list = append(list, replay.Request{Client: ip, At: fsm.Time(seen.UnixMilli())})
@@ -79,7 +79,7 @@ func TestReplayMatchesReferenceCount(t *testing.T) {
 	}
 }
 
-// The window is longer than the test, so the limit allows exactly its number of requests.
+// The window is much longer than the test, so each client is allowed exactly --rate requests, or all of them if it sends fewer.
 func TestReplayLive(t *testing.T) {
 	path, list := accessLog(t, 400)
 	requests := make(map[string]int)

@@ -28,7 +28,8 @@ import (
 const (
 	maxFileBytes = 1 << 30
 	batchLinks   = 1000
-	// A batch is sent once it reaches batchBytes, and no single link may be larger, so it stays below the 4 MiB request limit.
+	// A batch is sent once it reaches batchBytes. No single link may exceed batchBytes either, so a batch is always below the 4 MiB
+	// request limit.
 	batchBytes = 1 << 20
 	// maxStalls is the number of consecutive attempts without progress after which an import stops.
 	maxStalls       = 5
@@ -98,16 +99,16 @@ func readFile(name string, r io.Reader) ([]byte, error) {
 	return data, err
 }
 
-// importer sends links in batches. Its exported fields are the report.
+// importer sends links in batches. Its exported fields form the report that is printed at the end.
 type importer struct {
 	links   *links.Links
 	domain  *string                            // --domain, or nil to keep the domains in the file
 	user    string                             // --user
-	folders map[string]string                  // path prefixes of base URLs, by domain
-	planned map[[2]string]*links.CreateRequest // what a dry run would have created, by domain and code
+	folders map[string]string                  // the path prefix of each domain's base URL, keyed by domain
+	planned map[[2]string]*links.CreateRequest // in a dry run, the links that would be created, keyed by domain and code
 
 	DryRun         bool       `json:"dry_run"`
-	RandomCodes    int        `json:"random_codes"` // imported links that have no code in the file
+	RandomCodes    int        `json:"random_codes"` // number of imported links that have no short code in the file
 	IgnoredColumns []string   `json:"ignored_columns"`
 	Imported       int        `json:"imported"`
 	Existing       int        `json:"existing"`
@@ -126,7 +127,7 @@ type lineNote struct {
 // item is a record together with the outcome of importing it.
 type item struct {
 	linkfile.Record
-	created, taken bool // taken means that the alias already belongs to a link
+	created, taken bool // taken means that the short code already belongs to another link
 }
 
 func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress) error {
@@ -175,7 +176,8 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 	return im.flush(ctx, batch)
 }
 
-// prepare applies the flags to a link, and ensures that importing it is idempotent.
+// prepare applies --domain and --user to a link. It returns an error if the link is too large, or if importing it twice would create a
+// duplicate.
 func (im *importer) prepare(l *links.CreateRequest) error {
 	if im.domain != nil {
 		l.Domain = *im.domain
@@ -185,11 +187,11 @@ func (im *importer) prepare(l *links.CreateRequest) error {
 	l.Reuse = l.Alias == ""
 	l.Imported = cmp.Or(l.Imported, new(links.Imported))
 
-	off := (l.Active != nil && !*l.Active) || l.Imported.TakedownReason != ""
+	isInactive := (l.Active != nil && !*l.Active) || l.Imported.TakedownReason != ""
 	switch {
 	case l.SizeVT() > batchBytes:
 		return errors.New("the link is larger than 1 MiB")
-	case l.Reuse && (off || protected(l) || l.MaxClicks != nil):
+	case l.Reuse && (isInactive || protected(l) || l.MaxClicks != nil):
 		return errors.New("a link that is off or has a password or max_clicks needs a short code, so that it is not imported twice")
 	}
 	return nil
@@ -244,7 +246,8 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 
 func addressOf(l *links.CreateRequest) [2]string { return [2]string{l.Domain, l.Alias} }
 
-// detectDuplicates finds, in a dry run, the links whose code an earlier line would have taken in a real import.
+// detectDuplicates marks the links whose short code already appears on an earlier line of the file. It is needed only in a dry run,
+// which creates nothing, so the server cannot detect these conflicts.
 func (im *importer) detectDuplicates(batch []*item) {
 	for _, it := range batch {
 		if it.Link.GetAlias() == "" || (!it.created && !it.taken) {
@@ -321,7 +324,7 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 }
 
 // compareWithExisting handles an item whose code is taken. If the existing link has the same target, owner and password
-// protection, the item counts as already imported, with a warning if other settings differ.
+// protection, the item is treated as already imported, with a warning if other settings differ.
 func (im *importer) compareWithExisting(ctx context.Context, it *item) error {
 	old, err := im.links.Resolve(ctx, &links.ResolveRequest{ShortCode: it.Link.Alias, Domain: it.Link.Domain})
 	if errors.Is(err, client.ErrNotFound) {
@@ -351,7 +354,8 @@ func sameTarget(stored, fromFile string) bool {
 	return stored == canonical
 }
 
-// differences returns the names of the settings that affect visitors and differ between a link and a request.
+// differences compares the existing link old with the imported link req, and returns the names of the settings that differ. It
+// compares only settings that affect visitors.
 func differences(old *links.Link, req *links.CreateRequest) (fields []string) {
 	sameRule := func(a, b *links.Rule) bool {
 		return sameTarget(a.LongUrl, b.LongUrl) && strings.EqualFold(a.Device, b.Device) &&
@@ -405,7 +409,7 @@ func (im *importer) print(c *cli.CLI) error {
 func printNotes(w io.Writer, prefix string, notes []lineNote) {
 	for _, n := range notes {
 		where := fmt.Sprint("line ", n.Line)
-		if n.Code != "" { // JSON and SQL can have all links in one line
+		if n.Code != "" { // also print the code, because a JSON or SQL file can have all links on one line
 			where += fmt.Sprintf(", code %.64q", n.Code)
 		}
 		fmt.Fprintf(w, "%s%s: %s\n", prefix, where, n.Detail)

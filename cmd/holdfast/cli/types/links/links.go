@@ -12,7 +12,7 @@ import (
 
 const domainHelp = "domain of the link (default: the default domain)"
 
-// flags maps request fields to help texts, see cli.RPCCommand.
+// flags maps request fields to the help text of their command-line flags; see cli.RPCCommand.Flags.
 type flags = map[string]string
 
 // Flags that several commands share.

@@ -119,7 +119,7 @@ func TestImportReportsBadLinesAndIsIdempotent(t *testing.T) {
 
 func TestImportSplitsFileLargerThanRequestLimit(t *testing.T) {
 	var text strings.Builder
-	for i := range 10 { // nodes reject each of these, but must get to see them
+	for i := range 10 { // the server rejects each of these links individually, if no request is too large
 		fmt.Fprintf(&text, "https://example.com/%s,large%d\n", strings.Repeat("x", 500<<10), i)
 	}
 

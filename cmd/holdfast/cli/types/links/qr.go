@@ -60,7 +60,7 @@ func printImage(c *cli.CLI, image *pb.Image) error {
 		return cli.UsageErrorf("a terminal cannot show a PNG image: name a file")
 	case terminal && strings.HasPrefix(image.ContentType, "text/"):
 		data = nil
-		for line := range strings.Lines(string(image.Data)) { // white on black, whatever the theme is
+		for line := range strings.Lines(string(image.Data)) { // white on black, regardless of the terminal's theme
 			data = fmt.Appendf(data, "\x1b[97;40m%s\x1b[0m\n", strings.TrimSuffix(line, "\n"))
 		}
 	}
@@ -69,7 +69,7 @@ func printImage(c *cli.CLI, image *pb.Image) error {
 	return err
 }
 
-// fileOf returns an optional file argument, or "" for standard input or output.
+// fileOf returns the optional FILE argument. It returns "", which means standard input or output, if the argument is missing or "-".
 func fileOf(args []string) string {
 	if len(args) == 0 || args[0] == "-" {
 		return ""

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// shownValues is the number of top values that a table shows for each breakdown.
+// shownValues is the number of top values that a table shows for each breakdown of the clicks, such as by referrer.
 const shownValues = 10
 
 func newStats(c *cli.CLI) *cobra.Command {

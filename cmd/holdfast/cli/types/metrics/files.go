@@ -56,7 +56,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 	progress := c.Progress("storing samples", 0)
 	defer progress.Done()
 
-	// An empty push validates the database, so that later ErrInvalid errors are about lines.
+	// Validate the database name with an empty push, so that any later ErrInvalid can be attributed to the file's lines.
 	if _, err := api.Push(ctx, ""); err != nil {
 		return err
 	}
@@ -158,7 +158,7 @@ func (c *commands) export(parts iter.Seq2[*metrics.Result, error]) error {
 // writeSeries writes one series. Write errors are reported by out.Flush.
 func (c *commands) writeSeries(out *bufio.Writer, s *metrics.Series) {
 	if c.Format == "json" {
-		line, _ := protojson.MarshalOptions{UseProtoNames: true}.Marshal(s) // it was decoded, so it can be encoded
+		line, _ := protojson.MarshalOptions{UseProtoNames: true}.Marshal(s) // cannot fail: s was decoded from a response
 		_, _ = fmt.Fprintf(out, "%s\n", line)
 		return
 	}

@@ -54,7 +54,8 @@ func New(root *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// requireClear makes describe require --clear to remove an override, because without flags it looks like a read-only command.
+// requireClear adds --clear to the describe command, and requires it for removing a metadata override. Otherwise describe without
+// flags would remove the override, although it looks like a read-only command.
 func requireClear(parent *cobra.Command) {
 	describe, _, _ := parent.Find([]string{"describe"}) // cannot fail: New adds this subcommand
 	flags := describe.Flags()
@@ -67,16 +68,16 @@ func requireClear(parent *cobra.Command) {
 	}
 }
 
-// newGroup returns a command group. A command with a bare method name inherits --database; one with a fully qualified method name
-// does not.
-func (c *commands) newGroup(use, short string, verbs ...cli.RPCCommand) *cobra.Command {
-	for i, v := range verbs {
+// newGroup returns a command group. If a command's Method lacks the service prefix, newGroup adds the prefix and passes --database in
+// the request. A command whose Method is fully qualified ignores --database.
+func (c *commands) newGroup(use, short string, subcommands ...cli.RPCCommand) *cobra.Command {
+	for i, v := range subcommands {
 		if method, isGlobal := strings.CutPrefix(v.Method, service); !isGlobal {
-			verbs[i].Method = service + method
-			verbs[i].Inherited = map[string]*string{"database": &c.database}
+			subcommands[i].Method = service + method
+			subcommands[i].Inherited = map[string]*string{"database": &c.database}
 		}
 	}
-	return c.CommandGroup(use, short, verbs...)
+	return c.CommandGroup(use, short, subcommands...)
 }
 
 // withClient returns a RunE that connects to the cluster and calls run with a client for --database. It sets no timeout.

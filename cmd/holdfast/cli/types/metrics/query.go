@@ -73,7 +73,8 @@ func (c *commands) newQuery() *cobra.Command {
 	return cmd
 }
 
-// printNewNotes prints the notes of a result as warnings, skipping those already in printed and adding the rest to it.
+// printNewNotes prints the notes of a query result as warnings. printed tracks the notes that were already shown, so that each appears
+// only once.
 func (c *commands) printNewNotes(result *metrics.Result, printed map[string]bool) {
 	for _, note := range protocol.Notes(result) {
 		if !printed[note] {
@@ -101,7 +102,7 @@ func samplesTable(series []*metrics.Series) *cli.Table {
 	return t
 }
 
-// The size of a chart in characters, which fits into 80 columns with its axis.
+// The size of a chart, in characters. Together with its axis labels, a chart fits into 80 columns.
 const chartWidth, chartHeight = 64, 12
 
 // seriesSymbols holds one plot character per series. Further series are listed in the legend but not drawn.

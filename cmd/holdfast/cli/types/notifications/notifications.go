@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
+// help maps request fields to the help text of their flags; see cli.RPCCommand.Flags.
 type help = map[string]string
 
 const service = "holdfast.notifications.v1.Notifications/"

@@ -113,7 +113,9 @@ func (opts *sendFlags) parse() (criteria map[string][]string, _ error) {
 
 func (opts *sendFlags) send(ctx context.Context, c *cli.CLI, api *sdk.Notifications, criteria map[string][]string) (err error) {
 	if len(opts.users) > 0 {
-		opts.Key = cmp.Or(opts.Key, cryptorand.Text()) // without a key, the SDK would use a frame, which cannot carry warnings
+		// Always set an idempotency key. Without one, the SDK would send the call in a frame (its batching protocol), which cannot
+		// carry the server's warnings.
+		opts.Key = cmp.Or(opts.Key, cryptorand.Text())
 		job, err := api.Send(ctx, opts.Message, opts.users...)
 		if err != nil {
 			return err

@@ -57,7 +57,7 @@ func yamlToJSON(b []byte) ([]byte, error) {
 	return json.Marshal(v)
 }
 
-// keepDates marks dates as strings. Otherwise 2026-01-31 in a payload would gain a time of day.
+// keepDates retags YAML timestamps as strings. Otherwise a date such as 2026-01-31 in a payload would become 2026-01-31T00:00:00Z.
 func keepDates(n *yaml.Node) {
 	if n.Tag == "!!timestamp" {
 		n.Tag = "!!str"

@@ -87,7 +87,7 @@ func asJobCommand(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra
 				return err
 			}
 			if !*noWait {
-				job, err = waitForJob(cmd.Context(), c, cl, job) // without the deadline of a single call
+				job, err = waitForJob(cmd.Context(), c, cl, job) // not ctx, whose timeout is meant for a single call
 			}
 			if job.Refused > 0 {
 				c.Warnf("%d matching tasks were left as they are, for example because they are running, not due yet, past their deadline or finished; queue retry or queue cancel of one says why", job.Refused)
@@ -106,7 +106,7 @@ func waitForJob(ctx context.Context, c *cli.CLI, cl *client.Client, job *pb.Job)
 
 	for !job.Done {
 		bar.Set(int64(job.Examined), int64(job.Total))
-		_ = sleep.For(ctx, jobPollInterval) // if ctx has ended, the next call fails
+		_ = sleep.For(ctx, jobPollInterval) // if ctx is done, the next call fails
 		next, err := cl.Queues().Job(ctx, job.Queue, job.JobId)
 		if err != nil {
 			return job, fmt.Errorf("%w; the job goes on, see holdfast queue job get %s %s", err, job.Queue, job.JobId)

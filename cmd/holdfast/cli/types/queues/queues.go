@@ -10,10 +10,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues/restjson"
 )
 
-// flags maps request fields to help texts, see cli.RPCCommand.
+// flags maps request fields to the help text of their command-line flags; see cli.RPCCommand.Flags.
 type flags = map[string]string
 
-// Groups of flags that several commands have.
+// Groups of flags that several commands share.
 var (
 	retryFlags = flags{
 		"max_attempts":               "failures and expired leases after which a task is dead (default 25, or as configured)",
@@ -57,12 +57,12 @@ func mergeFlags(groups ...flags) flags {
 }
 
 // newGroup returns a command group whose subcommands call the queue services. Their output renders payloads as the REST API does.
-func newGroup(c *cli.CLI, use, short string, verbs ...cli.RPCCommand) *cobra.Command {
-	for i := range verbs {
-		verbs[i].Method = "holdfast.queues.v1." + verbs[i].Method
-		verbs[i].Rewrite = restjson.Codec{}.Rewrite
+func newGroup(c *cli.CLI, use, short string, commands ...cli.RPCCommand) *cobra.Command {
+	for i := range commands {
+		commands[i].Method = "holdfast.queues.v1." + commands[i].Method
+		commands[i].Rewrite = restjson.Codec{}.Rewrite
 	}
-	return c.CommandGroup(use, short, verbs...)
+	return c.CommandGroup(use, short, commands...)
 }
 
 // New returns the command "queue".

@@ -157,7 +157,7 @@ func (r *cronCommand) put(ctx context.Context, c *cli.CLI, cl *client.Client, fl
 func mergeChangedFlags(old *pb.Schedule, changes *pb.PutScheduleRequest, flagSet *pflag.FlagSet) *pb.PutScheduleRequest {
 	request := &pb.PutScheduleRequest{Cron: old.Cron, Zone: old.Zone, Task: old.Task, CatchUp: &old.CatchUp}
 	task := request.Task.ProtoReflect()
-	flagSet.Visit(func(f *pflag.Flag) { // clear first, because proto.Merge ignores zero values
+	flagSet.Visit(func(f *pflag.Flag) { // clear each changed field first, because proto.Merge ignores zero values
 		if field := task.Descriptor().Fields().ByTextName(strings.ReplaceAll(f.Name, "-", "_")); field != nil {
 			task.Clear(field)
 		}

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// tableOf adapts a function for one type of response to cli.RPCCommand.Table.
+// tableOf converts a function that formats one response type into the generic form that cli.RPCCommand.Table requires.
 func tableOf[M proto.Message](table func(M) *cli.Table) func(proto.Message) *cli.Table {
 	return func(m proto.Message) *cli.Table { return table(m.(M)) }
 }

@@ -51,7 +51,7 @@ func policyTable(list []*pb.SessionPolicy) *cli.Table {
 func newSetPolicy(c *cli.CLI) *cobra.Command {
 	req := &pb.PutSessionPolicyRequest{}
 	var idle, absolute, refresh, grace time.Duration
-	var sessions, devices, burst uint32
+	var maxSessions, maxDevices, burst uint32
 	cmd := &cobra.Command{
 		Use:   "set-policy TYPE",
 		Short: "Change the policy of a session type: web, mobile or api",
@@ -70,7 +70,7 @@ sessions, too.`,
 			req.Type = args[0]
 			req.IdleTimeout, req.AbsoluteTimeout = secondsIfSet(cmd, "idle-timeout", idle), secondsIfSet(cmd, "absolute-timeout", absolute)
 			req.RefreshTimeout, req.RefreshGrace = secondsIfSet(cmd, "refresh-timeout", refresh), secondsIfSet(cmd, "refresh-grace", grace)
-			req.MaxSessions, req.MaxDevices = uint32IfSet(cmd, "max-sessions", &sessions), uint32IfSet(cmd, "max-devices", &devices)
+			req.MaxSessions, req.MaxDevices = uint32IfSet(cmd, "max-sessions", &maxSessions), uint32IfSet(cmd, "max-devices", &maxDevices)
 			req.Burst = uint32IfSet(cmd, "burst", &burst)
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
@@ -88,8 +88,8 @@ sessions, too.`,
 	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end a session this long after the login")
 	f.Var((*cli.Duration)(&refresh), "refresh-timeout", "how long refresh tokens are valid")
 	f.Var((*cli.Duration)(&grace), "refresh-grace", "how long an exchanged token stays valid for other browser tabs, 10s to 2m")
-	f.Uint32Var(&sessions, "max-sessions", 0, "maximum number of sessions per user; 0 for the built-in maximum")
-	f.Uint32Var(&devices, "max-devices", 0, "maximum number of devices per user; 0 for unlimited")
+	f.Uint32Var(&maxSessions, "max-sessions", 0, "maximum number of sessions per user; 0 for the built-in maximum")
+	f.Uint32Var(&maxDevices, "max-devices", 0, "maximum number of devices per user; 0 for unlimited")
 	f.StringVar(&req.OnLimit, "on-limit", "", "what to do when a login exceeds a maximum: refuse or evict_oldest")
 	f.StringVar(&req.IpBinding, "ip-binding", "", "bind sessions to the IP address of their login: off, subnet or exact")
 	f.StringVar(&req.OnNetworkChange, "on-network-change", "", "what to do when a session is used from another network: ignore, flag, step_up or revoke")

@@ -13,7 +13,7 @@ func TestReceiverPutListDelete(t *testing.T) {
 	const put = "session receiver put chat http://127.0.0.1:1/in --service none"
 	_, secret, found := strings.Cut(shell.Must(t, strings.Fields(put)...), "whsec_")
 	if !found {
-		t.Fatal("put shows no secret")
+		t.Fatal("receiver put did not print the generated secret")
 	}
 
 	file := filepath.Join(t.TempDir(), "secret")

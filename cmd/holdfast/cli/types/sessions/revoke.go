@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// endSessions makes a call that ends sessions and prints how many it ended.
+// endSessions calls f, which revokes sessions, and prints the number of revoked sessions.
 func endSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) (*pb.RevokedSessions, error)) error {
 	return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 		resp, err := f(ctx, s)
@@ -98,7 +98,7 @@ type sweepResult struct {
 	Scanned uint64 `json:"scanned"`
 	Matched uint64 `json:"matched"`
 	Revoked uint64 `json:"revoked"`
-	// Unreadable is the number of sessions whose encryption key is missing. They do not match.
+	// Unreadable is the number of sessions whose encryption key is missing. The sweep skips them.
 	Unreadable uint64  `json:"unreadable"`
 	Percent    float64 `json:"percent"`
 	// Next is the cursor to pass as --next to resume. It is empty when the sweep is complete.
@@ -169,7 +169,7 @@ func sweepAll(ctx context.Context, c *cli.CLI, req *pb.RevokeMatchingRequest) (e
 	})
 }
 
-// runSweep calls step repeatedly, following the cursor until the sweep is complete, and prints the totals.
+// runSweep calls step, which makes one RevokeMatching call, with each new cursor until the sweep is complete. It then prints the totals.
 func runSweep(c *cli.CLI, req *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)) error {
 	label := "ending sessions"
 	if req.DryRun {

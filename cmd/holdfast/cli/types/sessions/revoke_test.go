@@ -24,21 +24,21 @@ func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
 		return s
 	}
 	if s := count("--dry-run"); s.Matched != 2 || s.Revoked != 0 || s.Scanned < 2 {
-		t.Errorf("--dry-run: got %+v, want 2 matched and none ended", s)
+		t.Errorf("--dry-run: got %+v, want 2 matched and none revoked", s)
 	}
 
 	if s := count("--created-before", "1d"); s.Matched != 0 {
 		t.Errorf("created more than a day ago: got %+v, want none", s)
 	}
 	if s := count("--ip-range", "198.51.100.0/24", "--created-before", "0s"); s.Matched != 1 || s.Revoked != 1 {
-		t.Errorf("in one network: got %+v, want one ended", s)
+		t.Errorf("in one network: got %+v, want one revoked", s)
 	}
 
 	expectRejected(t, "revoked", "session", "validate", phone.Token)
 	shell.Must(t, "session", "validate", laptop.Token)
 }
 
-// A stopped sweep prints its position, and --next continues from there.
+// An interrupted sweep prints its cursor, and --next continues from there.
 func TestSweepContinuesWhereItStopped(t *testing.T) {
 	var out, errs bytes.Buffer
 	c := &cli.CLI{Stdout: &out, Stderr: &errs, Format: "json"}
@@ -63,7 +63,7 @@ func TestSweepContinuesWhereItStopped(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !slices.Equal(cursors, []string{"", "here", "here"}) {
-		t.Errorf("got positions %q, want \"\", here, here", cursors)
+		t.Errorf("got cursors %q, want \"\", here, here", cursors)
 	}
 
 	var s sweepResult

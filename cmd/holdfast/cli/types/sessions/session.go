@@ -68,7 +68,7 @@ func tokenArg(arg string) (string, error) {
 	return token, nil
 }
 
-// parsePairs parses NAME=VALUE arguments. If typed is set, it decodes values that are valid JSON.
+// parsePairs parses NAME=VALUE arguments. If typed is true, values that are valid JSON are decoded; otherwise all values are strings.
 func parsePairs(flag string, list []string, typed bool) (*structpb.Struct, error) {
 	if len(list) == 0 {
 		return nil, nil
@@ -97,7 +97,7 @@ func parsePairs(flag string, list []string, typed bool) (*structpb.Struct, error
 	return s, nil
 }
 
-// typedValue decodes JSON. Other text is returned as it is.
+// typedValue returns the decoded value if text is valid JSON, and otherwise text itself.
 func typedValue(text string) any {
 	d := json.NewDecoder(strings.NewReader(text))
 	d.UseNumber()
@@ -183,7 +183,7 @@ func newCreate(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// printTokens prints new tokens. Nothing else may print tokens.
+// printTokens prints newly issued tokens. It is the only function that is allowed to print a token.
 func printTokens(c *cli.CLI, resp *pb.SessionTokens) error {
 	t := &cli.Table{}
 	t.Add("session", resp.SessionId)

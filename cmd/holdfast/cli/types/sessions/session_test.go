@@ -56,7 +56,7 @@ func TestSessionFromLoginToLogout(t *testing.T) {
 	details := shell.Must(t, "session", "get", first.ID)
 	for _, want := range []string{"sue", "192.0.2.7", "seats=5", "version 2", "30m", "active"} {
 		if !strings.Contains(details, want) {
-			t.Errorf("get has no %q:\n%s", want, details)
+			t.Errorf("the output of get does not contain %q:\n%s", want, details)
 		}
 	}
 
@@ -65,7 +65,7 @@ func TestSessionFromLoginToLogout(t *testing.T) {
 
 	third := logIn(t, "refresh", second.Refresh)
 	if third.Refresh == "" || third.Refresh == second.Refresh || third.Token == second.Token {
-		t.Errorf("a refresh gives %+v", third)
+		t.Errorf("refresh returned %+v, want new access and refresh tokens", third)
 	}
 
 	other := logIn(t, "create", "sue")
@@ -108,7 +108,7 @@ func TestSetPolicyAppliesToNewSessions(t *testing.T) {
 	l := logIn(t, "create", "ruled", "--type", "api")
 	expectRejected(t, "as many as allowed", "session", "create", "ruled", "--type", "api")
 	if out := shell.Must(t, "session", "get", l.ID); !strings.Contains(out, "7m") {
-		t.Errorf("a session under the policy:\n%s", out)
+		t.Errorf("a new session does not have the policy's idle timeout:\n%s", out)
 	}
 
 	logIn(t, "create", "ruled", "--type", "api", "--max-sessions", "0")
@@ -147,7 +147,7 @@ func TestSessionStaysFlaggedUntilCleared(t *testing.T) {
 
 	shell.Must(t, "session", "clear-flag", l.ID)
 	if details := shell.Must(t, "session", "get", l.ID); !strings.Contains(details, "active") {
-		t.Errorf("after it was cleared:\n%s", details)
+		t.Errorf("the session is not active after clear-flag:\n%s", details)
 	}
 }
 
@@ -187,7 +187,7 @@ func TestErrorsDoNotShowTokens(t *testing.T) {
 		}
 	}
 
-	shell.Must(t, "session", "validate", l.Token) // the attempts above did not end the session
+	shell.Must(t, "session", "validate", l.Token) // the attempts above did not revoke the session
 }
 
 func TestSessionExitCodes(t *testing.T) {

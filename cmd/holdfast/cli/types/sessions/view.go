@@ -32,7 +32,7 @@ func newGet(c *cli.CLI) *cobra.Command {
 	}
 }
 
-// detailsTable lists the known fields of a session.
+// detailsTable returns a table of the non-empty fields of a session.
 func detailsTable(s *pb.Session) *cli.Table {
 	t := &cli.Table{}
 	row := func(name, value string) {

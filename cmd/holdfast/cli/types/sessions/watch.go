@@ -34,7 +34,7 @@ every event is one line.`,
 	}
 }
 
-// watch prints events until ctx ends or the output is closed.
+// watch prints events until ctx is canceled or the output is closed.
 func watch(ctx context.Context, c *cli.CLI) (err error) {
 	cl, err := c.Dial(ctx)
 	if err != nil {

@@ -56,7 +56,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 // parseLine parses and validates a tab-separated line: text, then optional weight, category and aliases. It returns nil for a
 // blank line.
 func parseLine(line string) (*suggest.Phrase, error) {
-	const weight, category, aliases = 1, 2, 3 // columns
+	const weight, category, aliases = 1, 2, 3 // column indexes
 	if strings.TrimSpace(line) == "" {
 		return nil, nil
 	}

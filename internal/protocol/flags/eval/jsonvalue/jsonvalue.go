@@ -1,8 +1,8 @@
 // Package jsonvalue parses hand-written JSON. Unlike encoding/json, it keeps 64-bit integers exact, rejects
 // duplicate keys, and can find the line number of a value.
 //
-// A value is nil, a bool, a string, a number, a []any or a map[string]any. A number is the first of int64, uint64 and
-// float64 that can hold it.
+// A value is nil, a bool, a string, a number, a []any or a map[string]any. A number is an int64 if it fits, otherwise a uint64 if it
+// fits, and otherwise a float64.
 package jsonvalue
 
 import (
@@ -85,7 +85,7 @@ func Number(f float64) any {
 	return uint64(f)
 }
 
-// Locate returns the position of the member or element at pointer, or else of its closest ancestor. It returns zeros
+// Locate returns the position of the member or element at pointer, or of its closest ancestor if it does not exist. It returns zeros
 // if text is not JSON.
 func Locate(text []byte, pointer string) (line, column int) {
 	if !json.Valid(text) {
@@ -167,7 +167,7 @@ func unquote(token []byte) string {
 	return string(token[1 : len(token)-1])
 }
 
-// enter moves to the child of the next value that a single-segment pointer names, and returns the child's offset.
+// enter descends into the next value, moves to the child identified by pointer (such as "/a"), and returns that child's offset.
 func (r *reader) enter(pointer string) (start int, ok bool) {
 	c := r.token()[0]
 	for i := 0; opens(c) && !closes(r.peek()); i++ {

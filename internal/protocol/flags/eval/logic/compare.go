@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// TypeOf names the JSON type of a value for a message, such as "a number".
+// TypeOf returns the JSON type of a value as a phrase for error messages, such as "a number".
 func TypeOf(v any) string {
 	switch v.(type) {
 	case nil:
@@ -30,7 +30,7 @@ func isScalar(v any) bool {
 	return true
 }
 
-// truthy reports whether v counts as true in JsonLogic. False, null, zero and empty strings, lists and objects do not.
+// truthy reports whether v is truthy in JsonLogic. The falsy values are false, null, 0, "", [] and {}.
 func truthy(v any) bool {
 	switch v := v.(type) {
 	case bool:
@@ -47,7 +47,7 @@ func truthy(v any) bool {
 	return n.f != 0
 }
 
-// coerce converts v for a comparison, much as JavaScript does.
+// coerce converts v to a number for a comparison, much as JavaScript does.
 func (m *Machine) coerce(v any) number {
 	n, ok := asNumber(v)
 	switch v := v.(type) {

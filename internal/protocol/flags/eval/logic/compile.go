@@ -15,7 +15,7 @@ import (
 // Rule is a compiled rule. It is immutable.
 type Rule struct {
 	root          node
-	Refs          []Ref // the first use of each shared rule
+	Refs          []Ref // the first reference to each shared rule (segment)
 	DependsOnTime bool  // the rule may read the time; rules in Refs are not considered
 }
 
@@ -25,7 +25,7 @@ type Ref struct{ Name, Pointer string }
 // node is a constant if op is nil, and an operation otherwise.
 type node struct {
 	op    *operator
-	value any // the constant, or what the compiler prepared for op
+	value any // the constant, or data precomputed for op, such as a stringSet
 	args  []node
 	bare  bool // the only argument was written without brackets
 }
@@ -110,8 +110,8 @@ func Operation(rule any) (name string, argument any, ok bool) {
 	return name, argument, ok
 }
 
-// AlwaysNull reports whether a rule is a sem_ver, starts_with or ends_with for which flagd gives null in any context,
-// because of its constants or the number of its arguments.
+// AlwaysNull reports whether a rule is a sem_ver, starts_with or ends_with operation that flagd evaluates to null in every context,
+// because it has an invalid constant argument or the wrong number of arguments.
 func AlwaysNull(rule any) bool {
 	name, argument, _ := Operation(rule)
 	list, isList := argument.([]any)
@@ -144,16 +144,15 @@ func Compile(rule any, pointer string) (*Rule, error) {
 	return &Rule{root: root, Refs: c.refs, DependsOnTime: c.readsTime}, nil
 }
 
-// Keys returns a rule that is true if an attribute is one of keys. If it is not, and otherwise is not nil, the rule evaluates
-// otherwise.
-func Keys(attribute string, keys []any, otherwise *Rule) *Rule {
+// Keys returns a rule that is true if an attribute's value is in keys. For any other value, it evaluates fallback, which may be nil.
+func Keys(attribute string, keys []any, fallback *Rule) *Rule {
 	variable := node{op: operators["var"], args: []node{{value: attribute}}, bare: true}
 	rule := &Rule{root: node{op: keysOperator, value: setOf(keys), args: []node{variable}}, DependsOnTime: ReadsBuiltins(attribute)}
 
-	if otherwise != nil {
-		rule.root = node{op: operators["or"], args: []node{rule.root, otherwise.root}}
-		rule.Refs = otherwise.Refs
-		rule.DependsOnTime = rule.DependsOnTime || otherwise.DependsOnTime
+	if fallback != nil {
+		rule.root = node{op: operators["or"], args: []node{rule.root, fallback.root}}
+		rule.Refs = fallback.Refs
+		rule.DependsOnTime = rule.DependsOnTime || fallback.DependsOnTime
 	}
 	return rule
 }
@@ -267,7 +266,7 @@ func setOf(elements []any) stringSet {
 	return set
 }
 
-// IsPredicate reports whether an operator only ever gives true, false or null.
+// IsPredicate reports whether an operator always evaluates to true, false or null.
 func IsPredicate(name string) bool {
 	op := operators[name]
 	return name == "all" || name == "some" || name == "none" || (op != nil && op.traced && !strings.HasPrefix(name, "missing"))

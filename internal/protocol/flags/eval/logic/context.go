@@ -21,7 +21,7 @@ const (
 	builtinsKey  = "$flagd"
 )
 
-// ErrContext means that a rule read a value that JSON cannot hold.
+// ErrContext means that a rule read a context value that JSON cannot represent.
 var ErrContext = errors.New("the context has a value that cannot be converted to JSON")
 
 // rootScope is a sentinel for the context together with $flagd. It avoids copying the context to add $flagd.
@@ -33,7 +33,7 @@ func (m *Machine) inRootScope() bool {
 	return ok
 }
 
-// ReadsBuiltins reports whether a var with this argument names $flagd, or has a computed path that might.
+// ReadsBuiltins reports whether a var with this argument may read $flagd: its path contains $flagd or is computed.
 func ReadsBuiltins(argument any) bool {
 	if list, _ := argument.([]any); len(list) > 0 {
 		argument = list[0]
@@ -86,7 +86,7 @@ func (m *Machine) resolve(n *node) any {
 	return v
 }
 
-// lookup follows a path with dots from the current data.
+// lookup resolves a dot-separated path against the current data.
 func (m *Machine) lookup(path string) any {
 	if m.inRootScope() {
 		switch path {
@@ -110,7 +110,7 @@ func (m *Machine) lookup(path string) any {
 		return v
 	}
 
-	// The whole context does not include $flagd, so that a rule depends on the time only if it names it.
+	// A rule that reads the whole context gets it without $flagd, so only explicit references to $flagd can depend on the time.
 	return m.Context
 }
 
@@ -132,7 +132,7 @@ func (m *Machine) child(parent any, name string) any {
 	return nil
 }
 
-// The cost in steps of building an object, and of each of its members.
+// Building an object costs objectCost evaluation steps, plus memberCost for each of its members.
 const objectCost, memberCost = 20, 4
 
 // read converts the top level of a Go value to a JSON value, but leaves an int as it is. Conversion is lazy: every member and
@@ -198,7 +198,7 @@ func (m *Machine) marshal(v any) (value any) {
 	return value
 }
 
-// missingPaths returns those of paths that have no value in the current data.
+// missingPaths returns the paths that have no value in the current data.
 func (m *Machine) missingPaths(paths []any) []any {
 	absent := []any{}
 	for i := 0; i < len(paths) && m.err == nil; i++ {

@@ -13,7 +13,7 @@ const maxTotalWeight = math.MaxInt32
 // ErrBucket means that the bucketing value of a split or rollout has a type that cannot be hashed.
 var ErrBucket = errors.New("the targetingKey or bucketing value must be a string or a number")
 
-// Bucket hashes the value of the rule by, or the targeting key if by is nil, to a bucket in [0, total), as fractional does.
+// Bucket maps the context to a bucket in [0, total), as fractional does. It hashes by's result, or the targeting key if by is nil.
 // ok is false if there is nothing to hash.
 func (m *Machine) Bucket(by *Rule, flagKey any, total int64) (bucket int64, ok bool) {
 	m.reset(flagKey)
@@ -94,7 +94,7 @@ func (m *Machine) splitArguments(n *node) (hash uint32, shares []any, ok bool) {
 	return hash, args[1:], ok
 }
 
-// share reads [variant, weight]. A missing weight is 1, and a negative one is 0.
+// share parses one [variant, weight] pair of a fractional. A missing weight is 1, and a negative one is 0.
 func (m *Machine) share(v any) (variant any, weight int64, ok bool) {
 	pair, _ := v.([]any)
 	if len(pair) == 0 {
@@ -143,7 +143,7 @@ func (m *Machine) hashTargetingKey() (uint32, bool) {
 	return murmur3(b), key != ""
 }
 
-// bucketingText returns a string or a number as text, so that the number 42 is in the bucket of "42". It is empty for null.
+// bucketingText returns a string or a number as text, so that 42 and "42" get the same bucket. It returns "" for null.
 func (m *Machine) bucketingText(v any) string {
 	switch v.(type) {
 	case bool, []any, map[string]any:
@@ -153,7 +153,7 @@ func (m *Machine) bucketingText(v any) string {
 	return m.text(v)
 }
 
-// hashCat hashes the result of a cat without allocating a string for it.
+// hashCat hashes the result of a "cat" operation without allocating a string for it.
 func (m *Machine) hashCat(cat *node) uint32 {
 	b := m.join(m.arguments(cat))
 	if !m.OldSplit {

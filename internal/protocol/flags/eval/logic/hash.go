@@ -25,7 +25,7 @@ const (
 )
 
 // appendCBOR appends the deterministic encoding of v (RFC 8949 §4.2.1), with whole numbers as integers. A CBOR library
-// would allocate, and would not count steps.
+// would allocate, and would not charge its work to the evaluation's step budget.
 func (m *Machine) appendCBOR(b []byte, v any) []byte {
 	m.depth++
 	defer func() { m.depth-- }()

@@ -125,7 +125,7 @@ func (m *Machine) evalBody(loop *node, element any) any {
 	return v
 }
 
-// evalCondition evaluates the body of a loop as a condition, which also sees the data around the loop.
+// evalCondition evaluates the body of a loop as a condition. Unlike with evalBody, the body can also read the enclosing scopes.
 func (m *Machine) evalCondition(loop *node, element any) bool {
 	m.outer = append(m.outer, m.data)
 	v := m.evalBody(loop, element)
@@ -167,7 +167,8 @@ func (m *Machine) quantify(n *node) any {
 	return result
 }
 
-// reduce follows flagd: the accumulator keeps its first type, nulls are skipped, and a missing list gives 0.
+// reduce implements the operator "reduce" as flagd does: the accumulator keeps the type of its initial value, nulls are skipped, and a
+// missing list gives 0.
 func (m *Machine) reduce(n *node) any {
 	if len(n.args) < 3 {
 		return 0

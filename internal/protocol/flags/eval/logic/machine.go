@@ -6,7 +6,7 @@ import (
 )
 
 const (
-	// maxSteps bounds time and memory. A step is an operation, an element of a list, or bytesPerStep of a string.
+	// maxSteps bounds an evaluation's time and memory. Each operation, list element, or bytesPerStep bytes of a string costs one step.
 	maxSteps     = 250_000
 	bytesPerStep = 16
 	maxDepth     = 1000
@@ -15,13 +15,13 @@ const (
 // ErrLimit means that an evaluation was stopped because it was too expensive.
 var ErrLimit = errors.New("the evaluation takes too many steps or is nested too deeply")
 
-// Library finds shared rules.
+// Library looks up the shared rules (segments) that $ref refers to.
 type Library interface {
 	// Rule returns nil if there is no rule of that name.
 	Rule(name string) *Rule
 }
 
-// Machine is the interpreter for the rules of one evaluation, which share a budget of steps. Once Err is set, results are
+// Machine interprets the rules of one flag evaluation. All of them draw on one budget of maxSteps. Once Err returns an error, results are
 // meaningless. A Machine is not safe for concurrent use.
 type Machine struct {
 	Context      any
@@ -33,7 +33,7 @@ type Machine struct {
 
 	flagKey      any
 	data         any            // what var reads: rootScope, or the element of a loop
-	outer        []any          // the data around filter, all, some and none, outermost first
+	outer        []any          // the enclosing scopes of filter, all, some and none, outermost first
 	refResults   map[string]any // memoized results of shared rules for this flag
 	stack        []any          // arguments of the operations in progress
 	steps, depth int
@@ -61,7 +61,7 @@ func (m *Machine) reset(flagKey any) {
 	m.SplitVariant = nil
 }
 
-// Fail ends the evaluation with err, unless it has failed already.
+// Fail aborts the evaluation with err, unless it has failed already.
 func (m *Machine) Fail(err error) {
 	if m.err == nil {
 		m.err = err

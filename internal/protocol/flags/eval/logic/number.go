@@ -43,8 +43,8 @@ func asNumber(v any) (number, bool) {
 	return number{}, false
 }
 
-// parseCost returns the extra steps for converting s to a number. With many digits or a large exponent, ParseFloat can
-// take a thousand times as long as usual, even if other text follows the number.
+// parseCost returns the extra evaluation steps to charge for converting s to a number. With many digits or a large exponent,
+// ParseFloat can take a thousand times as long as usual, even if other text follows the number.
 func parseCost(s string) int {
 	const cheapDigits, floatDigits, stepsPerDigit = 32, 350, 4
 	rest := strings.TrimLeft(s, "+-._0123456789")
@@ -86,7 +86,7 @@ func (m *Machine) parseNumber(s string) (number, bool) {
 	return number{f: f}, err == nil
 }
 
-// mayBeRounded reports whether f may be a rounded integer.
+// mayBeRounded reports whether f is so large that a float64 cannot represent every integer of that magnitude.
 func mayBeRounded(f float64) bool { return math.Abs(f) >= 0x1p53 }
 
 func (n number) negated() number    { return number{-n.f, -n.residual} }
@@ -182,7 +182,7 @@ func (m *Machine) calculate(op string, a, b number) number {
 	return number{f: f}
 }
 
-// operand converts v for arithmetic, where a string that is not a number counts as 0.
+// operand converts v for arithmetic, where a string that is not a number is treated as 0.
 func (m *Machine) operand(v any) number {
 	n, ok := asNumber(v)
 	if s, isString := v.(string); isString {

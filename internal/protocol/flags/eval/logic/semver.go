@@ -14,7 +14,8 @@ type version struct {
 	prerelease string
 }
 
-// parseVersion also accepts a leading v or V, and the short forms 1 and 1.2 without a suffix.
+// parseVersion parses a semantic version. It also accepts a leading v or V, and the short forms 1 and 1.2 if they have no prerelease
+// or build suffix.
 func parseVersion(value any) (v version, ok bool) {
 	s, _ := value.(string)
 	if n, ok := asNumber(value); ok {
@@ -81,7 +82,7 @@ func (v version) compare(o version) int {
 	a := v.prerelease
 	b := o.prerelease
 	if a == "" || b == "" {
-		return cmp.Compare(len(b), len(a)) // a release follows its prereleases
+		return cmp.Compare(len(b), len(a)) // a release sorts after its prereleases
 	}
 
 	for a != "" && b != "" {

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// ParseTime returns the instant that a value names, if it is a time in ISO 8601 or a date. Without a zone, it is in UTC.
+// ParseTime parses v if it is an ISO 8601 timestamp or date. A value without a time zone is taken to be in UTC.
 func ParseTime(v any) (time.Time, bool) {
 	s, _ := v.(string)
 	if len(s) < len(time.DateOnly) || len(s) > len(time.RFC3339Nano) || s[4] != '-' || s[7] != '-' { // fast for other strings
@@ -24,10 +24,10 @@ func ParseTime(v any) (time.Time, bool) {
 	return time.Time{}, false
 }
 
-// UnixSeconds returns a time as the number with which rules compare it.
+// UnixSeconds returns t as fractional Unix seconds, the form in which rules compare a time with a number.
 func UnixSeconds(t time.Time) float64 { return float64(t.Unix()) + float64(t.Nanosecond())/1e9 }
 
-// compareTimes orders two times as instants, or a time and a number of Unix seconds. ok is false for other values.
+// compareTimes compares two timestamps, or a timestamp and a number of Unix seconds, chronologically. ok is false for other values.
 func compareTimes(a, b any) (order int, ok bool) {
 	x, aIsTime := ParseTime(a)
 	y, bIsTime := ParseTime(b)

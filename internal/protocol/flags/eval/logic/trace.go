@@ -11,7 +11,7 @@ const maxTraceLines = 200
 type Trace struct {
 	Lines  []string
 	Indent int
-	// Cause is the part of a flag that decided, and Position its number among prerequisites or rules, from 1.
+	// Cause is the part of the flag that determined the result. For a prerequisite or a rule, Position is its 1-based index.
 	Cause    string
 	Position int
 	branch   int // zero-based branch taken by the most recently finished "if"
@@ -26,7 +26,7 @@ func (t *Trace) Decide(cause string, position int) {
 	}
 }
 
-// Branch returns which branch a rule has just taken, from 1. Only an if has more than one.
+// Branch returns the 1-based index of the branch that r has just taken. Only an "if" has more than one branch.
 func (t *Trace) Branch(r *Rule) int {
 	if op := r.root.op; op != nil && (op.name == "if" || op.name == "?:") {
 		return t.branch + 1
@@ -34,7 +34,7 @@ func (t *Trace) Branch(r *Rule) int {
 	return 1
 }
 
-// Addf adds a line, unless there are too many.
+// Addf adds a line, unless the trace has reached maxTraceLines.
 func (t *Trace) Addf(format string, args ...any) {
 	switch {
 	case len(t.Lines) < maxTraceLines:
@@ -44,7 +44,7 @@ func (t *Trace) Addf(format string, args ...any) {
 	}
 }
 
-// tracing reports whether to explain the current operation. Loops are explained as a whole.
+// tracing reports whether to explain the current operation. Operations inside a loop are not traced, only the loop's result.
 func (m *Machine) tracing() bool {
 	return m.Trace != nil && m.err == nil && m.inRootScope() && len(m.Trace.Lines) <= maxTraceLines
 }

@@ -38,9 +38,9 @@ const (
 	maxImageBytes = 200 << 20
 	thumbnailSide = 256 // pixels
 	jpegQuality   = 85
-	maxSide       = 65_535 // pixels; resizing needs memory for each column
-	// The time and memory limits of a decoder process, and the maximum size of the metadata that it or ffprobe may print. Sizes are in
-	// bytes.
+	maxSide       = 65_535 // in pixels; bounds the memory that resizing allocates per column
+	// decoderTimeout and decoderMemoryLimit (in bytes) bound an image decoder process. maxOutput is the maximum number of bytes of
+	// metadata that are read from a decoder process or from ffprobe.
 	decoderTimeout, decoderMemoryLimit, maxOutput = 2 * time.Minute, 2 << 30, 64 << 10
 )
 
@@ -49,7 +49,7 @@ const (
 type imageFormat struct {
 	header func(io.Reader) (image.Config, error)
 	decode func(io.Reader) (image.Image, error)
-	// meta is imagemeta.ImageFormatAuto if the type has no EXIF.
+	// meta is the format in which to read EXIF tags, or imagemeta.ImageFormatAuto if the content type has no EXIF.
 	meta imagemeta.ImageFormat
 }
 
@@ -82,10 +82,11 @@ type decodeRequest struct {
 	Sizes       []*files.ImageSize
 }
 
-// File names in the decoder's directory. Derived images are prefixed so that their names cannot collide with other files.
+// requestFileName is the file in the decoder's directory that contains the decodeRequest. derivedPrefix starts the name of each
+// derived file, so that it cannot collide with the request or the input.
 const requestFileName, derivedPrefix = "order.json", "derived-"
 
-// convertImage implements the image step. It runs a decoder process, and uploads the resized images that the process writes.
+// convertImage implements the "image" processing step. It runs a decoder process, and uploads the resized images that the process writes.
 func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 	if _, isKnown := formatOf(j.file.ContentType); !isKnown {
 		return newReport(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil

@@ -19,13 +19,13 @@ import (
 // The timeouts for a ping and for a scan.
 const pingTimeout, scanTimeout = 5 * time.Second, 10 * time.Minute
 
-// scan implements the scan step by streaming the file to clamd, the ClamAV daemon.
+// scan implements the "scan" processing step by streaming the file to clamd, the ClamAV daemon.
 func scan(ctx context.Context, j *job) (*files.Report, error) {
 	if j.file.Size > j.ScanLimit {
 		return newReport(pb.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
 	}
 
-	// If clamd is down, postpone the task. Only failures while clamd is up count as attempts.
+	// If clamd is down, postpone the task instead of failing it, so that an outage does not use up the task's attempts.
 	if err := ping(ctx, j.Clamd); err != nil {
 		j.Log.Warn("cannot reach clamd; the scan waits", "error", err)
 		return nil, queues.Postpone(postponeDelay)
@@ -60,7 +60,7 @@ func dial(ctx context.Context, address string, timeout time.Duration) (net.Conn,
 
 	clamd, err := (&net.Dialer{Timeout: pingTimeout}).DialContext(ctx, network, address)
 	if err == nil {
-		_ = clamd.SetDeadline(time.Now().Add(timeout)) // it fails only on a closed connection
+		_ = clamd.SetDeadline(time.Now().Add(timeout)) // fails only on a closed connection
 	}
 	return clamd, err
 }

@@ -21,13 +21,13 @@ import (
 )
 
 const (
-	// maxText is how many bytes of a document's text are read.
+	// maxText is the maximum number of bytes of a document's text that are indexed.
 	maxText = 16 << 20
-	// A word has at least minWord characters, and at most maxWord bytes.
+	// Only words of at least minWord characters and at most maxWord bytes are indexed.
 	minWord, maxWord = 2, 64
 )
 
-// extractWords implements the text step. It reports a document's most frequent words for the search index.
+// extractWords implements the "text" processing step. It reports a document's most frequent words for the search index.
 func extractWords(ctx context.Context, j *job) (*files.Report, error) {
 	if j.file.ContentType != "application/pdf" {
 		text, err := j.read(ctx, maxText)

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/files"
 )
 
-// demuxerOf returns the ffmpeg demuxer for a content type, or "". With format autodetection, a crafted playlist could make ffmpeg
-// read other files and URLs.
+// demuxerOf returns the ffmpeg demuxer for a content type, or "" if the type is unsupported. The demuxer is chosen explicitly because,
+// with format autodetection, a crafted playlist could make ffmpeg read other files and URLs.
 func demuxerOf(contentType string) string {
 	return map[string]string{
 		"video/mp4": "mov", "video/quicktime": "mov", "video/x-m4v": "mov", "video/3gpp": "mov", "video/3gpp2": "mov",
@@ -23,7 +23,7 @@ func demuxerOf(contentType string) string {
 	}[contentType]
 }
 
-// convertVideo implements the video step. It uses ffmpeg to create a poster image and an H.264 MP4.
+// convertVideo implements the "video" processing step. It uses ffmpeg to create a poster image and an H.264 MP4.
 func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 	demuxer := demuxerOf(j.file.ContentType)
 	if demuxer == "" {
@@ -64,7 +64,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 	}
 
 	if metadata["duration"] == "" { // browser recordings have no duration in their header
-		converted, _ := j.probe(ctx, []string{"-v", "error", "-f", "mov", "-i", derivedPrefix + videoName}) // on error, it stays unknown
+		converted, _ := j.probe(ctx, []string{"-v", "error", "-f", "mov", "-i", derivedPrefix + videoName}) // on error, the duration is left empty
 		metadata["duration"] = converted["duration"]
 	}
 	return &files.Report{State: pb.Done, Metadata: metadata}, nil
@@ -100,7 +100,7 @@ func (j *job) probe(ctx context.Context, input []string) (map[string]string, err
 	return map[string]string{"duration": found.Format.Duration, "width": strconv.Itoa(video.Width), "height": strconv.Itoa(video.Height)}, nil
 }
 
-// putDerived stores a derived file from the job's directory.
+// putDerived uploads a file from the job's directory as the derived file with the given name.
 func (j *job) putDerived(ctx context.Context, name string) error {
 	content, err := os.Open(filepath.Join(j.dir, derivedPrefix+name))
 	if err != nil {

@@ -34,7 +34,7 @@ type Config struct {
 	Concurrency int
 	// Decoder is the command line of a process that calls DecodeImage.
 	Decoder   []string
-	TimeLimit time.Duration // for one step
+	TimeLimit time.Duration // maximum duration of one processing step
 	Log       *slog.Logger
 }
 
@@ -42,7 +42,8 @@ type Config struct {
 // an attempt.
 const postponeDelay = 5 * time.Second
 
-// step processes a file and returns the report. If it returns an error, the task is retried.
+// step is a processing step, such as a virus scan. It processes the job's file and returns a report. If it returns an error, the task
+// is retried.
 type step func(context.Context, *job) (*files.Report, error)
 
 // Run processes tasks until ctx is cancelled.
@@ -70,7 +71,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 	return w.Run(ctx)
 }
 
-// job is one step for one file.
+// job is one run of a processing step on one file.
 type job struct {
 	Config
 	files *files.Files
@@ -81,8 +82,8 @@ type job struct {
 // do runs the named step for a task's file and reports the result. It does nothing if the file is gone or no longer needs the step.
 func (j *job) do(ctx context.Context, task files.Task, name string, run step) (err error) {
 	if j.file, err = j.files.Get(ctx, task.FileID); errors.Is(err, client.ErrNotFound) {
-		// Without the grant, every file appears to be deleted. Check access to the space, so that the task is not completed by
-		// mistake.
+		// Get also returns ErrNotFound if the worker's key has no grant for the file's space. Check access to the space, so that a
+		// missing grant is not mistaken for a deleted file, which would complete the task.
 		if _, err = j.files.Space(ctx, task.Space); errors.Is(err, client.ErrNotFound) {
 			return nil
 		}
@@ -140,7 +141,8 @@ func (j *job) open(ctx context.Context) (io.ReadCloser, error) {
 	return j.files.Open(ctx, j.file.FileId, files.Unscanned{})
 }
 
-// inputName has no extension, so that external tools cannot infer a format from it.
+// inputName is the name of the downloaded file in the job's directory. It has no extension, so that external tools cannot infer a
+// format from it.
 const inputName = "input"
 
 // download copies the file to inputName in the job's directory.
@@ -195,7 +197,7 @@ func (b *prefixWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// computeDigest implements the digest step. It hashes a file that was concatenated from partial uploads.
+// computeDigest implements the "digest" processing step. It hashes a file that was concatenated from partial uploads.
 func computeDigest(ctx context.Context, j *job) (*files.Report, error) {
 	content, err := j.open(ctx)
 	if err != nil {

@@ -1,5 +1,5 @@
 // Package flagdfile adapts a file written for flagd to Holdfast's stricter validation. It removes the parts that do not affect
-// which variants flagd serves. Everything else stays on its line, so that later errors have the original line numbers.
+// which variants flagd serves. The remaining text keeps its position, so that errors refer to the original line numbers.
 package flagdfile
 
 import (
@@ -15,15 +15,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// maxNesting bounds the JSON depth. It exceeds package eval's limit, so that eval reports definitions that are nested too
-// deeply.
+// maxNesting bounds the JSON depth. It is higher than package eval's limit, so that a definition that is nested too deeply reaches
+// eval and is reported there.
 const maxNesting = 200
 
 // Options select the flags that Adapt keeps.
 type Options struct {
 	FlagSet     string    // if not empty, keep only flags with this flagSetId
 	SkipInvalid bool      // drop flags that do not compile or that refer to a missing segment
-	Existing    *eval.Set // the stored set, whose segments SkipInvalid also accepts
+	Existing    *eval.Set // the stored flag set; with SkipInvalid, its segments are not treated as missing
 }
 
 // File is the result of Adapt.
@@ -124,7 +124,7 @@ func (a *adapter) removeIgnoredFields(n *node, known func(string) bool) {
 	})
 }
 
-// nullRule evaluates to null. Unlike the constant null, it is also valid as the whole targeting of a flag.
+// nullRule is a rule that evaluates to null. Unlike a literal null, it is also valid as a flag's entire targeting rule.
 const nullRule = `{"if":[]}`
 
 // simplifyRule replaces comparisons that always evaluate to null with nullRule, and removes the "if" branches that have such a

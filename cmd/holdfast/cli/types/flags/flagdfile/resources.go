@@ -11,7 +11,7 @@ import (
 // or Kubernetes resources, alone or in lists. Resources other than the OpenFeature Operator's FeatureFlag are ignored.
 func Documents(text []byte) [][]byte {
 	if _, err := jsonvalue.Parse(text, maxNesting); err != nil {
-		return [][]byte{text} // package eval reports the mistake
+		return [][]byte{text} // package eval reports the syntax error
 	}
 	return documentsIn(parseNode(json.NewDecoder(bytes.NewReader(text)), text, false), text)
 }

@@ -11,7 +11,7 @@ type node struct {
 	key      string     // the member name, if the parent is an object
 	token    json.Token // the value itself, or its opening bracket
 	children []*node
-	// text[start:end] is the value. text[lead:start] holds the preceding comma and the key, if any.
+	// text[start:end] is the value. text[prefixStart:start] holds the preceding comma and the key, if any.
 	lead, start, end int
 }
 
@@ -42,7 +42,7 @@ func skipSeparators(text []byte, offset int) int {
 func (n *node) isObject() bool { return n.token == json.Delim('{') }
 func (n *node) isList() bool   { return n.token == json.Delim('[') }
 
-// get returns a member of an object, or an empty node.
+// get returns the member of object n with the given key, or an empty node if there is none.
 func (n *node) get(key string) *node {
 	if i := slices.IndexFunc(n.children, func(c *node) bool { return c.key == key }); i >= 0 {
 		return n.children[i]
@@ -65,13 +65,13 @@ func (n *node) remove(text []byte, unwanted func(*node) bool) {
 		overwrite(text[c.lead:c.end], "")
 		return true
 	})
-	if len(n.children) > 0 { // the first child must not have a comma
+	if len(n.children) > 0 { // remove any comma in front of what is now the first child
 		lead := n.children[0].lead
 		overwrite(text[lead:skipSeparators(text, lead)], "")
 	}
 }
 
-// overwrite replaces text with s, padded to the same numbers of bytes and lines.
+// overwrite replaces the contents of text with s, and pads it with white space so that its length and line count are unchanged.
 func overwrite(text []byte, s string) {
 	lines := bytes.Count(text, []byte("\n"))
 	padding := text[copy(text, s):]

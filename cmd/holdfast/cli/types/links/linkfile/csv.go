@@ -22,6 +22,7 @@ import (
 )
 
 var (
+	// ownColumns are the columns of Holdfast's CSV export.
 	ownColumns = []string{
 		"short_code", "domain", "long_url", "title", "tags", "user_id", "created_at", "clicks", "expires_at", "max_clicks",
 		"active", "redirect_status", "forward_query", "utm_source", "utm_medium", "utm_campaign", "utm_term", "utm_content",
@@ -29,7 +30,8 @@ var (
 	}
 	// yourlsColumns are the columns of the table yourls_url.
 	yourlsColumns = []string{"keyword", "url", "title", "timestamp", "ip", "clicks"}
-	// listColumns are read by the YOURLS plugin Bulk Import and Shorten. Only the first is required.
+	// listColumns are the columns of a headerless list in the format of the YOURLS plugin "Bulk Import and Shorten". Only the first is
+	// required.
 	listColumns = []string{"url", "keyword", "title"}
 
 	webURL = regexp.MustCompile(`^(?i)https?://`)
@@ -116,7 +118,8 @@ type layout struct {
 	ragged bool     // records may omit trailing fields
 }
 
-// layoutOf chooses the separator that gives the first record the most fields. names is nil if none fits.
+// layoutOf detects the separator and the columns of a CSV file from its first record. If several separators give a known layout, it
+// chooses the one that yields the most fields. If none does, best.names is nil.
 func layoutOf(data []byte) (best layout) {
 	most := 0
 	for _, comma := range ",;\t" {
@@ -184,7 +187,7 @@ func (l layout) record(cells []string) Record {
 		cells[i] = spreadsheet.Unescape(cell)
 	}
 
-	if slices.Equal(l.names, []string{"source", "target", "hits"}) { // source is a keyword, a path or a short URL
+	if slices.Equal(l.names, []string{"source", "target", "hits"}) { // a YOURLS plugin's export: source is a short code, a path or a short URL
 		cells[0] = strings.TrimRight(cells[0], "/")
 		cells[0] = cells[0][strings.LastIndex(cells[0], "/")+1:]
 		return recordOf([]string{"keyword", "url", "clicks"}, cells)

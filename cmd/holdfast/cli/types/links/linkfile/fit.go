@@ -32,7 +32,7 @@ func fitToLimits(l *links.CreateRequest) (warnings []string) {
 		warnings = append(warnings, fmt.Sprintf("the tags were reduced to at most %d of %d bytes each", maxTags, maxTagBytes))
 	}
 
-	// The day of slack is for exports without a time zone.
+	// Allow creation times up to a day in the future, because some exports have local times without a time zone.
 	if at := l.Imported.GetCreatedAt(); at.GetSeconds() < 0 || at.AsTime().After(time.Now().Add(24*time.Hour)) {
 		l.Imported.CreatedAt = nil
 		warnings = append(warnings, "created_at is before 1970 or in the future, and was left out")

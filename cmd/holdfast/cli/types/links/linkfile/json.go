@@ -34,7 +34,7 @@ func WriteJSON(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 		}
 
 		line := bytes.NewBufferString(separator)
-		if err := json.Compact(line, b); err != nil { // protojson varies its spaces
+		if err := json.Compact(line, b); err != nil { // protojson deliberately randomizes its whitespace
 			return err
 		}
 
@@ -58,21 +58,21 @@ type jsonReader struct {
 	listed, total int64
 }
 
-// readJSON reads one document or several, such as the pages of an API.
-func readJSON(data []byte, found emitFunc) {
-	r := &jsonReader{Decoder: json.NewDecoder(bytes.NewReader(data)), data: data, found: found}
+// readJSON reads one JSON document or several concatenated ones, such as the pages of a paginated API response.
+func readJSON(data []byte, emit emitFunc) {
+	r := &jsonReader{Decoder: json.NewDecoder(bytes.NewReader(data)), data: data, found: emit}
 	for r.next() < len(data) {
 		if err := r.readDocument(true); errors.Is(err, errStopped) {
 			return
 		} else if err != nil {
-			found(r.next(), Record{Err: fmt.Errorf("the rest of the file cannot be read as JSON: %w", err)})
+			emit(r.next(), Record{Err: fmt.Errorf("the rest of the file cannot be read as JSON: %w", err)})
 			return
 		}
 	}
 
 	if r.listed < r.total {
 		warning := fmt.Sprintf("the file has only %d of %d links: import the other pages too", r.listed, r.total)
-		found(len(bytes.TrimRight(data, " \t\r\n")), Record{Warning: warning})
+		emit(len(bytes.TrimRight(data, " \t\r\n")), Record{Warning: warning})
 	}
 }
 
@@ -109,7 +109,7 @@ func (r *jsonReader) readDocument(outermost bool) error {
 	return err
 }
 
-// readTotal reads the object in which a page states the number of links on all pages.
+// readTotal reads the pagination object of a Shlink or YOURLS response, which has the total number of links across all pages.
 func (r *jsonReader) readTotal() error {
 	var raw json.RawMessage
 	if err := r.Decode(&raw); err != nil {
@@ -173,7 +173,7 @@ func jsonRecord(raw []byte) Record {
 		return Record{Err: errors.New("a link must be a JSON object")}
 	}
 
-	if fields["long_url"] != nil && fields["link"] == nil { // our own format, in which an unknown field is a mistake
+	if fields["long_url"] != nil && fields["link"] == nil { // our own format, in which an unknown field is an error
 		l := new(links.CreateRequest)
 		return Record{Link: l, Err: protojson.Unmarshal(raw, l)}
 	}

@@ -16,8 +16,8 @@ import (
 type Record struct {
 	Line, Offset int                  // where the record begins
 	Link         *links.CreateRequest // incomplete or nil if Err is set
-	Warning      string               // describes a lost setting; without Link and Err, a warning about the whole file
-	CodeIsPath   bool                 // the code is the whole path of a short URL
+	Warning      string               // describes a dropped setting, or concerns the whole file if Link and Err are nil
+	CodeIsPath   bool                 // the short code was taken from a short URL's path, so it may include a prefix
 	Ignored      []string             // the names of the columns that were not understood
 	Err          error
 }
@@ -41,7 +41,7 @@ func Read(data []byte) iter.Seq[Record] {
 	return func(yield func(Record) bool) {
 		line := 1
 		countedTo := 0
-		found := func(offset int, r Record) bool {
+		emit := func(offset int, r Record) bool {
 			line += bytes.Count(data[countedTo:offset], []byte("\n"))
 			countedTo = offset
 			r.Line = line
@@ -55,15 +55,15 @@ func Read(data []byte) iter.Seq[Record] {
 
 		switch text := bytes.TrimSpace(data); {
 		case len(text) == 0:
-			found(0, Record{Err: errors.New("the file is empty")})
+			emit(0, Record{Err: errors.New("the file is empty")})
 		case text[0] >= 0xfe:
-			found(0, Record{Err: errors.New("the file seems to be in UTF-16: save it as UTF-8")})
+			emit(0, Record{Err: errors.New("the file seems to be in UTF-16: save it as UTF-8")})
 		case text[0] == '{' || text[0] == '[':
-			readJSON(data, found)
+			readJSON(data, emit)
 		case sqlStart.Match(text):
-			readSQL(data, found)
+			readSQL(data, emit)
 		default:
-			readCSV(data, found)
+			readCSV(data, emit)
 		}
 	}
 }

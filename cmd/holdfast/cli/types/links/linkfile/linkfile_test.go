@@ -24,7 +24,8 @@ const (
 	titled = `{` + plain + `,"title":"It's",` + past + `}`
 )
 
-// Each expected record is a line number, followed by a link or by part of an error.
+// files contains the test inputs. Each element of want is a line number, followed by either the expected link as JSON or a substring
+// of the expected error.
 var files = map[string]struct {
 	text string
 	want []string
@@ -155,7 +156,8 @@ func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
 			Rules: []*links.Rule{{LongUrl: text}}, Imported: &links.Imported{TakedownReason: text},
 		}
 
-		// No export has a tag or a title that nodes reject, and an import shortens these.
+		// An import shortens tags and titles that the server would reject, so they would not round-trip. A real export never contains
+		// such values, so leave them out.
 		hasNUL := strings.Contains(text, "\x00")
 		if hasNUL || strings.TrimSpace(text) == "" || len(text) > maxTagBytes {
 			want.Tags = nil

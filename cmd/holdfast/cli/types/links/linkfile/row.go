@@ -18,7 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/links"
 )
 
-// synonyms maps the column names of other services to ours. Both are normalized as in columnOf.
+// synonyms maps the column names of other services to Holdfast's. Keys and values are in lower case and without separators; see
+// columnOf.
 var synonyms = map[string]string{
 	"alias": "shortcode", "keyword": "shortcode", "customslug": "shortcode", "url": "longurl", "target": "longurl",
 	"datecreated": "createdat", "timestamp": "createdat", "validuntil": "expiresat", "maxvisits": "maxclicks",
@@ -32,16 +33,16 @@ var synonyms = map[string]string{
 
 var withoutSeparators = strings.NewReplacer(" ", "", "_", "", "-", "")
 
-// columnOf returns the same name for "Long URL", "longUrl", "long_url" and their synonyms.
+// columnOf normalizes a column name, so that "Long URL", "longUrl", "long_url" and their synonyms all give the same result.
 func columnOf(name string) string {
 	name = withoutSeparators.Replace(strings.ToLower(strings.TrimPrefix(name, "meta.")))
 	return cmp.Or(synonyms[name], name)
 }
 
-// row holds the cells of a record by column. Its methods record the first error in err.
+// row holds the cells of one record, keyed by normalized column name. Its methods store the first error in err.
 type row struct {
 	cells map[string]string
-	read  map[string]bool // the columns that were asked for
+	read  map[string]bool // the columns that have been read; the others are reported as ignored
 	err   error
 }
 
@@ -98,7 +99,7 @@ func (r *row) link() *links.CreateRequest {
 	case short == "":
 	case l.Alias == "":
 		r.splitShortURL(l)
-	default: // the web client of Shlink takes the code from the URL. No code can have a percent sign.
+	default: // Shlink's web client exports codes percent-encoded. Decoding is safe, because no valid code contains a percent sign.
 		if code, err := url.PathUnescape(l.Alias); err == nil && utf8.ValidString(code) {
 			l.Alias = code
 		}
@@ -107,8 +108,8 @@ func (r *row) link() *links.CreateRequest {
 	return l
 }
 
-// readHistory reads the creation time and the click count. An invalid value is only a warning, unless the clicks count
-// towards a limit.
+// readHistory reads the creation time and the click count. An invalid value causes only a warning, except that an invalid click count
+// is an error if the link has max_clicks.
 func (r *row) readHistory(record *Record) {
 	imported := record.Link.Imported
 	warnOnError := func(read func()) {
@@ -218,7 +219,7 @@ var timeLayouts = []string{
 // time parses a column as a time, or returns nil if it is empty. A time without a zone is in UTC.
 func (r *row) time(name string) *timestamppb.Timestamp {
 	text := r.trimmed(name)
-	if text == "" || text == "0000-00-00 00:00:00" { // MySQL's zero
+	if text == "" || text == "0000-00-00 00:00:00" { // MySQL's zero date
 		return nil
 	}
 
@@ -292,7 +293,7 @@ func (r *row) splitShortURL(l *links.CreateRequest) {
 		return
 	}
 
-	if _, isYOURLS := r.cells["ip"]; isYOURLS { // YOURLS has one domain, and may be installed in a folder
+	if _, isYOURLS := r.cells["ip"]; isYOURLS { // YOURLS has a single domain, and its URLs may have a path prefix
 		l.Alias = path.Base(u.Path)
 		return
 	}

@@ -55,7 +55,8 @@ func (s *sqlScanner) value() string {
 	return s.token
 }
 
-// list reads a list in parentheses, and returns the first value of each element. It returns nil if the list is unterminated.
+// list reads a comma-separated list in parentheses, and returns the value of each element's first token, such as the name in a column
+// definition. It returns nil if the list is unterminated.
 func (s *sqlScanner) list() (values []string) {
 	for depth, first := 1, true; s.scan(); {
 		switch {
@@ -78,10 +79,10 @@ func (s *sqlScanner) list() (values []string) {
 	return nil
 }
 
-// readSQL reads the rows that a dump inserts into the table of YOURLS, whose name is "url" with any prefix.
+// readSQL reads the rows that a dump inserts into the YOURLS links table, which is any table whose name ends in "url".
 func readSQL(data []byte, emit emitFunc) {
 	s := &sqlScanner{data: data}
-	columns := make(map[string][]string) // by table, because plugins add columns
+	columns := make(map[string][]string) // column names by table, read from the dump because plugins add columns
 	rows := 0
 	for s.scan() {
 		if !s.is("CREATE", "INSERT", "REPLACE") {
