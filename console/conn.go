@@ -24,8 +24,8 @@ type conn struct {
 	serve.Local
 	origin  metadata.MD     // see originOf
 	audited map[string]bool // see auditedMethods
-	// recorded is set if any call was written to the audit log, and denied if any call was denied.
-	recorded, denied atomic.Bool
+	// wroteAuditRecord is set if any call was written to the audit log, and denied if any call was denied.
+	wroteAuditRecord, denied atomic.Bool
 	// idempotencyPrefix is the prefix of the calls' idempotency keys. If it is empty, calls are sent without one.
 	idempotencyPrefix string
 	mu                sync.Mutex
@@ -88,7 +88,7 @@ func (c *conn) Invoke(ctx context.Context, method string, req, resp any, _ ...gr
 		c.denied.Store(true)
 	}
 	if c.audited[method] || serve.IsDenial(err) {
-		c.recorded.Store(true)
+		c.wroteAuditRecord.Store(true)
 	}
 	return err
 }

@@ -116,7 +116,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	}
 
 	resp := h.renderLayout(f, v, statusOf(cmp.Or(o.err, err)))
-	resp.reusable = resp.status == http.StatusOK && req.Live != "" && !calls.recorded.Load()
+	resp.reusable = resp.status == http.StatusOK && req.Live != "" && !calls.wroteAuditRecord.Load()
 	return resp
 }
 

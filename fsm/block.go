@@ -23,7 +23,7 @@ func (r *Registry) CommandClassOf(c Call) (_ CommandClass, ok bool) {
 
 // CommandClass returns the class of the command that failed. ok is false if the failure was not in a command, if the command
 // has no routing key, or if the Fault was reported by another node.
-func (f *Fault) CommandClass() (_ CommandClass, ok bool) { return f.target, f.hasTarget }
+func (f *Fault) CommandClass() (_ CommandClass, ok bool) { return f.class, f.hasClass }
 
 // WithoutBlocked returns a copy of f to propose while some command classes are blocked. Commands of a blocked class are replaced by
 // placeholders whose result is Unapplied. The frame still goes through the log, so that a retry of an executed frame gets

@@ -178,7 +178,7 @@ func FuzzDecodeStored(f *testing.F) {
 	})
 }
 
-func TestSafeErrors(t *testing.T) {
+func TestIsSafeToRetry(t *testing.T) {
 	for _, test := range []struct {
 		err  error
 		safe bool

@@ -37,7 +37,7 @@ const (
 	StartRewind    EntryKind = 8 // begins a rewind, which sets shard time back to the entry's time; see rewind.go
 )
 
-func (k EntryKind) hasSum() bool { return k == Checksum || k == LegacyChecksum }
+func (k EntryKind) isChecksum() bool { return k == Checksum || k == LegacyChecksum }
 
 // Frame is a list of commands from one client for one shard. The commands are executed together, in order and exactly
 // once. A frame is not a transaction: a command that fails does not affect the others.
@@ -88,10 +88,10 @@ type Entry struct {
 var ErrCorrupt = wire.ErrCorrupt
 
 const (
-	entryVersion       = 1
-	entryVersionDiffer = 2 // a Checksum entry with DivergedReplicas
-	entryVersionLevel  = 3 // an entry with a Level
-	entryHeader        = 5 // size of the version and the checksum, in bytes
+	entryVersion         = 1
+	entryVersionDiverged = 2 // a Checksum entry with DivergedReplicas
+	entryVersionLevel    = 3 // an entry with a Level
+	entryHeader          = 5 // size of the version and the checksum, in bytes
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -104,7 +104,7 @@ func (e *Entry) Append(dst []byte) []byte {
 
 	switch {
 	case e.DivergedReplicas != 0:
-		version = entryVersionDiffer
+		version = entryVersionDiverged
 	case e.Level != 0:
 		version = entryVersionLevel
 	}
@@ -120,7 +120,7 @@ func (e *Entry) Append(dst []byte) []byte {
 		dst = e.Frames[i].Append(dst)
 	}
 
-	if e.Kind.hasSum() {
+	if e.Kind.isChecksum() {
 		dst = binary.AppendUvarint(dst, e.MajorityHash.Index)
 		dst = binary.LittleEndian.AppendUint64(dst, e.MajorityHash.Hash)
 		if e.DivergedReplicas != 0 {
@@ -176,20 +176,20 @@ func DecodeEntry(b []byte) (Entry, error) {
 		e.Frames = append(e.Frames, f)
 	}
 
-	if e.Kind.hasSum() {
+	if e.Kind.isChecksum() {
 		e.MajorityHash = StateHash{Index: d.Uvarint(), Hash: d.Uint64()}
-		if b[0] == entryVersionDiffer {
+		if b[0] == entryVersionDiverged {
 			e.DivergedReplicas = d.Uvarint()
 		}
 	}
 
 	if e.Kind == Split {
-		e.Split = decodeDivision(&d)
+		e.Split = decodeSplitSpec(&d)
 	}
 	if e.Kind == Skip {
 		e.Skip = SkipSpec{LogPosition{Index: d.Uvarint(), Frame: d.Uint32(), Call: d.Uint32()}, d.Uvarint()}
 	}
-	if (b[0] == entryVersionDiffer) != (e.DivergedReplicas != 0) {
+	if (b[0] == entryVersionDiverged) != (e.DivergedReplicas != 0) {
 		return Entry{}, fmt.Errorf("%w: entry of kind %d in format %d", ErrCorrupt, e.Kind, b[0])
 	}
 

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestAFullDiskRejectsOnlyNewCommandsThatAreNotEssential(t *testing.T) {
+func TestFullDiskRejectsOnlyNewNonEssentialCommands(t *testing.T) {
 	r := newEventHarness(t, defaultMemory)
 	r.reg.ops[eventListType][opDeleteList].essential = true
 

@@ -75,7 +75,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		return nil
 	}
 
-	return m.record(c, f, recordCharge, encoded)
+	return m.recordFrame(c, f, recordCharge, encoded)
 }
 
 // hasIdempotencyKey reports whether the frame is a single request with an idempotency key.

@@ -36,10 +36,10 @@ type Fault struct {
 	Command string
 	Reason  string
 
-	cause     error
-	stack     []byte
-	target    CommandClass
-	hasTarget bool
+	cause    error
+	stack    []byte
+	class    CommandClass
+	hasClass bool
 }
 
 func (f *Fault) Error() string {
@@ -128,7 +128,7 @@ func (m *Machine) fault(err error) error {
 
 	// CommandClassOf decodes the call, and decoding may be what panicked. If it panics again, the fault has no command class.
 	_ = catchPanic(nil, func() error {
-		f.target, f.hasTarget = m.reg.CommandClassOf(Call{Type: m.current.typeID, Op: m.current.op, Body: m.current.body})
+		f.class, f.hasClass = m.reg.CommandClassOf(Call{Type: m.current.typeID, Op: m.current.op, Body: m.current.body})
 		return nil
 	})
 	return f

@@ -168,7 +168,7 @@ func TestEncodingKeepsUpWithChanges(t *testing.T) {
 }
 
 // Rows that queries load into the cache must not evict dirty rows.
-func TestQueriesDoNotDisplaceUnwrittenRows(t *testing.T) {
+func TestQueriesDoNotEvictDirtyRows(t *testing.T) {
 	r := newEventHarness(t, memoryFor(8))
 	name := func(i int) string { return fmt.Sprint("key", i) }
 	const stored, fresh = 40, 8

@@ -182,12 +182,12 @@ func (t *Type) CheckBackup(rows kv.Reader, slots SlotRange, now Time) error {
 
 	// Totals are exact only in a shard that has never split. A backup does not record splits, so assume that there was
 	// one.
-	applied := Applied{Time: now, LastSplit: halfWith(slots)}
-	return catchPanic(nil, func() error { return t.Check(withRows{rows, applied.rows()}, now) })
+	applied := Applied{Time: now, LastSplit: syntheticSplit(slots)}
+	return catchPanic(nil, func() error { return t.Check(overlayReader{rows, applied.rows()}, now) })
 }
 
-// halfWith returns the state of a made-up split after which the shard owns exactly the slots s.
-func halfWith(s SlotRange) SplitState {
+// syntheticSplit returns the state of a made-up split after which the shard owns exactly the slots s.
+func syntheticSplit(s SlotRange) SplitState {
 	switch {
 	case s.First > 0:
 		return SplitState{SplitSpec: SplitSpec{Child: 1, Whole: SlotRange{0, s.Last}, At: s.First}, Index: 1, Upper: true}
@@ -197,13 +197,13 @@ func halfWith(s SlotRange) SplitState {
 	return SplitState{}
 }
 
-// withRows overlays rows on a reader. Get finds the added rows, but Iter does not.
-type withRows struct {
+// overlayReader overlays rows on a reader. Get finds the added rows, but Iter does not.
+type overlayReader struct {
 	kv.Reader
 	added []kv.Pair
 }
 
-func (r withRows) Get(key []byte) ([]byte, error) {
+func (r overlayReader) Get(key []byte) ([]byte, error) {
 	for _, row := range r.added {
 		if bytes.Equal(row.Key, key) {
 			return row.Value, nil

@@ -67,7 +67,7 @@ type Machine struct {
 	// Changes that are not in the store yet.
 	batch          kv.Batch // pending writes, except for dirty rows and dirty window slots
 	frozenBatch    kv.Batch // the previous batch while some of its rows are not encoded yet, or nil
-	touched        typeSet  // the data types that have changed since the last flush began
+	touchedTypes   typeSet  // the data types that have changed since the last flush began
 	frozenTouched  typeSet  // the data types that frozenBatch changes
 	batchWrites    int      // number of writes to batch
 	unflushedBytes int      // size of the log entries, and of large results, since the last flush began
@@ -147,7 +147,7 @@ func (m *Machine) Reload() error {
 	m.clientBytes = 0
 	m.dirtySlots = nil
 
-	if err := m.rows.findEmpty(view); err != nil {
+	if err := m.rows.markEmptyTypes(view); err != nil {
 		return err
 	}
 
@@ -155,7 +155,7 @@ func (m *Machine) Reload() error {
 	m.batch = m.store.NewBatch()
 	m.batchWrites = 0
 	m.unflushedBytes = 0
-	m.touched = typeSet{}
+	m.touchedTypes = typeSet{}
 	m.largeBytes = 0
 
 	if m.earliestExpiry, err = firstExpiry(view, 0); err != nil {
@@ -185,7 +185,7 @@ func (m *Machine) publish() {
 		m.nextExpiry.Store(int64(m.earliestExpiry))
 	}
 
-	m.publishCacheUse()
+	m.publishCacheUsage()
 }
 
 // Apply executes committed entries in order, publishes the new position and returns one outcome for each entry. Entries
@@ -235,7 +235,7 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 // mustFlush reports whether the buffered changes have reached one of their limits.
 func (m *Machine) mustFlush() bool {
 	limit := &m.reg.memory
-	tooManyBytes := m.unflushedBytes >= limit.log || m.largeBytes >= maxLarge
+	tooManyBytes := m.unflushedBytes >= limit.log || m.largeBytes >= maxUnflushedLargeBytes
 	tooManyChanges := m.batchWrites+m.rows.dirty >= limit.changes
 	return tooManyBytes || tooManyChanges || m.rows.full()
 }
@@ -295,10 +295,10 @@ func (m *Machine) beginFlush() error {
 
 	m.rows.freeze(m.batch)
 	m.frozenBatch = m.batch
-	m.frozenTouched = m.touched
+	m.frozenTouched = m.touchedTypes
 
 	m.batch = next
-	m.touched = typeSet{}
+	m.touchedTypes = typeSet{}
 	m.batchWrites = 0
 	m.unflushedBytes = 0
 	m.largeBytes = 0
@@ -465,7 +465,7 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 	if err := d.Finish("applied index"); err != nil {
 		return Applied{}, err
 	}
-	if a.LastSplit, err = readHalf(r); err != nil {
+	if a.LastSplit, err = readSplitState(r); err != nil {
 		return Applied{}, err
 	}
 

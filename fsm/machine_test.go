@@ -378,7 +378,7 @@ func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 		call    func(i int) Call
 	}{
 		{"bytes of the log", limits.log/(len(big)+24) + 1, func(int) Call { return call(opAppendRow, big, 1) }},
-		{"large calls", maxLarge / (4 * len(big)), func(int) Call { return call(opAppendRow, big+big+big+big, 1) }},
+		{"large calls", maxUnflushedLargeBytes / (4 * len(big)), func(int) Call { return call(opAppendRow, big+big+big+big, 1) }},
 		{"direct writes", limits.changes + 1, func(i int) Call { return call(opAppend, "k", uint64(i)) }},
 		{"rows", limits.changes + 1, func(i int) Call { return call(opAppendRow, fmt.Sprint(i), 1) }},
 	} {

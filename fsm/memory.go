@@ -45,7 +45,7 @@ func (m *Machine) SetBudget(b Budget) {
 
 	if used > 4*m.rows.capacity { // capacity covers one of the two generations
 		m.dropRows()
-		m.publishCacheUse()
+		m.publishCacheUsage()
 	}
 }
 
@@ -66,7 +66,7 @@ func (m *Machine) CacheUsage() []CacheUsage {
 	return uses
 }
 
-func (m *Machine) publishCacheUse() {
+func (m *Machine) publishCacheUsage() {
 	for i := range m.cacheBytes {
 		t := &m.rows.types[i]
 		m.cacheBytes[i].Store(int64(t.young.bytes + t.old.bytes))
@@ -84,9 +84,9 @@ const maxUnflushed = 16 << 20
 // small log entry, such as a sweep, can change many rows.
 const maxChanges = 1 << 19
 
-// maxLarge limits the unflushed bytes of large calls. Their values are rarely overwritten, so buffering them would save no
+// maxUnflushedLargeBytes limits the unflushed bytes of large calls. Their values are rarely overwritten, so buffering them would save no
 // writes and would only make all replicas write them in one burst.
-const maxLarge = 128 << 10
+const maxUnflushedLargeBytes = 128 << 10
 
 // divideBudget derives the limits of one machine from its budget. Three quarters of the memory go to the row cache.
 func divideBudget(b Budget, types []Type) memoryLimits {

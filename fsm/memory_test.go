@@ -22,7 +22,7 @@ func TestWindowCacheIsBoundedBySize(t *testing.T) {
 		}
 
 		for seq := range uint64(2) {
-			if err := m.record(c, &Frame{Client: id(i), Seq: seq + 1, Deadline: 1}, charge{}, results); err != nil {
+			if err := m.recordFrame(c, &Frame{Client: id(i), Seq: seq + 1, Deadline: 1}, charge{}, results); err != nil {
 				t.Fatal(err)
 			}
 		}

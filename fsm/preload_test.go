@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestPreloadCachesTheNamedRowsAndKeepsChangedOnes(t *testing.T) {
+func TestPreloadCachesRequestedRowsAndKeepsDirtyRows(t *testing.T) {
 	tx := &Tx{m: newHarness(t).m, typeID: listType}
 	for _, key := range "abcdfgh" {
 		tx.Set([]byte{byte(key)}, []byte("stored"))

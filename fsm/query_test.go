@@ -145,7 +145,7 @@ func TestPointQueriesSeeUnflushedChanges(t *testing.T) {
 	expect("[3]", "-")
 }
 
-func TestPointIsTrueOnlyForPointQueries(t *testing.T) {
+func TestAllPointQueriesIsFalseForOtherCalls(t *testing.T) {
 	reg := newEventHarness(t, defaultMemory).reg
 	for name, test := range map[string]struct {
 		calls []Call

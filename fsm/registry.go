@@ -30,7 +30,7 @@ func (r *Registry) WithBudget(b Budget) *Registry {
 // used twice, or if the hash slots that an operation touches cannot be determined.
 func New(types ...Type) (*Registry, error) {
 	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divideBudget(Budget{Memory: defaultMemory}, types)}
-	r.ops[0] = append(r.restoreOps(), halfOp()) // OpSplitState directly follows OpInspect, the last element
+	r.ops[0] = append(r.restoreOps(), splitStateOp()) // OpSplitState directly follows OpInspect, the last element
 
 	for i := range types {
 		t := &types[i]
@@ -113,9 +113,9 @@ func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 		return nil, Applied{}, m.failed
 	}
 
-	view := &View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.LastSplit, rewinding: m.applied.Rewinding()}
+	view := &View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, lastSplit: m.applied.LastSplit, rewinding: m.applied.Rewinding()}
 	results, err := m.reg.query(view, &m.restore, calls)
-	m.publishCacheUse()
+	m.publishCacheUsage()
 	return results, m.applied, err
 }
 

@@ -100,8 +100,8 @@ func (r *Restore) ForType(typeID uint8) (_ RestoredType, restored bool) {
 	return RestoredType{ID: typeID}, false
 }
 
-// record merges the per-type entries of req into r, replacing existing entries for the same data types.
-func (r *Restore) record(req *Restore) {
+// mergeRestoredTypes merges the per-type entries of req into r, replacing existing entries for the same data types.
+func (r *Restore) mergeRestoredTypes(req *Restore) {
 	if !req.PerType {
 		return
 	}
@@ -192,7 +192,7 @@ func (r *Registry) restoreOps() []Op {
 		Command(OpCommitRestore, "commit_restore", commitRestore).Essential(),
 		Command(OpEndRestore, "end_restore", endRestore).Essential(),
 		Command(OpResume, "resume", resume).Essential(),
-		Command(opFree, "free_records", freeRecords).Essential().Since(FairShareLevel),
+		Command(opFreeRecords, "free_records", freeRecords).Essential().Since(FairShareLevel),
 		QueryOp(OpInspect, "inspect", r.inspect),
 	} {
 		ops[op.Number] = op
@@ -275,7 +275,7 @@ func beginRestore(tx *Tx, req *Restore) (Restore, error) {
 		Held: old.Held, PerType: old.PerType, Restored: old.Restored,
 	}
 
-	m.restore.record(req)
+	m.restore.mergeRestoredTypes(req)
 	return m.saveRestore(), nil
 }
 
@@ -307,7 +307,7 @@ func commitRestore(tx *Tx, req *Restore) (Restore, error) {
 		state.Types = nil
 	}
 
-	state.record(req)
+	state.mergeRestoredTypes(req)
 	return m.saveRestore(), nil
 }
 
@@ -325,6 +325,6 @@ func resume(tx *Tx, req *Restore) (Restore, error) {
 		return Restore{}, Errorf(Conflict, "the restore is unfinished: wait for it, or run it again")
 	}
 	tx.m.restore.Held = false
-	tx.m.restore.record(req)
+	tx.m.restore.mergeRestoredTypes(req)
 	return tx.m.saveRestore(), nil
 }

@@ -156,7 +156,7 @@ func TestBackupOmitsGroupLocalRows(t *testing.T) {
 	}
 }
 
-func TestTheFormatsOfRestoresDoNotChange(t *testing.T) {
+func TestRestoreEncodingsDoNotChange(t *testing.T) {
 	state := Restore{"id", 1, Loading, []uint8{3}, 4, true, false, nil, []byte{5}, 6, 7, []uint8{8}}
 	l := Load{Attempt: 1, Number: 2, More: true, From: Origin{First: 300}, Rows: listRow("a", 1)}
 	fsmtest.GoldenFile(t, "restore.golden", fmt.Sprintf("%s\n%x\n", state.Append(nil), l.Call()))

@@ -60,8 +60,8 @@ func RewindTimes[T ~int64](method func(Time) Time, times ...*T) {
 func (a Applied) Rewinding() bool { return a.Rewind != Rewind{} }
 
 const (
-	// maxRewound is the number of keys that one step of a rewind processes. Changing it requires a new feature level.
-	maxRewound = 1024
+	// maxKeysPerRewindStep is the number of keys that one step of a rewind processes. Changing it requires a new feature level.
+	maxKeysPerRewindStep = 1024
 	// retryHorizon is how long after a rewind a client may still retry a frame from before it, in milliseconds. The
 	// deadline of such a frame may now be far in the future, so only the client's stored window prevents a second execution.
 	retryHorizon     = 3600 * 1000
@@ -127,12 +127,12 @@ func (m *Machine) rewindSome(tx *Tx) error {
 	m.enter(0, 0)
 
 	// More keys may follow. Store a cursor that points just past the last key.
-	if len(keys) == maxRewound {
-		m.set([]byte(keyRewound), append(keys[len(keys)-1], 0))
+	if len(keys) == maxKeysPerRewindStep {
+		m.set([]byte(keyRewindCursor), append(keys[len(keys)-1], 0))
 		return nil
 	}
 
-	m.del([]byte(keyRewound))
+	m.del([]byte(keyRewindCursor))
 	m.applied.Rewind = Rewind{}
 	m.earliestExpiry, err = firstExpiry(m.batch, 0)
 	return err
@@ -141,14 +141,14 @@ func (m *Machine) rewindSome(tx *Tx) error {
 // keysToRewind returns the keys for the next step. The expiry index sorts before the rows of data types, so index entries that
 // Type.Rewind adds are not converted a second time.
 func (m *Machine) keysToRewind() (keys [][]byte, _ error) {
-	from, err := m.batch.Get([]byte(keyRewound))
+	from, err := m.batch.Get([]byte(keyRewindCursor))
 	if err != nil && !errors.Is(err, kv.ErrNotFound) {
 		return nil, err
 	}
 
 	err = scan(m.batch, []KeyRange{{prefixWindow, afterTypes}}, string(from), func(key, _ []byte) bool {
 		keys = append(keys, bytes.Clone(key))
-		return len(keys) < maxRewound
+		return len(keys) < maxKeysPerRewindStep
 	})
 	return keys, err
 }

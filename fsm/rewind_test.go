@@ -26,7 +26,7 @@ func TestRowsKeepTheirRemainingTimeInARewind(t *testing.T) {
 	r.frame(Frame{Calls: []Call{expiringAppend("expired", 1, 1000)}})
 
 	r.beginRewind(func() {
-		for i := range 2 * maxRewound {
+		for i := range 2 * maxKeysPerRewindStep {
 			r.frame(Frame{Calls: []Call{expiringAppend(fmt.Sprint(i), 1, 500)}})
 		}
 	})

@@ -47,10 +47,10 @@ type typeRows struct {
 	dirty       []*cachedRow
 	frozen      []*cachedRow // rows assigned to frozenBatch; those whose frozen flag is cleared are already encoded
 
-	// complete is true if the type had no rows when the cache was created and no row has been evicted since. A cache miss
+	// allCached is true if the type had no rows when the cache was created and no row has been evicted since. A cache miss
 	// then proves that the row does not exist, unless bypassed is set for the first byte of its key.
-	complete bool
-	bypassed [256]bool // indexed by a key's first byte: true if such a key was written without the cache
+	allCached bool
+	bypassed  [256]bool // indexed by a key's first byte: true if such a key was written without the cache
 }
 
 type generation struct {
@@ -106,7 +106,7 @@ func (c *rowCache) lookup(key []byte) *cachedRow {
 // absent reports whether a key that missed the cache is known to have no row, which saves a read from the store.
 func (c *rowCache) absent(key []byte) bool {
 	t := c.byID[key[0]]
-	return t.complete && len(key) > 1 && !t.bypassed[key[1]]
+	return t.allCached && len(key) > 1 && !t.bypassed[key[1]]
 }
 
 // bypass notes that a key is written without the cache.
@@ -116,8 +116,8 @@ func (c *rowCache) bypass(key []byte) {
 	}
 }
 
-// findEmpty marks the types that have no keys in the store as complete. The cache must be new.
-func (c *rowCache) findEmpty(store kv.Reader) error {
+// markEmptyTypes marks the types that have no keys in the store as complete. The cache must be new.
+func (c *rowCache) markEmptyTypes(store kv.Reader) error {
 	for id, t := range c.byID {
 		if t == nil {
 			continue
@@ -128,7 +128,7 @@ func (c *rowCache) findEmpty(store kv.Reader) error {
 			return err
 		}
 
-		t.complete = !it.Next()
+		t.allCached = !it.Next()
 		if err := errors.Join(it.Err(), it.Close()); err != nil {
 			return err
 		}
@@ -304,12 +304,12 @@ func (c *rowCache) evict() {
 	for i := range c.types {
 		switch t := &c.types[i]; {
 		case t.young.bytes >= t.share:
-			t.complete = t.complete && len(t.old.order) == 0
+			t.allCached = t.allCached && len(t.old.order) == 0
 			t.old = t.young
 			t.young = newGeneration(len(t.old.order))
 			t.youngNumber++
 		case t.old.bytes > t.share: // give back borrowed memory
-			t.complete = false
+			t.allCached = false
 			t.old = t.old.newest(t.share)
 		}
 	}

@@ -9,14 +9,16 @@ type typeSet [256]bool
 // restore state, which affects every query.
 func (m *Machine) touch(key []byte) {
 	if key[0] != 0 || string(key) == KeyRestore {
-		m.touched[key[0]] = true
+		m.touchedTypes[key[0]] = true
 	}
 }
 
 // NeedsFlush reports whether the queries could depend on a change whose commit to the store has not started. If it returns
 // false, Registry.Scan can serve the queries from the store without a flush. NeedsFlush must not run concurrently with Apply.
 func (m *Machine) NeedsFlush(calls []Call) bool {
-	changed := func(typeID uint8) bool { return m.touched[typeID] || (m.frozenBatch != nil && m.frozenTouched[typeID]) }
+	changed := func(typeID uint8) bool {
+		return m.touchedTypes[typeID] || (m.frozenBatch != nil && m.frozenTouched[typeID])
+	}
 	for _, call := range calls {
 		// Built-in queries may read any type, unless they are point queries.
 		if op, _ := m.reg.Lookup(call.Type, call.Op); changed(call.Type) || (call.Type == 0 && !op.Point) {
@@ -48,7 +50,7 @@ func (r *Registry) Scan(reader kv.Reader, at Applied, calls []Call) ([]Result, A
 		return nil, Applied{}, err
 	}
 
-	view := &View{reader: reader, now: applied.Time, reg: r, half: applied.LastSplit, rewinding: applied.Rewinding()}
+	view := &View{reader: reader, now: applied.Time, reg: r, lastSplit: applied.LastSplit, rewinding: applied.Rewinding()}
 	results, err := r.query(view, &restore, calls)
 	return results, applied, err
 }

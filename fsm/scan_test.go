@@ -65,7 +65,7 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 
 func TestRowCreatedAndDeletedBetweenFlushesIsNotWritten(t *testing.T) {
 	c := newRowCache([]rowShare{{eventListType, 1 << 20}})
-	c.types[0].complete = true
+	c.types[0].allCached = true
 	key := []byte{eventListType, 'a'}
 
 	row := &numbers{1}

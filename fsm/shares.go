@@ -20,8 +20,8 @@ import (
 // client records.
 const FairShareLevel = 6
 
-// opFree is the number of the built-in command that FreeRecords returns.
-const opFree = 7
+// opFreeRecords is the number of the built-in command that FreeRecords returns.
+const opFreeRecords = 7
 
 // charge says how a client record is counted: against the shard's limit, also against an owner's fair share, or not at all. Its
 // encoding follows the client id in the expiry index: nothing for a record without an owner, a zero byte for an uncounted
@@ -175,7 +175,7 @@ func (n *Number) Decode(b []byte) error {
 // FreeRecords returns a command that stops the existing one-shot records of an owner from counting against the limits.
 // Its result is the Number of records freed. The records themselves stay until they expire, so retries are still
 // deduplicated.
-func FreeRecords(owner uint64) Call { return Call{Op: opFree, Body: Number(owner).Append(nil)} }
+func FreeRecords(owner uint64) Call { return Call{Op: opFreeRecords, Body: Number(owner).Append(nil)} }
 
 func freeRecords(tx *Tx, owner *Number) (Number, error) {
 	key := shareKey(true, uint64(*owner))

@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// withKey returns the frame of a request with an idempotency key.
-func withKey(owner uint64, key byte, c Call) Frame {
+// idempotentFrame returns the frame of a request with an idempotency key.
+func idempotentFrame(owner uint64, key byte, c Call) Frame {
 	return Frame{Client: OneShotClientID([16]byte{14: byte(owner), 15: key << 1}), Owner: owner, Seq: 1, Deadline: epoch + 100, Retention: MaxRetention, Calls: []Call{c}}
 }
 
@@ -27,7 +27,7 @@ func newNearlyFullHarness(t *testing.T) *harness {
 
 // fill sends requests with new idempotency keys until one is rejected, and returns the number accepted.
 func (r *harness) fill(owner uint64, firstKey byte) (n byte) {
-	for r.frame(withKey(owner, firstKey+n, call(opAppend, "a", 1))).Code == OK {
+	for r.frame(idempotentFrame(owner, firstKey+n, call(opAppend, "a", 1))).Code == OK {
 		n++
 	}
 	return n
@@ -44,7 +44,7 @@ func TestAnOwnerIsLimitedToItsFairShareOfRecords(t *testing.T) {
 	if got := r.fill(2, 0); got != 3 {
 		t.Errorf("the second owner got %d of 6 records, want 3", got)
 	}
-	if out := r.frame(withKey(1, 0, call(opAppend, "a", 1))); !out.Replayed {
+	if out := r.frame(idempotentFrame(1, 0, call(opAppend, "a", 1))); !out.Replayed {
 		t.Errorf("a retry got %+v, want the first results", out)
 	}
 }
@@ -54,18 +54,18 @@ func TestEssentialCommandsBypassTheRecordLimits(t *testing.T) {
 	before := r.m.Applied().OneShots
 
 	for key := range byte(50) {
-		if out := r.frame(withKey(1, 10+key, Noop())); out.Code != OK {
+		if out := r.frame(idempotentFrame(1, 10+key, Noop())); out.Code != OK {
 			t.Fatalf("essential frame %d: %+v", key, out)
 		}
 	}
 
-	if out := r.frame(withKey(1, 10, Noop())); !out.Replayed {
+	if out := r.frame(idempotentFrame(1, 10, Noop())); !out.Replayed {
 		t.Errorf("a retry got %+v, want the first results", out)
 	}
 
 	r.now = epoch + 100 + 2*MaxDeadline
 	r.apply(Entry{Kind: Sweep})
-	if out := r.frame(withKey(1, 10, Noop())); out.Code != Expired {
+	if out := r.frame(idempotentFrame(1, 10, Noop())); out.Code != Expired {
 		t.Errorf("a late retry got %+v, want Expired because its record was deleted", out)
 	}
 
@@ -86,7 +86,7 @@ func TestFreedRecordsReleaseTheirCapacityOnce(t *testing.T) {
 	if got := r.fill(1, 50); got != 6 {
 		t.Errorf("afterwards, the owner got %d records, want 6", got)
 	}
-	if out := r.frame(withKey(1, 0, call(opAppend, "a", 1))); !out.Replayed {
+	if out := r.frame(idempotentFrame(1, 0, call(opAppend, "a", 1))); !out.Replayed {
 		t.Errorf("a retry got %+v, want the first results", out)
 	}
 

@@ -59,7 +59,7 @@ func (h SplitState) Slots() SlotRange {
 func (tx *Tx) Slots() SlotRange { return tx.m.applied.LastSplit.Slots() }
 
 // Slots returns the slots for which the shard accepts calls; see SplitState.Slots.
-func (v *View) Slots() SlotRange { return v.half.Slots() }
+func (v *View) Slots() SlotRange { return v.lastSplit.Slots() }
 
 // movedFormat is the message of a Moved result. It is stored in client windows and parsed by MovedSlots, so it must not change.
 const movedFormat = "slots %d to %d are no longer all in this shard"
@@ -85,7 +85,7 @@ func (r *Registry) checkSlots(h SplitState, typeID, op uint8, request any) error
 		return nil
 	}
 
-	if s, ok := t.touches(&r.ops[typeID][op], request); ok && !h.Slots().Covers(s) {
+	if s, ok := t.requestSlots(&r.ops[typeID][op], request); ok && !h.Slots().Covers(s) {
 		return Errorf(Moved, movedFormat, s.First, s.Last)
 	}
 	return nil
@@ -129,8 +129,8 @@ func (t *Type) checkRouting(op *Op) error {
 		t.Name, op.Name)
 }
 
-// touches returns the slots of a decoded request, or false if it is for the shard as a whole.
-func (t *Type) touches(op *Op, request any) (s SlotRange, ok bool) {
+// requestSlots returns the slots of a decoded request, or false if it is for the shard as a whole.
+func (t *Type) requestSlots(op *Op, request any) (s SlotRange, ok bool) {
 	if op.wholeShard {
 		return s, false
 	}
@@ -154,7 +154,7 @@ func (t *Type) TouchedSlots(c Call) (s SlotRange, ok bool) {
 	for i := range t.Ops {
 		if op := &t.Ops[i]; c.Type == t.ID && op.Number == c.Op {
 			if request, err := op.decode(c.Body); err == nil {
-				return t.touches(op, request)
+				return t.requestSlots(op, request)
 			}
 		}
 	}

@@ -72,7 +72,7 @@ func (m *Machine) split(spec SplitSpec, before Applied, out *Outcome) error {
 
 // rows encodes a as the two rows that store the applied position and the last split.
 func (a *Applied) rows() []kv.Pair {
-	return []kv.Pair{{Key: []byte(keyApplied), Value: appendApplied(nil, a)}, {Key: []byte(keyHalf), Value: a.LastSplit.Append(nil)}}
+	return []kv.Pair{{Key: []byte(keyApplied), Value: appendApplied(nil, a)}, {Key: []byte(keySplitState), Value: a.LastSplit.Append(nil)}}
 }
 
 // Divide implements kv.DivideFunc. For a split at the given slot, it reports whether a row stays in the parent, and whether
@@ -131,7 +131,7 @@ func (d SplitSpec) append(dst []byte) []byte {
 	return dst
 }
 
-func decodeDivision(in *wire.Decoder) (d SplitSpec) {
+func decodeSplitSpec(in *wire.Decoder) (d SplitSpec) {
 	d.Child = in.Uint32()
 	for _, slot := range []*uint16{&d.Whole.First, &d.At, &d.Whole.Last} {
 		*slot = uint16(in.Byte())<<8 | uint16(in.Byte())
@@ -162,20 +162,20 @@ func DecodeSplitState(b []byte) (SplitState, error) {
 		return SplitState{}, nil
 	}
 	d := wire.NewDecoder(b)
-	h := SplitState{SplitSpec: decodeDivision(&d), Index: d.Uvarint(), Upper: d.Byte() == 1}
+	h := SplitState{SplitSpec: decodeSplitSpec(&d), Index: d.Uvarint(), Upper: d.Byte() == 1}
 	return h, d.Finish("last split")
 }
 
-func readHalf(r kv.Reader) (SplitState, error) {
-	value, err := r.Get([]byte(keyHalf))
+func readSplitState(r kv.Reader) (SplitState, error) {
+	value, err := r.Get([]byte(keySplitState))
 	if err != nil && !errors.Is(err, kv.ErrNotFound) {
 		return SplitState{}, fmt.Errorf("read last split: %w", err)
 	}
 	return DecodeSplitState(value)
 }
 
-func halfOp() Op {
+func splitStateOp() Op {
 	return Op{Number: OpSplitState, Name: "half", Query: true, Point: true, query: func(v *View, _, dst []byte) ([]byte, error) {
-		return v.half.Append(dst), nil
+		return v.lastSplit.Append(dst), nil
 	}}
 }

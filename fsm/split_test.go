@@ -78,7 +78,7 @@ func TestASplitDividesRowsAndExpiries(t *testing.T) {
 	}
 }
 
-func TestBothHalvesDeduplicateARetry(t *testing.T) {
+func TestParentAndChildDeduplicateARetry(t *testing.T) {
 	parent := newSplitHarness(t)
 	f := Frame{Client: OneShotClientID([16]byte{}), Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "a", 1), call(opAppend, "z", 1)}}
 	first := parent.frame(f)
@@ -104,7 +104,7 @@ func TestChildShardDoesNotInheritClientWindows(t *testing.T) {
 	}
 }
 
-func TestOnlyOneShotClientsReuseTheNumberOfAMovedCall(t *testing.T) {
+func TestOnlyOneShotClientsCanReuseSeqAfterMoved(t *testing.T) {
 	r := newSplitHarness(t)
 	r.split()
 
@@ -180,7 +180,7 @@ func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
 	}
 }
 
-func TestTheFormatsOfSplitsDoNotChange(t *testing.T) {
+func TestSplitEncodingsDoNotChange(t *testing.T) {
 	state := SplitState{SplitSpec: splitEntry.Split, Index: 300, Upper: true}
 	entry := splitEntry.Append(nil)
 	row := state.Append(nil)

@@ -112,7 +112,7 @@ func (tx *Tx) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 
 // PutRow stores row under key. The machine keeps row itself, not a copy.
 func (tx *Tx) PutRow(key []byte, row Row) {
-	tx.m.touched[tx.typeID] = true
+	tx.m.touchedTypes[tx.typeID] = true
 	tx.m.rows.put(tx.fullKey(key), row)
 }
 
@@ -202,12 +202,12 @@ const (
 	keyApplied         = "\x00a" // -> Applied, without LastSplit and the configuration
 	prefixClientShare  = "\x00c" // owner -> share: the owner's count of ordinary client records
 	keyConfiguration   = "\x00g" // -> log index, Raft configuration
-	keyHalf            = "\x00h" // -> SplitState
+	keySplitState      = "\x00h" // -> SplitState
 	prefixOneShotShare = "\x00o" // owner -> share: the owner's count of one-shot client records
 	prefixPiece        = "\x00p" // number -> a piece of a Load
 	KeyRestore         = "\x00r" // -> Restore; included in backups
 	prefixSkipped      = "\x00s" // LogPosition that was skipped -> nothing
-	keyRewound         = "\x00t" // -> the key at which a rewind continues
+	keyRewindCursor    = "\x00t" // -> the key at which a rewind continues
 	prefixWindow       = "\x00w" // client id, window slot -> windowSlot
 	prefixExpiry       = "\x00x" // time, type, key of a row that expires -> nothing
 

@@ -166,7 +166,7 @@ func QueryOp[Q any, P request[Q], R response](number uint8, name string, run fun
 			return dst, err
 		}
 
-		if err := v.reg.checkSlots(v.half, v.typeID, number, &req); err != nil {
+		if err := v.reg.checkSlots(v.lastSplit, v.typeID, number, &req); err != nil {
 			return dst, err
 		}
 
@@ -225,7 +225,7 @@ type View struct {
 	rows      *rowCache // the machine's row cache in Machine.Query, otherwise nil
 	now       Time
 	reg       *Registry
-	half      SplitState
+	lastSplit SplitState
 	typeID    uint8
 	key       []byte
 	rewinding bool

@@ -33,7 +33,7 @@ func TestStateHashCoversErrorCodeButNotMessage(t *testing.T) {
 	}
 }
 
-func TestAChecksumOfTheOldKindIsNotCompared(t *testing.T) {
+func TestLegacyChecksumEntryIsIgnored(t *testing.T) {
 	r := newHarness(t)
 	r.m.OnChecksum(func(uint64, *Entry, kv.View) { t.Error("the state was hashed") })
 	r.apply(Entry{Kind: LegacyChecksum, MajorityHash: StateHash{Index: 7, Hash: 8}})

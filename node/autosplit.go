@@ -18,8 +18,8 @@ import (
 const (
 	// growthEvery is the interval between measurements of a shard.
 	growthEvery = 10 * time.Second
-	// weighBytes is how many bytes of a shard are scanned between two pauses.
-	weighBytes = 1 << 20
+	// measureBatchBytes is how many bytes of a shard are scanned between two pauses.
+	measureBatchBytes = 1 << 20
 )
 
 // autoSplitter measures the shards that this node leads and splits those that package growth finds too large or overloaded. It runs in
@@ -93,7 +93,7 @@ func (a *autoSplitter) splitIfNeeded(t *catalog.Topology, s *catalog.Shard, h *g
 
 	reason := "its load is high in both halves"
 	if !overloaded {
-		w, err := a.weigh(s)
+		w, err := a.measureHalves(s)
 		if err != nil {
 			return err
 		}
@@ -167,26 +167,26 @@ func (a *autoSplitter) replicasHaveSpace(s *catalog.Shard, size uint64) bool {
 	return true
 }
 
-// weigh sums the row sizes in each half of a shard's slot range, and stops early once they justify a split. To limit its load, it
+// measureHalves sums the row sizes in each half of a shard's slot range, and stops early once they justify a split. To limit its load, it
 // sleeps three times as long as it scans.
-func (a *autoSplitter) weigh(s *catalog.Shard) (w growth.HalfSizes, err error) {
+func (a *autoSplitter) measureHalves(s *catalog.Shard) (w growth.HalfSizes, err error) {
 	for from := []byte{}; from != nil && err == nil && !w.Oversized(a.recorded()); {
 		begin := time.Now()
-		if from, err = a.weighBatch(s, from, &w); err == nil {
+		if from, err = a.measureBatch(s, from, &w); err == nil {
 			err = sleep.Jittered(a.ctx, max(3*time.Since(begin), time.Millisecond))
 		}
 	}
 	return w, err
 }
 
-// weighBatch adds about weighBytes of rows to w, starting at from. It returns the next key, or nil at the end of the shard.
-func (a *autoSplitter) weighBatch(s *catalog.Shard, from []byte, w *growth.HalfSizes) (next []byte, err error) {
+// measureBatch adds about measureBatchBytes of rows to w, starting at from. It returns the next key, or nil at the end of the shard.
+func (a *autoSplitter) measureBatch(s *catalog.Shard, from []byte, w *growth.HalfSizes) (next []byte, err error) {
 	view := a.state(s.ID).View()
 	defer view.Close()
 
 	var read uint64
 	err = fsm.ScanBackup(view, from, func(key, value []byte) bool {
-		if read >= weighBytes {
+		if read >= measureBatchBytes {
 			next = bytes.Clone(key)
 			return false
 		}

@@ -38,19 +38,19 @@ func (n *Node) CatalogStatus() (complete, led bool) {
 	return complete, led
 }
 
-// Catalog executes a catalog command and returns its result. Before returning it waits, for at most spreadTimeout, until all live
+// Catalog executes a catalog command and returns its result. Before returning it waits, for at most propagationTimeout, until all live
 // nodes have applied the change, so that a new policy, for example, is in force everywhere.
 func (n *Node) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	return n.catalog.execute(ctx, call)
 }
 
-// AwaitCatalogPropagation waits until all live nodes have applied the catalog's log up to index, for at most spreadTimeout.
+// AwaitCatalogPropagation waits until all live nodes have applied the catalog's log up to index, for at most propagationTimeout.
 func (n *Node) AwaitCatalogPropagation(ctx context.Context, index uint64) {
-	n.catalog.spread(ctx, index)
+	n.catalog.awaitPropagation(ctx, index)
 }
 
-// spreadTimeout limits how long a catalog change waits for nodes that do not respond.
-const spreadTimeout = 2 * time.Second
+// propagationTimeout limits how long a catalog change waits for nodes that do not respond.
+const propagationTimeout = 2 * time.Second
 
 // catalogClient reads the local copy of the catalog and sends commands to the catalog's leader. It has no mutable state.
 type catalogClient struct {
@@ -125,18 +125,18 @@ func (c *catalogClient) execute(ctx context.Context, call fsm.Call) ([]byte, err
 		return nil, err
 	}
 
-	c.spread(ctx, out.Index)
+	c.awaitPropagation(ctx, out.Index)
 	return out.Results[0].Body, nil
 }
 
-// spread implements Node.AwaitCatalogPropagation.
-func (c *catalogClient) spread(ctx context.Context, index uint64) {
+// awaitPropagation implements Node.AwaitCatalogPropagation.
+func (c *catalogClient) awaitPropagation(ctx context.Context, index uint64) {
 	t := c.topology()
 	if t == nil {
 		return
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, spreadTimeout)
+	ctx, cancel := context.WithTimeout(ctx, propagationTimeout)
 	defer cancel()
 
 	request := binary.AppendUvarint(nil, index)

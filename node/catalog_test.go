@@ -29,7 +29,7 @@ func TestCatalogClientExecuteWaitsForLiveNodes(t *testing.T) {
 		wantWait  time.Duration
 	}{
 		"slow nodes":         {time.Second, time.Second},
-		"unresponsive nodes": {time.Hour, spreadTimeout},
+		"unresponsive nodes": {time.Hour, propagationTimeout},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

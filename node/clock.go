@@ -23,9 +23,9 @@ const (
 	maxClockOffset = 500 * time.Millisecond
 	// clockEvery is the interval between comparisons.
 	clockEvery = 5 * time.Second
-	// clockSoon replaces clockEvery while too few peers respond, for example right after the start. A node should know
+	// clockRetryInterval replaces clockEvery while too few peers respond, for example right after the start. A node should know
 	// whether its clock is correct before it is elected.
-	clockSoon = 500 * time.Millisecond
+	clockRetryInterval = 500 * time.Millisecond
 	// clockSample is how many peers are asked, as long as they all agree with this node.
 	clockSample = 8
 )
@@ -137,7 +137,7 @@ func (m *clockMonitor) run() {
 
 		wasWrong = m.clock.wrong()
 		if t == nil || len(offsets) < min(2, len(t.Nodes)-1) {
-			ticks.Reset(clockSoon)
+			ticks.Reset(clockRetryInterval)
 		} else {
 			ticks.Reset(clockEvery)
 		}

@@ -17,9 +17,9 @@ const (
 	// diskStall is how long a synced write to a Raft log may take before this node gives up leadership: the replicas that it leads
 	// stop sending Raft messages (see raftnet.Config.DiskStalled) and transfer leadership if they can.
 	diskStall = 2 * time.Second
-	// diskGone is how long a synced write to a Raft log may take before the process exits. The disk may work again after a restart, and
+	// diskStallFatal is how long a synced write to a Raft log may take before the process exits. The disk may work again after a restart, and
 	// in the meantime no peer waits for this node.
-	diskGone = 20 * time.Second
+	diskStallFatal = 20 * time.Second
 	// diskEvery is the interval between checks of the disk.
 	diskEvery = time.Second
 )
@@ -38,7 +38,7 @@ func (w diskWatch) run(ctx context.Context) {
 	for sleep.For(ctx, sleep.UntilTick(diskEvery)) == nil {
 		pending := w.pending()
 		switch {
-		case pending > diskGone && stalled >= diskGone-diskStall:
+		case pending > diskStallFatal && stalled >= diskStallFatal-diskStall:
 			w.fatal(fmt.Errorf("%w for %v", ErrDiskStalled, pending))
 			return
 		case pending > diskStall && stalled == 0:

@@ -47,10 +47,10 @@ type pendingRequest struct {
 }
 
 const (
-	// gatewayFrames is how many frames per group may be in flight. A higher limit would only result in smaller batches.
-	gatewayFrames = 3
-	// gatewayQueue is how many requests may wait per group.
-	gatewayQueue = 4096
+	// gatewayMaxInFlight is how many frames per group may be in flight. A higher limit would only result in smaller batches.
+	gatewayMaxInFlight = 3
+	// gatewayMaxQueued is how many requests may wait per group.
+	gatewayMaxQueued = 4096
 	// gatewayDeadline is how long a frame is retried.
 	gatewayDeadline = 10 * time.Second
 	// callOverhead estimates the encoded size of a call without its body, in bytes.
@@ -102,7 +102,7 @@ func (g *gateway) enqueue(group uint32, p *pendingRequest) error {
 		g.batchers[group] = l
 	}
 
-	if len(l.waiting) >= gatewayQueue {
+	if len(l.waiting) >= gatewayMaxQueued {
 		return fsm.ErrOverloaded
 	}
 
@@ -111,10 +111,10 @@ func (g *gateway) enqueue(group uint32, p *pendingRequest) error {
 	return nil
 }
 
-// launch sends frames while requests are waiting and neither gatewayFrames nor the client window (fsm.MaxWindow) is exhausted. The
+// launch sends frames while requests are waiting and neither gatewayMaxInFlight nor the client window (fsm.MaxWindow) is exhausted. The
 // caller must hold mu.
 func (g *gateway) launch(l *frameBatcher) {
-	for len(l.waiting) > 0 && len(l.inFlight) < gatewayFrames && l.seq-l.acked() < fsm.MaxWindow-1 {
+	for len(l.waiting) > 0 && len(l.inFlight) < gatewayMaxInFlight && l.seq-l.acked() < fsm.MaxWindow-1 {
 		l.seq++
 		f, requests := l.pack(g.client, g.now(l.group)+fsm.Time(gatewayDeadline.Milliseconds()))
 		l.inFlight[f.Seq] = true

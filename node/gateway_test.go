@@ -63,7 +63,7 @@ func TestGatewayBatchesCallsAndReturnsEachCallersResults(t *testing.T) {
 		close(s.gate)
 		wg.Wait()
 		g.close()
-		if len(s.frames) > gatewayFrames+1 {
+		if len(s.frames) > gatewayMaxInFlight+1 {
 			t.Errorf("%d frames for %d callers that waited together", len(s.frames), callers)
 		}
 
@@ -120,7 +120,7 @@ func TestGatewayRejectsAfterCloseAndWhenFull(t *testing.T) {
 
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
-		for range gatewayQueue + gatewayFrames {
+		for range gatewayMaxQueued + gatewayMaxInFlight {
 			wg.Go(func() { _, _ = g.do(ctx, 1, []fsm.Call{{Type: 1, Op: 1}}) })
 		}
 		synctest.Wait()

@@ -90,8 +90,8 @@ func (h *repairHandler) serveResetTime(ctx context.Context, request []byte) ([]b
 	return nil, g.ResetTime(ctx)
 }
 
-// lendState writes a copy of a local replica's state to w, for a peer that called messenger.fetchState.
-func (r *replicaSet) lendState(request []byte, w io.Writer) error {
+// serveFetchState writes a copy of a local replica's state to w, for a peer that called messenger.fetchState.
+func (r *replicaSet) serveFetchState(request []byte, w io.Writer) error {
 	var req shard.StateRequest
 	if err := json.Unmarshal(request, &req); err != nil {
 		return fmt.Errorf("lend a state: %w", err)

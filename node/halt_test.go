@@ -31,7 +31,7 @@ func TestAReplicaWithADamagedRowIsRebuiltOverTheNetwork(t *testing.T) {
 
 		for range 200 {
 			time.Sleep(100 * time.Millisecond)
-			if !slices.ContainsFunc(c.running(), func(m *machine) bool { return m.members.haltOf(1) != "" }) {
+			if !slices.ContainsFunc(c.running(), func(m *machine) bool { return m.members.haltReason(1) != "" }) {
 				return
 			}
 		}

@@ -72,10 +72,10 @@ func (i *identity) expelled(reason error) {
 	i.fatal(reason)
 }
 
-// checkMissed handles a gossip message in which another cluster reports that one of its members, last seen at this node's address, is
+// handleMissingMember handles a gossip message in which another cluster reports that one of its members, last seen at this node's address, is
 // missing. If this node has that member's name and is alone in a cluster of its own, it has probably bootstrapped on an empty disk by
 // mistake, and stops.
-func (i *identity) checkMissed(m gossip.MissingMember) {
+func (i *identity) handleMissingMember(m gossip.MissingMember) {
 	t := i.topology()
 	alone := t != nil && len(t.Nodes) <= 1
 	if !alone || m.ClusterID == t.Cluster.ID || m.Name != i.name {

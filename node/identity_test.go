@@ -84,8 +84,8 @@ func TestIdentityDetectsAccidentalBootstrap(t *testing.T) {
 				}
 
 				// Peers repeat the message, but the node stops only once.
-				id.checkMissed(tt.message)
-				id.checkMissed(tt.message)
+				id.handleMissingMember(tt.message)
+				id.handleMissingMember(tt.message)
 
 				switch {
 				case !tt.wantStop:

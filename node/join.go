@@ -72,7 +72,7 @@ func (j *joiner) enter(ctx context.Context) error {
 	case j.cfg.Bootstrap:
 		return j.bootstrap(ctx)
 	default:
-		return j.joinOrFound(ctx)
+		return j.joinOrBootstrap(ctx)
 	}
 }
 
@@ -108,9 +108,9 @@ func (j *joiner) rejoin(ctx context.Context) error {
 	return nil
 }
 
-// joinOrFound joins the cluster at Config.Join. If none of those nodes belongs to a cluster and Config.MayBootstrap is set, it creates
+// joinOrBootstrap joins the cluster at Config.Join. If none of those nodes belongs to a cluster and Config.MayBootstrap is set, it creates
 // the cluster instead.
-func (j *joiner) joinOrFound(ctx context.Context) error {
+func (j *joiner) joinOrBootstrap(ctx context.Context) error {
 	clusterID, err := j.join(ctx)
 	if errors.Is(err, errAllNew) {
 		if err := j.identity.setSecret(cmp.Or(j.identity.joinSecret(), datadir.NewJoinSecret())); err != nil {

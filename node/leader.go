@@ -42,7 +42,7 @@ func (n *Node) CallLeader(ctx context.Context, group uint32, topic string, reque
 	// partition.
 	relay := !longPoll || n.router.relays(n.router.presumedLeader(group))
 	for pause := retryMin; ; pause = min(2*pause, retryMax) {
-		out, err := n.router.askTopic(ctx, group, callLeader+topic, request, relay)
+		out, err := n.router.callLeaderOnce(ctx, group, callLeader+topic, request, relay)
 		switch {
 		case err == nil && len(out.Results) == 1:
 			return out.Results[0].Body, nil
@@ -59,9 +59,9 @@ func (n *Node) CallLeader(ctx context.Context, group uint32, topic string, reque
 	}
 }
 
-// askTopic makes one attempt of CallLeader. Even a local leader is called through the transport, because the handlers are registered
+// callLeaderOnce makes one attempt of CallLeader. Even a local leader is called through the transport, because the handlers are registered
 // there.
-func (r *router) askTopic(ctx context.Context, group uint32, method string, request []byte, relay bool) (fsm.FrameOutcome, error) {
+func (r *router) callLeaderOnce(ctx context.Context, group uint32, method string, request []byte, relay bool) (fsm.FrameOutcome, error) {
 	if g, here := r.local(group); !here || !g.IsLeader() {
 		return r.askLeader(ctx, group, method, request, relay, errNoResponse)
 	}
@@ -110,7 +110,7 @@ func (r *router) nextTarget(group uint32) (string, bool) {
 // one, and otherwise a random other node with a replica of the group.
 func (r *router) setDetour(group uint32, failedNode, leaderHint string) {
 	if leaderHint == "" || leaderHint == failedNode || leaderHint == r.nodeID {
-		others := slices.DeleteFunc(r.holders(group), func(node string) bool { return node == failedNode || node == r.nodeID })
+		others := slices.DeleteFunc(r.replicaHosts(group), func(node string) bool { return node == failedNode || node == r.nodeID })
 		if len(others) == 0 {
 			return
 		}

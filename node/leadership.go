@@ -24,8 +24,8 @@ import (
 // steadyBeats is how many heartbeat timeouts a node must have responded without interruption before it gets leadership back.
 const steadyBeats = 30
 
-// fitTimeout limits the health check of a candidate for leadership.
-const fitTimeout = 2 * time.Second
+// canLeadTimeout limits the health check of a candidate for leadership.
+const canLeadTimeout = 2 * time.Second
 
 // leaderBalancer decides which replica should lead a group. Any voter can win an election; afterwards the leader transfers leadership
 // to the node that is preferred by operator settings or for load balancing, unless that node is unhealthy. It has no mutable state.
@@ -47,12 +47,12 @@ type leaderBalancer struct {
 	awayWithin func(nodeID string, period time.Duration) bool
 	nodeStatus statusFunc
 	caughtUp   func(ctx context.Context, g *shard.Group, replicaID string) bool
-	clockFits  func(ctx context.Context, nodeID string) bool
+	clockOK    func(ctx context.Context, nodeID string) bool
 	syncTime   func() time.Duration
 }
 
-// wasAway reports whether a node has been unreachable within the last steadyBeats heartbeat timeouts.
-func (b *leaderBalancer) wasAway(nodeID string) bool {
+// recentlyUnreachable reports whether a node has been unreachable within the last steadyBeats heartbeat timeouts.
+func (b *leaderBalancer) recentlyUnreachable(nodeID string) bool {
 	return b.awayWithin(nodeID, steadyBeats*b.heartbeat)
 }
 
@@ -71,13 +71,13 @@ func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leader
 	preferred := leadership.Successors(g.ID(), voters, false)
 	for _, to := range leadership.Successors(g.ID(), voters, latency.IsSlower(own, 0)) {
 		better := func() bool {
-			theirs, err := b.checkFit(b.ctx, g, replicas[to])
+			theirs, err := b.checkCanLead(b.ctx, g, replicas[to])
 			if err != nil {
 				return false
 			}
 			return latency.IsSlower(own, theirs) || (slices.Contains(preferred, to) && !latency.IsSlower(theirs, own))
 		}
-		eligible := replicas[to] != "" && !b.wasAway(to) && !g.TransferAttempted(replicas[to])
+		eligible := replicas[to] != "" && !b.recentlyUnreachable(to) && !g.TransferAttempted(replicas[to])
 		if !eligible || !slow.check(to, better) {
 			continue
 		}
@@ -98,19 +98,19 @@ func (b *leaderBalancer) canLead(ctx context.Context, group uint32, replicaID st
 		return false
 	}
 
-	_, err := b.checkFit(ctx, g, replicaID)
+	_, err := b.checkCanLead(ctx, g, replicaID)
 	return err == nil
 }
 
-// checkFit returns an error that says why a peer's replica cannot lead the group now. If it can, checkFit returns the typical duration
+// checkCanLead returns an error that says why a peer's replica cannot lead the group now. If it can, checkCanLead returns the typical duration
 // of that peer's log syncs.
-func (b *leaderBalancer) checkFit(ctx context.Context, g *shard.Group, replicaID string) (time.Duration, error) {
+func (b *leaderBalancer) checkCanLead(ctx context.Context, g *shard.Group, replicaID string) (time.Duration, error) {
 	nodeID := nodeOf(replicaID)
 	if !b.alive(nodeID) {
 		return 0, errors.New("it is down")
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, fitTimeout)
+	ctx, cancel := context.WithTimeout(ctx, canLeadTimeout)
 	defer cancel()
 
 	if !b.caughtUp(ctx, g, replicaID) {
@@ -125,7 +125,7 @@ func (b *leaderBalancer) checkFit(ctx context.Context, g *shard.Group, replicaID
 		return 0, errors.New("its disk is nearly full: free some space first")
 	case status.DiskHangs:
 		return 0, errors.New("its disk hangs: repair it first")
-	case !b.clockFits(ctx, nodeID):
+	case !b.clockOK(ctx, nodeID):
 		return 0, errors.New("its clock is wrong: correct it first")
 	}
 
@@ -153,7 +153,7 @@ func (b *leaderBalancer) preferLeaders(group uint32, replicaIDs []string) {
 	b.sortByRank(group, replicaIDs)
 	var steady, away []string
 	for _, id := range replicaIDs {
-		if b.wasAway(nodeOf(id)) {
+		if b.recentlyUnreachable(nodeOf(id)) {
 			away = append(away, id)
 		} else {
 			steady = append(steady, id)
@@ -250,7 +250,7 @@ func (b *leaderBalancer) serveTransfer(ctx context.Context, request []byte) ([]b
 
 	for _, m := range g.Members() {
 		if nodeOf(m.ReplicaID) == req.NodeID && m.Voter {
-			theirs, err := b.checkFit(ctx, g, m.ReplicaID)
+			theirs, err := b.checkCanLead(ctx, g, m.ReplicaID)
 			if err == nil && latency.IsSlower(theirs, b.syncTime()) {
 				err = fmt.Errorf("its disk takes %v for a write: repair it first", theirs.Round(time.Millisecond))
 			}

@@ -21,7 +21,7 @@ func TestQuorumLossErrorNamesMissingNodes(t *testing.T) {
 		defer c.Close()
 
 		eventually(t, "all have a vote", func() bool { return allVoters(a, b, c) })
-		if why := a.members.withoutMajority(1); why != "" {
+		if why := a.members.quorumLossReason(1); why != "" {
 			t.Errorf("with all nodes up: %s", why)
 		}
 

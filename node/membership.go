@@ -157,9 +157,9 @@ func (ms *membership) voters(group uint32, t *catalog.Topology) (nodeIDs []strin
 	return nodeIDs
 }
 
-// withoutMajority returns "" if enough voters of a group are up to elect a leader. Otherwise it returns a message that lists the
+// quorumLossReason returns "" if enough voters of a group are up to elect a leader. Otherwise it returns a message that lists the
 // missing voters and says what to do.
-func (ms *membership) withoutMajority(group uint32) string {
+func (ms *membership) quorumLossReason(group uint32) string {
 	t := ms.topology()
 	if t == nil {
 		return ""
@@ -184,8 +184,8 @@ func (ms *membership) withoutMajority(group uint32) string {
 		len(up), all, all/2+1, strings.Join(down, ", "))
 }
 
-// haltOf returns a message that says where the local replica of a group has halted, or "" if it has not halted.
-func (ms *membership) haltOf(group uint32) string {
+// haltReason returns a message that says where the local replica of a group has halted, or "" if it has not halted.
+func (ms *membership) haltReason(group uint32) string {
 	g, ok := ms.group(group)
 	if !ok {
 		return ""
@@ -202,10 +202,10 @@ func (ms *membership) withCause(group uint32, err error) error {
 	if !errors.Is(err, fsm.ErrNotLeader) && !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return err
 	}
-	if why := ms.withoutMajority(group); why != "" {
+	if why := ms.quorumLossReason(group); why != "" {
 		return &outageError{group: group, why: "has no majority: " + why, error: err}
 	}
-	if why := ms.haltOf(group); why != "" {
+	if why := ms.haltReason(group); why != "" {
 		return &outageError{group: group, why: why, isHalt: true, error: err}
 	}
 	return err
@@ -232,7 +232,7 @@ func (ms *membership) announceLineage(filter func(nodeID string) bool) {
 }
 
 // notifyAbsent sends a gossip.MissingMember message to the address of each absent member. If the process at that address has
-// bootstrapped a new cluster by mistake, the message makes it stop; see identity.checkMissed.
+// bootstrapped a new cluster by mistake, the message makes it stop; see identity.handleMissingMember.
 func (ms *membership) notifyAbsent(t *catalog.Topology) {
 	// In a large cluster, it is enough that the catalog's voters send these messages.
 	const smallCluster = 5

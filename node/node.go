@@ -220,7 +220,7 @@ func (n *Node) openNetwork() (err error) {
 		OnExpelled: n.identity.expelled, OnPeerExit: n.balancer.peerGone, Lineage: n.lineage,
 		DiskStalled: func() bool { return n.stores.syncPending() > diskStall },
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
-		InjectFaults: n.cfg.InjectFaults, Clock: n.cfg.Clock, OnFetch: n.replicas.lendState,
+		InjectFaults: n.cfg.InjectFaults, Clock: n.cfg.Clock, OnFetch: n.replicas.serveFetchState,
 	})
 
 	wireRouting(n)
@@ -233,7 +233,7 @@ func (n *Node) openNetwork() (err error) {
 	n.gossip, err = gossip.Start(gossip.Config{
 		NodeID: n.ID(), Bind: n.cfg.Gossip, Advertise: n.cfg.Advertise, Transport: n.cfg.GossipTransport, Key: key,
 		Join: n.cfg.Join, Identity: n.dir.PrivateKey(), KeyOf: n.topology.keyOf, Meta: n.meta(),
-		OnChange: n.reconcileNow.signal, OnMissingMember: n.identity.checkMissed, Logger: n.log,
+		OnChange: n.reconcileNow.signal, OnMissingMember: n.identity.handleMissingMember, Logger: n.log,
 	})
 	if err != nil {
 		return err

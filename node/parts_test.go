@@ -49,7 +49,7 @@ func (g fakeGossip) AnyFull() bool { return true }
 func TestMembershipExplainsALostQuorum(t *testing.T) {
 	peers := fakeGossip{members: map[string]gossip.Member{"b": {Alive: true}}}
 	members := &membership{self: "a", gossip: peers, topology: threeNodes, group: noGroups}
-	if why := members.withoutMajority(1); why != "" {
+	if why := members.quorumLossReason(1); why != "" {
 		t.Errorf("with two of three voters up: %s", why)
 	}
 

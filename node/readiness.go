@@ -31,7 +31,7 @@ type readiness struct {
 	topology           topologyFunc
 	group              groupFunc
 	alive              func(nodeID string) bool
-	withoutMajority    func(group uint32) string
+	quorumLossReason   func(group uint32) string
 	refusesConnections func(ctx context.Context, nodeID string) bool
 	certificateExpired func() bool
 
@@ -63,7 +63,7 @@ func (rd *readiness) readyExcept(excused func(group uint32) bool) error {
 			if excused(group) {
 				return nil
 			}
-			if why := rd.withoutMajority(group); why != "" {
+			if why := rd.quorumLossReason(group); why != "" {
 				return fmt.Errorf("shard %d has no majority: %s", group, why)
 			}
 			return fmt.Errorf("shard %d has no leader", group)
@@ -98,7 +98,7 @@ func (rd *readiness) serving() error {
 	}
 
 	if !rd.hasServed.Load() {
-		if err := rd.readyExcept(func(group uint32) bool { return rd.withoutMajority(group) != "" }); err != nil {
+		if err := rd.readyExcept(func(group uint32) bool { return rd.quorumLossReason(group) != "" }); err != nil {
 			return err
 		}
 	}
@@ -111,11 +111,11 @@ func (rd *readiness) serving() error {
 	switch leader, _ := g.Leader(); {
 	case leader != "" || g.HasHalted():
 		// This node is connected, or the outage is the same everywhere.
-	case rd.withoutMajority(catalogGroup) != "":
-		alive, absent := rd.reach(rd.topology())
+	case rd.quorumLossReason(catalogGroup) != "":
+		alive, absent := rd.memberLiveness(rd.topology())
 		if len(absent)-int(rd.notRunning.Load()) > alive {
 			return fmt.Errorf("this node may be cut off from most others, and the catalog has no majority here: %s",
-				rd.withoutMajority(catalogGroup))
+				rd.quorumLossReason(catalogGroup))
 		}
 	case time.Since(g.LastContact()) > cutOffBeats*rd.heartbeat:
 		return errors.New("this node does not hear the leader of the catalog: check that other nodes reach its --peer address")
@@ -125,8 +125,8 @@ func (rd *readiness) serving() error {
 	return nil
 }
 
-// reach returns the number of live members and the IDs of the absent ones.
-func (rd *readiness) reach(t *catalog.Topology) (alive int, absent []string) {
+// memberLiveness returns the number of live members and the IDs of the absent ones.
+func (rd *readiness) memberLiveness(t *catalog.Topology) (alive int, absent []string) {
 	for _, node := range t.Nodes {
 		switch {
 		case node.State == catalog.Removed:
@@ -143,7 +143,7 @@ func (rd *readiness) reach(t *catalog.Topology) (alive int, absent []string) {
 // members that time out may be the majority side of a network partition.
 func (rd *readiness) probeAbsent(t *catalog.Topology) {
 	var refusing atomic.Int64
-	if alive, absent := rd.reach(t); len(absent) > alive {
+	if alive, absent := rd.memberLiveness(t); len(absent) > alive {
 		var probing sync.WaitGroup
 		for _, id := range absent {
 			probing.Go(func() {

@@ -13,7 +13,7 @@ func newTestReadiness(t *testing.T, open ...*localReplica) *readiness {
 	return &readiness{
 		ctx: t.Context(), self: "a", heartbeat: time.Second, topology: threeNodes, group: groupsOf(open...),
 		alive:              func(string) bool { return true },
-		withoutMajority:    func(uint32) string { return "" },
+		quorumLossReason:   func(uint32) string { return "" },
 		certificateExpired: func() bool { return false },
 	}
 }
@@ -36,12 +36,12 @@ func TestReadinessRequiresShardLeadersOnlyAtStartup(t *testing.T) {
 		wantErrorContaining(t, rd.serving(), "shard 1 has no leader")
 
 		// A lost quorum affects all nodes alike, so this node keeps serving although it is not ready.
-		rd.withoutMajority = func(uint32) string { return "b and c are down" }
+		rd.quorumLossReason = func(uint32) string { return "b and c are down" }
 		mustSucceed(t, rd.serving())
 		wantErrorContaining(t, rd.readyExcept(func(uint32) bool { return false }), "b and c are down")
 
 		// A later election does not take the node out of the load balancer.
-		rd.withoutMajority = func(uint32) string { return "" }
+		rd.quorumLossReason = func(uint32) string { return "" }
 		mustSucceed(t, rd.serving())
 	})
 }
@@ -51,7 +51,7 @@ func TestReadinessDistinguishesPartitionFromStoppedPeers(t *testing.T) {
 		rd := newTestReadiness(t, openLoneReplica(t, catalogGroup, openMemState(t), false))
 		rd.hasServed.Store(true)
 		rd.alive = func(id string) bool { return id == "a" }
-		rd.withoutMajority = func(uint32) string { return "b and c are down" }
+		rd.quorumLossReason = func(uint32) string { return "b and c are down" }
 
 		// Two peers that time out may have a quorum without this node.
 		rd.refusesConnections = func(context.Context, string) bool { return false }

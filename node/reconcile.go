@@ -17,9 +17,9 @@ import (
 
 const (
 	reconcileEvery = time.Second
-	// restPerShard is the pause after a round, per shard of the cluster. Every catalog change triggers a round, and a round
+	// pausePerShard is the pause after a round, per shard of the cluster. Every catalog change triggers a round, and a round
 	// visits all shards; the pause keeps the fraction of time spent in rounds independent of the cluster's size.
-	restPerShard = 250 * time.Microsecond
+	pausePerShard = 250 * time.Microsecond
 	// changeTimeout limits one change to a group.
 	changeTimeout = 10 * time.Second
 	// promoteLag is how many entries a learner may be behind when it becomes a voter.
@@ -61,7 +61,7 @@ type reconciler struct {
 	refreshTopology func() (changed bool)
 	recorded        topologyFunc
 	notifyWatchers  func(context.Context) error
-	leads           func(group uint32) (nodeID string)
+	leaderOf        func(group uint32) (nodeID string)
 	nextLeader      func(*shard.Group, *placement.LeaderBalancer, slowPeers) (replicaID string, ok bool)
 	caughtUp        func(ctx context.Context, g *shard.Group, replicaID string) bool
 	commandAndWait  func(context.Context, ...fsm.Call) error
@@ -108,14 +108,14 @@ func (r *reconciler) run() {
 		r.members.update(t)
 		r.replicas.converge(t)
 		r.reconcileGroups(t, ledSince)
-		restUntil = time.Now().Add(time.Duration(len(t.Shards)) * restPerShard)
+		restUntil = time.Now().Add(time.Duration(len(t.Shards)) * pausePerShard)
 	}
 }
 
 // reconcileGroups takes the next step for each group that this node leads, and updates ledSince.
 func (r *reconciler) reconcileGroups(t *catalog.Topology, ledSince map[uint32]time.Time) {
 	defer r.flushPlanned()
-	leadership := placement.NewLeaderBalancer(t, r.self, r.leads)
+	leadership := placement.NewLeaderBalancer(t, r.self, r.leaderOf)
 	clear(r.slow)
 
 	for group, m := range r.replicas.all() {

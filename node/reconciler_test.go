@@ -38,7 +38,7 @@ func newTestReconciler(t *testing.T, replicas *fakeReplicaSet, topology *catalog
 		wakeups: newWakeup(), slow: make(slowPeers), members: liveMembers{}, replicas: replicas,
 		refreshTopology: func() bool { return false },
 		recorded:        func() *catalog.Topology { return topology },
-		leads:           func(uint32) string { return "a" },
+		leaderOf:        func(uint32) string { return "a" },
 	}
 }
 

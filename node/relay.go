@@ -44,7 +44,7 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 	done := make(chan struct{})
 	relay := func() {
 		defer close(done)
-		others := slices.DeleteFunc(slices.Clone(r.holders(group)), func(id string) bool { return id == leader || id == r.nodeID })
+		others := slices.DeleteFunc(slices.Clone(r.replicaHosts(group)), func(id string) bool { return id == leader || id == r.nodeID })
 		if len(others) == 0 || ctx.Err() != nil {
 			return
 		}

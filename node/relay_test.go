@@ -22,10 +22,10 @@ func partitionedRouter(rejection error) *router {
 
 	c.local = func(uint32) (replica, bool) { return &fakeReplica{leader: "b/1"}, true }
 	return &router{
-		nodeID:  "a",
-		local:   func(uint32) (replica, bool) { return nil, false },
-		hint:    func(uint32) (string, bool) { return "b", true },
-		holders: func(uint32) []string { return []string{"b", "c"} },
+		nodeID:       "a",
+		local:        func(uint32) (replica, bool) { return nil, false },
+		hint:         func(uint32) (string, bool) { return "b", true },
+		replicaHosts: func(uint32) []string { return []string{"b", "c"} },
 		call: func(ctx context.Context, to, method string, request []byte) ([]byte, error) {
 			if to == "c" && method == callRelay {
 				return c.serveRelay(ctx, request)
@@ -77,7 +77,7 @@ func TestRouterFailsOverToNewLeaderDespiteStaleGossip(t *testing.T) {
 					return direct(ctx, to, method, request)
 				}
 
-				ctx, cancel := context.WithTimeout(t.Context(), max(election, relayAfter)+2*leaderCheck)
+				ctx, cancel := context.WithTimeout(t.Context(), max(election, relayAfter)+2*leaderCheckInterval)
 				defer cancel()
 
 				out, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Body: []byte("x")}}})

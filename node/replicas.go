@@ -149,7 +149,7 @@ func (r *replicaSet) open(group uint32, gen uint32, bootstrap bool) error {
 
 	id := catalog.ReplicaID(r.self, gen)
 	if group != catalogGroup {
-		if log, err = r.claim(group, id, log); err != nil {
+		if log, err = r.takeOverLog(group, id, log); err != nil {
 			return err
 		}
 	}
@@ -288,9 +288,9 @@ func (r *replicaSet) removeLeftovers(group uint32) error {
 	return r.stores.destroy(group, log)
 }
 
-// claim records that log belongs to replica id, and returns the log to use. If an earlier replica on this node owns the log, claim
+// takeOverLog records that log belongs to replica id, and returns the log to use. If an earlier replica on this node owns the log, claim
 // deletes that replica's log and state first. This is safe because the new replica has not voted or acknowledged anything yet.
-func (r *replicaSet) claim(group uint32, id string, log raftlog.Log) (raftlog.Log, error) {
+func (r *replicaSet) takeOverLog(group uint32, id string, log raftlog.Log) (raftlog.Log, error) {
 	owner, err := log.Get([]byte(keyReplica))
 	if err != nil && !isKeyNotFound(err) {
 		return log, fmt.Errorf("read the owner of the log of shard %d: %w", group, err)

@@ -33,8 +33,8 @@ type router struct {
 	local  func(group uint32) (replica, bool)
 	// hint returns the leader of a group according to gossip.
 	hint func(group uint32) (nodeID string, ok bool)
-	// holders returns the nodes that have a replica of a group.
-	holders func(group uint32) []string
+	// replicaHosts returns the nodes that have a replica of a group.
+	replicaHosts func(group uint32) []string
 	// noSpace reports whether so many of a group's disks are full that a change of leader would not help. It may be nil.
 	noSpace func(group uint32) bool
 	// call sends a request to another node, which handles it with servePropose or serveQuery.
@@ -65,10 +65,10 @@ const (
 	retryMax = 100 * time.Millisecond
 	// handOverTime is how long a leader with a full disk may take to hand over to a node with free space.
 	handOverTime = 2 * time.Second
-	// leaderCheck is how often a waiting call checks whether the leader has changed.
-	leaderCheck = 500 * time.Millisecond
+	// leaderCheckInterval is how often a waiting call checks whether the leader has changed.
+	leaderCheckInterval = 500 * time.Millisecond
 	// detourTimeout is how long a call waits for a fallback node (see detour). It is long enough for a relayed attempt.
-	detourTimeout = relayAfter + leaderCheck
+	detourTimeout = relayAfter + leaderCheckInterval
 )
 
 // propose executes the frame on the group's leader, retrying until ctx ends. After an unknown outcome it retries only if the frame has
@@ -232,11 +232,11 @@ func (r *router) ask(ctx context.Context, group uint32, leader, method string, r
 	return r.call(ctx, leader, method, request)
 }
 
-// waitWhile returns a context that is cancelled when worthWaiting returns false. It polls that function every leaderCheck.
+// waitWhile returns a context that is cancelled when worthWaiting returns false. It polls that function every leaderCheckInterval.
 func waitWhile(ctx context.Context, worthWaiting func() bool) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
-		tick := time.NewTicker(leaderCheck)
+		tick := time.NewTicker(leaderCheckInterval)
 		defer tick.Stop()
 
 		for worthWaiting() {

@@ -49,7 +49,7 @@ func (n *fakeNodes) add(id string, g *fakeReplica, hint string) *router {
 		nodeID: id,
 		local:  func(uint32) (replica, bool) { return g, g != nil },
 		hint:   func(uint32) (string, bool) { return hint, hint != "" },
-		holders: func(uint32) (nodes []string) {
+		replicaHosts: func(uint32) (nodes []string) {
 			for node := range n.routers {
 				nodes = append(nodes, node)
 			}
@@ -240,7 +240,7 @@ func TestRouterFailsOverFromUnresponsiveLeader(t *testing.T) {
 				}()
 
 				_, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Type: 1, Op: 1}}})
-				if err := errors.Join(err, <-queried); err != nil || time.Since(begin) > elected+2*leaderCheck {
+				if err := errors.Join(err, <-queried); err != nil || time.Since(begin) > elected+2*leaderCheckInterval {
 					t.Errorf("after %v: %v", time.Since(begin), err)
 				}
 				synctest.Wait() // the goroutines that watched the leader have ended
@@ -367,7 +367,7 @@ func TestPeerResponseEncodingsDoNotChange(t *testing.T) {
 	golden(t, "answers.golden", text)
 }
 
-func FuzzTarget(f *testing.F) {
+func FuzzDecodeForLeader(f *testing.F) {
 	f.Add((&fsm.Frame{Calls: []fsm.Call{{Type: 1, Op: 1}}}).Append([]byte{1}))
 	r := &router{local: func(uint32) (replica, bool) { return &fakeReplica{leading: true}, true }}
 	f.Fuzz(func(t *testing.T, b []byte) {

@@ -36,8 +36,8 @@ func (d diskSize) reserve() uint64 { return min(diskReserve, uint64(d)/4) }
 // logBytes is the size limit of one write-ahead log file. Each of the three databases keeps several.
 func (d diskSize) logBytes() int { return int(min(max(d/256, 256<<10), 32<<20)) }
 
-// unstored limits the bytes of unflushed changes in all shards together, which must fit into the reserve.
-func (d diskSize) unstored() int { return int(d.reserve() / 4) }
+// maxUnflushedBytes limits the bytes of unflushed changes in all shards together, which must fit into the reserve.
+func (d diskSize) maxUnflushedBytes() int { return int(d.reserve() / 4) }
 
 // publicReserve returns the free space in bytes below which writes of public clients are rejected. Anyone can send such writes, so
 // they are rejected first, which leaves clients with an API key a margin for bulk data. The margin is 5% of the disk, clamped to

@@ -66,9 +66,9 @@ var splitStepMatchers = map[string]step{
 	"finish": func(group uint32, l *raft.Log) bool { return group == 0 && bytes.Contains(l.Data, []byte(`"Child"`)) },
 }
 
-// holdAt blocks the target machine just before it applies a log entry for which at returns true, until release is called. reached is
+// blockBeforeApply blocks the target machine just before it applies a log entry for which at returns true, until release is called. reached is
 // closed once the machine is blocked.
-func (c *virtualCluster) holdAt(target *machine, at step) (reached <-chan struct{}, release func()) {
+func (c *virtualCluster) blockBeforeApply(target *machine, at step) (reached <-chan struct{}, release func()) {
 	hit := make(chan struct{})
 	released := make(chan struct{})
 	signalReached := sync.OnceFunc(func() { close(hit) })
@@ -83,7 +83,7 @@ func (c *virtualCluster) holdAt(target *machine, at step) (reached <-chan struct
 
 // crashAt begins a split, and crashes the victims just before the leader applies a log entry for which at returns true.
 func (c *virtualCluster) crashAt(leader *machine, at step, victims ...*machine) {
-	reached, release := c.holdAt(leader, at)
+	reached, release := c.blockBeforeApply(leader, at)
 	defer release()
 
 	c.beginSplit(leader)
@@ -193,7 +193,7 @@ func TestAFollowerMissesSeveralSplits(t *testing.T) {
 func TestALateSplitDoesNotOverwriteTheChild(t *testing.T) {
 	inVirtualCluster(t, longLog, func(t *testing.T, c *virtualCluster) {
 		_, others := c.roles()
-		_, release := c.holdAt(others[1], atSplitEntry)
+		_, release := c.blockBeforeApply(others[1], atSplitEntry)
 		defer release()
 		c.split(1)
 		eventually(t, "the child's snapshot", func() bool { g, ok := others[1].Group(2); return ok && g.Applied().Index > 0 })
@@ -205,7 +205,7 @@ func TestANodeWithAStaleCatalogServesChildren(t *testing.T) {
 		leader, others := c.roles()
 		c.must(leader.Transfer(c.ctx, catalogGroup, leader.ID()))
 		stale := others[1]
-		_, release := c.holdAt(stale, splitStepMatchers["begin"])
+		_, release := c.blockBeforeApply(stale, splitStepMatchers["begin"])
 		defer release()
 
 		c.split(1)

@@ -200,7 +200,7 @@ func TestPublicWritesPauseWhileQuorumIsLowOnDiskSpace(t *testing.T) {
 	})
 }
 
-func TestOneSkipEndsAHaltWhileClientsRepeatTheCommand(t *testing.T) {
+func TestSingleSkipResumesShardDespiteClientRetries(t *testing.T) {
 	withBulkCluster(t, 3, func(*Config) {}, func(t *testing.T, c *virtualCluster) {
 		leader, _ := c.roles()
 		group, _ := leader.Group(1)

@@ -55,8 +55,8 @@ func wireClockMonitor(n *Node) {
 func wireRouting(n *Node) {
 	n.router = &router{
 		nodeID: n.ID(), noSpace: n.space.noSpace, call: n.net.Call, log: n.log, tracer: n.cfg.Tracer,
-		local:   func(group uint32) (replica, bool) { return n.replicas.group(group) },
-		holders: func(group uint32) []string { return replicaNodes(n.topology.current(), group) },
+		local:        func(group uint32) (replica, bool) { return n.replicas.group(group) },
+		replicaHosts: func(group uint32) []string { return replicaNodes(n.topology.current(), group) },
 		hint: func(group uint32) (string, bool) {
 			lead, ok := n.gossip.Leader(group)
 			return lead.NodeID, ok
@@ -92,7 +92,7 @@ func wireReplicas(n *Node) {
 		topology: n.topology.current, group: n.replicas.group, replicas: n.replicas.all,
 		alive: n.members.alive, leader: n.members.leader, voters: n.members.voters,
 		call: n.net.Call, awayWithin: n.net.WasUnresponsive, nodeStatus: n.messenger.nodeStatus, caughtUp: n.messenger.caughtUp,
-		clockFits: n.clockMonitor.peerClockOK, syncTime: n.syncs.Typical,
+		clockOK: n.clockMonitor.peerClockOK, syncTime: n.syncs.Typical,
 	}
 	n.splitter = splitter{query: n.Query, execute: n.catalog.execute, recorded: n.topology.recorded, awaitTopology: n.topology.await}
 }
@@ -106,7 +106,7 @@ func wireHealth(n *Node) {
 	n.readiness = readiness{
 		ctx: n.ctx, self: n.ID(), heartbeat: n.cfg.heartbeat(), certificateExpired: n.cfg.certificateExpired,
 		topology: n.topology.current, group: n.replicas.group,
-		alive: n.members.alive, withoutMajority: n.members.withoutMajority, refusesConnections: n.net.ConnectionRefused,
+		alive: n.members.alive, quorumLossReason: n.members.quorumLossReason, refusesConnections: n.net.ConnectionRefused,
 	}
 }
 
@@ -162,7 +162,7 @@ func newReconciler(n *Node) *reconciler {
 	return &reconciler{
 		ctx: n.ctx, log: n.log, self: n.ID(), heartbeat: n.cfg.heartbeat(), wakeups: n.reconcileNow, fatal: n.cfg.OnFatal,
 		refreshTopology: n.topology.refresh, recorded: n.topology.recorded, notifyWatchers: n.watchers.NotifyAndWait,
-		members: &n.members, replicas: &n.replicas, leads: n.router.presumedLeader, nextLeader: n.balancer.nextLeader,
+		members: &n.members, replicas: &n.replicas, leaderOf: n.router.presumedLeader, nextLeader: n.balancer.nextLeader,
 		caughtUp: n.messenger.caughtUp, commandAndWait: n.catalog.commandAndWait,
 		slow: make(slowPeers),
 	}
@@ -190,7 +190,7 @@ func newReclaimer(n *Node) *reclaimer {
 
 // budget returns one shard's share of the node's memory, in a cluster with the given number of shards.
 func (n *Node) budget(shards int) fsm.Budget {
-	return fsm.Budget{Memory: n.memory.machines / shards, Weights: n.cfg.MemoryWeights, MaxUnflushed: n.disk.unstored() / shards}
+	return fsm.Budget{Memory: n.memory.machines / shards, Weights: n.cfg.MemoryWeights, MaxUnflushed: n.disk.maxUnflushedBytes() / shards}
 }
 
 // shardCommit is Raft's commit timeout for shards, which bounds how far a follower of an idle shard lags. It can be long because,

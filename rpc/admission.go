@@ -318,7 +318,7 @@ func (s *Server) withAdmission(next http.Handler) http.Handler {
 		}
 
 		if len(r.Header) > maxHeaderNames {
-			s.rejectAtEdge(w, r, serve.Invalidf("the request has more than %d headers", maxHeaderNames))
+			s.rejectBeforeRouting(w, r, serve.Invalidf("the request has more than %d headers", maxHeaderNames))
 			return
 		}
 
@@ -327,7 +327,7 @@ func (s *Server) withAdmission(next http.Handler) http.Handler {
 		if isProxied || (c != nil && c.isPublic.Load()) {
 			ctx, err := chargeAddress(r.Context(), clientOf(r).Addr(), isProxied, func() bool { return s.hasValidKey(r) })
 			if err != nil {
-				s.rejectAtEdge(w, r, err)
+				s.rejectBeforeRouting(w, r, err)
 				return
 			}
 			defer chargeOf(ctx).Release()
@@ -336,7 +336,7 @@ func (s *Server) withAdmission(next http.Handler) http.Handler {
 
 		if c != nil && c.unauthenticated.Load() {
 			if !c.preauthConn.Begin(1) {
-				s.rejectAtEdge(w, r, errUnauthenticatedLimit)
+				s.rejectBeforeRouting(w, r, errUnauthenticatedLimit)
 				return
 			}
 			defer c.preauthConn.End()
@@ -362,9 +362,9 @@ func (s *Server) hasValidKey(r *http.Request) bool {
 	return err == nil && len(p.Grants) > 0
 }
 
-// rejectAtEdge responds with an error to a request that has not been routed yet. It closes the connection, which would otherwise stay
+// rejectBeforeRouting responds with an error to a request that has not been routed yet. It closes the connection, which would otherwise stay
 // open until the client has sent the body.
-func (s *Server) rejectAtEdge(w http.ResponseWriter, r *http.Request, err error) {
+func (s *Server) rejectBeforeRouting(w http.ResponseWriter, r *http.Request, err error) {
 	if route, ok := s.routes.find(r); ok {
 		route.setCORSHeaders(w) // or a web page could not read the error
 	}

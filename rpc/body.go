@@ -195,8 +195,8 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 	})
 }
 
-// withForms extends jsonBody with the custom JSON representations that data types define through serve.JSON.
-type withForms struct {
+// customJSONMarshaler extends jsonBody with the custom JSON representations that data types define through serve.JSON.
+type customJSONMarshaler struct {
 	types []serve.Type
 	jsonBody
 	largeBodies pacer
@@ -206,7 +206,7 @@ type withForms struct {
 const largeBodyBytes = 32 << 10
 
 // NewDecoder implements runtime.Marshaler.
-func (w withForms) NewDecoder(r io.Reader) runtime.Decoder {
+func (w customJSONMarshaler) NewDecoder(r io.Reader) runtime.Decoder {
 	return runtime.DecoderFunc(func(to any) error {
 		m, _ := to.(proto.Message)
 		for i := range w.types {
@@ -221,7 +221,7 @@ func (w withForms) NewDecoder(r io.Reader) runtime.Decoder {
 }
 
 // decodeForm reads the whole body and decodes it into m with a data type's custom decoder.
-func (w withForms) decodeForm(r io.Reader, m proto.Message, decode func([]byte) error) error {
+func (w customJSONMarshaler) decodeForm(r io.Reader, m proto.Message, decode func([]byte) error) error {
 	text, err := io.ReadAll(r)
 	if err != nil {
 		return err
@@ -242,7 +242,7 @@ func (w withForms) decodeForm(r io.Reader, m proto.Message, decode func([]byte) 
 }
 
 // Marshal implements runtime.Marshaler.
-func (w withForms) Marshal(v any) ([]byte, error) {
+func (w customJSONMarshaler) Marshal(v any) ([]byte, error) {
 	text, err := w.jsonBody.Marshal(v)
 	m, isMessage := v.(proto.Message)
 	for i := range w.types {

@@ -47,9 +47,9 @@ func closed(c net.Conn) bool {
 	return errors.Is(err, io.EOF)
 }
 
-// bound starts a listener with the given connection limit. It returns the listener, the pipeListener to connect through, and a
+// startLimitedListener starts a listener with the given connection limit. It returns the listener, the pipeListener to connect through, and a
 // channel of the accepted connections.
-func bound(t *testing.T, working int) (*LimitedListener, pipeListener, chan net.Conn) {
+func startLimitedListener(t *testing.T, working int) (*LimitedListener, pipeListener, chan net.Conn) {
 	p := make(pipeListener)
 	accepted := make(chan net.Conn, 100)
 	l := LimitListener(p, working)
@@ -69,7 +69,7 @@ func bound(t *testing.T, working int) (*LimitedListener, pipeListener, chan net.
 
 func TestNewConnectionReplacesLongestIdleOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, p, accepted := bound(t, 2)
+		_, p, accepted := startLimitedListener(t, 2)
 		var clients []net.Conn
 		for range 2 + healthReserve {
 			clients = append(clients, p.connect(t))
@@ -104,7 +104,7 @@ func TestNewConnectionReplacesLongestIdleOne(t *testing.T) {
 
 func TestWatchNodesDoesNotKeepAConnectionBusy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, p, accepted := bound(t, 1)
+		_, p, accepted := startLimitedListener(t, 1)
 		for _, method := range []string{pb.Data_WatchNodes_FullMethodName, pb.Data_Frames_FullMethodName} {
 			p.connect(t)
 			ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: (<-accepted).RemoteAddr()})
@@ -117,7 +117,7 @@ func TestWatchNodesDoesNotKeepAConnectionBusy(t *testing.T) {
 
 func TestNewConnectionsStayOpenForMinIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, p, _ := bound(t, 1)
+		_, p, _ := startLimitedListener(t, 1)
 		first := p.connect(t)
 
 		for range healthReserve + 1 {

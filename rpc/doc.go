@@ -37,6 +37,6 @@
 // services through an atomic pointer, and they do not change afterwards.
 //
 // LimitedListener.mu guards the connection accounting of one listener, and is acquired before the preauth.Listener's mutex.
-// unsentClaim.mu is acquired before LimitedListener.mu. Both unsentClaim.mu and recvTracker.mu are acquired before the budget's
+// unsentReservation.mu is acquired before LimitedListener.mu. Both unsentReservation.mu and recvTracker.mu are acquired before the budget's
 // mutex.
 package rpc

@@ -112,7 +112,7 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 	}
 
 	// The response stays in memory until the client has read it, so the reservation outlives this function.
-	return endAfterSending(ctx, reservation, resp), nil
+	return releaseAfterSending(ctx, reservation, resp), nil
 }
 
 // call decodes an admitted unary call and executes it through the interceptor chain.

@@ -114,9 +114,9 @@ func (s *Server) budgeted(responseCopies int64, next http.Handler) http.Handler 
 // slowRecvThreshold is how long a gRPC request may take to arrive before it is assumed to be large and memory is reserved for it.
 const slowRecvThreshold = 50 * time.Millisecond
 
-// countIncomplete reserves memory for a request that is still arriving, until release is called. gRPC does not reveal the size, so
+// reserveForIncomplete reserves memory for a request that is still arriving, until release is called. gRPC does not reveal the size, so
 // the maximum is assumed unless the connection has less than recvStep bytes pending.
-func countIncomplete(ctx context.Context) (release func(), _ error) {
+func reserveForIncomplete(ctx context.Context) (release func(), _ error) {
 	reservation := budget.FromContext(ctx)
 	if tracker := recvTrackerOf(ctx); tracker != nil && tracker.pendingBytes.Load() < recvStep { // probably a small request with a delayed packet
 		return tracker.track(reservation), nil
@@ -136,7 +136,7 @@ func receive(ctx context.Context, decode func(any) error, target codec.Target) e
 	var release func()
 	slow := time.AfterFunc(slowRecvThreshold, func() {
 		var err error
-		if release, err = countIncomplete(ctx); err != nil {
+		if release, err = reserveForIncomplete(ctx); err != nil {
 			abort(ctx, err)
 		}
 		chargeErr <- err

@@ -94,7 +94,7 @@ func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientCo
 				reservation.Release()
 				return nil, err
 			}
-			return endAfterSending(ctx, reservation, req), nil
+			return releaseAfterSending(ctx, reservation, req), nil
 		}
 
 		server := grpc.NewServer(grpc.ForceServerCodecV2(codec.GRPC{}))
@@ -185,7 +185,7 @@ func TestDroppedResponseReleasesItsMemory(t *testing.T) {
 			ctx := withSentinel(t.Context())
 			reservation := b.NewReservation(access.Account{Name: "key:shop"})
 			reservation.ForceReserve(1)
-			endWhenGone(ctx, reservation)
+			releaseWhenCallDropped(ctx, reservation)
 			return ctx
 		}
 

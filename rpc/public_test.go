@@ -47,7 +47,7 @@ func (s streamOpener) open(p *access.Principal) (client net.Conn, _ error) {
 }
 
 func newStreams(t *testing.T, working int) streamOpener {
-	_, p, accepted := bound(t, working)
+	_, p, accepted := startLimitedListener(t, working)
 	return streamOpener{t, p, accepted}
 }
 

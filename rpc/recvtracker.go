@@ -30,13 +30,13 @@ const (
 
 var errRecvMemory = errors.New("the incomplete messages of the connection need too much memory")
 
-// countingCredentials wraps each connection in a recvTracker after the TLS handshake, where the frames are plaintext.
-type countingCredentials struct {
+// recvTrackingCredentials wraps each connection in a recvTracker after the TLS handshake, where the frames are plaintext.
+type recvTrackingCredentials struct {
 	credentials.TransportCredentials
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
-func (c countingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (c recvTrackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	conn, info, err := c.TransportCredentials.ServerHandshake(raw)
 	if err != nil {
 		return conn, info, err
@@ -59,10 +59,10 @@ type recvTracker struct {
 	scanner      frameScanner // used only by the goroutine that calls Read
 	pendingBytes atomic.Int64 // a copy of scanner.bytes for other goroutines
 
-	mu      sync.Mutex // guards the fields below
-	streams int        // calls of track that have not ended
-	claim   *budget.Reservation
-	held    int64 // bytes charged to the reservation, a multiple of recvStep
+	mu          sync.Mutex // guards the fields below
+	streams     int        // calls of track that have not ended
+	reservation *budget.Reservation
+	held        int64 // bytes charged to the reservation, a multiple of recvStep
 }
 
 // recvTrackerOf returns the recvTracker of a gRPC call's connection, or nil.
@@ -84,7 +84,7 @@ func (t *recvTracker) track(owner *budget.Reservation) (end func()) {
 	defer t.mu.Unlock()
 
 	if t.streams == 0 {
-		t.claim = owner.Sibling()
+		t.reservation = owner.Sibling()
 		t.held = 0
 	}
 
@@ -94,7 +94,7 @@ func (t *recvTracker) track(owner *budget.Reservation) (end func()) {
 		defer t.mu.Unlock()
 		t.streams--
 		if t.streams == 0 {
-			t.claim.Release()
+			t.reservation.Release()
 		}
 	}
 }
@@ -119,12 +119,12 @@ func (t *recvTracker) reserve() bool {
 	// which do their own accounting.
 	needed := min(t.scanner.bytes, int64(t.streams)*maxRequest) / recvStep * recvStep
 	for ; t.held < needed; t.held += recvStep {
-		if t.claim.TryReserve(recvStep) != nil {
+		if t.reservation.TryReserve(recvStep) != nil {
 			return false
 		}
 	}
 
-	t.claim.ForceReserve(needed - t.held)
+	t.reservation.ForceReserve(needed - t.held)
 	t.held = needed
 	return true
 }

@@ -36,7 +36,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	}
 
 	strictJSON := jsonBody{&runtime.JSONPb{MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}}}
-	marshaler := withWarnings{withFiles{withForms{s.options.Types, strictJSON, newPacer()}}}
+	marshaler := warningsMarshaler{fileMarshaler{customJSONMarshaler{s.options.Types, strictJSON, newPacer()}}}
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, marshaler),
@@ -113,24 +113,24 @@ type fileResponse interface {
 	GetData() []byte
 }
 
-// withFiles extends a marshaler with support for fileResponse.
-type withFiles struct{ runtime.Marshaler }
+// fileMarshaler extends a marshaler with support for fileResponse.
+type fileMarshaler struct{ runtime.Marshaler }
 
-func (m withFiles) ContentType(v any) string {
+func (m fileMarshaler) ContentType(v any) string {
 	if f, ok := v.(fileResponse); ok {
 		return f.GetContentType()
 	}
 	return m.Marshaler.ContentType(v)
 }
 
-func (m withFiles) Marshal(v any) ([]byte, error) {
+func (m fileMarshaler) Marshal(v any) ([]byte, error) {
 	if f, ok := v.(fileResponse); ok {
 		return f.GetData(), nil
 	}
 	return m.Marshaler.Marshal(v)
 }
 
-// responseWithWarnings carries a response and its warnings from addWarnings to the withWarnings marshaler.
+// responseWithWarnings carries a response and its warnings from addWarnings to the warningsMarshaler marshaler.
 type responseWithWarnings struct {
 	response proto.Message
 	warnings []string
@@ -144,10 +144,10 @@ func addWarnings(ctx context.Context, response proto.Message) (any, error) {
 	return response, nil
 }
 
-// withWarnings extends a marshaler to add a "warnings" member to the JSON of a response that has warnings.
-type withWarnings struct{ runtime.Marshaler }
+// warningsMarshaler extends a marshaler to add a "warnings" member to the JSON of a response that has warnings.
+type warningsMarshaler struct{ runtime.Marshaler }
 
-func (m withWarnings) Marshal(v any) ([]byte, error) {
+func (m warningsMarshaler) Marshal(v any) ([]byte, error) {
 	w, ok := v.(responseWithWarnings)
 	if !ok {
 		return m.Marshaler.Marshal(v)

@@ -143,7 +143,7 @@ func New(o Options) *Server {
 		o.Creds = insecure.NewCredentials()
 	}
 
-	options = append(options, grpc.Creds(countingCredentials{o.Creds}))
+	options = append(options, grpc.Creds(recvTrackingCredentials{o.Creds}))
 	s.GRPC = grpc.NewServer(options...)
 
 	for _, name := range s.serviceNames() {

@@ -63,52 +63,52 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 		defer untrack()
 	}
 
-	counted := &countedStream{ServerStream: st, claim: reservation, info: info, unsent: make(chan struct{}, maxUnsent)}
+	counted := &accountedStream{ServerStream: st, reservation: reservation, info: info, unsent: make(chan struct{}, maxUnsent)}
 	defer counted.end()
 	return handle(service, counted)
 }
 
-// countedStream charges a stream's messages to the budget, in both directions.
-type countedStream struct {
+// accountedStream charges a stream's messages to the budget, in both directions.
+type accountedStream struct {
 	grpc.ServerStream
-	claim *budget.Reservation
-	info  *grpc.StreamServerInfo
-	held  int64 // bytes charged for the last received message; used only by RecvMsg
+	reservation *budget.Reservation
+	info        *grpc.StreamServerInfo
+	held        int64 // bytes charged for the last received message; used only by RecvMsg
 
-	unsent    chan struct{} // semaphore with one slot for each tracked message that gRPC holds
-	untracked atomic.Bool   // the last message was sent untracked, so gRPC will not report its release
-	endClaim  atomic.Value  // a func() that releases the reservation; set once the handler has returned
+	unsent             chan struct{} // semaphore with one slot for each tracked message that gRPC holds
+	untracked          atomic.Bool   // the last message was sent untracked, so gRPC will not report its release
+	releaseReservation atomic.Value  // a func() that releases the reservation; set once the handler has returned
 }
 
 // end is called when the handler returns. A client can keep the stream in memory by not reading its last messages, so the reservation is
 // released only once they are sent or gRPC has dropped the call.
-func (s *countedStream) end() {
+func (s *accountedStream) end() {
 	if s.Context().Err() != nil {
-		s.claim.Release()
+		s.reservation.Release()
 		return
 	}
 
-	s.endClaim.Store(endWhenGone(s.Context(), s.claim))
-	s.endIfSent()
+	s.releaseReservation.Store(releaseWhenCallDropped(s.Context(), s.reservation))
+	s.releaseIfSent()
 }
 
-// endIfSent releases the reservation if the handler has returned and all messages are known to have been sent.
-func (s *countedStream) endIfSent() {
-	if end, ok := s.endClaim.Load().(func()); ok && len(s.unsent) == 0 && !s.untracked.Load() {
+// releaseIfSent releases the reservation if the handler has returned and all messages are known to have been sent.
+func (s *accountedStream) releaseIfSent() {
+	if end, ok := s.releaseReservation.Load().(func()); ok && len(s.unsent) == 0 && !s.untracked.Load() {
 		end()
 	}
 }
 
-func (s *countedStream) isFrames() bool { return s.info.FullMethod == pb.Data_Frames_FullMethodName }
+func (s *accountedStream) isFrames() bool { return s.info.FullMethod == pb.Data_Frames_FullMethodName }
 
 // RecvMsg implements grpc.ServerStream. A message stays charged until the next call of RecvMsg.
-func (s *countedStream) RecvMsg(m any) error {
+func (s *accountedStream) RecvMsg(m any) error {
 	target := codec.Target{Message: m}
 	if !s.info.IsClientStream {
-		return receive(budget.NewContext(s.Context(), s.claim), s.ServerStream.RecvMsg, target)
+		return receive(budget.NewContext(s.Context(), s.reservation), s.ServerStream.RecvMsg, target)
 	}
 
-	s.claim.ForceReserve(-s.held)
+	s.reservation.ForceReserve(-s.held)
 	s.held = 0
 	if s.isFrames() { // skip the size estimate for valid frames, which would mean parsing them twice
 		target.AdmitThreshold = 2 * fsm.MaxFrameBytes
@@ -119,8 +119,8 @@ func (s *countedStream) RecvMsg(m any) error {
 }
 
 // admit charges for an incoming message before it is decoded.
-func (s *countedStream) admit(_, decoded int64) error {
-	err := s.claim.TryReserve(decoded)
+func (s *accountedStream) admit(_, decoded int64) error {
+	err := s.reservation.TryReserve(decoded)
 	if err == nil {
 		s.held = decoded
 	}
@@ -128,7 +128,7 @@ func (s *countedStream) admit(_, decoded int64) error {
 }
 
 // SendMsg implements grpc.ServerStream. A message stays charged until it has been sent.
-func (s *countedStream) SendMsg(m any) error {
+func (s *accountedStream) SendMsg(m any) error {
 	message, ok := m.(proto.Message)
 	var size int64
 	if ok {
@@ -148,11 +148,11 @@ func (s *countedStream) SendMsg(m any) error {
 		return status.FromContextError(s.Context().Err()).Err()
 	}
 
-	releaseMemory, err := s.count(size)
+	releaseMemory, err := s.reserveOutgoing(size)
 	released := sync.OnceFunc(func() {
 		releaseMemory()
 		<-s.unsent
-		s.endIfSent()
+		s.releaseIfSent()
 	})
 
 	if err == nil {
@@ -164,14 +164,14 @@ func (s *countedStream) SendMsg(m any) error {
 	return err
 }
 
-// count reserves memory for an outgoing message until release is called or gRPC drops the stream. The caller must call release even if
+// reserveOutgoing reserves memory for an outgoing message until release is called or gRPC drops the stream. The caller must call release even if
 // there is an error.
-func (s *countedStream) count(size int64) (release func(), _ error) {
+func (s *accountedStream) reserveOutgoing(size int64) (release func(), _ error) {
 	if size < largeMessage {
 		return func() {}, nil
 	}
 
-	reservation := s.claim.Sibling()
+	reservation := s.reservation.Sibling()
 	if s.isFrames() {
 		// rpc/frames has been accounting for this response so far, so it need not wait for memory. Later frames are rejected if memory
 		// runs out.
@@ -179,7 +179,7 @@ func (s *countedStream) count(size int64) (release func(), _ error) {
 	} else if err := reserveWithRetry(s.Context(), reservation, 2*size); err != nil {
 		return reservation.Release, serve.StatusOf(err)
 	}
-	return endWhenGone(s.Context(), reservation), nil
+	return releaseWhenCallDropped(s.Context(), reservation), nil
 }
 
 // reserveWithRetry is like Reservation.Reserve, but keeps trying for messageWait. A single flag change can produce a large message

@@ -19,9 +19,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/budget"
 )
 
-// openCounted opens a stream to a server that accounts for memory as a node does. The server sends messages of the given size and closes
+// openAccountedStream opens a stream to a server that accounts for memory as a node does. The server sends messages of the given size and closes
 // the stream.
-func openCounted(t *testing.T, method string, messages, size int, options ...grpc.CallOption) (*budget.Budget, grpc.ClientStream) {
+func openAccountedStream(t *testing.T, method string, messages, size int, options ...grpc.CallOption) (*budget.Budget, grpc.ClientStream) {
 	s := &Server{budget: newBudget(0)}
 	send := func(_ any, st grpc.ServerStream) error {
 		info := &grpc.StreamServerInfo{FullMethod: method, IsServerStream: true}
@@ -80,7 +80,7 @@ func TestLargeStreamMessageIsChargedUntilRead(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b, st := openCounted(t, c.method, 1, size, c.options...)
+				b, st := openAccountedStream(t, c.method, 1, size, c.options...)
 				if got := b.Usage().Used; got < size {
 					t.Errorf("%d bytes are in use, want at least %d", got, size)
 				}
@@ -93,7 +93,7 @@ func TestLargeStreamMessageIsChargedUntilRead(t *testing.T) {
 func TestFullyReadStreamReleasesAllMemory(t *testing.T) {
 	for _, messages := range []int{0, 1, 1000} {
 		synctest.Test(t, func(t *testing.T) {
-			b, st := openCounted(t, "/test/Watch", messages, 100)
+			b, st := openAccountedStream(t, "/test/Watch", messages, 100)
 			readAll(t, b, st)
 		})
 	}

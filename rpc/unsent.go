@@ -37,11 +37,11 @@ func withSentinel(ctx context.Context) context.Context {
 	return context.WithValue(ctx, sentinelKey{}, new(callSentinel))
 }
 
-// unsentClaim is the reservation of a call or message that gRPC may still be holding.
-type unsentClaim struct {
-	claim *budget.Reservation
-	conn  *connection // may be nil
-	since time.Time
+// unsentReservation is the reservation of a call or message that gRPC may still be holding.
+type unsentReservation struct {
+	reservation *budget.Reservation
+	conn        *connection // may be nil
+	since       time.Time
 
 	mu    sync.Mutex // guards the fields below
 	timer *time.Timer
@@ -52,9 +52,9 @@ type unsentClaim struct {
 	ended    bool
 }
 
-// endWhenGone releases a memory reservation once gRPC has dropped the call that ctx belongs to, or earlier if end is called.
-func endWhenGone(ctx context.Context, reservation *budget.Reservation) (end func()) {
-	u := &unsentClaim{claim: reservation, conn: connectionOf(ctx), since: time.Now()}
+// releaseWhenCallDropped releases a memory reservation once gRPC has dropped the call that ctx belongs to, or earlier if end is called.
+func releaseWhenCallDropped(ctx context.Context, reservation *budget.Reservation) (end func()) {
+	u := &unsentReservation{reservation: reservation, conn: connectionOf(ctx), since: time.Now()}
 	u.sentinel, _ = ctx.Value(sentinelKey{}).(*callSentinel)
 
 	u.mu.Lock()
@@ -63,17 +63,17 @@ func endWhenGone(ctx context.Context, reservation *budget.Reservation) (end func
 	return u.end
 }
 
-func (u *unsentClaim) end() {
+func (u *unsentReservation) end() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.ended = true
 	u.timer.Stop()
-	u.claim.Release()
+	u.reservation.Release()
 }
 
 // check runs on the timer. It releases the reservation if gRPC has dropped the call or sendTimeout has passed, and otherwise
 // reschedules itself.
-func (u *unsentClaim) check() {
+func (u *unsentReservation) check() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
@@ -92,11 +92,11 @@ func (u *unsentClaim) check() {
 		_ = u.conn.Close()
 	}
 
-	u.claim.Release()
+	u.reservation.Release()
 }
 
-// endAfterSending arranges for a reservation to be released once resp has been sent, and returns the value to hand to gRPC.
-func endAfterSending(ctx context.Context, reservation *budget.Reservation, resp any) any {
+// releaseAfterSending arranges for a reservation to be released once resp has been sent, and returns the value to hand to gRPC.
+func releaseAfterSending(ctx context.Context, reservation *budget.Reservation, resp any) any {
 	m, ok := resp.(proto.Message)
 	if !ok {
 		reservation.Release()
@@ -106,7 +106,7 @@ func endAfterSending(ctx context.Context, reservation *budget.Reservation, resp 
 	if isCompressed(ctx) {
 		sendUncompressed(ctx)
 	}
-	return codec.Tracked{Message: m, Released: endWhenGone(ctx, reservation)}
+	return codec.Tracked{Message: m, Released: releaseWhenCallDropped(ctx, reservation)}
 }
 
 // sendUncompressed turns off compression for a call's responses, because the compressed copies would not be charged to the

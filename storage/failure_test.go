@@ -16,28 +16,28 @@ import (
 // After a disk error, either the process exits or the failed call returns the error and has changed nothing. Synced data
 // is still there, and a shard is never partly installed.
 func TestAFailingDiskExitsTheProcessBeforeAnythingIsLost(t *testing.T) {
-	storagetest.TestFailures(t, storagetest.Writes, lives(t))
+	storagetest.TestFailures(t, storagetest.Writes, newWorkloadFactory(t))
 }
 
 func TestReadErrorsAreReported(t *testing.T) {
-	storagetest.TestFailures(t, storagetest.Reads, lives(t))
+	storagetest.TestFailures(t, storagetest.Reads, newWorkloadFactory(t))
 }
 
 // workload simulates a node with three shards. The first shard is written, compacted and exported, the second installs a snapshot from
 // a leader, and the third is deleted. Then the node restarts. Like a real node, it continues after an error unless the process has
 // exited.
 type workload struct {
-	t      *testing.T
-	stream []byte // the new content of the second shard
-	ended  bool   // a commit has failed, which stops a replica
-	shards [3]*storagetest.History
+	t            *testing.T
+	stream       []byte // the new content of the second shard
+	commitFailed bool   // a commit has failed, which stops a replica
+	shards       [3]*storagetest.History
 }
 
-func lives(t *testing.T) func(*testing.T) storagetest.Workload {
+func newWorkloadFactory(t *testing.T) func(*testing.T) storagetest.Workload {
 	source := open(t, vfs.NewMem()).Shard(1)
 	set(t, source, "a", "new", "b", "new")
 
-	stream := exported(t, source)
+	stream := exportStream(t, source)
 	return func(t *testing.T) storagetest.Workload {
 		l := &workload{t: t, stream: stream}
 		for i := range l.shards {
@@ -77,7 +77,7 @@ func (l *workload) fill(e *Engine) error {
 		b := e.Shard(1 + i).NewBatch()
 		b.Set([]byte("a"), []byte("old"))
 		b.Set([]byte("c"), []byte("old"))
-		if err := written(b); err != nil {
+		if err := commitAndWait(b); err != nil {
 			return err
 		}
 	}
@@ -94,15 +94,15 @@ func (l *workload) fill(e *Engine) error {
 
 // commit writes rows to the first shard and syncs them. Like a state machine, it reads before each write.
 func (l *workload) commit(e *Engine, n int) (err error) {
-	if l.ended {
+	if l.commitFailed {
 		return nil
 	}
 
-	defer func() { l.ended = err != nil }()
+	defer func() { l.commitFailed = err != nil }()
 	var acknowledge func()
 	for i := range 3 {
 		row := fmt.Sprintf("row %d.%d", n, i)
-		acknowledge = l.shards[0].Change(func(c map[string]string) { c[row], c["last"] = described(make([]byte, 8<<10)), row })
+		acknowledge = l.shards[0].Change(func(c map[string]string) { c[row], c["last"] = describeValue(make([]byte, 8<<10)), row })
 
 		b := e.Shard(0).NewBatch()
 		switch _, err := b.Get([]byte("last")); {
@@ -116,7 +116,7 @@ func (l *workload) commit(e *Engine, n int) (err error) {
 
 		b.Set([]byte(row), make([]byte, 8<<10))
 		b.Set([]byte("last"), []byte(row))
-		if err := written(b); err != nil {
+		if err := commitAndWait(b); err != nil {
 			return err
 		}
 	}
@@ -249,12 +249,12 @@ func shardContent(s *Shard) (map[string]string, error) {
 
 	all := make(map[string]string)
 	for it.Next() {
-		all[string(it.Key())] = described(it.Value())
+		all[string(it.Key())] = describeValue(it.Value())
 	}
 	return all, it.Err()
 }
 
-func described(value []byte) string {
+func describeValue(value []byte) string {
 	if len(value) < 100 {
 		return string(value)
 	}

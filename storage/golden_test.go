@@ -35,7 +35,7 @@ func goldenShard(t *testing.T) (*Engine, *Shard) {
 }
 
 // A node must find the state that an older version stored, so the keys in the database must not change.
-func TestTheLayoutOfTheStateIsPinned(t *testing.T) {
+func TestStoredKeyLayoutMatchesGolden(t *testing.T) {
 	e, _ := goldenShard(t)
 	it, err := e.db.NewIter(&pebble.IterOptions{})
 	if err != nil {
@@ -67,7 +67,7 @@ func TestTheLayoutOfTheStateIsPinned(t *testing.T) {
 // A node must be able to install the state that an older version sends. The tables in the stream are in Pebble's format
 // and may change with Pebble; the framing around them must not. Do not rewrite the golden file: every version must be able to read a stream
 // written by the first version.
-func TestTheStreamOfAStateIsPinned(t *testing.T) {
+func TestGoldenSnapshotStreamCanBeInstalled(t *testing.T) {
 	e, s := goldenShard(t)
 	x, err := s.Export(t.Context(), func(kv.Reader) error { return nil })
 	if err != nil {

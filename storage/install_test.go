@@ -8,13 +8,13 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// keepingFS is a file system on which RemoveAll fails while keeps is set.
-type keepingFS struct {
+// failingRemoveFS is a file system on which RemoveAll fails while keeps is set.
+type failingRemoveFS struct {
 	vfs.FS
 	keeps atomic.Bool
 }
 
-func (f *keepingFS) RemoveAll(name string) error {
+func (f *failingRemoveFS) RemoveAll(name string) error {
 	if f.keeps.Load() {
 		return errors.New("permission denied")
 	}
@@ -26,8 +26,8 @@ func (f *keepingFS) RemoveAll(name string) error {
 func TestInstallSucceedsIfTemporaryFilesCannotBeDeleted(t *testing.T) {
 	source := open(t, vfs.NewMem()).Shard(1)
 	set(t, source, "a", "new")
-	stream := exported(t, source)
-	files := &keepingFS{FS: vfs.NewMem()}
+	stream := exportStream(t, source)
+	files := &failingRemoveFS{FS: vfs.NewMem()}
 	e := open(t, files)
 	s := e.Shard(1)
 	set(t, s, "a", "old")

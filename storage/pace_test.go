@@ -40,7 +40,7 @@ func fill(t *testing.T, e *Engine, disk *storagetest.Tables) {
 }
 
 // Opening, closing and compacting are not slowed down by flush pacing.
-func TestMemtablesAreWrittenSlowlyWhileTheEngineIsOpen(t *testing.T) {
+func TestFlushesArePacedExceptDuringOpenCloseAndCompact(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &storagetest.Tables{FS: vfs.NewMem()}
 		e, err := Open(Options{FS: disk, Dir: "state", MemTableBytes: 2 << 20})

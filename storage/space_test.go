@@ -35,7 +35,7 @@ func randomShard(t *testing.T, fs vfs.FS, rows int) *Shard {
 	return s
 }
 
-func TestAShardCanLeaveAFullDiskButNotEnterOne(t *testing.T) {
+func TestAFullDiskAllowsExportButRejectsInstall(t *testing.T) {
 	from := randomShard(t, fullDisk{vfs.NewMem()}, 100)
 	before := contentOf(t, from)
 	x, err := from.Export(t.Context(), func(kv.Reader) error { return nil })
@@ -76,7 +76,7 @@ func TestReclaimFreesTheSpaceOfDeletedRows(t *testing.T) {
 		b.Delete(fmt.Append(nil, i))
 	}
 
-	if err := errors.Join(written(b), s.engine.Reclaim(t.Context())); err != nil {
+	if err := errors.Join(commitAndWait(b), s.engine.Reclaim(t.Context())); err != nil {
 		t.Fatal(err)
 	}
 	if size, err := s.Size(); err != nil || size > 1_100_000 || len(contentOf(t, s)) != 10 {

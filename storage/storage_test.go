@@ -39,13 +39,13 @@ func set(t testing.TB, s *Shard, pairs ...string) {
 		}
 	}
 
-	if err := written(b); err != nil {
+	if err := commitAndWait(b); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// written commits a batch and waits for the commit.
-func written(b kv.Batch) error {
+// commitAndWait commits a batch and waits for the commit.
+func commitAndWait(b kv.Batch) error {
 	next, err := b.Next()
 	if err != nil {
 		return err
@@ -57,10 +57,10 @@ func written(b kv.Batch) error {
 // content returns all keys and values of r as a map.
 func content(t testing.TB, r kv.Reader) map[string]string {
 	t.Helper()
-	return between(t, r, nil, nil)
+	return contentBetween(t, r, nil, nil)
 }
 
-func between(t testing.TB, r kv.Reader, lower, upper []byte) map[string]string {
+func contentBetween(t testing.TB, r kv.Reader, lower, upper []byte) map[string]string {
 	t.Helper()
 	it, err := r.Iter(lower, upper)
 	if err != nil {
@@ -129,7 +129,7 @@ func TestABatchBehavesLikeAMapOnTopOfTheStoredContent(t *testing.T) {
 					upper := key.Draw(rt, "upper")
 					part := maps.Clone(inBatch)
 					maps.DeleteFunc(part, func(q, _ string) bool { return q < k || q >= upper })
-					if got := between(t, b, []byte(k), []byte(upper)); k <= upper && !maps.Equal(got, part) {
+					if got := contentBetween(t, b, []byte(k), []byte(upper)); k <= upper && !maps.Equal(got, part) {
 						rt.Fatalf("iterate [%q, %q): %v, want %v", k, upper, got, part)
 					}
 				case 4:
@@ -157,7 +157,7 @@ func TestABatchBehavesLikeAMapOnTopOfTheStoredContent(t *testing.T) {
 			}
 
 			if rapid.Bool().Draw(rt, "commit") {
-				if err := written(b); err != nil {
+				if err := commitAndWait(b); err != nil {
 					rt.Fatal(err)
 				}
 				model = inBatch
@@ -216,7 +216,7 @@ func TestABatchReadsUncommittedChangesOfThePreviousBatch(t *testing.T) {
 	close(first.committed)
 
 	look("committed")
-	if err := written(b); err != nil {
+	if err := commitAndWait(b); err != nil {
 		t.Fatal(err)
 	}
 
@@ -293,7 +293,7 @@ func TestEachOpenIteratorKeepsItsOwnContent(t *testing.T) {
 }
 
 // This matters for sweeps of expired rows, which alternate between iterating and writing scattered rows.
-func TestAClosedIteratorMakesNoWriteMoreExpensive(t *testing.T) {
+func TestAClosedIteratorAddsNoAllocationsToWrites(t *testing.T) {
 	b := open(t, vfs.NewMem()).Shard(1).NewBatch()
 	for i := range 10_000 {
 		b.Set(fmt.Append(nil, i), nil)
@@ -438,7 +438,7 @@ func TestAPowerCutLeavesAPrefixOfCommitsWithAllSyncedOnes(t *testing.T) {
 	}
 }
 
-func exported(t testing.TB, s *Shard) []byte {
+func exportStream(t testing.TB, s *Shard) []byte {
 	t.Helper()
 	x, err := s.Export(context.Background(), func(kv.Reader) error { return nil })
 	if err != nil {
@@ -493,7 +493,7 @@ func TestInstallReplacesTheWholeShardAndNothingElse(t *testing.T) {
 	set(t, to.Shard(3), "key00001", "old", "other", "old")
 	set(t, to.Shard(2), "k", "2")
 	set(t, to.Shard(4), "k", "4")
-	if err := install(t, to.Shard(3), exported(t, from.Shard(3))); err != nil {
+	if err := install(t, to.Shard(3), exportStream(t, from.Shard(3))); err != nil {
 		t.Fatal(err)
 	}
 	want(t, to.Shard(3), model)
@@ -504,10 +504,10 @@ func TestInstallReplacesTheWholeShardAndNothingElse(t *testing.T) {
 	model["new"] = "1"
 	want(t, to.Shard(3), model)
 
-	if err := install(t, to.Shard(3), exported(t, from.Shard(9))); !errors.Is(err, ErrCorrupt) {
+	if err := install(t, to.Shard(3), exportStream(t, from.Shard(9))); !errors.Is(err, ErrCorrupt) {
 		t.Errorf("content of another group: error %v, want ErrCorrupt", err)
 	}
-	if err := install(t, to.Shard(2), exported(t, open(t, vfs.NewMem()).Shard(2))); err != nil {
+	if err := install(t, to.Shard(2), exportStream(t, open(t, vfs.NewMem()).Shard(2))); err != nil {
 		t.Errorf("empty content: %v", err)
 	}
 	want(t, to.Shard(2), map[string]string{})
@@ -526,7 +526,7 @@ func TestADamagedStreamIsRejectedAndChangesNothing(t *testing.T) {
 	}
 
 	set(t, to.Shard(1), "k", "old")
-	stream := exported(t, from.Shard(1))
+	stream := exportStream(t, from.Shard(1))
 	for at := range stream {
 		if at > 64 && at%13 != 0 && at < len(stream)-16 {
 			continue // test every byte near the start and the end, but only every 13th in between
@@ -559,7 +559,7 @@ func TestAPowerCutDuringInstallLeavesOldOrNew(t *testing.T) {
 		set(t, source.Shard(1), k, "1")
 	}
 
-	stream := exported(t, source.Shard(1))
+	stream := exportStream(t, source.Shard(1))
 	fs := vfs.NewCrashableMem()
 	e := open(t, fs)
 
@@ -613,7 +613,7 @@ func TestAPowerCutDuringInstallLeavesOldOrNew(t *testing.T) {
 func FuzzReadStream(f *testing.F) {
 	e := open(f, vfs.NewMem())
 	set(f, e.Shard(1), "a", "1", "b", "2")
-	f.Add(exported(f, e.Shard(1)))
+	f.Add(exportStream(f, e.Shard(1)))
 	f.Add([]byte(streamMagic))
 
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -659,7 +659,7 @@ func BenchmarkCommit(b *testing.B) {
 			batch.Set(key, value)
 		}
 
-		if err := written(batch); err != nil {
+		if err := commitAndWait(batch); err != nil {
 			b.Fatal(err)
 		}
 	}

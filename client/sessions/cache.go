@@ -109,7 +109,7 @@ func (e *cacheEntry) lastKnownValid() int64 {
 	if e.stream == nil {
 		return e.startedAt
 	}
-	return max(e.startedAt, e.stream.confirmed.Load())
+	return max(e.startedAt, e.stream.confirmedAt.Load())
 }
 
 // matches reports whether the entry can serve a validation with these options.
@@ -155,7 +155,7 @@ func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *Validat
 	f := k.feed(shard, id.Slot())
 	// Record MaxStale before starting the feed. Otherwise the feed waits maxPingInterval before its second ping.
 	f.noteMaxStale(o.stale)
-	f.follow()
+	f.ensureRunning()
 
 	e := &cacheEntry{key: key, id: id, feed: f, ip: o.ip, withoutAttributes: o.withoutAttributes}
 	f.add(e)
@@ -173,7 +173,7 @@ const (
 
 // fill completes an entry with the result of its validation and stores it. It returns false if the entry was not
 // stored, because the session has ended or changed in the meantime or the entry is too large.
-func (k *cache) fill(e *cacheEntry, v *validated) bool {
+func (k *cache) fill(e *cacheEntry, v *remoteValidation) bool {
 	ttl := v.Session.ExpiresAt.Sub(v.at)
 	if idle := v.Session.IdleTimeout; idle > 0 {
 		sinceLastSeen := v.at.Sub(v.Session.LastSeenAt)

@@ -22,7 +22,7 @@ func addToken(k *cache, token string, size int) bool {
 	o := &ValidateOption{stale: time.Hour}
 	e := k.begin(cacheKey(KeyOf(token)), sessiontoken.ID{1}, 1, o)
 	now := time.Now()
-	v := &validated{
+	v := &remoteValidation{
 		Validation: Validation{Valid: true, Session: &Session{ExpiresAt: now.Add(time.Hour)}}, size: size, at: now,
 	}
 

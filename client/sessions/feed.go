@@ -44,7 +44,7 @@ type feed struct {
 // A split closes the stream. If the client then queries the shard for a session that has moved, the leader sends an invalidation
 // for that session before the next pong.
 type eventStream struct {
-	confirmed atomic.Int64 // when the last acknowledged ping was sent
+	confirmedAt atomic.Int64 // when the last acknowledged ping was sent
 
 	mu           sync.Mutex
 	number       uint64 // number of the last ping
@@ -115,8 +115,8 @@ func (f *feed) invalidate(user UserKey, id *sessiontoken.ID) {
 	f.cache.removeDead(dead)
 }
 
-// follow starts the feed if it is not running.
-func (f *feed) follow() {
+// ensureRunning starts the feed if it is not running.
+func (f *feed) ensureRunning() {
 	if !f.running.Load() && f.running.CompareAndSwap(false, true) {
 		f.cache.c.Go(f.run)
 	}
@@ -151,8 +151,8 @@ func (f *feed) updatePingInterval() bool {
 	return now-f.lastUsed < int64(feedIdleTimeout)
 }
 
-// events is a stream of events from a shard's leader.
-type events = grpc.BidiStreamingClient[pb.FollowRequest, pb.FollowResponse]
+// followClient is a stream of events from a shard's leader.
+type followClient = grpc.BidiStreamingClient[pb.FollowRequest, pb.FollowResponse]
 
 // listen opens an event stream to leader and processes its events and pongs until the stream closes.
 func (f *feed) listen(ctx context.Context, leader grpc.ClientConnInterface) error {
@@ -199,7 +199,7 @@ func (f *feed) handleEvent(e *pb.SessionEvent) {
 }
 
 // ping sends pings and returns the reason why it stopped.
-func (f *feed) ping(ctx context.Context, st events, s *eventStream) error {
+func (f *feed) ping(ctx context.Context, st followClient, s *eventStream) error {
 	t := time.NewTimer(0)
 	defer t.Stop()
 
@@ -215,7 +215,7 @@ func (f *feed) ping(ctx context.Context, st events, s *eventStream) error {
 		}
 
 		t.Reset(f.pingInterval)
-		number, waited := s.next(f.cache.now())
+		number, waited := s.nextPing(f.cache.now())
 		switch {
 		case waited > pongTimeout:
 			return errNoResponse
@@ -229,9 +229,9 @@ func (f *feed) ping(ctx context.Context, st events, s *eventStream) error {
 	}
 }
 
-// next returns the sequence number for the next ping. If the previous ping is still unacknowledged, it returns 0 and that ping's
+// nextPing returns the sequence number for the next ping. If the previous ping is still unacknowledged, it returns 0 and that ping's
 // age.
-func (s *eventStream) next(now int64) (number uint64, waited time.Duration) {
+func (s *eventStream) nextPing(now int64) (number uint64, waited time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -255,6 +255,6 @@ func (s *eventStream) recordPong(pong uint64) bool {
 	}
 
 	s.awaitingPong = false
-	s.confirmed.Store(s.sent)
+	s.confirmedAt.Store(s.sent)
 	return true
 }

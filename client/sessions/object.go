@@ -97,9 +97,9 @@ type field struct {
 	n      uint64
 }
 
-// next decodes the first field of the encoded message b and returns the remaining bytes. A field whose wire type is not bytes,
+// nextField decodes the first field of the encoded message b and returns the remaining bytes. A field whose wire type is not bytes,
 // varint or fixed64 gets the number 0, so that callers skip it.
-func next(b []byte) (f field, rest []byte, err error) {
+func nextField(b []byte) (f field, rest []byte, err error) {
 	number, typ, n := protowire.ConsumeTag(b)
 	if n < 0 {
 		return f, nil, protowire.ParseError(n)
@@ -129,14 +129,14 @@ func next(b []byte) (f field, rest []byte, err error) {
 // nextBytesField decodes the first field of b, and sets its number to 0 unless its wire type is bytes. Use it for messages whose
 // known fields are all length-delimited.
 func nextBytesField(b []byte) (f field, rest []byte, err error) {
-	if f, rest, err = next(b); f.typ != protowire.BytesType {
+	if f, rest, err = nextField(b); f.typ != protowire.BytesType {
 		f.number = 0
 	}
 	return f, rest, err
 }
 
-// text converts b to a string without copying it.
-func text(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
+// unsafeString converts b to a string without copying it.
+func unsafeString(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
 
 func decodeFields(b []byte, depth int) (map[string]any, error) {
 	m := make(map[string]any)
@@ -169,7 +169,7 @@ func decodeEntry(b []byte, depth int) (name string, value any, err error) {
 
 		switch b = rest; f.number {
 		case entryName:
-			name = text(f.v)
+			name = unsafeString(f.v)
 		case entryValue:
 			if value, err = decodeValue(f.v, depth); err != nil {
 				return "", nil, err
@@ -186,7 +186,7 @@ func decodeValue(b []byte, depth int) (value any, err error) {
 	}
 
 	for len(b) > 0 {
-		f, rest, err := next(b)
+		f, rest, err := nextField(b)
 		if err != nil {
 			return nil, err
 		}
@@ -201,7 +201,7 @@ func decodeValue(b []byte, depth int) (value any, err error) {
 		case valueNumber:
 			value = math.Float64frombits(f.n)
 		case valueText:
-			value = text(f.v)
+			value = unsafeString(f.v)
 		case valueBool:
 			value = protowire.DecodeBool(f.n)
 		case valueStruct:

@@ -71,9 +71,9 @@ func (s *Sessions) call(ctx context.Context, slot uint16, method uint32, req, re
 	return s.c.ExecuteInto(ctx, s.c.ShardAt(slot), conn.Op{Type: typeID, Number: method}, req, resp)
 }
 
-// end executes an operation that ends sessions of a user. It removes the user's sessions from the cache even if the
+// endSessions executes an operation that ends sessions of a user. It removes the user's sessions from the cache even if the
 // operation fails, because the outcome may be unknown.
-func (s *Sessions) end(ctx context.Context, user UserKey, method uint32, req proto.Message) (int, error) {
+func (s *Sessions) endSessions(ctx context.Context, user UserKey, method uint32, req proto.Message) (int, error) {
 	defer s.cache.invalidateUser(user)
 	var resp pb.RevokedSessions
 	if err := s.call(ctx, binary.BigEndian.Uint16(user[:]), method, req, &resp); err != nil {
@@ -127,7 +127,7 @@ func (s *Sessions) Refresh(ctx context.Context, refreshToken string, options ...
 	}
 
 	req := &pb.RefreshSessionRequest{RefreshToken: refreshToken}
-	if req.Ip, req.Device, err = origin(options); err != nil {
+	if req.Ip, req.Device, err = presentedFrom(options); err != nil {
 		return Tokens{}, err
 	}
 	return s.exchange(ctx, t.Session, methodRefresh, req)
@@ -152,7 +152,7 @@ func (s *Sessions) rotate(ctx context.Context, req *pb.RotateSessionRequest, opt
 		return Tokens{}, err
 	}
 
-	if req.Ip, req.Device, err = origin(options); err != nil {
+	if req.Ip, req.Device, err = presentedFrom(options); err != nil {
 		return Tokens{}, err
 	}
 	return s.exchange(ctx, t.Session, methodRotate, req)
@@ -195,7 +195,7 @@ func (s *Sessions) Logout(ctx context.Context, token string, scopes ...LogoutSco
 		req.WholeLogin = req.WholeLogin || scope == WholeLogin
 		req.Everywhere = req.Everywhere || scope == Everywhere
 	}
-	return s.end(ctx, userOf(t.Session), methodLogout, req)
+	return s.endSessions(ctx, userOf(t.Session), methodLogout, req)
 }
 
 // Revoke revokes a session by its id. It returns false if the session had already ended.
@@ -204,7 +204,7 @@ func (s *Sessions) Revoke(ctx context.Context, id string) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	n, err := s.end(ctx, userOf(parsedID), methodRevoke, &pb.RevokeSessionRequest{SessionId: id})
+	n, err := s.endSessions(ctx, userOf(parsedID), methodRevoke, &pb.RevokeSessionRequest{SessionId: id})
 	return n > 0, err
 }
 
@@ -243,7 +243,7 @@ func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...Rev
 	if err := checkFieldLengths(namedField{"user_id", userID}, namedField{"except", req.Except}, namedField{"login", req.Login}); err != nil {
 		return 0, err
 	}
-	return s.end(ctx, UserKeyOf(userID), methodRevokeUser, req)
+	return s.endSessions(ctx, UserKeyOf(userID), methodRevokeUser, req)
 }
 
 // EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
@@ -252,7 +252,7 @@ func (s *Sessions) EraseUser(ctx context.Context, userID string) (int, error) {
 	if err := checkFieldLengths(namedField{"user_id", userID}); err != nil {
 		return 0, err
 	}
-	return s.end(ctx, UserKeyOf(userID), methodEraseUser, &pb.EraseUserRequest{UserId: userID})
+	return s.endSessions(ctx, UserKeyOf(userID), methodEraseUser, &pb.EraseUserRequest{UserId: userID})
 }
 
 // Get returns a session by its id. Ended sessions remain available for up to 30 days.

@@ -65,8 +65,8 @@ func (o *ValidateOption) add(p *ValidateOption) {
 	}
 }
 
-// origin returns the IP address and the device that options set with FromIP and OnDevice.
-func origin(options []ValidateOption) (ip string, device *structpb.Struct, err error) {
+// presentedFrom returns the IP address and the device that options set with FromIP and OnDevice.
+func presentedFrom(options []ValidateOption) (ip string, device *structpb.Struct, err error) {
 	var o ValidateOption
 	for i := range options {
 		o.add(&options[i])
@@ -134,8 +134,8 @@ func (s *Sessions) validateAndCache(ctx context.Context, token string, o Validat
 	return v.Validation, err
 }
 
-// validated is the result of a validation by the cluster.
-type validated struct {
+// remoteValidation is the result of a validation by the cluster.
+type remoteValidation struct {
 	Validation
 	device []byte    // the presented device, encoded
 	size   int       // size of the response in bytes
@@ -143,30 +143,30 @@ type validated struct {
 }
 
 // validateRemote validates a token on the shard of its session.
-func (s *Sessions) validateRemote(ctx context.Context, shard uint32, token string, o *ValidateOption) (v validated, err error) {
+func (s *Sessions) validateRemote(ctx context.Context, shard uint32, token string, o *ValidateOption) (v remoteValidation, err error) {
 	if err = checkFieldLengths(namedField{"ip", o.ip}); err != nil {
-		return validated{}, err
+		return remoteValidation{}, err
 	}
 	if v.device, err = encodedDevice(o.device); err != nil {
-		return validated{}, err
+		return remoteValidation{}, err
 	}
 
 	req := &pb.PresentedToken{Token: token, Ip: o.ip, Device: v.device, WithoutAttributes: o.withoutAttributes}
 	result, err := s.c.Execute(ctx, shard, conn.Op{Type: typeID, Number: methodValidate}, req)
 	if err != nil {
-		return validated{}, err
+		return remoteValidation{}, err
 	}
 
 	resp := pb.HeldValidationFromVTPool()
 	defer resp.ReturnToVTPool()
 
 	if err := result.Decode(resp); err != nil {
-		return validated{}, err
+		return remoteValidation{}, err
 	}
 
 	v.Validation = Validation{Valid: resp.Valid, Reason: Reason(strings.Clone(resp.Reason))}
 	if v.Session, err = session(resp.Session); err != nil {
-		return validated{}, err
+		return remoteValidation{}, err
 	}
 
 	v.size, v.at = len(result.Response), result.Time()

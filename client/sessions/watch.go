@@ -114,10 +114,10 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 // watcher follows one shard's events across leader changes.
 type watcher struct {
 	span
-	c     *conn.Conn
-	start func(span) // starts the watcher of another shard
-	out   chan<- Event
-	last  uint64 // highest index of the events that were yielded
+	c         *conn.Conn
+	start     func(span) // starts the watcher of another shard
+	out       chan<- Event
+	lastIndex uint64 // highest index of the events that were yielded
 }
 
 func (w *watcher) emit(ctx context.Context, e Event) {
@@ -182,11 +182,11 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 		idleTimer.Stop() // time spent in the caller's loop body is not leader inactivity
 
 		// A new leader may repeat events of the previous one. All events of one log entry are in the same response.
-		lastYielded := w.last
+		lastYielded := w.lastIndex
 		for _, e := range resp.Events {
 			if e.Index > lastYielded {
 				w.emit(ctx, eventFromProto(e))
-				w.last = max(w.last, e.Index)
+				w.lastIndex = max(w.lastIndex, e.Index)
 			}
 		}
 
@@ -199,7 +199,7 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 }
 
 // ping sends pings until the stream ends.
-func (w *watcher) ping(ctx context.Context, st events) {
+func (w *watcher) ping(ctx context.Context, st followClient) {
 	for n := uint64(1); ; n++ {
 		if st.Send(&pb.FollowRequest{Shard: w.shard, Ping: n, WithUserIds: true, EndSlot: w.end}) != nil {
 			return // follow reports the reason

@@ -236,7 +236,7 @@ func (b *activityBench) compareQueries(ctx context.Context) error {
 
 	dir := filepath.Join(b.dir, "export")
 	var export struct{ Files []struct{ Events, Bytes int } }
-	if err := b.h.command(ctx, &export, "activity", "export", "bench", dir); err != nil {
+	if err := b.h.runCLIJSON(ctx, &export, "activity", "export", "bench", dir); err != nil {
 		return err
 	}
 

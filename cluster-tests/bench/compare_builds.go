@@ -61,7 +61,7 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer, work string) (string, error) {
 	args := append([]string{"bench", "--warmup", s.warmup.String(), "--duration", s.duration.String()}, strings.Fields(work)...)
 	workload := strings.Fields(work)[0]
-	if help, err := clusters[0].output(ctx, "bench", "--help"); err != nil || !strings.Contains(help, workload) {
+	if help, err := clusters[0].runCLI(ctx, "bench", "--help"); err != nil || !strings.Contains(help, workload) {
 		return "not supported by the other binary | | | | |", err
 	}
 
@@ -69,7 +69,7 @@ func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer,
 	for runIndex := range 2 * s.rounds {
 		i := (runIndex + runIndex/2) % 2 // alternate which build runs first
 		var r benchResult
-		if err := clusters[i].command(ctx, &r, args...); err != nil {
+		if err := clusters[i].runCLIJSON(ctx, &r, args...); err != nil {
 			return "", err
 		}
 		if r.Errors+r.Unknown > 0 {

@@ -198,7 +198,7 @@ func (s *settings) measureViewers(ctx context.Context, h *holdfastPeer, v *viewe
 
 	time.Sleep(s.warmup)
 	length := 2 * s.duration
-	idle, err := cpuShares(h, length)
+	idle, err := cpuPercentages(h, length)
 	if err != nil {
 		return "", err
 	}
@@ -225,14 +225,14 @@ func (s *settings) measureViewers(ctx context.Context, h *holdfastPeer, v *viewe
 
 	time.Sleep(s.warmup)
 	refreshes.Store(0)
-	busy, err := cpuShares(h, length)
+	busy, err := cpuPercentages(h, length)
 	return fmt.Sprintf("%d viewers of %d pages make %.0f refreshes per second. They add %.1f %% of a core to their node, which uses %.1f %% without them; "+
 		"the target is 5 %%. All nodes together go from %.1f %% to %.1f %%.\n", viewers, len(sections), float64(refreshes.Load())/length.Seconds(),
 		busy[0]-idle[0], idle[0], idle[1], busy[1]), errors.Join(err, context.Cause(ctx))
 }
 
-// cpuShares returns the CPU usage of the first node and of all nodes, as percentages of one core.
-func cpuShares(h *holdfastPeer, length time.Duration) (shares [2]float64, _ error) {
+// cpuPercentages returns the CPU usage of the first node and of all nodes, as percentages of one core.
+func cpuPercentages(h *holdfastPeer, length time.Duration) (shares [2]float64, _ error) {
 	var g errgroup.Group
 	for i, part := range []*holdfastPeer{{nodes: h.nodes[:1]}, h} {
 		g.Go(func() error {

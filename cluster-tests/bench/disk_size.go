@@ -46,14 +46,14 @@ func bytesPerSession(ctx context.Context, dir string) (float64, error) {
 // bytesPerLink returns the size of a link on disk, with its URL and without clicks. Each user has 100 links.
 func bytesPerLink(ctx context.Context, dir string, n int) (float64, error) {
 	return bytesStored(ctx, filepath.Join(dir, "links"), links.Type(), links.OpInsert, n, func(i int) []byte {
-		req := pb.Insert{Link: &pb.Link{ShortCode: codeOf(i), LongUrl: longURL(i), UserId: "user-" + strconv.Itoa(i/100)}}
+		req := pb.Insert{Link: &pb.Link{ShortCode: shortCodeOf(i), LongUrl: longURL(i), UserId: "user-" + strconv.Itoa(i/100)}}
 		body, _ := req.MarshalVT() // never fails
 		return body
 	})
 }
 
-// codeOf returns the short code of link i. Codes are deterministic, but look random.
-func codeOf(i int) string {
+// shortCodeOf returns the short code of link i. Codes are deterministic, but look random.
+func shortCodeOf(i int) string {
 	sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
 	return base64.RawURLEncoding.EncodeToString(sum[:])[:7]
 }

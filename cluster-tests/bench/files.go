@@ -34,10 +34,10 @@ type transfer func(ctx context.Context, caller int, data []byte) error
 // filesBench holds the state shared by the file benchmarks.
 type filesBench struct {
 	*settings
-	binary       string
-	data         []byte
-	tusd, copies transfer // upload to the two baselines: tusd, and a server that syncs three copies of each file
-	table, notes strings.Builder
+	binary                           string
+	data                             []byte
+	uploadToTusd, uploadToCopyServer transfer // upload to the two baselines: tusd, and a server that syncs three copies of each file
+	table, notes                     strings.Builder
 }
 
 // measureFiles compares Holdfast's uploads with two baselines: tusd on the same bucket, and a server that writes three plain files.
@@ -73,8 +73,8 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 		defer peer.stop()
 	}
 
-	b.tusd, b.copies = newUploader("/", addrs[0]).upload, newUploader("/", addrs[1]).post
-	err = awaitSuccess(ctx, "start the baselines", func() error { return errors.Join(b.tusd(ctx, 0, b.data), b.copies(ctx, 0, nil)) })
+	b.uploadToTusd, b.uploadToCopyServer = newUploader("/", addrs[0]).upload, newUploader("/", addrs[1]).post
+	err = awaitSuccess(ctx, "start the baselines", func() error { return errors.Join(b.uploadToTusd(ctx, 0, b.data), b.uploadToCopyServer(ctx, 0, nil)) })
 	if err != nil {
 		return err
 	}
@@ -148,8 +148,8 @@ func (b *filesBench) compareRates(ctx context.Context, what, unit, peerName stri
 	return nil
 }
 
-// largeRate has each client send one large file, and returns the throughput in MiB/s.
-func (b *filesBench) largeRate(ctx context.Context, send transfer) (float64, error) {
+// largeFileRate has each client send one large file, and returns the throughput in MiB/s.
+func (b *filesBench) largeFileRate(ctx context.Context, send transfer) (float64, error) {
 	begin := time.Now()
 	g, ctx := errgroup.WithContext(ctx)
 	for caller := range uploadCallers {
@@ -160,8 +160,8 @@ func (b *filesBench) largeRate(ctx context.Context, send transfer) (float64, err
 	return uploadCallers * largeFile / (1 << 20) / time.Since(begin).Seconds(), err
 }
 
-// smallRate uploads small files continuously, and returns the throughput in files per second.
-func (b *filesBench) smallRate(ctx context.Context, send transfer) (float64, error) {
+// smallFileRate uploads small files continuously, and returns the throughput in files per second.
+func (b *filesBench) smallFileRate(ctx context.Context, send transfer) (float64, error) {
 	l := load.Workload{Concurrency: uploadCallers, Keys: largeFile / smallFile, Warmup: b.warmup, Duration: b.duration}
 	r := l.Run(ctx, func(ctx context.Context, caller, key int) error {
 		return send(ctx, caller, b.data[key*smallFile:][:smallFile])
@@ -173,14 +173,14 @@ func (b *filesBench) measureBucketUploads(ctx context.Context, h *holdfastPeer, 
 	if err := b.checksDuringUploads(ctx, h, u, "to a bucket"); err != nil {
 		return err
 	}
-	return b.compareRates(ctx, "64 MiB, in a bucket", "MiB/s", "tusd", u.upload, b.tusd, b.largeRate)
+	return b.compareRates(ctx, "64 MiB, in a bucket", "MiB/s", "tusd", u.upload, b.uploadToTusd, b.largeFileRate)
 }
 
 func (b *filesBench) measureClusterUploads(ctx context.Context, h *holdfastPeer, u *uploader) error {
 	if err := b.checksDuringUploads(ctx, h, u, "to the cluster"); err != nil {
 		return err
 	}
-	return b.compareRates(ctx, "64 MiB, in the cluster", "MiB/s", "three synced files", u.upload, b.copies, b.largeRate)
+	return b.compareRates(ctx, "64 MiB, in the cluster", "MiB/s", "three synced files", u.upload, b.uploadToCopyServer, b.largeFileRate)
 }
 
 // checksDuringUploads measures the latency of rate-limit checks while all clients upload as fast as they can.
@@ -191,7 +191,7 @@ func (b *filesBench) checksDuringUploads(ctx context.Context, h *holdfastPeer, u
 	var g errgroup.Group
 	g.Go(func() (err error) {
 		for err == nil {
-			_, err = b.largeRate(uploading, u.upload)
+			_, err = b.largeFileRate(uploading, u.upload)
 		}
 		return err
 	})
@@ -208,14 +208,14 @@ func (b *filesBench) checksDuringUploads(ctx context.Context, h *holdfastPeer, u
 
 // measureSmallFiles measures the throughput of small files, and the latency of resuming an upload on another node.
 func (b *filesBench) measureSmallFiles(ctx context.Context, _ *holdfastPeer, u *uploader) error {
-	if err := b.compareRates(ctx, "4 KiB, in the cluster", "files/s", "tusd", u.upload, b.tusd, b.smallRate); err != nil {
+	if err := b.compareRates(ctx, "4 KiB, in the cluster", "files/s", "tusd", u.upload, b.uploadToTusd, b.smallFileRate); err != nil {
 		return err
 	}
 
 	times := make([]time.Duration, 500)
 	for i := range times {
 		var err error
-		if times[i], err = b.resume(ctx, u, i); err != nil {
+		if times[i], err = b.timeResume(ctx, u, i); err != nil {
 			return err
 		}
 	}
@@ -226,9 +226,9 @@ func (b *filesBench) measureSmallFiles(ctx context.Context, _ *holdfastPeer, u *
 	return nil
 }
 
-// resume starts an upload on one node, and returns the time needed to fetch the upload's offset from a second node and
+// timeResume starts an upload on one node, and returns the time needed to fetch the upload's offset from a second node and
 // send the next chunk there.
-func (b *filesBench) resume(ctx context.Context, u *uploader, host int) (time.Duration, error) {
+func (b *filesBench) timeResume(ctx context.Context, u *uploader, host int) (time.Duration, error) {
 	path, err := u.create(ctx, host, largeFile/4)
 	if err != nil {
 		return 0, err

@@ -48,7 +48,7 @@ func flagDocument(first, end int) string {
 	return `{"flags": {` + strings.Join(members, ",") + `}}`
 }
 
-func waitFor(ctx context.Context, f *flags.Flags, revision uint32) error {
+func waitForRevision(ctx context.Context, f *flags.Flags, revision uint32) error {
 	ctx, cancel := context.WithTimeout(ctx, flagTimeout)
 	defer cancel()
 	return f.WaitFor(ctx, revision)
@@ -105,7 +105,7 @@ func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (str
 	}
 
 	flagd := evaluator.NewJSON(log, state)
-	if err := errors.Join(flagd.SetState(flagdsync.DataSync{Source: "bench", FlagData: text}), waitFor(ctx, sdk, written.Revision)); err != nil {
+	if err := errors.Join(flagd.SetState(flagdsync.DataSync{Source: "bench", FlagData: text}), waitForRevision(ctx, sdk, written.Revision)); err != nil {
 		return "", err
 	}
 
@@ -176,7 +176,7 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 		}
 		defer c.Close()
 
-		if err := waitFor(ctx, c.Flags(project), 0); err != nil {
+		if err := waitForRevision(ctx, c.Flags(project), 0); err != nil {
 			return "", err
 		}
 

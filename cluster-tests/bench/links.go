@@ -96,7 +96,7 @@ func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *
 	}
 
 	put := func(ctx context.Context, _, key int) error {
-		_, err := etcd.client.Put(ctx, codeOf(int(puts.Add(1))), longURL(key))
+		_, err := etcd.client.Put(ctx, shortCodeOf(int(puts.Add(1))), longURL(key))
 		return err
 	}
 	if err = put(ctx, 0, 0); err == nil { // waits until etcd has a leader

@@ -161,9 +161,9 @@ const manyKeys = 1_000_000
 
 // system is Holdfast or a baseline, with the operations to measure and their results.
 type system struct {
-	name   string
-	check  load.OpFunc // an exact, durable rate-limit decision
-	single load.OpFunc // the fastest durable write of the system, for measurements with one caller
+	name        string
+	check       load.OpFunc // an exact, durable rate-limit decision
+	serialWrite load.OpFunc // the fastest durable write of the system, for measurements with one caller
 	// sessions fills in the operations of a sessionStore for this system.
 	sessions          func(*sessionStore)
 	close             func()
@@ -180,19 +180,19 @@ func (s *settings) start(ctx context.Context) (systems []*system, h *holdfastPee
 			if h, err = startHoldfast(ctx, s.dir, s.shards); err != nil {
 				return systems, nil, err
 			}
-			systems = append(systems, &system{name: name, check: h.check, single: h.check, sessions: h.sessions, close: h.close})
+			systems = append(systems, &system{name: name, check: h.check, serialWrite: h.check, sessions: h.sessions, close: h.close})
 		case "etcd":
 			p, err := startEtcd(ctx, s.dir)
 			if err != nil {
 				return systems, h, err
 			}
-			systems = append(systems, &system{name: name, check: p.increment, single: p.put, sessions: p.sessions, close: p.close})
+			systems = append(systems, &system{name: name, check: p.increment, serialWrite: p.put, sessions: p.sessions, close: p.close})
 		case "redis":
 			p, err := startRedis(ctx, s.dir)
 			if err != nil {
 				return systems, h, err
 			}
-			systems = append(systems, &system{name: name, check: p.check, single: p.check, sessions: p.sessions, close: p.close})
+			systems = append(systems, &system{name: name, check: p.check, serialWrite: p.check, sessions: p.sessions, close: p.close})
 		default:
 			return systems, h, fmt.Errorf("unknown system %q: use holdfast, etcd or redis", name)
 		}
@@ -239,7 +239,7 @@ func (s *settings) measureLimits(ctx context.Context) error {
 		for _, sys := range systems {
 			sys.concurrentResults = append(sys.concurrentResults, many.Run(ctx, sys.check))
 			fmt.Printf("round %d  %-8s  check, 256 clients  %s\n", round+1, sys.name, describe(sys.concurrentResults[round]))
-			sys.serialResults = append(sys.serialResults, one.Run(ctx, sys.single))
+			sys.serialResults = append(sys.serialResults, one.Run(ctx, sys.serialWrite))
 			fmt.Printf("round %d  %-8s  one client          %s\n", round+1, sys.name, describe(sys.serialResults[round]))
 			if ctx.Err() != nil {
 				return ctx.Err()

@@ -153,7 +153,7 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 			return "", err
 		}
 
-		if rate, err = n.ownMailRate(ctx, ownSink, round); err != nil {
+		if rate, err = n.holdfastMailRate(ctx, ownSink, round); err != nil {
 			return "", err
 		}
 
@@ -165,8 +165,8 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 		mails, mailBytes, median(own), median(peer), median(own)/median(peer)), nil
 }
 
-// ownMailRate returns Holdfast's throughput in mails per second.
-func (n *notifier) ownMailRate(ctx context.Context, sink string, round int) (float64, error) {
+// holdfastMailRate returns Holdfast's throughput in mails per second.
+func (n *notifier) holdfastMailRate(ctx context.Context, sink string, round int) (float64, error) {
 	// Changing the provider resets its circuit breaker, which opened when the previous sink exited.
 	from := fmt.Sprint("shop", round, "@example.com")
 	if _, err := n.api.PutProvider(ctx, &notifications.Provider{Name: "mail", Kind: "smtp", Url: "smtp://" + sink + "?tls=off", From: from}); err != nil {

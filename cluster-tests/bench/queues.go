@@ -41,15 +41,15 @@ type taskQueue interface {
 // handler processes a task. complete acknowledges the task, and returns once the cluster has confirmed that.
 type handler func(payload []byte, complete func() error)
 
-// payloadWith returns a payload that begins with n. The rest is random, so that it cannot be compressed.
-func payloadWith(n int64) []byte {
+// payloadWithNumber returns a payload that begins with n. The rest is random, so that it cannot be compressed.
+func payloadWithNumber(n int64) []byte {
 	b := make([]byte, payloadBytes)
 	binary.BigEndian.PutUint64(b, uint64(n))
 	_, _ = rand.Read(b[8:]) // never fails
 	return b
 }
 
-func numberIn(payload []byte) int64 { return int64(binary.BigEndian.Uint64(payload)) }
+func payloadNumber(payload []byte) int64 { return int64(binary.BigEndian.Uint64(payload)) }
 
 type holdfastQueue struct {
 	api  *queues.Queues
@@ -103,7 +103,7 @@ func (q holdfastQueue) fill(ctx context.Context, n int, due time.Time) error {
 	for ; n > 0; n -= workerBatch {
 		tasks := make([]queues.NewTask, min(n, workerBatch))
 		for i := range tasks {
-			tasks[i] = queues.NewTask{Payload: payloadWith(due.UnixMilli()), RunAt: due}
+			tasks[i] = queues.NewTask{Payload: payloadWithNumber(due.UnixMilli()), RunAt: due}
 		}
 
 		g.Go(func() error {
@@ -191,7 +191,7 @@ func (s *settings) compareQueues(ctx context.Context, h *holdfastPeer, table *st
 	}
 
 	return compare(ctx, "enqueue", func(q taskQueue) load.OpFunc {
-		return func(ctx context.Context, _, _ int) error { return q.enqueue(ctx, payloadWith(0)) }
+		return func(ctx context.Context, _, _ int) error { return q.enqueue(ctx, payloadWithNumber(0)) }
 	})
 }
 
@@ -208,7 +208,7 @@ func (l *lifecycles) work(q taskQueue) load.OpFunc {
 		l.waiting.Store(n, done)
 		defer l.waiting.Delete(n)
 
-		if err := q.enqueue(ctx, payloadWith(n)); err != nil {
+		if err := q.enqueue(ctx, payloadWithNumber(n)); err != nil {
 			return err
 		}
 
@@ -225,7 +225,7 @@ func (l *lifecycles) work(q taskQueue) load.OpFunc {
 
 func (l *lifecycles) handle(payload []byte, complete func() error) {
 	err := complete()
-	if done, ok := l.waiting.LoadAndDelete(numberIn(payload)); ok {
+	if done, ok := l.waiting.LoadAndDelete(payloadNumber(payload)); ok {
 		done.(chan error) <- err
 	}
 }
@@ -239,7 +239,7 @@ func dispatchDelays(ctx context.Context, q holdfastQueue, produce func(context.C
 	var failure error
 	var handled atomic.Int64
 	handle := func(payload []byte, complete func() error) {
-		d := time.Since(time.UnixMilli(numberIn(payload)))
+		d := time.Since(time.UnixMilli(payloadNumber(payload)))
 		err := complete()
 		mu.Lock()
 		defer mu.Unlock()

@@ -31,17 +31,17 @@ type benchResult struct {
 	P99                  float64 `json:"p99_us"`
 }
 
-// command runs the holdfast CLI against the cluster and decodes its output.
-func (p *holdfastPeer) command(ctx context.Context, result any, args ...string) error {
-	out, err := p.output(ctx, append(args, "--addr", p.grpc, "-o", "json")...)
+// runCLIJSON runs the holdfast CLI against the cluster and decodes its output.
+func (p *holdfastPeer) runCLIJSON(ctx context.Context, result any, args ...string) error {
+	out, err := p.runCLI(ctx, append(args, "--addr", p.grpc, "-o", "json")...)
 	if err != nil {
 		return err
 	}
 	return json.Unmarshal([]byte(out), result)
 }
 
-// output runs the holdfast binary that the cluster's nodes use, with the given arguments, and returns its standard output.
-func (p *holdfastPeer) output(ctx context.Context, args ...string) (string, error) {
+// runCLI runs the holdfast binary that the cluster's nodes use, with the given arguments, and returns its standard output.
+func (p *holdfastPeer) runCLI(ctx context.Context, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, p.nodes[0].cmd.Path, args...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
@@ -53,7 +53,7 @@ func (p *holdfastPeer) output(ctx context.Context, args ...string) (string, erro
 
 // bench runs holdfast bench with the policy from createPolicy.
 func (s *settings) bench(ctx context.Context, h *holdfastPeer, warmup, length time.Duration) (r benchResult, err error) {
-	err = h.command(ctx, &r, "bench", s.workload, "--resource", "bench", "--clients", fmt.Sprint(s.clients),
+	err = h.runCLIJSON(ctx, &r, "bench", s.workload, "--resource", "bench", "--clients", fmt.Sprint(s.clients),
 		"--warmup", warmup.String(), "--duration", length.String())
 	return r, err
 }
@@ -109,7 +109,7 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 			}()
 			var err error
 			if i > 0 {
-				err = h.command(ctx, new(any), "cluster", "split", shard)
+				err = h.runCLIJSON(ctx, new(any), "cluster", "split", shard)
 			}
 			if len(probed) > 0 || time.Since(begin) > length {
 				err = errors.Join(err, errors.New("the load ended before the split: use a longer -duration"))

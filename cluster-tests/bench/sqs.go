@@ -90,7 +90,7 @@ func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table
 	return nil
 }
 
-func textPayload() string { return fmt.Sprintf("%x", payloadWith(0)[:payloadBytes/2]) }
+func textPayload() string { return fmt.Sprintf("%x", payloadWithNumber(0)[:payloadBytes/2]) }
 
 func (q holdfastQueue) cycle(ctx context.Context, _ int) (int, error) {
 	batch := make([]queues.NewTask, sqsBatch)
@@ -170,7 +170,7 @@ func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, tex
 	for _, keys := range keyCounts {
 		tasks := make([]queues.NewTask, 2*fairKeys)
 		for i := range tasks {
-			tasks[i] = queues.NewTask{Payload: payloadWith(0), FairnessKey: "customer-" + strconv.Itoa(i%keys)}
+			tasks[i] = queues.NewTask{Payload: payloadWithNumber(0), FairnessKey: "customer-" + strconv.Itoa(i%keys)}
 		}
 		if _, err := api.EnqueueBatch(ctx, fmt.Sprint("keys-", keys), tasks); err != nil {
 			return err

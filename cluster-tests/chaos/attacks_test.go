@@ -47,15 +47,15 @@ func seedLargeResponses(t *testing.T, shop target) {
 	for range 30 {
 		payload := make([]byte, 190_000)
 		_, _ = rand.Read(payload) // never fails
-		shop.must(t, "POST", "queues/shop%2Fq/tasks", `{"payload_base64": "`+base64.StdEncoding.EncodeToString(payload)+`"}`)
+		shop.mustSend(t, "POST", "queues/shop%2Fq/tasks", `{"payload_base64": "`+base64.StdEncoding.EncodeToString(payload)+`"}`)
 	}
 
 	for i := range 4 {
-		shop.must(t, "PUT", fmt.Sprint("flags/shop/big", i), `{"state": "ENABLED", "variants": {"on": "`+strings.Repeat("x", 900_000)+`"}, "defaultVariant": "on"}`)
+		shop.mustSend(t, "PUT", fmt.Sprint("flags/shop/big", i), `{"state": "ENABLED", "variants": {"on": "`+strings.Repeat("x", 900_000)+`"}, "defaultVariant": "on"}`)
 	}
 
 	for range 1000 {
-		shop.must(t, "POST", "sessions", `{"user_id": "shop/ann", "device": {"agent": "`+strings.Repeat("x", 2000)+`"}}`)
+		shop.mustSend(t, "POST", "sessions", `{"user_id": "shop/ann", "device": {"agent": "`+strings.Repeat("x", 2000)+`"}}`)
 	}
 }
 
@@ -76,7 +76,7 @@ func attacks(t *testing.T) []attack {
 		overREST("Envoy: a file with many values", "POST", "policies:importEnvoy", envoy("{key: k, metadata: {a: ["+repeatJoined("a", 120_000)+"]}}")),
 		overREST("Envoy: a file with many aliases", "POST", "policies:importEnvoy",
 			envoy("{key: k, value: &v "+strings.Repeat("x", 4000)+"},"+repeatJoined("{key: k, value: *v}", 20_000))),
-		mostItemsOverGRPC(),
+		maxItemsOverGRPC(),
 		unreadResponses("gRPC: large lists that are never read", queuespb.Queues_ListTasks_FullMethodName, &queuespb.ListTasksRequest{Queue: "shop/q"}),
 		framesOfLists(t),
 		incompleteRequests("gRPC: large requests that never end", queuespb.Queues_ListTasks_FullMethodName),
@@ -139,9 +139,9 @@ func overGRPC(name string, run func(context.Context, *grpc.ClientConn)) attack {
 	}}
 }
 
-// mostItemsOverGRPC returns an attack that cycles through the repeated fields of all gRPC request messages. Each request fills one
+// maxItemsOverGRPC returns an attack that cycles through the repeated fields of all gRPC request messages. Each request fills one
 // such field with as many empty items as the node accepts, and is compressed.
-func mostItemsOverGRPC() attack {
+func maxItemsOverGRPC() attack {
 	type call struct {
 		method  string
 		request proto.Message

@@ -51,8 +51,8 @@ func readSettings(t *testing.T) settings {
 	if kinds := os.Getenv("CHAOS_KINDS"); kinds != "" {
 		s.kinds = strings.Split(kinds, ",")
 		for _, kind := range s.kinds {
-			if kind != overloaded && kind != planted && !slices.Contains(allKinds(), kind) {
-				t.Fatalf("CHAOS_KINDS: unknown kind %q; choose from %s, %s and %s", kind, strings.Join(allKinds(), ", "), planted, overloaded)
+			if kind != overloadKind && kind != injectedBugsKind && !slices.Contains(allKinds(), kind) {
+				t.Fatalf("CHAOS_KINDS: unknown kind %q; choose from %s, %s and %s", kind, strings.Join(allKinds(), ", "), injectedBugsKind, overloadKind)
 			}
 		}
 	}
@@ -66,8 +66,8 @@ func readSettings(t *testing.T) settings {
 
 // These values of CHAOS_KINDS select separate tests instead of a kind of history.
 const (
-	overloaded = "overload"
-	planted    = "planted"
+	overloadKind     = "overload"
+	injectedBugsKind = "planted"
 )
 
 // wants reports whether CHAOS_KINDS selects the given kind of history. An empty list selects all kinds.
@@ -84,7 +84,7 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 	case mixed:
 		p.Kinds = nil
 		for _, n := range nemeses {
-			if !n.behind && !n.grows && !n.spare && !n.splits && (n.needs == nil || n.needs() == nil) {
+			if !n.needsShortLogs && !n.needsSingleNodeStart && !n.needsSpareNode && !n.splits && (n.checkSupport == nil || n.checkSupport() == nil) {
 				p.Kinds = append(p.Kinds, n.name)
 			}
 		}
@@ -113,16 +113,16 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 	return p
 }
 
-// missing returns an error if this machine lacks something that the plan needs.
-func (p *Plan) missing() error {
+// checkRequirements returns an error if this machine lacks something that the plan needs.
+func (p *Plan) checkRequirements() error {
 	list, err := nemesesOf(p.Kinds)
 	if err != nil {
 		return nil //nolint:nilerr // Run reports the unknown kind
 	}
 
 	for _, n := range list {
-		if n.needs != nil {
-			if err := n.needs(); err != nil {
+		if n.checkSupport != nil {
+			if err := n.checkSupport(); err != nil {
 				return err
 			}
 		}
@@ -161,7 +161,7 @@ func TestChaos(t *testing.T) {
 			return true
 		}
 
-		err := s.plan(kind, 3).missing()
+		err := s.plan(kind, 3).checkRequirements()
 		if err != nil {
 			t.Logf("skip %s: %v", kind, err)
 		}
@@ -208,7 +208,7 @@ func TestChaos(t *testing.T) {
 	}
 
 	if len(s.kinds) == 0 {
-		catchUp(t, opCounts, func(types []models.Type) {
+		runUnderrepresentedTypes(t, opCounts, func(types []models.Type) {
 			run(i, types)
 			i++
 		})
@@ -217,10 +217,10 @@ func TestChaos(t *testing.T) {
 	t.Log("\n" + opCounts.Table())
 }
 
-// catchUp runs extra histories for the data types that received less than 5% of the operations, and fails the test if they still
+// runUnderrepresentedTypes runs extra histories for the data types that received less than 5% of the operations, and fails the test if they still
 // fall short. A type can be underrepresented by chance, because far fewer operations complete under some faults than under others.
 // opCounts holds the operations per data type, and runHistory must add the operations of each extra history to it.
-func catchUp(t *testing.T, opCounts models.OpCounts, runHistory func(types []models.Type)) {
+func runUnderrepresentedTypes(t *testing.T, opCounts models.OpCounts, runHistory func(types []models.Type)) {
 	t.Helper()
 	const maxExtraHistories = 20
 	for n := 0; !t.Failed(); n++ {

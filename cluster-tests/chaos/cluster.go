@@ -421,7 +421,7 @@ func (n *Node) start(cmd *exec.Cmd) error {
 // command returns the command line of the node.
 func (n *Node) command() *exec.Cmd {
 	p := n.env
-	args := slices.Concat(p.wrap, []string{
+	args := slices.Concat(p.commandPrefix, []string{
 		cmp.Or(n.release.Path, n.c.binary), "start", "--name", n.Name, "--data", n.data, "--log-format", "json", "--checksum-interval", cmp.Or(n.c.opts.Checksum, checksumInterval).String(),
 		"--grpc", p.grpc, "--http", p.http, "--peer", p.peer, "--gossip", p.gossip,
 	}, p.flags, n.join, strings.Fields(n.release.Flags))

@@ -13,8 +13,8 @@ import (
 // diskBytes is the size of a node's own file system. The image is a sparse file, so most of it takes no space.
 const diskBytes = 768 << 20
 
-// missingForDisks returns an error if this machine cannot give each node its own file system.
-func missingForDisks() error {
+// checkDiskSupport returns an error if this machine cannot give each node its own file system.
+func checkDiskSupport() error {
 	if os.Geteuid() != 0 {
 		return errors.New("a file system for each node needs root")
 	}

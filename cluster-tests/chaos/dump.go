@@ -152,7 +152,7 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 	for shard, replicas := range byShard {
 		log, violations := check.Merge(shard, replicas)
 		violate(violations)
-		sums := comparisons(log)
+		sums := countComparisons(log)
 		res.Checksums += sums
 
 		if sums == 0 && settled != nil {
@@ -182,12 +182,12 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 		}
 
 		unclear := r.w.loads.CountUnexpectedUnverifiable(ops, replayed.UnverifiableOps)
-		if float64(unclear) > maxUnclearFraction*float64(res.Replayed) {
+		if float64(unclear) > maxUnverifiableFraction*float64(res.Replayed) {
 			r.violate("the models could not evaluate %d queries, while %d responses were checked; they should have evaluated %d of them", res.Unverifiable, res.Replayed, unclear)
 		}
 	}
 
-	r.judged.Add(r.w.loads.Judge(ops, r.shardTimes))
+	r.typeCheckResult.Add(r.w.loads.Judge(ops, r.shardTimes))
 	for _, sequences := range r.w.loads.Sequences() {
 		sampled := check.Porcupine(ops, check.Sampling{LinearizabilitySpec: sequences, Dir: r.c.opts.Dir})
 		violate(sampled.Violations)
@@ -198,16 +198,16 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 		res.Unsampled += sampled.UncheckedOps
 	}
 
-	violate(r.judged.Violations)
-	for _, what := range r.judged.Vacuous() {
+	violate(r.typeCheckResult.Violations)
+	for _, what := range r.typeCheckResult.Vacuous() {
 		r.recordShortfall("nothing was checked: there were no %s", what)
 	}
 
-	res.Examined = r.judged.Examined
+	res.Examined = r.typeCheckResult.Examined
 }
 
-// maxUnclearFraction limits the number of results that the models unexpectedly could not predict, as a fraction of all checked results.
-const maxUnclearFraction = 0.01
+// maxUnverifiableFraction limits the number of results that the models unexpectedly could not predict, as a fraction of all checked results.
+const maxUnverifiableFraction = 0.01
 
 // shardTimeTolerance is the tolerated difference between shard time and the clients' time. Both come from this machine's clock,
 // but they can differ because a leader reads the wall clock when it is elected and adds the elapsed milliseconds from then on.

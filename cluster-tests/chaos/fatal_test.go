@@ -20,7 +20,7 @@ func TestRunReportsStartFailureAsViolation(t *testing.T) {
 
 	total := newTally()
 	total.add(res)
-	if page := (figures{"none": total}).page(); !strings.Contains(page, "| none | 1 |") || total.Violations != 1 {
+	if page := (totalsByKind{"none": total}).page(); !strings.Contains(page, "| none | 1 |") || total.Violations != 1 {
 		t.Errorf("the results page lacks the failed history:\n%s", page)
 	}
 }
@@ -34,7 +34,7 @@ func TestAbortedHistoryIsChecked(t *testing.T) {
 	}
 
 	r.nemeses = []nemesis{{name: "no end", minDuration: 300 * time.Millisecond, keepsQuorum: true, inject: func(r *run) (func() error, error) {
-		r.w.await(20)
+		r.w.awaitSteps(20)
 		r.describe("n2 goes for good", r.c.Nodes[1])
 		r.c.Nodes[1].Kill()
 		return func() error { return errors.New("it is not found") }, nil

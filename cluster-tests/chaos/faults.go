@@ -21,11 +21,11 @@ type nemesis struct {
 	keepsQuorum bool
 	// disks is set if nodes need file systems of their own.
 	disks bool
-	// needs returns an error if this machine cannot inject the fault. A nil function means that any machine can.
-	needs func() error
+	// checkSupport returns an error if this machine cannot inject the fault. A nil function means that any machine can.
+	checkSupport func() error
 	// These fields are set if the fault needs a special cluster: one that truncates its Raft logs, one that starts with a single node,
 	// or one with a spare node, respectively. Mixed histories exclude such faults.
-	behind, grows, spare bool
+	needsShortLogs, needsSingleNodeStart, needsSpareNode bool
 	// splits is set if the fault splits a shard. Such faults are used only in the split histories.
 	splits bool
 	// inject injects the fault and returns a function that undoes it.
@@ -50,24 +50,24 @@ var nemeses = []nemesis{
 	{name: "bad-network", minDuration: 4 * time.Second, inject: (*run).impairAll},
 	{name: "transfer", minDuration: 10 * time.Millisecond, keepsQuorum: true, inject: (*run).transfer},
 	{name: "rolling-restart", minDuration: time.Millisecond, keepsQuorum: true, inject: (*run).rollingRestart},
-	{name: "disk-full", minDuration: 2 * time.Second, keepsQuorum: true, disks: true, needs: missingForDisks, inject: onLeader((*run).fillDisk)},
-	{name: "disk-hang", minDuration: 5 * time.Second, keepsQuorum: true, disks: true, needs: missingForDisks, inject: onLeader((*run).hangDisk)},
+	{name: "disk-full", minDuration: 2 * time.Second, keepsQuorum: true, disks: true, checkSupport: checkDiskSupport, inject: onLeader((*run).fillDisk)},
+	{name: "disk-hang", minDuration: 5 * time.Second, keepsQuorum: true, disks: true, checkSupport: checkDiskSupport, inject: onLeader((*run).hangDisk)},
 	{name: "slow-follower", minDuration: 4 * time.Second, keepsQuorum: true, inject: onFollower((*run).slow)},
 	{name: "hot-shard", minDuration: 3 * time.Second, keepsQuorum: true, inject: (*run).heatShard},
 	{name: "fd-limit", minDuration: 4 * time.Second, keepsQuorum: true, inject: onLeader((*run).limitFiles)},
-	{name: "out-of-memory", minDuration: 2500 * time.Millisecond, keepsQuorum: true, needs: missingForMemory, inject: onLeader((*run).starveMemory)},
+	{name: "out-of-memory", minDuration: 2500 * time.Millisecond, keepsQuorum: true, checkSupport: checkMemoryLimitSupport, inject: onLeader((*run).starveMemory)},
 	{name: "wipe", minDuration: time.Second, keepsQuorum: true, inject: (*run).wipe},
 	{name: "bit-rot", minDuration: time.Millisecond, keepsQuorum: true, inject: (*run).corruptState},
-	{name: "fall-behind", minDuration: time.Millisecond, keepsQuorum: true, behind: true, inject: onFollower((*run).leaveBehind)},
-	{name: "replace", minDuration: time.Millisecond, keepsQuorum: true, spare: true, inject: (*run).replaceLiveNode},
-	{name: "join", minDuration: time.Millisecond, grows: true, inject: (*run).join},
+	{name: "fall-behind", minDuration: time.Millisecond, keepsQuorum: true, needsShortLogs: true, inject: onFollower((*run).leaveBehind)},
+	{name: "replace", minDuration: time.Millisecond, keepsQuorum: true, needsSpareNode: true, inject: (*run).replaceLiveNode},
+	{name: "join", minDuration: time.Millisecond, needsSingleNodeStart: true, inject: (*run).join},
 	{name: "split", minDuration: time.Millisecond, keepsQuorum: true, splits: true, inject: (*run).splitAlone},
-	{name: "split-kill-leader", minDuration: 2500 * time.Millisecond, keepsQuorum: true, splits: true, inject: duringSplit((*run).killOne)},
-	{name: "split-kill-all", minDuration: time.Millisecond, splits: true, inject: duringSplit(func(r *run, _ *Node) (func() error, error) { return r.kill(r.c.Nodes...) })},
-	{name: "split-partition", minDuration: 4 * time.Second, keepsQuorum: true, splits: true, inject: duringSplit((*run).isolate)},
-	{name: "split-wipe", minDuration: time.Second, keepsQuorum: true, splits: true, inject: duringSplit((*run).wipeOne)},
-	{name: "split-absent", minDuration: time.Second, keepsQuorum: true, splits: true, inject: splitDuring(onFollower((*run).killOne))},
-	{name: "split-fall-behind", minDuration: time.Millisecond, keepsQuorum: true, splits: true, behind: true, inject: splitDuring(onFollower((*run).leaveBehind))},
+	{name: "split-kill-leader", minDuration: 2500 * time.Millisecond, keepsQuorum: true, splits: true, inject: faultDuringSplit((*run).killOne)},
+	{name: "split-kill-all", minDuration: time.Millisecond, splits: true, inject: faultDuringSplit(func(r *run, _ *Node) (func() error, error) { return r.kill(r.c.Nodes...) })},
+	{name: "split-partition", minDuration: 4 * time.Second, keepsQuorum: true, splits: true, inject: faultDuringSplit((*run).isolate)},
+	{name: "split-wipe", minDuration: time.Second, keepsQuorum: true, splits: true, inject: faultDuringSplit((*run).wipeOne)},
+	{name: "split-absent", minDuration: time.Second, keepsQuorum: true, splits: true, inject: splitDuringFault(onFollower((*run).killOne))},
+	{name: "split-fall-behind", minDuration: time.Millisecond, keepsQuorum: true, splits: true, needsShortLogs: true, inject: splitDuringFault(onFollower((*run).leaveBehind))},
 }
 
 // nemesesOf returns the faults with the given names.
@@ -149,7 +149,7 @@ func (r *run) isolate(n *Node) (func() error, error) {
 // would be closed.
 func (r *run) vanish(n *Node) (func() error, error) {
 	r.describe(n.Name+" is cut off from nodes and clients", n)
-	return r.c.net.heal, r.separate([]int{r.indexOf(n)}, append(r.others(r.indexOf(n)), clients))
+	return r.c.net.heal, r.separate([]int{r.indexOf(n)}, append(r.others(r.indexOf(n)), clientsIndex))
 }
 
 // partitionMinority partitions a random minority of the nodes from the rest.
@@ -208,7 +208,7 @@ func (r *run) impairAll() (func() error, error) {
 
 // transfer moves the leadership of one shard.
 func (r *run) transfer() (func() error, error) {
-	leads, err := r.leads()
+	leads, err := r.awaitLeaders()
 	if err != nil {
 		return nil, err
 	}
@@ -241,7 +241,7 @@ func (r *run) rollingRestart() (func() error, error) {
 	r.describe("SIGTERM and start of every node, one after the other")
 	for _, i := range r.rng.Perm(len(r.c.Nodes)) {
 		n := r.c.Nodes[i]
-		leads, err := r.leads()
+		leads, err := r.awaitLeaders()
 		if err != nil {
 			return nil, err
 		}
@@ -321,7 +321,7 @@ func (n *Node) revive() error {
 // onLeader returns a fault that calls inject on a random node that leads a shard.
 func onLeader(inject func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
 	return func(r *run) (func() error, error) {
-		leads, err := r.leads()
+		leads, err := r.awaitLeaders()
 		if err != nil {
 			return nil, err
 		}
@@ -343,7 +343,7 @@ func onLeader(inject func(*run, *Node) (func() error, error)) func(*run) (func()
 // onFollower returns a fault that calls inject on the node that leads the fewest shards.
 func onFollower(inject func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
 	return func(r *run) (func() error, error) {
-		leads, err := r.leads()
+		leads, err := r.awaitLeaders()
 		if err != nil {
 			return nil, err
 		}
@@ -351,8 +351,8 @@ func onFollower(inject func(*run, *Node) (func() error, error)) func(*run) (func
 	}
 }
 
-// leads waits until every shard has a leader and returns the shards that each node leads.
-func (r *run) leads() (leads map[*Node][]uint32, err error) {
+// awaitLeaders waits until every shard has a leader and returns the shards that each node leads.
+func (r *run) awaitLeaders() (leads map[*Node][]uint32, err error) {
 	err = r.c.wait(recoveryTimeout, "leader of every shard", func() error {
 		if leads, err = r.c.Leaders(context.Background()); err != nil {
 			return err

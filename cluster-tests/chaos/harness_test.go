@@ -66,7 +66,7 @@ func TestPageUsesMaxPauseIfTooFewSamplesForP99(t *testing.T) {
 	many := &tally{Gaps: map[string][]time.Duration{"transfer": slices.Repeat([]time.Duration{90 * time.Millisecond}, 199)}}
 	many.Gaps["transfer"] = append(many.Gaps["transfer"], time.Second)
 
-	page := figures{"lan": few, "transfer": many}.page()
+	page := totalsByKind{"lan": few, "transfer": many}.page()
 	for _, want := range []string{
 		"| kill-leader | 300ms | 2 | 1.6s | too few | 1.6s | p99 ≤ 500ms: missed |", "| transfer | 1s | 200 | 90ms | 90ms | 1s | p99 ≤ 250ms: met |",
 	} {
@@ -142,7 +142,7 @@ func TestComparisonsCountsOnlyEntriesWithAgreedChecksum(t *testing.T) {
 		e := fsm.Entry{Kind: fsm.Checksum, MajorityHash: fsm.StateHash{Index: agreed}}
 		return check.Entry{Data: e.Append(nil)}
 	}
-	if n := comparisons([]check.Entry{sum(0), {}, sum(1), sum(3), {Type: raft.LogNoop, Data: sum(3).Data}}); n != 2 {
+	if n := countComparisons([]check.Entry{sum(0), {}, sum(1), sum(3), {Type: raft.LogNoop, Data: sum(3).Data}}); n != 2 {
 		t.Errorf("comparisons() = %d, want 2", n)
 	}
 }

@@ -40,7 +40,7 @@ const maxRunsPerBug = 10
 // This tests the correctness checks themselves: each must report a violation when the nodes run with a known bug.
 func TestInjectedBugsAreDetected(t *testing.T) {
 	s := readSettings(t)
-	if s.minutes == 0 || !s.wants(planted) {
+	if s.minutes == 0 || !s.wants(injectedBugsKind) {
 		t.Skip("rebuilds the binary for each bug, four minutes: make chaos runs it, alone with CHAOS_KINDS=planted")
 	}
 
@@ -61,7 +61,7 @@ func TestInjectedBugsAreDetected(t *testing.T) {
 				// A cluster stops when its test ends, so a subtest frees the network namespace names for the next run.
 				t.Run(fmt.Sprint("run ", run+1), func(t *testing.T) {
 					res := Run(t, Plan{
-						Name: planted, Kinds: b.kinds, EachFaultOnce: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(injectedBugs)), Heartbeat: lanHeartbeat, Bug: b.bug,
+						Name: injectedBugsKind, Kinds: b.kinds, EachFaultOnce: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(injectedBugs)), Heartbeat: lanHeartbeat, Bug: b.bug,
 						Dir: artefacts(t, s.dir, fmt.Sprintf("planted-%d-%d", i, run)),
 					})
 					violations = append(violations, res.Violations...)
@@ -92,7 +92,7 @@ func TestInjectedBugsAreDetected(t *testing.T) {
 
 	if s.out != "" {
 		fmt.Fprintf(&page, "\n%s, commit %s.\n", time.Now().UTC().Format(time.DateOnly), results.Commit())
-		if err := results.Write(s.out, planted, page.String()); err != nil {
+		if err := results.Write(s.out, injectedBugsKind, page.String()); err != nil {
 			t.Error(err)
 		}
 	}

@@ -326,7 +326,7 @@ func (r *run) leaveBehind(n *Node) (func() error, error) {
 			if got < r.c.opts.Shards {
 				return fmt.Errorf("%s has received %d states of %d shards", n.Name, got, r.c.opts.Shards)
 			}
-			r.received += got
+			r.snapshotsReceived += got
 			return nil
 		})
 	}, nil

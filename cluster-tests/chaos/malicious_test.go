@@ -235,8 +235,8 @@ func (n target) send(ctx context.Context, c *http.Client, method, path string, b
 	return bodyPrefix, err
 }
 
-// must makes a REST request and returns the start of the response. It fails the test on an error.
-func (n target) must(t *testing.T, method, path, body string) []byte {
+// mustSend makes a REST request and returns the start of the response. It fails the test on an error.
+func (n target) mustSend(t *testing.T, method, path, body string) []byte {
 	t.Helper()
 	resp, err := n.send(t.Context(), http.DefaultClient, method, path, []byte(body))
 	if err != nil {
@@ -257,7 +257,7 @@ func (n target) sdk(t *testing.T) *client.Client {
 // asTenant creates an API key for the tenant and returns a copy of n that uses this key.
 func (n target) asTenant(t *testing.T, tenant string) target {
 	var created struct{ Secret string }
-	if err := json.Unmarshal(n.must(t, "POST", "keys", fmt.Sprintf(`{"name": %q, "grants": ["admin:*:%s/*"]}`, tenant, tenant)), &created); err != nil {
+	if err := json.Unmarshal(n.mustSend(t, "POST", "keys", fmt.Sprintf(`{"name": %q, "grants": ["admin:*:%s/*"]}`, tenant, tenant)), &created); err != nil {
 		t.Fatal(err)
 	}
 	n.key = created.Secret
@@ -274,10 +274,10 @@ type bystander struct {
 
 func newBystander(t *testing.T, admin target) *bystander {
 	bank := admin.asTenant(t, "bank")
-	bank.must(t, "POST", "policies", `{"name": "bank/api", "rate_limit": 1000000, "time_window": 1}`)
-	bank.must(t, "PUT", "flags/bank/cart", `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`)
-	bank.must(t, "PUT", "spaces/bank%2Fdocs", "{}")
-	downloadPath := bank.field(t, "file_id", "POST", "spaces/bank%2Fdocs/files", noise(2<<20))
+	bank.mustSend(t, "POST", "policies", `{"name": "bank/api", "rate_limit": 1000000, "time_window": 1}`)
+	bank.mustSend(t, "PUT", "flags/bank/cart", `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`)
+	bank.mustSend(t, "PUT", "spaces/bank%2Fdocs", "{}")
+	downloadPath := bank.stringField(t, "file_id", "POST", "spaces/bank%2Fdocs/files", noise(2<<20))
 	return &bystander{Client: bank.sdk(t), rest: bank, downloadPath: "files/" + downloadPath + "/content"}
 }
 

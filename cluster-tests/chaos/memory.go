@@ -85,8 +85,8 @@ func (g cgroup) close() error {
 	return os.Remove(string(g))
 }
 
-// missingForMemory returns an error if this machine cannot limit the memory of a node.
-func missingForMemory() error {
+// checkMemoryLimitSupport returns an error if this machine cannot limit the memory of a node.
+func checkMemoryLimitSupport() error {
 	g, err := newCgroup(memoryHeadroomBytes)
 	if err != nil {
 		return fmt.Errorf("limiting memory needs root and cgroup v1: %w", err)

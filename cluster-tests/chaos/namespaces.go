@@ -47,7 +47,7 @@ func newNamespaces(nodes int, dir string) (_ *namespaces, err error) {
 
 	var outside, hub strings.Builder
 	fmt.Fprintf(&outside, "netns add %sh\nlink add %sv type veth peer name h0 netns %sh\n", n.id, n.id, n.id)
-	fmt.Fprintf(&outside, "addr add %s/24 dev %sv\nlink set %sv up\n", n.addr(clients), n.id, n.id)
+	fmt.Fprintf(&outside, "addr add %s/24 dev %sv\nlink set %sv up\n", n.addr(clientsIndex), n.id, n.id)
 	fmt.Fprintf(&hub, "link add br0 type bridge\nlink set br0 up\nlink set h0 master br0\nlink set h0 up\n")
 
 	for i := range nodes {
@@ -99,13 +99,13 @@ func (n *namespaces) name(node int) string { return fmt.Sprintf("%sn%d", n.id, n
 
 // addr returns the address of a node, or of this process.
 func (n *namespaces) addr(node int) string {
-	if node == clients {
+	if node == clientsIndex {
 		return n.subnet + ".254"
 	}
 	return fmt.Sprintf("%s.%d", n.subnet, node+1)
 }
 
-func (n *namespaces) ownAddr() string { return n.addr(clients) }
+func (n *namespaces) ownAddr() string { return n.addr(clientsIndex) }
 
 func (n *namespaces) String() string {
 	return fmt.Sprintf("network namespaces, bad links lose %.0f %% of the packets", 100*packetLossRate)
@@ -114,17 +114,17 @@ func (n *namespaces) String() string {
 func (n *namespaces) environment(node int) environment {
 	at := func(port int) string { return fmt.Sprintf("%s:%d", n.addr(node), port) }
 	return environment{
-		wrap: []string{"ip", "netns", "exec", n.name(node)}, flags: []string{"--insecure", "--join-secret-file", n.secret},
+		commandPrefix: []string{"ip", "netns", "exec", n.name(node)}, flags: []string{"--insecure", "--join-secret-file", n.secret},
 		grpc: at(7400), http: at(7480), peer: at(7401), gossip: at(7402), grpcAdvertised: at(7400), gossipAdvertised: at(7402),
 	}
 }
 
-// rule adds an iptables rule that drops matching packets at the receiver. The test process has no namespace of its own, so
+// addDropRule adds an iptables rule that drops matching packets at the receiver. The test process has no namespace of its own, so
 // packets addressed to it are dropped at the sender.
-func (n *namespaces) rule(from, to int, match ...string) error {
+func (n *namespaces) addDropRule(from, to int, match ...string) error {
 	at := n.name(to)
 	args := []string{"-A", "PREROUTING", "-s", n.addr(from)}
-	if to == clients {
+	if to == clientsIndex {
 		at, args = n.name(from), []string{"-A", "OUTPUT", "-d", n.addr(to)}
 	}
 
@@ -132,10 +132,10 @@ func (n *namespaces) rule(from, to int, match ...string) error {
 	return shell("ip", args...)
 }
 
-func (n *namespaces) cut(from, to int) error { return n.rule(from, to) }
+func (n *namespaces) cut(from, to int) error { return n.addDropRule(from, to) }
 
 func (n *namespaces) impair(from, to int) error {
-	return n.rule(from, to, "-m", "statistic", "--mode", "random", "--probability", fmt.Sprint(packetLossRate))
+	return n.addDropRule(from, to, "-m", "statistic", "--mode", "random", "--probability", fmt.Sprint(packetLossRate))
 }
 
 func (n *namespaces) heal() error {

@@ -8,9 +8,9 @@ import (
 	"strings"
 )
 
-// clients is the pseudo node index of this process, in which the clients run. Most faults leave the clients' links intact, to test
+// clientsIndex is the pseudo node index of this process, in which the clients run. Most faults leave the clients' links intact, to test
 // that a partitioned node returns no wrong results to clients that can still reach it.
-const clients = -1
+const clientsIndex = -1
 
 // network connects the nodes of a cluster and simulates faults. Nodes are numbered from 0.
 type network interface {
@@ -31,7 +31,7 @@ type network interface {
 
 // environment holds the addresses and command-line additions that place a node in a network.
 type environment struct {
-	wrap                             []string // prefix of the node's command line
+	commandPrefix                    []string // prefix of the node's command line
 	flags                            []string // additional flags of the node
 	grpc, http, peer, gossip         string   // addresses on which the node listens
 	grpcAdvertised, gossipAdvertised string   // advertised addresses; HTTP has no separate one
@@ -40,7 +40,7 @@ type environment struct {
 // newNetwork returns the most realistic network that this machine allows: a namespace for each node, or else loopback with
 // proxies. pid returns a node's process ID, which the proxies use to identify the source of a connection.
 func newNetwork(opts Options, pid func(node int) int, logf func(string, ...any)) (network, error) {
-	missing := missingForNamespaces()
+	missing := checkNamespaceSupport()
 	switch {
 	case missing == nil:
 		return newNamespaces(opts.Nodes, opts.Dir)
@@ -52,8 +52,8 @@ func newNetwork(opts Options, pid func(node int) int, logf func(string, ...any))
 	return newProxies(opts.Nodes, pid)
 }
 
-// missingForNamespaces returns an error if this machine cannot give each node its own network namespace.
-func missingForNamespaces() error {
+// checkNamespaceSupport returns an error if this machine cannot give each node its own network namespace.
+func checkNamespaceSupport() error {
 	if os.Getenv("CHAOS_NETWORK") == "loopback" {
 		return errors.New("CHAOS_NETWORK=loopback")
 	}

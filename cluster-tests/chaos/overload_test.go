@@ -39,7 +39,7 @@ func cpuTime() time.Duration {
 // runs must meet the goals. If CHAOS_KINDS selects only this test, it repeats for CHAOS_MINUTES.
 func TestOverload(t *testing.T) {
 	s := readSettings(t)
-	if s.minutes == 0 || !s.wants(overloaded) {
+	if s.minutes == 0 || !s.wants(overloadKind) {
 		t.Skip("takes five minutes and both CPUs: make chaos runs it")
 	}
 
@@ -68,8 +68,8 @@ func TestOverload(t *testing.T) {
 // slowRuns describes each run that missed a performance goal.
 func slowRuns(runs []overload) (reasons []string) {
 	for _, result := range runs {
-		if result.ofPeak() < minGoodputRatio {
-			reasons = append(reasons, fmt.Sprintf("goodput is %.0f %% of the mean of both peaks, want at least %.0f %%", 100*result.ofPeak(), 100*minGoodputRatio))
+		if result.goodputRatio() < minGoodputRatio {
+			reasons = append(reasons, fmt.Sprintf("goodput is %.0f %% of the mean of both peaks, want at least %.0f %%", 100*result.goodputRatio(), 100*minGoodputRatio))
 		} else if result.peakAfter < minRecoveredRatio*result.peak {
 			reasons = append(reasons, fmt.Sprintf("the peak is %.0f/s after the overload, and was %.0f/s before", result.peakAfter, result.peak))
 		}
@@ -110,7 +110,7 @@ func runOverload(t *testing.T, s *settings) overload {
 	cpuBefore := cpuTime()
 	over := offer(overloadFactor*peak, overloadTime)
 	result := overload{
-		peak: peak, due: overloadFactor * peak, begun: float64(over.begun()) / overloadTime.Seconds(), good: float64(over.good) / over.length.Seconds(),
+		peak: peak, offeredRate: overloadFactor * peak, sentRate: float64(over.sentChecks()) / overloadTime.Seconds(), good: float64(over.good) / over.length.Seconds(),
 		p99: quantile(over.took, 0.99), rejected: over.rejected, late: over.late, unsent: over.unsent, recoveryTime: -1,
 		generatorCPU: float64(cpuTime()-cpuBefore) / float64(overloadTime) / float64(runtime.NumCPU()),
 	}
@@ -125,8 +125,8 @@ func runOverload(t *testing.T, s *settings) overload {
 	}
 	result.peakAfter = w.runClosedLoop(peakFrames, peakTime)
 	t.Logf("\n%s", page([]overload{result}))
-	if result.begun < minSentRatio*peak || result.rejected == 0 {
-		t.Errorf("the cluster was not overloaded: sent %.1f times the peak, and %d requests were rejected", result.begun/peak, result.rejected)
+	if result.sentRate < minSentRatio*peak || result.rejected == 0 {
+		t.Errorf("the cluster was not overloaded: sent %.1f times the peak, and %d requests were rejected", result.sentRate/peak, result.rejected)
 	}
 	if result.recoveryTime < 0 || result.recoveryTime > maxRecoveryTime {
 		t.Errorf("latency is not back to normal within %v", maxRecoveryTime)
@@ -141,21 +141,23 @@ func runOverload(t *testing.T, s *settings) overload {
 
 // overload is the result of an overload test. Rates are per second.
 type overload struct {
-	peak, peakAfter        float64 // peak throughput before and after the overload
-	due, begun, good       float64 // rates of requests offered, sent, and served in time
-	p99                    time.Duration
-	rejected, late, unsent int           // numbers of requests rejected, failed or timed out, and never sent
-	recoveryTime           time.Duration // how long it took until latency was normal again, -1 if it never was
-	generatorCPU           float64       // fraction of all CPUs that the load generator used
+	peak, peakAfter             float64 // peak throughput before and after the overload
+	offeredRate, sentRate, good float64 // rates of requests offered, sent, and served in time
+	p99                         time.Duration
+	rejected, late, unsent      int           // numbers of requests rejected, failed or timed out, and never sent
+	recoveryTime                time.Duration // how long it took until latency was normal again, -1 if it never was
+	generatorCPU                float64       // fraction of all CPUs that the load generator used
 }
 
-// ofPeak returns goodput as a fraction of peak throughput. Machine speed changes from minute to minute, so the peak is the mean
+// goodputRatio returns goodput as a fraction of peak throughput. Machine speed changes from minute to minute, so the peak is the mean
 // of the measurements before and after the overload.
-func (result *overload) ofPeak() float64 { return result.good / ((result.peak + result.peakAfter) / 2) }
+func (result *overload) goodputRatio() float64 {
+	return result.good / ((result.peak + result.peakAfter) / 2)
+}
 
 // page renders the overload section of the results page: the figures of the worst run, and the goodput of all runs.
 func page(runs []overload) string {
-	runs = slices.SortedFunc(slices.Values(runs), func(a, b overload) int { return cmp.Compare(a.ofPeak(), b.ofPeak()) })
+	runs = slices.SortedFunc(slices.Values(runs), func(a, b overload) int { return cmp.Compare(a.goodputRatio(), b.goodputRatio()) })
 	result := runs[0]
 	var b strings.Builder
 	row := func(label, figure string, args ...any) {
@@ -165,9 +167,9 @@ func page(runs []overload) string {
 	row(fmt.Sprintf("%d times peak load for %v, client timeout %v", overloadFactor, overloadTime, overloadTimeout), "")
 	row("---", "---")
 	row(fmt.Sprintf("peak before and after: checks with %d frames of %d in flight in each of four shards", peakFrames, frameOps), "%.0f/s; %.0f/s", result.peak, result.peakAfter)
-	row("offered", "%.0f/s", result.due)
-	row("sent", "%.0f/s, %.1f times the peak", result.begun, result.begun/result.peak)
-	row(fmt.Sprintf("served in time (goal: %.0f %% of the mean peak)", 100*minGoodputRatio), "%.0f/s, %.0f %%: %s", result.good, 100*result.ofPeak(), verdict(result.ofPeak() >= minGoodputRatio))
+	row("offered", "%.0f/s", result.offeredRate)
+	row("sent", "%.0f/s, %.1f times the peak", result.sentRate, result.sentRate/result.peak)
+	row(fmt.Sprintf("served in time (goal: %.0f %% of the mean peak)", 100*minGoodputRatio), "%.0f/s, %.0f %%: %s", result.good, 100*result.goodputRatio(), verdict(result.goodputRatio() >= minGoodputRatio))
 	row("p99 latency of requests served in time", "%v", result.p99.Round(time.Millisecond))
 	row("rejected by the cluster", "%d", result.rejected)
 	row("failed or timed out", "%d", result.late)
@@ -183,7 +185,7 @@ func page(runs []overload) string {
 		b.WriteString("\nThis is the worst run. The runs served")
 		separator := ""
 		for _, result := range runs {
-			fmt.Fprintf(&b, "%s %.0f %%", separator, 100*result.ofPeak())
+			fmt.Fprintf(&b, "%s %.0f %%", separator, 100*result.goodputRatio())
 			separator = ","
 		}
 		b.WriteString(" of the mean peak in time.\n")
@@ -196,7 +198,7 @@ func page(runs []overload) string {
 
 // The page distinguishes rejected, timed-out and unsent requests, and shows missed goals.
 func TestOverloadPage(t *testing.T) {
-	result := overload{peak: 1100, peakAfter: 900, due: 3300, begun: 1650, good: 700, rejected: 3, late: 4, unsent: 5, recoveryTime: -1}
+	result := overload{peak: 1100, peakAfter: 900, offeredRate: 3300, sentRate: 1650, good: 700, rejected: 3, late: 4, unsent: 5, recoveryTime: -1}
 	for _, want := range []string{
 		"| 1100/s; 900/s |", "| offered | 3300/s |", "| sent | 1650/s, 1.5 times the peak |", "700/s, 70 %: missed", "| rejected by the cluster | 3 |", "| failed or timed out | 4 |",
 		"in a shard | 5 |", "| not within 20s: missed |",

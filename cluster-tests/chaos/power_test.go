@@ -22,7 +22,7 @@ func TestCatalogWritesSurvivePowerCutsOnRealFileSystem(t *testing.T) {
 		t.Skip("takes half a minute and needs root: make chaos runs it")
 	}
 
-	if err := missingForDisks(); err != nil {
+	if err := checkDiskSupport(); err != nil {
 		t.Skip(err)
 	}
 

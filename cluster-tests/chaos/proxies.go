@@ -150,7 +150,7 @@ func (p *proxies) serve(node int, peers bool) (nodeAddr, proxyAddr string, err e
 
 // forward forwards a connection to a node until either side closes it.
 func (p *proxies) forward(caller net.Conn, to int, addr string, peers bool) {
-	from := clients
+	from := clientsIndex
 	if peers {
 		from = p.owner(caller.RemoteAddr().(*net.TCPAddr).Port)
 	}
@@ -251,7 +251,7 @@ func (p *proxies) waitForLink(dir direction, age time.Duration) error {
 func (p *proxies) owner(port int) int {
 	inode := socketOf(port)
 	if inode == "" {
-		return clients
+		return clientsIndex
 	}
 
 	for node := range p.environments {
@@ -268,7 +268,7 @@ func (p *proxies) owner(port int) int {
 		}
 	}
 
-	return clients
+	return clientsIndex
 }
 
 // socketOf returns the inode of the TCP socket with the given local port. It skips listeners, which have no peer.

@@ -31,11 +31,11 @@ type publicAccess struct {
 // ticketUsers is the number of accounts that the attacker has signed up for.
 const ticketUsers = 32
 
-// field returns a string field from the response to a request.
-func (n target) field(t *testing.T, name, method, path, body string) string {
+// stringField returns a string field from the response to a request.
+func (n target) stringField(t *testing.T, name, method, path, body string) string {
 	t.Helper()
 	var fields map[string]any
-	if err := json.Unmarshal(n.must(t, method, path, body), &fields); err != nil {
+	if err := json.Unmarshal(n.mustSend(t, method, path, body), &fields); err != nil {
 		t.Fatal(err)
 	}
 
@@ -57,21 +57,21 @@ func pathOf(t *testing.T, link string) string {
 // publishSite creates the public resources of the tenant "shop", and returns a credential of each kind that its visitors can obtain.
 func publishSite(t *testing.T, admin target) publicAccess {
 	p := admin.public
-	p.WriteKey = admin.field(t, "write_key", "PUT", "activity/shop%2Fweb", "{}")
-	p.AccessKeyID = admin.field(t, "access_key_id", "POST", "keys/shop/access-key", "{}")
+	p.WriteKey = admin.stringField(t, "write_key", "PUT", "activity/shop%2Fweb", "{}")
+	p.AccessKeyID = admin.stringField(t, "access_key_id", "POST", "keys/shop/access-key", "{}")
 
-	admin.must(t, "PUT", "spaces/shop%2Fmedia", `{"public": true}`)
-	video := admin.field(t, "file_id", "POST", "spaces/shop%2Fmedia/files", noise(8<<20))
+	admin.mustSend(t, "PUT", "spaces/shop%2Fmedia", `{"public": true}`)
+	video := admin.stringField(t, "file_id", "POST", "spaces/shop%2Fmedia/files", noise(8<<20))
 	p.Video = "/api/v1/files/" + video + "/content"
-	p.Share = pathOf(t, admin.field(t, "url", "POST", "files/"+video+"/shares", "{}"))
+	p.Share = pathOf(t, admin.stringField(t, "url", "POST", "files/"+video+"/shares", "{}"))
 	p.Upload = createUpload(t, admin)
 
-	admin.must(t, "PUT", "suggest/shop%2Fsearch/settings", `{"public": true}`)
+	admin.mustSend(t, "PUT", "suggest/shop%2Fsearch/settings", `{"public": true}`)
 	for i := range ticketUsers {
 		user := fmt.Sprintf(`{"user_id": "u%d"}`, i)
-		p.FileTickets = append(p.FileTickets, admin.field(t, "ticket", "POST", "spaces/shop%2Fmedia/tickets", user))
-		p.InboxTickets = append(p.InboxTickets, admin.field(t, "ticket", "POST", fmt.Sprintf("users/u%d/inbox/ticket", i), "{}"))
-		p.SuggestTickets = append(p.SuggestTickets, admin.field(t, "ticket", "POST", fmt.Sprintf("suggest/shop%%2Fsearch/users/u%d/ticket", i), "{}"))
+		p.FileTickets = append(p.FileTickets, admin.stringField(t, "ticket", "POST", "spaces/shop%2Fmedia/tickets", user))
+		p.InboxTickets = append(p.InboxTickets, admin.stringField(t, "ticket", "POST", fmt.Sprintf("users/u%d/inbox/ticket", i), "{}"))
+		p.SuggestTickets = append(p.SuggestTickets, admin.stringField(t, "ticket", "POST", fmt.Sprintf("suggest/shop%%2Fsearch/users/u%d/ticket", i), "{}"))
 	}
 	return p
 }

@@ -20,8 +20,8 @@ import (
 // lanHeartbeat is the --heartbeat setting for clusters within one data centre.
 const lanHeartbeat = 300 * time.Millisecond
 
-// figures holds the totals of the latest run for each kind of history.
-type figures map[string]*tally
+// totalsByKind holds the totals of the latest run for each kind of history.
+type totalsByKind map[string]*tally
 
 // tally holds the totals of several histories of one kind.
 type tally struct {
@@ -98,7 +98,7 @@ func (totals *tally) add(r *Result) {
 }
 
 // sum adds up the totals of all kinds of history.
-func (f figures) sum() (all tally) {
+func (f totalsByKind) sum() (all tally) {
 	all.Looked = make(map[string]int)
 	all.ByType = make(map[string]int)
 	all.Shares = make(models.OpCounts)
@@ -149,7 +149,7 @@ func (totals *tally) line(b *strings.Builder, name, from string) {
 }
 
 // page renders the Markdown section of the results page.
-func (f figures) page() string {
+func (f totalsByKind) page() string {
 	var b strings.Builder
 	head := []any{
 		"kind", "histories", "faults", "elections", "operations", "unknown outcome", "failed", "not served in 10 s", "replayed", "by porcupine", "left out",
@@ -171,7 +171,7 @@ func (f figures) page() string {
 	all := f.sum()
 	all.line(&b, "**all**", "")
 	b.WriteString("\n" + all.Shares.Table())
-	f.gaps(&b)
+	f.writePauseTable(&b)
 	fmt.Fprintf(&b, "\n%d processes were killed with SIGKILL; in %d cases a leader was among them. Replicas received %d snapshots. Measured on %s.\n\nWhat was checked:\n\n",
 		all.Kills, all.LeaderKills, all.Received, strings.Join(machines, " and "))
 
@@ -219,8 +219,8 @@ var goals = map[string]map[time.Duration]time.Duration{
 // minP99Samples is how many samples a 99th percentile needs. With fewer, the longest pause is compared with the goal.
 const minP99Samples = 100
 
-// gaps writes the table of write pauses by fault and heartbeat.
-func (f figures) gaps(b *strings.Builder) {
+// writePauseTable writes the table of write pauses by fault and heartbeat.
+func (f totalsByKind) writePauseTable(b *strings.Builder) {
 	b.WriteString("\n")
 	line(b, "pause in writes after", "`--heartbeat`", "times", "p50", "p99", "longest", "goal")
 	line(b, "---", "---", "---", "---", "---", "---", "---")
@@ -260,7 +260,7 @@ func (f figures) gaps(b *strings.Builder) {
 // the page's section is regenerated from that file.
 func publish(page, kind string, totals *tally) error {
 	data := strings.TrimSuffix(page, ".md") + ".json"
-	all := make(figures)
+	all := make(totalsByKind)
 	old, err := os.ReadFile(data)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err

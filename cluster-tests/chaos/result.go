@@ -103,7 +103,7 @@ func (r *run) finish(within time.Duration) *Result {
 	settled := r.checkFinalState(within)
 	ops := r.w.history.Ops()
 	res := r.newResult()
-	res.Network, res.Length, res.Faults, res.Notes, res.Received = r.c.net.String(), r.w.now(), r.faults, r.notes, r.received
+	res.Network, res.Length, res.Faults, res.Notes, res.Received = r.c.net.String(), r.w.now(), r.faults, r.notes, r.snapshotsReceived
 	res.Shares = r.w.history.Counts()
 
 	for _, o := range ops {
@@ -205,8 +205,8 @@ func (r *run) checkFinalState(within time.Duration) (settled map[uint32]uint64) 
 		return nil
 	}
 
-	r.judged.Add(r.w.loads.Finish(context.Background(), r.w.process("last", r.w.clients[0], r.rng)))
-	settled, err := r.settle()
+	r.typeCheckResult.Add(r.w.loads.Finish(context.Background(), r.w.process("last", r.w.clients[0], r.rng)))
+	settled, err := r.awaitApplied()
 	if err != nil {
 		r.violate("at the end: %v", err)
 		return settled

@@ -82,14 +82,14 @@ type run struct {
 	nemeses []nemesis // the faults named in the plan
 	types   []models.Type
 
-	faults       []Fault
-	handovers    []handover
-	notes        []string
-	replaced     int                // nodes that came back without their data
-	judged       models.CheckResult // results of the data types' own checks
-	received     int                // snapshots that replicas received
-	splitTime    time.Duration      // duration of the last split without a concurrent fault
-	beforeInject func(*Fault)       // if set, it is called right before the next fault takes effect
+	faults            []Fault
+	handovers         []handover
+	notes             []string
+	replaced          int                // nodes that came back without their data
+	typeCheckResult   models.CheckResult // results of the data types' own checks
+	snapshotsReceived int                // snapshots that replicas received
+	splitTime         time.Duration      // duration of the last split without a concurrent fault
+	beforeInject      func(*Fault)       // if set, it is called right before the next fault takes effect
 
 	mu         sync.Mutex
 	violations []string
@@ -155,11 +155,11 @@ func (r *run) begin() (err error) {
 		Release:         r.plan.Release,
 	}
 
-	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.grows }) {
+	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.needsSingleNodeStart }) {
 		opts.InitialNodes = 1
 	}
 
-	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.spare }) {
+	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.needsSpareNode }) {
 		opts.InitialNodes = opts.Nodes
 		opts.Nodes++
 		opts.Replicas = opts.InitialNodes
@@ -209,7 +209,7 @@ func (r *run) work() error {
 		}
 	}
 
-	r.w.await(r.plan.TailSteps)
+	r.w.awaitSteps(r.plan.TailSteps)
 	time.Sleep(time.Second)
 	return nil
 }
@@ -262,9 +262,9 @@ func (r *run) recover(within time.Duration) error {
 	return r.c.WaitHealthy(within)
 }
 
-// settle waits until every replica has applied everything that was committed at the time of the call. It returns, for
+// awaitApplied waits until every replica has applied everything that was committed at the time of the call. It returns, for
 // each shard, the index of the last committed log entry.
-func (r *run) settle() (map[uint32]uint64, error) {
+func (r *run) awaitApplied() (map[uint32]uint64, error) {
 	applied := make(map[uint32]uint64)
 	err := r.c.wait(30*time.Second, "replica that is up to date", func() error {
 		s, err := r.c.Status(context.Background())

@@ -28,8 +28,8 @@ func must(t *testing.T, what string, err error) {
 	}
 }
 
-// startUsual starts the three-node cluster that the soak tests use.
-func startUsual(t *testing.T) *Cluster {
+// startSoakCluster starts the three-node cluster that the soak tests use.
+func startSoakCluster(t *testing.T) *Cluster {
 	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: defaultChecksumInterval})
 	must(t, "start the cluster", err)
 	return c
@@ -45,7 +45,7 @@ func publishSoak(t *testing.T, section, text string) {
 func TestSoakIdleNodesStaySmall(t *testing.T) {
 	const settleTime, measureTime = 30 * time.Second, time.Minute
 	const maxReady, maxResident, maxCPUShare = 2 * time.Second, 100e6, 0.05
-	c := startUsual(t)
+	c := startSoakCluster(t)
 	first := c.Nodes[0]
 	must(t, "stop a node", first.Stop(20*time.Second))
 	began := time.Now()
@@ -77,7 +77,7 @@ func TestSoakNoDataLossOrResourceLeak(t *testing.T) {
 	t.Setenv("HOLDFAST_MEMORY", memory)
 	// Disable Go's memory limit. Near that limit, the garbage collector would run more often and hide a leak.
 	t.Setenv("GOMEMLIMIT", "off")
-	c := startUsual(t)
+	c := startSoakCluster(t)
 	cl, err := c.Dial(recoveryTimeout)
 	must(t, "connect", err)
 	must(t, "create the settings", prepareProbes(t.Context(), cl))
@@ -116,7 +116,7 @@ func TestSoakNoDataLossOrResourceLeak(t *testing.T) {
 	for i, p := range all {
 		line(&page, p.name, checked[i], unknown[i])
 	}
-	c.checkLevels(t, samples, &page)
+	c.checkGaugeGrowth(t, samples, &page)
 	checkRaftWAL(t, samples, &page)
 	for _, n := range c.Nodes {
 		for _, exit := range n.UnexpectedExits() {
@@ -177,9 +177,9 @@ func (c *Cluster) restartAll() error {
 	return nil
 }
 
-// checkLevels compares each gauge's peak in the last quarter of the run with its peak in the second quarter, and adds a table of
+// checkGaugeGrowth compares each gauge's peak in the last quarter of the run with its peak in the second quarter, and adds a table of
 // both peaks to the report in page. A steady leak that starts from 0 would double the peak, which is well above maxGrowth.
-func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Builder) {
+func (c *Cluster) checkGaugeGrowth(t *testing.T, samples [][]usage, page *strings.Builder) {
 	const maxGrowth = 1.3
 	quarter := len(samples) / 4
 	page.WriteString("\n| peak | node | second quarter | last quarter |\n| --- | --- | ---: | ---: |\n")
@@ -206,7 +206,7 @@ func checkRaftWAL(t *testing.T, samples [][]usage, page *strings.Builder) {
 	}
 
 	fmt.Fprintf(page, "\nThe write-ahead files of one Raft log peaked at a total of %.0f MB.\n", peak/1e6)
-	if peak == 0 || peak > mostRaftWAL {
-		t.Errorf("the write-ahead files of a Raft log had %.0f bytes, want some, and at most %d", peak, mostRaftWAL)
+	if peak == 0 || peak > maxRaftWAL {
+		t.Errorf("the write-ahead files of a Raft log had %.0f bytes, want some, and at most %d", peak, maxRaftWAL)
 	}
 }

@@ -27,14 +27,14 @@ type usage struct {
 // and five that await recycling.
 const (
 	walFileBytes = 32 << 20
-	leastRaftWAL = 3 * walFileBytes
-	mostRaftWAL  = 10 * walFileBytes
+	minRaftWAL   = 3 * walFileBytes
+	maxRaftWAL   = 10 * walFileBytes
 )
 
 func (c *Cluster) usage(t *testing.T) (all []usage) {
 	t.Helper()
 	for _, n := range c.Nodes {
-		metrics, err := n.plainMetrics(t)
+		metrics, err := n.scrapeMetrics(t)
 		must(t, "read the metrics of "+n.Name, err)
 		all = append(all, usage{
 			resident: metrics["process_resident_memory_bytes"], disk: sizeOfTree(n.data), goroutines: metrics["go_goroutines"],
@@ -44,8 +44,8 @@ func (c *Cluster) usage(t *testing.T) (all []usage) {
 	return all
 }
 
-// plainMetrics returns the samples from a node's /metrics endpoint, keyed by metric name and labels.
-func (n *Node) plainMetrics(t *testing.T) (map[string]float64, error) {
+// scrapeMetrics returns the samples from a node's /metrics endpoint, keyed by metric name and labels.
+func (n *Node) scrapeMetrics(t *testing.T) (map[string]float64, error) {
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+n.env.http+"/metrics", nil)
 	if err != nil {
 		return nil, err
@@ -99,7 +99,7 @@ func gauges() []gauge {
 	return []gauge{
 		{"memory in MB", func(u usage) float64 { return u.resident / 1e6 }},
 		// The number of additional write-ahead files depends on timing at startup, so counting them could fake or hide growth.
-		{"disk in MB, with three write-ahead files", func(u usage) float64 { return (u.disk - max(0, u.raftWAL-leastRaftWAL)) / 1e6 }},
+		{"disk in MB, with three write-ahead files", func(u usage) float64 { return (u.disk - max(0, u.raftWAL-minRaftWAL)) / 1e6 }},
 		{"goroutines", func(u usage) float64 { return u.goroutines }},
 		{"open files", func(u usage) float64 { return u.files }},
 	}

@@ -13,8 +13,8 @@ import (
 // The names of the two test plans (see Plan.Name) in which shards split.
 const splitting, splittingBehind = "splits", "splits-behind"
 
-// widest returns one of the shards with the largest range of hash slots, so that every shard is eventually split.
-func (r *run) widest() (uint32, error) {
+// widestShard returns one of the shards with the largest range of hash slots, so that every shard is eventually split.
+func (r *run) widestShard() (uint32, error) {
 	s, err := r.c.Status(context.Background())
 	if err != nil {
 		return 0, err
@@ -52,7 +52,7 @@ func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
 
 // splitAlone splits a shard while no other fault is active.
 func (r *run) splitAlone() (func() error, error) {
-	shard, err := r.widest()
+	shard, err := r.widestShard()
 	if err != nil {
 		return nil, err
 	}
@@ -64,15 +64,15 @@ func (r *run) splitAlone() (func() error, error) {
 	return func() error { return nil }, err
 }
 
-// duringSplit wraps strike so that it starts a shard split first, and hits that shard's leader at a random moment of the split.
-func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
+// faultDuringSplit wraps strike so that it starts a shard split first, and hits that shard's leader at a random moment of the split.
+func faultDuringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
 	return func(r *run) (func() error, error) {
-		shard, err := r.widest()
+		shard, err := r.widestShard()
 		if err != nil {
 			return nil, err
 		}
 
-		leads, err := r.leads()
+		leads, err := r.awaitLeaders()
 		if err != nil {
 			return nil, err
 		}
@@ -102,10 +102,10 @@ func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (fun
 	}
 }
 
-// splitDuring wraps strike so that it injects the fault first, and then splits a shard while the fault is active.
-func splitDuring(strike func(*run) (func() error, error)) func(*run) (func() error, error) {
+// splitDuringFault wraps strike so that it injects the fault first, and then splits a shard while the fault is active.
+func splitDuringFault(strike func(*run) (func() error, error)) func(*run) (func() error, error) {
 	return func(r *run) (func() error, error) {
-		shard, err := r.widest()
+		shard, err := r.widestShard()
 		if err != nil {
 			return nil, err
 		}

@@ -113,8 +113,8 @@ func (r *run) compareStates() {
 	}
 }
 
-// comparisons counts the log entries that carry the result of a checksum comparison.
-func comparisons(log []check.Entry) (n int) {
+// countComparisons counts the log entries that carry the result of a checksum comparison.
+func countComparisons(log []check.Entry) (n int) {
 	for _, e := range log {
 		if e.Type != raft.LogCommand || len(e.Data) == 0 {
 			continue

@@ -78,7 +78,7 @@ func (c *Cluster) waitUpgraded() error {
 // It picks the node that leads the most shards if leader is true, and otherwise the node that leads the fewest.
 func switchReleaseNemesis(name string, from, to Release, leader bool) nemesis {
 	return nemesis{name: name, minDuration: upgradeStepTime, keepsQuorum: true, inject: func(r *run) (func() error, error) {
-		leads, err := r.leads()
+		leads, err := r.awaitLeaders()
 		if err != nil {
 			return nil, err
 		}

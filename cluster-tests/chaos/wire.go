@@ -120,8 +120,8 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 	return w, nil
 }
 
-// begin sends a frame and reports whether a sender was free. It calls done with the response, or with nil if none arrives.
-func (l *wireShard) begin(done func(resp *corepb.FrameResponse, took time.Duration)) bool {
+// trySend sends a frame and reports whether a sender was free. It calls done with the response, or with nil if none arrives.
+func (l *wireShard) trySend(done func(resp *corepb.FrameResponse, took time.Duration)) bool {
 	var s *sender
 	select {
 	case s = <-l.free:
@@ -297,8 +297,8 @@ func (o *loadStats) note(resp *corepb.FrameResponse, took time.Duration) {
 	}
 }
 
-// begun returns how many checks were sent.
-func (o *loadStats) begun() int { return o.due - o.unsent }
+// sentChecks returns how many checks were sent.
+func (o *loadStats) sentChecks() int { return o.due - o.unsent }
 
 // runClosedLoop runs a closed loop with a fixed number of frames in flight per shard, and returns the checks served per second.
 func (w *wire) runClosedLoop(depth int, length time.Duration) float64 {
@@ -309,7 +309,7 @@ func (w *wire) runClosedLoop(depth int, length time.Duration) float64 {
 		for range depth {
 			running.Go(func() {
 				for responded := make(chan struct{}, 1); time.Since(begin) < length && w.ctx.Err() == nil; <-responded {
-					if !l.begin(func(resp *corepb.FrameResponse, took time.Duration) {
+					if !l.trySend(func(resp *corepb.FrameResponse, took time.Duration) {
 						o.note(resp, took)
 						responded <- struct{}{}
 					}) {
@@ -332,7 +332,7 @@ func (w *wire) runOpenLoop(perSecond float64, length time.Duration) (*loadStats,
 
 	for now := begin; now.Sub(begin) < length && w.ctx.Err() == nil; now = <-tick.C {
 		for due := int(now.Sub(begin).Seconds() * perSecond); o.due+frameOps <= due; o.due += frameOps {
-			if l := w.shards[o.due/frameOps%len(w.shards)]; !l.begin(o.note) {
+			if l := w.shards[o.due/frameOps%len(w.shards)]; !l.trySend(o.note) {
 				o.unsent += frameOps
 			}
 		}
@@ -340,7 +340,7 @@ func (w *wire) runOpenLoop(perSecond float64, length time.Duration) (*loadStats,
 
 	for end := time.Now(); time.Since(end) < 30*time.Second; time.Sleep(10 * time.Millisecond) {
 		o.mu.Lock()
-		all := o.responded == o.begun()
+		all := o.responded == o.sentChecks()
 		o.mu.Unlock()
 
 		if all {

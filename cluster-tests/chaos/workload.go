@@ -75,8 +75,8 @@ func (w *workload) process(name string, cl *client.Client, rng *rand.Rand) *mode
 	return &models.Process{Name: name, Client: cl, Rand: rng, History: w.history, OldRules: w.oldRules}
 }
 
-// await waits until the clients have taken n more steps each on average, but no longer than recoveryTimeout.
-func (w *workload) await(n int) {
+// awaitSteps waits until the clients have taken n more steps each on average, but no longer than recoveryTimeout.
+func (w *workload) awaitSteps(n int) {
 	before := w.steps.Load()
 	end := w.now() + recoveryTimeout
 	for w.steps.Load()-before < int64(n)*w.callers.Load() && w.now() < end {

@@ -322,7 +322,7 @@ func (r *replay) checkOp(op *history.Op) {
 	}
 
 	// Find the execution that took effect: the one in the operation's own frame, or a forwarded copy after a split.
-	own, steps := frame[op.Trace.Op], r.oneShots[oneShotOf(op)]
+	own, steps := frame[op.Trace.Op], r.oneShots[oneShotClientID(op)]
 	if own.Result.Code == fsm.Moved {
 		r.Moved++
 	}

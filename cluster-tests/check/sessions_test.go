@@ -200,7 +200,7 @@ func (w *sessionWorld) exchange(sess *testSession) {
 	})
 }
 
-func (w *sessionWorld) end(sess *testSession) {
+func (w *sessionWorld) revokeOrLogOut(sess *testSession) {
 	in := sessions.Op{Session: sess.id().String()}
 	var c fsmsessions.Count
 	counted := func() sessions.Response { return sessions.Response{EndedCount: int(c.N)} }
@@ -347,7 +347,7 @@ func randomSessionWorld(t *testing.T, seed uint64, steps int) *sessionWorld {
 		case 3, 4:
 			w.exchange(sess)
 		case 5:
-			w.end(sess)
+			w.revokeOrLogOut(sess)
 		case 6:
 			w.setAttributes(sess)
 		case 7:

@@ -32,8 +32,8 @@ func (r *replay) addChildren(parent *models.Shard, logs map[uint32][]Entry) {
 	}
 }
 
-// oneShotOf returns the one-shot client ID that nodes use when they execute commands for op outside op's own frame.
-func oneShotOf(op *history.Op) [16]byte {
+// oneShotClientID returns the one-shot client ID that nodes use when they execute commands for op outside op's own frame.
+func oneShotClientID(op *history.Op) [16]byte {
 	return serve.OperationClientID(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, op.Trace.Op)
 }
 

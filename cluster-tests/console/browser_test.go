@@ -192,9 +192,9 @@ func (b *tab) goTo(url string) {
 	b.navigate(func() { b.do(command(page.Navigate, page.NavigateParams{URL: url})) })
 }
 
-// settle reloads the page until it is complete, because on a busy machine a page omits the parts that time out. Reloading may
+// awaitCompletePage reloads the page until it is complete, because on a busy machine a page omits the parts that time out. Reloading may
 // resubmit a form, which is idempotent.
-func (b *tab) settle() {
+func (b *tab) awaitCompletePage() {
 	b.t.Helper()
 	eventually(b.t, "wait for a complete page", func() error {
 		err := expect(!isTransient(b.status()) && (b.allowIncomplete || eval[bool](b, `!$('#problems .warn')`)), "at %s", b)
@@ -209,7 +209,7 @@ func (b *tab) settle() {
 func (b *tab) open(url string) {
 	b.t.Helper()
 	b.goTo(b.base + url)
-	b.settle()
+	b.awaitCompletePage()
 }
 
 // press types keys. Unlike chromedp.KeyEvent, it sends the text with the keydown event, so that a page can suppress it.
@@ -230,7 +230,7 @@ func (b *tab) press(keys string, modifiers ...chromedp.Modifier) {
 func (b *tab) enter() {
 	b.t.Helper()
 	b.navigate(func() { b.press(kb.Enter) })
-	b.settle()
+	b.awaitCompletePage()
 }
 
 // submit fills in the first form with the given action and presses its button. fields contains alternating names and values.
@@ -246,7 +246,7 @@ func (b *tab) submit(action string, fields ...string) {
 			form.querySelector('button').click()`, form, fields)
 	})
 
-	b.settle()
+	b.awaitCompletePage()
 }
 
 // logIn opens url, submits the login form with key, and checks that the console then redirects back to url.
@@ -266,5 +266,5 @@ func (b *tab) follow(text string) {
 	const link = `$$('a').find((a) => a.textContent.trim() === %s)`
 	b.await(link, text)
 	b.navigate(func() { b.run(link+`.click()`, text) })
-	b.settle()
+	b.awaitCompletePage()
 }

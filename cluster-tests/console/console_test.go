@@ -25,8 +25,8 @@ var (
 	screenshots = flag.String("screenshots", "", "`folder` to which TestScreenshots writes")
 )
 
-// starts lists the crawler's entry points: the home page, and the pages that are reachable only through a form.
-var starts = []string{
+// crawlEntryPoints lists the crawler's entry points: the home page, and the pages that are reachable only through a form.
+var crawlEntryPoints = []string{
 	"", "login", "search?q=a", "search?q=ann", "search?q=" + url.QueryEscape(xssPayload),
 	"flag?project=shop&key=checkout&user=carol", "flag-test-all?project=shop&user=carol", "session-search?type=web",
 }
@@ -43,7 +43,7 @@ func newSite(t *testing.T) *site {
 	s := &site{chromium: startChromium(t), cluster: startCluster(t)}
 	s.seed(t)
 	job := decode[map[string]any](t, s.call(t, "POST queues/mail/jobs", `{"action": "cancel", "type": "welcome"}`))
-	s.pages, s.paths = s.crawl(t, append(starts, fmt.Sprint("job?queue=mail&id=", job["job_id"]))...)
+	s.pages, s.paths = s.crawl(t, append(crawlEntryPoints, fmt.Sprint("job?queue=mail&id=", job["job_id"]))...)
 	return s
 }
 
@@ -155,8 +155,8 @@ const removeSimilarRows = `for (const list of $$('tbody, ol')) {
 	for (const rows of kinds.values()) for (const row of rows.slice(2)) row.remove();
 }`
 
-// inspect returns the page's accessibility problems in a narrow, dark window and in a wide, light one.
-func (b *tab) inspect(axe string) (problems []string) {
+// accessibilityProblems returns the page's accessibility problems in a narrow, dark window and in a wide, light one.
+func (b *tab) accessibilityProblems(axe string) (problems []string) {
 	audit := func(scheme string, width int64, only ...string) {
 		where := fmt.Sprint(width, " pixels, ", scheme)
 		if b.emulate(scheme, width); eval[bool](b, `document.documentElement.scrollWidth > innerWidth`) {
@@ -182,13 +182,13 @@ func (s *site) accessible(t *testing.T) {
 	b := s.admin(t, "search")
 	b.run(`Object.assign($('h1').style, {color: '#222', width: '500px'}); $('h1').after(document.createElement('input'))`)
 
-	got := strings.Join(b.inspect(axe), "\n")
+	got := strings.Join(b.accessibilityProblems(axe), "\n")
 	if !strings.Contains(got, "overflow") || (axe != "" && (!strings.Contains(got, "dark: color-contrast") || !strings.Contains(got, "light: label"))) {
 		t.Errorf("a deliberately broken page has the problems %q, want overflow, color-contrast and label", got)
 	}
 
 	s.eachPage(b, size(1, 4), func(name string) {
-		for _, problem := range b.inspect(axe) {
+		for _, problem := range b.accessibilityProblems(axe) {
 			t.Errorf("%s%s, %s", name, eval[string](b, `location.search`), problem)
 		}
 	})

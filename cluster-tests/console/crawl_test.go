@@ -46,7 +46,7 @@ func attribute(n *html.Node, name string) string {
 	return ""
 }
 
-func has(n *html.Node, name string) bool {
+func hasAttribute(n *html.Node, name string) bool {
 	return slices.ContainsFunc(n.Attr, func(a html.Attribute) bool { return a.Key == name })
 }
 
@@ -70,7 +70,7 @@ func parse(t *testing.T, at string, body []byte) *document {
 		if n.Type != html.ElementNode {
 			continue
 		}
-		if has(n, "onerror") || has(n, "style") {
+		if hasAttribute(n, "onerror") || hasAttribute(n, "style") {
 			t.Errorf("%s has <%s %v>", at, n.Data, n.Attr)
 		}
 
@@ -90,7 +90,7 @@ func parse(t *testing.T, at string, body []byte) *document {
 			d.links = append(d.links, target)
 		case n.Data == "form" && attribute(n, "method") == "post":
 			d.forms = append(d.forms, form{action, valuesOf(n)})
-		case has(n, "formaction"):
+		case hasAttribute(n, "formaction"):
 			d.forms = append(d.forms, form{action, d.forms[len(d.forms)-1].values})
 		}
 	}
@@ -104,15 +104,15 @@ func valuesOf(form *html.Node) url.Values {
 	for n := range form.Descendants() {
 		value := attribute(n, "value")
 		kind := attribute(n, "type")
-		if !has(n, "value") {
+		if !hasAttribute(n, "value") {
 			value = textOf(n)
 		}
 
 		switch list := attribute(n.Parent, "name"); {
-		case n.Data == "option" && list != "" && (has(n, "selected") || !values.Has(list)):
+		case n.Data == "option" && list != "" && (hasAttribute(n, "selected") || !values.Has(list)):
 			values.Set(list, value)
-		case (kind == "checkbox" || kind == "radio") && !has(n, "checked"):
-		case n.Data == "input" || n.Data == "textarea" || (n.Data == "button" && has(n, "name") && !has(n, "disabled") && !values.Has(attribute(n, "name"))):
+		case (kind == "checkbox" || kind == "radio") && !hasAttribute(n, "checked"):
+		case n.Data == "input" || n.Data == "textarea" || (n.Data == "button" && hasAttribute(n, "name") && !hasAttribute(n, "disabled") && !values.Has(attribute(n, "name"))):
 			values.Add(attribute(n, "name"), value)
 		}
 	}

@@ -64,7 +64,7 @@ func newNetwork(t *testing.T) *network {
 	requireTools(t, "unshare", "nsenter", "ip", "chroot")
 	const probe = "ip link add type bridge; ip link add type veth; mount --bind /etc /etc; chroot --userspec=65532:65532 / true"
 	if exec.Command("unshare", "--net", "--mount", "sh", "-ec", probe).Run() != nil {
-		missing(t, "cannot create namespaces with a bridge: run as root")
+		skipOrFail(t, "cannot create namespaces with a bridge: run as root")
 	}
 
 	n := &network{namespace: newNamespace(t), t: t, hosts: t.TempDir() + "/hosts"}

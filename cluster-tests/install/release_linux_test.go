@@ -29,14 +29,14 @@ func requireTools(t *testing.T, tools ...string) {
 	t.Helper()
 	for _, tool := range tools {
 		if _, err := exec.LookPath(tool); err != nil {
-			missing(t, tool+" is not installed")
+			skipOrFail(t, tool+" is not installed")
 		}
 	}
 }
 
-// missing skips the test because a prerequisite is missing, or fails it if HOLDFAST_REQUIRE_TOOLS is set. It duplicates
+// skipOrFail skips the test because a prerequisite is missing, or fails it if HOLDFAST_REQUIRE_TOOLS is set. It duplicates
 // testenv.SkipMissing, because this module tests only released files and does not depend on the main module.
-func missing(t *testing.T, why string) {
+func skipOrFail(t *testing.T, why string) {
 	t.Helper()
 	if os.Getenv("HOLDFAST_REQUIRE_TOOLS") != "" {
 		t.Fatal(why + ", and HOLDFAST_REQUIRE_TOOLS is set")

@@ -202,7 +202,7 @@ func (s *Shard) execute(f *fsm.Frame, executedBefore, offset int) error {
 			if !s.mayExecute(&x) {
 				x.Result.Code = fsm.Moved
 				moved = append(moved, i)
-			} else if x.Result, err = m.Apply(s.moment(call.Type, executedBefore+i, sender), call); err != nil {
+			} else if x.Result, err = m.Apply(s.execContext(call.Type, executedBefore+i, sender), call); err != nil {
 				return err
 			}
 		}
@@ -256,8 +256,8 @@ func (w *window) expiresAt() (at fsm.Time) {
 	return at
 }
 
-// moment returns the execution context for the command at position op of the current entry.
-func (s *Shard) moment(typeID uint8, op int, client [16]byte) *ExecContext {
+// execContext returns the execution context for the command at position op of the current entry.
+func (s *Shard) execContext(typeID uint8, op int, client [16]byte) *ExecContext {
 	return &ExecContext{
 		Index: s.Index, Op: op, Now: s.Now, Client: client, CommittedBy: s.CommittedBy, OldRules: s.OldRules,
 		expire: func(key string, at fsm.Time) { s.scheduleSweep(typeID, key, at) },
@@ -292,7 +292,7 @@ func (s *Shard) sweep() {
 
 	for _, row := range rows {
 		if row.typeID != 0 {
-			s.Models[row.typeID].(Sweeper).Sweep(s.moment(row.typeID, 0, [16]byte{}), row.key)
+			s.Models[row.typeID].(Sweeper).Sweep(s.execContext(row.typeID, 0, [16]byte{}), row.key)
 			continue
 		}
 

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-func TestSharesReportTypesBelowFivePercent(t *testing.T) {
+func TestUnderrepresentedReportsTypesBelowFivePercent(t *testing.T) {
 	load := func() Load { return nil }
 	types := []Type{{Name: "large", Sim: load}, {Name: "enough", Sim: load}, {Name: "small", Chaos: load}, {Name: "absent", Sim: load}, {Name: "without a load"}}
 	counts := OpCounts{"large": 900, "enough": 25}

@@ -282,11 +282,11 @@ func TestEveryInjectedBugIsFound(t *testing.T) {
 				found := byCheck(report)
 				for _, check := range test.checks {
 					if found[check] > 0 {
-						t.Logf("found with seed %d by the checks %s; the first: %.300s", seed, counts(found), first(report, check))
+						t.Logf("found with seed %d by the checks %s; the first: %.300s", seed, formatViolationCounts(found), firstViolation(report, check))
 						return
 					}
 				}
-				t.Logf("seed %d: found by %s\n%s", seed, counts(found), report)
+				t.Logf("seed %d: found by %s\n%s", seed, formatViolationCounts(found), report)
 			}
 
 			t.Errorf("with the seeds %v, none of the checks %v found the bug", test.scenario.seeds, test.checks)
@@ -294,8 +294,8 @@ func TestEveryInjectedBugIsFound(t *testing.T) {
 	}
 }
 
-// first describes the first violation of the given kind, or returns "" if there is none.
-func first(r *sim.Report, kind string) string {
+// firstViolation describes the first violation of the given kind, or returns "" if there is none.
+func firstViolation(r *sim.Report, kind string) string {
 	for _, v := range r.Violations {
 		if v.Kind == kind {
 			return v.String()
@@ -304,8 +304,8 @@ func first(r *sim.Report, kind string) string {
 	return ""
 }
 
-// counts formats the number of violations of each kind.
-func counts(found map[string]int) string {
+// formatViolationCounts formats the number of violations of each kind.
+func formatViolationCounts(found map[string]int) string {
 	var list []string
 	for _, kind := range slices.Sorted(maps.Keys(found)) {
 		list = append(list, fmt.Sprintf("%s (%d)", kind, found[kind]))

@@ -31,7 +31,7 @@ func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*replicaState,
 	var errs []error
 	for group := range c.shards() + 1 {
 		for {
-			common, retry, err := c.compare(group)
+			common, retry, err := c.compareReplicas(group)
 			if err == nil {
 				agreed[group] = common
 				break
@@ -47,9 +47,9 @@ func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*replicaState,
 	return agreed, errors.Join(errs...)
 }
 
-// compare compares the replicas of a group and returns their common state. On an error, retry reports whether the replicas
+// compareReplicas compares the replicas of a group and returns their common state. On an error, retry reports whether the replicas
 // may still converge, for example because one is lagging.
-func (c *Cluster) compare(group uint32) (first *replicaState, retry bool, err error) {
+func (c *Cluster) compareReplicas(group uint32) (first *replicaState, retry bool, err error) {
 	count := 0
 	for _, s := range c.list() {
 		p := s.running()

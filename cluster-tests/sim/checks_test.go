@@ -27,11 +27,11 @@ func TestCheckShardTimesReportsSkew(t *testing.T) {
 		}
 	}
 
-	warned := []wrongLead{{at: begin.Add(time.Minute), ahead: time.Hour, behind: 30 * time.Second}}
+	warned := []wrongClockWarning{{at: begin.Add(time.Minute), ahead: time.Hour, behind: 30 * time.Second}}
 	for _, test := range []struct {
 		name  string
 		op    history.Op
-		leads []wrongLead
+		leads []wrongClockWarning
 		found bool
 	}{
 		{"as called", op(time.Minute, false), nil, false},
@@ -44,7 +44,7 @@ func TestCheckShardTimesReportsSkew(t *testing.T) {
 		{"behind, with a warning of the leader", op(30*time.Second, false), warned, false},
 		{"behind all clocks", op(20*time.Second, false), warned, true},
 		{"ahead of all clocks", op(2*time.Hour, false), warned, true},
-		{"before the wrong clock led", op(time.Hour, false), []wrongLead{{at: begin.Add(time.Hour), ahead: time.Hour}}, true},
+		{"before the wrong clock led", op(time.Hour, false), []wrongClockWarning{{at: begin.Add(time.Hour), ahead: time.Hour}}, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			checked, tolerated, found := checkShardTimes([]history.Op{test.op}, begin, test.leads)

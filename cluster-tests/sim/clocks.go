@@ -21,11 +21,11 @@ const clockTolerance = 500 * time.Millisecond
 // follow a wrong clock only after such a message.
 type wrongClocks struct {
 	mu    sync.Mutex
-	leads []wrongLead
+	leads []wrongClockWarning
 }
 
-// wrongLead records one "leading with a wrong clock" log message.
-type wrongLead struct {
+// wrongClockWarning records one "leading with a wrong clock" log message.
+type wrongClockWarning struct {
 	at            time.Time
 	ahead, behind time.Duration // the largest clock skew of any node at that time, in each direction
 }
@@ -42,7 +42,7 @@ func (h *clockHandler) Enabled(ctx context.Context, level slog.Level) bool {
 
 func (h *clockHandler) Handle(ctx context.Context, r slog.Record) error {
 	if strings.HasPrefix(r.Message, "leading with a wrong clock") {
-		lead := wrongLead{at: time.Now()}
+		lead := wrongClockWarning{at: time.Now()}
 		for _, s := range h.c.list() {
 			skew := time.Duration(s.skew.Load())
 			lead.ahead = max(lead.ahead, skew)
@@ -71,7 +71,7 @@ func (h *clockHandler) WithGroup(name string) slog.Handler {
 // checkShardTimes compares the shard time in each response with the true time. A command is timestamped between its call and
 // its response; a query returns the time of the preceding command. checked is the number of responses compared. tolerated is
 // the number with a wrong time that is explained by a leader's warning about its clock.
-func checkShardTimes(ops []history.Op, begin time.Time, leads []wrongLead) (checked, tolerated int, violations []check.Violation) {
+func checkShardTimes(ops []history.Op, begin time.Time, leads []wrongClockWarning) (checked, tolerated int, violations []check.Violation) {
 	for i := range ops {
 		op := &ops[i]
 		if op.Outcome != history.Definite || op.Trace.Index == 0 {

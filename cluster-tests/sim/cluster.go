@@ -95,14 +95,14 @@ func FromSeed(seed uint64) Options {
 
 // Cluster is a simulated cluster.
 type Cluster struct {
-	opts       Options
-	net        *network.Network
-	servers    []*server
-	work       sync.WaitGroup
-	record     *record
-	frames     atomic.Pointer[MessageFaults]
-	frameStats frameStats
-	wake       atomic.Pointer[chan struct{}] // see wakeClients
+	opts          Options
+	net           *network.Network
+	servers       []*server
+	work          sync.WaitGroup
+	appliedLog    *appliedLog
+	messageFaults atomic.Pointer[MessageFaults]
+	messageStats  messageFaultStats
+	wake          atomic.Pointer[chan struct{}] // see wakeClients
 
 	watch       watched
 	wrongClocks wrongClocks
@@ -126,7 +126,7 @@ func New(opts Options) *Cluster {
 		opts.InitialNodes = opts.Nodes
 	}
 
-	c := &Cluster{opts: opts, net: network.New(opts.Seed), rng: rand.New(rand.NewPCG(opts.Seed, 2)), record: newRecord()}
+	c := &Cluster{opts: opts, net: network.New(opts.Seed), rng: rand.New(rand.NewPCG(opts.Seed, 2)), appliedLog: newAppliedLog()}
 	c.wake.Store(new(make(chan struct{})))
 
 	for range opts.InitialNodes {
@@ -177,9 +177,9 @@ func (c *Cluster) leader(group uint32) (found *server) {
 
 // shards returns the highest shard ID so far.
 func (c *Cluster) shards() uint32 {
-	c.record.mu.Lock()
-	defer c.record.mu.Unlock()
-	return max(c.opts.Shards, c.record.maxGroup)
+	c.appliedLog.mu.Lock()
+	defer c.appliedLog.mu.Unlock()
+	return max(c.opts.Shards, c.appliedLog.maxGroup)
 }
 
 // fail records an error for Stop to return.

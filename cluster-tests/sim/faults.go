@@ -27,15 +27,15 @@ var faults = []fault{
 	{"partition of two", 3, true, partitionOfTwo},
 	{"slow network", 2, false, slowNetwork},
 	{"lossy network", 5, false, lossyNetwork},
-	{"connections reset", 3, true, resets},
-	{"connections reset on a slow network", 3, false, together(slowNetwork, resets)},
+	{"connections reset", 3, true, connectionResets},
+	{"connections reset on a slow network", 3, false, together(slowNetwork, connectionResets)},
 	{"responses lost", 3, false, responsesLost},
 	{"slow disk", 3, true, slowDisk},
 	{"stalled disk", 3, true, stalledDisk},
 	{"disk errors", 2, true, failingDisk(disk.EIO)},
 	{"disk full", 2, true, failingDisk(disk.ENOSPC)},
-	{"leadership transfers", 3, true, transfers},
-	{"leadership transfers on a slow network", 2, false, together(slowNetwork, transfers)},
+	{"leadership transfers", 3, true, leadershipTransfers},
+	{"leadership transfers on a slow network", 2, false, together(slowNetwork, leadershipTransfers)},
 	{"clock skew", 2, true, clockSkew(400 * time.Millisecond)},
 	{"clock jump", 2, true, clockSkew(30 * time.Second)},
 	{"power cut at an entry", 2, true, powerCutAt(disk.Entries, 20)},
@@ -162,7 +162,7 @@ func partition(incoming, outgoing bool) func(*nemesis) func(context.Context) boo
 }
 
 func partitionOfTwo(n *nemesis) func(context.Context) bool {
-	a, b := n.two()
+	a, b := n.twoServers()
 	return cut(n, []network.Link{{From: a.ip, To: b.ip}, {From: b.ip, To: a.ip}}, n.between(time.Second, 25*time.Second))
 }
 
@@ -207,16 +207,16 @@ func lossyNetwork(n *nemesis) func(context.Context) bool {
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
 		restore := setAllLinks(n.c, network.Quality{Latency: time.Millisecond, Jitter: 20 * time.Millisecond, Loss: loss, Duplicate: repeat})
-		before := n.c.frameStats.lost.Load() + n.c.frameStats.repeated.Load() + n.c.frameStats.late.Load()
-		n.c.frames.Store(&MessageFaults{Loss: loss, Duplicate: repeat, Delay: late, MaxDelay: longest})
+		before := n.c.messageStats.lost.Load() + n.c.messageStats.repeated.Load() + n.c.messageStats.late.Load()
+		n.c.messageFaults.Store(&MessageFaults{Loss: loss, Duplicate: repeat, Delay: late, MaxDelay: longest})
 		hold(ctx, d)
-		n.c.frames.Store(nil)
+		n.c.messageFaults.Store(nil)
 		restore()
-		return n.c.frameStats.lost.Load()+n.c.frameStats.repeated.Load()+n.c.frameStats.late.Load() > before
+		return n.c.messageStats.lost.Load()+n.c.messageStats.repeated.Load()+n.c.messageStats.late.Load() > before
 	}
 }
 
-func resets(n *nemesis) func(context.Context) bool {
+func connectionResets(n *nemesis) func(context.Context) bool {
 	s, times, pause := n.server(), 1+n.rng.IntN(5), n.between(10*time.Millisecond, 2*time.Second)
 	return func(ctx context.Context) bool {
 		count := 0
@@ -340,8 +340,8 @@ func failingDisk(err error) func(*nemesis) func(context.Context) bool {
 	}
 }
 
-// transfers returns a fault that transfers the leadership of random groups in quick succession, before the cluster can stabilize.
-func transfers(n *nemesis) func(context.Context) bool {
+// leadershipTransfers returns a fault that transfers the leadership of random groups in quick succession, before the cluster can stabilize.
+func leadershipTransfers(n *nemesis) func(context.Context) bool {
 	type move struct {
 		group uint32
 		to    *server
@@ -394,7 +394,7 @@ func clockSkew(maxSkew time.Duration) func(*nemesis) func(context.Context) bool 
 // n up to maxWrites. It also triggers elections, so that there are votes to store.
 func powerCutAt(what disk.WriteKind, maxWrites int) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		s, other := n.two()
+		s, other := n.twoServers()
 		nth, keepPercent, downtime := 1+n.rng.IntN(maxWrites), 50*n.rng.IntN(2), n.between(time.Second, 5*time.Second)
 		return func(ctx context.Context) bool {
 			done := make(chan struct{})

@@ -174,9 +174,9 @@ func TestFlagsCanBeChangedRightAfterAnyNodeLosesPower(t *testing.T) {
 	}
 }
 
-// enabled evaluates the flag for users 0 to 39 on each node and in the SDK. It returns the users for whom the flag is on, keyed by
+// enabledUsers evaluates the flag for users 0 to 39 on each node and in the SDK. It returns the users for whom the flag is on, keyed by
 // node name or "SDK".
-func (w *flagSite) enabled() map[string][]int {
+func (w *flagSite) enabledUsers() map[string][]int {
 	users := map[string][]int{"SDK": nil}
 	for _, s := range w.list() {
 		users[s.name] = nil
@@ -209,7 +209,7 @@ func TestFlagRolloutStopsGrowingAfterLastStep(t *testing.T) {
 
 		var before map[string][]int
 		checkRollout := func(at time.Duration) {
-			now := w.enabled()
+			now := w.enabledUsers()
 			for who, got := range now {
 				lost := slices.ContainsFunc(before[who], func(user int) bool { return !slices.Contains(got, user) })
 				if lost || (at < 0 && len(got) > 0) || (at >= time.Minute && !slices.Equal(got, want)) {

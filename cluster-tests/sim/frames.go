@@ -13,28 +13,28 @@ type MessageFaults struct {
 	MaxDelay               time.Duration
 }
 
-type frameStats struct{ lost, repeated, late atomic.Uint64 }
+type messageFaultStats struct{ lost, repeated, late atomic.Uint64 }
 
 // tamper drops, duplicates or delays one Raft message according to the current MessageFaults. It is the Tamper hook of raftnet's Config.
 func (c *Cluster) tamper(_ string, send func()) {
-	f := c.frames.Load()
+	f := c.messageFaults.Load()
 	if f == nil {
 		send()
 		return
 	}
 
 	if c.net.Chance(f.Loss) {
-		c.frameStats.lost.Add(1)
+		c.messageStats.lost.Add(1)
 		return
 	}
 
 	if c.net.Chance(f.Duplicate) {
-		c.frameStats.repeated.Add(1)
+		c.messageStats.repeated.Add(1)
 		time.AfterFunc(c.net.RandomDuration(f.MaxDelay), send)
 	}
 
 	if c.net.Chance(f.Delay) {
-		c.frameStats.late.Add(1)
+		c.messageStats.late.Add(1)
 		time.AfterFunc(c.net.RandomDuration(f.MaxDelay), send)
 		return
 	}

@@ -20,13 +20,13 @@ import (
 func TestFullDisksRejectNewDataAndAcceptDeletes(t *testing.T) {
 	for _, full := range []int{2, 3} {
 		t.Run(fmt.Sprint(full), func(t *testing.T) {
-			withWorker(t, 3, func(s *workerFixture) { fullDisks(s, s.list()[:full]) })
+			withWorker(t, 3, func(s *workerFixture) { checkFullDiskBehavior(s, s.list()[:full]) })
 		})
 	}
 }
 
-// fullDisks fills the disks of the nodes and checks which operations the cluster still accepts.
-func fullDisks(s *workerFixture, nodes []*server) {
+// checkFullDiskBehavior fills the disks of the nodes and checks which operations the cluster still accepts.
+func checkFullDiskBehavior(s *workerFixture, nodes []*server) {
 	t, ctx, c := s.t, s.t.Context(), s.consumer
 	must := func(_ any, err error) { t.Helper(); s.must(err) }
 	expectDiskFull := func(_ any, err error) {

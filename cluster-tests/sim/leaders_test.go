@@ -24,8 +24,8 @@ func (o *operator) writeFor(d time.Duration, afterRound func()) {
 	}
 }
 
-// leadsNothing returns a function that fails the test if s leads any group.
-func (o *operator) leadsNothing(s *server) func() {
+// assertLeadsNoGroup returns a function that fails the test if s leads any group.
+func (o *operator) assertLeadsNoGroup(s *server) func() {
 	return func() {
 		o.t.Helper()
 		if led := o.groupsLed(s); led > 0 {
@@ -40,7 +40,7 @@ func TestLeadershipAvoidsSlowDisk(t *testing.T) {
 		slow := o.list()[0]
 		slow.currentDisk().Slow(200 * time.Millisecond)
 		o.writeFor(20*time.Second, func() {})
-		o.writeFor(40*time.Second, o.leadsNothing(slow))
+		o.writeFor(40*time.Second, o.assertLeadsNoGroup(slow))
 		if h := o.awaitIssue("disk_slow"); !h.Healthy {
 			t.Errorf("got %v, want only a warning", h)
 		}
@@ -71,7 +71,7 @@ func TestFlappingNodeDoesNotRegainLeadership(t *testing.T) {
 			heal := o.isolate(flapping)
 			time.Sleep(5 * time.Second)
 			heal()
-			o.writeFor(14*time.Second, o.leadsNothing(flapping))
+			o.writeFor(14*time.Second, o.assertLeadsNoGroup(flapping))
 		}
 
 		o.await("the node leads again", func() bool { return o.groupsLed(flapping) > 0 })
@@ -94,7 +94,7 @@ func TestLeaderPlacementFollowsTransferDrainAndLeaderZone(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		o.must(all[1].stop())
 		all[1].start()
-		o.writeFor(time.Minute, o.leadsNothing(all[1]))
+		o.writeFor(time.Minute, o.assertLeadsNoGroup(all[1]))
 		if _, err := o.api.TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: 1, Node: "n2"}); err == nil {
 			t.Error("a transfer to a drained node was accepted")
 		}

@@ -97,7 +97,7 @@ func (l *load) run(ctx context.Context) {
 					select {
 					case <-time.After(time.Duration(w.Rand.ExpFloat64() * float64(think))):
 					case <-wake:
-						hurried = hurriedSteps
+						hurried = burstSteps
 					case <-ctx.Done():
 					}
 				}
@@ -107,8 +107,8 @@ func (l *load) run(ctx context.Context) {
 	working.Wait()
 }
 
-// hurriedSteps is how many workload steps each client runs in quick succession after wakeClients.
-const hurriedSteps = 4
+// burstSteps is how many workload steps each client runs in quick succession after wakeClients.
+const burstSteps = 4
 
 // wakeClients interrupts the think time of all clients. Without this, few operations would overlap an event that lasts only milliseconds.
 func (c *Cluster) wakeClients() { close(*c.wake.Swap(new(make(chan struct{})))) }

@@ -43,14 +43,14 @@ func newNemesis(c *Cluster) *nemesis {
 	return &nemesis{c: c, rng: rand.New(rand.NewPCG(c.opts.Seed, 3)), applied: make(map[string]int)}
 }
 
-// faultPauseMax is the longest time between two faults.
-const faultPauseMax = 25 * time.Second
+// maxFaultInterval is the longest time between two faults.
+const maxFaultInterval = 25 * time.Second
 
 // run applies faults until ctx is done. When run returns, all faults have been reverted.
 func (n *nemesis) run(ctx context.Context) {
 	defer n.work.Wait()
 	kinds := faults
-	longest := faultPauseMax
+	longest := maxFaultInterval
 	if n.c.opts.SplitTo > 0 {
 		kinds = splitFaults()
 	}
@@ -126,8 +126,8 @@ func (n *nemesis) server() *server {
 	return list[n.rng.IntN(len(list))]
 }
 
-// two returns two different random servers, or the same one twice if there is only one.
-func (n *nemesis) two() (a, b *server) {
+// twoServers returns two different random servers, or the same one twice if there is only one.
+func (n *nemesis) twoServers() (a, b *server) {
 	list := n.c.list()
 	i := n.rng.IntN(len(list))
 	j := (i + 1 + n.rng.IntN(max(len(list)-1, 1))) % len(list)

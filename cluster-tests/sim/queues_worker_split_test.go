@@ -53,7 +53,7 @@ func TestWorkerKeepsItsLeasesAndRunsEachTaskOnceAcrossSplits(t *testing.T) {
 	})
 }
 
-func TestWaitSchedulesAndJobsSurviveSplit(t *testing.T) {
+func TestWaitCallScheduleAndJobSurviveSplit(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		ctx, cancel := context.WithTimeout(s.t.Context(), 40*time.Second)
 		defer cancel()

@@ -428,7 +428,7 @@ func TestWorkerCompletesTaskAfterOutage(t *testing.T) {
 	})
 }
 
-func TestWorkerServesOtherQueuesWhileShardIsSilent(t *testing.T) {
+func TestWorkerServesOtherQueuesWhileShardIsUnreachable(t *testing.T) {
 	withWorker(t, 3, func(s *workerFixture) {
 		other := "q"
 		for i := 0; s.leaderOf(other) == s.leaderOf("q") || s.leaderOf(other) == nil || s.leaderOf("q") == nil; i++ {

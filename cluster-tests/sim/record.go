@@ -12,9 +12,9 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
 )
 
-// record collects the entries that replicas apply and checks Raft's state machine safety: at each index, every replica must
+// appliedLog collects the entries that replicas apply and checks Raft's state machine safety: at each index, every replica must
 // apply the same entry as the first replica to reach that index. Mismatches are collected in conflicts.
-type record struct {
+type appliedLog struct {
 	mu           sync.Mutex
 	groups       map[uint32]map[uint64]*raft.Log
 	firstApplied map[*raft.Log]time.Time // when each entry was first applied by any replica
@@ -28,7 +28,7 @@ type record struct {
 // observer is called for each entry when the first replica applies it. It is unregistered once it returns true.
 type observer func(group uint32, e *raft.Log) (done bool)
 
-func (r *record) observe(o observer) {
+func (r *appliedLog) observe(o observer) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.observers = append(r.observers, o)
@@ -39,8 +39,8 @@ type replica struct {
 	group  uint32
 }
 
-func newRecord() *record {
-	return &record{groups: make(map[uint32]map[uint64]*raft.Log), firstApplied: make(map[*raft.Log]time.Time), lastApplied: make(map[replica]uint64)}
+func newAppliedLog() *appliedLog {
+	return &appliedLog{groups: make(map[uint32]map[uint64]*raft.Log), firstApplied: make(map[*raft.Log]time.Time), lastApplied: make(map[replica]uint64)}
 }
 
 // minSnapshotGap is the smallest number of skipped entries that indicates a snapshot install. Smaller gaps occur without a
@@ -48,7 +48,7 @@ func newRecord() *record {
 const minSnapshotGap = 8
 
 // committed records the entries that a process is about to apply to its replica of group.
-func (r *record) committed(proc *processRun, group uint32, entries []*raft.Log) {
+func (r *appliedLog) committed(proc *processRun, group uint32, entries []*raft.Log) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -82,7 +82,7 @@ func (r *record) committed(proc *processRun, group uint32, entries []*raft.Log) 
 
 // entries returns the entries of a group in order. Indexes that no replica applied are filled with no-op entries: they
 // belong to Raft's internal entries, or to the parent shard's log before a split.
-func (r *record) entries(group uint32) []*raft.Log {
+func (r *appliedLog) entries(group uint32) []*raft.Log {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -104,7 +104,7 @@ func (r *record) entries(group uint32) []*raft.Log {
 }
 
 // log returns the log of a group in the form that package check uses. Commit times are relative to begin.
-func (r *record) log(group uint32, begin time.Time) (log []check.Entry) {
+func (r *appliedLog) log(group uint32, begin time.Time) (log []check.Entry) {
 	entries := r.entries(group)
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -120,7 +120,7 @@ func (r *record) log(group uint32, begin time.Time) (log []check.Entry) {
 }
 
 // terms returns the number of terms with a committed entry, summed over all groups.
-func (r *record) terms() (count int) {
+func (r *appliedLog) terms() (count int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

@@ -112,17 +112,17 @@ func (s shop) populate(ctx context.Context) (list []customer) {
 	s.click(ctx, list)
 	note := &notifications.Template{TemplateId: "note", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}}}
 	mustValue(s.sdk.Notifications().PutTemplate(ctx, note))(t)
-	mustValue(s.sdk.Notifications().Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(noteDelay)}, list[0].name))(t)
+	mustValue(s.sdk.Notifications().Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(notificationDelay)}, list[0].name))(t)
 	return list
 }
 
-// noteDelay is the delay of the scheduled notification. It is long enough that the notification is still pending during the backup.
-const noteDelay = 20 * time.Second
+// notificationDelay is the delay of the scheduled notification. It is long enough that the notification is still pending during the backup.
+const notificationDelay = 20 * time.Second
 
-// deliverNote checks that a restored cluster delivers an overdue notification only after deliveries are resumed.
-func (s shop) deliverNote(ctx context.Context, c customer) {
+// checkNotificationDelivery checks that a restored cluster delivers an overdue notification only after deliveries are resumed.
+func (s shop) checkNotificationDelivery(ctx context.Context, c customer) {
 	items := func() int { return len(mustValue(s.sdk.Notifications().Inbox(ctx, c.name, ""))(s.t).Items) }
-	time.Sleep(noteDelay)
+	time.Sleep(notificationDelay)
 	s.expect("items before the resume", items(), 0)
 	mustValue(0, restore.ResumeDeliveries(ctx, s.sdk.Conn(), nil))(s.t)
 	time.Sleep(3 * time.Second)
@@ -198,12 +198,12 @@ func (s shop) backUpUnderLoad(ctx context.Context, dir string, list []customer) 
 		want = s.contentsAt(s.t, func(group uint32) uint64 {
 			return shards[slices.IndexFunc(shards, func(s stored.Shard) bool { return s.ID == group })].Index
 		})
-		if want.missing() == nil {
+		if want.emptyRequiredTables() == nil {
 			return want
 		}
 	}
 
-	s.t.Fatalf("the load left the tables %+v empty", want.missing())
+	s.t.Fatalf("the load left the tables %+v empty", want.emptyRequiredTables())
 	return nil
 }
 
@@ -323,9 +323,9 @@ func TestBackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 			}
 
 			s.expect("exposures and conversions", results, slices.Repeat([]int{customers / 2}, 4))
-			s.deliverNote(ctx, list[0])
+			s.checkNotificationDelivery(ctx, list[0])
 			s.finishWorkflows(ctx, want)
-			s.contentsAt(t, func(group uint32) uint64 { return uint64(len(s.record.entries(group))) }) // called only for its checks of row placement and invariants
+			s.contentsAt(t, func(group uint32) uint64 { return uint64(len(s.appliedLog.entries(group))) }) // called only for its checks of row placement and invariants
 		}
 
 		withShop(ctx, t, 4, 5, restored)

@@ -45,7 +45,7 @@ func (c *Cluster) stateAt(t *testing.T, group uint32, index uint64, types []fsm.
 	store := fsmtest.NewMemoryStore()
 
 	m := mustValue(fsm.Open(mustValue(fsm.New(types...))(t), store))(t)
-	for _, e := range c.record.entries(group)[:index] {
+	for _, e := range c.appliedLog.entries(group)[:index] {
 		if e.Type == raft.LogCommand {
 			mustValue(m.Apply([]fsm.LogEntry{{Index: e.Index, Term: e.Term, Data: e.Data}}))(t)
 		}
@@ -62,7 +62,7 @@ func (c *Cluster) stateAt(t *testing.T, group uint32, index uint64, types []fsm.
 
 // restoredAt returns the index of the log entry that committed the latest restore in a Raft group, or 0 if there is none.
 func (c *Cluster) restoredAt(group uint32) uint64 {
-	for _, e := range slices.Backward(c.record.entries(group)) {
+	for _, e := range slices.Backward(c.appliedLog.entries(group)) {
 		entry, _ := fsm.DecodeEntry(e.Data)
 		for _, f := range entry.Frames {
 			if slices.ContainsFunc(f.Calls, func(c fsm.Call) bool { return c.Type == 0 && c.Op == fsm.OpCommitRestore }) {
@@ -151,9 +151,9 @@ func (c contents) pause(t *testing.T) {
 	}
 }
 
-// missing returns the tables that the load should have filled but that are empty. Comparing an empty table would prove nothing about
+// emptyRequiredTables returns the tables that the load should have filled but that are empty. Comparing an empty table would prove nothing about
 // the restore.
-func (c contents) missing() (empty []table) {
+func (c contents) emptyRequiredTables() (empty []table) {
 	for tbl, prefixes := range map[table][]byte{
 		{typeID: limits.TypeID}:          {0, expiryPrefix},
 		{typeID: sessions.TypeID}:        {'s', 'u', 'a', 'e', 'x', expiryPrefix},

@@ -131,15 +131,15 @@ func Run(opts Options) (*Report, error) {
 	r := &Report{Seed: opts.Seed}
 	r.addViolations(check.KindHealth, c.simulate(r))
 	r.addViolations(check.KindNode, c.Stop())
-	r.Terms = c.record.terms()
-	r.SnapshotInstalls = c.record.installs
+	r.Terms = c.appliedLog.terms()
+	r.SnapshotInstalls = c.appliedLog.installs
 
 	for group := range c.shards() + 1 {
-		r.Entries += len(c.record.entries(group))
+		r.Entries += len(c.appliedLog.entries(group))
 	}
 
 	net := c.net.Stats()
-	r.MessageFaults = net.Lost + net.Duplicated + c.frameStats.lost.Load() + c.frameStats.repeated.Load() + c.frameStats.late.Load()
+	r.MessageFaults = net.Lost + net.Duplicated + c.messageStats.lost.Load() + c.messageStats.repeated.Load() + c.messageStats.late.Load()
 	c.checkWatches(r)
 	r.Violations = append(r.Violations, c.recordedViolations()...)
 	return r, errors.Join(r.err(), r.checkCoverage())
@@ -148,20 +148,20 @@ func Run(opts Options) (*Report, error) {
 // recordedViolations returns the violations that the servers and their disks recorded. Call it after all servers have stopped.
 func (c *Cluster) recordedViolations() []check.Violation {
 	var r Report
-	r.addViolations(check.KindAgreement, c.record.conflicts...)
+	r.addViolations(check.KindAgreement, c.appliedLog.conflicts...)
 	for _, s := range c.list() {
 		r.addViolations(check.KindDurability, s.currentDisk().DurabilityViolations()...)
 	}
 	return append(r.Violations, c.violations...)
 }
 
-// errIdle means that a data type's check was vacuous: it had nothing to examine.
-var errIdle = errors.New("nothing was checked")
+// errVacuousCheck means that a data type's check was vacuous: it had nothing to examine.
+var errVacuousCheck = errors.New("nothing was checked")
 
 // OnlyLacksCoverage reports whether the run found no violation but failed because a data type's check had nothing to examine. Clients
 // act at random, so this can happen by chance.
 func (r *Report) OnlyLacksCoverage() bool {
-	return len(r.Violations) == 0 && errors.Is(r.checkCoverage(), errIdle)
+	return len(r.Violations) == 0 && errors.Is(r.checkCoverage(), errVacuousCheck)
 }
 
 // checkCoverage returns an error if the run checked too little.
@@ -182,7 +182,7 @@ func (r *Report) checkCoverage() error {
 	case r.Unverifiable*100 > r.Queries:
 		return fmt.Errorf("the models could not evaluate %d of %d queries", r.Unverifiable, r.Queries)
 	case len(idle) > 0:
-		return fmt.Errorf("%w: there were no %s", errIdle, strings.Join(idle, ", no "))
+		return fmt.Errorf("%w: there were no %s", errVacuousCheck, strings.Join(idle, ", no "))
 	case len(unchecked) > 0:
 		return fmt.Errorf("no response for %s was compared with the model", strings.Join(unchecked, ", "))
 	case r.Checked == 0 || r.LeaseDecisions == 0 || r.TimesChecked == 0 || r.CatalogChanges == 0 || r.Checksums == 0:
@@ -294,7 +294,7 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*replicaState, r *Report, ow
 
 	logs := make(map[uint32][]check.Entry)
 	for shard := uint32(1); shard <= c.shards(); shard++ {
-		for _, e := range c.record.log(shard, begin) {
+		for _, e := range c.appliedLog.log(shard, begin) {
 			if at := agreed[shard]; at == nil || e.Index <= at.index {
 				logs[shard] = append(logs[shard], e)
 			}

@@ -40,9 +40,9 @@ type cost [quantities]float64
 
 // scaleRun holds the measurements of a cluster of one size.
 type scaleRun struct {
-	nodes, shards                                  int
-	form, idle, change, status, join, loss         cost
-	connections, mapBytes, lostReplicas, mostLeads int
+	nodes, shards                                     int
+	form, idle, change, status, join, loss            cost
+	connections, mapBytes, lostReplicas, maxShardsLed int
 }
 
 // meter measures the resources that a cluster consumes.
@@ -76,7 +76,7 @@ func (m meter) total() cost {
 		sum[replicasCopied] += float64(s.Gens - 1)
 	}
 
-	_, terms := m.leads()
+	_, terms := m.leaderStats()
 	sum[shardTerms] = float64(terms)
 	return sum
 }
@@ -95,8 +95,8 @@ func (m meter) measure(name string, f func()) cost {
 	return used
 }
 
-// leads returns the largest number of shards that one node leads, and the sum of the leaders' terms.
-func (m meter) leads() (maxLed int, terms uint64) {
+// leaderStats returns the largest number of shards that one node leads, and the sum of the leaders' terms.
+func (m meter) leaderStats() (maxLed int, terms uint64) {
 	for _, s := range m.list() {
 		p := s.running()
 		count := 0
@@ -117,8 +117,8 @@ func (m meter) leads() (maxLed int, terms uint64) {
 	return maxLed, terms
 }
 
-// loads returns the number of replicas on each node, by node id.
-func (m meter) loads() map[string]int {
+// replicasByNode returns the number of replicas on each node, by node id.
+func (m meter) replicasByNode() map[string]int {
 	loads := make(map[string]int)
 	for _, s := range m.list()[0].running().Node.Topology().Shards {
 		for _, r := range s.Replicas {
@@ -128,9 +128,9 @@ func (m meter) loads() map[string]int {
 	return loads
 }
 
-// unbalanced returns nil if all replicas are voters and are spread evenly over the running servers. Otherwise its error describes the
+// checkBalanced returns nil if all replicas are voters and are spread evenly over the running servers. Otherwise its error describes the
 // imbalance.
-func (m meter) unbalanced() error {
+func (m meter) checkBalanced() error {
 	up := slices.DeleteFunc(slices.Clone(m.list()), func(s *server) bool { return !s.up() })
 	for _, s := range up {
 		if s.running() == nil {
@@ -141,7 +141,7 @@ func (m meter) unbalanced() error {
 	if err := checkReplicated(up[0].running(), len(m.list())); err != nil {
 		return err
 	}
-	if loads := slices.Sorted(maps.Values(m.loads())); len(loads) != len(up) || loads[len(loads)-1] > loads[0]+1 {
+	if loads := slices.Sorted(maps.Values(m.replicasByNode())); len(loads) != len(up) || loads[len(loads)-1] > loads[0]+1 {
 		return fmt.Errorf("%d nodes have %v replicas", len(up), loads)
 	}
 
@@ -165,7 +165,7 @@ func (m meter) converge(name string, event func()) cost {
 		begin := time.Now()
 		event()
 
-		for err := m.unbalanced(); err != nil; err = m.unbalanced() {
+		for err := m.checkBalanced(); err != nil; err = m.checkBalanced() {
 			m.mu.Lock()
 			failed := len(m.errs) > 0 // Stop reports them
 			m.mu.Unlock()
@@ -177,7 +177,7 @@ func (m meter) converge(name string, event func()) cost {
 
 		took = time.Since(begin)
 		for last := uint64(0); ; time.Sleep(quietTime) {
-			_, terms := m.leads()
+			_, terms := m.leaderStats()
 			if terms == last {
 				return
 			}
@@ -191,8 +191,8 @@ func (m meter) converge(name string, event func()) cost {
 	return used
 }
 
-// request returns the mean cost of calling f. A first call, which opens the connections, is not measured.
-func (m meter) request(name string, f func() error) cost {
+// measureRequest returns the mean cost of calling f. A first call, which opens the connections, is not measured.
+func (m meter) measureRequest(name string, f func() error) cost {
 	const times = 5
 	do := func() {
 		if err := f(); err != nil {
@@ -245,20 +245,20 @@ func measureScale(t *testing.T, nodes, shards int) *scaleRun {
 
 		r.idle = m.measure("idle", func() { time.Sleep(20 * time.Second) })
 		r.connections = m.net.Connections()
-		r.requests(m)
+		r.measureRequests(m)
 		r.join = m.converge("join", func() { start(m.addServer()) })
 		victim := m.list()[nodes/2]
-		r.lostReplicas = m.loads()[victim.running().Node.ID()]
+		r.lostReplicas = m.replicasByNode()[victim.running().Node.ID()]
 		r.loss = m.converge("loss", func() { victim.powerCut(0) })
-		r.mostLeads, _ = m.leads()
+		r.maxShardsLed, _ = m.leaderStats()
 	})
 
 	return r
 }
 
-// requests measures a catalog change, a status request and the size of the cluster map. As a side effect, it sets the repair
+// measureRequests measures a catalog change, a status request and the size of the cluster map. As a side effect, it sets the repair
 // delay to about ten seconds.
-func (r *scaleRun) requests(m meter) {
+func (r *scaleRun) measureRequests(m meter) {
 	ctx := m.t.Context()
 	first := m.list()[0]
 	sdk, err := client.Dial(ctx, client.Config{Dial: m.net.Host("10.0.1.1").Dial, Addrs: []string{fmt.Sprintf("%s:%d", first.ip, grpcPort)}})
@@ -268,13 +268,13 @@ func (r *scaleRun) requests(m meter) {
 	defer sdk.Close()
 
 	settings := catalog.SetCluster{RepairAfter: 10_000}
-	r.change = m.request("change", func() error {
+	r.change = m.measureRequest("change", func() error {
 		settings.RepairAfter++
 		_, err := first.running().Node.Catalog(ctx, catalog.Call(catalog.OpSetCluster, settings))
 		return err
 	})
 
-	r.status = m.request("status", func() error {
+	r.status = m.measureRequest("status", func() error {
 		status, err := pb.NewClusterClient(sdk.Conn()).Status(ctx, &pb.ClusterStatusRequest{})
 		if err == nil && !status.Healthy {
 			err = fmt.Errorf("not healthy: %v", status.Health)

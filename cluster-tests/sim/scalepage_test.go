@@ -91,6 +91,6 @@ func (r *scaleRun) column() []scaleCell {
 	title("Sizes")
 	add("cluster map, kB", 1, float64(r.mapBytes)/1000)
 	add("connections opened per node", 0, float64(r.connections)/nodes)
-	add("most shards led by one node", 0, float64(r.mostLeads))
+	add("most shards led by one node", 0, float64(r.maxShardsLed))
 	return cells
 }

@@ -131,7 +131,7 @@ func (p *processRun) run(ctx context.Context) {
 				// Ignore a killed process, which may still commit entries if it is the only voter. A process that is stopping
 				// gracefully still serves clients, so its entries must be recorded now rather than when a follower applies them.
 				if !p.killed.Load() {
-					s.c.record.committed(p, group, entries)
+					s.c.appliedLog.committed(p, group, entries)
 				}
 			},
 		},

@@ -138,7 +138,7 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 }
 
 // With this seed, the first fault takes the only node down for a long time. The run must still complete enough operations to pass.
-func TestLongOutageOfSingleNodeDoesNotConsumeShortRun(t *testing.T) {
+func TestShortRunPassesDespiteLongOutageOfOnlyNode(t *testing.T) {
 	testenv.Slow(t)
 	opts := FromSeed(1798691026)
 	sum := newTotals()

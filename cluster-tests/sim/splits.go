@@ -23,7 +23,7 @@ func splitFaults() []fault {
 		{"split", 10, true, split},
 		{"split on a slow network", 20, false, together(brief(slowNetwork), split)},
 		{"split on a lossy network", 10, false, together(brief(lossyNetwork), split)},
-		{"split during leadership transfers", 10, true, together(brief(transfers), split)},
+		{"split during leadership transfers", 10, true, together(brief(leadershipTransfers), split)},
 		{"split with a stalled disk", 10, true, together(stalledDisk, split)},
 		{"split while responses are lost", 20, false, splitWithLostResponses},
 		{"splits during a short absence", 15, true, splitWhileDown(0)},
@@ -94,7 +94,7 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitProgress
 	}
 
 	step, group := 0, uint32(0) // the next step, and the group whose log will have its entry
-	n.c.record.observe(func(entryGroup uint32, e *raft.Log) (done bool) {
+	n.c.appliedLog.observe(func(entryGroup uint32, e *raft.Log) (done bool) {
 		if entryGroup != group {
 			return false
 		}
@@ -127,7 +127,7 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitProgress
 		ctx, cancel := context.WithTimeout(ctx, splitTimeout)
 		defer cancel()
 
-		for i := first; ctx.Err() == nil && !sp.has(1); i++ {
+		for i := first; ctx.Err() == nil && !sp.hasReached(1); i++ {
 			list := n.c.list()
 			if p := list[i%len(list)].running(); p != nil {
 				if _, err := p.Node.Split(ctx, sp.shard, "simulation"); err == nil {
@@ -141,7 +141,7 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitProgress
 	return sp
 }
 
-func (sp *splitProgress) has(step int) bool {
+func (sp *splitProgress) hasReached(step int) bool {
 	select {
 	case <-sp.reached[step]:
 		return true
@@ -161,7 +161,7 @@ func (sp *splitProgress) await(step int) bool {
 	case <-sp.reached[step]:
 	case <-sp.done:
 	}
-	return sp.has(step)
+	return sp.hasReached(step)
 }
 
 // fork returns an independent random source for a fault that needs random numbers while it runs, since n.rng is not safe for

@@ -63,7 +63,7 @@ func TestManySplits(t *testing.T) {
 	more := func() bool {
 		sum.mu.Lock()
 		defer sum.mu.Unlock()
-		return sum.shares.Total() < int(want) && !t.Failed()
+		return sum.opsByType.Total() < int(want) && !t.Failed()
 	}
 
 	t.Run("runs", func(t *testing.T) {

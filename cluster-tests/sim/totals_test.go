@@ -25,7 +25,7 @@ type totals struct {
 	lastSeed         uint64
 	faults           map[string]int
 	ops              map[history.Outcome]int
-	shares           models.OpCounts
+	opsByType        models.OpCounts
 	sum              Report // the reports' counts added up, and the maxima of their wait and recovery times
 	sampled          check.SamplingResult
 	violationsByKind map[string]int
@@ -33,7 +33,7 @@ type totals struct {
 }
 
 func newTotals() *totals {
-	return &totals{faults: make(map[string]int), ops: make(map[history.Outcome]int), shares: make(models.OpCounts), violationsByKind: make(map[string]int)}
+	return &totals{faults: make(map[string]int), ops: make(map[history.Outcome]int), opsByType: make(models.OpCounts), violationsByKind: make(map[string]int)}
 }
 
 func (s *totals) add(r *Report, sampled *check.SamplingResult) {
@@ -56,7 +56,7 @@ func (s *totals) add(r *Report, sampled *check.SamplingResult) {
 		s.ops[outcome] += n
 	}
 
-	s.shares.Add(r.OpsByType)
+	s.opsByType.Add(r.OpsByType)
 	for _, v := range r.Violations {
 		s.violationsByKind[v.Kind]++
 	}
@@ -100,8 +100,8 @@ func (s *totals) faultCount() (sum int) {
 // wantEveryType fails the test if a data type has less than 5% of the operations.
 func (s *totals) wantEveryType(t *testing.T) {
 	t.Helper()
-	if names := s.shares.Underrepresented(all.Types()); len(names) > 0 {
-		t.Errorf("data types %q each got less than 5 percent of the operations: %v", names, s.shares)
+	if names := s.opsByType.Underrepresented(all.Types()); len(names) > 0 {
+		t.Errorf("data types %q each got less than 5 percent of the operations: %v", names, s.opsByType)
 	}
 }
 
@@ -166,7 +166,7 @@ func (s *totals) page() string {
 		row("of these, "+kind, "%d", s.violationsByKind[kind])
 	}
 
-	b.WriteString("\n" + s.shares.Table())
+	b.WriteString("\n" + s.opsByType.Table())
 	fmt.Fprintf(&b, "\n| fault | times |\n| --- | --- |\n")
 
 	for _, kind := range slices.Sorted(maps.Keys(s.faults)) {

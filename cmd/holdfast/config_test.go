@@ -76,7 +76,7 @@ func TestNodesCompareAccessControlSettings(t *testing.T) {
 	}
 }
 
-func TestConfigErrorsNameSetting(t *testing.T) {
+func TestConfigErrorsMentionTheSetting(t *testing.T) {
 	for name, tt := range map[string]struct {
 		env  map[string]string
 		file string
@@ -110,7 +110,7 @@ func TestTimingSettings(t *testing.T) {
 		t.Fatal(err, c.check())
 	}
 
-	if p := c.process(slog.New(slog.DiscardHandler)); p.Node.Timing.Heartbeat != 300*time.Millisecond || p.Node.TrailingEntries != 64 {
+	if p := c.processConfig(slog.New(slog.DiscardHandler)); p.Node.Timing.Heartbeat != 300*time.Millisecond || p.Node.TrailingEntries != 64 {
 		t.Errorf("got timing %v and %d trailing entries, want a heartbeat of 300ms and 64", p.Node.Timing, p.Node.TrailingEntries)
 	}
 
@@ -134,7 +134,7 @@ func TestHostNamesAreSetFromYAML(t *testing.T) {
 		t.Fatal(err, c.check())
 	}
 
-	if got := c.process(slog.New(slog.DiscardHandler)).Hosts; !slices.Equal(got, []string{"db.example", "db"}) {
+	if got := c.processConfig(slog.New(slog.DiscardHandler)).Hosts; !slices.Equal(got, []string{"db.example", "db"}) {
 		t.Errorf("got hosts %q, want db.example and db", got)
 	}
 }

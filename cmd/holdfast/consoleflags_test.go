@@ -8,7 +8,7 @@ func TestConsoleSettings(t *testing.T) {
 		if err != nil || c.check() != nil {
 			t.Fatalf("%q: %v, %v", file, err, c.check())
 		}
-		if got := c.process(nil).Console.Path; got != want {
+		if got := c.processConfig(nil).Console.Path; got != want {
 			t.Errorf("%q: got the path %q, want %q", file, got, want)
 		}
 	}

@@ -60,9 +60,9 @@ noop or barrier) and data in base64.`,
 			}
 
 			if c.Format == "json" {
-				err = logLines(c, log)
+				err = printLogJSON(c, log)
 			} else {
-				err = logTable(c, log)
+				err = printLogTable(c, log)
 			}
 			return errors.Join(err, log.Close())
 		},
@@ -128,7 +128,7 @@ var logTypes = map[raft.LogType]string{
 	raft.LogCommand: "command", raft.LogConfiguration: "configuration", raft.LogNoop: "noop", raft.LogBarrier: "barrier",
 }
 
-func logLines(c *cli.CLI, log *datadir.StoredLog) error {
+func printLogJSON(c *cli.CLI, log *datadir.StoredLog) error {
 	out := json.NewEncoder(c.Stdout)
 	h := logHeader{Shard: log.Group, First: log.First, Last: log.Last}
 	h.Applied.Index = log.Applied.Index
@@ -147,7 +147,7 @@ func logLines(c *cli.CLI, log *datadir.StoredLog) error {
 	})
 }
 
-func logTable(c *cli.CLI, log *datadir.StoredLog) error {
+func printLogTable(c *cli.CLI, log *datadir.StoredLog) error {
 	t := &cli.Table{Header: []string{"index", "term", "type", "time", "frames", "calls", "bytes"}}
 	err := log.Entries(func(l *raft.Log) error {
 		kind := logTypes[l.Type]

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestInvalidLinkSettingsNameFlag(t *testing.T) {
+func TestInvalidLinkSettingErrorsMentionTheFlag(t *testing.T) {
 	for flag, value := range map[string]string{
 		"redirect": "0.0.0.0:7480", "trusted-proxies": "proxy", "link-staleness": "1m", "link-cache": "5", "link-misses": "-1", "click-retention": "1h",
 	} {

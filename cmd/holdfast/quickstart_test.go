@@ -120,7 +120,7 @@ func dirWithSampleImage(t *testing.T) string {
 	return dir
 }
 
-func TestDemoSeedsEveryDataTypeAndNamesAutocomplete(t *testing.T) {
+func TestDemoSeedsEveryDataTypeAndShellCompletionListsNames(t *testing.T) {
 	testenv.Slow(t)
 	_, addr := startDev(t, "Three things to try", "--demo")
 	t.Setenv("HOLDFAST_ADDR", addr)

@@ -77,7 +77,7 @@ func TestExitCodes(t *testing.T) {
 	}
 }
 
-func TestEmptyFlagIsRejectedUnlessAllowed(t *testing.T) {
+func TestEmptyFlagValueIsRejectedUnlessAllowed(t *testing.T) {
 	wantErrors := make(map[string]string)
 	for _, line := range []string{
 		"session sweep --type web --ip-range=", "flag kill banner --env=", "policy assign api ann --unlimited --to=", "limit reset ann --policy=",

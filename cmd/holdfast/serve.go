@@ -136,7 +136,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 
 	var seed string
 	for i := range nodes {
-		procCfg := cfg.process(logger)
+		procCfg := cfg.processConfig(logger)
 		procCfg.Node.Name = fmt.Sprintf("n%d", i+1)
 		procCfg.Node.NameIsDefault = false
 		procCfg.Nodes = nodes
@@ -176,7 +176,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 	}
 
 	first := running[0]
-	if err := replicate(startCtx, first.Node, nodes); err != nil {
+	if err := setReplicaCount(startCtx, first.Node, nodes); err != nil {
 		return err
 	}
 
@@ -251,9 +251,9 @@ func (c *serverConfig) readyLine(p *process.Process) string {
 	return line
 }
 
-// replicate sets the cluster's replica count to nodes, so that every node gets a replica of each shard. The stored count can differ if
+// setReplicaCount sets the cluster's replica count to nodes, so that every node gets a replica of each shard. The stored count can differ if
 // the data directory was created by a run with a different number of nodes.
-func replicate(ctx context.Context, n *node.Node, nodes int) error {
+func setReplicaCount(ctx context.Context, n *node.Node, nodes int) error {
 	for n.Topology().Cluster.Replicas != nodes {
 		err := n.Configure(ctx, catalog.SetCluster{Replicas: nodes, Reason: fmt.Sprintf("holdfast dev --nodes %d", nodes)})
 		if err != nil {
@@ -330,7 +330,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	defer cfg.limitMemory()()
 	defer ignoreHangups(logger)()
 
-	procCfg := cfg.process(logger)
+	procCfg := cfg.processConfig(logger)
 	if procCfg.Node.JoinSecret, err = cfg.joinSecret(); err != nil {
 		return err
 	}
@@ -455,8 +455,8 @@ func (c *serverConfig) nodeMemory() int {
 	return int(c.memory)
 }
 
-// process converts the flags to the configuration of a process.
-func (c *serverConfig) process(logger *slog.Logger) process.Config {
+// processConfig converts the flags to the configuration of a process.
+func (c *serverConfig) processConfig(logger *slog.Logger) process.Config {
 	return process.Config{
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
 		Options: c.types, Listeners: c.listeners(), TrustedProxies: c.trustedProxies, GeoIP: c.geoip, Credentials: c.credentials.Options,

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestListenErrorsNameFlag(t *testing.T) {
+func TestListenErrorMentionsItsFlag(t *testing.T) {
 	taken := shell.Addrs()[0]
 	for _, tt := range []struct {
 		flag, addr string

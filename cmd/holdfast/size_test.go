@@ -26,7 +26,7 @@ func TestByteSizeFlag(t *testing.T) {
 func TestSnapshotRateIsSetFromYAML(t *testing.T) {
 	for file, want := range map[string]int{"": 32 << 20, "snapshot_rate: 5MiB": 5 << 20, "snapshot_rate: 0": 0} {
 		c, err := loadConfig(t, nil, nil, file)
-		if err != nil || c.check() != nil || c.process(nil).Node.SnapshotRate != want {
+		if err != nil || c.check() != nil || c.processConfig(nil).Node.SnapshotRate != want {
 			t.Errorf("%q: %d, %v, %v; want %d", file, c.snapshotRate, err, c.check(), want)
 		}
 	}

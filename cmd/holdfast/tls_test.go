@@ -293,7 +293,7 @@ func TestAllListenersUseTLS(t *testing.T) {
 	expect("wrong host", fmt.Sprint(err), "is for another host")
 }
 
-func TestCertKeepsHostsAndSecrets(t *testing.T) {
+func TestCertRenewalKeepsHostsAndSecretFilesArePrivate(t *testing.T) {
 	c := newTLSCluster(t)
 	c.runCert("node n1=10.0.0.1,db.example.com", "rotate-ca", "node n1", "retire-ca")
 	pair, err := tls.LoadX509KeyPair(c.dir+"/nodes/n1/node.crt", c.dir+"/nodes/n1/node.key")
@@ -315,7 +315,7 @@ func TestCertKeepsHostsAndSecrets(t *testing.T) {
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{"cert init --dir " + c.dir: "exists already", "cert node n1 --dir " + t.TempDir(): "cert init"})
 }
 
-func TestUnprotectedListenersNeedFlag(t *testing.T) {
+func TestUnprotectedListenersRequireExplicitFlag(t *testing.T) {
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"dev --redirect :1":                                    "--plaintext redirect",
 		"dev --beanstalk :1 --insecure":                        "--beanstalk-open",

@@ -140,7 +140,7 @@ func (c *serverConfig) checkTLS() error {
 		if l.Public != nil {
 			errs = append(errs, c.checkPublic(l))
 		} else {
-			errs = append(errs, c.checkSecured(l.Name, l.Addr, "--plaintext "+l.Name+" or "+private), c.checkForeign(l))
+			errs = append(errs, c.checkSecured(l.Name, l.Addr, "--plaintext "+l.Name+" or "+private), c.checkThirdPartyListener(l))
 		}
 	}
 	return cmp.Or(errs...)
@@ -170,9 +170,9 @@ func (c *serverConfig) checkPublic(l serve.Listener) error {
 	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy terminates TLS", l.Name))
 }
 
-// checkForeign validates a listener for a third-party protocol. Its clients send no credentials, and act with the listener's own API
+// checkThirdPartyListener validates a listener for a third-party protocol. Its clients send no credentials, and act with the listener's own API
 // key. A listener that other machines can reach must therefore require client certificates, unless --NAME-open is set.
-func (c *serverConfig) checkForeign(l serve.Listener) error {
+func (c *serverConfig) checkThirdPartyListener(l serve.Listener) error {
 	verifiesClients := c.usesTLS(l.Name) && c.tlsConfig().ClientCA != ""
 	if l.ThirdParty != nil && exposed(l.Addr) && !l.ThirdParty.AllowRemote && !verifiesClients {
 		return cli.UsageErrorf("--%[1]s %[2]s would lend its key to everyone who reaches it: "+

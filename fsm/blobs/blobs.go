@@ -88,7 +88,7 @@ const trashName = "blob_trash"
 func Ops() []fsm.Op {
 	return []fsm.Op{
 		message.Command(OpWrite, "write_blob", write).Bulk(),
-		message.Command(OpForget, "forget_blob", forget).Essential(),
+		message.Command(OpForget, "forget_blob", removeFromTrash).Essential(),
 		message.Query(OpRead, "read_blob", read),
 		message.Scan(OpTrash, trashName, listTrash).WholeShard(),
 
@@ -123,7 +123,7 @@ func write(tx *fsm.Tx, req *state.Write) (*state.Nothing, error) {
 			return nil, fsm.Errorf(fsm.Invalid, "a blob has at most %d bytes, and one checksum for each block", MaxSize)
 		}
 		r = req.Record
-		expire(tx, req.Blob, r, stagedTTL)
+		storeWithExpiry(tx, req.Blob, r, stagedTTL)
 	}
 
 	if r == nil || req.Index > r.Blocks {
@@ -144,8 +144,8 @@ func isConsistent(r *state.Record) bool {
 	return len(r.Checksums) == int(blocks) && r.Blocks <= blocks
 }
 
-// expire stores a record, and schedules its deletion after the given delay.
-func expire(tx *fsm.Tx, id []byte, r *state.Record, after fsm.Millis) {
+// storeWithExpiry stores a record, and schedules its deletion after the given delay.
+func storeWithExpiry(tx *fsm.Tx, id []byte, r *state.Record, after fsm.Millis) {
 	r.Until = int64(tx.Now()) + after
 	records.PutNoCopy(tx, string(id), r)
 	tx.ExpireAt(append([]byte{records.Prefix}, id...), fsm.Time(r.Until))
@@ -189,7 +189,7 @@ func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	if r.GetPhase() == state.Record_KEPT {
 		r.Phase = state.Record_DROPPED
 		r.Account = account
-		expire(tx, id, r, dropGracePeriod)
+		storeWithExpiry(tx, id, r, dropGracePeriod)
 	}
 	return err
 }
@@ -200,7 +200,7 @@ func Discard(tx *fsm.Tx, id []byte) error {
 	r, err := records.GetNoCopy(tx, string(id))
 	if r != nil && r.Phase == state.Record_STAGED {
 		r.Phase = state.Record_DROPPED
-		expire(tx, id, r, 0)
+		storeWithExpiry(tx, id, r, 0)
 	}
 	return err
 }
@@ -225,14 +225,14 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 		if r.WasKept {
 			object.Since = int64(tx.Now())
 		}
-		trash.PutNoCopy(tx, trashKey(object), discarded(r))
+		trash.PutNoCopy(tx, trashKey(object), trashRowFor(r))
 		tx.Emit([]byte(TrashEvent))
 	}
 	return nil
 }
 
-// forget removes an object from the trash after the leader has deleted it from the bucket.
-func forget(tx *fsm.Tx, req *state.Object) (*state.Nothing, error) {
+// removeFromTrash removes an object from the trash after the leader has deleted it from the bucket.
+func removeFromTrash(tx *fsm.Tx, req *state.Object) (*state.Nothing, error) {
 	object, err := trash.GetNoCopy(tx, trashKey(req))
 	if err != nil {
 		return nil, err

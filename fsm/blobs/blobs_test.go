@@ -35,7 +35,7 @@ func lastResult(t *testing.T, level int, calls ...fsm.Call) fsm.Result {
 	return outcomes[0].Frames[0].Results[len(calls)-1]
 }
 
-func TestWriteAndRestoreValidateRecordsByFeatureLevel(t *testing.T) {
+func TestBlobValidationDependsOnFeatureLevel(t *testing.T) {
 	const current, older = fsm.IsolationLevel, fsm.IsolationLevel - 1
 	ofSize := func(size uint32) *state.Record {
 		return &state.Record{Size: size, Checksums: make([]uint32, BlockCount(size)), InBucket: true}

@@ -52,8 +52,8 @@ func LoadPending(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return AddPending(tx, string(key[1:]), part.Bytes)
 }
 
-// discarded returns the trash row for a record's object.
-func discarded(r *state.Record) *state.Discarded {
+// trashRowFor returns the trash row for a record's object.
+func trashRowFor(r *state.Record) *state.Discarded {
 	row := &state.Discarded{Folder: r.Folder}
 	if r.Account != "" {
 		row.Account = r.Account

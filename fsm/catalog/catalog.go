@@ -96,7 +96,7 @@ func Type(kinds ...SettingOwner) fsm.Type {
 		Check:        check,
 		Load:         owners.load,
 		Rewind:       rewind,
-		RestoreHooks: owners.shared(),
+		RestoreHooks: owners.restoreHooks(),
 	}
 }
 

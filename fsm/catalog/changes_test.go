@@ -10,7 +10,7 @@ import (
 
 // A reader that is at most MaxChanges changes behind gets the changes. A reader that is further behind gets an error that
 // satisfies IsBehind.
-func TestChangesReachBackExactlyChangesKept(t *testing.T) {
+func TestChangeFeedKeepsExactlyMaxChanges(t *testing.T) {
 	c := setUp(t, 1)
 	c.OpenOnce = true
 	c.create("a")
@@ -60,7 +60,7 @@ func TestChangesReportAGapInTheRing(t *testing.T) {
 		c.create(fmt.Sprint(i))
 	}
 
-	withRecord(c, numberedKey(prefixChange, 3), Change{Revision: 3 + MaxChanges})
+	putRawRecord(c, numberedKey(prefixChange, 3), Change{Revision: 3 + MaxChanges})
 	if _, _, err := c.changes(2); !IsBehind(err) {
 		t.Errorf("across the gap: got error %v, want errBehind", err)
 	}
@@ -90,21 +90,21 @@ func TestUnknownFieldIsAnError(t *testing.T) {
 
 // Type.Check must detect a record without its index key, and an index key without its record.
 func TestCheckFindsInconsistentIndexes(t *testing.T) {
-	for name, corrupt := range map[string]func(c *cat){
-		"assignment without client": func(c *cat) { withRecord(c, assignmentKey("y", 1), Assignment{Policy: 1, Client: "y"}) },
-		"client without assignment": func(c *cat) { withRecord(c, clientKey(1, "y"), Empty{}) },
-		"name without policy":       func(c *cat) { withRecord(c, []byte(prefixName+"b"), uint32(2)) },
-		"assignment and client of different names": func(c *cat) {
-			withRecord(c, assignmentKey("y", 1), Assignment{Policy: 1, Client: "y"})
-			withRecord(c, clientKey(1, "z"), Empty{})
+	for name, corrupt := range map[string]func(c *testCatalog){
+		"assignment without client": func(c *testCatalog) { putRawRecord(c, assignmentKey("y", 1), Assignment{Policy: 1, Client: "y"}) },
+		"client without assignment": func(c *testCatalog) { putRawRecord(c, clientKey(1, "y"), Empty{}) },
+		"name without policy":       func(c *testCatalog) { putRawRecord(c, []byte(prefixName+"b"), uint32(2)) },
+		"assignment and client of different names": func(c *testCatalog) {
+			putRawRecord(c, assignmentKey("y", 1), Assignment{Policy: 1, Client: "y"})
+			putRawRecord(c, clientKey(1, "z"), Empty{})
 		},
-		"name of another policy": func(c *cat) {
-			withRecord(c, numberedKey(prefixPolicy, 2), Policy{Number: 2, Name: "b"})
-			withRecord(c, []byte(prefixName+"b"), uint32(1))
+		"name of another policy": func(c *testCatalog) {
+			putRawRecord(c, numberedKey(prefixPolicy, 2), Policy{Number: 2, Name: "b"})
+			putRawRecord(c, []byte(prefixName+"b"), uint32(1))
 		},
-		"assignment to no policy": func(c *cat) {
-			withRecord(c, assignmentKey("y", 9), Assignment{Policy: 9, Client: "y"})
-			withRecord(c, clientKey(9, "y"), Empty{})
+		"assignment to no policy": func(c *testCatalog) {
+			putRawRecord(c, assignmentKey("y", 9), Assignment{Policy: 9, Client: "y"})
+			putRawRecord(c, clientKey(9, "y"), Empty{})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

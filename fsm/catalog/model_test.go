@@ -13,7 +13,7 @@ import (
 type model struct {
 	topology    Topology
 	policies    map[uint32]Policy
-	assignments map[pair]Assignment
+	assignments map[policyClient]Assignment
 	history     map[uint32][]AuditEntry // oldest first
 	domains     map[string]string
 	sessions    map[string]SessionPolicy
@@ -21,21 +21,21 @@ type model struct {
 	events      []Event  // all events so far
 }
 
-type pair struct {
+type policyClient struct {
 	policy uint32
 	client string
 }
 
 func newModel() *model {
 	return &model{
-		policies: make(map[uint32]Policy), assignments: make(map[pair]Assignment), history: make(map[uint32][]AuditEntry),
+		policies: make(map[uint32]Policy), assignments: make(map[policyClient]Assignment), history: make(map[uint32][]AuditEntry),
 		domains: make(map[string]string), sessions: make(map[string]SessionPolicy),
 	}
 }
 
 func (m *model) bootstrapped() bool { return m.topology.Cluster.ID != "" }
 
-func (m *model) changed(c Change) {
+func (m *model) appendChange(c Change) {
 	m.topology.Cluster.Revision++
 	c.Revision = m.topology.Cluster.Revision
 	m.changes = append(m.changes, c)
@@ -268,7 +268,7 @@ func (m *model) create(req PolicyEdit, now fsm.Time) fsm.Code {
 	p.Created = now
 	p.Updated = now
 	m.policies[p.Number] = p
-	m.changed(Change{Policy: p.Number})
+	m.appendChange(Change{Policy: p.Number})
 	m.audit(p.Number, AuditEntry{At: now, Actor: req.Actor, Action: "create", Revision: 1, Policy: &p})
 	return fsm.OK
 }
@@ -288,7 +288,7 @@ func (m *model) update(req PolicyEdit, now fsm.Time) fsm.Code {
 	p.Created = old.Created
 	p.Updated = now
 	m.policies[p.Number] = p
-	m.changed(Change{Policy: p.Number})
+	m.appendChange(Change{Policy: p.Number})
 	m.audit(p.Number, AuditEntry{At: now, Actor: req.Actor, Action: "update", Revision: p.Revision, Policy: &p})
 	return fsm.OK
 }
@@ -300,13 +300,13 @@ func (m *model) delete(req PolicyRef, now fsm.Time) fsm.Code {
 	}
 
 	for _, client := range m.clients(n) {
-		delete(m.assignments, pair{n, client})
-		m.changed(Change{Client: client})
+		delete(m.assignments, policyClient{n, client})
+		m.appendChange(Change{Client: client})
 	}
 
 	p := m.policies[n]
 	delete(m.policies, n)
-	m.changed(Change{Policy: n})
+	m.appendChange(Change{Policy: n})
 	m.audit(n, AuditEntry{At: now, Actor: req.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
 	return fsm.OK
 }
@@ -331,7 +331,7 @@ func (m *model) assign(req Assign, now fsm.Time, isUnassign bool) (fsm.Code, uin
 
 	var touched []string
 	for i, client := range req.Clients {
-		_, assigned := m.assignments[pair{n, client}]
+		_, assigned := m.assignments[policyClient{n, client}]
 		if slices.Contains(req.Clients[:i], client) || (isUnassign && !assigned) {
 			continue
 		}
@@ -340,11 +340,11 @@ func (m *model) assign(req Assign, now fsm.Time, isUnassign bool) (fsm.Code, uin
 
 	for _, client := range touched {
 		if isUnassign {
-			delete(m.assignments, pair{n, client})
+			delete(m.assignments, policyClient{n, client})
 		} else {
-			m.assignments[pair{n, client}] = Assignment{n, client, req.Rate, req.Priority, req.From, req.To, req.Burst, req.Blocked, req.Unlimited}
+			m.assignments[policyClient{n, client}] = Assignment{n, client, req.Rate, req.Priority, req.From, req.To, req.Burst, req.Blocked, req.Unlimited}
 		}
-		m.changed(Change{Client: client})
+		m.appendChange(Change{Client: client})
 	}
 
 	action := map[bool]string{false: "assign", true: "unassign"}[isUnassign]
@@ -364,8 +364,8 @@ func (m *model) putDomain(req Domain, now fsm.Time) fsm.Code {
 		delete(m.domains, req.Name)
 	}
 
-	m.changed(Change{Domain: req.Name})
-	m.audit(domainNumber, AuditEntry{At: now, Actor: req.Actor, Action: action, Detail: req.Name})
+	m.appendChange(Change{Domain: req.Name})
+	m.audit(domainHistoryNumber, AuditEntry{At: now, Actor: req.Actor, Action: action, Detail: req.Name})
 	return fsm.OK
 }
 
@@ -381,8 +381,8 @@ func (m *model) putSessionPolicy(req SessionPolicy, now fsm.Time) fsm.Code {
 	req.Updated = now
 	req.Revision = old.Revision + 1
 	m.sessions[req.Type] = req
-	m.changed(Change{Sessions: req.Type})
-	m.audit(sessionPolicyNumber, AuditEntry{At: now, Actor: req.Actor, Action: "update", Detail: req.Type})
+	m.appendChange(Change{Sessions: req.Type})
+	m.audit(sessionHistoryNumber, AuditEntry{At: now, Actor: req.Actor, Action: "update", Detail: req.Type})
 	return fsm.OK
 }
 
@@ -398,7 +398,7 @@ func (m *model) snapshot() policySnapshot {
 	p := policySnapshot{maps.Clone(m.policies), make(map[string][]Assignment), maps.Clone(m.domains), maps.Clone(m.sessions)}
 	for _, n := range slices.Sorted(maps.Keys(m.history)) { // all policy numbers that were ever used
 		for _, client := range m.clients(n) {
-			p.assignments[client] = append(p.assignments[client], m.assignments[pair{n, client}])
+			p.assignments[client] = append(p.assignments[client], m.assignments[policyClient{n, client}])
 		}
 	}
 	return p

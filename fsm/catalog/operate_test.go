@@ -13,7 +13,7 @@ func joiningNode(id, name string) Node {
 }
 
 // addActive adds a node that can have replicas.
-func addActive(c *cat, id string) {
+func addActive(c *testCatalog, id string) {
 	c.T.Helper()
 	mustApply[Cluster](c, OpPutNode, joiningNode(id, id))
 	mustApply[Node](c, OpSetNode, SetNode{Node: id, State: Active})

@@ -90,9 +90,9 @@ const MaxAuditEntries = 1000
 // have this name.
 const DomainHistory = "@domains"
 
-// domainNumber is the number under which the audit history of Envoy domains is stored. It cannot collide with a policy's
+// domainHistoryNumber is the number under which the audit history of Envoy domains is stored. It cannot collide with a policy's
 // number, because those start at 1.
-const domainNumber = 0
+const domainHistoryNumber = 0
 
 // AuditEntry is an entry in the history of a policy, of all domains, or of all session policies.
 type AuditEntry struct {
@@ -369,7 +369,7 @@ func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Empty], error) {
 	}
 
 	e.recordChange(Change{Domain: req.V.Name})
-	return Body[Empty]{}, e.finish(domainNumber, AuditEntry{Actor: req.V.Actor, Action: action, Detail: req.V.Name})
+	return Body[Empty]{}, e.finish(domainHistoryNumber, AuditEntry{Actor: req.V.Actor, Action: action, Detail: req.V.Name})
 }
 
 // check implements fsm.Type.Check. It verifies that the client index matches the assignments, and that the name index

@@ -141,7 +141,7 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 	equal(t, "lines of the other", len(auditHistory(c, other.ID())), 1)
 }
 
-func auditHistory(c *cat, policy string) []AuditEntry {
+func auditHistory(c *testCatalog, policy string) []AuditEntry {
 	c.T.Helper()
 	return query[[]AuditEntry](c, OpHistory, PolicyRef{Policy: policy})
 }
@@ -310,7 +310,7 @@ func TestHistoryOfUnknownPolicyIsNotFound(t *testing.T) {
 	c := setUp(t, 1)
 	c.create("a")
 
-	for _, id := range []string{"p2", "b", "", PolicyID(math.MaxUint32), PolicyID(sessionPolicyNumber)} {
+	for _, id := range []string{"p2", "b", "", PolicyID(math.MaxUint32), PolicyID(sessionHistoryNumber)} {
 		if r := c.Query(Call(OpHistory, PolicyRef{Policy: id})); r.Code != fsm.NotFound {
 			t.Errorf("history of %q: got %v, want NotFound", id, r.Code)
 		}

@@ -86,7 +86,7 @@ func (f *follower) follow(r kv.Reader) error {
 // steps runs random commands on the catalog and on the model, and compares the results.
 type steps struct {
 	t         *rapid.T
-	c         *cat
+	c         *testCatalog
 	m         *model
 	followers []*follower
 	ids       map[string]string // for each shard and replica generation ever used: the node that had it
@@ -307,9 +307,9 @@ func (s *steps) check(*rapid.T) {
 	for n, wantAudit := range s.m.history {
 		name := PolicyID(n)
 		switch n {
-		case domainNumber:
+		case domainHistoryNumber:
 			name = DomainHistory
-		case sessionPolicyNumber:
+		case sessionHistoryNumber:
 			name = SessionPolicyHistory
 		}
 
@@ -340,7 +340,7 @@ func (s *steps) check(*rapid.T) {
 // log entry, reaches the same state.
 func TestCatalogMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s := &steps{t: t, c: newCat(t), m: newModel(), ids: make(map[string]string)}
+		s := &steps{t: t, c: newTestCatalog(t), m: newModel(), ids: make(map[string]string)}
 		if rapid.IntRange(0, 9).Draw(t, "set up") > 0 { // otherwise most commands would be rejected
 			s.bootstrap(t)
 		}

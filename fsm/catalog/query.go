@@ -145,9 +145,9 @@ func listClients(v *fsm.View, req *Body[Page]) (Body[Clients], error) {
 func historyNumber(v *fsm.View, policy string) (uint32, error) {
 	switch policy {
 	case DomainHistory:
-		return domainNumber, nil
+		return domainHistoryNumber, nil
 	case SessionPolicyHistory:
-		return sessionPolicyNumber, nil
+		return sessionHistoryNumber, nil
 	}
 
 	n, isID := ParsePolicyID(policy)
@@ -156,7 +156,7 @@ func historyNumber(v *fsm.View, policy string) (uint32, error) {
 	switch {
 	case err == nil:
 		return p.Number, nil
-	case !isID || n >= sessionPolicyNumber || !errors.As(err, &rejection): // ids from sessionPolicyNumber up are not policies
+	case !isID || n >= sessionHistoryNumber || !errors.As(err, &rejection): // ids from sessionHistoryNumber up are not policies
 		return 0, err
 	}
 
@@ -178,7 +178,7 @@ func history(v *fsm.View, req *Body[PolicyRef]) (Body[[]AuditEntry], error) {
 		return Body[[]AuditEntry]{}, err
 	}
 
-	if len(list) == 0 && n != domainNumber && n != sessionPolicyNumber {
+	if len(list) == 0 && n != domainHistoryNumber && n != sessionHistoryNumber {
 		return Body[[]AuditEntry]{}, fsm.Errorf(fsm.NotFound, "no policy %+q", req.V.Policy)
 	}
 

@@ -35,24 +35,24 @@ func (owners SettingOwners) typeOf(kind string) uint8 {
 	return 0
 }
 
-func span(prefix string) fsm.KeyRange {
+func prefixRange(prefix string) fsm.KeyRange {
 	return fsm.KeyRange{Lower: prefix, Upper: string(prefixEnd([]byte(prefix)))}
 }
 
-// shared returns the catalog's restore hooks, which include the catalog key ranges that belong to each data type.
-func (owners SettingOwners) shared() *fsm.RestoreHooks {
-	sessionHistory := string(numberedKey(prefixHistory, sessionPolicyNumber))
+// restoreHooks returns the catalog's restore hooks, which include the catalog key ranges that belong to each data type.
+func (owners SettingOwners) restoreHooks() *fsm.RestoreHooks {
+	sessionHistory := string(numberedKey(prefixHistory, sessionHistoryNumber))
 	spans := map[uint8][]fsm.KeyRange{
 		limitsID: {
-			span(prefixAssignment), span(prefixClients), span(prefixDomain), {Lower: prefixHistory, Upper: sessionHistory},
-			span(prefixTotal), span(prefixName), span(prefixPolicy),
+			prefixRange(prefixAssignment), prefixRange(prefixClients), prefixRange(prefixDomain), {Lower: prefixHistory, Upper: sessionHistory},
+			prefixRange(prefixTotal), prefixRange(prefixName), prefixRange(prefixPolicy),
 		},
-		sessionsID: {span(sessionHistory), span(prefixSessionPolicy)},
+		sessionsID: {prefixRange(sessionHistory), prefixRange(prefixSessionPolicy)},
 	}
 
 	for _, o := range owners {
 		if o.TypeID != TypeID { // a restore keeps the API keys that this cluster already has
-			spans[o.TypeID] = append(spans[o.TypeID], span(string(settingKey(o.Kind, ""))))
+			spans[o.TypeID] = append(spans[o.TypeID], prefixRange(string(settingKey(o.Kind, ""))))
 		}
 	}
 	return &fsm.RestoreHooks{KeyRanges: spans, Begin: checkNoSplit, Commit: owners.bumpRevisions}
@@ -85,7 +85,7 @@ func (owners SettingOwners) RestoredWith(key []byte) uint8 {
 	case prefixSessionPolicy:
 		return sessionsID
 	case prefixHistory:
-		if bytes.HasPrefix(key, numberedKey(prefixHistory, sessionPolicyNumber)) {
+		if bytes.HasPrefix(key, numberedKey(prefixHistory, sessionHistoryNumber)) {
 			return sessionsID
 		}
 		return limitsID

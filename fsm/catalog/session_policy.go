@@ -33,8 +33,8 @@ type SessionPolicy struct {
 // SessionPolicyHistory is passed instead of a policy id to query the audit history that all session policies share.
 const SessionPolicyHistory = "@session-policies"
 
-// sessionPolicyNumber is the number under which SessionPolicyHistory is stored. Rate-limit policy numbers never get this high.
-const sessionPolicyNumber = math.MaxUint32 - 1
+// sessionHistoryNumber is the number under which SessionPolicyHistory is stored. Rate-limit policy numbers never get this high.
+const sessionHistoryNumber = math.MaxUint32 - 1
 
 // putSessionPolicy replaces the policy of a session type. A non-zero revision in the request must match the stored one.
 func putSessionPolicy(tx *fsm.Tx, req *Body[SessionPolicy]) (Body[SessionPolicy], error) {
@@ -56,7 +56,7 @@ func putSessionPolicy(tx *fsm.Tx, req *Body[SessionPolicy]) (Body[SessionPolicy]
 	req.V.Revision = old.Revision + 1
 	set(tx, key, req.V)
 	e.recordChange(Change{Sessions: req.V.Type})
-	return Body[SessionPolicy]{req.V}, e.finish(sessionPolicyNumber, AuditEntry{Actor: req.V.Actor, Action: "update", Detail: req.V.Type})
+	return Body[SessionPolicy]{req.V}, e.finish(sessionHistoryNumber, AuditEntry{Actor: req.V.Actor, Action: "update", Detail: req.V.Type})
 }
 
 // SessionPolicies returns all stored session policies, ordered by type. r is a view of the catalog's keys.

@@ -7,14 +7,14 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-func sampleSessions(name string) SessionPolicy {
+func sampleSessionPolicy(name string) SessionPolicy {
 	return SessionPolicy{
 		Type: name, Idle: 1000, Absolute: 5000, Refresh: 9000, Sessions: 5, OnLimit: "evict_oldest", IPBinding: "none", OnNetwork: "flag",
 		OnDevice: "step_up", OnBurst: "flag", Burst: 100,
 	}
 }
 
-func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
+func TestSessionPolicyUpdateChecksExpectedRevision(t *testing.T) {
 	steps := []struct {
 		name     string
 		policy   string
@@ -41,7 +41,7 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 	var history []AuditEntry // newest first
 	for i, step := range steps {
 		c.Now += 5
-		req := sampleSessions(step.policy)
+		req := sampleSessionPolicy(step.policy)
 		req.Sessions, req.Actor, req.Revision = uint32(i+1), fmt.Sprint("actor ", i), step.expected
 
 		req.Updated = 7 // ignored: the state machine sets it
@@ -78,17 +78,17 @@ func TestSessionPoliciesHaveTheirOwnHistory(t *testing.T) {
 	p := c.create("web") // a rate-limit policy of the same name
 	mustApply[Empty](c, OpPutDomain, Domain{Name: "web", YAML: "1"})
 	equal(t, "entries of others", len(auditHistory(c, SessionPolicyHistory)), 0)
-	mustApply[SessionPolicy](c, OpPutSessionPolicy, sampleSessions("web"))
+	mustApply[SessionPolicy](c, OpPutSessionPolicy, sampleSessionPolicy("web"))
 
 	for of, want := range map[string]int{SessionPolicyHistory: 1, DomainHistory: 1, p.ID(): 1} {
 		equal(t, "entries of "+of, len(auditHistory(c, of)), want)
 	}
 
-	if r := c.Query(Call(OpHistory, PolicyRef{Policy: PolicyID(sessionPolicyNumber)})); r.Code != fsm.NotFound {
+	if r := c.Query(Call(OpHistory, PolicyRef{Policy: PolicyID(sessionHistoryNumber)})); r.Code != fsm.NotFound {
 		t.Errorf("history by its internal number: got %v, want NotFound", r.Code)
 	}
 }
 
 func TestSessionPoliciesNeedACluster(t *testing.T) {
-	mustReject(newCat(t), OpPutSessionPolicy, sampleSessions("web"), fsm.NotFound)
+	mustReject(newTestCatalog(t), OpPutSessionPolicy, sampleSessionPolicy("web"), fsm.NotFound)
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-func TestASettingChangesOnlyFromTheExpectedRevision(t *testing.T) {
+func TestSettingEditChecksExpectedRevision(t *testing.T) {
 	c := setUp(t, 1)
 	editAtRevision := func(revision uint64) SettingEdit { return SettingEdit{Kind: "k", Name: "a", Expected: &revision} }
 	mustReject(c, OpEditSetting, editAtRevision(1), fsm.Conflict)

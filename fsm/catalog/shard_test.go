@@ -9,28 +9,28 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// cat is a catalog under test.
-type cat struct{ *catalogtest.Shard }
+// testCatalog is a catalog under test.
+type testCatalog struct{ *catalogtest.Shard }
 
-func newCat(t catalogtest.TB) *cat { return &cat{catalogtest.New(t, Type())} }
+func newTestCatalog(t catalogtest.TB) *testCatalog { return &testCatalog{catalogtest.New(t, Type())} }
 
 var firstNode = Node{ID: "n1", Name: "one", GRPC: "h1:1", HTTP: "h1:2", Peer: "h1:3", Gossip: "h1:4", Zone: "z1"}
 
 // setUp creates a cluster with the given number of shards on node n1.
-func setUp(t catalogtest.TB, shards uint32) *cat {
-	c := newCat(t)
+func setUp(t catalogtest.TB, shards uint32) *testCatalog {
+	c := newTestCatalog(t)
 	mustApply[Cluster](c, OpBootstrap, Bootstrap{ClusterID: "c1", Shards: shards, Replicas: 3, Node: firstNode})
 	return c
 }
 
 // mustApply applies a command that must succeed.
-func mustApply[A, Q any](c *cat, op uint8, req Q) A {
+func mustApply[A, Q any](c *testCatalog, op uint8, req Q) A {
 	c.T.Helper()
 	return must[A](c, c.Do(Call(op, req)))
 }
 
 // mustReject applies a command that must fail with the given code.
-func mustReject[Q any](c *cat, op uint8, req Q, want fsm.Code) {
+func mustReject[Q any](c *testCatalog, op uint8, req Q, want fsm.Code) {
 	c.T.Helper()
 	if r := c.Do(Call(op, req)); r.Code != want {
 		c.T.Fatalf("command %d %+v: %v %s, want %v", op, req, r.Code, r.Body, want)
@@ -38,12 +38,12 @@ func mustReject[Q any](c *cat, op uint8, req Q, want fsm.Code) {
 }
 
 // query runs a query that must succeed.
-func query[A, Q any](c *cat, op uint8, req Q) A {
+func query[A, Q any](c *testCatalog, op uint8, req Q) A {
 	c.T.Helper()
 	return must[A](c, c.Query(Call(op, req)))
 }
 
-func must[A any](c *cat, r fsm.Result) A {
+func must[A any](c *testCatalog, r fsm.Result) A {
 	c.T.Helper()
 	a, code := decodeResult[A](c, r)
 	if code != fsm.OK {
@@ -52,7 +52,7 @@ func must[A any](c *cat, r fsm.Result) A {
 	return a
 }
 
-func decodeResult[A any](c *cat, r fsm.Result) (a A, code fsm.Code) {
+func decodeResult[A any](c *testCatalog, r fsm.Result) (a A, code fsm.Code) {
 	c.T.Helper()
 	if r.Code != fsm.OK {
 		return a, r.Code
@@ -66,7 +66,7 @@ func decodeResult[A any](c *cat, r fsm.Result) (a A, code fsm.Code) {
 }
 
 // read calls f with a view of the catalog's keys and returns its result. It fails the test on an error.
-func read[A any](c *cat, f func(kv.Reader) (A, error)) A {
+func read[A any](c *testCatalog, f func(kv.Reader) (A, error)) A {
 	c.T.Helper()
 	v := c.View()
 	defer v.Close()
@@ -78,15 +78,18 @@ func read[A any](c *cat, f func(kv.Reader) (A, error)) A {
 	return a
 }
 
-func (c *cat) topology() Topology { c.T.Helper(); return query[Topology](c, OpTopology, Empty{}) }
+func (c *testCatalog) topology() Topology {
+	c.T.Helper()
+	return query[Topology](c, OpTopology, Empty{})
+}
 
-func (c *cat) assignments(client string) []Assignment {
+func (c *testCatalog) assignments(client string) []Assignment {
 	c.T.Helper()
 	return read(c, func(r kv.Reader) ([]Assignment, error) { return AssignmentsOf(r, client) })
 }
 
 // changes returns the changes after a revision.
-func (c *cat) changes(since uint64) (list []Change, revision uint64, err error) {
+func (c *testCatalog) changes(since uint64) (list []Change, revision uint64, err error) {
 	v := c.View()
 	defer v.Close()
 	return Changes(View(v), since)
@@ -99,7 +102,7 @@ func samplePolicy(name string) Policy {
 	}
 }
 
-func (c *cat) create(name string) Policy {
+func (c *testCatalog) create(name string) Policy {
 	c.T.Helper()
 	return mustApply[Policy](c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy(name), Actor: "tester"})
 }
@@ -114,7 +117,7 @@ func manyClients(n int) []string {
 }
 
 // assignMany assigns clients, with several commands if necessary.
-func (c *cat) assignMany(policy string, clients []string) {
+func (c *testCatalog) assignMany(policy string, clients []string) {
 	c.T.Helper()
 	for len(clients) > 0 {
 		n := min(len(clients), MaxAssign)

@@ -27,7 +27,7 @@ func TestSplitsFinishInAnyOrder(t *testing.T) {
 	equal(t, "events", c.topology().Cluster.Events, 4)
 }
 
-func TestSplitsAndChangesOfReplicasExcludeEachOther(t *testing.T) {
+func TestSplitsAndReplicaChangesAreMutuallyExclusive(t *testing.T) {
 	c := setUp(t, 2)
 	addActive(c, "n2")
 	mustApply[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
@@ -38,7 +38,7 @@ func TestSplitsAndChangesOfReplicasExcludeEachOther(t *testing.T) {
 	mustReject(c, OpSetReplica, SetReplica{Shard: 2, Epoch: 2, Node: "n1", Role: Leaving}, fsm.Conflict)
 }
 
-func TestSplitsAreLimited(t *testing.T) {
+func TestSplitIsRejectedAtMaxShardsOrForASingleSlot(t *testing.T) {
 	mustReject(setUp(t, MaxShards), OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1}, fsm.Exhausted)
 	c := setUp(t, 1)
 	s := c.topology().Shards[0]

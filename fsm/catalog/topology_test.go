@@ -8,7 +8,7 @@ import (
 )
 
 func TestBootstrapCreatesAClusterOnce(t *testing.T) {
-	c := newCat(t)
+	c := newTestCatalog(t)
 	if got := c.topology(); !reflect.DeepEqual(got, Topology{}) {
 		t.Errorf("topology before the bootstrap: %+v", got)
 	}
@@ -52,7 +52,7 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 
 // Before the bootstrap, all other commands are rejected.
 func TestCommandsNeedACluster(t *testing.T) {
-	c := newCat(t)
+	c := newTestCatalog(t)
 	mustReject(c, OpPutNode, firstNode, fsm.NotFound)
 	mustReject(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n1"}, fsm.NotFound)
 	mustReject(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n1", Role: Voter}, fsm.NotFound)
@@ -115,14 +115,14 @@ func TestPutNodeAddsOrUpdatesANode(t *testing.T) {
 	equal(t, "revision: nodes are not policies", c.topology().Cluster.Revision, 0)
 
 	gone := Node{ID: "gone", Peer: "h", State: Removed}
-	withRecord(c, []byte(prefixNode+"gone"), gone)
+	putRawRecord(c, []byte(prefixNode+"gone"), gone)
 	mustReject(c, OpPutNode, Node{ID: "gone", Peer: "h2", Level: fsm.Level}, fsm.Conflict)
 }
 
 func ptr[T any](v T) *T { return &v }
 
-// withRecord stores a record that no command of this version writes, as a later version might.
-func withRecord[T any](c *cat, key []byte, v T) {
+// putRawRecord stores a record that no command of this version writes, as a later version might.
+func putRawRecord[T any](c *testCatalog, key []byte, v T) {
 	c.T.Helper()
 	c.Put(append([]byte{TypeID}, key...), Body[T]{v}.Append(nil))
 }
@@ -132,7 +132,7 @@ func TestReplicasChangeOnlyFromTheCurrentEpoch(t *testing.T) {
 	for _, id := range []string{"n2", "n3"} {
 		addActive(c, id)
 	}
-	withRecord(c, []byte(prefixNode+"drain"), Node{ID: "drain", Peer: "h", State: Draining})
+	putRawRecord(c, []byte(prefixNode+"drain"), Node{ID: "drain", Peer: "h", State: Draining})
 	epoch := c.topology().Cluster.Epoch
 
 	for name, req := range map[string]AddReplica{
@@ -185,7 +185,7 @@ func TestTopologyOfAKnownEpochIsReused(t *testing.T) {
 	}
 
 	first := read(nil)
-	withRecord(c, []byte(prefixNode+"x"), Node{ID: "x", Peer: "h"}) // unlike a command, this does not increment the epoch
+	putRawRecord(c, []byte(prefixNode+"x"), Node{ID: "x", Peer: "h"}) // unlike a command, this does not increment the epoch
 	equal(t, "nodes of a known epoch", len(read(&first).Nodes), len(first.Nodes))
 	c.create("p")
 

@@ -60,15 +60,15 @@ func (s *MemoryStore) Equal(other *MemoryStore) bool {
 // batch collects changes until Commit; a nil value means that the key is deleted.
 type batch struct {
 	store     *MemoryStore
-	before    *batch // previous batch, which may not be committed yet, or nil
+	prevBatch *batch // previous batch, which may not be committed yet, or nil
 	changes   map[string][]byte
 	committed bool
 }
 
 func (b *batch) Get(key []byte) ([]byte, error) {
 	value, ok := b.changes[string(key)]
-	if !ok && b.before != nil {
-		value, ok = b.before.changes[string(key)]
+	if !ok && b.prevBatch != nil {
+		value, ok = b.prevBatch.changes[string(key)]
 	}
 	if !ok {
 		value = b.store.Keys[string(key)]
@@ -96,11 +96,11 @@ func (b *batch) apply(to map[string][]byte) {
 }
 
 func (b *batch) Next() (kv.Batch, error) {
-	if b.before != nil && !b.before.committed {
+	if b.prevBatch != nil && !b.prevBatch.committed {
 		return nil, errors.New("the previous batch is not committed")
 	}
-	b.before = nil // already in the store
-	return &batch{store: b.store, before: b, changes: make(map[string][]byte)}, nil
+	b.prevBatch = nil // already in the store
+	return &batch{store: b.store, prevBatch: b, changes: make(map[string][]byte)}, nil
 }
 
 func (b *batch) Commit() {
@@ -113,8 +113,8 @@ func (b *batch) Close() error { return nil }
 
 func (b *batch) Iter(lower, upper []byte) (kv.Iterator, error) {
 	all := maps.Clone(b.store.Keys)
-	if b.before != nil {
-		b.before.apply(all)
+	if b.prevBatch != nil {
+		b.prevBatch.apply(all)
 	}
 
 	b.apply(all)

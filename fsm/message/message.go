@@ -55,7 +55,7 @@ func (b *body[T, P]) Decode(raw []byte) error {
 		return fmt.Errorf("%w: %T: %w", fsm.ErrCorrupt, b.m, err)
 	}
 
-	if m := b.m.ProtoReflect(); !allKnown(m.Descriptor(), raw) && HasUnknownFields(m) {
+	if m := b.m.ProtoReflect(); !hasOnlyKnownFields(m.Descriptor(), raw) && HasUnknownFields(m) {
 		return fmt.Errorf("%w: %T has a field of a later version: upgrade this node", fsm.ErrCorrupt, b.m)
 	}
 	return nil
@@ -67,9 +67,9 @@ func decode[T any, P Pointer[T]](raw []byte) (fsm.Row, error) {
 	return b, err
 }
 
-// allKnown reports whether an encoding contains only fields that this build knows. It is much faster than HasUnknownFields, but
+// hasOnlyKnownFields reports whether an encoding contains only fields that this build knows. It is much faster than HasUnknownFields, but
 // it also sees fields that decoding drops, so a false result must be confirmed with HasUnknownFields.
-func allKnown(d protoreflect.MessageDescriptor, raw []byte) bool {
+func hasOnlyKnownFields(d protoreflect.MessageDescriptor, raw []byte) bool {
 	fields := d.Fields()
 	count := fields.Len()
 	for len(raw) > 0 {
@@ -91,7 +91,7 @@ func allKnown(d protoreflect.MessageDescriptor, raw []byte) bool {
 		}
 
 		if kind == protowire.BytesType && f.Message() != nil {
-			if inner, _ := protowire.ConsumeBytes(raw); !allKnown(f.Message(), inner) {
+			if inner, _ := protowire.ConsumeBytes(raw); !hasOnlyKnownFields(f.Message(), inner) {
 				return false
 			}
 		}
@@ -129,10 +129,10 @@ func HasUnknownFields(m protoreflect.Message) bool {
 // mustBeDeterministic panics if the message contains a map, because the encoded order of the map's entries would differ between
 // replicas.
 func mustBeDeterministic[T any, P Pointer[T]]() {
-	checkFields(P(new(T)).ProtoReflect().Descriptor(), make(map[protoreflect.FullName]bool))
+	panicOnMapField(P(new(T)).ProtoReflect().Descriptor(), make(map[protoreflect.FullName]bool))
 }
 
-func checkFields(d protoreflect.MessageDescriptor, seen map[protoreflect.FullName]bool) {
+func panicOnMapField(d protoreflect.MessageDescriptor, seen map[protoreflect.FullName]bool) {
 	if seen[d.FullName()] {
 		return
 	}
@@ -144,7 +144,7 @@ func checkFields(d protoreflect.MessageDescriptor, seen map[protoreflect.FullNam
 			panic(fmt.Sprintf("%s is a map, which state machines cannot store: use a repeated message", f.FullName()))
 		}
 		if f.Message() != nil {
-			checkFields(f.Message(), seen)
+			panicOnMapField(f.Message(), seen)
 		}
 	}
 }

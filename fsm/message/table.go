@@ -44,13 +44,13 @@ func (t Table[T, P]) Get(r Reader, k string) (P, error) {
 	}
 
 	m := row.(body[T, P]).m
-	if at := t.until(m); at != 0 && at <= r.Now() {
+	if at := t.expiryOf(m); at != 0 && at <= r.Now() {
 		return nil, nil
 	}
 	return proto.Clone(m).(P), nil
 }
 
-func (t Table[T, P]) until(m P) fsm.Time {
+func (t Table[T, P]) expiryOf(m P) fsm.Time {
 	if t.ExpiresAt == nil {
 		return 0
 	}
@@ -60,13 +60,13 @@ func (t Table[T, P]) until(m P) fsm.Time {
 // Put stores a copy of m and schedules its expiry.
 func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 	key := t.key(k)
-	expiry := t.until(m)
+	expiry := t.expiryOf(m)
 	scheduled := false
 
 	if expiry != 0 { // each ExpireAt call adds an entry to the expiry index, so avoid redundant calls
 		old, err := tx.Row(key, decode[T, P])
 		if err == nil && old != nil {
-			oldExpiry := t.until(old.(body[T, P]).m)
+			oldExpiry := t.expiryOf(old.(body[T, P]).m)
 			// If the old row expires no later than the new one, its sweep will reschedule itself for the new time.
 			scheduled = oldExpiry != 0 && oldExpiry <= expiry
 		}
@@ -114,7 +114,7 @@ func (t Table[T, P]) Sweep(tx *fsm.Tx, key []byte) error {
 		return err
 	}
 
-	switch at := t.until(row.(body[T, P]).m); {
+	switch at := t.expiryOf(row.(body[T, P]).m); {
 	case at == 0: // the row no longer expires
 	case at > tx.Now():
 		tx.ExpireAt(key, at)
@@ -157,7 +157,7 @@ func (t Table[T, P]) each(r Reader, lower, upper []byte, f func(k string, m P) b
 			return err
 		}
 
-		if at := t.until(b.m); at != 0 && at <= r.Now() {
+		if at := t.expiryOf(b.m); at != 0 && at <= r.Now() {
 			continue
 		}
 		if !f(string(it.Key()[1:]), b.m) {

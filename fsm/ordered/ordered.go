@@ -120,8 +120,8 @@ func (s Set) load(r message.Reader, number uint64) (*page, error) {
 	return p, err
 }
 
-// step is a page on the path from the root to a key.
-type step struct {
+// pathElement is a page on the path from the root to a key.
+type pathElement struct {
 	*page
 	number uint64
 	at     int // position of the child or key
@@ -129,7 +129,7 @@ type step struct {
 
 // descend walks from the root to the leaf where k belongs, and appends each page that it visits to path. found reports whether
 // the set contains k. The path is empty if the set is empty.
-func (s Set) descend(r message.Reader, k Key, path []step) (_ []step, found bool, err error) {
+func (s Set) descend(r message.Reader, k Key, path []pathElement) (_ []pathElement, found bool, err error) {
 	for number := uint64(rootPage); ; {
 		p, err := s.load(r, number)
 		if p == nil || err != nil {
@@ -137,7 +137,7 @@ func (s Set) descend(r message.Reader, k Key, path []step) (_ []step, found bool
 		}
 
 		at, found := p.find(k)
-		path = append(path, step{p, number, at})
+		path = append(path, pathElement{p, number, at})
 		if p.leaf() {
 			return path, found, nil
 		}
@@ -147,7 +147,7 @@ func (s Set) descend(r message.Reader, k Key, path []step) (_ []step, found bool
 
 // Insert adds k to the set. It does nothing if k is already present.
 func (s Set) Insert(tx *fsm.Tx, k Key) error {
-	path, found, err := s.descend(tx, k, make([]step, 0, 4))
+	path, found, err := s.descend(tx, k, make([]pathElement, 0, 4))
 	if found || err != nil {
 		return err
 	}
@@ -158,7 +158,7 @@ func (s Set) Insert(tx *fsm.Tx, k Key) error {
 	}
 
 	root := path[0].page
-	atEnd := !slices.ContainsFunc(path, func(p step) bool { return p.at < len(p.keys) })
+	atEnd := !slices.ContainsFunc(path, func(p pathElement) bool { return p.at < len(p.keys) })
 
 	// Insert into the leaf. While a page overflows, split it and insert the new page and its lower bound into the parent.
 	var child uint64
@@ -211,7 +211,7 @@ func (s Set) addPage(tx *fsm.Tx, root, p *page) uint64 {
 
 // Delete removes k from the set. It does nothing if k is absent.
 func (s Set) Delete(tx *fsm.Tx, k Key) error {
-	path, found, err := s.descend(tx, k, make([]step, 0, 4))
+	path, found, err := s.descend(tx, k, make([]pathElement, 0, 4))
 	if !found || err != nil {
 		return err
 	}

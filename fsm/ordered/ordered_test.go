@@ -36,7 +36,7 @@ func newShard(t *testing.T) (s *messagetest.Shard, inTx func(f func(*fsm.Tx) err
 
 const set Set = "s"
 
-func each(keys []Key, op func(*fsm.Tx, Key) error) func(*fsm.Tx) error {
+func applyToEach(keys []Key, op func(*fsm.Tx, Key) error) func(*fsm.Tx) error {
 	return func(tx *fsm.Tx) (err error) {
 		for _, k := range keys {
 			err = cmp.Or(err, op(tx, k))
@@ -88,7 +88,7 @@ func TestSetBehavesLikeASortedSlice(t *testing.T) {
 				if round%3 < 2 {
 					slices.SortFunc(keys, func(a, b Key) int { return a.Compare(b) * (1 - round%3*2) }) // ascending or descending
 				}
-				inTx(each(keys, set.Insert))
+				inTx(applyToEach(keys, set.Insert))
 				model = append(model, keys...)
 				slices.SortFunc(model, Key.Compare)
 				model = slices.Compact(model)
@@ -98,12 +98,12 @@ func TestSetBehavesLikeASortedSlice(t *testing.T) {
 				end := min(len(model), begin+random.IntN(2*len(model)))
 				keys = append(slices.Clone(model[begin:end]), Key{Rank: 1}) // the last is not in the set
 				random.Shuffle(len(keys), func(i, j int) { keys[i], keys[j] = keys[j], keys[i] })
-				inTx(each(keys, set.Delete))
+				inTx(applyToEach(keys, set.Delete))
 				model = slices.Delete(model, begin, end)
 				inTx(compare)
 			}
 
-			if inTx(each(model, set.Delete)); s.Rows() != 0 {
+			if inTx(applyToEach(model, set.Delete)); s.Rows() != 0 {
 				t.Errorf("the empty set has %d rows", s.Rows())
 			}
 		})
@@ -117,10 +117,10 @@ func TestAscendingKeysFillPagesAndTheTreeShrinksAgain(t *testing.T) {
 		keys[i].ID = uint64(i)
 	}
 
-	if inTx(each(keys, set.Insert)); s.Rows() != 11 {
+	if inTx(applyToEach(keys, set.Insert)); s.Rows() != 11 {
 		t.Errorf("got %d pages, want 10 and the root", s.Rows())
 	}
-	if inTx(each(keys[1:], set.Delete)); s.Rows() != 1 {
+	if inTx(applyToEach(keys[1:], set.Delete)); s.Rows() != 1 {
 		t.Errorf("got %d pages for one key", s.Rows())
 	}
 }

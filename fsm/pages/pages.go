@@ -83,10 +83,10 @@ func Append(tx *fsm.Tx, partition, data []byte) error {
 	return nil
 }
 
-// trimStep is the maximum number of pages that one call deletes, to keep latency low for the shard's other commands.
-const trimStep = 256
+// maxPagesPerTrim is the maximum number of pages that one call deletes, to keep latency low for the shard's other commands.
+const maxPagesPerTrim = 256
 
-// Trim deletes up to trimStep pages with numbers less than below, and reports whether all such pages are gone.
+// Trim deletes up to maxPagesPerTrim pages with numbers less than below, and reports whether all such pages are gone.
 func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 	head, err := heads.GetNoCopy(tx, string(partition))
 	if err != nil || head == nil || below <= head.First {
@@ -100,7 +100,7 @@ func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 	defer it.Close()
 
 	var numbers []uint64
-	for len(numbers) < trimStep && it.Next() {
+	for len(numbers) < maxPagesPerTrim && it.Next() {
 		numbers = append(numbers, numberOf(it.Key()))
 	}
 
@@ -113,7 +113,7 @@ func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 	}
 
 	head.First = min(below, head.Next)
-	done = len(numbers) < trimStep
+	done = len(numbers) < maxPagesPerTrim
 	if !done {
 		head.First = numbers[len(numbers)-1] + 1
 	}

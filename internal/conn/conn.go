@@ -50,13 +50,13 @@ type Conn struct {
 	transport *http.Transport // for uploads and downloads
 
 	// These fields do their own synchronization.
-	routes       atomic.Pointer[routes]
-	unresponsive unresponsiveNodes
-	received     receivedMaps
-	excluded     sync.Map     // set of addresses of nodes that were excluded by a recovery from quorum loss
-	polls        atomic.Int32 // number of LongPoll calls in progress
-	isChecking   atomic.Bool  // whether checkInBackground is running
-	operations   sync.Pool    // of *operation; not global, because their channels must stay in one synctest bubble
+	routes             atomic.Pointer[routes]
+	unresponsive       unresponsiveNodes
+	received           receivedMaps
+	excluded           sync.Map     // set of addresses of nodes that were excluded by a recovery from quorum loss
+	polls              atomic.Int32 // number of LongPoll calls in progress
+	healthCheckRunning atomic.Bool  // whether checkInBackground is running
+	operations         sync.Pool    // of *operation; not global, because their channels must stay in one synctest bubble
 
 	online           chan struct{} // closed when the first cluster map has arrived
 	refreshRequested chan struct{} // wakes refreshLoop
@@ -263,11 +263,11 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 		grpc.WithInitialWindowSize(1 << 20), grpc.WithInitialConnWindowSize(4 << 20),
 		grpc.WithPerRPCCredentials(clusterHeader{c}),
 		grpc.WithDisableServiceConfig(),
-		grpc.WithChainUnaryInterceptor(c.passWarnings),
+		grpc.WithChainUnaryInterceptor(c.reportWarnings),
 	}
 
 	if c.hasToken() {
-		options = append(options, grpc.WithPerRPCCredentials(bearer{&c.cfg, c.checkPrivate(addr)}))
+		options = append(options, grpc.WithPerRPCCredentials(bearer{&c.cfg, c.checkTokenTransport(addr)}))
 	}
 	if c.cfg.Tracer != nil {
 		options = append(options, grpc.WithUnaryInterceptor(c.invokeTraced))

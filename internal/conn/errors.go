@@ -65,10 +65,10 @@ func AsAuthError(err error) error {
 			reason = info.Reason
 		}
 	}
-	return denial(s.Code(), reason, s.Message())
+	return authError(s.Code(), reason, s.Message())
 }
 
-func denial(code codes.Code, reason, message string) error {
+func authError(code codes.Code, reason, message string) error {
 	switch {
 	case code == codes.PermissionDenied:
 		return &RejectedError{Reason: reason, kind: ErrPermission, message: strings.TrimPrefix(message, "permission denied: ")}
@@ -83,7 +83,7 @@ func resultError(result *pb.OpResult) error {
 	code := codes.Code(result.Code)
 	badCredential := code == codes.Unauthenticated && result.Reason == "UNAUTHENTICATED"
 	if code == codes.PermissionDenied || badCredential {
-		return denial(code, result.Reason, result.Message)
+		return authError(code, result.Reason, result.Message)
 	}
 
 	if err := resultErrors[code]; err != nil {

@@ -56,12 +56,12 @@ func (c *Conn) awaitUnhealthy(ctx context.Context, to *destination) error {
 // checkInBackground health-checks a node, so that later calls avoid it if it is unhealthy. At most one such check starts per
 // healthCheckInterval, and further requests are dropped.
 func (c *Conn) checkInBackground(addr string) {
-	if c.isChecking.Swap(true) {
+	if c.healthCheckRunning.Swap(true) {
 		return
 	}
 
 	c.Go(func(ctx context.Context) {
-		defer c.isChecking.Store(false)
+		defer c.healthCheckRunning.Store(false)
 		if c.isUnhealthy(ctx, addr) {
 			c.unresponsive.add(addr)
 		}

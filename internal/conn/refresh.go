@@ -198,7 +198,7 @@ func (c *Conn) fetchFromNode(ctx context.Context, addr string) mapResult {
 	case denial != nil:
 		err = denial
 	case err != nil:
-		err = fmt.Errorf("%s: %w", addr, c.explain(err))
+		err = fmt.Errorf("%s: %w", addr, c.withAdvice(err))
 	case c.isOwn(m) || c.ClusterID() == before: // otherwise m is from the cluster that the client has just left
 		c.received.put(addr, m)
 	}

@@ -83,7 +83,7 @@ func (c *Conn) stream(addr string) (*stream, error) {
 	s := &stream{pending: make(map[uint64]func(*pb.FrameResponse, error)), wake: make(chan struct{}, 1)}
 	s.ctx, s.cancel = context.WithCancel(c.ctx)
 	c.streams[addr] = s
-	c.goroutines.Go(func() { s.run(conn, c.explain) })
+	c.goroutines.Go(func() { s.run(conn, c.withAdvice) })
 	return s, nil
 }
 

@@ -139,8 +139,8 @@ var handshakeAdvice = []struct{ substring, advice string }{
 
 const wrongHost = "the node's certificate is for another host: connect to a name that it has, or issue one for this host"
 
-// explain adds troubleshooting advice to a connection error. It returns other errors unchanged.
-func (c *Conn) explain(err error) error {
+// withAdvice adds troubleshooting advice to a connection error. It returns other errors unchanged.
+func (c *Conn) withAdvice(err error) error {
 	if status.Code(err) != codes.Unavailable {
 		return err
 	}

@@ -21,7 +21,7 @@ func (c *Conn) checkToken() error {
 	}
 
 	for _, addr := range c.cfg.Addrs {
-		if err := c.checkPrivate(addr); err != nil {
+		if err := c.checkTokenTransport(addr); err != nil {
 			return err
 		}
 	}
@@ -30,8 +30,8 @@ func (c *Conn) checkToken() error {
 
 func (c *Conn) hasToken() bool { return c.cfg.APIKey != "" || c.cfg.Token != nil }
 
-// checkPrivate returns an error if a token sent to addr would be exposed to eavesdroppers.
-func (c *Conn) checkPrivate(addr string) error {
+// checkTokenTransport returns an error if a token sent to addr would be exposed to eavesdroppers.
+func (c *Conn) checkTokenTransport(addr string) error {
 	if !c.plaintext() {
 		return nil
 	}
@@ -51,7 +51,7 @@ func (c *Conn) checkPlaintext(addr, host string) error {
 // bearer adds the key or the current token to each call and stream for one node.
 type bearer struct {
 	cfg          *Config
-	plaintextErr error // from checkPrivate; needed because Dial checks only the configured addresses, not discovered ones
+	plaintextErr error // from checkTokenTransport; needed because Dial checks only the configured addresses, not discovered ones
 }
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
@@ -74,5 +74,5 @@ func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (_ map[stri
 	return map[string]string{"authorization": "Bearer " + token}, nil
 }
 
-// RequireTransportSecurity implements credentials.PerRPCCredentials. It returns false because checkPrivate decides whether TLS is required.
+// RequireTransportSecurity implements credentials.PerRPCCredentials. It returns false because checkTokenTransport decides whether TLS is required.
 func (bearer) RequireTransportSecurity() bool { return false }

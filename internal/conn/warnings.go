@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/warning"
 )
 
-// passWarnings is a grpc.UnaryClientInterceptor that passes the warnings of a call to Config.OnWarning.
-func (c *Conn) passWarnings(ctx context.Context, method string, req, resp any, node *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+// reportWarnings is a grpc.UnaryClientInterceptor that passes the warnings of a call to Config.OnWarning.
+func (c *Conn) reportWarnings(ctx context.Context, method string, req, resp any, node *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	var trailer metadata.MD
 	err := invoke(ctx, method, req, resp, node, append(slices.Clip(opts), grpc.Trailer(&trailer))...)
 

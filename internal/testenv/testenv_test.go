@@ -17,7 +17,7 @@ func (r *recorder) end(how string) {
 func (r *recorder) Fatalf(string, ...any) { r.end("failed") }
 func (r *recorder) Skipf(string, ...any)  { r.end("skipped") }
 
-func TestNeedProgramFailsOnlyIfToolsAreRequired(t *testing.T) {
+func TestRequireBinaryFailsOnlyIfToolsAreRequired(t *testing.T) {
 	for required, want := range map[string]string{"": "skipped", "1": "failed"} {
 		t.Setenv("HOLDFAST_REQUIRE_TOOLS", required)
 		r := &recorder{TB: t}

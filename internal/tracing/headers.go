@@ -16,10 +16,10 @@ func parse(traceparent string) trace.SpanContext {
 }
 
 const (
-	// callersHeader is the gRPC metadata key in which calls between nodes carry the trace ID and span ID of each parent span.
-	callersHeader = "holdfast-callers-bin"
-	traceIDBytes  = len(trace.TraceID{})
-	callerBytes   = traceIDBytes + len(trace.SpanID{})
+	// parentSpansHeader is the gRPC metadata key in which calls between nodes carry the trace ID and span ID of each parent span.
+	parentSpansHeader = "holdfast-callers-bin"
+	traceIDBytes      = len(trace.TraceID{})
+	parentSpanBytes   = traceIDBytes + len(trace.SpanID{})
 )
 
 // Inject returns a context whose outgoing metadata propagates the ParentSpans of ctx to another node.
@@ -34,7 +34,7 @@ func (t *Tracer) Inject(ctx context.Context) context.Context {
 	if b == nil {
 		return ctx
 	}
-	return metadata.AppendToOutgoingContext(ctx, callersHeader, string(b))
+	return metadata.AppendToOutgoingContext(ctx, parentSpansHeader, string(b))
 }
 
 // Extract returns a context with the parent spans that another node has sent.
@@ -44,8 +44,8 @@ func (t *Tracer) Extract(ctx context.Context) context.Context {
 	}
 
 	var callers ParentSpans
-	for _, value := range metadata.ValueFromIncomingContext(ctx, callersHeader) {
-		for b := []byte(value); len(b) >= callerBytes && len(callers) < MaxParentSpans; b = b[callerBytes:] {
+	for _, value := range metadata.ValueFromIncomingContext(ctx, parentSpansHeader) {
+		for b := []byte(value); len(b) >= parentSpanBytes && len(callers) < MaxParentSpans; b = b[parentSpanBytes:] {
 			callers = append(callers, trace.NewSpanContext(trace.SpanContextConfig{
 				TraceID: trace.TraceID(b), SpanID: trace.SpanID(b[traceIDBytes:]), TraceFlags: trace.FlagsSampled, Remote: true,
 			}))

@@ -39,14 +39,14 @@ func New(requests, steps trace.TracerProvider) *Tracer {
 // ParentSpans holds the parent spans of a piece of work: one for each sampled request that the work serves.
 type ParentSpans []trace.SpanContext
 
-type callersKey struct{}
+type parentSpansKey struct{}
 
 // Context returns a context that carries c as its parent spans. If c is empty, it returns ctx.
 func (c ParentSpans) Context(ctx context.Context) context.Context {
 	if len(c) == 0 {
 		return ctx
 	}
-	return context.WithValue(ctx, callersKey{}, c[:min(len(c), MaxParentSpans)])
+	return context.WithValue(ctx, parentSpansKey{}, c[:min(len(c), MaxParentSpans)])
 }
 
 // ParentSpans returns the parent spans of a context. They must not be changed.
@@ -54,7 +54,7 @@ func (t *Tracer) ParentSpans(ctx context.Context) ParentSpans {
 	if t == nil {
 		return nil
 	}
-	c, _ := ctx.Value(callersKey{}).(ParentSpans)
+	c, _ := ctx.Value(parentSpansKey{}).(ParentSpans)
 	return c
 }
 

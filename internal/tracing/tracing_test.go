@@ -28,7 +28,7 @@ func callers(n byte) (c ParentSpans) {
 	return c
 }
 
-func TestWorkWithoutCallersAllocatesNothing(t *testing.T) {
+func TestUntracedWorkDoesNotAllocate(t *testing.T) {
 	on, _ := newTracer()
 	for _, tracer := range []*Tracer{nil, on} {
 		if got := testing.AllocsPerRun(100, func() {
@@ -58,7 +58,7 @@ func TestFailedEntryLinksCallersAndHasNoApplySpan(t *testing.T) {
 	}
 }
 
-func TestSendPropagatesAtMostMaxCallers(t *testing.T) {
+func TestInjectPropagatesAtMostMaxParentSpans(t *testing.T) {
 	tracer, _ := newTracer()
 	sent, _ := metadata.FromOutgoingContext(tracer.Inject(callers(200).Context(t.Context())))
 	got := tracer.ParentSpans(tracer.Extract(metadata.NewIncomingContext(t.Context(), sent)))
@@ -67,10 +67,10 @@ func TestSendPropagatesAtMostMaxCallers(t *testing.T) {
 	}
 }
 
-func TestReceiveAcceptsHeaderOfAnySize(t *testing.T) {
+func TestExtractAcceptsHeaderOfAnySize(t *testing.T) {
 	tracer, _ := newTracer()
 	for size, want := range map[int]int{0: 0, 23: 0, 47: 1, 1 << 20: MaxParentSpans} {
-		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(callersHeader, strings.Repeat("x", size)))
+		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(parentSpansHeader, strings.Repeat("x", size)))
 		if got := len(tracer.ParentSpans(tracer.Extract(ctx))); got != want {
 			t.Errorf("%d bytes: got %d callers, want %d", size, got, want)
 		}

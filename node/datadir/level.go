@@ -76,7 +76,7 @@ func (d *Dir) hasOldEntries(ctx context.Context, id identity, t *catalog.Topolog
 		return false, err
 	}
 
-	found, err := d.anyBeginsTooOld(d.CatalogLog(), keys, []uint32{catalogGroup})
+	found, err := d.anyStartsBelowMinLevel(d.CatalogLog(), keys, []uint32{catalogGroup})
 	if found || err != nil {
 		return found, err
 	}
@@ -87,12 +87,12 @@ func (d *Dir) hasOldEntries(ctx context.Context, id identity, t *catalog.Topolog
 	}
 
 	// Use the log format from the identity. Open checks later that the flags agree with it.
-	return d.anyBeginsTooOld(Database{Path: d.path(raftDir), Bolt: id.RaftLog == logBolt}, keys, shards)
+	return d.anyStartsBelowMinLevel(Database{Path: d.path(raftDir), Bolt: id.RaftLog == logBolt}, keys, shards)
 }
 
-// anyBeginsTooOld opens the given log database read-only, and reports whether beginsTooOld is true for any of the
+// anyStartsBelowMinLevel opens the given log database read-only, and reports whether startsBelowMinLevel is true for any of the
 // groups.
-func (d *Dir) anyBeginsTooOld(where Database, keys *crypt.Keys, groups []uint32) (found bool, err error) {
+func (d *Dir) anyStartsBelowMinLevel(where Database, keys *crypt.Keys, groups []uint32) (found bool, err error) {
 	var logs raftlog.Provider
 	if where.Bolt {
 		logs, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: keys, ReadOnly: true})
@@ -114,7 +114,7 @@ func (d *Dir) anyBeginsTooOld(where Database, keys *crypt.Keys, groups []uint32)
 			return false, err
 		}
 
-		found, err := beginsTooOld(group, log)
+		found, err := startsBelowMinLevel(group, log)
 		if err = errors.Join(err, log.Close()); found || err != nil {
 			return found, err
 		}
@@ -123,9 +123,9 @@ func (d *Dir) anyBeginsTooOld(where Database, keys *crypt.Keys, groups []uint32)
 	return false, nil
 }
 
-// beginsTooOld reports whether the first log entry that carries a feature level is from before fsm.MinLevel. From that
+// startsBelowMinLevel reports whether the first log entry that carries a feature level is from before fsm.MinLevel. From that
 // level on, a cluster's level never decreases, so later entries need not be read.
-func beginsTooOld(group uint32, log raftlog.Log) (bool, error) {
+func startsBelowMinLevel(group uint32, log raftlog.Log) (bool, error) {
 	first, firstErr := log.FirstIndex()
 	last, lastErr := log.LastIndex()
 	if err := errors.Join(firstErr, lastErr); err != nil {

@@ -228,7 +228,7 @@ func compressed(t *testing.T, size int) []byte {
 	return encoded(t, compressedMessage, map[string]any{"Buf": data.Bytes()})
 }
 
-func TestALocalUserCannotTakeTheMemoryOfANodeOnLoopback(t *testing.T) {
+func TestLoopbackMessagesCannotExhaustMemory(t *testing.T) {
 	const userMessage = 8
 	g := start(t, "a", "c1", nil)
 	bomb := compressed(t, 12<<20)

@@ -267,7 +267,7 @@ func (g *Gossip) Member(nodeID string) (Member, bool) {
 func (g *Gossip) AnnounceLeader(group uint32, term uint64) {
 	lead := LeaderAnnouncement{Group: group, Term: term, NodeID: g.cfg.NodeID}
 	lead.Signature = g.sign(lead.signedBytes())
-	g.storeLead(lead)
+	g.storeAnnouncement(lead)
 	g.broadcast(lead)
 }
 
@@ -302,18 +302,18 @@ func (g *Gossip) shutdown() error {
 	return g.list.Shutdown()
 }
 
-// acceptLead stores an announcement received from another node if it has a newer term and a valid signature. It reports
+// acceptAnnouncement stores an announcement received from another node if it has a newer term and a valid signature. It reports
 // whether the announcement passed these checks.
-func (g *Gossip) acceptLead(lead LeaderAnnouncement) bool {
-	if known, _ := g.Leader(lead.Group); lead.Term <= known.Term || !g.verifyLead(&lead) {
+func (g *Gossip) acceptAnnouncement(lead LeaderAnnouncement) bool {
+	if known, _ := g.Leader(lead.Group); lead.Term <= known.Term || !g.verifyAnnouncement(&lead) {
 		return false
 	}
-	g.storeLead(lead)
+	g.storeAnnouncement(lead)
 	return true
 }
 
-// storeLead stores an announcement unless one with a higher term is known for its group.
-func (g *Gossip) storeLead(lead LeaderAnnouncement) {
+// storeAnnouncement stores an announcement unless one with a higher term is known for its group.
+func (g *Gossip) storeAnnouncement(lead LeaderAnnouncement) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if lead.Term >= g.leads[lead.Group].Term {
@@ -502,7 +502,7 @@ func (d *delegate) NotifyMsg(b []byte) {
 	case err != nil:
 	case m.Missed != nil && d.cfg.OnMissingMember != nil:
 		d.cfg.OnMissingMember(*m.Missed)
-	case (*Gossip)(d).acceptLead(m.LeaderAnnouncement):
+	case (*Gossip)(d).acceptAnnouncement(m.LeaderAnnouncement):
 		(*Gossip)(d).broadcast(m.LeaderAnnouncement)
 	}
 }
@@ -534,7 +534,7 @@ func (d *delegate) MergeRemoteState(b []byte, _ bool) {
 	}
 
 	for _, lead := range leads {
-		(*Gossip)(d).acceptLead(lead)
+		(*Gossip)(d).acceptAnnouncement(lead)
 	}
 }
 

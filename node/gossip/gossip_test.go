@@ -69,7 +69,7 @@ func await(t *testing.T, what string, changed <-chan string, ok func() bool) {
 	}
 }
 
-func TestNodesSeeEachOtherTheirDataAndTheirLeads(t *testing.T) {
+func TestGossipSpreadsMembershipMetadataAndLeaders(t *testing.T) {
 	changed := make(chan string, 100)
 	a := start(t, "a", "c1", changed)
 	b := start(t, "b", "", changed)
@@ -130,7 +130,7 @@ func TestNodesOfAnotherClusterAreNotAccepted(t *testing.T) {
 // cluster at an address that clients know.
 func TestContactBetweenTwoClustersIsLoggedOnce(t *testing.T) {
 	var clusters [2]*Gossip
-	logs := [2]lines{make(lines, 100), make(lines, 100)}
+	logs := [2]logLineChan{make(logLineChan, 100), make(logLineChan, 100)}
 	for i, cluster := range []string{"old", "new"} {
 		g, err := Start(Config{
 			NodeID: cluster, Bind: "127.0.0.1:0", Identity: keyOf(cluster), KeyOf: noCatalog, Meta: metaOf(cluster, cluster, "p:1"),
@@ -159,16 +159,16 @@ func TestContactBetweenTwoClustersIsLoggedOnce(t *testing.T) {
 	}
 }
 
-// lines receives the lines that a logger writes.
-type lines chan string
+// logLineChan receives the lines that a logger writes.
+type logLineChan chan string
 
-func (l lines) Write(b []byte) (int, error) {
+func (l logLineChan) Write(b []byte) (int, error) {
 	l <- string(b)
 	return len(b), nil
 }
 
 // A node whose metadata is too large to be gossiped would be missing from every member list, including its own.
-func TestDataThatIsTooLongForGossipIsRejectedAtTheStart(t *testing.T) {
+func TestStartRejectsOversizedMetadata(t *testing.T) {
 	for _, length := range []int{200, 320, 600} { // the second address is too long once combined with the cluster's id
 		g, err := Start(Config{NodeID: "n", Bind: "127.0.0.1:0", Identity: keyOf("n"), KeyOf: noCatalog, Meta: metaOf("n", "", strings.Repeat("x", length)), Logger: slog.New(slog.DiscardHandler)})
 		if err == nil {

@@ -83,9 +83,9 @@ func (g *Gossip) countUnknown() int {
 	return count
 }
 
-// verifyLead reports whether an announcement was signed by the announced leader. The leader's key comes from the catalog, or
+// verifyAnnouncement reports whether an announcement was signed by the announced leader. The leader's key comes from the catalog, or
 // from gossip while this node has no copy of the catalog.
-func (g *Gossip) verifyLead(lead *LeaderAnnouncement) bool {
+func (g *Gossip) verifyAnnouncement(lead *LeaderAnnouncement) bool {
 	key, complete := g.cfg.KeyOf(lead.NodeID)
 	if !complete {
 		m, _ := g.Member(lead.NodeID)

@@ -9,8 +9,8 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// tell delivers meta to the node to, as if it had been gossiped by the node called name.
-func tell(t *testing.T, to *Gossip, name string, meta Meta) error {
+// deliverMeta delivers meta to the node to, as if it had been gossiped by the node called name.
+func deliverMeta(t *testing.T, to *Gossip, name string, meta Meta) error {
 	t.Helper()
 	b, err := json.Marshal(meta)
 	if err != nil {
@@ -44,7 +44,7 @@ func TestOnlyANodeItselfCanChangeItsAddress(t *testing.T) {
 	for name, catalog := range catalogs {
 		t.Run(name, func(t *testing.T) {
 			a := startWith(t, "a", "c1", make(chan string, 100), catalog)
-			if err := tell(t, a, "b", signedBy("b", "b", metaOf("b", "c1", "b:2"))); err != nil {
+			if err := deliverMeta(t, a, "b", signedBy("b", "b", metaOf("b", "c1", "b:2"))); err != nil {
 				t.Fatalf("the node itself: %v", err)
 			}
 
@@ -57,7 +57,7 @@ func TestOnlyANodeItselfCanChangeItsAddress(t *testing.T) {
 				"with the key of a non-member": signedBy("evil", "b", metaOf("evil", "c1", "evil:1")),
 				"of another node":              signedBy("evil", "evil", metaOf("evil", "c1", "evil:1")),
 			} {
-				if err := tell(t, a, "b", forged); err == nil {
+				if err := deliverMeta(t, a, "b", forged); err == nil {
 					t.Errorf("accepted forged metadata (%s)", what)
 				}
 			}
@@ -74,7 +74,7 @@ func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 	a := startWith(t, "a", "c1", make(chan string, 100), func(id string) (string, bool) {
 		return map[string]string{"b": metaOf("b", "", "").Key}[id], true
 	})
-	if err := tell(t, a, "ghost", signedBy("ghost", "ghost", metaOf("ghost", "", "ghost:2"))); err != nil {
+	if err := deliverMeta(t, a, "ghost", signedBy("ghost", "ghost", metaOf("ghost", "", "ghost:2"))); err != nil {
 		t.Fatal(err)
 	}
 
@@ -103,7 +103,7 @@ func TestUnknownNodesAreLimitedAndForgotten(t *testing.T) {
 	accepted := 0
 	for i := range 2 * maxUnknown {
 		id := fmt.Sprint("ghost", i)
-		if tell(t, a, id, signedBy(id, id, metaOf(id, "", "g:1"))) == nil {
+		if deliverMeta(t, a, id, signedBy(id, id, metaOf(id, "", "g:1"))) == nil {
 			accepted++
 		}
 	}

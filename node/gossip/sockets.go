@@ -57,7 +57,7 @@ func (s *sockets) forwardStreams() {
 
 			recent[i] = c
 			select {
-			case s.streams <- s.checked(c):
+			case s.streams <- s.wrapWithChecks(c):
 			case <-s.done:
 				_ = c.Close()
 				return
@@ -87,7 +87,7 @@ func (s *sockets) forwardPackets() {
 	}
 }
 
-func (s *sockets) checked(c net.Conn) net.Conn {
+func (s *sockets) wrapWithChecks(c net.Conn) net.Conn {
 	return &checkedConn{Conn: c, isEncrypted: s.isEncrypted}
 }
 
@@ -97,7 +97,7 @@ func (s *sockets) DialAddressTimeout(addr memberlist.Address, timeout time.Durat
 	if err != nil {
 		return nil, err
 	}
-	return s.checked(c), nil
+	return s.wrapWithChecks(c), nil
 }
 
 // PacketCh implements memberlist.Transport.

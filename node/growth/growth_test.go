@@ -23,13 +23,13 @@ func cluster(nodes, shards int) *catalog.Topology {
 	return t
 }
 
-func calls(lower, upper int) []fsm.SlotRange {
+func sampledCalls(lower, upper int) []fsm.SlotRange {
 	return append(slices.Repeat([]fsm.SlotRange{fsm.OneSlot(49)}, lower), slices.Repeat([]fsm.SlotRange{fsm.OneSlot(50)}, upper)...)
 }
 
-// observed returns the History after one observation for each character of minutes: 'x' is a busy minute, and '.' is a
+// historyAfter returns the History after one observation for each character of minutes: 'x' is a busy minute, and '.' is a
 // minute just below the busy threshold.
-func observed(t *catalog.Topology, minutes string, sample []fsm.SlotRange) *History {
+func historyAfter(t *catalog.Topology, minutes string, sample []fsm.SlotRange) *History {
 	h := new(History)
 	for _, m := range "x" + minutes {
 		h.Observe(&t.Shards[0], time.Minute, map[rune]time.Duration{'x': 30 * time.Second, '.': 29 * time.Second}[m], sample)
@@ -40,7 +40,7 @@ func observed(t *catalog.Topology, minutes string, sample []fsm.SlotRange) *Hist
 const tenBusyMinutes = "xxxxxxxxxx"
 
 func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
-	even := calls(50, 50)
+	even := sampledCalls(50, 50)
 	for name, tt := range map[string]struct {
 		nodes, cores, shards int
 		minutes              string
@@ -50,10 +50,10 @@ func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
 		"sustained":             {3, 8, 2, tenBusyMinutes, even, true},
 		"short":                 {3, 8, 2, tenBusyMinutes[1:], even, false},
 		"interrupted":           {3, 8, 2, tenBusyMinutes + "." + tenBusyMinutes[1:], even, false},
-		"uneven":                {3, 8, 2, tenBusyMinutes, calls(25, 75), true},
-		"hot lower key":         {3, 8, 2, tenBusyMinutes, calls(76, 24), false},
-		"hot upper key":         {3, 8, 2, tenBusyMinutes, calls(24, 76), false},
-		"few calls":             {3, 8, 2, tenBusyMinutes, calls(2, 2), false},
+		"uneven":                {3, 8, 2, tenBusyMinutes, sampledCalls(25, 75), true},
+		"hot lower key":         {3, 8, 2, tenBusyMinutes, sampledCalls(76, 24), false},
+		"hot upper key":         {3, 8, 2, tenBusyMinutes, sampledCalls(24, 76), false},
+		"few calls":             {3, 8, 2, tenBusyMinutes, sampledCalls(2, 2), false},
 		"calls for both halves": {3, 8, 2, tenBusyMinutes, slices.Repeat([]fsm.SlotRange{{Last: 99}}, 20), true},
 		"two cores":             {3, 2, 1, tenBusyMinutes, even, false},
 		"the last free cores":   {3, 8, 3, tenBusyMinutes, even, true},
@@ -62,7 +62,7 @@ func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
 		"one large node":        {1, 8, 2, tenBusyMinutes, even, true},
 	} {
 		c := cluster(tt.nodes, tt.shards)
-		if got := observed(c, tt.minutes, tt.calls).Overloaded(c, tt.cores); got != tt.want {
+		if got := historyAfter(c, tt.minutes, tt.calls).Overloaded(c, tt.cores); got != tt.want {
 			t.Errorf("%s: got %v, want %v", name, got, tt.want)
 		}
 	}
@@ -81,7 +81,7 @@ func TestALargeShardSplitsOnlyIfBothHalvesHaveRows(t *testing.T) {
 
 func TestSizeMeasurementIsRateLimitedAndSkipsSmallShards(t *testing.T) {
 	c := cluster(3, 2)
-	h := observed(c, tenBusyMinutes, nil)
+	h := historyAfter(c, tenBusyMinutes, nil)
 	got := []bool{h.ShouldMeasureSize(c, 4<<30-1), h.ShouldMeasureSize(c, 4<<30)}
 	h.Postpone(c, 4<<30)
 
@@ -108,7 +108,7 @@ func TestSizeIsRemeasuredAfterGrowthOrLimitChange(t *testing.T) {
 		"no limit":         {-1, 5 << 30, false},
 	} {
 		c := cluster(3, 2)
-		h := observed(c, tenBusyMinutes, nil)
+		h := historyAfter(c, tenBusyMinutes, nil)
 		h.Postpone(c, 4<<30)
 		c.Cluster.AutoSplit.Bytes = tt.limit
 		if got := h.ShouldMeasureSize(c, tt.onDisk); got != tt.want {
@@ -119,7 +119,7 @@ func TestSizeIsRemeasuredAfterGrowthOrLimitChange(t *testing.T) {
 
 func TestASplitStartsANewHistory(t *testing.T) {
 	c := cluster(3, 2)
-	h := observed(c, tenBusyMinutes, calls(50, 50))
+	h := historyAfter(c, tenBusyMinutes, sampledCalls(50, 50))
 	c.Shards[0].Last = 49
 
 	h.Observe(&c.Shards[0], time.Hour, time.Hour, slices.Repeat([]fsm.SlotRange{{Last: 49}}, 20))
@@ -131,7 +131,7 @@ func TestASplitStartsANewHistory(t *testing.T) {
 func TestSplitsCanBeTurnedOff(t *testing.T) {
 	c := cluster(3, 2)
 	c.Cluster.AutoSplit = catalog.AutoSplit{Bytes: -1, After: -1}
-	h := observed(c, tenBusyMinutes, calls(50, 50))
+	h := historyAfter(c, tenBusyMinutes, sampledCalls(50, 50))
 	if got := []bool{h.Overloaded(c, 64), h.ShouldMeasureSize(c, 1<<40), HalfSizes{1 << 40, 1 << 40}.Oversized(c)}; slices.Contains(got, true) {
 		t.Errorf("got %v, want no split", got)
 	}

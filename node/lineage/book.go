@@ -25,7 +25,7 @@ const MarkInterval = 5 * time.Second
 
 // Tracker maintains a node's Record. It is safe for concurrent use. A nil Tracker accepts every node.
 type Tracker struct {
-	startID string // Mark.RunID of this process
+	runID   string // Mark.RunID of this process
 	cluster func() string
 	store   func(Record) error
 	written atomic.Bool   // the directory has changed since the last mark
@@ -46,7 +46,7 @@ func Open(r Record, cluster func() string, store func(Record) error) *Tracker {
 	}
 
 	const startLength = 8
-	b := &Tracker{startID: rand.Text()[:startLength], cluster: cluster, store: store, record: r, saveNow: make(chan struct{}, 1)}
+	b := &Tracker{runID: rand.Text()[:startLength], cluster: cluster, store: store, record: r, saveNow: make(chan struct{}, 1)}
 	b.save(true)
 	return b
 }
@@ -150,9 +150,9 @@ func (b *Tracker) save(advance bool) {
 
 	switch {
 	case retracted:
-		r.Own = slices.DeleteFunc(slices.Clone(r.Own), func(m Mark) bool { return m.RunID == b.startID })
+		r.Own = slices.DeleteFunc(slices.Clone(r.Own), func(m Mark) bool { return m.RunID == b.runID })
 	case advance:
-		r.Own = r.Own.Advance(b.startID)
+		r.Own = r.Own.Advance(b.runID)
 	case !unsaved:
 		return
 	}

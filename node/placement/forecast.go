@@ -28,7 +28,7 @@ func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step 
 	}
 
 	var all []Step
-	for len(all) < maxForecastSteps {
+	for len(all) < maxDryRunSteps {
 		steps := Plan(&next, v)
 		if len(steps) == 0 {
 			break
@@ -43,8 +43,8 @@ func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step 
 	return all
 }
 
-// maxForecastSteps bounds the length of a dry run. It is more than the largest cluster needs.
-const maxForecastSteps = 3 * catalog.MaxShards * catalog.MaxReplicas
+// maxDryRunSteps bounds the length of a dry run. It is more than the largest cluster needs.
+const maxDryRunSteps = 3 * catalog.MaxShards * catalog.MaxReplicas
 
 // applyStep changes t as if the step had completed.
 func applyStep(t *catalog.Topology, step Step) {

@@ -186,7 +186,7 @@ func (p *planner) planShard(s *catalog.Shard) {
 	case worst >= 0:
 		p.replace(s, s.Replicas[worst].Node)
 	case len(s.Replicas) < want:
-		if node, ok := p.target(s, ""); ok && p.mayAdd(node) {
+		if node, ok := p.pickTarget(s, ""); ok && p.mayAdd(node) {
 			p.planAddition(s, node, "", "shard %d has %d of %d replicas", s.ID, len(s.Replicas), want)
 		}
 	}
@@ -210,7 +210,7 @@ func (p *planner) trim(s *catalog.Shard) {
 // removalOrder returns a comparison that orders a shard's replicas from most to least needed. The last one is removed
 // first.
 func (p *planner) removalOrder(s *catalog.Shard) func(a, b catalog.Replica) int {
-	replicasInZone := func(node string) int { return p.inZone(s, p.zone(node), "") }
+	replicasInZone := func(node string) int { return p.countInZone(s, p.zone(node), "") }
 	unpinned := func(node string) int {
 		if node == s.Leader {
 			return 0
@@ -231,7 +231,7 @@ func (p *planner) removalOrder(s *catalog.Shard) func(a, b catalog.Replica) int 
 // replica is kept, unless its node was removed from the cluster.
 func (p *planner) replace(s *catalog.Shard, node string) {
 	n, _ := p.topology.Node(node)
-	target, ok := p.target(s, node)
+	target, ok := p.pickTarget(s, node)
 	switch {
 	case ok && p.mayAdd(target):
 		instead := ""
@@ -255,8 +255,8 @@ func (p *planner) reasonFor(n catalog.Node) string {
 	return fmt.Sprintf("is away for more than %v", RepairAfter(&p.topology.Cluster))
 }
 
-// inZone returns the number of a shard's replicas in a zone, excluding the one on the node whose id is passed as without.
-func (p *planner) inZone(s *catalog.Shard, zone, without string) (count int) {
+// countInZone returns the number of a shard's replicas in a zone, excluding the one on the node whose id is passed as without.
+func (p *planner) countInZone(s *catalog.Shard, zone, without string) (count int) {
 	for _, r := range s.Replicas {
 		if r.Node != without && p.zone(r.Node) == zone {
 			count++
@@ -265,9 +265,9 @@ func (p *planner) inZone(s *catalog.Shard, zone, without string) (count int) {
 	return count
 }
 
-// target picks the node for a shard's next replica among the live nodes with free disk space. It prefers the zone with the
+// pickTarget picks the node for a shard's next replica among the live nodes with free disk space. It prefers the zone with the
 // fewest replicas of the shard, then the node with the fewest replicas overall, then the smallest id.
-func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
+func (p *planner) pickTarget(s *catalog.Shard, without string) (string, bool) {
 	byLoad := func(a, b string) int { return cmp.Or(cmp.Compare(p.load[a], p.load[b]), cmp.Compare(a, b)) }
 	best := ""
 	fewest := 0
@@ -284,7 +284,7 @@ func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 			continue
 		}
 
-		if count := p.inZone(s, zone, without); best == "" || cmp.Or(cmp.Compare(count, fewest), byLoad(nodes[i], best)) < 0 {
+		if count := p.countInZone(s, zone, without); best == "" || cmp.Or(cmp.Compare(count, fewest), byLoad(nodes[i], best)) < 0 {
 			best = nodes[i]
 			fewest = count
 		}
@@ -333,14 +333,14 @@ func hasRole(s *catalog.Shard, role catalog.Role) bool {
 // only to improve the spread over zones.
 func (p *planner) move(s *catalog.Shard, minLoad int) {
 	first := slices.MaxFunc(s.Replicas, p.removalOrder(s)).Node
-	if to, ok := p.target(s, first); !ok || p.moveIfBetter(s, first, to, minLoad) {
+	if to, ok := p.pickTarget(s, first); !ok || p.moveIfBetter(s, first, to, minLoad) {
 		return
 	}
 
 	// The first candidate may be on the only node of its zone, and so cannot move. Try moves within each of the other zones.
 	for _, r := range s.Replicas {
 		if zone := p.zone(r.Node); zone != p.zone(first) {
-			if to, _ := p.target(s, r.Node); p.zone(to) == zone && p.moveIfBetter(s, r.Node, to, minLoad) {
+			if to, _ := p.pickTarget(s, r.Node); p.zone(to) == zone && p.moveIfBetter(s, r.Node, to, minLoad) {
 				return
 			}
 		}
@@ -353,7 +353,7 @@ func (p *planner) moveIfBetter(s *catalog.Shard, from, to string, minLoad int) b
 		return false
 	}
 
-	switch old, next := p.inZone(s, p.zone(from), from), p.inZone(s, p.zone(to), from); {
+	switch old, next := p.countInZone(s, p.zone(from), from), p.countInZone(s, p.zone(to), from); {
 	case next < old:
 		p.planAddition(s, to, "", "zone %q has no replica of shard %d", p.zone(to), s.ID)
 	case next == old && from != s.Leader && p.load[from] > minLoad && p.load[from] >= p.load[to]+2:

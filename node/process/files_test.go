@@ -25,7 +25,7 @@ func TestLowFileLimitIsReportedWithAdvice(t *testing.T) {
 		wantError, wantWarning bool
 	}{{255, 1, true, false}, {256, 1, false, true}, {512, 3, true, false}, {4096, 3, false, false}} {
 		var log strings.Builder
-		err := checkFiles(tt.limit, tt.nodes, slog.New(slog.NewTextHandler(&log, nil)))
+		err := checkFileLimit(tt.limit, tt.nodes, slog.New(slog.NewTextHandler(&log, nil)))
 		if wantError := err != nil && strings.Contains(err.Error(), "ulimit -n"); wantError != tt.wantError || strings.Contains(log.String(), "ulimit -n") != tt.wantWarning {
 			t.Errorf("%+v: got the error %v and the log %q", tt, err, log.String())
 		}

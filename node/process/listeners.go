@@ -157,9 +157,9 @@ func (g *guard) wrapTLS(name string, l net.Listener, port servertls.Port) net.Li
 	return g.certs.Listen(l, port)
 }
 
-// protectForeign wraps the listener of a third-party protocol server, whose clients act as the principal that
+// protectThirdParty wraps the listener of a third-party protocol server, whose clients act as the principal that
 // portPrincipal returns. A connection counts as unauthenticated only during the handshake.
-func (g *guard) protectForeign(p *port, files int, server *rpc.Server, portPrincipal func(context.Context) (*access.Principal, error)) net.Listener {
+func (g *guard) protectThirdParty(p *port, files int, server *rpc.Server, portPrincipal func(context.Context) (*access.Principal, error)) net.Listener {
 	name := p.Name
 	l := g.limitPreauth(name, p.socket, min(max(files/8, 1), maxPreauthConns))
 	if !g.cfg.UsesTLS(name) {

@@ -8,9 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// foreignShutdownTimeout is how long the servers of third-party protocols, such as beanstalk, may take at shutdown to
+// thirdPartyShutdownTimeout is how long the servers of third-party protocols, such as beanstalk, may take at shutdown to
 // release their connections' resources.
-const foreignShutdownTimeout = 4 * time.Second
+const thirdPartyShutdownTimeout = 4 * time.Second
 
 // port is an open listener of a data type.
 type port struct {
@@ -30,7 +30,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (po
 		if err != nil {
 			return ports, &ListenError{Name: l.Name, Addr: l.Addr, Err: err}
 		}
-		if l.ThirdParty == nil { // a third-party port is protected later, by protectForeign, which needs the API keys
+		if l.ThirdParty == nil { // a third-party port is protected later, by protectThirdParty, which needs the API keys
 			socket = g.protect(l.Name, socket, files.http)
 		}
 		ports = append(ports, &port{Listener: l, socket: socket})
@@ -39,8 +39,8 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (po
 	return ports, nil
 }
 
-// serveForeign starts the servers of third-party protocols, which share one connection limit. Close stops them.
-func (p *Process) serveForeign(g *guard, connections int) error {
+// serveThirdParty starts the servers of third-party protocols, which share one connection limit. Close stops them.
+func (p *Process) serveThirdParty(g *guard, connections int) error {
 	local, err := p.server.Local()
 	if err != nil {
 		return err
@@ -56,7 +56,7 @@ func (p *Process) serveForeign(g *guard, connections int) error {
 	for _, pt := range foreign {
 		maxConns, principal := max(connections/len(foreign), 1), p.portPrincipal(g.cfg, pt)
 		pt.stop = pt.ThirdParty.Serve(serve.ThirdPartyEnv{
-			Listener: g.protectForeign(pt, maxConns, p.server, principal),
+			Listener: g.protectThirdParty(pt, maxConns, p.server, principal),
 			Node:     adapter{Node: p.Node}, Local: local, Log: p.log, Connections: maxConns, Principal: principal,
 		})
 	}
@@ -75,7 +75,7 @@ func (p *Process) Addr(name string) string {
 
 // CloseThirdPartyServers stops the servers of third-party protocols. It is the first step of Close.
 func (p *Process) CloseThirdPartyServers(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, foreignShutdownTimeout)
+	ctx, cancel := context.WithTimeout(ctx, thirdPartyShutdownTimeout)
 	defer cancel()
 
 	for _, pt := range p.ports {

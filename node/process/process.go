@@ -136,7 +136,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 
-	if err := checkFiles(fileLimit(), max(cfg.Nodes, 1), cfg.Node.Logger); err != nil {
+	if err := checkFileLimit(fileLimit(), max(cfg.Nodes, 1), cfg.Node.Logger); err != nil {
 		return nil, err
 	}
 
@@ -236,7 +236,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	}
 
 	if err == nil {
-		err = p.serveForeign(guard, files.foreign)
+		err = p.serveThirdParty(guard, files.thirdParty)
 	}
 
 	if err != nil {

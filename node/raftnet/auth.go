@@ -53,9 +53,9 @@ type PeerInfo struct {
 // Statuses for rejected requests. The sender tells them apart by code; see checkExpelled. statusRejected omits the
 // reason, which is only logged, so that unauthenticated clients learn nothing about the cluster.
 var (
-	statusRejected  = status.Error(codes.PermissionDenied, "rejected: see the log of the called node for the reason")
-	statusRemoved   = status.Error(codes.FailedPrecondition, ErrRemoved.Error())
-	statusOlderCopy = status.Error(codes.DataLoss, ErrStaleDataDir.Error())
+	statusRejected     = status.Error(codes.PermissionDenied, "rejected: see the log of the called node for the reason")
+	statusRemoved      = status.Error(codes.FailedPrecondition, ErrRemoved.Error())
+	statusStaleDataDir = status.Error(codes.DataLoss, ErrStaleDataDir.Error())
 )
 
 // authenticate identifies the sender of an incoming call or stream, and reports whether it is a member of this node's
@@ -115,11 +115,11 @@ func (n *Net) authenticate(ctx context.Context) (from PeerInfo, member bool, err
 func (n *Net) checkLineage(nodeID string, peerHistory lineage.History, seen lineage.Mark) error {
 	if !n.cfg.Lineage.Accept(nodeID, peerHistory) {
 		n.logRejection(nodeID, ErrStaleDataDir)
-		return statusOlderCopy
+		return statusStaleDataDir
 	}
 
 	if n.cfg.Lineage != nil && !n.cfg.Lineage.History().Includes(seen) {
-		n.checkExpelled(statusOlderCopy)
+		n.checkExpelled(statusStaleDataDir)
 		return statusRejected
 	}
 	return nil

@@ -20,8 +20,8 @@ import (
 
 func inCluster(id string) Config { return Config{ClusterID: func() string { return id }} }
 
-func echoHandler(_ context.Context, _ string, req []byte) ([]byte, error) { return req, nil }
-func echoOpen(_ context.Context, _ PeerInfo, req []byte) ([]byte, error)  { return req, nil }
+func echoHandler(_ context.Context, _ string, req []byte) ([]byte, error)     { return req, nil }
+func echoNonMember(_ context.Context, _ PeerInfo, req []byte) ([]byte, error) { return req, nil }
 
 // sendEachRequestKind sends a request of each kind and returns their errors.
 func sendEachRequestKind(t *testing.T, from *node, to string) map[string]error {
@@ -76,7 +76,7 @@ func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 	g.Attach(fixedState{term: 1})
 	early.Attach(fixedState{term: 1})
 	c.Handle("echo", echoHandler)
-	c.HandleNonMember("join", echoOpen)
+	c.HandleNonMember("join", echoNonMember)
 	member := startNode(t, b, "member", inCluster("one"))
 	defer member.close()
 	if _, err := member.Call(t.Context(), "c", "echo", nil); err != nil {
@@ -214,7 +214,7 @@ func TestUnauthenticatedClientsCanSendOnlySmallRequests(t *testing.T) {
 	defer joining.close()
 
 	c.Handle("echo", echoHandler)
-	c.HandleNonMember("join", echoOpen)
+	c.HandleNonMember("join", echoNonMember)
 
 	large := make([]byte, 20*maxUnauthBytes)
 	if got, err := member.Call(t.Context(), "c", "echo", large); err != nil || len(got) != len(large) {

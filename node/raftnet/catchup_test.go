@@ -11,11 +11,11 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// inVirtualTime runs scenario on a three-node group under synctest. The commit timeout is an hour, so that it never
+// withThreeNodeGroup runs scenario on a three-node group under synctest. The commit timeout is an hour, so that it never
 // triggers replication and hides a follower that was left behind.
-func inVirtualTime(t *testing.T, scenario func(t *testing.T, b *addressBook, leader, away, other *node)) {
+func withThreeNodeGroup(t *testing.T, scenario func(t *testing.T, b *addressBook, leader, away, other *node)) {
 	synctest.Test(t, func(t *testing.T) {
-		b := inProcess()
+		b := inProcessAddressBook()
 		var nodes []*node
 		for _, id := range []string{"a", "b", "c"} {
 			nodes = append(nodes, startNode(t, b, id, Config{}))
@@ -67,7 +67,7 @@ func within(t *testing.T, d time.Duration, what string, ok func() bool) {
 }
 
 func TestReturnedReplicaGetsAllEntriesWithoutNewWrites(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, b *addressBook, l, away, other *node) {
+	withThreeNodeGroup(t, func(t *testing.T, b *addressBook, l, away, other *node) {
 		for i := range 5 { // vary when the follower restarts, relative to the leader's reconnection attempts
 			away.close()
 			apply(t, l, 5*maxAppendEntries)
@@ -86,7 +86,7 @@ func TestReturnedReplicaGetsAllEntriesWithoutNewWrites(t *testing.T) {
 
 // The idle leader does not notice that a follower has restarted, so it sends the next entry on the old pipeline, where it fails.
 func TestFirstEntryAfterRestartIsReplicatedImmediately(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, b *addressBook, l, away, other *node) {
+	withThreeNodeGroup(t, func(t *testing.T, b *addressBook, l, away, other *node) {
 		away.close()
 		back := away.restart(t, b)
 		time.Sleep(time.Minute)
@@ -103,7 +103,7 @@ func TestFirstEntryAfterRestartIsReplicatedImmediately(t *testing.T) {
 }
 
 // A pipeline sends only one request per write. If it stayed open, the entries that do not fit would wait for the next write.
-func TestPipelineEndsIfRequestIsFull(t *testing.T) {
+func TestPipelineClosesIfEntriesDoNotFitInOneRequest(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	defer a.close()
@@ -138,7 +138,7 @@ func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 // waits for room in the pipeline would block forever.
 func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := inProcess()
+		b := inProcessAddressBook()
 		a := startNode(t, b, "a", Config{})
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
@@ -179,7 +179,7 @@ func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 // not fail.
 func TestAppendWaitsForConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := inProcess()
+		b := inProcessAddressBook()
 		a := startNode(t, b, "a", Config{})
 		c := startNode(t, b, "c", Config{})
 		defer a.close()

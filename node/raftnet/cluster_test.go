@@ -13,7 +13,7 @@ import (
 // The node "late" starts late and must catch up on more entries than fit into one message. The node "joiner" needs a snapshot.
 func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := inProcess()
+		b := inProcessAddressBook()
 		a := startNode(t, b, "a", Config{})
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
@@ -95,7 +95,7 @@ func TestPipelineRejectsLargeAppends(t *testing.T) {
 // The transport acknowledges a heartbeat of the current term by itself. One with a newer term must wait for Raft's main loop.
 func TestHeartbeatsAreAcknowledgedWhileMainLoopIsBusy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := inProcess()
+		b := inProcessAddressBook()
 		a := startNode(t, b, "a", Config{})
 		c := startNode(t, b, "c", Config{})
 		defer a.close()

@@ -167,9 +167,9 @@ const (
 	maxTerm = 1 << 62
 	// maxSnapshotBytes is the largest snapshot size accepted from a peer. It keeps the size within an int64.
 	maxSnapshotBytes = 1 << 62
-	// maxLogs is the maximum number of entries in a request; Raft sends far fewer. It bounds the memory needed to decode
+	// maxEntriesPerAppend is the maximum number of entries in a request; Raft sends far fewer. It bounds the memory needed to decode
 	// a message with many tiny entries.
-	maxLogs = 8192
+	maxEntriesPerAppend = 8192
 )
 
 func decodeLog(d *wire.Decoder) raft.Log {
@@ -182,9 +182,9 @@ func decodeLog(d *wire.Decoder) raft.Log {
 	return l
 }
 
-// checkLog validates a Raft log entry that is expected at the given index. The Raft library trusts its peers, and can panic on a
+// validateLogEntry validates a Raft log entry that is expected at the given index. The Raft library trusts its peers, and can panic on a
 // malformed entry.
-func checkLog(l *raft.Log, index uint64) error {
+func validateLogEntry(l *raft.Log, index uint64) error {
 	switch l.Type {
 	case raft.LogCommand, raft.LogNoop, raft.LogBarrier:
 	case raft.LogConfiguration:
@@ -221,7 +221,7 @@ func decodeRequest(k kind, b []byte) (any, error) {
 		}
 
 		n := d.Count(minLogBytes)
-		if n > maxLogs {
+		if n > maxEntriesPerAppend {
 			return nil, fmt.Errorf("%w: append of %d entries", wire.ErrCorrupt, n)
 		}
 
@@ -230,7 +230,7 @@ func decodeRequest(k kind, b []byte) (any, error) {
 			req.Entries = make([]*raft.Log, n)
 			for i := range logs {
 				logs[i] = decodeLog(&d)
-				if err := checkLog(&logs[i], req.PrevLogEntry+uint64(i)+1); err != nil {
+				if err := validateLogEntry(&logs[i], req.PrevLogEntry+uint64(i)+1); err != nil {
 					return nil, err
 				}
 				req.Entries[i] = &logs[i]

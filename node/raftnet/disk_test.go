@@ -50,12 +50,12 @@ func (d *disk) stalled() bool {
 	return !d.pending.IsZero() && time.Since(d.pending) > 500*time.Millisecond
 }
 
-type slowLogs struct {
+type hangingLogStore struct {
 	*raft.InmemStore
 	d *disk
 }
 
-func (l slowLogs) StoreLogs(logs []*raft.Log) error {
+func (l hangingLogStore) StoreLogs(logs []*raft.Log) error {
 	l.d.write()
 	return l.InmemStore.StoreLogs(logs)
 }
@@ -64,7 +64,7 @@ func (l slowLogs) StoreLogs(logs []*raft.Log) error {
 // timeout. Those appends must not prevent the followers from electing a new leader.
 func TestRaft503LeaderWithHangingDiskIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := inProcess()
+		b := inProcessAddressBook()
 		var nodes []*node
 		for _, id := range []string{"a", "b", "c"} {
 			d := &disk{}

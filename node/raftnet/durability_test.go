@@ -38,8 +38,8 @@ func (d *manualDisk) callbackFor(index uint64) func(error) {
 	return d.waiting[index]
 }
 
-// accept responds to every append immediately, with the given success, as Raft does when StoreLogs returns before the sync.
-func accept(t *testing.T, g *GroupTransport, success bool) {
+// respondToAppends responds to every append immediately, with the given success, as Raft does when StoreLogs returns before the sync.
+func respondToAppends(t *testing.T, g *GroupTransport, success bool) {
 	done := make(chan struct{})
 	t.Cleanup(func() { close(done) })
 
@@ -84,7 +84,7 @@ func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 	to.Attach(fixedState{term: 1})
 
 	from := a.Group(group, "a/1", nil)
-	accept(t, to, true)
+	respondToAppends(t, to, true)
 	first := appendOneEntry(from, 1)
 	second := appendOneEntry(from, 2)
 	eventually(t, "both are written before either is on disk", func() bool { return d.callbackFor(1) != nil && d.callbackFor(2) != nil })
@@ -119,7 +119,7 @@ func TestRejectionDoesNotWaitForDisk(t *testing.T) {
 	to := c.Group(group, "c/1", d)
 	to.Attach(fixedState{term: 1})
 
-	accept(t, to, false)
+	respondToAppends(t, to, false)
 	if err := <-appendOneEntry(a.Group(group, "a/1", nil), 1); err == nil || err.Error() != "rejected" {
 		t.Errorf("got error %v, want rejected", err)
 	}

@@ -36,7 +36,7 @@ var installStallTimeout = 15 * time.Second
 func (g *GroupTransport) InstallSnapshot(
 	id raft.ServerID, _ raft.ServerAddress, req *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader,
 ) error {
-	if g.unreachable.recovered(id, req.Term) != nil {
+	if g.unreachable.whenReachable(id, req.Term) != nil {
 		return fmt.Errorf("send snapshot to %s: %w", id, g.postponeInstall(id, req, data))
 	}
 

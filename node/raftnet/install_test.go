@@ -19,9 +19,9 @@ func snapshotRequest(size int) *raft.InstallSnapshotRequest {
 	return &raft.InstallSnapshotRequest{RPCHeader: header, SnapshotVersion: 1, Term: 9, Configuration: configuration, Size: int64(size)}
 }
 
-// drain acts as a Raft instance that receives one snapshot. It closes began when the request arrives, and sends the result
+// receiveSnapshot acts as a Raft instance that receives one snapshot. It closes began when the request arrives, and sends the result
 // of reading the snapshot on the returned channel.
-func drain(t *testing.T, g *GroupTransport, began chan<- struct{}) <-chan error {
+func receiveSnapshot(t *testing.T, g *GroupTransport, began chan<- struct{}) <-chan error {
 	done := make(chan error, 1)
 	go func() {
 		rpc := <-g.Consumer()
@@ -64,7 +64,7 @@ func TestInstall(t *testing.T) {
 
 	install := func(req *raft.InstallSnapshotRequest, data io.Reader) (error, error) {
 		began := make(chan struct{})
-		got := drain(t, to, began)
+		got := receiveSnapshot(t, to, began)
 		if r, ok := data.(*delayedErrorReader); ok {
 			r.after = began
 		}
@@ -97,7 +97,7 @@ func TestInstall(t *testing.T) {
 
 	release := make(chan struct{})
 	from.unreachable.remove("c/1")
-	got := drain(t, to, make(chan struct{}))
+	got := receiveSnapshot(t, to, make(chan struct{}))
 	sent := make(chan error, 1)
 	go func() {
 		sent <- from.InstallSnapshot("c/1", "c/1", snapshotRequest(size), &raft.InstallSnapshotResponse{}, blockingReader{release})
@@ -134,11 +134,11 @@ type fixedRoleState struct {
 func (s fixedRoleState) State() raft.RaftState { return s.state }
 
 // Raft waits for its transfers when it shuts down. A transfer must therefore be aborted even if the receiver never responds.
-func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
+func TestSnapshotTransferIsAbortedWhenLeadershipIsLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		defer func(d time.Duration) { installStallTimeout = d }(installStallTimeout)
 		installStallTimeout = 4 * time.Second
-		b := inProcess()
+		b := inProcessAddressBook()
 		a := startNode(t, b, "a", Config{})
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
@@ -168,7 +168,7 @@ func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 	})
 }
 
-func TestCloseEndsWaitingRequests(t *testing.T) {
+func TestCloseFailsRequestsInFlight(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})

@@ -92,16 +92,16 @@ type Net struct {
 	stop context.CancelFunc
 	wg   sync.WaitGroup // goroutines started by spawn
 
-	mu           sync.Mutex
-	peers        map[string]*peer            // by node id
-	groups       map[uint32]*GroupTransport  // by group id
-	handlers     map[string]Handler          // by method
-	openHandlers map[string]NonMemberHandler // by method
-	clocks       map[string]clockReading     // by node id
-	contacts     map[string]contact          // by node id
-	probing      map[string]bool             // ids of the nodes that are being probed
-	runs         map[string]*run             // by node id
-	rejections   struct {
+	mu                sync.Mutex
+	peers             map[string]*peer            // by node id
+	groups            map[uint32]*GroupTransport  // by group id
+	handlers          map[string]Handler          // by method
+	nonMemberHandlers map[string]NonMemberHandler // by method
+	clocks            map[string]clockReading     // by node id
+	contacts          map[string]contact          // by node id
+	probing           map[string]bool             // ids of the nodes that are being probed
+	runs              map[string]*peerRun         // by node id
+	rejections        struct {
 		count  int       // rejections since the last log message
 		logged time.Time // time of the last log message
 	}
@@ -161,21 +161,21 @@ func New(cfg Config) *Net {
 	}
 
 	n := &Net{
-		cfg:           cfg,
-		log:           cfg.Logger,
-		peers:         make(map[string]*peer),
-		groups:        make(map[uint32]*GroupTransport),
-		handlers:      make(map[string]Handler),
-		openHandlers:  make(map[string]NonMemberHandler),
-		clocks:        make(map[string]clockReading),
-		certificate:   sync.OnceValues(func() (*tls.Certificate, error) { return selfSignedCert(cfg.Key) }),
-		runID:         rand.Text(),
-		runs:          make(map[string]*run),
-		contacts:      make(map[string]contact),
-		probing:       make(map[string]bool),
-		handshakes:    connLimit{limit: maxHandshakes},
-		unauthConns:   connLimit{limit: maxUnauthConns},
-		snapshotPacer: pacer{rate: cfg.SnapshotRate},
+		cfg:               cfg,
+		log:               cfg.Logger,
+		peers:             make(map[string]*peer),
+		groups:            make(map[uint32]*GroupTransport),
+		handlers:          make(map[string]Handler),
+		nonMemberHandlers: make(map[string]NonMemberHandler),
+		clocks:            make(map[string]clockReading),
+		certificate:       sync.OnceValues(func() (*tls.Certificate, error) { return selfSignedCert(cfg.Key) }),
+		runID:             rand.Text(),
+		runs:              make(map[string]*peerRun),
+		contacts:          make(map[string]contact),
+		probing:           make(map[string]bool),
+		handshakes:        connLimit{limit: maxHandshakes},
+		unauthConns:       connLimit{limit: maxUnauthConns},
+		snapshotPacer:     pacer{rate: cfg.SnapshotRate},
 	}
 
 	n.Handle(callRun, func(context.Context, string, []byte) ([]byte, error) { return []byte(n.runID), nil })
@@ -223,7 +223,7 @@ func (n *Net) Handle(method string, h Handler) {
 func (n *Net) HandleNonMember(method string, h NonMemberHandler) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.openHandlers[method] = h
+	n.nonMemberHandlers[method] = h
 }
 
 // push enqueues a frame by calling the given function. If Config.InjectFaults is set, that hook decides when and how
@@ -243,7 +243,7 @@ func (n *Net) handler(method string, member bool) (NonMemberHandler, bool) {
 	defer n.mu.Unlock()
 
 	if !member {
-		h, ok := n.openHandlers[method]
+		h, ok := n.nonMemberHandlers[method]
 		return h, ok
 	}
 

@@ -19,7 +19,7 @@ func (zeros) Read(b []byte) (int, error) {
 }
 
 // Time spent throttled must not count toward the timeout of a transfer.
-func TestSnapshotsShareRate(t *testing.T) {
+func TestConcurrentSnapshotsShareOneRateLimit(t *testing.T) {
 	const rate = 512 << 10
 	for _, tc := range []struct {
 		snapshots, size int
@@ -27,7 +27,7 @@ func TestSnapshotsShareRate(t *testing.T) {
 	}{{1, 10 * rate, 10 * time.Second}, {2, 10 * rate, 20 * time.Second}, {1, 200 * rate, 200 * time.Second}} {
 		t.Run(fmt.Sprintf("%d of %d bytes", tc.snapshots, tc.size), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b := inProcess()
+				b := inProcessAddressBook()
 				a := startNode(t, b, "a", Config{SnapshotRate: rate})
 				c := startNode(t, b, "c", Config{})
 				defer a.close()
@@ -40,7 +40,7 @@ func TestSnapshotsShareRate(t *testing.T) {
 					to := c.Group(uint32(i), "c/1", nil)
 					to.Attach(fixedState{term: 9})
 
-					got := drain(t, to, make(chan struct{}))
+					got := receiveSnapshot(t, to, make(chan struct{}))
 					sending.Go(func() {
 						err := from.InstallSnapshot("c/1", "c/1", snapshotRequest(tc.size), &raft.InstallSnapshotResponse{}, io.LimitReader(zeros{}, int64(tc.size)))
 						if took := time.Since(begin); err != nil || <-got != nil || took.Round(time.Second) != tc.want {
@@ -54,15 +54,15 @@ func TestSnapshotsShareRate(t *testing.T) {
 	}
 }
 
-// withLearner is a Raft instance whose group has the voter "c/1" and the learner "d/1".
-type withLearner struct {
+// raftWithLearner is a Raft instance whose group has the voter "c/1" and the learner "d/1".
+type raftWithLearner struct {
 	fixedState
 	raft.ConfigurationFuture
 }
 
-func (r withLearner) GetConfiguration() raft.ConfigurationFuture { return r }
+func (r raftWithLearner) GetConfiguration() raft.ConfigurationFuture { return r }
 
-func (withLearner) Configuration() raft.Configuration {
+func (raftWithLearner) Configuration() raft.Configuration {
 	return raft.Configuration{Servers: []raft.Server{{ID: "c/1", Suffrage: raft.Voter}, {ID: "d/1", Suffrage: raft.Nonvoter}}}
 }
 
@@ -70,7 +70,7 @@ func TestLearnersGetEntriesAtSnapshotRate(t *testing.T) {
 	const rate = 512 << 10
 	for to, want := range map[string]time.Duration{"c": 0, "d": 4 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			b := inProcess()
+			b := inProcessAddressBook()
 			a := startNode(t, b, "a", Config{SnapshotRate: rate})
 			other := startNode(t, b, to, Config{})
 			defer a.close()
@@ -78,7 +78,7 @@ func TestLearnersGetEntriesAtSnapshotRate(t *testing.T) {
 
 			from := a.Group(1, "a/1", nil)
 			follower := other.Group(1, to+"/1", nil)
-			from.Attach(withLearner{fixedState: fixedState{term: 9}})
+			from.Attach(raftWithLearner{fixedState: fixedState{term: 9}})
 			follower.Attach(fixedState{term: 9})
 
 			done := make(chan struct{})

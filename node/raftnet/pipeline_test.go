@@ -69,7 +69,7 @@ func acceptAppends(t *testing.T, to *GroupTransport) {
 
 // acceptingPipeline returns a pipeline to a replica that accepts everything at once.
 func acceptingPipeline(t *testing.T, log Durability) raft.AppendPipeline {
-	b := inProcess()
+	b := inProcessAddressBook()
 	a := startNode(t, b, "a", Config{Heartbeat: time.Second})
 	c := startNode(t, b, "c", Config{})
 	t.Cleanup(a.close)

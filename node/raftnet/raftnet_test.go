@@ -36,8 +36,8 @@ type addressBook struct {
 	memListeners map[string]*memnet.Listener
 }
 
-// inProcess returns an addressBook for nodes that are connected inside the process, for tests with synctest.
-func inProcess() *addressBook {
+// inProcessAddressBook returns an addressBook for nodes that are connected inside the process, for tests with synctest.
+func inProcessAddressBook() *addressBook {
 	return &addressBook{addrs: make(map[string]string), memListeners: make(map[string]*memnet.Listener)}
 }
 
@@ -245,7 +245,7 @@ func (n *node) startRaft(t *testing.T, bootstrap ...string) {
 
 	logs := raft.LogStore(n.logs)
 	if n.disk != nil {
-		logs = slowLogs{n.logs, n.disk}
+		logs = hangingLogStore{n.logs, n.disk}
 	}
 
 	r, err := raft.NewRaft(c, n.fsm, logs, n.logs, n.snaps, tr)
@@ -286,7 +286,7 @@ func leader(t *testing.T, nodes ...*node) *node {
 func TestGroupSurvivesLossOfLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		before := runtime.NumGoroutine()
-		b := inProcess()
+		b := inProcessAddressBook()
 		nodes := map[string]*node{}
 		for _, id := range []string{"a", "b", "c"} {
 			nodes[id] = startNode(t, b, id, Config{})
@@ -538,7 +538,7 @@ func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
 
 // The follower does not respond and then closes the connection. The blocked append must fail, and the pipeline must not
 // deliver a future to Raft.
-func TestPipelineEndsWithConnection(t *testing.T) {
+func TestPipelineClosesWhenConnectionBreaks(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})

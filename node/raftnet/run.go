@@ -19,8 +19,8 @@ const callRun = "run"
 // runQueryTimeout bounds a call of callRun to a previous address. It is short because that machine is often gone.
 const runQueryTimeout = time.Second
 
-// run describes the most recently seen process of a peer. A "run" lasts from the start of a process until its exit.
-type run struct {
+// peerRun describes the most recently seen process of a peer. A "run" lasts from the start of a process until its exit.
+type peerRun struct {
 	id, addr string        // run id and advertised address, from the request headers
 	checked  chan struct{} // closed once the fields below are set; they are immutable afterwards
 
@@ -43,7 +43,7 @@ func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 	last := n.runs[nodeID]
 	r := last
 	if last == nil || last.id != id {
-		r = &run{id: id, addr: addr, checked: make(chan struct{})}
+		r = &peerRun{id: id, addr: addr, checked: make(chan struct{})}
 		n.runs[nodeID] = r
 	}
 	n.mu.Unlock()
@@ -70,7 +70,7 @@ func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 
 // findDuplicate returns the address at which a process other than r runs as the given node, or "" if it finds none. last
 // is the previously seen run, or nil.
-func (n *Net) findDuplicate(nodeID string, r, last *run) string {
+func (n *Net) findDuplicate(nodeID string, r, last *peerRun) string {
 	candidates := []string{r.resolvedAddr}
 	if last != nil && last.duplicateAddr == "" && last.addr != r.resolvedAddr {
 		candidates = append(candidates, last.addr)
@@ -80,7 +80,7 @@ func (n *Net) findDuplicate(nodeID string, r, last *run) string {
 		if addr == "" || addr == r.addr {
 			continue // two processes cannot have the same address
 		}
-		if other := n.runAt(nodeID, addr); other != "" && other != r.id {
+		if other := n.queryRunID(nodeID, addr); other != "" && other != r.id {
 			return addr
 		}
 	}
@@ -116,8 +116,8 @@ func (n *Net) Ping(ctx context.Context, nodeID string) {
 	_, _ = n.Call(ctx, nodeID, callRun, nil) // a failure is harmless: later calls carry the same headers
 }
 
-// runAt returns the run id of the node's process at addr, or "" if the call fails.
-func (n *Net) runAt(nodeID, addr string) string {
+// queryRunID returns the run id of the node's process at addr, or "" if the call fails.
+func (n *Net) queryRunID(nodeID, addr string) string {
 	conn, err := n.dial(nodeID, addr)
 	if err != nil {
 		return ""

@@ -67,9 +67,9 @@ func (s *unreachableSet) clearLocked() {
 	s.replicas = nil
 }
 
-// recovered returns a channel that is closed when the replica is removed from the set. It returns nil if the replica is
+// whenReachable returns a channel that is closed when the replica is removed from the set. It returns nil if the replica is
 // not marked as unreachable in the given term.
-func (s *unreachableSet) recovered(id raft.ServerID, term uint64) <-chan struct{} {
+func (s *unreachableSet) whenReachable(id raft.ServerID, term uint64) <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if term != s.term {
@@ -89,7 +89,7 @@ func (g *GroupTransport) deposed(term uint64) bool {
 // It also gives up when this replica loses leadership or is closed, because Raft waits for its appends when it shuts down.
 func (g *GroupTransport) awaitReachable(id raft.ServerID, heartbeat *raft.AppendEntriesRequest) error {
 	term := heartbeat.Term
-	recovered := g.unreachable.recovered(id, term)
+	recovered := g.unreachable.whenReachable(id, term)
 	if recovered == nil {
 		return nil
 	}

@@ -54,10 +54,10 @@ func TestAppendToUnreachableReplicaWaits(t *testing.T) {
 				if took := time.Since(begin); !errors.Is(err, tc.want) || took != tc.took {
 					t.Errorf("got error %v after %v, want %v after %v", err, took, tc.want, tc.took)
 				}
-				if errors.Is(tc.want, ErrNoAddress) && g.unreachable.recovered("c/1", 1) == nil {
+				if errors.Is(tc.want, ErrNoAddress) && g.unreachable.whenReachable("c/1", 1) == nil {
 					t.Error("the append failed again, but the replica is not marked as unreachable")
 				}
-				if g.unreachable.recovered("c/1", 2) != nil {
+				if g.unreachable.whenReachable("c/1", 2) != nil {
 					t.Error("the replica is also unreachable in a newer term")
 				}
 			})
@@ -157,7 +157,7 @@ func TestHeartbeatToUnreachableReplicaIsSentImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout = 3 * time.Second
 		const tick = timeout / ticksPerHeartbeat
-		b := inProcess()
+		b := inProcessAddressBook()
 		a := startNode(t, b, "a", Config{Heartbeat: timeout})
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
@@ -183,7 +183,7 @@ func TestHeartbeatToUnreachableReplicaIsSentImmediately(t *testing.T) {
 		if took := beat(); took >= tick {
 			t.Errorf("to an unreachable replica: got a response after %v, want less than %v", took, tick)
 		}
-		if from.unreachable.recovered("c/1", 9) != nil {
+		if from.unreachable.whenReachable("c/1", 9) != nil {
 			t.Error("the replica is still unreachable after it has responded")
 		}
 		if took := beat(); took < tick {
@@ -196,7 +196,7 @@ func TestHeartbeatToUnreachableReplicaIsSentImmediately(t *testing.T) {
 // leader.
 func TestDeposedLeaderSendsNoAppends(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := inProcess()
+		b := inProcessAddressBook()
 		a := startNode(t, b, "a", Config{})
 		c := startNode(t, b, "c", Config{})
 		defer a.close()

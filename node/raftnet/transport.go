@@ -227,7 +227,7 @@ func (g *GroupTransport) roundTrip(target raft.ServerID, request, response any, 
 	deferrable := false
 	if req, ok := request.(*raft.AppendEntriesRequest); ok && isHeartbeat(req) {
 		// Do not delay a heartbeat to an unreachable replica: an append is blocked until the response arrives.
-		deferrable = g.unreachable.recovered(target, req.Term) == nil
+		deferrable = g.unreachable.whenReachable(target, req.Term) == nil
 	}
 
 	c, err := g.start(target, request, deferrable)
@@ -317,7 +317,7 @@ func splitAppend(req *raft.AppendEntriesRequest, limit int) []*raft.AppendEntrie
 	rest := *req
 	size := 0
 	for i := 0; i < len(rest.Entries); i++ {
-		n := logBytes(rest.Entries[i])
+		n := logEntryBytes(rest.Entries[i])
 		if i > 0 && size+n > limit {
 			part := rest
 			last := rest.Entries[i-1]
@@ -339,17 +339,17 @@ func splitAppend(req *raft.AppendEntriesRequest, limit int) []*raft.AppendEntrie
 	return append(parts, &rest)
 }
 
-// logOverhead approximates the encoded size in bytes of an entry's fields other than Data and Extensions.
-const logOverhead = 48
+// logEntryOverhead approximates the encoded size in bytes of an entry's fields other than Data and Extensions.
+const logEntryOverhead = 48
 
-// logBytes returns the approximate encoded size of an entry.
-func logBytes(l *raft.Log) int { return len(l.Data) + len(l.Extensions) + logOverhead }
+// logEntryBytes returns the approximate encoded size of an entry.
+func logEntryBytes(l *raft.Log) int { return len(l.Data) + len(l.Extensions) + logEntryOverhead }
 
 // appendBytes returns the approximate encoded size of the entries in req.
 func appendBytes(req *raft.AppendEntriesRequest) int {
 	size := 0
 	for _, l := range req.Entries {
-		size += logBytes(l)
+		size += logEntryBytes(l)
 	}
 	return size
 }

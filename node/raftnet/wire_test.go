@@ -154,7 +154,7 @@ func sendFrames(t *testing.T, from *node, to string, frames ...frame) error {
 	}
 }
 
-func TestForgedFramesEndStream(t *testing.T) {
+func TestForgedFramesCloseStream(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
@@ -212,9 +212,9 @@ func TestInvalidTermQueryIsRejected(t *testing.T) {
 
 // The node accepts connections but never responds. Requests to it must time out concurrently, not one after
 // another.
-func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
+func TestRequestsToUnresponsiveNodeTimeOutConcurrently(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := inProcess()
+		b := inProcessAddressBook()
 		lis := b.listen(t, "mute")
 		defer lis.Close()
 

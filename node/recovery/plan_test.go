@@ -16,7 +16,7 @@ func report(node string, term, index uint64) Report {
 	}
 }
 
-func TestALaterTermBeatsALongerLogInAnyOrder(t *testing.T) {
+func TestPlanPrefersHigherTermOverLongerLog(t *testing.T) {
 	a := report("a", 2, 90)
 	b := report("b", 3, 50)
 
@@ -59,7 +59,7 @@ func TestNewPlanRejectsUnusableReports(t *testing.T) {
 	}
 }
 
-func TestOnlyEntriesThatContinueTheStateAreUsed(t *testing.T) {
+func TestForEachUnappliedIgnoresLogThatDoesNotMatchState(t *testing.T) {
 	log := raft.NewInmemStore()
 	if err := log.StoreLogs([]*raft.Log{{Index: 5, Term: 2}, {Index: 6, Term: 2}}); err != nil {
 		t.Fatal(err)

@@ -7,10 +7,10 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// blockFor is how long the leader rejects similar commands after an operator has skipped a failing command (see halt.go).
+// blockDuration is how long the leader rejects similar commands after an operator has skipped a failing command (see halt.go).
 // Similar means that they have the same target (fsm.CommandClass). Without this, a polling client would halt the shard again
 // before the operator could pause whatever causes the failure.
-const blockFor = 5 * time.Minute
+const blockDuration = 5 * time.Minute
 
 // blocklist holds the targets of recently skipped commands. It is immutable and not replicated: each replica keeps its own,
 // and only the leader's has an effect.
@@ -30,7 +30,7 @@ func (m *machine) block(f *fsm.Fault) {
 	if !slices.Contains(targets, target) {
 		targets = append(slices.Clone(targets), target)
 	}
-	m.blocked.Store(&blocklist{targets: targets, until: time.Now().Add(blockFor)})
+	m.blocked.Store(&blocklist{targets: targets, until: time.Now().Add(blockDuration)})
 }
 
 func (m *machine) blockedTargets() []fsm.CommandClass {

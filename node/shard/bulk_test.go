@@ -75,7 +75,7 @@ func TestFullBulkQueueStillAcceptsSmallFrames(t *testing.T) {
 	})
 }
 
-func TestTheFramesOfAClientKeepTheirOrderWhateverTheirSizes(t *testing.T) {
+func TestClientFramesStayInOrderRegardlessOfSize(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		q := newFrameQueue()
 		var sent, proposed [4]uint64

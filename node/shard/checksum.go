@@ -24,9 +24,9 @@ const (
 	// checksumEvery is how often a leader proposes a checksum if the state has changed. A checksum costs a flush of the
 	// state, and a quarter of a core while the state is hashed.
 	checksumEvery = 5 * time.Minute
-	// Hashing pauses after every hashBurst bytes, so that it runs for 1/hashShare of the time.
-	hashBurst = 256 << 10
-	hashShare = 4
+	// Hashing pauses after every hashBurst bytes, so that it runs for 1/hashSlowdown of the time.
+	hashBurst    = 256 << 10
+	hashSlowdown = 4
 	// checksumIntervalFactor makes checksums of a large state less frequent. If this factor times the duration of the last hash
 	// exceeds checksumEvery, that product becomes the minimum interval.
 	checksumIntervalFactor = 50
@@ -157,7 +157,7 @@ func (g *Group) StateHash() fsm.StateHash {
 	return own
 }
 
-// pacer throttles hashing; see hashShare.
+// pacer throttles hashing; see hashSlowdown.
 type pacer struct {
 	ctx   context.Context
 	since time.Time
@@ -171,7 +171,7 @@ func (p *pacer) pause(bytes int) error {
 	}
 
 	p.bytes = 0
-	t := time.NewTimer((hashShare - 1) * time.Since(p.since))
+	t := time.NewTimer((hashSlowdown - 1) * time.Since(p.since))
 	defer t.Stop()
 
 	select {
@@ -218,7 +218,7 @@ func (g *Group) proposeChecksum() {
 		return
 	}
 
-	agreed, differ := g.majoritySum(own)
+	agreed, differ := g.majorityHash(own)
 	_ = g.machine.flushInSteps() // shortens the blocking flush at the Checksum entry, which also reports any error
 	err := g.appendEntry(&fsm.Entry{Kind: fsm.Checksum, MajorityHash: agreed, DivergedReplicas: differ}, payloadEntryBytes).Error()
 	if err != nil && g.ctx.Err() == nil {
@@ -226,10 +226,10 @@ func (g *Group) proposeChecksum() {
 	}
 }
 
-// majoritySum returns the hash that a majority of the voters computed at own.Index, or zero if there is none, and how many
+// majorityHash returns the hash that a majority of the voters computed at own.Index, or zero if there is none, and how many
 // replicas differ. If all voters respond and there is still no majority, which requires an even split or several faults, the
 // leader's hash wins.
-func (g *Group) majoritySum(own fsm.StateHash) (agreed fsm.StateHash, differ uint64) {
+func (g *Group) majorityHash(own fsm.StateHash) (agreed fsm.StateHash, differ uint64) {
 	if own.Index == 0 {
 		return fsm.StateHash{}, 0
 	}

@@ -187,7 +187,7 @@ func TestHashingIsThrottled(t *testing.T) {
 			}
 		}
 
-		if took := time.Since(begin); took != 8*hashShare*time.Millisecond {
+		if took := time.Since(begin); took != 8*hashSlowdown*time.Millisecond {
 			t.Errorf("8 ms of work took %s", took)
 		}
 	})

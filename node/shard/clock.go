@@ -24,10 +24,10 @@ type clock struct {
 	// no entry with an old timestamp is appended after the clock was reset.
 	stampMu sync.RWMutex
 
-	mu    sync.Mutex // guards the fields below
-	base  fsm.Time   // the time at the election
-	since time.Time  // the same moment on the monotonic clock; zero before the first election
-	held  bool       // base is the trusted time, because the wall clock was too far ahead
+	mu       sync.Mutex // guards the fields below
+	base     fsm.Time   // the time at the election
+	since    time.Time  // the same moment on the monotonic clock; zero before the first election
+	heldBack bool       // base is the trusted time, because the wall clock was too far ahead
 }
 
 // start resets the clock to the wall clock, or to trusted if the wall clock is more than maxJump ahead of it.
@@ -38,15 +38,15 @@ func (c *clock) start(trusted fsm.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	c.set()
-	c.held = c.base > trusted+maxJump
-	if c.held {
+	c.readWallClock()
+	c.heldBack = c.base > trusted+maxJump
+	if c.heldBack {
 		c.base = trusted
 	}
 }
 
-// set reads the wall clock. The caller holds mu.
-func (c *clock) set() {
+// readWallClock reads the wall clock. The caller holds mu.
+func (c *clock) readWallClock() {
 	c.base = fsm.Time(c.wall().UnixMilli())
 	c.since = time.Now()
 	if inject.On(inject.WrongClock) {
@@ -54,11 +54,11 @@ func (c *clock) set() {
 	}
 }
 
-// isHeld reports whether the last call to start used the trusted time because the wall clock was too far ahead.
-func (c *clock) isHeld() bool {
+// isHeldBack reports whether the last call to start used the trusted time because the wall clock was too far ahead.
+func (c *clock) isHeldBack() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.held
+	return c.heldBack
 }
 
 // now returns the leader's time.
@@ -66,7 +66,7 @@ func (c *clock) now() fsm.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.since.IsZero() {
-		c.set()
+		c.readWallClock()
 	}
 	return c.base + fsm.Time(time.Since(c.since).Milliseconds())
 }
@@ -96,14 +96,14 @@ func (g *Group) trustedTime(ask bool) fsm.Time {
 func (g *Group) startClock() {
 	wall := fsm.Time(g.cfg.Clock().UnixMilli())
 	g.clock.start(g.trustedTime(wall > g.machine.Applied().Time+maxJump))
-	if g.clock.isHeld() {
+	if g.clock.isHeldBack() {
 		g.log.Warn("no other node confirms this node's clock, so shard time does not jump forward to it; compare the clocks")
 	}
 }
 
 // catchUpClock advances a clock that was held back, once another node confirms a later time.
 func (g *Group) catchUpClock() {
-	if !g.clock.isHeld() {
+	if !g.clock.isHeldBack() {
 		return
 	}
 	if trusted := g.trustedTime(false); trusted > g.clock.now()+maxLag {

@@ -96,7 +96,7 @@ type link struct {
 
 var errCut = errors.New("the link is cut")
 
-func (l *link) closed(peer raft.ServerID) bool {
+func (l *link) isCutFrom(peer raft.ServerID) bool {
 	l.net.mu.Lock()
 	other := l.net.links[peer]
 	l.net.mu.Unlock()
@@ -122,7 +122,7 @@ func (l *link) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.Ap
 }
 
 func (l *link) AppendEntries(id raft.ServerID, a raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
-	if l.closed(id) {
+	if l.isCutFrom(id) {
 		return errCut
 	}
 
@@ -151,28 +151,28 @@ func (l *link) AppendEntries(id raft.ServerID, a raft.ServerAddress, req *raft.A
 }
 
 func (l *link) RequestVote(id raft.ServerID, a raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
-	if l.closed(id) {
+	if l.isCutFrom(id) {
 		return errCut
 	}
 	return l.InmemTransport.RequestVote(id, a, req, resp)
 }
 
 func (l *link) RequestPreVote(id raft.ServerID, a raft.ServerAddress, req *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
-	if l.closed(id) {
+	if l.isCutFrom(id) {
 		return errCut
 	}
 	return l.InmemTransport.RequestPreVote(id, a, req, resp)
 }
 
 func (l *link) InstallSnapshot(id raft.ServerID, a raft.ServerAddress, req *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader) error {
-	if l.closed(id) {
+	if l.isCutFrom(id) {
 		return errCut
 	}
 	return l.InmemTransport.InstallSnapshot(id, a, req, resp, data)
 }
 
 func (l *link) TimeoutNow(id raft.ServerID, a raft.ServerAddress, req *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse) error {
-	if l.closed(id) {
+	if l.isCutFrom(id) {
 		return errCut
 	}
 	return l.InmemTransport.TimeoutNow(id, a, req, resp)
@@ -307,9 +307,9 @@ func (r *replica) start() {
 		ClockSkewed:    func() bool { return r.skew.Load() != 0 },
 		DiskFull:       r.full.Load,
 		QuorumDiskFull: func() bool { return false },
-		FetchStatus:    func(_ context.Context, ids []string) map[string]Status { return r.c.ask(ids) },
+		FetchStatus:    func(_ context.Context, ids []string) map[string]Status { return r.c.fetchStatuses(ids) },
 		CanLead: func(_ context.Context, id string) bool {
-			status, responded := r.c.ask([]string{id})[id]
+			status, responded := r.c.fetchStatuses([]string{id})[id]
 			return status.Halted == nil && (responded || r.Halted() == nil) // other tests try transfers to silent replicas
 		},
 		FetchState: func(_ context.Context, id string, req StateRequest, w io.Writer) error {
@@ -328,7 +328,7 @@ func (r *replica) start() {
 			if r.c.confirm != nil {
 				return r.c.confirm(r, ctx, check)
 			}
-			return r.c.askTerms(check)
+			return r.c.confirmTerm(check)
 		},
 	})
 
@@ -358,9 +358,9 @@ func (l slowLog) StoreLogs(logs []*raft.Log) error {
 
 func (l slowLog) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
 
-// askTerms asks the replicas for their terms. It reaches even replicas that are cut off, because the tests check the
+// confirmTerm asks the replicas for their terms. It reaches even replicas that are cut off, because the tests check the
 // result of a read, not its availability.
-func (c *cluster) askTerms(check TermCheck) error {
+func (c *cluster) confirmTerm(check TermCheck) error {
 	same := 0
 	for _, r := range c.replicas {
 		g := r.reachable.Load()
@@ -378,15 +378,15 @@ func (c *cluster) askTerms(check TermCheck) error {
 	return nil
 }
 
-// ask asks the replicas that can be reached for their status.
-func (c *cluster) ask(ids []string) map[string]Status {
+// fetchStatuses asks the replicas that can be reached for their status.
+func (c *cluster) fetchStatuses(ids []string) map[string]Status {
 	statuses := make(map[string]Status)
 	for _, r := range c.replicas {
 		g := r.reachable.Load()
 		if g == nil || !slices.Contains(ids, string(r.id)) {
 			continue
 		}
-		if !g.cfg.Transport.(*link).closed(r.id) {
+		if !g.cfg.Transport.(*link).isCutFrom(r.id) {
 			statuses[string(r.id)] = Status{Sum: g.StateHash(), Applied: g.Applied().Index, Halted: g.Halted()}
 		}
 	}

@@ -39,7 +39,7 @@ func (g *Group) ReportLeaderExit(replicaID string, order []string) {
 	}
 
 	// This replica now grants votes. It starts an election itself only if it is healthy enough to lead.
-	if g.unfit() {
+	if g.unfitToLead() {
 		return
 	}
 
@@ -63,8 +63,8 @@ func (g *Group) ReportLeaderExit(replicaID string, order []string) {
 	}
 }
 
-// unfit reports whether this replica is too unhealthy to lead, so that it would transfer leadership as soon as it was elected.
-func (g *Group) unfit() bool {
+// unfitToLead reports whether this replica is too unhealthy to lead, so that it would transfer leadership as soon as it was elected.
+func (g *Group) unfitToLead() bool {
 	return g.HasHalted() || g.clockWrong() || g.diskFull()
 }
 

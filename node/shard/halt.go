@@ -120,7 +120,7 @@ func (g *Group) onHalt(f *fsm.Fault) {
 // the same command, because one that does not respond may have applied it.
 //
 // Later commands that are already in the log and have the same target (fsm.CommandClass) are skipped too if they fail, subject
-// to the same checks. New commands with that target are rejected for a while; see blockFor.
+// to the same checks. New commands with that target are rejected for a while; see blockDuration.
 func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
 	first := g.Halted()
 	last := g.raft().LastIndex()

@@ -59,9 +59,9 @@ func trapFrame(ops ...uint8) *fsm.Frame {
 	return f
 }
 
-// trapped starts three replicas, adds 1, and then proposes trapFrame(ops...). buggy lists the indexes of the replicas on
+// clusterWithTraps starts three replicas, adds 1, and then proposes trapFrame(ops...). buggy lists the indexes of the replicas on
 // which the trap commands fail. Replica 0 is the leader.
-func trapped(t *testing.T, buggy []int, ops ...uint8) *cluster {
+func clusterWithTraps(t *testing.T, buggy []int, ops ...uint8) *cluster {
 	t.Helper()
 	c := newCluster(t, Timing{}, Timing{}, Timing{})
 
@@ -91,8 +91,8 @@ func (r *replica) local() (sum number, trapped bool) {
 	return sum, results[1].Body[0] == 1
 }
 
-// await waits until every replica has the given halt status, sum and trap row.
-func (c *cluster) await(halted bool, sum number, trapped bool) {
+// awaitState waits until every replica has the given halt status, sum and trap row.
+func (c *cluster) awaitState(halted bool, sum number, trapped bool) {
 	c.t.Helper()
 	for _, r := range c.replicas {
 		c.eventually(fmt.Sprintf("%s with halted %v, sum %d, trapped %v", r.id, halted, sum, trapped), func() bool {
@@ -120,11 +120,11 @@ func TestHaltedReplicasAreRebuiltFromAHealthyOne(t *testing.T) {
 	for name, buggy := range map[string][]int{"a follower": {1}, "the leader": {0}, "a majority": {0, 1}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := trapped(t, buggy, opPanic)
+				c := clusterWithTraps(t, buggy, opPanic)
 				defer c.stop()
 
 				_, term := c.replicas[2].Leader()
-				c.await(false, 111, true)
+				c.awaitState(false, 111, true)
 
 				for _, r := range c.replicas {
 					if _, now := r.Leader(); now < term {
@@ -137,7 +137,7 @@ func TestHaltedReplicasAreRebuiltFromAHealthyOne(t *testing.T) {
 				}
 
 				c.powerCut(1)
-				c.await(false, 111, true)
+				c.awaitState(false, 111, true)
 			})
 		})
 	}
@@ -145,12 +145,12 @@ func TestHaltedReplicasAreRebuiltFromAHealthyOne(t *testing.T) {
 
 func TestASkipFailsOnlyTheFaultyCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := trapped(t, []int{0, 1, 2}, opError, opPanic)
+		c := clusterWithTraps(t, []int{0, 1, 2}, opError, opPanic)
 		defer c.stop()
 		for _, command := range []string{"the command trap.error", "the command trap.panic"} {
-			c.await(true, 1, false)
+			c.awaitState(true, 1, false)
 			c.powerCut(1)
-			c.await(true, 1, false)
+			c.awaitState(true, 1, false)
 			if got := c.replicas[0].Halted().Command; got != command {
 				t.Errorf("halted at %s, want %s", got, command)
 			}
@@ -163,9 +163,9 @@ func TestASkipFailsOnlyTheFaultyCommands(t *testing.T) {
 			}
 			time.Sleep(5 * time.Second)
 		}
-		c.await(false, 111, false)
+		c.awaitState(false, 111, false)
 		c.powerCut(2)
-		c.await(false, 111, false)
+		c.awaitState(false, 111, false)
 
 		out, err := c.leader(c.replicas...).Propose(t.Context(), trapFrame(opError, opPanic))
 		if err != nil || len(out.Results) != 4 {
@@ -181,10 +181,10 @@ func TestASkipFailsOnlyTheFaultyCommands(t *testing.T) {
 
 func TestASkipIsRejectedWhileASilentReplicaMayHaveAppliedTheEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := trapped(t, []int{0, 1, 2}, opError)
+		c := clusterWithTraps(t, []int{0, 1, 2}, opError)
 		defer c.stop()
 
-		c.await(true, 1, false)
+		c.awaitState(true, 1, false)
 		c.replicas[2].link.setCut(true)
 		if err := c.skip(); err == nil {
 			t.Fatal("the skip was accepted")
@@ -198,10 +198,10 @@ func TestASkipIsRejectedWhileASilentReplicaMayHaveAppliedTheEntry(t *testing.T) 
 
 func TestAReplicaThatAppliesASkippedCommandIsRebuilt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := trapped(t, []int{0, 1, 2}, opError)
+		c := clusterWithTraps(t, []int{0, 1, 2}, opError)
 		defer c.stop()
 
-		c.await(true, 1, false)
+		c.awaitState(true, 1, false)
 		late := c.replicas[2]
 		late.link.setCut(true)
 		if err := c.skip("r3"); err != nil {
@@ -211,7 +211,7 @@ func TestAReplicaThatAppliesASkippedCommandIsRebuilt(t *testing.T) {
 		late.stop()
 		late.buggy.Store(false)
 		late.start()
-		c.await(false, 111, false)
+		c.awaitState(false, 111, false)
 	})
 }
 
@@ -247,11 +247,11 @@ func TestReplicasHaltedAtDifferentEntriesConvergeOnLatest(t *testing.T) {
 		}
 
 		early.link.setCut(false)
-		c.await(true, 110, true)
+		c.awaitState(true, 110, true)
 		if err := c.skip(); err != nil {
 			t.Fatal(err)
 		}
 
-		c.await(false, 220, true)
+		c.awaitState(false, 220, true)
 	})
 }

@@ -163,7 +163,7 @@ func (p entryFuture) Error() error {
 
 	defer p.in.release()
 	err := p.ApplyFuture.Error()
-	p.in.checkTransfer(err)
+	p.in.trackStuckTransfer(err)
 	return err
 }
 
@@ -182,8 +182,8 @@ func (g *Group) ProposeNoop() {
 	}()
 }
 
-// checkTransfer updates stuckSince from the result of an entry; see endStuckTransfer.
-func (in *instance) checkTransfer(err error) {
+// trackStuckTransfer updates stuckSince from the result of an entry; see restartIfTransferStuck.
+func (in *instance) trackStuckTransfer(err error) {
 	switch {
 	case err != nil && errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		in.suspectStuck()

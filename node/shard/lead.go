@@ -13,9 +13,9 @@ import (
 // sweepEvery is how often a leader checks for expired rows.
 const sweepEvery = 500 * time.Millisecond
 
-// sweepBehind is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
+// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
 // A shorter delay is harmless: expired rows only take up disk space.
-const sweepBehind = 5000
+const maxSweepLag = 5000
 
 // supervise runs until the group closes. It starts each term that this replica wins, deletes expired rows, and restarts the
 // Raft instance when necessary. No other goroutine replaces the instance.
@@ -37,7 +37,7 @@ func (g *Group) supervise() {
 		case <-tick.C:
 			tick.Reset(sleep.UntilTick(sweepEvery))
 			g.reconcileLeadership()
-			g.endStuckTransfer()
+			g.restartIfTransferStuck()
 			g.sweepExpired()
 		}
 	}
@@ -51,7 +51,7 @@ func (g *Group) sweepExpired() {
 		if !g.sweep() {
 			return
 		}
-		g.yield(time.Since(begin))
+		g.yieldToCommands(time.Since(begin))
 	}
 }
 
@@ -109,7 +109,7 @@ func (g *Group) startTerm(term uint64) {
 	case err == nil:
 		g.setServingTerm(term)
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipLost), errors.Is(err, raft.ErrRaftShutdown):
-	case errors.Is(err, raft.ErrLeadershipTransferInProgress): // either another replica takes over, or endStuckTransfer restarts Raft
+	case errors.Is(err, raft.ErrLeadershipTransferInProgress): // either another replica takes over, or restartIfTransferStuck restarts Raft
 	default:
 		g.log.Warn("could not begin the term", "term", term, "error", err)
 	}
@@ -158,9 +158,9 @@ func (g *Group) setServingTerm(term uint64) {
 // stuckHeartbeats is how many heartbeat timeouts a transfer may take. Raft gives up after two.
 const stuckHeartbeats = 5
 
-// endStuckTransfer restarts a Raft instance that leads but rejects all entries because a leadership transfer never finished,
+// restartIfTransferStuck restarts a Raft instance that leads but rejects all entries because a leadership transfer never finished,
 // possibly in an earlier term (hashicorp/raft #696).
-func (g *Group) endStuckTransfer() {
+func (g *Group) restartIfTransferStuck() {
 	in := g.current.Load()
 	if in.stuckSince.Load() == nil || in.raft.State() != raft.Leader {
 		return
@@ -188,14 +188,14 @@ func (g *Group) sweep() (more bool) {
 	return err == nil && g.sweepDue()
 }
 
-// yield sleeps for as long as the last sweep took, up to a limit, so that commands can run. It does not sleep while shard time
-// is being set back, or if sweeps are more than sweepBehind late, which happens when many rows expire at once.
-func (g *Group) yield(took time.Duration) {
+// yieldToCommands sleeps for as long as the last sweep took, up to a limit, so that commands can run. It does not sleep while shard time
+// is being set back, or if sweeps are more than maxSweepLag late, which happens when many rows expire at once.
+func (g *Group) yieldToCommands(took time.Duration) {
 	next := g.machine.NextExpiry()
 	if g.Applied().Rewinding() {
 		return
 	}
-	if next != 0 && g.Now()-next > sweepBehind {
+	if next != 0 && g.Now()-next > maxSweepLag {
 		return
 	}
 

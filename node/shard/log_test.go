@@ -90,7 +90,7 @@ func TestARestartKeepsALogThatMatchesTheState(t *testing.T) {
 }
 
 // The log ends before the last applied entry if the process crashes right after it has installed a snapshot.
-func TestAStartRemovesALogThatEndsBeforeTheState(t *testing.T) {
+func TestOpenDeletesLogThatEndsBeforeAppliedIndex(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		defer func() { c.stop() }()
@@ -127,7 +127,7 @@ func TestAStartRemovesALogThatEndsBeforeTheState(t *testing.T) {
 
 // If entries are missing after the applied index, the replica can never continue. checkLog must return an error, because
 // hashicorp/raft would panic on the gap.
-func TestAStartRejectsALogThatMissesEntriesAfterTheState(t *testing.T) {
+func TestCheckLogRejectsGapAfterAppliedIndex(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		r := c.leader(c.replicas...)

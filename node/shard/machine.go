@@ -26,7 +26,7 @@ type machine struct {
 
 	// These fields are set by Open.
 	state        *store
-	children     SplitHooks
+	splitHooks   SplitHooks
 	durability   Durability
 	logStore     raft.LogStore
 	sync         func() error
@@ -47,7 +47,7 @@ type machine struct {
 
 	// Only the apply goroutine uses these fields.
 	entries    []fsm.LogEntry // reusable buffer
-	largeBytes int            // see countLarge
+	largeBytes int            // see countLargeEntries
 	splitErr   error          // set if a split could not be applied; all later entries then fail with it
 
 	// stateMu is held during Apply, Query, Flush and Reload, and guards the fields below.
@@ -73,7 +73,7 @@ func openMachine(cfg Config) (*machine, error) {
 		Machine:    m,
 		meter:      meter{registry: cfg.Registry, cpuTime: cfg.CPUTime},
 		state:      state,
-		children:   cfg.SplitHooks,
+		splitHooks: cfg.SplitHooks,
 		durability: cfg.Durability,
 		logStore:   cfg.Log,
 		sync:       cfg.Sync,
@@ -113,7 +113,7 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 		done += n
 	}
 
-	m.countLarge(logs)
+	m.countLargeEntries(logs)
 	return responses
 }
 
@@ -335,26 +335,26 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 		return syncSnapshot{func() error { return nil }}, nil
 	}
 
-	at := m.position()
+	at := m.currentVersion()
 	return syncSnapshot{func() error { return m.makeDurable(at) }}, nil
 }
 
-// position identifies a version of the state: the applied index, and the number of snapshots installed so far.
-type position struct {
+// stateVersion identifies a version of the state: the applied index, and the number of snapshots installed so far.
+type stateVersion struct {
 	index    uint64
 	installs int
 }
 
-func (m *machine) position() position {
+func (m *machine) currentVersion() stateVersion {
 	m.stateMu.Lock() // a halt temporarily moves the applied index back
 	defer m.stateMu.Unlock()
-	return position{m.Applied().Index, m.installs}
+	return stateVersion{m.Applied().Index, m.installs}
 }
 
 var errOutdated = errors.New("the state was replaced or rolled back during the snapshot")
 
 // makeDurable flushes and syncs the state up to at least the given position, without blocking commands.
-func (m *machine) makeDurable(at position) error {
+func (m *machine) makeDurable(at stateVersion) error {
 	if err := m.flushInSteps(); err != nil {
 		return err
 	}
@@ -363,7 +363,7 @@ func (m *machine) makeDurable(at position) error {
 	}
 
 	// If the state was replaced or rolled back in the meantime, Raft would record a snapshot index that does not match it.
-	if now := m.position(); now.index < at.index || now.installs != at.installs {
+	if now := m.currentVersion(); now.index < at.index || now.installs != at.installs {
 		return errOutdated
 	}
 	return nil

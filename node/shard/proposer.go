@@ -34,7 +34,7 @@ func (g *Group) ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.Fr
 		return fsm.ErrTooNew
 	}
 
-	f, err := g.withinSpace(f)
+	f, err := g.admitByDiskSpace(f)
 	if err != nil {
 		return err
 	}

@@ -210,7 +210,7 @@ func TestStaleAcknowledgementDoesNotConfirmRead(t *testing.T) {
 
 // If a follower's log has another entry at the index of a snapshot, hashicorp/raft compares new entries with the
 // old log and sends the same state again forever (issue 697).
-func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
+func TestSnapshotReplacesConflictingLogRaftIssue697(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, threeReplicas()...)
 		defer c.stop()
@@ -279,7 +279,7 @@ func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 	})
 }
 
-func TestAFollowerRejectsAndNamesTheLeader(t *testing.T) {
+func TestFollowerRejectsRequestsAndReportsTheLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, threeReplicas()...)
 		defer c.stop()

@@ -89,7 +89,7 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 			return err
 		}
 		if applied.LastSplit != half { // the shard has split again since the check above
-			return errChildFirst
+			return errChildNotReplicated
 		}
 		return nil
 	})

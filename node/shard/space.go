@@ -4,9 +4,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// withinSpace applies admission control for disk space. It returns the frame to propose in place of f, without the commands
+// admitByDiskSpace applies admission control for disk space. It returns the frame to propose in place of f, without the commands
 // for which the Raft group has no disk space, or an error if the whole frame is rejected.
-func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
+func (g *Group) admitByDiskSpace(f *fsm.Frame) (*fsm.Frame, error) {
 	switch {
 	case g.cfg.QuorumDiskFull == nil:
 	case g.cfg.QuorumDiskFull():

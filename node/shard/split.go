@@ -45,7 +45,7 @@ type SplitHooks interface {
 // ErrSplitBlocked means that the shard cannot split right now. The caller should retry later.
 var ErrSplitBlocked = errors.New("a backup, a restore or the previous split is still in progress")
 
-var errChildFirst = errors.New("the new shard of the last split must be replicated first")
+var errChildNotReplicated = errors.New("the new shard of the last split must be replicated first")
 
 // childPoll is how often a replica checks whether the other nodes have opened the child.
 const childPoll = 4 * time.Millisecond
@@ -143,7 +143,7 @@ func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 	return g.cfg.SplitHooks.Reserve(e.Split.Child)
 }
 
-// awaitChild waits until it is safe to send a snapshot of a shard whose latest split is h. It returns errChildFirst after two
+// awaitChild waits until it is safe to send a snapshot of a shard whose latest split is h. It returns errChildNotReplicated after two
 // heartbeat timeouts, or when the group closes.
 //
 // A replica that installs the parent's snapshot skips the Split entry, and so loses its copy of the child's rows. If that happened before
@@ -153,7 +153,7 @@ func (g *Group) awaitChild(h fsm.SplitState) error {
 	isParent := h.Index != 0 && !h.Upper
 	for isParent && !g.cfg.SplitHooks.Replicated(h) {
 		if time.Now().After(end) || within(10*childPoll, g.ctx.Done()) {
-			return errChildFirst
+			return errChildNotReplicated
 		}
 	}
 	return nil

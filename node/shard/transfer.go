@@ -78,7 +78,7 @@ func (g *Group) transfer(ctx context.Context, replicaID string) error {
 
 	future := in.raft.LeadershipTransferToServer(raft.ServerID(replicaID), raft.ServerAddress(replicaID))
 	if err := in.wait(ctx, future); err != nil {
-		in.suspectStuck() // endStuckTransfer checks whether the instance still accepts entries
+		in.suspectStuck() // restartIfTransferStuck checks whether the instance still accepts entries
 		return fmt.Errorf("transfer leadership to %s: %w", replicaID, err)
 	}
 	return nil

@@ -19,8 +19,8 @@ const (
 	dropEveryBytes = 2 << 20
 )
 
-// countLarge wakes truncateLoop each time dropEveryBytes of large entries have been applied.
-func (m *machine) countLarge(logs []*raft.Log) {
+// countLargeEntries wakes truncateLoop each time dropEveryBytes of large entries have been applied.
+func (m *machine) countLargeEntries(logs []*raft.Log) {
 	for _, l := range logs {
 		if len(l.Data) >= largeEntryBytes {
 			m.largeBytes += len(l.Data)

@@ -37,7 +37,7 @@ func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (st
 func (m *machine) notifyGap() {
 	a := m.Applied()
 	if a.LastSplit.Index != 0 {
-		m.children.OnSplit(a.LastSplit)
+		m.splitHooks.OnSplit(a.LastSplit)
 	}
 
 	for _, w := range m.watchers {

@@ -41,13 +41,13 @@ var ErrFull = fmt.Errorf("%w: the requests in progress use this client's share o
 
 // Budget tracks the memory of in-flight requests. It is safe for concurrent use.
 type Budget struct {
-	mu          sync.Mutex
-	total       pool
-	public      pool                      // the part of total that public accounts use
-	shares      map[access.Account]*share // only accounts that have reservations
-	waiting     []*waiter                 // oldest reservation first
-	lastClaimID uint64
-	rejected    uint64
+	mu                sync.Mutex
+	total             pool
+	public            pool                      // the part of total that public accounts use
+	shares            map[access.Account]*share // only accounts that have reservations
+	waiting           []*waiter                 // oldest reservation first
+	lastReservationID uint64
+	rejected          uint64
 
 	evictable map[*Reservation]struct{}
 	evicted   uint64
@@ -55,13 +55,13 @@ type Budget struct {
 
 // memoryUse is the memory reserved by an account or in a pool, in bytes.
 type memoryUse struct {
-	used    int64
-	lasting int64 // the part of used that streams have reserved with TryReserveLongLived
+	used      int64
+	longLived int64 // the part of used that streams have reserved with TryReserveLongLived
 }
 
 // requestBytes returns the usage without the streams' long-lived reservations, which have their own threshold. If they were included, an
 // account's own streams could put it over the threshold once other accounts' streams fill the pool, and it could make no more requests.
-func (u *memoryUse) requestBytes() int64 { return u.used - u.lasting }
+func (u *memoryUse) requestBytes() int64 { return u.used - u.longLived }
 
 // pool is memory that is divided by the dynamic threshold. A party is whatever competes for it: one account or, in the total pool, all
 // public accounts taken as one.
@@ -83,25 +83,25 @@ func (p *pool) fits(party *memoryUse, n int64) bool {
 	return party.requestBytes()+n <= max(p.guaranteedBytes, p.size-(p.used+n))
 }
 
-// fitsLasting applies the dynamic threshold to a party's stream reservations, within the two thirds of the pool that streams may use.
-func (p *pool) fitsLasting(party *memoryUse, n int64) bool {
-	return party.lasting+n <= max(p.guaranteedBytes, p.size/3*2-(p.lasting+n))
+// fitsLongLived applies the dynamic threshold to a party's stream reservations, within the two thirds of the pool that streams may use.
+func (p *pool) fitsLongLived(party *memoryUse, n int64) bool {
+	return party.longLived+n <= max(p.guaranteedBytes, p.size/3*2-(p.longLived+n))
 }
 
 // share is the memory usage of one account.
 type share struct {
 	memoryUse
 	account       access.Account
-	claims        int
+	reservations  int
 	waiting       int
 	heldByWaiters int64 // the part of used that belongs to reservations with a waiting Reserve call
 }
 
 // waiter is a reservation that is waiting for memory.
 type waiter struct {
-	claim *Reservation
-	bytes int64
-	held  int64 // its contribution to share.heldByWaiters
+	reservation *Reservation
+	bytes       int64
+	held        int64 // its contribution to share.heldByWaiters
 	// done is closed when the wait is over. err is set before that.
 	done chan struct{}
 	err  error
@@ -149,12 +149,12 @@ func (b *Budget) Usage() Usage {
 // Reservation is the memory reserved by one request or stream. It is safe for concurrent use. If it is nil or has been released, every
 // attempt to reserve memory succeeds and nothing is counted.
 type Reservation struct {
-	budget  *Budget
-	share   *share
-	id      uint64
-	held    int64
-	lasting int64 // its part of share.lasting
-	ended   bool
+	budget    *Budget
+	share     *share
+	id        uint64
+	held      int64
+	longLived int64 // its part of share.lasting
+	released  bool
 
 	client *clientState // nil unless the request can be evicted
 	// evicted is set once the request has been evicted. The reservation then holds nothing, and every attempt to reserve fails.
@@ -165,8 +165,8 @@ type Reservation struct {
 func (b *Budget) NewReservation(account access.Account) *Reservation {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.lastClaimID++
-	return &Reservation{budget: b, share: b.join(account), id: b.lastClaimID}
+	b.lastReservationID++
+	return &Reservation{budget: b, share: b.join(account), id: b.lastReservationID}
 }
 
 // Account returns the account that the reservation counts against. It is the zero value for a nil reservation.
@@ -195,16 +195,16 @@ func (b *Budget) join(account access.Account) *share {
 		b.shares[account] = s
 	}
 
-	s.claims++
+	s.reservations++
 	return s
 }
 
 // leave releases the reservation's memory and removes the reservation from its share. The caller must hold the budget's mutex.
 func (c *Reservation) leave() {
 	c.add(-c.held)
-	c.addLasting(-c.lasting)
-	c.share.claims--
-	if c.share.claims == 0 {
+	c.addLongLived(-c.longLived)
+	c.share.reservations--
+	if c.share.reservations == 0 {
 		delete(c.budget.shares, c.share.account)
 	}
 }
@@ -234,7 +234,7 @@ func (c *Reservation) Release() {
 
 	c.leave()
 	delete(b.evictable, c)
-	c.ended = true
+	c.released = true
 	b.grantWaiters()
 }
 
@@ -295,13 +295,13 @@ func (c *Reservation) TryReserveLongLived(n int64) error {
 	s := c.share
 	defer b.mu.Unlock()
 
-	if !b.fitsLasting(s, n) || !b.fitOrEvict(c, n) {
+	if !b.fitsLongLived(s, n) || !b.fitOrEvict(c, n) {
 		b.rejected++
 		return ErrFull
 	}
 
 	c.add(n)
-	c.addLasting(n)
+	c.addLongLived(n)
 	return nil
 }
 
@@ -351,7 +351,7 @@ func (c *Reservation) enqueue(n int64) (*waiter, error) {
 	s := c.share
 	defer b.mu.Unlock()
 
-	switch limit := b.maxClaim(s); {
+	switch limit := b.maxPerRequest(s); {
 	case c.held+n > limit:
 		b.rejected++
 		return nil, fsm.Errorf(fsm.Invalid, "the request needs more than the %d MiB of memory that this node gives to one request: "+
@@ -364,8 +364,8 @@ func (c *Reservation) enqueue(n int64) (*waiter, error) {
 		return nil, ErrFull
 	}
 
-	w := &waiter{claim: c, bytes: n, held: c.held, done: make(chan struct{})}
-	at, _ := slices.BinarySearchFunc(b.waiting, c.id, func(w *waiter, id uint64) int { return cmp.Compare(w.claim.id, id) })
+	w := &waiter{reservation: c, bytes: n, held: c.held, done: make(chan struct{})}
+	at, _ := slices.BinarySearchFunc(b.waiting, c.id, func(w *waiter, id uint64) int { return cmp.Compare(w.reservation.id, id) })
 	b.waiting = slices.Insert(b.waiting, at, w)
 	s.waiting++
 	s.heldByWaiters += w.held
@@ -381,7 +381,7 @@ func (c *Reservation) lock() (locked bool) {
 	}
 
 	c.budget.mu.Lock()
-	if c.ended {
+	if c.released {
 		c.budget.mu.Unlock()
 		return false
 	}
@@ -402,18 +402,18 @@ func (c *Reservation) add(n int64) {
 	}
 }
 
-// addLasting marks n of the reservation's bytes as long-lived memory of a stream.
-func (c *Reservation) addLasting(n int64) {
-	c.lasting += n
-	c.share.lasting += n
-	c.budget.total.lasting += n
+// addLongLived marks n of the reservation's bytes as long-lived memory of a stream.
+func (c *Reservation) addLongLived(n int64) {
+	c.longLived += n
+	c.share.longLived += n
+	c.budget.total.longLived += n
 	if c.share.account.Public {
-		c.budget.public.lasting += n
+		c.budget.public.longLived += n
 	}
 }
 
-// maxClaim returns the maximum that a single request of an account can reserve.
-func (b *Budget) maxClaim(s *share) int64 {
+// maxPerRequest returns the maximum that a single request of an account can reserve.
+func (b *Budget) maxPerRequest(s *share) int64 {
 	if s.account.Public {
 		return b.public.largeLimit()
 	}
@@ -429,18 +429,18 @@ func (b *Budget) fits(s *share, n int64) bool {
 	return b.total.fits(&s.memoryUse, n)
 }
 
-// fitsLasting applies the dynamic threshold for stream reservations, at the same two levels as fits.
-func (b *Budget) fitsLasting(s *share, n int64) bool {
+// fitsLongLived applies the dynamic threshold for stream reservations, at the same two levels as fits.
+func (b *Budget) fitsLongLived(s *share, n int64) bool {
 	if s.account.Public {
-		return b.public.fitsLasting(&s.memoryUse, n) && b.total.fitsLasting(&b.public.memoryUse, n)
+		return b.public.fitsLongLived(&s.memoryUse, n) && b.total.fitsLongLived(&b.public.memoryUse, n)
 	}
-	return b.total.fitsLasting(&s.memoryUse, n)
+	return b.total.fitsLongLived(&s.memoryUse, n)
 }
 
 // mayExceed reports whether a waiter may exceed its account's share. This prevents a deadlock in which waiting reservations hold
 // the whole share, and none of them can finish and release memory.
 func (b *Budget) mayExceed(w *waiter) bool {
-	s := w.claim.share
+	s := w.reservation.share
 	if s.account.Public && b.public.used+w.bytes > b.public.largeLimit() {
 		return false
 	}
@@ -452,9 +452,9 @@ func (b *Budget) grantWaiters() {
 	for i := 0; i < len(b.waiting); {
 		w := b.waiting[i]
 		switch {
-		case w.claim.ended:
-		case b.mayExceed(w), b.fits(w.claim.share, w.bytes):
-			w.claim.add(w.bytes)
+		case w.reservation.released:
+		case b.mayExceed(w), b.fits(w.reservation.share, w.bytes):
+			w.reservation.add(w.bytes)
 		default:
 			i++
 			continue
@@ -467,20 +467,20 @@ func (b *Budget) grantWaiters() {
 
 func (b *Budget) removeWaiter(i int) {
 	w := b.waiting[i]
-	w.claim.share.waiting--
-	w.claim.share.heldByWaiters -= w.held
+	w.reservation.share.waiting--
+	w.reservation.share.heldByWaiters -= w.held
 	b.waiting = slices.Delete(b.waiting, i, i+1)
 }
 
-type claimKey struct{}
+type reservationKey struct{}
 
 // NewContext returns a context that carries a reservation.
 func NewContext(ctx context.Context, c *Reservation) context.Context {
-	return context.WithValue(ctx, claimKey{}, c)
+	return context.WithValue(ctx, reservationKey{}, c)
 }
 
 // FromContext returns the reservation in ctx, or nil.
 func FromContext(ctx context.Context) *Reservation {
-	c, _ := ctx.Value(claimKey{}).(*Reservation)
+	c, _ := ctx.Value(reservationKey{}).(*Reservation)
 	return c
 }

@@ -103,7 +103,7 @@ func TestReserveBoundsWaiterCountAndWaitTime(t *testing.T) {
 	})
 }
 
-func TestGrowingClaimsDoNotDeadlock(t *testing.T) {
+func TestGrowingReservationsDoNotDeadlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		reservations := make([]*Reservation, 20)
@@ -143,7 +143,7 @@ func TestReserveRejectsOversizedRequestAsInvalid(t *testing.T) {
 	}
 }
 
-func TestEndedClaimIgnoresReservations(t *testing.T) {
+func TestReleasedReservationCountsNoMoreMemory(t *testing.T) {
 	b := New(size)
 	c := b.NewReservation(access.Account{Name: "shop"})
 	c.ForceReserve(mib)

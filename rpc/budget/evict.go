@@ -75,7 +75,7 @@ func (b *Budget) retryEviction(w *waiter) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
-	if slices.Contains(b.waiting, w) && b.fitOrEvict(w.claim, w.bytes) {
+	if slices.Contains(b.waiting, w) && b.fitOrEvict(w.reservation, w.bytes) {
 		b.grantWaiters()
 	}
 }
@@ -131,7 +131,7 @@ func (c *Reservation) mayEvict(other *Reservation, n int64, now time.Time) bool 
 // evict interrupts a request. Its memory counts as free immediately, because its handler has nothing left to do but return.
 func (b *Budget) evict(c *Reservation) {
 	c.add(-c.held)
-	c.addLasting(-c.lasting)
+	c.addLongLived(-c.longLived)
 	c.evicted = true
 	delete(b.evictable, c)
 	b.evicted++
@@ -140,7 +140,7 @@ func (b *Budget) evict(c *Reservation) {
 	// Fail the reservation's own waiting Reserve calls. Other waiters are not woken, so that the freed memory goes to the request
 	// that caused the eviction.
 	for i, w := range slices.Backward(b.waiting) {
-		if w.claim == c {
+		if w.reservation == c {
 			b.removeWaiter(i)
 			w.err = ErrFull
 			close(w.done)
@@ -228,12 +228,12 @@ func (c *Reservation) MarkBusy() (resume func()) {
 // evictableBody records the progress of a request body.
 type evictableBody struct {
 	io.ReadCloser
-	claim *Reservation
+	reservation *Reservation
 }
 
 // Read implements io.Reader.
 func (b evictableBody) Read(p []byte) (int, error) {
-	err := b.claim.update(func(cl *clientState) {
+	err := b.reservation.update(func(cl *clientState) {
 		if !cl.receiving {
 			cl.receiving = true
 			cl.resetTimers()
@@ -244,7 +244,7 @@ func (b evictableBody) Read(p []byte) (int, error) {
 	}
 
 	n, readErr := b.ReadCloser.Read(p)
-	err = b.claim.update(func(cl *clientState) {
+	err = b.reservation.update(func(cl *clientState) {
 		cl.receiving = readErr == nil
 		cl.received += n
 		if cl.received >= minProgressBytes {
@@ -261,15 +261,15 @@ func (b evictableBody) Read(p []byte) (int, error) {
 // evictableWriter records when a response waits for its client.
 type evictableWriter struct {
 	http.ResponseWriter
-	claim *Reservation
+	reservation *Reservation
 }
 
 // Write implements http.ResponseWriter.
 func (w evictableWriter) Write(p []byte) (int, error) {
-	if err := w.claim.update(func(cl *clientState) { cl.blocked++ }); err != nil {
+	if err := w.reservation.update(func(cl *clientState) { cl.blocked++ }); err != nil {
 		return 0, err
 	}
-	defer w.claim.update(func(cl *clientState) { cl.blocked-- }) //nolint:errcheck // the next write reports an eviction
+	defer w.reservation.update(func(cl *clientState) { cl.blocked-- }) //nolint:errcheck // the next write reports an eviction
 
 	return w.ResponseWriter.Write(p)
 }

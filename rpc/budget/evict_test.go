@@ -226,7 +226,7 @@ func TestSmallerAccountEvictsBodyThatTrickles(t *testing.T) {
 	})
 }
 
-func TestSpareMemoryNeverEvicts(t *testing.T) {
+func TestTryReserveOptionalNeverEvicts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		c, request := largeBody(t, b)

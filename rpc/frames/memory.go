@@ -62,7 +62,7 @@ func (s *stream) addMemory(n int64) {
 		}
 	}
 
-	s.claim.ForceReserve(n)
+	s.reservation.ForceReserve(n)
 }
 
 // reserveLists reserves memory for the response to a frame that contains list queries, waiting if the budget is full. The caller
@@ -77,20 +77,20 @@ func (s *stream) reserveLists(ctx context.Context, w *work) (*budget.Reservation
 	return reservation, reservation.Reserve(ctx, responseCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
 }
 
-// listPages is a semaphore for a frame's concurrent list queries, each of which can return a whole page of results.
-type listPages struct {
-	claim    *budget.Reservation
-	reserved chan struct{} // one concurrency slot, whose memory reserveLists has reserved
-	extra    chan struct{} // more slots, usable only while the budget has memory to spare
+// listQueryLimiter is a semaphore for a frame's concurrent list queries, each of which can return a whole page of results.
+type listQueryLimiter struct {
+	reservation *budget.Reservation
+	reserved    chan struct{} // one concurrency slot, whose memory reserveLists has reserved
+	extra       chan struct{} // more slots, usable only while the budget has memory to spare
 }
 
-func newListPages(reservation *budget.Reservation) listPages {
+func newListQueryLimiter(reservation *budget.Reservation) listQueryLimiter {
 	const maxExtra = 3
-	return listPages{claim: reservation, reserved: make(chan struct{}, 1), extra: make(chan struct{}, maxExtra)}
+	return listQueryLimiter{reservation: reservation, reserved: make(chan struct{}, 1), extra: make(chan struct{}, maxExtra)}
 }
 
 // acquire waits for a concurrency slot. It never waits for the budget, because frames that already hold memory could deadlock there.
-func (p listPages) acquire() (release func()) {
+func (p listQueryLimiter) acquire() (release func()) {
 	const pageMemory = responseCopies * serve.MaxPageBytes
 
 	select {
@@ -99,9 +99,9 @@ func (p listPages) acquire() (release func()) {
 	case p.extra <- struct{}{}:
 	}
 
-	if p.claim.TryReserve(pageMemory) == nil {
+	if p.reservation.TryReserve(pageMemory) == nil {
 		return func() {
-			p.claim.ForceReserve(-pageMemory)
+			p.reservation.ForceReserve(-pageMemory)
 			<-p.extra
 		}
 	}

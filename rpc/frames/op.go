@@ -145,7 +145,7 @@ func (w *work) completeDeferred(ctx context.Context, indexes []int, results []*p
 	var size atomic.Int64
 	reservation := budget.FromContext(ctx)
 	slots := make(chan struct{}, maxConcurrentOps)
-	pages := newListPages(reservation)
+	pages := newListQueryLimiter(reservation)
 
 	for _, i := range indexes {
 		o := &w.ops[i]

@@ -74,9 +74,9 @@ type stream struct {
 	queries   sync.WaitGroup // goroutines that run handleQueries
 	wake      chan struct{}  // wakes the writer
 
-	memory atomic.Int64        // bytes held by the stream's requests and responses
-	claim  *budget.Reservation // charges the same bytes to the node's budget
-	freed  chan struct{}       // wakes the reader when memory has dropped below maxStreamMemory
+	memory      atomic.Int64        // bytes held by the stream's requests and responses
+	reservation *budget.Reservation // charges the same bytes to the node's budget
+	freed       chan struct{}       // wakes the reader when memory has dropped below maxStreamMemory
 
 	// Used only by the reader.
 	owner     uint64 // cached value for fsm.Frame.Owner
@@ -90,14 +90,14 @@ type stream struct {
 func newStream(ctx context.Context, srv *Server) *stream {
 	account := access.AccountOf(ctx)
 	return &stream{
-		server:    srv,
-		ctx:       ctx,
-		principal: access.From(ctx),
-		account:   account,
-		claim:     srv.budget.NewReservation(account),
-		inflight:  make(chan struct{}, maxFrames),
-		wake:      make(chan struct{}, 1),
-		freed:     make(chan struct{}, 1),
+		server:      srv,
+		ctx:         ctx,
+		principal:   access.From(ctx),
+		account:     account,
+		reservation: srv.budget.NewReservation(account),
+		inflight:    make(chan struct{}, maxFrames),
+		wake:        make(chan struct{}, 1),
+		freed:       make(chan struct{}, 1),
 	}
 }
 
@@ -120,7 +120,7 @@ func (srv *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameR
 		defer func() {
 			s.queries.Wait()
 			<-writerDone
-			s.claim.Release()
+			s.reservation.Release()
 		}()
 		cancel(s.read(st))
 	})
@@ -153,7 +153,7 @@ func (s *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 		}
 
 		// Check the budget before charging this frame to it.
-		budgetErr := s.claim.TryReserve(0)
+		budgetErr := s.reservation.TryReserve(0)
 		s.addMemory(requestMemory(req))
 
 		select {

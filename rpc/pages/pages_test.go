@@ -32,7 +32,7 @@ func (s *slowShard) Do(_ context.Context, _ uint32, calls []fsm.Call) (fsm.Frame
 	return fsm.FrameOutcome{Results: make([]fsm.Result, len(calls))}, nil
 }
 
-func withCollector(t *testing.T, test func(t *testing.T, s *slowShard, add func(partition string, sizes ...int) error)) {
+func withBatcher(t *testing.T, test func(t *testing.T, s *slowShard, add func(partition string, sizes ...int) error)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &slowShard{}
 		c := New(s, func(_ string, values []int) fsm.Call { return fsm.Call{Op: uint8(len(values))} })
@@ -49,7 +49,7 @@ func withCollector(t *testing.T, test func(t *testing.T, s *slowShard, add func(
 }
 
 func TestPendingItemsAreBatchedIntoOnePage(t *testing.T) {
-	withCollector(t, func(t *testing.T, s *slowShard, add func(string, ...int) error) {
+	withBatcher(t, func(t *testing.T, s *slowShard, add func(string, ...int) error) {
 		var callers sync.WaitGroup
 		for range 21 {
 			callers.Go(func() { _ = add("aa", 100) })
@@ -63,7 +63,7 @@ func TestPendingItemsAreBatchedIntoOnePage(t *testing.T) {
 }
 
 func TestFullPartitionRejectsAppendsWithoutDelayingOthers(t *testing.T) {
-	withCollector(t, func(t *testing.T, _ *slowShard, add func(string, ...int) error) {
+	withBatcher(t, func(t *testing.T, _ *slowShard, add func(string, ...int) error) {
 		sizes := make([]int, 2*maxQueuedBytes/MaxItemBytes)
 		for i := range sizes {
 			sizes[i] = MaxItemBytes

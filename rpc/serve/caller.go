@@ -161,12 +161,12 @@ func CheckIdempotencyKey(key string) error {
 // CheckRequestIdempotencyKey applies CheckIdempotencyKey to the idempotency key of the request in ctx.
 func CheckRequestIdempotencyKey(ctx context.Context) error { return CheckIdempotencyKey(sentKey(ctx)) }
 
-type whoKey struct{}
+type identityKey struct{}
 
 // WithIdentity returns a context that carries the identity of an operation in a frame. CallerOf uses it, so the function of
 // a handled operation works the same for frames and plain calls.
 func WithIdentity(ctx context.Context, w RequestIdentity) context.Context {
-	return context.WithValue(ctx, whoKey{}, w)
+	return context.WithValue(ctx, identityKey{}, w)
 }
 
 // CallerOf returns the Caller for the request req. The identity comes from the request's frame if it arrived in one,
@@ -177,7 +177,7 @@ func WithIdentity(ctx context.Context, w RequestIdentity) context.Context {
 // command is executed. req must therefore be identical on every attempt: pass it before adding generated values or
 // timestamps.
 func CallerOf(ctx context.Context, n Node, req proto.Message) (Caller, error) {
-	if w, ok := ctx.Value(whoKey{}).(RequestIdentity); ok {
+	if w, ok := ctx.Value(identityKey{}).(RequestIdentity); ok {
 		return FrameCaller(n, w), nil
 	}
 

@@ -90,7 +90,7 @@ func (t *Table) CallAs(ctx context.Context, p *access.Principal, method string, 
 	}
 
 	ctx = WithResponseCopies(ctx, 0)
-	ctx = context.WithValue(ctx, whoKey{}, nil)
+	ctx = context.WithValue(ctx, identityKey{}, nil)
 	ctx = metadata.NewIncomingContext(ctx, nil)
 	return o.call(access.With(ctx, p), req)
 }

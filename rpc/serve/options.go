@@ -143,19 +143,19 @@ type ThirdPartyEnv struct {
 	Principal func(context.Context) (*access.Principal, error)
 }
 
-// mustAgreeAnnotation is the key of the pflag annotation that MarkClusterWide sets.
-const mustAgreeAnnotation = "holdfast-must-agree"
+// clusterWideAnnotation is the key of the pflag annotation that MarkClusterWide sets.
+const clusterWideAnnotation = "holdfast-must-agree"
 
 // MarkClusterWide marks flags that must have the same value on all nodes; a mismatch makes the cluster unhealthy. The values
 // are visible to anyone who may read the cluster's status.
 func MarkClusterWide(flags *pflag.FlagSet, names ...string) {
 	for _, name := range names {
-		flags.Lookup(name).Annotations = map[string][]string{mustAgreeAnnotation: nil}
+		flags.Lookup(name).Annotations = map[string][]string{clusterWideAnnotation: nil}
 	}
 }
 
 // IsClusterWide reports whether a flag was passed to MarkClusterWide.
 func IsClusterWide(f *pflag.Flag) bool {
-	_, marked := f.Annotations[mustAgreeAnnotation]
+	_, marked := f.Annotations[clusterWideAnnotation]
 	return marked
 }

@@ -186,7 +186,7 @@ func (b *stepBatch) FastPath(dst []byte, i int, d StepResult) (_ []byte, later b
 	defer b.dataType.table.recoverPanic(&err)
 
 	s := &b.steps[i]
-	if s.hookRequest != nil || s.needsComplete(d) {
+	if s.hookRequest != nil || s.needsSlowPath(d) {
 		return dst, true, nil
 	}
 	if s.FastPath == nil {
@@ -218,7 +218,7 @@ func (b *stepBatch) SlowPath(ctx context.Context, i int, d StepResult) (_ proto.
 
 	return b.dataType.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
 		switch {
-		case s.needsComplete(d):
+		case s.needsSlowPath(d):
 			return s.SlowPath(ctx, d)
 		case s.FastPath != nil:
 			return s.FastPath(d)

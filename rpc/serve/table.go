@@ -463,7 +463,7 @@ func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8
 		d = StepResult{Result: out.Results[0], ExecutedAt: out.Time, Replayed: out.Replayed}
 	}
 
-	if step.needsComplete(d) {
+	if step.needsSlowPath(d) {
 		return step.SlowPath(ctx, d)
 	}
 	return step.FastPath(d)

@@ -282,9 +282,9 @@ func (d StepResult) Err() error {
 	return d.Result.Err()
 }
 
-// needsComplete reports whether SlowPath must be called instead of FastPath. The decision is based on the result rather than the
+// needsSlowPath reports whether SlowPath must be called instead of FastPath. The decision is based on the result rather than the
 // request, because a retry may be planned under different policies while the outcome of the first attempt still stands.
-func (s *Step) needsComplete(d StepResult) bool {
+func (s *Step) needsSlowPath(d StepResult) bool {
 	if s.NeedsSlowPath != nil {
 		return s.NeedsSlowPath(d)
 	}

@@ -44,7 +44,7 @@ func sample(first, end int) (rows []row) {
 	return append(rows, row{"\x07without a value", ""})
 }
 
-func at(hour int) Manifest {
+func manifestAtHour(hour int) Manifest {
 	return Manifest{
 		Created: time.Date(2026, 1, 1, hour, 0, 0, 0, time.UTC), ClusterID: "c", Version: "v1", Level: 4,
 		Shards: []Shard{{}, {ID: 1, Last: 65535, Index: 7, Term: 2, Time: 9}},
@@ -53,7 +53,7 @@ func at(hour int) Manifest {
 
 func begin(t *testing.T, dir string, hour int, ring Ring, rows []row) *Writer {
 	t.Helper()
-	w, err := Create(t.Context(), dir, at(hour), ring)
+	w, err := Create(t.Context(), dir, manifestAtHour(hour), ring)
 	check(t, err)
 
 	for _, r := range rows {
@@ -129,7 +129,7 @@ func TestABackupWritesOnlyWhatHasChanged(t *testing.T) {
 	}
 }
 
-func TestDamageIsFoundAndNotInherited(t *testing.T) {
+func TestCorruptionIsDetectedAndCorruptChunksAreNotReused(t *testing.T) {
 	for name, ring := range rings {
 		dir := t.TempDir()
 		m, _ := write(t, dir, 0, ring, sample(0, 3))
@@ -214,19 +214,19 @@ func TestBackupsAfterARotationNeedOnlyTheNewKey(t *testing.T) {
 	hasRows(t, dir, old.ID, storagetest.Ring{2, 1}, sample(0, 3))
 }
 
-func TestADirectoryRejectsBackupsThatWouldShadowItsOwn(t *testing.T) {
+func TestCreateRejectsAnotherClusterOrAnEarlierTime(t *testing.T) {
 	dir := t.TempDir()
-	otherCluster := at(6)
+	otherCluster := manifestAtHour(6)
 	write(t, dir, 5, nil, nil)
 	otherCluster.ClusterID = "other"
 
-	for name, m := range map[string]Manifest{"another cluster": otherCluster, "an earlier time": at(4)} {
+	for name, m := range map[string]Manifest{"another cluster": otherCluster, "an earlier time": manifestAtHour(4)} {
 		_, err := Create(t.Context(), dir, m, nil)
 		want(t, name, err, ErrMixed)
 	}
 }
 
-func TestABackupThatLacksARowCannotBeCommitted(t *testing.T) {
+func TestCommitFailsAfterAFailedAdd(t *testing.T) {
 	w := begin(t, t.TempDir(), 0, nil, sample(0, 1))
 	defer w.Close()
 	added := w.Add(1, []byte("\x01out of order"), nil)
@@ -290,7 +290,7 @@ func TestConcurrentWritersAndPruningLoseNoChunk(t *testing.T) {
 	for range 3 {
 		all.Go(func() {
 			for i := range 4 {
-				w, err := Create(t.Context(), dir, at(0), ring)
+				w, err := Create(t.Context(), dir, manifestAtHour(0), ring)
 				if err != nil {
 					t.Error(err)
 					return

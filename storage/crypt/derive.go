@@ -21,7 +21,7 @@ const (
 	forValue = "holdfast value"
 )
 
-const checkBytes = 16
+const keyCheckBytes = 16
 
 // newLabel returns a fresh label: the number of the newest data key and a random salt.
 func (k *Keys) newLabel() []byte {
@@ -38,7 +38,7 @@ func (k *Keys) derive(purpose string, label []byte) (block cipher.Block, check [
 		return nil, nil, fmt.Errorf("%w: data key %d is not in %s", ErrCorrupt, number, KeysFile)
 	}
 
-	b, err := hkdf.Expand(sha256.New, keys[number*keyBytes:][:keyBytes], purpose+string(label), keyBytes+checkBytes)
+	b, err := hkdf.Expand(sha256.New, keys[number*keyBytes:][:keyBytes], purpose+string(label), keyBytes+keyCheckBytes)
 	if err != nil {
 		return nil, nil, err
 	}

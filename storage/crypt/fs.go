@@ -22,7 +22,7 @@ import (
 // therefore tear only the header of an empty file, and an invalid header in a non-empty file means corruption.
 const (
 	magic       = "HFCRYPT1"
-	headerUsed  = len(magic) + labelBytes + checkBytes
+	headerUsed  = len(magic) + labelBytes + keyCheckBytes
 	headerBytes = 4096
 )
 
@@ -146,7 +146,7 @@ func (e *filesystem) readHeader(f vfs.File) (cipher.Block, error) {
 	if err != nil {
 		return nil, err
 	}
-	if subtle.ConstantTimeCompare(check, header[headerUsed-checkBytes:]) != 1 {
+	if subtle.ConstantTimeCompare(check, header[headerUsed-keyCheckBytes:]) != 1 {
 		return nil, fmt.Errorf("%w: the encryption header is damaged, or the file belongs to another directory", ErrCorrupt)
 	}
 	return block, nil

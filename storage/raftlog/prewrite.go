@@ -21,11 +21,11 @@ type prewriter struct {
 	spare string // path of the spare file
 	size  int64  // size of a full WAL in bytes
 
-	mu     sync.Mutex // guards the next four fields
-	logs   int        // number of calls to takeSpare
-	ready  bool       // the spare is complete and durable
-	making bool       // a goroutine is writing the spare
-	closed bool
+	mu        sync.Mutex // guards the next four fields
+	takeCalls int        // number of calls to takeSpare
+	ready     bool       // the spare is complete and durable
+	making    bool       // a goroutine is writing the spare
+	closed    bool
 
 	stop chan struct{} // closed by close
 	work sync.WaitGroup
@@ -92,8 +92,8 @@ func (p *prewriter) takeSpare(name string, category vfs.DiskWriteCategory) (f vf
 		}
 	}
 
-	p.logs++
-	if !p.making && !p.closed && p.logs > 1 {
+	p.takeCalls++
+	if !p.making && !p.closed && p.takeCalls > 1 {
 		p.making = true
 		p.work.Go(p.makeSpare)
 	}

@@ -111,27 +111,29 @@ type pageCacheFS struct {
 }
 
 func (p pageCacheFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	return p.fresh(name)(p.FS.Create(name, category))
+	return p.wrapNewFile(name)(p.FS.Create(name, category))
 }
 
 func (p pageCacheFS) ReuseForWrite(old, name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	return p.fresh(name)(p.FS.ReuseForWrite(old, name, category))
+	return p.wrapNewFile(name)(p.FS.ReuseForWrite(old, name, category))
 }
 
 func (p pageCacheFS) Open(name string, options ...vfs.OpenOption) (vfs.File, error) {
-	return p.file(name)(p.FS.Open(name, options...))
+	return p.wrapFile(name)(p.FS.Open(name, options...))
 }
 
-func (p pageCacheFS) OpenDir(name string) (vfs.File, error) { return p.file(name)(p.FS.OpenDir(name)) }
+func (p pageCacheFS) OpenDir(name string) (vfs.File, error) {
+	return p.wrapFile(name)(p.FS.OpenDir(name))
+}
 
-func (p pageCacheFS) fresh(name string) func(vfs.File, error) (vfs.File, error) {
+func (p pageCacheFS) wrapNewFile(name string) func(vfs.File, error) (vfs.File, error) {
 	p.d.mu.Lock()
 	delete(p.d.lost, name)
 	p.d.mu.Unlock()
-	return p.file(name)
+	return p.wrapFile(name)
 }
 
-func (p pageCacheFS) file(name string) func(vfs.File, error) (vfs.File, error) {
+func (p pageCacheFS) wrapFile(name string) func(vfs.File, error) (vfs.File, error) {
 	return func(f vfs.File, err error) (vfs.File, error) {
 		if err != nil {
 			return nil, err

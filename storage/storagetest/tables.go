@@ -26,11 +26,11 @@ func (t *Tables) Create(name string, category vfs.DiskWriteCategory) (vfs.File, 
 
 type table struct {
 	vfs.File
-	of *Tables
+	counter *Tables
 }
 
 // Close implements vfs.File.
 func (f *table) Close() error {
-	f.of.Writing.Add(-1)
+	f.counter.Writing.Add(-1)
 	return f.File.Close()
 }

@@ -17,7 +17,7 @@ import (
 
 func main() {
 	protogen.Options{}.Run(func(plugin *protogen.Plugin) error {
-		for _, g := range append(groups, unlisted(plugin)) {
+		for _, g := range append(groups, unlistedGroup(plugin)) {
 			if err := generate(plugin, g); err != nil {
 				return err
 			}
@@ -26,21 +26,21 @@ func main() {
 	})
 }
 
-// unlisted returns a message group for the .proto files whose folder is not mentioned in messages.go.
-func unlisted(plugin *protogen.Plugin) group {
+// unlistedGroup returns a message group for the .proto files whose folder is not mentioned in messages.go.
+func unlistedGroup(plugin *protogen.Plugin) group {
 	folderOf := func(path string) string {
 		folder, _, _ := strings.Cut(path, "/")
 		return folder
 	}
 
-	listed := slices.Clone(unchosen)
+	listed := slices.Clone(skippedFolders)
 	for _, g := range groups {
 		for path := range g.messages {
 			listed = append(listed, folderOf(path))
 		}
 	}
 
-	rest := group{features: forStateMachines, messages: make(map[string][]string)}
+	rest := group{features: stateMachineFeatures, messages: make(map[string][]string)}
 	for _, file := range plugin.Files {
 		path, ours := strings.CutPrefix(file.Desc.Path(), "holdfast/")
 		if ours && !slices.Contains(listed, folderOf(path)) {

@@ -15,12 +15,12 @@ var wholeFile []string
 
 const pb = "github.com/holdfastdb/holdfast/api/pb/"
 
-// unchosen lists the folders below api/proto/holdfast whose messages need no generated code. A folder that is neither here nor
-// in a group is assumed to belong to a new data type, and all its messages are generated with the features in forStateMachines.
-var unchosen = []string{"activity", "backup", "files", "metrics", "monitor", "restore", "suggest"}
+// skippedFolders lists the folders below api/proto/holdfast whose messages need no generated code. A folder that is neither here nor
+// in a group is assumed to belong to a new data type, and all its messages are generated with the features in stateMachineFeatures.
+var skippedFolders = []string{"activity", "backup", "files", "metrics", "monitor", "restore", "suggest"}
 
-// forStateMachines are the features that package fsm/message needs.
-var forStateMachines = []string{"marshal", "size", "unmarshal"}
+// stateMachineFeatures are the features that package fsm/message needs.
+var stateMachineFeatures = []string{"marshal", "size", "unmarshal"}
 
 // groups lists the messages that need generated code: those that are stored by a state machine, whose bytes must not
 // depend on the version of the protobuf library, and those that are encoded for every call on a hot path.
@@ -53,7 +53,7 @@ var groups = []group{
 	},
 	// Commands, results and rows of state machines; see package fsm/message.
 	{
-		features: forStateMachines,
+		features: stateMachineFeatures,
 		messages: map[string][]string{
 			"approvals/v1/approvals.proto": wholeFile,
 			"audit/v1/audit.proto":         wholeFile,

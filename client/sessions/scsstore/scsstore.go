@@ -41,7 +41,7 @@ type Store struct {
 	sessions Sessions
 	store    webstore.Store
 	manager  *scs.SessionManager
-	users    users
+	users    userConfig
 }
 
 var (

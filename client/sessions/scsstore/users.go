@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/internal/webstore"
 )
 
-// users has the settings for sessions that belong to users.
-type users struct {
+// userConfig has the settings for sessions that belong to users.
+type userConfig struct {
 	key      string // key under which the session data holds the user id
 	service  string // for sessions.Login.Service
 	describe func(values map[string]any, login *sessions.Login)

@@ -2,7 +2,7 @@ package roundtrip
 
 import "testing"
 
-func TestBetweenAllowsDifferencesOnlyInChangedRows(t *testing.T) {
+func TestCheckBetweenAllowsDifferencesOnlyInChangedRows(t *testing.T) {
 	stable := Row{Key: "a"}
 	changing := Row{Key: "b"}
 	deleted := Row{Key: "c"}

@@ -29,7 +29,7 @@ func without(clients []client, name string) []client {
 }
 
 func TestRealClients(t *testing.T) {
-	packages := installNode(t)
+	packages := installNodeProviders(t)
 	nodes := startCluster(t)
 	victim := nodes[0]
 	survivor := nodes[1]

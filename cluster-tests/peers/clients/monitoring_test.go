@@ -44,7 +44,7 @@ func readFile(t *testing.T, path string) []byte {
 func TestMonitoring(t *testing.T) {
 	program := build(t)
 	n, c := startLoadedNode(t, program)
-	t.Run("each protocol counts a request once", func(t *testing.T) { checkCounts(t, n, c) })
+	t.Run("each protocol counts a request once", func(t *testing.T) { checkRequestCounters(t, n, c) })
 
 	queries := slices.Concat(alertQueries(t), dashboardQueries(t))
 	documented := documentedMetrics(t)
@@ -232,8 +232,8 @@ func (s scrape) count(name, label string) int {
 	return 0
 }
 
-// checkCounts checks that each request increments the request metrics exactly once, whichever protocol it uses.
-func checkCounts(t *testing.T, n *node, c *sdk.Client) {
+// checkRequestCounters checks that each request increments the request metrics exactly once, whichever protocol it uses.
+func checkRequestCounters(t *testing.T, n *node, c *sdk.Client) {
 	before := n.scrape(t)
 	n.post(t, "/api/v1/queues/empty/lease", `{}`)
 	n.post(t, "/api/v1/queues/empty/lease", `{"wait_seconds": 0.01}`)

@@ -34,12 +34,12 @@ func (x seriesLabels) check(q query) error {
 
 	labels, err := x.labelsOf(e)
 	for _, match := range labelInText.FindAllStringSubmatch(q.text, -1) {
-		err = errors.Join(err, needLabels(labels, match[1]))
+		err = errors.Join(err, requireLabels(labels, match[1]))
 	}
 	return err
 }
 
-func needLabels(have []string, want ...string) error {
+func requireLabels(have []string, want ...string) error {
 	for _, label := range want {
 		if !slices.Contains(have, label) {
 			return fmt.Errorf("no label %s among %v", label, have)
@@ -60,12 +60,12 @@ func (x seriesLabels) labelsOf(e metricsql.Expr) ([]string, error) {
 	case *metricsql.FuncExpr:
 		labels, err := x.labelsOfAll(e.Args)
 		if e.Name == "histogram_quantile" {
-			err = errors.Join(err, needLabels(labels, "le"))
+			err = errors.Join(err, requireLabels(labels, "le"))
 		}
 		return labels, err
 	case *metricsql.AggrFuncExpr:
 		labels, err := x.labelsOfAll(e.Args)
-		err = errors.Join(err, needLabels(labels, e.Modifier.Args...))
+		err = errors.Join(err, requireLabels(labels, e.Modifier.Args...))
 		if e.Name == "topk" {
 			return labels, err
 		}
@@ -80,7 +80,7 @@ func (x seriesLabels) labelsOf(e metricsql.Expr) ([]string, error) {
 			on = slices.Concat(left, right)
 		}
 
-		err := errors.Join(leftErr, rightErr, needLabels(left, on...), needLabels(right, on...))
+		err := errors.Join(leftErr, rightErr, requireLabels(left, on...), requireLabels(right, on...))
 		if len(left) == 0 || e.JoinModifier.Op == "group_right" {
 			return right, err
 		}

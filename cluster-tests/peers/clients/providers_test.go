@@ -76,8 +76,8 @@ func evalResultOf[T any](details openfeature.GenericEvaluationDetails[T], err er
 	return evalResult{string(text), string(details.ErrorCode)}
 }
 
-// installNode installs the npm packages in testdata/package-lock.json, and returns their directory. Without Node.js, it returns "".
-func installNode(t *testing.T) (dir string) {
+// installNodeProviders installs the npm packages in testdata/package-lock.json, and returns their directory. Without Node.js, it returns "".
+func installNodeProviders(t *testing.T) (dir string) {
 	into := t.TempDir()
 	t.Run("install the providers for Node.js", func(t *testing.T) {
 		testenv.RequireBinary(t, "npm")

@@ -80,8 +80,8 @@ func (s *workerOutput) count(line string) int {
 	return s.lines[line]
 }
 
-// watch runs a program until the test ends, records its output lines, and returns its standard input.
-func (s *workerOutput) watch(t *testing.T, dir string, args ...string) io.Writer {
+// startAndRecord runs a program until the test ends, records its output lines, and returns its standard input.
+func (s *workerOutput) startAndRecord(t *testing.T, dir string, args ...string) io.Writer {
 	cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
 	cmd.Dir, cmd.Stderr = dir, t.Output()
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
@@ -104,9 +104,9 @@ func (s *workerOutput) watch(t *testing.T, dir string, args ...string) io.Writer
 	return in
 }
 
-// workInGo runs a producer and a consumer that use the AWS SDK for Go. Each line written to the returned writer becomes a message,
+// startGoWorker runs a producer and a consumer that use the AWS SDK for Go. Each line written to the returned writer becomes a message,
 // and each received message is recorded. The SDK verifies the body digests.
-func (s *workerOutput) workInGo(t *testing.T, client *sqs.Client) io.Writer {
+func (s *workerOutput) startGoWorker(t *testing.T, client *sqs.Client) io.Writer {
 	ctx := t.Context()
 	queue, err := client.CreateQueue(ctx, &sqs.CreateQueueInput{QueueName: aws.String("go"), Attributes: map[string]string{"VisibilityTimeout": "5"}})
 	must(t, err)
@@ -152,11 +152,11 @@ func TestSQSClientsLoseNoTasksDuringRollingRestart(t *testing.T) {
 	nodes := startCluster(t, "--sqs", anyPort)
 	client := useSQS(t, nodes)
 	s := &workerOutput{lines: map[string]int{}}
-	s.watch(t, dir, "celery", "--quiet", "-A", "app", "worker", "--concurrency", "2", "--prefetch-multiplier", "10", "--without-gossip", "--without-mingle")
+	s.startAndRecord(t, dir, "celery", "--quiet", "-A", "app", "worker", "--concurrency", "2", "--prefetch-multiplier", "10", "--without-gossip", "--without-mingle")
 
 	producers := map[string]io.Writer{
-		"go": s.workInGo(t, client), "node": s.watch(t, dir, "node", "consumer.mjs"),
-		"boto3.fifo": s.watch(t, dir, "python", "plain.py"), "celery": s.watch(t, dir, "python", "app.py"),
+		"go": s.startGoWorker(t, client), "node": s.startAndRecord(t, dir, "node", "consumer.mjs"),
+		"boto3.fifo": s.startAndRecord(t, dir, "python", "plain.py"), "celery": s.startAndRecord(t, dir, "python", "app.py"),
 	}
 
 	produce := func(from, to int) {
@@ -221,9 +221,9 @@ func TestSQSExamplesAndErrorTypes(t *testing.T) {
 	run(t, scripts, "node", "send.mjs", "ann")
 	run(t, python, "python", "send.py", "bob")
 	run(t, python, "python", "tasks.py", "eve")
-	s.watch(t, scripts, "node", "worker.mjs")
+	s.startAndRecord(t, scripts, "node", "worker.mjs")
 	t.Setenv("PYTHONUNBUFFERED", "1")
-	s.watch(t, python, "celery", "--quiet", "-A", "tasks", "worker", "--concurrency", "1", "--", "worker.redirect_stdouts=false")
+	s.startAndRecord(t, python, "celery", "--quiet", "-A", "tasks", "worker", "--concurrency", "1", "--", "worker.redirect_stdouts=false")
 
 	for _, name := range []string{"ann", "bob", "eve"} {
 		eventually(t, "welcome "+name, func() error {

@@ -51,7 +51,7 @@ func fill(t *testing.T, l raftlog.Log) {
 
 // After a restart, the disk detects data that a log reported as stored but that is missing. It does not report the loss of deleted
 // entries or of a half-written vote.
-func TestLostReportsMissingDurableData(t *testing.T) {
+func TestDurabilityViolationsReportLostData(t *testing.T) {
 	d := New()
 	l, closeLog := openLog(t, d, d)
 	fill(t, l)

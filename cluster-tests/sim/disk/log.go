@@ -144,7 +144,7 @@ func (l *raftLog) promiseUpTo(index uint64) {
 	l.mu.Unlock()
 
 	for range n {
-		l.logs.d.stored(Entries)
+		l.logs.d.countWrite(Entries)
 	}
 }
 
@@ -159,12 +159,12 @@ func (l *raftLog) StoreLogs(entries []*raft.Log) error {
 		return err
 	}
 
-	l.logs.d.count(entries)
+	l.logs.d.addLogBytes(entries)
 	last := entries[len(entries)-1].Index
 
 	if l.durability == nil {
 		l.promise(last)
-		l.logs.d.stored(Entries)
+		l.logs.d.countWrite(Entries)
 		return nil
 	}
 
@@ -213,7 +213,7 @@ func (l *raftLog) Set(key, value []byte) error {
 
 	if isVote {
 		l.change(func(p *promise) { p.vote, p.pendingVotes = v, nil })
-		l.logs.d.stored(Votes)
+		l.logs.d.countWrite(Votes)
 	}
 	return nil
 }
@@ -228,7 +228,7 @@ func (l *raftLog) SetUint64(key []byte, value uint64) error {
 		l.change(func(p *promise) { p.term = value })
 	case raftlog.KeyVoteTerm:
 		l.change(func(p *promise) { p.pendingVoteTerm = value })
-		l.logs.d.stored(Votes)
+		l.logs.d.countWrite(Votes)
 	}
 	return nil
 }
@@ -238,7 +238,7 @@ func (l *raftLog) Destroy() error {
 	return l.Log.Destroy()
 }
 
-func (d *Disk) count(entries []*raft.Log) {
+func (d *Disk) addLogBytes(entries []*raft.Log) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, e := range entries {

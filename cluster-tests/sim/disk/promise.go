@@ -123,8 +123,8 @@ func (d *Disk) CutAt(what WriteKind, n int, cut func()) {
 	d.cut = cut
 }
 
-// stored counts a completed write and triggers the power cut requested by CutAt when the count reaches zero.
-func (d *Disk) stored(what WriteKind) {
+// countWrite counts a completed write and triggers the power cut requested by CutAt when the count reaches zero.
+func (d *Disk) countWrite(what WriteKind) {
 	d.mu.Lock()
 	cut := d.cut
 	if what != d.cutKind {

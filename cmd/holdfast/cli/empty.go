@@ -8,14 +8,14 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// mayBeEmpty is the key of the flag annotation that AllowEmpty sets.
-const mayBeEmpty = "may be empty"
+// allowEmptyAnnotation is the key of the flag annotation that AllowEmpty sets.
+const allowEmptyAnnotation = "may be empty"
 
 // AllowEmpty lets the given flags be set to "", which is otherwise a usage error. Use it where "" has a meaning of its own, such as
 // removing a value.
 func AllowEmpty(cmd *cobra.Command, names ...string) {
 	for _, name := range names {
-		if err := cmd.Flags().SetAnnotation(name, mayBeEmpty, []string{"true"}); err != nil {
+		if err := cmd.Flags().SetAnnotation(name, allowEmptyAnnotation, []string{"true"}); err != nil {
 			panic(err) // the flag does not exist
 		}
 	}
@@ -32,7 +32,7 @@ func rejectEmpty(cmd *cobra.Command) (err error) {
 	exempt := []string{"page-token", "next", "reason", "description"}
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		isShared := cmd.Root().PersistentFlags().Lookup(f.Name) == f
-		if isEmpty(f.Value) && !isShared && f.Annotations[mayBeEmpty] == nil && !slices.Contains(exempt, f.Name) {
+		if isEmpty(f.Value) && !isShared && f.Annotations[allowEmptyAnnotation] == nil && !slices.Contains(exempt, f.Name) {
 			err = UsageErrorf("--%s is empty: give it a value, or leave it out", f.Name)
 		}
 	})

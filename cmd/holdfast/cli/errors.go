@@ -111,9 +111,9 @@ var sdkPrefix = regexp.MustCompile(`(^|: )holdfast: (not found: |invalid request
 // stripSDKPrefix removes sdkPrefix from a message, so that all commands report the same error in the same way.
 func stripSDKPrefix(message string) string { return sdkPrefix.ReplaceAllString(message, "$1") }
 
-// secrets matches session tokens and API keys, complete or truncated.
-var secrets = regexp.MustCompile(`\bhf[srk]_[\w-]+`)
+// secretPattern matches session tokens and API keys, complete or truncated.
+var secretPattern = regexp.MustCompile(`\bhf[srk]_[\w-]+`)
 
 // RedactSecrets removes session tokens and API keys from a message. Otherwise the error for a mistyped command line could put them
 // into a log.
-func RedactSecrets(text string) string { return secrets.ReplaceAllString(text, "(a token)") }
+func RedactSecrets(text string) string { return secretPattern.ReplaceAllString(text, "(a token)") }

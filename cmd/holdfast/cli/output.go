@@ -88,7 +88,7 @@ func (c *CLI) printJSON(b []byte) error {
 	if c.Format == "yaml" {
 		enc := yaml.NewEncoder(c.Stdout)
 		enc.SetIndent(2)
-		if err := enc.Encode(numbers(v)); err != nil {
+		if err := enc.Encode(convertJSONNumbers(v)); err != nil {
 			return fmt.Errorf("write the output: %w", err)
 		}
 		return enc.Close()
@@ -103,8 +103,8 @@ func (c *CLI) printJSON(b []byte) error {
 	return nil
 }
 
-// numbers replaces every json.Number in v by an int64 or float64. YAML would print a json.Number as a string.
-func numbers(v any) any {
+// convertJSONNumbers replaces every json.Number in v by an int64 or float64. YAML would print a json.Number as a string.
+func convertJSONNumbers(v any) any {
 	switch v := v.(type) {
 	case json.Number:
 		if n, err := v.Int64(); err == nil {
@@ -115,11 +115,11 @@ func numbers(v any) any {
 		}
 	case []any:
 		for i := range v {
-			v[i] = numbers(v[i])
+			v[i] = convertJSONNumbers(v[i])
 		}
 	case map[string]any:
 		for k := range v {
-			v[k] = numbers(v[k])
+			v[k] = convertJSONNumbers(v[k])
 		}
 	}
 

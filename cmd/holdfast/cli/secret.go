@@ -14,14 +14,14 @@ func SecretsFromFiles(parent *cobra.Command, names ...string) {
 	for _, sub := range parent.Commands() {
 		for _, name := range names {
 			if f := sub.Flags().Lookup(name); f != nil {
-				fromFile(sub, f)
+				replaceWithFileFlag(sub, f)
 			}
 		}
 	}
 }
 
-// fromFile hides a flag and offers --NAME-file instead, because other users of a machine can read command lines.
-func fromFile(cmd *cobra.Command, f *pflag.Flag) {
+// replaceWithFileFlag hides a flag and offers --NAME-file instead, because other users of a machine can read command lines.
+func replaceWithFileFlag(cmd *cobra.Command, f *pflag.Flag) {
 	f.Hidden = true
 	name := f.Name + "-file"
 	path := cmd.Flags().String(name, "", f.Usage)

@@ -83,9 +83,9 @@ func (c *CLI) command(v RPCCommand) *cobra.Command {
 		args = append(args, newField(request, name))
 	}
 
-	list := listOf(method.Output(), v.Columns)
+	list := findListWithColumns(method.Output(), v.Columns)
 	cmd := &cobra.Command{
-		Use: v.Use, Short: v.Short, Example: v.Example, Args: countArgs(args), ValidArgsFunction: cobra.NoFileCompletions,
+		Use: v.Use, Short: v.Short, Example: v.Example, Args: argCountValidator(args), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, given []string) error {
 			for name, value := range v.Inherited {
 				if err := newField(request, name).Set(*value); err != nil {
@@ -143,7 +143,7 @@ func (c *CLI) printResponse(v *RPCCommand, response proto.Message, list string) 
 		return err
 	}
 	if v.Vertical {
-		t = vertical(t)
+		t = verticalTable(t)
 	}
 	return c.PrintValue(json.RawMessage(b), t)
 }
@@ -175,8 +175,8 @@ func newMessage(d protoreflect.MessageDescriptor) protoreflect.Message {
 	return t.New()
 }
 
-// countArgs returns a validator that checks the number of positional arguments.
-func countArgs(args []*field) cobra.PositionalArgs {
+// argCountValidator returns a validator that checks the number of positional arguments.
+func argCountValidator(args []*field) cobra.PositionalArgs {
 	switch n := len(args); {
 	case n == 0:
 		return cobra.NoArgs
@@ -187,9 +187,9 @@ func countArgs(args []*field) cobra.PositionalArgs {
 	}
 }
 
-// listOf returns the name of the repeated field of response whose messages have a field for every column. It returns "" if response
+// findListWithColumns returns the name of the repeated field of response whose messages have a field for every column. It returns "" if response
 // itself has those fields, and panics if neither does.
-func listOf(response protoreflect.MessageDescriptor, columns []string) string {
+func findListWithColumns(response protoreflect.MessageDescriptor, columns []string) string {
 	has := func(m protoreflect.MessageDescriptor) bool {
 		for _, name := range columns {
 			if m.Fields().ByName(protoreflect.Name(name)) == nil {
@@ -253,8 +253,8 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 // DoneTable returns a table that just says "done", for commands that have no result to print.
 func DoneTable() *Table { return &Table{Rows: [][]string{{"done"}}} }
 
-// vertical transposes the first row of t into one name-value row per column, and omits empty values.
-func vertical(t *Table) *Table {
+// verticalTable transposes the first row of t into one name-value row per column, and omits empty values.
+func verticalTable(t *Table) *Table {
 	lines := &Table{}
 	for i, name := range t.Header {
 		if cell := t.Rows[0][i]; cell != "" && cell != "[]" && cell != "{}" {

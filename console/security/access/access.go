@@ -79,8 +79,8 @@ func command(r *page.Request, words []string, fields ...string) string {
 	return page.Command(append(words, flags(r, fields...)...)...)
 }
 
-// callOnce makes one RPC under the page's load timeout and waits for the response. It is for pages that need no other call.
-func callOnce[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (none R, _ error) {
+// callAndWait makes one RPC under the page's load timeout and waits for the response. It is for pages that need no other call.
+func callAndWait[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (none R, _ error) {
 	var resp R
 	r.GoRequired(func(ctx context.Context) (err error) {
 		resp, err = call(ctx, req)

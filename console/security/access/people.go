@@ -10,7 +10,7 @@ import (
 )
 
 func listLogins(r *page.Request) (any, error) {
-	return callOnce(r, pb.NewKeysClient(r.Conn).ListLogins, &pb.ListLoginsRequest{})
+	return callAndWait(r, pb.NewKeysClient(r.Conn).ListLogins, &pb.ListLoginsRequest{})
 }
 
 func endLogin(r *page.Request) (page.Done, error) {
@@ -60,7 +60,7 @@ func patterns(p *access.Principal, role access.Role, area access.Area) (list []s
 }
 
 func showRoles(r *page.Request) (any, error) {
-	me, err := callOnce(r, pb.NewKeysClient(r.Conn).WhoAmI, &pb.WhoAmIRequest{})
+	me, err := callAndWait(r, pb.NewKeysClient(r.Conn).WhoAmI, &pb.WhoAmIRequest{})
 	if err != nil {
 		return nil, err
 	}

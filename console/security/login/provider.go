@@ -15,7 +15,7 @@ import (
 
 const (
 	callbackPath   = "login-callback"
-	flowTTL        = 10 * time.Minute
+	oidcFlowTTL    = 10 * time.Minute
 	maxCookieBytes = 2 << 10
 )
 
@@ -55,7 +55,7 @@ func (l *Login) redirectToProvider(r *page.Request) (any, error) {
 		a.Next = ""
 	}
 
-	flowCookie.set(r.Header, a.encode(), isSecure(r.HTTP), flowTTL)
+	flowCookie.set(r.Header, a.encode(), isSecure(r.HTTP), oidcFlowTTL)
 	return page.Redirect(to), nil
 }
 

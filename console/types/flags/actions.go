@@ -46,7 +46,7 @@ func planRevert(r *page.Request, p itemRef) (page.Plan, error) {
 		Title: fmt.Sprintf("Revert %s in %s to revision %d", p.Key, p.Set(), to), Steps: describeEffect(current), Button: "Revert",
 		Before: pretty(current.GetDefinition()), After: pretty(earlier.GetDefinition()),
 		Command: p.Command("revert", "to-revision", fmt.Sprint(to)), Values: p.Fields("revision", current.GetRevision()),
-	}, cmp.Or(unlessNotFound(err), earlierErr)
+	}, cmp.Or(ignoreNotFound(err), earlierErr)
 }
 
 func revert(r *page.Request, p itemRef) (page.Done, error) {
@@ -57,7 +57,7 @@ func revert(r *page.Request, p itemRef) (page.Done, error) {
 	}
 
 	c := pb.NewFlagsClient(r.Conn)
-	it, err := byKind(p, c.Revert, c.RevertSegment)(r.Context(), &pb.RevertRequest{Project: p.Project, Env: p.Env, Key: p.Key, ToRevision: to, Revision: &revision})
+	it, err := flagOrSegment(p, c.Revert, c.RevertSegment)(r.Context(), &pb.RevertRequest{Project: p.Project, Env: p.Env, Key: p.Key, ToRevision: to, Revision: &revision})
 	return writeOutcome(p, "Reverted", revision, it.GetRevision(), p.Command("revert", "to-revision", fmt.Sprint(to))), err
 }
 
@@ -65,7 +65,7 @@ func planRemove(_ *page.Request, p itemRef) (page.Plan, error) {
 	return page.Plan{
 		Title: fmt.Sprintf("Delete %s in %s", p.Key, p.Set()), Command: p.Command("delete"), Button: "Delete", Name: p.Key,
 		Steps: []string{
-			byKind(p, "Clients get the default in their own code, which may switch the feature on.", "This fails if a rule still uses the segment."),
+			flagOrSegment(p, "Clients get the default in their own code, which may switch the feature on.", "This fails if a rule still uses the segment."),
 			"You can bring it back from its history.",
 		},
 	}, nil
@@ -75,7 +75,7 @@ func remove(r *page.Request, p itemRef) (page.Done, error) {
 	c := pb.NewFlagsClient(r.Conn)
 	revision, err := uint32Param(r, "revision")
 	if err == nil {
-		_, err = byKind(p, c.Delete, c.DeleteSegment)(r.Context(), &pb.DeleteRequest{Project: p.Project, Env: p.Env, Key: p.Key, Revision: &revision})
+		_, err = flagOrSegment(p, c.Delete, c.DeleteSegment)(r.Context(), &pb.DeleteRequest{Project: p.Project, Env: p.Env, Key: p.Key, Revision: &revision})
 	}
 
 	return page.Done{

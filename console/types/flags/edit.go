@@ -33,7 +33,7 @@ type editor struct {
 }
 
 func showEditor(r *page.Request, p itemRef) (any, error) {
-	d := &editor{itemRef: p, Text: pretty(byKind(p, newFlag, newSegment))}
+	d := &editor{itemRef: p, Text: pretty(flagOrSegment(p, newFlag, newSegment))}
 	if r.Title = fmt.Sprintf("New %s in %s", p.Kind(), p.Set()); p.Key == "" {
 		return d, nil
 	}
@@ -48,7 +48,7 @@ func showEditor(r *page.Request, p itemRef) (any, error) {
 				d.Overtaken = it
 			}
 		}
-		return unlessNotFound(err)
+		return ignoreNotFound(err)
 	})
 
 	return d, r.Wait()
@@ -137,7 +137,7 @@ func save(r *page.Request, p itemRef, change rewrite) (page.Done, error) {
 	}
 
 	c := pb.NewFlagsClient(r.Conn)
-	it, err := byKind(p, c.Put, c.PutSegment)(r.Context(), &pb.PutRequest{
+	it, err := flagOrSegment(p, c.Put, c.PutSegment)(r.Context(), &pb.PutRequest{
 		Project: p.Project, Env: p.Env, Key: p.Key, Definition: d.text, Revision: &d.revision, Reason: r.Get("reason"),
 	})
 	switch kind := serve.KindOf(err); {
@@ -210,7 +210,7 @@ func addRule(r *page.Request, flag object) error {
 	switch {
 	case op == "in":
 		value = append([]string{}, commaSeparated(text)...)
-	case op != "$ref" && wordsFor(op) == "":
+	case op != "$ref" && comparisonPhrase(op) == "":
 		return page.Invalidf("choose one of the comparisons")
 	// Except for starts_with and ends_with, compare with a JSON constant if the text is one, and otherwise with a string.
 	case !strings.HasSuffix(op, "_with"):

@@ -76,8 +76,8 @@ func withRef[T any](f func(*page.Request, itemRef) (T, error)) func(*page.Reques
 	}
 }
 
-// byKind chooses between two values: the last argument if p refers to a segment, and otherwise the one before it.
-func byKind[T any](p itemRef, flag, segment T) T {
+// flagOrSegment chooses between two values: the last argument if p refers to a segment, and otherwise the one before it.
+func flagOrSegment[T any](p itemRef, flag, segment T) T {
 	if p.Segment {
 		return segment
 	}
@@ -88,11 +88,11 @@ func byKind[T any](p itemRef, flag, segment T) T {
 func (p itemRef) Set() string { return p.Project + "/" + p.Env }
 
 // Kind returns eval.Flag or eval.Segment.
-func (p itemRef) Kind() eval.Kind { return byKind(p, eval.Flag, eval.Segment) }
+func (p itemRef) Kind() eval.Kind { return flagOrSegment(p, eval.Flag, eval.Segment) }
 
 // URL returns the URL of the view at path for p. pairs are alternating names and values that add or replace parameters.
 func (p itemRef) URL(path string, pairs ...any) string {
-	return page.URL(path, append([]any{"project", p.Project, "env", p.Env, "key", p.Key, "kind", byKind(p, "", "segment")}, pairs...)...)
+	return page.URL(path, append([]any{"project", p.Project, "env", p.Env, "key", p.Key, "kind", flagOrSegment(p, "", "segment")}, pairs...)...)
 }
 
 // Fields returns the parameters that identify p, plus pairs, as the hidden fields of a form.
@@ -109,7 +109,7 @@ func (p itemRef) Command(verb string, options ...string) string {
 
 // commandWith returns a CLI command as Command does, with the positional arguments args after the key.
 func (p itemRef) commandWith(verb string, args []string, options ...string) string {
-	words := strings.Fields(byKind(p, "flag ", "flag segment ") + verb)
+	words := strings.Fields(flagOrSegment(p, "flag ", "flag segment ") + verb)
 	named := []string{"--project", p.Project, "--env", p.Env}
 	for pair := range slices.Chunk(options, 2) {
 		if pair[1] != "" {
@@ -129,14 +129,14 @@ func (p itemRef) commandWith(verb string, args []string, options ...string) stri
 // get returns the item at a revision; 0 means the newest.
 func (p itemRef) get(ctx context.Context, r *page.Request, revision uint32) (*pb.Item, error) {
 	c := pb.NewFlagsClient(r.Conn)
-	return byKind(p, c.Get, c.GetSegment)(ctx, &pb.GetRequest{Project: p.Project, Env: p.Env, Key: p.Key, AtRevision: revision})
+	return flagOrSegment(p, c.Get, c.GetSegment)(ctx, &pb.GetRequest{Project: p.Project, Env: p.Env, Key: p.Key, AtRevision: revision})
 }
 
 func (p itemRef) list(ctx context.Context, r *page.Request, req *pb.ListRequest) (*pb.ListResponse, error) {
 	c := pb.NewFlagsClient(r.Conn)
 	req.Project = p.Project
 	req.Env = p.Env
-	return byKind(p, c.List, c.ListSegments)(ctx, req)
+	return flagOrSegment(p, c.List, c.ListSegments)(ctx, req)
 }
 
 // uint32Param parses a numeric parameter. It returns 0 if the parameter is empty.

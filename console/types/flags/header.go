@@ -83,7 +83,7 @@ func (h *header) Tabs(current string) (tabs []tab) {
 		return tabs
 	}
 
-	add(byKind(h.itemRef, "Flag", "Segment"), "flag", h.Segment)
+	add(flagOrSegment(h.itemRef, "Flag", "Segment"), "flag", h.Segment)
 	add("History", "flag-history", h.Segment)
 	if !h.Segment {
 		add("Usage and experiment", "flag-usage", false)

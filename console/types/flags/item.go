@@ -111,7 +111,7 @@ func showItem(r *page.Request, p itemRef) (any, error) {
 		if err == nil {
 			d.Item = decode(found)
 		}
-		return unlessNotFound(err)
+		return ignoreNotFound(err)
 	})
 
 	err := r.Wait()
@@ -121,7 +121,7 @@ func showItem(r *page.Request, p itemRef) (any, error) {
 	return d, err
 }
 
-func unlessNotFound(err error) error {
+func ignoreNotFound(err error) error {
 	if serve.KindOf(err) == serve.NotFound {
 		return nil
 	}
@@ -140,7 +140,7 @@ func (o *envResult) load(r *page.Request, p itemRef, t testInput) {
 		r.Go("the test in "+p.Env, func(ctx context.Context) (err error) {
 			o.Result, err = pb.NewFlagsClient(r.Conn).Explain(ctx, &pb.ExplainRequest{Project: p.Project, Env: p.Env, Key: p.Key, Context: t.Context, At: t.at})
 			o.Absent = serve.KindOf(err) == serve.NotFound
-			return unlessNotFound(err)
+			return ignoreNotFound(err)
 		})
 	}
 }
@@ -175,6 +175,6 @@ func testAll(r *page.Request, p itemRef) (any, error) {
 func showHistory(r *page.Request, p itemRef) (any, error) {
 	return loadListing(r, p, func(ctx context.Context) (*pb.HistoryResponse, error) {
 		c := pb.NewFlagsClient(r.Conn)
-		return byKind(p, c.History, c.SegmentHistory)(ctx, &pb.HistoryRequest{Project: p.Project, Env: p.Env, Key: p.Key, PageSize: 20, PageToken: r.Get("cursor")})
+		return flagOrSegment(p, c.History, c.SegmentHistory)(ctx, &pb.HistoryRequest{Project: p.Project, Env: p.Env, Key: p.Key, PageSize: 20, PageToken: r.Get("cursor")})
 	})
 }

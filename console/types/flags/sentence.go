@@ -23,8 +23,8 @@ var comparisons = []comparison{
 	{"===", "is exactly"}, {"!==", "is not exactly"},
 }
 
-// wordsFor returns the English phrase for a comparison operator, or "" if op is not a comparison.
-func wordsFor(op string) string {
+// comparisonPhrase returns the English phrase for a comparison operator, or "" if op is not a comparison.
+func comparisonPhrase(op string) string {
 	if i := slices.IndexFunc(comparisons, func(c comparison) bool { return c.Op == op }); i >= 0 {
 		return comparisons[i].Words
 	}
@@ -98,8 +98,8 @@ func describeCondition(v any) string {
 		return describeOperand(args[0]) + " is one of " + join(as[[]any](args[1]), ", ", describeOperand)
 	case op == "in":
 		return describeOperand(args[1]) + " contains " + describeOperand(args[0])
-	case wordsFor(op) != "":
-		return describeOperand(args[0]) + " " + wordsFor(op) + " " + describeOperand(args[1])
+	case comparisonPhrase(op) != "":
+		return describeOperand(args[0]) + " " + comparisonPhrase(op) + " " + describeOperand(args[1])
 	}
 
 	return describeOperand(v)

@@ -118,7 +118,7 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 
 		for _, p.Segment = range []bool{false, true} {
 			hit := func(key string) page.Hit {
-				return page.Hit{Kind: byKind(p, "Flag in ", "Segment in ") + p.Set(), Title: key, URL: p.URL("flag", "key", key)}
+				return page.Hit{Kind: flagOrSegment(p, "Flag in ", "Segment in ") + p.Set(), Title: key, URL: p.URL("flag", "key", key)}
 			}
 
 			found, listErr := p.list(r.Context(), r, &pb.ListRequest{Text: text, PageSize: pageSize})

@@ -31,7 +31,7 @@ func showUsage(r *page.Request, p itemRef) (any, error) {
 		if err == nil {
 			d.Item = decode(found)
 		}
-		return unlessNotFound(err) // the flag may have been deleted while its experiment still exists
+		return ignoreNotFound(err) // the flag may have been deleted while its experiment still exists
 	})
 
 	r.Go("the usage", func(ctx context.Context) (err error) {
@@ -42,8 +42,8 @@ func showUsage(r *page.Request, p itemRef) (any, error) {
 
 	r.Go("the experiment", func(ctx context.Context) (err error) {
 		d.Results, err = pb.NewExperimentsClient(r.Conn).GetResults(ctx, &pb.ResultsRequest{Project: p.Project, Env: p.Env, Key: p.Key})
-		d.NoExperiment = err != nil && unlessNotFound(err) == nil
-		return unlessNotFound(err)
+		d.NoExperiment = err != nil && ignoreNotFound(err) == nil
+		return ignoreNotFound(err)
 	})
 	return d, r.Wait()
 }

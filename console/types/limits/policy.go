@@ -258,13 +258,13 @@ func showHistory(r *page.Request) (any, error) {
 	}
 
 	for i, c := range all[:min(len(all), pageSize)] {
-		d.Changes.Rows = append(d.Changes.Rows, describe(c, all[i+1:], d.Policy))
+		d.Changes.Rows = append(d.Changes.Rows, newHistoryEntry(c, all[i+1:], d.Policy))
 	}
 	return d, nil
 }
 
-// describe returns the history entry for c, with a diff against the previous revision. older lists the changes before c, newest first.
-func describe(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) historyEntry {
+// newHistoryEntry returns the history entry for c, with a diff against the previous revision. older lists the changes before c, newest first.
+func newHistoryEntry(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) historyEntry {
 	if c.Policy == nil {
 		return historyEntry{PolicyChange: c}
 	}

@@ -45,7 +45,7 @@ func showDomain(r *page.Request) (any, error) {
 	return d, err
 }
 
-func domainDone(message, verb string, d *pb.Domain, flags ...string) page.Done {
+func domainOutcome(message, verb string, d *pb.Domain, flags ...string) page.Done {
 	name := d.GetName()
 	return page.Done{Message: message + name, Command: form.Command("link domain "+verb, flags, name), To: page.URL("domain", "name", name)}
 }
@@ -53,17 +53,17 @@ func domainDone(message, verb string, d *pb.Domain, flags ...string) page.Done {
 func addDomain(r *page.Request) (page.Done, error) {
 	if r.Get("use") == "claim" {
 		d, err := pb.NewDomainsClient(r.Conn).ClaimDomain(r.Context(), domainName(r))
-		return domainDone("Claimed ", "claim", d), err
+		return domainOutcome("Claimed ", "claim", d), err
 	}
 
 	req := &pb.DomainRequest{Name: r.Get("name"), Default: r.Get("use") == "default"}
 	d, err := pb.NewDomainsClient(r.Conn).AddDomain(r.Context(), req)
-	return domainDone("Added ", "add", d, form.Fields{{Name: "default"}}.Flags(req)...), err
+	return domainOutcome("Added ", "add", d, form.Fields{{Name: "default"}}.Flags(req)...), err
 }
 
 func verifyDomain(r *page.Request) (page.Done, error) {
 	d, err := pb.NewDomainsClient(r.Conn).VerifyDomain(r.Context(), domainName(r))
-	return domainDone("Verified ", "verify", d), err
+	return domainOutcome("Verified ", "verify", d), err
 }
 
 func updateDomain(r *page.Request) (page.Done, error) {
@@ -79,7 +79,7 @@ func updateDomain(r *page.Request) (page.Done, error) {
 	}
 
 	_, err = client.UpdateDomain(r.Context(), req)
-	return domainDone("Saved ", "update", d, domainSettings.Flags(req)...), err
+	return domainOutcome("Saved ", "update", d, domainSettings.Flags(req)...), err
 }
 
 func planRemoveDomain(r *page.Request) (page.Plan, error) {

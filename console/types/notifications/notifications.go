@@ -23,7 +23,7 @@ const pageSize, maxHits = 50, 4
 func Section() page.Section {
 	return page.Section{
 		Title: "Notifications", Area: notifications.Area, Templates: templates, Search: search,
-		Funcs: map[string]any{"tone": tone},
+		Funcs: map[string]any{"tone": badgeClass},
 		Views: []page.View{
 			{Path: "notifications", Title: "Templates", Template: "notification-templates", Tab: true, Load: listTemplates},
 			{Path: "notification-jobs", Title: "Jobs", Template: "notification-jobs", Tab: true, Live: page.EverySecond, Load: listJobs},
@@ -41,8 +41,8 @@ func Section() page.Section {
 
 func api(r *page.Request) pb.NotificationsClient { return pb.NewNotificationsClient(r.Conn) }
 
-// tone returns the CSS class of the badge for a delivery state or a job status.
-func tone(state string) string {
+// badgeClass returns the CSS class of the badge for a delivery state or a job status.
+func badgeClass(state string) string {
 	switch state {
 	case "failed":
 		return "bad"

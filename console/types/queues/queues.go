@@ -74,8 +74,8 @@ func charts(eventMetric string, where ...string) []graph.Chart {
 	}
 }
 
-// needQueue fetches the queue in the "queue" parameter in the background, and stores it in *to. If that fails, the page shows an error.
-func needQueue(r *page.Request, to **pb.Queue) {
+// loadRequiredQueue fetches the queue in the "queue" parameter in the background, and stores it in *to. If that fails, the page shows an error.
+func loadRequiredQueue(r *page.Request, to **pb.Queue) {
 	r.Title = cmp.Or(r.Text("queue"), r.Title)
 	r.GoRequired(func(ctx context.Context) (err error) {
 		*to, err = pb.NewQueuesClient(r.Conn).GetQueue(ctx, &pb.QueueRequest{Queue: r.Text("queue")})
@@ -95,7 +95,7 @@ func showQueue(r *page.Request) (any, error) {
 		Query: &graph.Query{Metric: "holdfast_queue_oldest_seconds", Where: []string{queueFilter}, Max: true},
 	})...)}
 
-	needQueue(r, &d.Queue)
+	loadRequiredQueue(r, &d.Queue)
 	return d, r.Wait()
 }
 

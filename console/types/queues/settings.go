@@ -28,7 +28,7 @@ var settings = form.Fields{
 
 func showSettings(r *page.Request) (any, error) {
 	d := &queueView{}
-	needQueue(r, &d.Queue)
+	loadRequiredQueue(r, &d.Queue)
 	return d, r.Wait()
 }
 

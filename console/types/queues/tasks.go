@@ -47,7 +47,7 @@ func listTasks(r *page.Request) (any, error) {
 	}
 
 	d := &taskList{Filter: filter}
-	needQueue(r, &d.Queue)
+	loadRequiredQueue(r, &d.Queue)
 
 	r.Go("the tasks", func(ctx context.Context) error {
 		for range maxScans {
@@ -109,7 +109,7 @@ type workerList struct {
 
 func showWorkers(r *page.Request) (any, error) {
 	d := &workerList{}
-	needQueue(r, &d.Queue)
+	loadRequiredQueue(r, &d.Queue)
 
 	r.GoRequired(func(ctx context.Context) error {
 		list, err := pb.NewQueuesClient(r.Conn).ListTasks(ctx, &pb.ListTasksRequest{Queue: r.Text("queue"), State: "running", PageSize: sampleSize, OmitPayload: true})

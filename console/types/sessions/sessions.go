@@ -39,8 +39,8 @@ func Section() page.Section {
 			{Path: "session", Title: "Session", Template: "session", Live: page.EverySecond, Load: loadSession},
 		},
 		Actions: []page.Action{
-			{Path: "session-end", Do: endSession}, {Path: "session-step-up", Do: requireStepUp}, {Path: "session-clear", Do: clearFlag},
-			{Path: "session-end-user", Plan: planEndUser, Do: endUser}, {Path: "session-end-matching", Plan: planSweep, Do: sweep},
+			{Path: "session-end", Do: revokeSession}, {Path: "session-step-up", Do: requireStepUp}, {Path: "session-clear", Do: clearFlag},
+			{Path: "session-end-user", Plan: planRevokeUser, Do: revokeUser}, {Path: "session-end-matching", Plan: planSweep, Do: sweep},
 			{Path: "session-policy-save", Plan: planPolicy, Do: savePolicy},
 		},
 	}

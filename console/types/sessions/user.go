@@ -111,7 +111,7 @@ func formatSessionCount(n uint64) string {
 	return page.Number(n) + " sessions"
 }
 
-func endSession(r *page.Request) (page.Done, error) {
+func revokeSession(r *page.Request) (page.Done, error) {
 	resp, err := pb.NewSessionsClient(r.Conn).Revoke(r.Context(), &pb.RevokeSessionRequest{SessionId: r.Get("id")})
 	return page.Done{Message: "Ended " + formatSessionCount(uint64(resp.GetRevoked())) + ".", Command: form.Command("session revoke", nil, r.Get("id"))}, err
 }
@@ -126,14 +126,14 @@ func clearFlag(r *page.Request) (page.Done, error) {
 	return page.Done{Message: "Cleared the flag.", Command: form.Command("session clear-flag", nil, r.Get("id"))}, err
 }
 
-func planEndUser(r *page.Request) (page.Plan, error) {
+func planRevokeUser(r *page.Request) (page.Plan, error) {
 	return page.Plan{
 		Title: "End all sessions of " + r.Text("user"), Command: form.Command("session revoke-user", nil, r.Text("user")), Button: "End all sessions",
 		Steps: []string{"All access and refresh tokens of the user become invalid at once.", "The user can log in again."},
 	}, nil
 }
 
-func endUser(r *page.Request) (page.Done, error) {
+func revokeUser(r *page.Request) (page.Done, error) {
 	resp, err := pb.NewSessionsClient(r.Conn).RevokeUser(r.Context(), &pb.RevokeUserRequest{UserId: r.Text("user")})
 	return page.Done{Message: "Ended " + formatSessionCount(uint64(resp.GetRevoked())) + "."}, err
 }

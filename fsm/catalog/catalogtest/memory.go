@@ -180,7 +180,7 @@ func (v *view) Get(key []byte) ([]byte, error) {
 }
 
 func (v *view) Set(key, value []byte) {
-	v.count(key)
+	v.countWrite(key)
 	k := string(key)
 	for ; v != nil; v = v.next {
 		v.root = v.root.set(&node{key: k, value: bytes.Clone(value), weight: xxh3.HashString(k)})
@@ -188,14 +188,14 @@ func (v *view) Set(key, value []byte) {
 }
 
 func (v *view) Delete(key []byte) {
-	v.count(key)
+	v.countWrite(key)
 	for ; v != nil; v = v.next {
 		v.root = v.root.remove(string(key))
 	}
 }
 
-// count counts a write toward MemoryStore.Writes. Keys that begin with 0 belong to fsm.Machine and are not counted.
-func (v *view) count(key []byte) {
+// countWrite counts a write toward MemoryStore.Writes. Keys that begin with 0 belong to fsm.Machine and are not counted.
+func (v *view) countWrite(key []byte) {
 	if key[0] != 0 {
 		v.writes++
 	}

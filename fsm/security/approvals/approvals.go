@@ -117,10 +117,10 @@ func unprotect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
 	return req, err
 }
 
-func seconds(r message.Reader) int64 { return int64(r.Now() / 1000) }
+func nowSeconds(r message.Reader) int64 { return int64(r.Now() / 1000) }
 
 // expire applies the time-based state transitions to a: Pending to Expired, and Applying to Unknown.
-func expire(r message.Reader, a *pb.Approval) *pb.Approval { return expireAt(seconds(r), a) }
+func expire(r message.Reader, a *pb.Approval) *pb.Approval { return expireAt(nowSeconds(r), a) }
 
 func expireAt(seconds int64, a *pb.Approval) *pb.Approval {
 	switch {
@@ -219,7 +219,7 @@ func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
 	const recoveryIDGap = 1_000_000 // skip ids after a recovery: an approver may still have the id of a lost request
 	a.Id = max(last.GetId(), tx.Recoveries()*recoveryIDGap) + 1
 	a.State = Pending
-	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTTLSeconds}
+	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: nowSeconds(tx)}, &timestamppb.Timestamp{Seconds: nowSeconds(tx) + pendingTTLSeconds}
 	ref := &pb.ApprovalRef{Id: a.Id}
 	lastID.PutNoCopy(tx, "", ref)
 	requests.PutNoCopy(tx, keyOf(a.Id), a)
@@ -256,7 +256,7 @@ func decide(tx *fsm.Tx, req *pb.ApprovalStep) (*pb.Approval, error) {
 		return nil, fsm.Errorf(fsm.Exhausted, "another request is being applied: try again")
 	}
 
-	a.State, a.DecidedBy, a.DecidedAt, a.Reason = req.State, req.Person, &timestamppb.Timestamp{Seconds: seconds(tx)}, req.Reason
+	a.State, a.DecidedBy, a.DecidedAt, a.Reason = req.State, req.Person, &timestamppb.Timestamp{Seconds: nowSeconds(tx)}, req.Reason
 	requests.PutNoCopy(tx, keyOf(a.Id), a)
 	return a, nil
 }

@@ -44,7 +44,7 @@ func TestRequestExpiresAndIsDeleted(t *testing.T) {
 	}
 }
 
-func TestApplyingRequestBlocksOthersUntilTimeoutAndIsNotRetried(t *testing.T) {
+func TestApplyingRequestBlocksOthersUntilItTimesOut(t *testing.T) {
 	s := newShardWithRequests(t, 2)
 	if first, second := tryApply(s, 1), tryApply(s, 2); !first || second {
 		t.Errorf("tryApply(1), tryApply(2) = %t, %t; want true, false", first, second)

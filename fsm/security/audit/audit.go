@@ -192,7 +192,7 @@ func remove(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 // trim deletes expired records of a partition, and returns their number.
 func trim(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) (n int, _ error) {
 	for ; n < maxDeletesPerStep && p.Records > 0; n++ {
-		r, err := first(tx, indexKey(p, p.FirstId), indexKey(p, ^uint64(0)))
+		r, err := firstIndexedRecord(tx, indexKey(p, p.FirstId), indexKey(p, ^uint64(0)))
 		if err != nil || r == nil {
 			return n, err
 		}
@@ -207,9 +207,9 @@ func trim(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) (n int, _ error) {
 	return n, nil
 }
 
-// first returns the record that the first index key in [lower, upper) refers to, or nil if the range is empty. Each index key
+// firstIndexedRecord returns the record that the first index key in [lower, upper) refers to, or nil if the range is empty. Each index key
 // ends with a record id.
-func first(tx *fsm.Tx, lower, upper []byte) (*pb.AuditRecord, error) {
+func firstIndexedRecord(tx *fsm.Tx, lower, upper []byte) (*pb.AuditRecord, error) {
 	key, err := firstKey(tx, lower, upper)
 	if key == nil {
 		return nil, err

@@ -91,7 +91,7 @@ func evict(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) error {
 		return err
 	}
 
-	r, err := first(tx, shareIndexKey(key, s.FirstId), shareIndexKey(key, math.MaxUint64))
+	r, err := firstIndexedRecord(tx, shareIndexKey(key, s.FirstId), shareIndexKey(key, math.MaxUint64))
 	if r == nil {
 		return err
 	}

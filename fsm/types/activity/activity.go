@@ -51,19 +51,19 @@ const EventPrefix = "p"
 
 // Each key begins with the id of the partition. The comments give the rest of the key.
 var (
-	partitions = message.Table[state.Partition, *state.Partition]{Prefix: 'q'}
-	files      = message.Table[state.File, *state.File]{Prefix: 'f'}           // blob id
-	links      = message.Table[state.Link, *state.Link]{Prefix: 'l'}           // hash of the anonymous id
-	devices    = message.Table[state.Empty, *state.Empty]{Prefix: 'u'}         // hash of the user, hash of the anonymous id
-	markers    = message.Table[state.Marker, *state.Marker]{Prefix: 'm'}       // hash of the erased id
-	rejections = message.Table[state.Rejection, *state.Rejection]{Prefix: 'r'} // number modulo MaxRejections
+	partitions    = message.Table[state.Partition, *state.Partition]{Prefix: 'q'}
+	files         = message.Table[state.File, *state.File]{Prefix: 'f'}           // blob id
+	links         = message.Table[state.Link, *state.Link]{Prefix: 'l'}           // hash of the anonymous id
+	devices       = message.Table[state.Empty, *state.Empty]{Prefix: 'u'}         // hash of the user, hash of the anonymous id
+	tombstoneRows = message.Table[state.Marker, *state.Marker]{Prefix: 'm'}       // hash of the erased id
+	rejections    = message.Table[state.Rejection, *state.Rejection]{Prefix: 'r'} // number modulo MaxRejections
 )
 
 // Type returns the state machine.
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "activity", Level: Level,
-		Slot: rowSlot, Load: load, CallSlots: touches, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, CallSlots: callSlots, Sweep: sweep, CanSweep: canSweep, Rewind: rewind, Check: check,
 		Ops: append(blobs.Ops(), pages.Op(),
 			message.Command(OpAppend, "append", appendPage).Bulk(),
 			message.Command(OpReject, "reject", reject).Bulk(),
@@ -75,7 +75,7 @@ func Type() fsm.Type {
 			message.Query(OpPartition, "partition", readPartition),
 			message.Scan(OpFiles, "files", listFiles),
 			message.Scan(OpLinks, "links", listLinks),
-			message.Scan(OpTombstones, "markers", listMarkers),
+			message.Scan(OpTombstones, "markers", listTombstones),
 			message.Scan(OpRejections, "rejections", listRejections),
 			message.Scan(OpPartitions, "partitions", listPartitions).WholeShard(),
 		),

@@ -106,7 +106,7 @@ func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
 			return nil, err
 		}
 		files.PutNoCopy(tx, string(req.Partition)+string(f.Blob), f)
-		countBytes(p, int64(f.Bytes))
+		addStoredBytes(p, int64(f.Bytes))
 	}
 
 	for _, blob := range req.Drop {
@@ -115,7 +115,7 @@ func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
 			return nil, err
 		}
 
-		countBytes(p, -int64(f.GetBytes()))
+		addStoredBytes(p, -int64(f.GetBytes()))
 		if err := dropFile(tx, string(req.Partition), string(blob)); err != nil {
 			return nil, err
 		}

@@ -62,8 +62,8 @@ func listFiles(v *fsm.View, req *state.List) (*state.Listed, error) {
 	return list(v, files, req, func(l *state.Listed) *[]*state.File { return &l.Files })
 }
 
-func listMarkers(v *fsm.View, req *state.List) (*state.Listed, error) {
-	return list(v, markers, req, func(l *state.Listed) *[]*state.Marker { return &l.Markers })
+func listTombstones(v *fsm.View, req *state.List) (*state.Listed, error) {
+	return list(v, tombstoneRows, req, func(l *state.Listed) *[]*state.Marker { return &l.Markers })
 }
 
 func listRejections(v *fsm.View, req *state.List) (*state.Listed, error) {

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-func touches(_ uint8, request any) (fsm.SlotRange, bool) {
+func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
 	if req, ok := request.(interface{ GetPartition() []byte }); ok {
 		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
 	}
@@ -46,8 +46,8 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return links.Load(tx, key, value)
 	case key[0] == devices.Prefix && rest == 2*HashSize:
 		return devices.Load(tx, key, value)
-	case key[0] == markers.Prefix && rest == HashSize:
-		return markers.Load(tx, key, value)
+	case key[0] == tombstoneRows.Prefix && rest == HashSize:
+		return tombstoneRows.Load(tx, key, value)
 	case key[0] == rejections.Prefix && rest == 2:
 		return rejections.Load(tx, key, value)
 	}

@@ -49,7 +49,7 @@ func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) 
 		return nil
 	}
 
-	userTombstone, err := markers.GetNoCopy(tx, partition+string(l.UserHash))
+	userTombstone, err := tombstoneRows.GetNoCopy(tx, partition+string(l.UserHash))
 	if err != nil {
 		return err
 	}
@@ -70,7 +70,7 @@ func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) 
 		devices.Delete(tx, partition+string(old.UserHash)+string(old.AnonymousHash))
 	}
 
-	countBytes(p, linkBytes(l)-linkBytes(old))
+	addStoredBytes(p, linkBytes(l)-linkBytes(old))
 	links.PutNoCopy(tx, partition+string(l.AnonymousHash), l)
 	devices.PutNoCopy(tx, partition+string(l.UserHash)+string(l.AnonymousHash), &state.Empty{})
 	return nil
@@ -78,12 +78,12 @@ func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) 
 
 // extendTombstone widens the tombstone of hash so that it covers everything that source covers.
 func extendTombstone(tx *fsm.Tx, partition string, hash []byte, source *state.Marker) (changed bool, _ error) {
-	old, err := markers.GetNoCopy(tx, partition+string(hash))
+	old, err := tombstoneRows.GetNoCopy(tx, partition+string(hash))
 	if err != nil || (old.GetEraseUntil() >= source.EraseUntil && old.GetAnonymizeUntil() >= source.AnonymizeUntil) {
 		return false, err
 	}
 
-	markers.PutNoCopy(tx, partition+string(hash), &state.Marker{
+	tombstoneRows.PutNoCopy(tx, partition+string(hash), &state.Marker{
 		Hash: hash, Alias: cmp.Or(source.Alias, old.GetAlias()),
 		EraseUntil: max(old.GetEraseUntil(), source.EraseUntil), AnonymizeUntil: max(old.GetAnonymizeUntil(), source.AnonymizeUntil),
 	})
@@ -108,7 +108,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 		}
 	}
 
-	userTombstone, err := markers.GetNoCopy(tx, partition+string(req.Hash))
+	userTombstone, err := tombstoneRows.GetNoCopy(tx, partition+string(req.Hash))
 	if err != nil || userTombstone == nil {
 		return nil, cmp.Or(err, error(fsm.Errorf(fsm.Conflict, "the deletion was lost in a restore: repeat it")))
 	}
@@ -139,7 +139,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 // writeTombstones writes the tombstone for req.Hash. If req.AnonymousHash is set, it also replaces that id's link with a tombstone.
 func writeTombstones(tx *fsm.Tx, p *state.Partition, req *state.Forget) error {
 	partition := string(req.Partition)
-	old, err := markers.GetNoCopy(tx, partition+string(req.Hash))
+	old, err := tombstoneRows.GetNoCopy(tx, partition+string(req.Hash))
 	if err != nil {
 		return err
 	}

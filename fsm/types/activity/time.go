@@ -39,7 +39,7 @@ func drop(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	return &state.Empty{}, err
 }
 
-func sweeps(key []byte) bool {
+func canSweep(key []byte) bool {
 	switch len(key) - 1 - pages.IDSize {
 	case 0:
 		return key[0] == partitions.Prefix
@@ -51,7 +51,7 @@ func sweeps(key []byte) bool {
 
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch {
-	case !sweeps(key):
+	case !canSweep(key):
 		return message.ErrUnknownKey
 	case key[0] == partitions.Prefix:
 		return sweepDropped(tx, key[1:])
@@ -91,7 +91,7 @@ const deleteBatchSize = 256
 func deleteBatch(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 	blobIDs, filesErr := firstKeys(tx, files, partition, deleteBatchSize)
 	deviceKeys, devicesErr := firstKeys(tx, devices, partition, deleteBatchSize)
-	tombstoneKeys, markersErr := firstKeys(tx, markers, partition, deleteBatchSize)
+	tombstoneKeys, markersErr := firstKeys(tx, tombstoneRows, partition, deleteBatchSize)
 
 	rejectionKeys, rejectionsErr := firstKeys(tx, rejections, partition, deleteBatchSize)
 	if err := cmp.Or(filesErr, devicesErr, markersErr, rejectionsErr); err != nil {
@@ -110,7 +110,7 @@ func deleteBatch(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 	}
 
 	for _, hash := range tombstoneKeys {
-		markers.Delete(tx, partition+hash)
+		tombstoneRows.Delete(tx, partition+hash)
 	}
 
 	for _, ringKey := range rejectionKeys {

@@ -27,9 +27,9 @@ func partitionForUpdate(tx *fsm.Tx, partition []byte) (*state.Partition, error) 
 	return p, err
 }
 
-// countBytes adds bytes, which may be negative, to p.StoredBytes. It does nothing for a partition that was created before
+// addStoredBytes adds bytes, which may be negative, to p.StoredBytes. It does nothing for a partition that was created before
 // stored bytes were tracked.
-func countBytes(p *state.Partition, bytes int64) {
+func addStoredBytes(p *state.Partition, bytes int64) {
 	if p.StoredBytes != nil {
 		p.StoredBytes = new(*p.StoredBytes + bytes)
 	}
@@ -50,7 +50,7 @@ func deleteLink(tx *fsm.Tx, partition string, p *state.Partition, anonymousHash 
 		return err
 	}
 
-	countBytes(p, -linkBytes(l))
+	addStoredBytes(p, -linkBytes(l))
 	devices.Delete(tx, partition+string(l.UserHash)+anonymousHash)
 	links.Delete(tx, partition+anonymousHash)
 	return nil

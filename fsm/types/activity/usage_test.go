@@ -6,7 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-func TestOnlyNewPartitionCountsItsBytes(t *testing.T) {
+func TestStoredBytesAreTrackedOnlyFromIsolationLevel(t *testing.T) {
 	for _, level := range []int{fsm.IsolationLevel - 1, fsm.IsolationLevel} {
 		fx := newFixture(t)
 		fx.Cluster[0].Level = level

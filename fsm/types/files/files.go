@@ -67,11 +67,11 @@ const (
 )
 
 var (
-	files  = message.Table[state.File, *state.File]{Prefix: 'f'}   // by file id
-	pages  = message.Table[state.Page, *state.Page]{Prefix: 'p'}   // by upload id and page number
-	outbox = message.Table[state.Empty, *state.Empty]{Prefix: 'w'} // the leader's outbox: ids of files with pending work
-	index  = message.Table[state.Empty, *state.Empty]{Prefix: 'i'} // see indexKeys
-	keyed  = message.Table[state.Keyed, *state.Keyed]{             // by idempotency key (File.Key)
+	files            = message.Table[state.File, *state.File]{Prefix: 'f'}   // by file id
+	pages            = message.Table[state.Page, *state.Page]{Prefix: 'p'}   // by upload id and page number
+	outbox           = message.Table[state.Empty, *state.Empty]{Prefix: 'w'} // the leader's outbox: ids of files with pending work
+	index            = message.Table[state.Empty, *state.Empty]{Prefix: 'i'} // see indexKeys
+	byIdempotencyKey = message.Table[state.Keyed, *state.Keyed]{             // by idempotency key (File.Key)
 		Prefix: 'k', ExpiresAt: func(k *state.Keyed) fsm.Time { return fsm.Time(k.KeepUntil) },
 	}
 
@@ -86,7 +86,7 @@ var (
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "files", Level: Level,
-		Slot: rowSlot, Load: load, Inherit: inherit, CallSlots: touches, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, Inherit: inherit, CallSlots: callSlots, Sweep: sweep, CanSweep: canSweep, Rewind: rewind, Check: check,
 		Ops: append(blobs.Ops(),
 			message.Command(OpCreate, "create", create).Bulk(),
 			message.Command(OpAppend, "append", appendPart).Essential(),
@@ -96,7 +96,7 @@ func Type() fsm.Type {
 			message.Command(OpAddShare, "add_share", addShare),
 			message.Command(OpDropShare, "drop_share", dropShare).Essential(),
 			message.Command(OpUseShare, "use_share", useShare).Essential(),
-			message.Command(OpChecked, "checked", checked).Essential(),
+			message.Command(OpChecked, "checked", recordLeaderWork).Essential(),
 
 			message.Query(OpFile, "file", readFile),
 			message.Query(OpRow, "row", readRow),
@@ -105,7 +105,7 @@ func Type() fsm.Type {
 			message.Query(OpPage, "page", readPage),
 			message.Scan(OpSearch, "search", search).WholeShard(),
 			message.Query(OpUsage, "usage", readUsage).WholeShard(),
-			message.Scan(OpTodo, "todo", listTodo).WholeShard(),
+			message.Scan(OpTodo, "todo", listOutbox).WholeShard(),
 		),
 	}
 }

@@ -39,7 +39,7 @@ func newTestCluster(t *testing.T) *testCluster {
 // try executes an operation on the shard that owns the request's slot.
 func try[R any, P message.Pointer[R], Q any, PQ message.Pointer[Q]](w *testCluster, op uint8, req PQ) (P, error) {
 	w.t.Helper()
-	slots, _ := touches(op, req)
+	slots, _ := callSlots(op, req)
 	return messagetest.Do[R, P](w.ShardAt(slots.First), op, req)
 }
 
@@ -222,7 +222,7 @@ func keyOf(id []byte) []byte { return inSlotOf(id, "key") }
 // inSlotOf returns a new id that is derived from name and is in the same slot as id.
 func inSlotOf(id []byte, name string) []byte { return append([]byte{id[0], id[1]}, idOf(name)[2:]...) }
 
-func TestCreateReusesKeyOnlyIfRequestNamesDeletedFile(t *testing.T) {
+func TestCreateReusesKeyOnlyIfReplacesMatchesTombstone(t *testing.T) {
 	w := newTestCluster(t)
 	first := idOf("first")
 	second := inSlotOf(first, "second")

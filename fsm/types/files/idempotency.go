@@ -19,7 +19,7 @@ func findKeyed(r message.Reader, key []byte) (*state.File, error) {
 		return nil, nil
 	}
 
-	row, err := keyed.GetNoCopy(r, string(key))
+	row, err := byIdempotencyKey.GetNoCopy(r, string(key))
 	if row == nil {
 		return nil, err
 	}
@@ -49,9 +49,9 @@ func releaseKey(tx *fsm.Tx, f *state.File) {
 	if tx.Level() >= tombstoneLevel {
 		// Leave a tombstone. A client may have given up on one node and retried its create on another. The first node may still
 		// propose the original command, which must not recreate the deleted file.
-		keyed.Put(tx, string(f.Key), &state.Keyed{File: f.Id, KeepUntil: int64(tx.Now()) + tombstoneLifetime})
+		byIdempotencyKey.Put(tx, string(f.Key), &state.Keyed{File: f.Id, KeepUntil: int64(tx.Now()) + tombstoneLifetime})
 	} else {
-		keyed.Delete(tx, string(f.Key))
+		byIdempotencyKey.Delete(tx, string(f.Key))
 	}
 
 	f.Key = nil

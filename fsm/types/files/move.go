@@ -26,7 +26,7 @@ func SlotOf(request any) (uint16, bool) {
 	return 0, false
 }
 
-func touches(_ uint8, request any) (fsm.SlotRange, bool) {
+func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
 	if slot, ok := SlotOf(request); ok {
 		return fsm.OneSlot(slot), true
 	}
@@ -62,8 +62,8 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return loadFile(tx, k, value)
 	case table == pages.Prefix && len(k) == IDSize+4:
 		return pages.Load(tx, key, value)
-	case table == keyed.Prefix && len(k) == IDSize:
-		return keyed.Load(tx, key, value)
+	case table == byIdempotencyKey.Prefix && len(k) == IDSize:
+		return byIdempotencyKey.Load(tx, key, value)
 	case table == outbox.Prefix && len(k) == IDSize:
 		return outbox.Load(tx, key, value)
 	case table == index.Prefix && len(k) > CursorSize:
@@ -109,9 +109,9 @@ func loadFile(tx *fsm.Tx, id string, value []byte) error {
 
 // inventory records which blobs, and how many rows of each table, a shard's files refer to. check compares it with what is stored.
 type inventory struct {
-	view                      *fsm.View
-	blobs                     map[string]int64 // sizes by id
-	pages, todos, keys, keyed int              // expected row counts of the page, outbox, index and idempotency key tables
+	view                                *fsm.View
+	blobs                               map[string]int64 // sizes by id
+	pages, outboxRows, indexRows, keyed int              // expected row counts of the page, outbox, index and idempotency key tables
 }
 
 // check implements fsm.Type.Check. Every kept blob, and every row except a tombstone, must belong to exactly one file.
@@ -127,13 +127,13 @@ func check(r kv.Reader, _ fsm.Time) error {
 	}
 
 	return errors.Join(
-		in.expect(pages.Prefix, in.pages), in.expect(outbox.Prefix, in.todos), in.expect(index.Prefix, in.keys),
-		in.expect(keyed.Prefix, in.keyed), blobs.Check(in.view, in.blobs),
+		in.expect(pages.Prefix, in.pages), in.expect(outbox.Prefix, in.outboxRows), in.expect(index.Prefix, in.indexRows),
+		in.expect(byIdempotencyKey.Prefix, in.keyed), blobs.Check(in.view, in.blobs),
 	)
 }
 
 func (in *inventory) addTombstones() error {
-	return keyed.Each(in.view, "", func(_ string, k *state.Keyed) bool {
+	return byIdempotencyKey.Each(in.view, "", func(_ string, k *state.Keyed) bool {
 		if k.KeepUntil != 0 {
 			in.keyed++
 		}
@@ -155,7 +155,7 @@ func (in *inventory) add(f *state.File) error {
 		return fmt.Errorf("a file has the offset %d, but parts of %d bytes", f.Offset, size)
 	}
 	if f.Todo {
-		in.todos++
+		in.outboxRows++
 	}
 	if len(f.Key) > 0 {
 		in.keyed++
@@ -174,7 +174,7 @@ func (in *inventory) add(f *state.File) error {
 	}
 
 	for _, key := range indexKeys(f) {
-		in.keys++
+		in.indexRows++
 		if row, err := index.GetNoCopy(in.view, key); row == nil {
 			return errors.Join(err, errors.New("a file is missing in an index"))
 		}

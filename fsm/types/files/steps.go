@@ -126,8 +126,8 @@ func IsVerified(f *state.File) bool {
 	return len(f.ExpectedSha256) == 0 || slices.Equal(f.ExpectedSha256, f.Sha256)
 }
 
-// checked records the work that the leader has done for a file: the tasks it enqueued, and the webhook event it delivered or dropped.
-func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
+// recordLeaderWork records the work that the leader has done for a file: the tasks it enqueued, and the webhook event it delivered or dropped.
+func recordLeaderWork(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 	f, err := files.GetNoCopy(tx, string(req.File))
 	if err != nil || f == nil {
 		return &state.Empty{}, err
@@ -166,8 +166,8 @@ func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 // TodoPageSize is the maximum number of ids that OpTodo returns.
 const TodoPageSize = 1000
 
-// listTodo returns a page of the leader's outbox. after holds the last id of the previous page, or is empty.
-func listTodo(v *fsm.View, after *state.Ids) (*state.Ids, error) {
+// listOutbox returns a page of the leader's outbox. after holds the last id of the previous page, or is empty.
+func listOutbox(v *fsm.View, after *state.Ids) (*state.Ids, error) {
 	found := &state.Ids{}
 	err := outbox.Each(v, string(slices.Concat(after.Ids...)), func(id string, _ *state.Empty) bool {
 		found.Ids = append(found.Ids, []byte(id))

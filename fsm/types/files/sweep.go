@@ -40,18 +40,18 @@ func nextSweep(f *state.File, now fsm.Time) int64 {
 	return min(expiry, f.CheckAt)
 }
 
-func sweeps(key []byte) bool {
-	return blobs.Sweeps(key) || (len(key) > 1 && (key[0] == files.Prefix || key[0] == keyed.Prefix || key[0] == days.Prefix))
+func canSweep(key []byte) bool {
+	return blobs.Sweeps(key) || (len(key) > 1 && (key[0] == files.Prefix || key[0] == byIdempotencyKey.Prefix || key[0] == days.Prefix))
 }
 
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch {
-	case !sweeps(key):
+	case !canSweep(key):
 		return message.ErrUnknownKey
 	case key[0] == files.Prefix:
 		return sweepFile(tx, string(key[1:]))
-	case key[0] == keyed.Prefix:
-		return keyed.Sweep(tx, key)
+	case key[0] == byIdempotencyKey.Prefix:
+		return byIdempotencyKey.Sweep(tx, key)
 	case key[0] == days.Prefix:
 		return days.Sweep(tx, key)
 	}
@@ -133,8 +133,8 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 				fsm.RewindTimes(r.Deadline, &s.ExpiresAt)
 			}
 		})
-	case keyed.Prefix:
-		return keyed.Rewind(tx, key, func(k *state.Keyed) { fsm.RewindTimes(r.Deadline, &k.KeepUntil) })
+	case byIdempotencyKey.Prefix:
+		return byIdempotencyKey.Rewind(tx, key, func(k *state.Keyed) { fsm.RewindTimes(r.Deadline, &k.KeepUntil) })
 	case days.Prefix:
 		return days.Rewind(tx, key, func(d *state.Day) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) })
 	}

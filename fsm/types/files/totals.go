@@ -102,8 +102,8 @@ func dayKey(space string, day uint32) string {
 	return string(binary.BigEndian.AppendUint32([]byte(space+"\x00"), day))
 }
 
-// countDay calls count to update today's totals for the file's space. It ignores partial uploads and derived files.
-func countDay(tx *fsm.Tx, f *state.File, count func(*state.Day)) error {
+// updateDailyTotals calls count to update today's totals for the file's space. It ignores partial uploads and derived files.
+func updateDailyTotals(tx *fsm.Tx, f *state.File, count func(*state.Day)) error {
 	if f.Kind != state.Kind_WHOLE {
 		return nil
 	}

@@ -54,7 +54,7 @@ func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 	}
 
 	if len(f.Key) > 0 {
-		keyed.PutNoCopy(tx, string(f.Key), &state.Keyed{File: f.Id})
+		byIdempotencyKey.PutNoCopy(tx, string(f.Key), &state.Keyed{File: f.Id})
 	}
 
 	for _, partial := range partials {
@@ -80,7 +80,7 @@ func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 		return nil, err
 	}
 
-	if err := countDay(tx, f, func(d *state.Day) { d.Started++ }); err != nil {
+	if err := updateDailyTotals(tx, f, func(d *state.Day) { d.Started++ }); err != nil {
 		return nil, err
 	}
 	if req.Ending != nil {
@@ -293,7 +293,7 @@ func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 		return attach(tx, f)
 	}
 
-	return countDay(tx, f, func(d *state.Day) {
+	return updateDailyTotals(tx, f, func(d *state.Day) {
 		d.Finished++
 		d.Bytes += f.Size
 	})

@@ -10,10 +10,10 @@ import (
 // pendingCommit is a commit that is being applied, together with the rows that it has read.
 type pendingCommit struct {
 	*pb.Commit
-	tx     *fsm.Tx
-	all    *pb.CatalogRow // totals over all flag sets
-	set    *pb.SetRow
-	before []*pb.Version // the current version of each edited item; nil for a new item
+	tx      *fsm.Tx
+	allSets *pb.CatalogRow // totals over all flag sets
+	set     *pb.SetRow
+	before  []*pb.Version // the current version of each edited item; nil for a new item
 }
 
 // commit implements OpCommit. A conflict is not an error: the result has Stale set, and the node validates the write again.
@@ -36,13 +36,13 @@ func commit(tx *fsm.Tx, req *pb.Commit) (*pb.Receipt, error) {
 		sets.PutNoCopy(tx, req.Set, p.set)
 	}
 
-	totals.PutNoCopy(tx, "", p.all)
+	totals.PutNoCopy(tx, "", p.allSets)
 	return receipt, nil
 }
 
 // read loads the rows that the commit depends on, and its staged edits.
 func (p *pendingCommit) read() (err error) {
-	if p.all, err = Totals(p.tx); err != nil {
+	if p.allSets, err = Totals(p.tx); err != nil {
 		return err
 	}
 	if p.set, err = Set(p.tx, p.Set); err != nil {
@@ -90,7 +90,7 @@ func (p *pendingCommit) assemble() error {
 	}
 
 	p.Edits = staged.Edits
-	p.all.StagedBytes -= int64(len(data))
+	p.allSets.StagedBytes -= int64(len(data))
 	return nil
 }
 
@@ -139,7 +139,7 @@ func (p *pendingCommit) execute() (*pb.Receipt, error) {
 	}
 
 	p.releaseReservation()
-	receipt.Sequence = p.all.Sequence
+	receipt.Sequence = p.allSets.Sequence
 	if p.Request != "" {
 		receipt.Until = now + fsm.MaxRetention
 		receipts.Put(p.tx, keyIn(p.Set, p.Request), receipt)
@@ -185,7 +185,7 @@ func (p *pendingCommit) chargeCapacity() error {
 		bytes += int64(after - before)
 	}
 
-	used := p.all.Used
+	used := p.allSets.Used
 	limit := p.Capacity
 	isNew := p.set.Revision == 0 || p.set.Retired
 	switch {
@@ -225,8 +225,8 @@ func (p *pendingCommit) grows() bool {
 func (p *pendingCommit) write() error {
 	// Move the set to the end of the sequence index, where ChangedSets finds it.
 	p.tx.Delete(sequenceKey(p.set.Sequence))
-	p.all.Sequence++
-	p.set.Sequence = p.all.Sequence
+	p.allSets.Sequence++
+	p.set.Sequence = p.allSets.Sequence
 	p.tx.Set(sequenceKey(p.set.Sequence), []byte(p.Set))
 
 	p.set.Revision++
@@ -237,7 +237,7 @@ func (p *pendingCommit) write() error {
 	// Once the history has reached half of its cap, keep fewer versions, so that it shrinks long before writes are rejected.
 	keepVersions := maxVersions
 	ttl := int64(tombstoneTTL)
-	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
+	if p.allSets.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
 		keepVersions = minVersions
 		if p.tx.Level() >= fsm.FairShareLevel {
 			ttl = shortTombstoneTTL
@@ -273,7 +273,7 @@ func (p *pendingCommit) write() error {
 			p.tx.ExpireAt(fullKey(items.Prefix, key), fsm.Time(row.Until))
 		}
 
-		addHistoryBytes(p.tx, p.all, p.set, int64(size)-trimVersions(p.tx, p.Set, e.Item, row, keepVersions))
+		addHistoryBytes(p.tx, p.allSets, p.set, int64(size)-trimVersions(p.tx, p.Set, e.Item, row, keepVersions))
 		versions.PutNoCopy(p.tx, versionKey(p.Set, v.Revision, e.Item), v)
 		items.PutNoCopy(p.tx, key, row)
 	}

@@ -26,20 +26,20 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// group is an in-memory catalog. Commits go to the flag set named "s" + Commit.Set, which is just "s" in most tests.
-type group struct {
+// testCatalog is an in-memory catalog. Commits go to the flag set named "s" + Commit.Set, which is just "s" in most tests.
+type testCatalog struct {
 	*catalogtest.Shard
 	capacity *pb.Capacity
 }
 
-func newGroup(t catalogtest.TB) group {
-	return group{catalogtest.New(t, Definitions()), &pb.Capacity{Sets: 1, Items: 100, Bytes: 1000, HistoryBytes: 1 << 20}}
+func newTestCatalog(t catalogtest.TB) testCatalog {
+	return testCatalog{catalogtest.New(t, Definitions()), &pb.Capacity{Sets: 1, Items: 100, Bytes: 1000, HistoryBytes: 1 << 20}}
 }
 
-func (g group) rows() *fsm.View { return fsm.NewView(g.View(), TypeID) }
+func (g testCatalog) rows() *fsm.View { return fsm.NewView(g.View(), TypeID) }
 
 // do applies a command and returns its outcome as text: the revision, "stale" or an error code.
-func (g group) do(op uint8, req proto.Message) string {
+func (g testCatalog) do(op uint8, req proto.Message) string {
 	result := g.Do(fsm.Call{Type: TypeID, Op: op, Body: must(proto.Marshal(req))})
 	var r pb.Receipt
 	switch {
@@ -52,7 +52,7 @@ func (g group) do(op uint8, req proto.Message) string {
 }
 
 // expectCommit applies c and checks its outcome. want is a revision, "stale" or an error code.
-func (g group) expectCommit(want any, c *pb.Commit) {
+func (g testCatalog) expectCommit(want any, c *pb.Commit) {
 	g.T.Helper()
 	c.Set = "s" + c.Set
 	c.Capacity = g.capacity
@@ -62,7 +62,7 @@ func (g group) expectCommit(want any, c *pb.Commit) {
 }
 
 // stage uploads the edits of c as 5-byte chunks, and makes c refer to the chunks instead.
-func (g group) stage(c *pb.Commit) *pb.Commit {
+func (g testCatalog) stage(c *pb.Commit) *pb.Commit {
 	for part := range slices.Chunk(must((&pb.Commit{Edits: c.Edits}).MarshalVT()), 5) {
 		g.do(OpStage, &pb.Chunk{Index: c.Chunks, Data: part})
 		c.Chunks++
@@ -72,7 +72,7 @@ func (g group) stage(c *pb.Commit) *pb.Commit {
 }
 
 // advance advances shard time and expires the rows that are due.
-func (g group) advance(d fsm.Time) {
+func (g testCatalog) advance(d fsm.Time) {
 	g.Now += d
 	g.Sweep()
 }
@@ -137,7 +137,7 @@ func (m *model) compare(t *rapid.T, rows *fsm.View) {
 
 func TestCommitsMatchModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		g := newGroup(t)
+		g := newTestCatalog(t)
 		m := &model{history: make(map[string][]*pb.Version)}
 		for range 40 {
 			c := &pb.Commit{Base: m.revision - rapid.Uint32Max(m.revision).Draw(t, "lag"), Isolation: pb.Isolation(rapid.IntRange(0, 1).Draw(t, "isolation"))}
@@ -167,8 +167,8 @@ func TestCommitsMatchModel(t *testing.T) {
 	})
 }
 
-func TestStaleWriterReservationBlocksWritesButNotKills(t *testing.T) {
-	g := newGroup(t)
+func TestReservationBlocksOtherWritersButNotKillSwitch(t *testing.T) {
+	g := newTestCatalog(t)
 	g.expectCommit(1, &pb.Commit{Edits: edit("a", "x")})
 	g.expectCommit(2, &pb.Commit{Base: 1, Edits: edit("b", "x"), Isolation: wholeSet})
 	g.expectCommit("stale", &pb.Commit{Writer: 7, Edits: edit("b", "y")})
@@ -183,7 +183,7 @@ func TestStaleWriterReservationBlocksWritesButNotKills(t *testing.T) {
 }
 
 func TestCommitIsStaleIfParentChanged(t *testing.T) {
-	g := newGroup(t)
+	g := newTestCatalog(t)
 	g.capacity.Sets = 2
 	g.expectCommit(1, &pb.Commit{Edits: edit("a", "x")})
 	g.expectCommit("stale", &pb.Commit{Set: "2", Parent: "s", Edits: edit("a", "x")})
@@ -191,7 +191,7 @@ func TestCommitIsStaleIfParentChanged(t *testing.T) {
 }
 
 func TestFullClusterRejectsOnlyGrowth(t *testing.T) {
-	g := newGroup(t)
+	g := newTestCatalog(t)
 	g.capacity.Items = 1
 	g.capacity.Bytes = 3
 	g.expectCommit(1, &pb.Commit{Edits: edit("a", "x")})
@@ -206,7 +206,7 @@ func TestFullClusterRejectsOnlyGrowth(t *testing.T) {
 }
 
 func TestItemHistoryIsBounded(t *testing.T) {
-	g := newGroup(t)
+	g := newTestCatalog(t)
 	for base := range uint32(maxVersions + 1) {
 		g.expectCommit(base+1, &pb.Commit{Base: base, Edits: edit("a", "x")})
 	}
@@ -217,7 +217,7 @@ func TestItemHistoryIsBounded(t *testing.T) {
 }
 
 func TestChunksAndIdempotencyRecordsExpire(t *testing.T) {
-	g := newGroup(t)
+	g := newTestCatalog(t)
 	g.expectCommit(1, &pb.Commit{Request: "r", Edits: edit("a", "x")})
 	g.expectCommit(1, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
 
@@ -237,7 +237,7 @@ func TestEncodingsDoNotChange(t *testing.T) {
 }
 
 func TestEmptySetReleasesCapacityAfterTombstonesExpire(t *testing.T) {
-	g := newGroup(t)
+	g := newTestCatalog(t)
 	g.expectCommit(1, &pb.Commit{Edits: edit("a", "x")})
 	g.expectCommit(2, &pb.Commit{Base: 1, Edits: edit("a", "")})
 
@@ -273,7 +273,7 @@ func TestStageEnforcesFairSharePerOwner(t *testing.T) {
 
 // compareEncodings compares an encoded commit, and the rows stored at a feature level, with golden files.
 func compareEncodings(t *testing.T, level int, file string) {
-	g := newGroup(t)
+	g := newTestCatalog(t)
 	g.Level = level
 
 	c := &pb.Commit{

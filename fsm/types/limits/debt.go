@@ -51,7 +51,7 @@ func windowsAfter(t fsm.Time, n int64, window fsm.Millis) fsm.Time {
 
 // charge takes n tokens now, even if that exceeds the limit.
 func (r *row) charge(p *Params, now fsm.Time, n int64) {
-	if st, ok := r.state.(debtState); ok && !p.oldRules {
+	if st, ok := r.state.(debtState); ok && !p.belowRulesLevel {
 		st.charge(p, now, n)
 	} else {
 		r.state.take(now, n)
@@ -61,15 +61,15 @@ func (r *row) charge(p *Params, now fsm.Time, n int64) {
 // dropPaidDebt drops a debt that has been paid off under the rules of the last command. Otherwise, new rules would be
 // applied retroactively to the time since then, and could revive the debt.
 func (r *row) dropPaidDebt(now fsm.Time) {
-	if r.debt() != nil && now >= r.expires && len(r.holds) == 0 {
+	if r.outstandingDebt() != nil && now >= r.expires && len(r.holds) == 0 {
 		// Reset to no algorithm instead of r.alg. Otherwise, if the next command changed the algorithm, advance would try to
 		// carry usage over from a new state whose window has not been initialized.
 		r.restart(0)
 	}
 }
 
-// debt returns the counter's debt, or nil if nothing is owed or the algorithm is not a window algorithm.
-func (r *row) debt() *debt {
+// outstandingDebt returns the counter's debt, or nil if nothing is owed or the algorithm is not a window algorithm.
+func (r *row) outstandingDebt() *debt {
 	if st, ok := r.state.(debtState); ok && st.debts().owed > 0 {
 		return st.debts()
 	}

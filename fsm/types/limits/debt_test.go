@@ -131,7 +131,7 @@ func TestAlgorithmChangeDoesNotRevivePaidDebt(t *testing.T) {
 	}
 }
 
-func TestRejectedReserveDoesNotModifyCachedRowWithPaidDebt(t *testing.T) {
+func TestRejectedReserveLeavesCachedRowUnchanged(t *testing.T) {
 	s := newShard(t)
 	paid := tenPerSecond(SlidingWindow)
 	full := limit(2, params(FixedWindow, MaxRate, 1000))
@@ -144,7 +144,7 @@ func TestRejectedReserveDoesNotModifyCachedRowWithPaidDebt(t *testing.T) {
 	}
 
 	for range MaxListLength / len(calls) {
-		s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}})
+		s.applyEntry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}})
 	}
 
 	s.now += 20_000

@@ -223,14 +223,14 @@ func TestAlgorithmNamesCanBeParsed(t *testing.T) {
 func fuzz(f *testing.F, kind string) {
 	fsmtest.Fuzz(f, codecs()[kind], func(e encoder) {
 		if r, ok := e.(*row); ok {
-			exercise(r)
+			takeWithEachAlgorithm(r)
 		}
 	})
 }
 
-// exercise runs a take with each algorithm on a copy of r, to check that any row that decodes successfully can be used without
+// takeWithEachAlgorithm runs a take with each algorithm on a copy of r, to check that any row that decodes successfully can be used without
 // a panic.
-func exercise(r *row) {
+func takeWithEachAlgorithm(r *row) {
 	for _, a := range everyAlgorithm {
 		again, err := decodeRow(r.Append(nil))
 		if err != nil {

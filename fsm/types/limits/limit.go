@@ -84,9 +84,9 @@ type Params struct {
 	// Zoned.
 	Begin  fsm.Time
 	Before fsm.Millis
-	// oldRules selects the behaviour of feature levels below fsm.RulesLevel: window algorithms do not carry excess usage (debt)
+	// belowRulesLevel selects the behaviour of feature levels below fsm.RulesLevel: window algorithms do not carry excess usage (debt)
 	// into later windows, and SlidingWindow rounds the weighted count of the previous window up instead of down.
-	oldRules bool
+	belowRulesLevel bool
 }
 
 // Upper bounds for Params. MaxWindow is in milliseconds.

@@ -61,8 +61,8 @@ func (s *shard) apply(m *fsm.Machine, log []fsm.LogEntry) []fsm.Outcome {
 	return outs
 }
 
-// entry applies e at s.now to both machines, and fails the test if their stores or results differ.
-func (s *shard) entry(e fsm.Entry) fsm.Outcome {
+// applyEntry applies e at s.now to both machines, and fails the test if their stores or results differ.
+func (s *shard) applyEntry(e fsm.Entry) fsm.Outcome {
 	s.t.Helper()
 	s.index++
 	e.Time = s.now
@@ -98,7 +98,7 @@ func call(op uint8, e encoder) fsm.Call { return fsm.Call{Type: TypeID, Op: op, 
 // do executes one command in its own log entry.
 func (s *shard) do(op uint8, req encoder) fsm.Result {
 	s.t.Helper()
-	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(op, req)}}}})
+	out := s.applyEntry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(op, req)}}}})
 	return out.Frames[0].Results[0]
 }
 
@@ -145,7 +145,7 @@ func (s *shard) reset(keys ...Key) uint32 {
 // peek queries the state at s.now, after advancing shard time to it.
 func (s *shard) peek(weight uint32, limits ...Limit) TakeResult {
 	s.t.Helper()
-	s.entry(fsm.Entry{Kind: fsm.NoopEntry})
+	s.applyEntry(fsm.Entry{Kind: fsm.NoopEntry})
 	results, _, err := s.reg.Query(s.liveStore.View(), []fsm.Call{call(OpPeek, &TakeRequest{weight, limits})})
 	if err != nil {
 		s.t.Fatalf("peek: %v", err)
@@ -153,7 +153,7 @@ func (s *shard) peek(weight uint32, limits ...Limit) TakeResult {
 	return decoded(s, results[0], DecodeTakeResult)
 }
 
-func (s *shard) sweep() { s.t.Helper(); s.entry(fsm.Entry{Kind: fsm.Sweep}) }
+func (s *shard) sweep() { s.t.Helper(); s.applyEntry(fsm.Entry{Kind: fsm.Sweep}) }
 
 // check verifies the invariants of all stored counters.
 func (s *shard) check() {

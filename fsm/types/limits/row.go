@@ -132,9 +132,9 @@ func (r *row) advance(p *Params, now fsm.Time) {
 // in debt it returns MaxRate, so that the new algorithm starts with no free tokens.
 func (r *row) carried(now fsm.Time) int64 {
 	switch {
-	case r.alg == 0, r.debt() != nil && now >= r.expires:
+	case r.alg == 0, r.outstandingDebt() != nil && now >= r.expires:
 		return 0
-	case r.debt() != nil:
+	case r.outstandingDebt() != nil:
 		return MaxRate
 	}
 	return max(r.state.carried(now, r.expires)-r.outstanding(), 0)
@@ -279,7 +279,7 @@ func (r *row) migrateHolds(p *Params, now fsm.Time) {
 // may be used in the last moment of the lease and refill only after that, and a reservation can be charged as long as
 // it exists.
 func (r *row) unusedAt(p *Params, now fsm.Time) fsm.Time {
-	end := max(r.state.unusedAt(p, now), r.lastHold())
+	end := max(r.state.unusedAt(p, now), r.lastHoldExpiry())
 	if w, ok := r.state.(*fixedWindow); ok && len(r.holds) > 0 {
 		return max(end, w.end)
 	}
@@ -320,16 +320,16 @@ func (r *row) expireHolds(now fsm.Time) {
 	r.keepOverdue(expiredReservations, now)
 }
 
-// lastHold returns when the last hold expires, or 0 if there is none.
-func (r *row) lastHold() fsm.Time {
+// lastHoldExpiry returns when the last hold expires, or 0 if there is none.
+func (r *row) lastHoldExpiry() fsm.Time {
 	if n := len(r.holds); n > 0 {
 		return r.holds[n-1].until
 	}
 	return 0
 }
 
-// activeHolds returns the number of holds that have not expired.
-func (r *row) activeHolds(now fsm.Time) int {
+// numActiveHolds returns the number of holds that have not expired.
+func (r *row) numActiveHolds(now fsm.Time) int {
 	ended := sort.Search(len(r.holds), func(i int) bool { return r.holds[i].until > now })
 	return len(r.holds) - ended
 }
@@ -359,7 +359,7 @@ func (r *row) Append(dst []byte) []byte {
 	if r.home.Known {
 		head |= rowHasHome
 	}
-	if r.debt() != nil {
+	if r.outstandingDebt() != nil {
 		head |= rowHasDebt
 	}
 
@@ -391,7 +391,7 @@ func (r *row) Append(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, uint64(bucket.capacity().forgiven))
 	}
 
-	if d := r.debt(); d != nil {
+	if d := r.outstandingDebt(); d != nil {
 		dst = binary.AppendVarint(binary.AppendUvarint(dst, uint64(d.owed)), int64(d.due))
 	}
 	if r.rules != nil {
@@ -561,8 +561,8 @@ func check(r kv.Reader, _ fsm.Time) error {
 		}
 
 		r := stored.(*row)
-		if r.lastHold() > r.expires {
-			return fmt.Errorf("counter %x expires at %d, before its last hold at %d", it.Key(), r.expires, r.lastHold())
+		if r.lastHoldExpiry() > r.expires {
+			return fmt.Errorf("counter %x expires at %d, before its last hold at %d", it.Key(), r.expires, r.lastHoldExpiry())
 		}
 
 		if c, ok := r.state.(*concurrency); ok {

@@ -203,7 +203,7 @@ func TestHoldsOfOneEntryHaveDifferentIDs(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(TokenBucket, 10, longWindow))
 	req := &ReserveRequest{TTL: 1000, TakeRequest: TakeRequest{1, []Limit{l}}}
-	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(OpReserve, req), call(OpReserve, req)}}}})
+	out := s.applyEntry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(OpReserve, req), call(OpReserve, req)}}}})
 
 	first := decoded(s, out.Frames[0].Results[0], DecodeTakeResult)
 	second := decoded(s, out.Frames[0].Results[1], DecodeTakeResult)

@@ -47,7 +47,7 @@ func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 // rounded down, so that a client that sends evenly spaced requests below the rate is never denied.
 func (w *slidingWindow) weighted(p *Params) int64 {
 	left := w.window - int64(w.now-w.start)
-	if p.oldRules {
+	if p.belowRulesLevel {
 		return mulDivUp(w.prev, left, w.window)
 	}
 	return mulDiv(w.prev, left, w.window)
@@ -89,7 +89,7 @@ func (w *slidingWindow) used(p *Params) int64 { return w.weighted(p) + w.cur + w
 
 func (w *slidingWindow) carried(now, _ fsm.Time) int64 {
 	w.advance(&Params{Window: w.window}, now, 0)
-	return w.used(&Params{oldRules: true})
+	return w.used(&Params{belowRulesLevel: true})
 }
 
 func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time {
@@ -124,7 +124,7 @@ func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Ti
 	// The weight of prev falls as the window passes. left is the time that remains in the window when the weighted prev
 	// first fits within the headroom.
 	left := mulDivUp(headroom+1, w.window, prev) - 1
-	if p.oldRules {
+	if p.belowRulesLevel {
 		left = mulDiv(headroom, w.window, prev)
 	}
 	return start + fsm.Time(w.window-left)

@@ -181,7 +181,7 @@ func (d *decision) results(weight int64, buf []LimitResult) []LimitResult {
 		results[i] = LimitResult{
 			Policy: l.Policy, Shadow: l.Shadow, Denied: d.short[i],
 			Remaining: clampUint32(r.state.free(&l.Params)), Used: clampUint32(r.state.used(&l.Params)),
-			ResetIn: int64(max(r.state.unusedAt(&l.Params, d.now), r.slotEnd()) - d.now),
+			ResetIn: int64(max(r.state.unusedAt(&l.Params, d.now), r.lastSlotExpiry()) - d.now),
 		}
 
 		if d.short[i] {
@@ -196,10 +196,10 @@ func (d *decision) results(weight int64, buf []LimitResult) []LimitResult {
 	return results
 }
 
-// slotEnd returns when the last held slot of a concurrency limit expires, or 0 for other algorithms.
-func (r *row) slotEnd() fsm.Time {
+// lastSlotExpiry returns when the last held slot of a concurrency limit expires, or 0 for other algorithms.
+func (r *row) lastSlotExpiry() fsm.Time {
 	if r.alg == Concurrency {
-		return r.lastHold()
+		return r.lastHoldExpiry()
 	}
 	return 0
 }
@@ -222,7 +222,7 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 		}
 
 		d.rows[i] = r
-		limits[i].oldRules = tx.Level() < fsm.RulesLevel
+		limits[i].belowRulesLevel = tx.Level() < fsm.RulesLevel
 	}
 	return nil
 }
@@ -233,7 +233,7 @@ func (d *decision) store(tx *fsm.Tx, taken bool) {
 	for i := range d.limits {
 		l := &d.limits[i]
 		r := d.rows[i]
-		charged := (taken && !d.short[i]) || d.countsDenied(i)
+		charged := (taken && !d.short[i]) || d.chargesDenied(i)
 		if !r.stored && !charged {
 			continue
 		}
@@ -252,20 +252,20 @@ func (d *decision) store(tx *fsm.Tx, taken bool) {
 // saveRules saves p in the row while the counter has holds, because the command that settles a hold carries no rules.
 func (r *row) saveRules(p *Params) {
 	switch {
-	case len(r.holds) == 0 || p.Algorithm == Concurrency || p.oldRules:
+	case len(r.holds) == 0 || p.Algorithm == Concurrency || p.belowRulesLevel:
 		r.rules = nil
 	case r.rules == nil || *r.rules != *p:
 		r.rules = new(*p)
 	}
 }
 
-// countsDenied reports whether limit i denied the request and charges denied requests; see Limit.CountDenied.
-func (d *decision) countsDenied(i int) bool { return d.short[i] && d.limits[i].CountDenied }
+// chargesDenied reports whether limit i denied the request and charges denied requests; see Limit.CountDenied.
+func (d *decision) chargesDenied(i int) bool { return d.short[i] && d.limits[i].CountDenied }
 
 // chargeDenied charges weight tokens to each limit that denied the request and has CountDenied set.
 func (d *decision) chargeDenied(weight int64) {
 	for i := range d.limits {
-		if d.countsDenied(i) && d.limits[i].Algorithm != Concurrency {
+		if d.chargesDenied(i) && d.limits[i].Algorithm != Concurrency {
 			d.rows[i].state.take(d.now, weight)
 		}
 	}
@@ -279,7 +279,7 @@ func (d *decision) checkHoldLimit(n int64) error {
 		if n > 0 && d.limits[i].Algorithm == Concurrency {
 			continue
 		}
-		if r.activeHolds(d.now) >= MaxListLength {
+		if r.numActiveHolds(d.now) >= MaxListLength {
 			return fsm.Errorf(fsm.Exhausted, "a counter has %d reservations, leases or slots already", MaxListLength)
 		}
 	}

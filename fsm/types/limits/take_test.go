@@ -253,7 +253,7 @@ func TestResetClearsUsageAndReservations(t *testing.T) {
 }
 
 // For any sequence of commands and rules, a machine that stays open and one that is reopened for each entry must store the
-// same rows and return the same results. shard.entry makes the comparison.
+// same rows and return the same results. shard.applyEntry makes the comparison.
 func TestReopenedMachineMatchesLongRunningMachine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := newShard(t)

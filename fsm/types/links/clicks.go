@@ -47,8 +47,8 @@ func firstHour(length, hour uint32) uint32 {
 
 func prefixed(prefix byte, key string) []byte { return append([]byte{prefix}, key...) }
 
-// keptHours returns how many hours a period of the given length is retained after the end of its day.
-func keptHours(h *pb.Head, length uint32) int64 {
+// retentionHours returns how many hours a period of the given length is retained after the end of its day.
+func retentionHours(h *pb.Head, length uint32) int64 {
 	days := h.GetRetentionDays()
 	if length == oneHour {
 		days = min(days, maxHourlyRetentionDays)
@@ -58,15 +58,15 @@ func keptHours(h *pb.Head, length uint32) int64 {
 
 // expiryOf returns the expiry time of the period of the given length that contains hour.
 func expiryOf(h *pb.Head, length, hour uint32) fsm.Time {
-	return fsm.Time((int64(firstHour(oneDay, hour)) + oneDay + keptHours(h, length)) * hourMillis)
+	return fsm.Time((int64(firstHour(oneDay, hour)) + oneDay + retentionHours(h, length)) * hourMillis)
 }
 
-// keptFrom returns the first hour for which periods of the given length are still retained.
-func keptFrom(h *pb.Head, length uint32, now fsm.Time) uint32 {
+// firstRetainedHour returns the first hour for which periods of the given length are still retained.
+func firstRetainedHour(h *pb.Head, length uint32, now fsm.Time) uint32 {
 	if h.GetRetentionDays() == 0 { // the retention is unknown until the next batch of clicks, so treat all periods as retained
 		h = &pb.Head{RetentionDays: math.MaxUint32}
 	}
-	return firstHour(oneDay, uint32(max(0, int64(now)/hourMillis-keptHours(h, length))))
+	return firstHour(oneDay, uint32(max(0, int64(now)/hourMillis-retentionHours(h, length))))
 }
 
 // record appends a batch of clicks to their links. It skips links that no longer exist.
@@ -77,7 +77,7 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 	}
 
 	for _, c := range req.Links {
-		err := changeByRef(tx, c.Ref, func(l *pb.Link) error {
+		err := updateClicksByRef(tx, c.Ref, func(l *pb.Link) error {
 			l.Clicks = SaturatingAdd(l.Clicks, c.Uncounted)
 			p := l.Private
 			p.RecentVisits = append(p.RecentVisits, c.Visits...)
@@ -88,7 +88,7 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 			// Schedule a rollup, so that the visits of a rarely clicked link do not outlive the retention.
 			if !p.FoldScheduled {
 				p.FoldScheduled = true
-				tx.ExpireAt(prefixed(prefixRollup, refKey(c.Ref)), tx.Now()+fsm.Time(keptHours(head, oneHour)*hourMillis))
+				tx.ExpireAt(prefixed(prefixRollup, refKey(c.Ref)), tx.Now()+fsm.Time(retentionHours(head, oneHour)*hourMillis))
 			}
 			return nil
 		})
@@ -100,9 +100,9 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
-// changeByRef calls change to update a link's click data in place, without advancing the revision. It does nothing if the
+// updateClicksByRef calls change to update a link's click data in place, without advancing the revision. It does nothing if the
 // link does not exist. The link passed to change always has a private part.
-func changeByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
+func updateClicksByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
 	key := codeKey(ref.Domain, ref.FirstCode)
 	l, err := rows.GetNoCopy(tx, key)
 	if err == nil && (l == nil || pointerOf(l) != nil || l.Private.GetId() != ref.Id) {
@@ -282,7 +282,7 @@ func sweepRecent(tx *fsm.Tx, key string) error {
 		return err
 	}
 
-	return changeByRef(tx, ref, func(l *pb.Link) error {
+	return updateClicksByRef(tx, ref, func(l *pb.Link) error {
 		l.Private.FoldScheduled = false
 		return rollUp(tx, head, l)
 	})

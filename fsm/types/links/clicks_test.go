@@ -121,7 +121,7 @@ func TestDeletionLeavesNoPeriods(t *testing.T) {
 	}
 }
 
-func TestDeleteStatsKeepsCounterOfLimitedLink(t *testing.T) {
+func TestDeleteStatsKeepsClickCountOfLinkWithClickLimit(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a", MaxClicks: new(uint32(2))}))
 	recordHourlyClicks(t, s, ref, 2)

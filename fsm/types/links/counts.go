@@ -20,13 +20,13 @@ const (
 	maxCountedInBackfill = 20_000
 )
 
-// foreignSlots returns the number of hash slots outside s. This number grows with every split, so each count stores it to
+// numSlotsOutside returns the number of hash slots outside s. This number grows with every split, so each count stores it to
 // detect whether the shard has split since the count was taken.
-func foreignSlots(s fsm.SlotRange) uint32 { return math.MaxUint16 - uint32(s.Last-s.First) }
+func numSlotsOutside(s fsm.SlotRange) uint32 { return math.MaxUint16 - uint32(s.Last-s.First) }
 
 // isExact reports whether a count, which may be nil, is accurate for a shard with the given slots.
 func isExact(c *pb.Count, s fsm.SlotRange) bool {
-	return c == nil || (c.ForeignSlots == foreignSlots(s) && len(c.CountedTo) == 0)
+	return c == nil || (c.ForeignSlots == numSlotsOutside(s) && len(c.CountedTo) == 0)
 }
 
 // adjustCount adds delta to the count of a term that has gained or lost the link at position. Reuse terms are not counted.
@@ -40,7 +40,7 @@ func adjustCount(tx *fsm.Tx, term string, position []byte, delta int32) error {
 		return err
 	}
 	if c == nil {
-		c = &pb.Count{ForeignSlots: foreignSlots(tx.Slots())}
+		c = &pb.Count{ForeignSlots: numSlotsOutside(tx.Slots())}
 	}
 
 	c.Links += uint32(delta)
@@ -68,8 +68,8 @@ func recount(r message.Reader, s fsm.SlotRange, term string, c *pb.Count, limit 
 	}
 
 	// Start over if the shard has split since the count began.
-	if c.ForeignSlots != foreignSlots(s) {
-		c.ForeignSlots = foreignSlots(s)
+	if c.ForeignSlots != numSlotsOutside(s) {
+		c.ForeignSlots = numSlotsOutside(s)
 		c.Counted = 0
 		c.CountedTo = nil
 	}

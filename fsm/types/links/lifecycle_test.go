@@ -136,7 +136,7 @@ func TestLinkWithPastExpiryIsRetainedFor30Days(t *testing.T) {
 	}
 }
 
-func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
+func TestChangingExpiryDoesNotLeakExpiryIndexEntries(t *testing.T) {
 	s := messagetest.New(t, Type())
 	begin := s.Now
 	mustInsert(t, s, &pb.Link{ShortCode: "sale", LongUrl: target, ExpiresAt: timestamp(begin + 1000)})

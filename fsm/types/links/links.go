@@ -296,7 +296,7 @@ func erase(tx *fsm.Tx, req *pb.Erase) (*pb.Erased, error) {
 
 	// After a split, the user's link count may be too high and never reach 0. Delete its row explicitly, because the key
 	// contains the user's id.
-	if !resp.More && foreignSlots(tx.Slots()) > 0 {
+	if !resp.More && numSlotsOutside(tx.Slots()) > 0 {
 		counts.Delete(tx, userTerm(req.UserId))
 	}
 	return resp, nil

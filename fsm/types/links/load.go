@@ -31,9 +31,9 @@ func statsIDIn(slot uint16, number uint64) uint64 {
 // homeSlot returns the slot in which a link is stored.
 func homeSlot(l *pb.Link) uint16 { return routing.Slot(RefOf(l).FirstCode) }
 
-// movedKey returns the key of a temporary row that maps an inherited stats id to its new one. Links are loaded before
+// statsIDMappingKey returns the key of a temporary row that maps an inherited stats id to its new one. Links are loaded before
 // periods, so a period without such a row belongs to another shard or to a deleted link.
-func movedKey(from fsm.Origin, old uint64) []byte {
+func statsIDMappingKey(from fsm.Origin, old uint64) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint16([]byte{prefixMoved}, from.First), old)
 }
 
@@ -127,8 +127,8 @@ func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 
 	if old := l.Private.StatsId; old != 0 && old&statsHasSlot == 0 {
 		l.Private.StatsId = statsIDIn(homeSlot(l), old)
-		tx.Set(movedKey(from, old), binary.BigEndian.AppendUint64(nil, l.Private.StatsId))
-		tx.ExpireAt(movedKey(from, old), tx.Now()+expiredRetention)
+		tx.Set(statsIDMappingKey(from, old), binary.BigEndian.AppendUint64(nil, l.Private.StatsId))
+		tx.ExpireAt(statsIDMappingKey(from, old), tx.Now()+expiredRetention)
 	}
 
 	rows.PutNoCopy(tx, key, l)
@@ -153,7 +153,7 @@ func loadPeriod(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return err
 	}
 
-	moved, err := tx.Get(movedKey(from, id))
+	moved, err := tx.Get(statsIDMappingKey(from, id))
 	if errors.Is(err, kv.ErrNotFound) {
 		return nil
 	}

@@ -25,7 +25,7 @@ func listPeriods(v *fsm.View, req *pb.PeriodsQuery) (*pb.Periods, error) {
 		return nil, err
 	}
 
-	resp := &pb.Periods{LinkClicks: l.GetClicks(), KeptFrom: keptFrom(head, oneDay, v.Now())}
+	resp := &pb.Periods{LinkClicks: l.GetClicks(), KeptFrom: firstRetainedHour(head, oneDay, v.Now())}
 	if req.AllTime {
 		if resp.AllTime, err = periods.Get(v, periodKey(id, allTime, 0)); err != nil {
 			return nil, err
@@ -40,7 +40,7 @@ func listPeriods(v *fsm.View, req *pb.PeriodsQuery) (*pb.Periods, error) {
 	from := max(req.FromHour, resp.KeptFrom)
 	hourlyFrom := req.ToHour
 	if req.Hourly {
-		hourlyFrom = min(hourlyFrom, keptFrom(head, oneHour, v.Now()))
+		hourlyFrom = min(hourlyFrom, firstRetainedHour(head, oneHour, v.Now()))
 	}
 
 	if err := appendPeriods(v, resp, id, visits, oneDay, from, hourlyFrom); err != nil || resp.NextHour != 0 {

@@ -22,7 +22,7 @@ const (
 	prefixIndex  = 'i' // term, 0, Position of a link; no value
 	prefixCount  = 'n' // term
 	prefixPeriod = 's' // see periodKey
-	prefixMoved  = 'm' // see movedKey
+	prefixMoved  = 'm' // see statsIDMappingKey
 	prefixRollup = 'f' // refKey; only in the expiry index
 	prefixPurge  = 'p' // periodKey; only in the expiry index
 )

@@ -104,7 +104,7 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 		}
 
 		segments.PutNoCopy(tx, segmentKey(scope, s), s)
-		countBytes(m, int64(s.Bytes))
+		addStoredBytes(m, int64(s.Bytes))
 		if s.Level == 0 {
 			m.Longest = max(m.Longest, s.MaxTime-s.MinTime)
 		}
@@ -116,7 +116,7 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 			return err
 		}
 
-		countBytes(m, -int64(stored.GetBytes()))
+		addStoredBytes(m, -int64(stored.GetBytes()))
 		segments.Delete(tx, segmentKey(scope, s))
 		if err := blobs.Drop(tx, s.Blob); err != nil {
 			return err
@@ -160,7 +160,7 @@ func markCompacted(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 		m.OpenedAt = 0
 	}
 
-	trimLater(tx, req.Partition, m)
+	scheduleTrim(tx, req.Partition, m)
 	return nil
 }
 
@@ -191,7 +191,7 @@ func deleteMetric(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	}
 
 	metrics.PutNoCopy(tx, string(req.Partition), m)
-	trimLater(tx, req.Partition, m)
+	scheduleTrim(tx, req.Partition, m)
 	tx.ExpireAt(metricKey(req.Partition), tx.Now())
 	return &state.Empty{}, nil
 }

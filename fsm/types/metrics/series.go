@@ -62,7 +62,7 @@ func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
 			return nil, err
 		case old != nil && !bytes.Equal(old.Labels, wanted.Labels):
 			resp.Taken = append(resp.Taken, wanted.Id)
-		case !isActive(m, old) && ActiveSeries(m, m.ActiveHour)+weightOf(wanted) > req.MaxSeries:
+		case !isActive(m, old) && ActiveSeries(m, m.ActiveHour)+cardinalityWeight(wanted) > req.MaxSeries:
 			resp.Refused = append(resp.Refused, wanted.Id)
 		default:
 			series.PutNoCopy(tx, seriesKey(scope, wanted.Id), renew(m, old, wanted))
@@ -124,8 +124,8 @@ func ActiveSeries(m *state.Metric, hour int32) (n uint32) {
 	return n
 }
 
-// weightOf returns how much a series counts against the cardinality limit: its label size in KiB, rounded up.
-func weightOf(s *state.Series) uint32 { return uint32(max(len(s.Labels)+1023, 1024) / 1024) }
+// cardinalityWeight returns how much a series counts against the cardinality limit: its label size in KiB, rounded up.
+func cardinalityWeight(s *state.Series) uint32 { return uint32(max(len(s.Labels)+1023, 1024) / 1024) }
 
 func isActive(m *state.Metric, s *state.Series) bool {
 	return s != nil && m.ActiveHour-s.DeclaredHour < activeHours
@@ -138,12 +138,12 @@ func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 		// Remove the series from the hour in which it was last counted. If shard time was set back, that hour may be in the future
 		// and its count may be missing, so clamp both the index and the subtraction.
 		i := max(m.ActiveHour-old.DeclaredHour, 0)
-		m.Active[i] -= min(m.Active[i], weightOf(old))
+		m.Active[i] -= min(m.Active[i], cardinalityWeight(old))
 	}
 
-	m.Active[0] += weightOf(wanted)
+	m.Active[0] += cardinalityWeight(wanted)
 	if old == nil {
-		countBytes(m, seriesBytes(wanted))
+		addStoredBytes(m, seriesBytes(wanted))
 	}
 	if old == nil || wanted.FirstHour < old.FirstHour || wanted.LastHour > old.LastHour {
 		m.SeriesVersion++
@@ -197,7 +197,7 @@ func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 		series.Delete(tx, key)
 	}
 
-	countBytes(m, -freed)
+	addStoredBytes(m, -freed)
 	m.SeriesVersion += uint64(len(expiredKeys))
 	if resp.Next == nil {
 		m.FirstHour = min(max(m.FirstHour, req.BeforeHour), m.LastHour)

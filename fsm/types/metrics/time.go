@@ -18,8 +18,8 @@ const compactedPageTTL = 5 * Minute
 // first page to keep. No row has such a key.
 const trimPrefix = 'x'
 
-// trimLater schedules the deletion of the metric's compacted pages after compactedPageTTL.
-func trimLater(tx *fsm.Tx, partition []byte, m *state.Metric) {
+// scheduleTrim schedules the deletion of the metric's compacted pages after compactedPageTTL.
+func scheduleTrim(tx *fsm.Tx, partition []byte, m *state.Metric) {
 	tx.ExpireAt(binary.BigEndian.AppendUint64(append([]byte{trimPrefix}, partition...), m.Folded), tx.Now()+compactedPageTTL)
 }
 

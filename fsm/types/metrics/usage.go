@@ -25,8 +25,8 @@ func initialStoredBytes(tx *fsm.Tx) *int64 {
 	return new(int64(0))
 }
 
-// countBytes adds to a metric's stored bytes, unless the metric was created before StoredBytes was introduced.
-func countBytes(m *state.Metric, bytes int64) {
+// addStoredBytes adds to a metric's stored bytes, unless the metric was created before StoredBytes was introduced.
+func addStoredBytes(m *state.Metric, bytes int64) {
 	if m.StoredBytes != nil {
 		m.StoredBytes = new(*m.StoredBytes + bytes)
 	}

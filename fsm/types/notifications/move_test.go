@@ -74,7 +74,7 @@ func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 }
 
 // Raft logs and rows must stay readable, so no field may change its number or its type.
-func TestStoredFieldsStayTheSame(t *testing.T) {
+func TestStoredFieldNumbersAndTypesAreStable(t *testing.T) {
 	messagetest.GoldenFields(t,
 		state.File_holdfast_notificationstate_v1_rows_proto, state.File_holdfast_notificationstate_v1_ops_proto, pb.File_holdfast_notifications_v1_template_proto)
 }

@@ -105,8 +105,8 @@ const (
 	maxTimes         = 10_000 // send times per user, not counting the series that was used last
 )
 
-// countForCaps adds the current time to the user's send history, so that a message counts toward the frequency caps.
-func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
+// recordSendForCaps adds the current time to the user's send history, so that a message counts toward the frequency caps.
+func recordSendForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 	key := userKey(u.Id)
 	now := int64(tx.Now())
 	h, err := histories.GetNoCopy(tx, key)
@@ -147,7 +147,7 @@ func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 	return nil
 }
 
-// refundCap undoes countForCaps for a message that definitely did not arrive.
+// refundCap undoes recordSendForCaps for a message that definitely did not arrive.
 func refundCap(tx *fsm.Tx, user, category, channel string, countedAt int64) error {
 	h, err := histories.GetNoCopy(tx, userKey(user))
 	for _, s := range h.GetSeries() {

@@ -196,7 +196,7 @@ func (m members) begin(u *state.User, req *state.Step) error {
 	countedAt := d.CountedAt
 	if countedAt == 0 && !n.Plan.Mandatory {
 		countedAt = now
-		if err := countForCaps(m.tx, u, n.Plan.Category, m.channel); err != nil {
+		if err := recordSendForCaps(m.tx, u, n.Plan.Category, m.channel); err != nil {
 			return err
 		}
 	}

@@ -21,7 +21,7 @@ func deleteTemplate(tx *fsm.Tx, req *state.TemplateRef) (*state.Empty, error) {
 		return nil, err
 	}
 	if t == nil {
-		return nil, noTemplate(req.Id)
+		return nil, errTemplateNotFound(req.Id)
 	}
 
 	templates.Delete(tx, req.Id)
@@ -36,7 +36,7 @@ func readTemplate(v *fsm.View, req *state.TemplateRef) (t *pb.Template, err erro
 	}
 
 	if err == nil && t == nil {
-		return nil, noTemplate(req.Id)
+		return nil, errTemplateNotFound(req.Id)
 	}
 	return t, err
 }
@@ -46,6 +46,6 @@ func readVersion(v *fsm.View, req *state.TemplateRef) (*state.TemplateRef, error
 	return &state.TemplateRef{Id: req.Id, Version: t.GetVersion()}, err
 }
 
-func noTemplate(id string) error {
+func errTemplateNotFound(id string) error {
 	return fsm.Errorf(fsm.NotFound, "no template %+q: store it first", id)
 }

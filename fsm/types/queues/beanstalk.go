@@ -72,8 +72,8 @@ func beanstalkCommand(f func(*queue, *state.Task, *state.BeanstalkChange) error)
 	}
 }
 
-// wrongState returns the error for any rejected single-task command, because the beanstalk protocol cannot carry a reason.
-func wrongState() error { return fsm.Errorf(fsm.NotFound, "the command does not apply to the job") }
+// errWrongState returns the error for any rejected single-task command, because the beanstalk protocol cannot carry a reason.
+func errWrongState() error { return fsm.Errorf(fsm.NotFound, "the command does not apply to the job") }
 
 // isBeanstalkJob reports whether a task was created by a beanstalk put. Such a task has no group, unique key, labels or dependencies.
 func isBeanstalkJob(t *state.Task) bool { return t.TtrMs > 0 }
@@ -95,11 +95,11 @@ func beanstalkReserve(q *queue, t *state.Task, req *state.BeanstalkChange) error
 	ready := t.State == state.State_READY && len(t.Requires) == 0 && (t.ExpiresAt == 0 || q.now < t.ExpiresAt)
 	eligible := ready || (isBeanstalkJob(t) && kickable(t))
 	if typ := q.findType(t.Type); !eligible || remainingLeases(q.Settings.GetMaxRunning(), q.Leases) == 0 || remainingLeases(typ.MaxRunning, typ.Leases) == 0 {
-		return wrongState()
+		return errWrongState()
 	}
 
 	if fits, err := q.keyBelowLimit(t); !fits || err != nil {
-		return cmp.Or(err, wrongState())
+		return cmp.Or(err, errWrongState())
 	}
 
 	_, err := q.grant(t, &state.LeaseTasks{Worker: req.Worker, Secret: req.Secret})
@@ -115,16 +115,16 @@ func beanstalkDelete(q *queue, t *state.Task, req *state.BeanstalkChange) error 
 			return err
 		}
 	case q.hasValidLease(t), beanstalkState(t) == state.BeanstalkJob_NONE:
-		return wrongState()
+		return errWrongState()
 	case req.Fence != 0 && !isBeanstalkJob(t): // a late completion must not discard the task
-		return wrongState()
+		return errWrongState()
 	}
 	return q.delete(t, byBeanstalk)
 }
 
 func beanstalkRelease(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	if !q.reservedBy(t, req) {
-		return wrongState()
+		return errWrongState()
 	}
 	_, err := release(q.tx, &state.Release{Token: tokenFor(t), DelayMs: req.Delay, Priority: &req.Priority})
 	return err
@@ -132,14 +132,14 @@ func beanstalkRelease(q *queue, t *state.Task, req *state.BeanstalkChange) error
 
 func beanstalkBury(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	if !q.reservedBy(t, req) {
-		return wrongState()
+		return errWrongState()
 	}
 	return q.failAttempt(t, true, 0, change{event: state.Transition_BURIED, by: t.Lease.Worker, edit: func() { t.Priority = req.Priority }})
 }
 
 func beanstalkTouch(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	if !q.reservedBy(t, req) {
-		return wrongState()
+		return errWrongState()
 	}
 	_, err := extend(q.tx, &state.Extend{Token: tokenFor(t)})
 	return err
@@ -149,7 +149,7 @@ func beanstalkTouch(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 func beanstalkAbandon(q *queue, t *state.Task, req *state.BeanstalkChange) error {
 	switch {
 	case t.Fence != req.Fence || !q.hasValidLease(t):
-		return wrongState()
+		return errWrongState()
 	case t.State == state.State_CANCELLED:
 		return q.endCancelled(t)
 	case req.Disconnected: // count the disconnect as a failed attempt, because the job itself may be crashing its workers
@@ -162,12 +162,12 @@ func beanstalkAbandon(q *queue, t *state.Task, req *state.BeanstalkChange) error
 
 func beanstalkKickJob(q *queue, t *state.Task, _ *state.BeanstalkChange) error {
 	if !kickable(t) {
-		return wrongState()
+		return errWrongState()
 	}
 
 	err := q.retry(t, byBeanstalk)
 	if errors.As(err, new(*fsm.Error)) {
-		return wrongState()
+		return errWrongState()
 	}
 	return err
 }
@@ -284,7 +284,7 @@ func (q *queue) firstIn(s state.BeanstalkJob_State) (*state.Task, error) {
 				consider(q.laneSet(typ, lane).First(q.r))
 			}
 			if lane.GetKeyed() > lane.GetHeld() {
-				consider(q.firstKeyed(typ, lane))
+				consider(q.firstKeyedTask(typ, lane))
 			}
 		}
 	}

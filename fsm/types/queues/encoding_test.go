@@ -11,7 +11,7 @@ import (
 )
 
 // Replicas of different builds compare hashes of their rows, so the same commands must always write the same bytes.
-func TestRowsOfQueueDoNotChange(t *testing.T) {
+func TestQueueRowEncodingsAreStable(t *testing.T) {
 	compareRows(t, fsm.MinLevel, "rows.txt")
 	compareRows(t, fsm.FairShareLevel, "rows-level6.txt")
 }
@@ -42,7 +42,7 @@ func compareRows(t *testing.T, level int, file string) {
 	fsmtest.GoldenFile(t, file, rows+"\n"+u.Dump())
 }
 
-func TestCommandsOnQueueDoNotChange(t *testing.T) {
+func TestQueueCommandEncodingsAreStable(t *testing.T) {
 	pairs := []*state.Pair{{Key: "k", Value: "v"}}
 	token := &state.Token{Id: 1, Queue: "q", Fence: 2, Secret: []byte("s")}
 

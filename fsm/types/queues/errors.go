@@ -20,13 +20,13 @@ const ExpiresBeforeStart = "the task would expire before it is due: expires_in c
 // These texts are stored in the error field of tasks. Unlike the messages of rejected commands, they can only change with a new
 // feature level.
 const (
-	storedNoLane     = "a queue can have 1000 combinations of task type and required labels: use fewer, or delete old tasks"
-	storedExpiry     = "the lease expired"
-	storedTimeout    = "the attempt reached its timeout"
-	storedDisconnect = "the connection of the worker was closed"
-	storedVisible    = "the consumer made the message visible again"
-	storedReplaced   = "replaced by task "
-	storedDuplicate  = "duplicate task: its unique key is held by task "
+	storedTooManyLanes = "a queue can have 1000 combinations of task type and required labels: use fewer, or delete old tasks"
+	storedExpiry       = "the lease expired"
+	storedTimeout      = "the attempt reached its timeout"
+	storedDisconnect   = "the connection of the worker was closed"
+	storedVisible      = "the consumer made the message visible again"
+	storedReplaced     = "replaced by task "
+	storedDuplicate    = "duplicate task: its unique key is held by task "
 )
 
 // LeaseLost returns the error for a token that is not valid for the task.

@@ -318,8 +318,8 @@ func (q *queue) serveKey(s *state.Share, heads []laneHead) (*state.Task, error) 
 	return q.task(first.Head)
 }
 
-// firstKeyed returns the priority and the id of the next task with a key in a lane. It ignores the keys that are held.
-func (q *queue) firstKeyed(typ *state.TaskType, lane *state.Lane) (ordered.Key, bool, error) {
+// firstKeyedTask returns the priority and the id of the next task with a key in a lane. It ignores the keys that are held.
+func (q *queue) firstKeyedTask(typ *state.TaskType, lane *state.Lane) (ordered.Key, bool, error) {
 	k, found, err := q.turnSet(typ.Name, lane.Number).First(q.r)
 	if !found {
 		return k, false, err

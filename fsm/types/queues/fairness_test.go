@@ -54,7 +54,7 @@ func TestPriorityOverridesFairnessRotation(t *testing.T) {
 	q.wantKeys("ccabab")
 }
 
-func TestFairnessKeyGainsNoShareFromMoreTaskTypes(t *testing.T) {
+func TestFairnessKeyGetsNoExtraTurnsFromMoreTaskTypes(t *testing.T) {
 	q := newTestQueue(t)
 	for _, typ := range []string{"x", "y", "z"} {
 		q.addWithKeys("aa", typ)

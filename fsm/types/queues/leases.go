@@ -211,7 +211,7 @@ func (q *queue) failLate(t *state.Task, reason string) (*state.Outcome, error) {
 	}
 
 	t.Error += ": " + reason
-	q.countBytes(t)
+	q.updateByteCount(t)
 	return &state.Outcome{Id: t.Id, Late: true}, q.store(t, entriesOf(t))
 }
 

@@ -33,7 +33,7 @@ func TestWorkersGetOnlyTheirTypesAndLabels(t *testing.T) {
 	q.leaseWith(leaseOf(&state.Selector{Labels: gpu}), special, other)
 }
 
-func TestLeaseEndsAtMaxBytes(t *testing.T) {
+func TestLeaseResultIsCappedAtMaxBytes(t *testing.T) {
 	q := newTestQueue(t)
 	var ids []uint64
 	for range 12 {
@@ -42,7 +42,7 @@ func TestLeaseEndsAtMaxBytes(t *testing.T) {
 	q.lease(ids[:11]...)
 }
 
-func TestDelayedTaskIsDueToMillisecond(t *testing.T) {
+func TestDelayedTaskBecomesReadyAtExactMillisecond(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{DelayMs: 7001})
 	q.advance(7000)
@@ -128,7 +128,7 @@ func TestBackoffDelay(t *testing.T) {
 	}
 }
 
-func TestReleasesUseNoAttemptAndTimelineIsBounded(t *testing.T) {
+func TestReleasesDoNotCountAsAttemptsAndTimelineIsBounded(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{})
 	for range maxTimeline {

@@ -67,7 +67,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	if t.Lane == noLane && to != state.State_NONE {
 		if q.checkLane(t.Type, t.Requires) != nil {
 			to = state.State_DEAD
-			c.err = storedNoLane
+			c.err = storedTooManyLanes
 		} else {
 			typ = q.ensureType(t.Type)
 			t.Lane = ensureLane(typ, t.Requires).Number
@@ -91,7 +91,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	q.setState(typ, t, to, c.event)
 	q.updateCounts(typ, t, +1)
 	q.addToTimeline(t, c)
-	q.countBytes(t)
+	q.updateByteCount(t)
 	q.recordStats(t, c.event)
 
 	if err := q.store(t, before); err != nil {

@@ -152,7 +152,7 @@ func TestRunningTasksAreLimitedByQueueAndType(t *testing.T) {
 	q.lease(a2)
 }
 
-func TestLeaseMustNameRatePolicy(t *testing.T) {
+func TestLeaseRequestMustIncludeQueueRatePolicy(t *testing.T) {
 	q := newTestQueue(t)
 	q.configure(&state.Settings{RatePolicy: new("slow")})
 	id := q.add(&state.NewTask{})
@@ -219,7 +219,7 @@ func TestStatisticsCoverLastMinutes(t *testing.T) {
 	}
 }
 
-func TestHistogramIsOffByAtMostEighth(t *testing.T) {
+func TestHistogramRelativeErrorIsAtMostOneEighth(t *testing.T) {
 	for ms := int64(0); ms < 1000*day; ms += 1 + ms/50 {
 		if got := bucketMidpoint(bucketOf(ms)); max(got-ms, ms-got) > ms/8 {
 			t.Fatalf("%d ms are reported as %d", ms, got)

@@ -107,8 +107,8 @@ func checkUsage(q *state.Queue, maxTasks, maxBytes, factor uint64) error {
 	return nil
 }
 
-// countBytes updates the queue's byte count after a task has changed state.
-func (q *queue) countBytes(t *state.Task) {
+// updateByteCount updates the queue's byte count after a task has changed state.
+func (q *queue) updateByteCount(t *state.Task) {
 	if q.tx.Level() < fsm.FairShareLevel && t.CountedBytes == 0 {
 		return
 	}

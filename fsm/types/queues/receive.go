@@ -28,7 +28,7 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 		}
 		return q.accept(m.Enqueue)
 	case *state.Message_Subscribe:
-		return subscribeLate(tx, m.Subscribe)
+		return subscribeFromOutbox(tx, m.Subscribe)
 	case *state.Message_Notice:
 		if m.Notice.To.Workflow != "" {
 			return workflows.RecordTaskState(tx, slot, m.Notice)
@@ -96,7 +96,7 @@ func (q *queue) accept(n *state.NewTask) error {
 		}
 	}
 
-	old, err := q.replacedBy(n)
+	old, err := q.taskToReplace(n)
 	if err != nil {
 		return err
 	}

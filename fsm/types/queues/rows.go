@@ -143,9 +143,9 @@ func emptyQueue(name string) *state.Queue {
 // atRulesLevel reports whether this is a command that runs at feature level fsm.RulesLevel or later. It is false in queries.
 func (q *queue) atRulesLevel() bool { return q.tx != nil && q.tx.Level() >= fsm.RulesLevel }
 
-// advice returns text, which is a suffix for an error message, or "" at feature levels below fsm.RulesLevel. Nodes at feature
+// errorHint returns text, which is a suffix for an error message, or "" at feature levels below fsm.RulesLevel. Nodes at feature
 // level 4 hash the wording of stored errors, so after a rollback to that level, different wording would make a replica look corrupt.
-func (q *queue) advice(text string) string {
+func (q *queue) errorHint(text string) string {
 	if !q.atRulesLevel() {
 		return ""
 	}

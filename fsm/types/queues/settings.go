@@ -137,7 +137,7 @@ func deleteQueue(tx *fsm.Tx, req *state.QueueRef) (*state.Empty, error) {
 	if n := total(q.Depth, state.State_NONE); n > 0 {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has %d tasks, finished ones included; delete them first", n)
 	}
-	if err := q.checkNoQuota(); err != nil {
+	if err := q.checkNoOwnQuota(); err != nil {
 		return nil, err
 	}
 
@@ -151,8 +151,8 @@ func deleteQueue(tx *fsm.Tx, req *state.QueueRef) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// checkNoQuota returns an error if the queue has its own quota. Otherwise a tenant could lift the quota by deleting the queue.
-func (q *queue) checkNoQuota() error {
+// checkNoOwnQuota returns an error if the queue has its own quota. Otherwise a tenant could lift the quota by deleting the queue.
+func (q *queue) checkNoOwnQuota() error {
 	if q.Settings.MaxTasks != nil || q.Settings.MaxBytes != nil {
 		return fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has a quota of its own; an admin of all queues must set default_quota first")
 	}
@@ -166,7 +166,7 @@ func dropQueue(tx *fsm.Tx, req *state.StartJob) (*state.Job, error) {
 		return &state.Job{}, err
 	}
 
-	if err := q.checkNoQuota(); err != nil {
+	if err := q.checkNoOwnQuota(); err != nil {
 		return nil, err
 	}
 

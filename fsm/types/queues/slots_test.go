@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-func TestEveryOperationNamesItsSlots(t *testing.T) {
+func TestEveryOperationReportsItsHashSlots(t *testing.T) {
 	typ := Type()
 	tested := make(map[string]bool)
 	expect := func(want fsm.SlotRange, bounded bool, req proto.Message, name string) {

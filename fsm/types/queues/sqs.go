@@ -72,8 +72,8 @@ func getSQSQueue(v *fsm.View, req *state.QueueRef) (*state.SQSQueue, error) {
 // its task.
 func dedupKey(n *state.NewTask) string { return "\x00" + n.DedupId }
 
-// sentBefore returns the task that was recently sent with the deduplication id of n.
-func (q *queue) sentBefore(n *state.NewTask) (id uint64, sent bool, _ error) {
+// findDuplicateSend returns the task that was recently sent with the deduplication id of n.
+func (q *queue) findDuplicateSend(n *state.NewTask) (id uint64, sent bool, _ error) {
 	if n.DedupId == "" {
 		return 0, false, nil
 	}

@@ -65,10 +65,10 @@ func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent
 	return notify(tx, s, p)
 }
 
-// subscribeLate applies a subscription that arrived through the outbox. If the task finished and was retried while the message
+// subscribeFromOutbox applies a subscription that arrived through the outbox. If the task finished and was retried while the message
 // was in flight, the subscriber is notified of both events. The retry moved the task to the back of its task group. Without the
 // notifications, its descendants would stay ahead of it in the group and deadlock.
-func subscribeLate(tx *fsm.Tx, s *state.Subscribe) error {
+func subscribeFromOutbox(tx *fsm.Tx, s *state.Subscribe) error {
 	t, err := tasks.GetNoCopy(tx, idKey(s.Parent))
 	if err != nil {
 		return err

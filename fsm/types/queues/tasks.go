@@ -43,14 +43,14 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 	if n.Sqs && q.isGone() {
 		return nil, fsm.Errorf(fsm.NotFound, "the queue %s does not exist", q.Name)
 	}
-	if first, sent, err := q.sentBefore(n); sent || err != nil {
+	if first, sent, err := q.findDuplicateSend(n); sent || err != nil {
 		return &state.Enqueued{Id: first}, err
 	}
 	if start, end := q.timesOf(n); q.atRulesLevel() && start > q.now && end != 0 && end <= start {
 		return nil, fsm.Errorf(fsm.Invalid, "%s", ExpiresBeforeStart)
 	}
 
-	old, err := q.replacedBy(n)
+	old, err := q.taskToReplace(n)
 	if err != nil {
 		return nil, err
 	}
@@ -201,7 +201,7 @@ func outcome(t *state.Task, err error) (*state.Outcome, error) {
 func (q *queue) cancel(t *state.Task, by string) error {
 	revivable := q.atRulesLevel() && (t.State == state.State_FAILED || t.State == state.State_SKIPPED) // retrying its parent would revive it
 	if finished(t.State) && t.State != state.State_CANCELLED && !revivable {
-		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s%s", t.Id, stateName(t.State), q.advice("; delete it if no retry must revive it"))
+		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s%s", t.Id, stateName(t.State), q.errorHint("; delete it if no retry must revive it"))
 	}
 
 	if t.State != state.State_CANCELLED {
@@ -230,7 +230,7 @@ func (q *queue) revoke(t *state.Task, by string) error {
 func (q *queue) retry(t *state.Task, by string) error {
 	switch {
 	case q.hasValidLease(t):
-		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: a worker is still running it%s", t.Id, q.advice("; if that worker is dead, use force"))
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: a worker is still running it%s", t.Id, q.errorHint("; if that worker is dead, use force"))
 	case t.State == state.State_COMPLETED:
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: it is completed; enqueue a new one", t.Id)
 	case t.Withdrawn:
@@ -288,7 +288,7 @@ func (q *queue) retry(t *state.Task, by string) error {
 
 func (q *queue) delete(t *state.Task, by string) error {
 	if q.hasValidLease(t) {
-		return fsm.Errorf(fsm.Conflict, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end%s", t.Id, q.advice(", or use force"))
+		return fsm.Errorf(fsm.Conflict, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end%s", t.Id, q.errorHint(", or use force"))
 	}
 	return q.move(t, state.State_NONE, change{event: state.Transition_DELETED, by: by})
 }

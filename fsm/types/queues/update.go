@@ -37,9 +37,9 @@ func updateTask(tx *fsm.Tx, req *state.UpdateTask) (*state.Outcome, error) {
 	}}))
 }
 
-// replacedBy returns the task that n would replace: the unfinished holder of n's unique key. It returns nil if there is none, or
+// taskToReplace returns the task that n would replace: the unfinished holder of n's unique key. It returns nil if there is none, or
 // if n.Replace is not set.
-func (q *queue) replacedBy(n *state.NewTask) (*state.Task, error) {
+func (q *queue) taskToReplace(n *state.NewTask) (*state.Task, error) {
 	if !n.Replace {
 		return nil, nil
 	}

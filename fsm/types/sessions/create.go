@@ -38,13 +38,13 @@ const (
 	createEvict
 	createSessionsOfKind
 	createDevicesOfKind
-	createGuest
+	createImpersonated
 	createUnused // lowest undefined bit
 )
 
 // Append appends the encoding.
 func (req *CreateRequest) Append(dst []byte) []byte {
-	flags := bit(req.RefreshTTL > 0, createRefresh) | bit(req.Evict, createEvict) | bit(req.Impersonated, createGuest)
+	flags := bit(req.RefreshTTL > 0, createRefresh) | bit(req.Evict, createEvict) | bit(req.Impersonated, createImpersonated)
 	flags |= bit(req.SessionsOfKind, createSessionsOfKind) | bit(req.DevicesOfKind, createDevicesOfKind)
 	dst = append(dst, flags, byte(req.Kind))
 	dst = append(dst, req.User[:]...)
@@ -67,7 +67,7 @@ func (req *CreateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	flags := d.Byte()
 	req.Evict = flags&createEvict != 0
-	req.Impersonated = flags&createGuest != 0
+	req.Impersonated = flags&createImpersonated != 0
 	req.SessionsOfKind = flags&createSessionsOfKind != 0
 	req.DevicesOfKind = flags&createDevicesOfKind != 0
 	req.Kind = Kind(d.Byte())

@@ -189,7 +189,7 @@ func TestRotateRequiresCurrentToken(t *testing.T) {
 	s.check()
 }
 
-func TestRememberedSessionExpiresWithItsRefreshToken(t *testing.T) {
+func TestRefreshableSessionExpiresWithItsRefreshToken(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL, req.RefreshTTL = minute, hour, day })
 	s.now = l.refreshUntil + 5

@@ -238,7 +238,7 @@ func TestTombstonesContainNoSessionData(t *testing.T) {
 	}
 }
 
-func TestDropFindsNoUnknownOrExpiredSession(t *testing.T) {
+func TestDropReportsUnknownOrExpiredSessionAsNotFound(t *testing.T) {
 	s := newShard(t)
 	token := s.secret()
 	if s.drop(token) {

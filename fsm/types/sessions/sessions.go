@@ -113,7 +113,7 @@ func Type() fsm.Type {
 		Rewind:    rewind,
 		Slot:      rowSlot,
 		Load:      loadRow,
-		CallSlots: touches,
+		CallSlots: callSlots,
 		Inherit:   inherit,
 		Check:     check,
 	}

@@ -16,8 +16,8 @@ func (h *Hash) Slot() uint16 { return binary.BigEndian.Uint16(h[:]) }
 // Slot returns the hash slot of the session.
 func (u Use) Slot() uint16 { return u.Session.Slot() }
 
-// touches implements fsm.Type.CallSlots.
-func touches(_ uint8, request any) (fsm.SlotRange, bool) {
+// callSlots implements fsm.Type.CallSlots.
+func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
 	switch req := request.(type) {
 	case interface{ slot() uint16 }:
 		return fsm.OneSlot(req.slot()), true

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-func TestEveryOperationNamesItsSlots(t *testing.T) {
+func TestEveryOperationReportsItsHashSlots(t *testing.T) {
 	user := NewUserKey(7, "ann")
 	other := Key{User: NewUserKey(3, "bob")}
 

@@ -17,8 +17,8 @@ const (
 	// MaxRecent is the length of a user's search history, MaxTop the length of the list of most searched phrases, and MaxDays the
 	// number of days with statistics.
 	MaxRecent, MaxTop, MaxDays = 50, 20, 90
-	// maxLearning is the maximum number of candidate phrases in a partition.
-	maxLearning = 1_000_000 / Partitions
+	// maxCandidates is the maximum number of candidate phrases in a partition.
+	maxCandidates = 1_000_000 / Partitions
 	// Users who authenticate with a ticket are untrusted. They are hashed into a fixed number of groups (Groups), each of which may add
 	// only maxNewCandidates candidate phrases per partition and day.
 	Groups, maxNewCandidates = 1024, 64
@@ -130,7 +130,7 @@ func (c *partitionUpdate) learn(r *state.Report, t *state.Tally) error {
 	switch {
 	case err != nil:
 		return err
-	case e == nil && (len(t.Voters) == 0 || c.totals.Learning >= maxLearning || !c.admitCandidate(r.Group)):
+	case e == nil && (len(t.Voters) == 0 || c.totals.Learning >= maxCandidates || !c.admitCandidate(r.Group)):
 		return nil
 	case e == nil:
 		e = &state.Entry{}
@@ -155,7 +155,7 @@ func (c *partitionUpdate) learn(r *state.Report, t *state.Tally) error {
 		return nil
 	}
 
-	if e, err = c.stopLearning(t.Hash); err != nil {
+	if e, err = c.deleteCandidate(t.Hash); err != nil {
 		return err
 	}
 

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-func touches(_ uint8, request any) (fsm.SlotRange, bool) {
+func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
 	req, ok := request.(interface{ GetPartition() []byte })
 	if !ok {
 		return fsm.SlotRange{}, false
@@ -28,8 +28,8 @@ func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	return pages.SlotOf(key[1:]), true
 }
 
-// isRow reports whether a key has the prefix of one of this package's tables and a valid length for that table.
-func isRow(key []byte) bool {
+// isValidRowKey reports whether a key has the prefix of one of this package's tables and a valid length for that table.
+func isValidRowKey(key []byte) bool {
 	rest := len(key) - 1 - pages.IDSize
 	if rest < 0 {
 		return false
@@ -50,7 +50,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if pages.Owns(key) {
 		return pages.Load(tx, key, value)
 	}
-	if !isRow(key) {
+	if !isValidRowKey(key) {
 		return message.ErrUnknownKey
 	}
 

@@ -72,8 +72,8 @@ func (c *partitionUpdate) publish(e *state.Entry, p *state.Phrase) {
 	c.page.Phrases = append(c.page.Phrases, e.Published)
 }
 
-// stopLearning deletes the row of a candidate phrase and returns its counts, or nil if there is no such row.
-func (c *partitionUpdate) stopLearning(hash []byte) (*state.Entry, error) {
+// deleteCandidate deletes the row of a candidate phrase and returns its counts, or nil if there is no such row.
+func (c *partitionUpdate) deleteCandidate(hash []byte) (*state.Entry, error) {
 	e, err := learning.GetNoCopy(c.tx, c.id+string(hash))
 	if e == nil {
 		return nil, err
@@ -116,7 +116,7 @@ func put(tx *fsm.Tx, req *state.Put) (*state.Stored, error) {
 // replace imports a phrase. e is its existing row, or nil.
 func (c *partitionUpdate) replace(e *state.Entry, imp *state.Import) (err error) {
 	if e == nil {
-		if e, err = c.stopLearning(imp.Hash); err != nil {
+		if e, err = c.deleteCandidate(imp.Hash); err != nil {
 			return err
 		}
 		e = cmp.Or(e, &state.Entry{})
@@ -145,7 +145,7 @@ func deletePhrases(tx *fsm.Tx, req *state.Delete) (*state.Empty, error) {
 	}
 
 	for _, ref := range req.Phrases {
-		_, learnErr := c.stopLearning(ref.Hash)
+		_, learnErr := c.deleteCandidate(ref.Hash)
 		e, err := published.GetNoCopy(tx, c.id+ref.Normal)
 		if err := cmp.Or(err, learnErr); err != nil {
 			return nil, err

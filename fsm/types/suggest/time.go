@@ -42,13 +42,13 @@ func drop(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-func sweeps(key []byte) bool {
-	return isRow(key) && key[0] != stats.Prefix
+func canSweep(key []byte) bool {
+	return isValidRowKey(key) && key[0] != stats.Prefix
 }
 
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch {
-	case !sweeps(key):
+	case !canSweep(key):
 		return message.ErrUnknownKey
 	case key[0] == partitions.Prefix:
 		return sweepPartition(tx, string(key[1:]))
@@ -99,7 +99,7 @@ func sweepPhrase(tx *fsm.Tx, key []byte) error {
 
 	if e.Published != nil {
 		c.remove(e)
-	} else if _, err := c.stopLearning(key[1+pages.IDSize:]); err != nil {
+	} else if _, err := c.deleteCandidate(key[1+pages.IDSize:]); err != nil {
 		return err
 	}
 	return c.finish()

@@ -77,19 +77,19 @@ type Node struct {
 
 // Reaction describes what a node does when it receives a frame.
 type Reaction struct {
-	Responses []*corepb.FrameResponse // sent in this order
-	cut       bool                    // afterwards the stream is closed
-	dies      bool                    // afterwards the node stops
+	Responses    []*corepb.FrameResponse // sent in this order
+	closesStream bool                    // afterwards the stream is closed
+	crashes      bool                    // afterwards the node stops
 }
 
 // NoResponse sends no response.
 var NoResponse = Reaction{}
 
 // CloseStream closes the stream without a response.
-var CloseStream = Reaction{cut: true}
+var CloseStream = Reaction{closesStream: true}
 
 // Crash stops the node without a response.
-var Crash = Reaction{dies: true}
+var Crash = Reaction{crashes: true}
 
 // New starts a cluster with two shards: shard 1 has the lower half of the slots, shard 2 the upper half. The first node
 // leads both. By default, every node executes the frames that it receives.
@@ -241,7 +241,7 @@ func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.Fr
 			return err
 		}
 
-		r := n.f.got(n, req)
+		r := n.f.receiveFrame(n, req)
 		for _, resp := range r.Responses {
 			if resp.Id == 0 {
 				resp.Id = req.Id
@@ -252,11 +252,11 @@ func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.Fr
 		}
 
 		switch {
-		case r.dies:
+		case r.crashes:
 			go n.Stop() // Stop waits for this handler
 			<-st.Context().Done()
 			return st.Context().Err()
-		case r.cut:
+		case r.closesStream:
 			return status.Error(codes.Unavailable, "the stream is cut")
 		}
 	}
@@ -298,8 +298,8 @@ func (s sessionsServer) PutPolicy(_ context.Context, req *sessionspb.PutSessionP
 	return s.n.Put(req)
 }
 
-// got records a frame and returns the node's reaction.
-func (f *Cluster) got(n *Node, req *corepb.FrameRequest) Reaction {
+// receiveFrame records a frame and returns the node's reaction.
+func (f *Cluster) receiveFrame(n *Node, req *corepb.FrameRequest) Reaction {
 	f.Mu.Lock()
 	f.frames = append(f.frames, Frame{n.name, proto.Clone(req).(*corepb.FrameRequest)})
 	serve := n.Serve

@@ -168,7 +168,7 @@ func checkTenants(r *run) {
 	other := servetest.Principal(r.t, intruder, "admin:*:"+intruder+"/*")
 	r.each(r.samples, func(s *sample) {
 		if !s.has(public) {
-			r.intrude(call{sample: s, principal: other})
+			r.expectTenantIsolation(call{sample: s, principal: other})
 		}
 
 		got := r.send(call{sample: s, principal: own})
@@ -185,8 +185,8 @@ func checkTenants(r *run) {
 	})
 }
 
-// intrude sends a call with another tenant's key, and fails the test if the call changes rows or reveals the owner's data.
-func (r *run) intrude(c call) {
+// expectTenantIsolation sends a call with another tenant's key, and fails the test if the call changes rows or reveals the owner's data.
+func (r *run) expectTenantIsolation(c call) {
 	const advice = "Check names with serve.On, or filter a list with tenant.Names.Patterns."
 	var got reply
 	if r.changes(func() { got = r.send(c) }) {

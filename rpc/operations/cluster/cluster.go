@@ -33,7 +33,7 @@ var Services = []protoreflect.FullName{"holdfast.v1.Cluster", "holdfast.v1.Data"
 func Type(n Node, f *frames.Server) *serve.Type {
 	s := &service{n}
 	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(env serve.Env) (*serve.Service, error) {
-		shareWarnings(n, env.Table.Services())
+		registerWarningsHandler(n, env.Table.Services())
 		healthWatcher := s.watch()
 		addrAnnouncer := newAnnouncer(n.Topology, env.Closing)
 
@@ -75,7 +75,7 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 	resp := &pb.ClusterStatusResponse{
 		ClusterId: t.Cluster.ID, Epoch: uint32(t.Cluster.Epoch), Health: health,
 		Settings: &pb.ClusterSettings{
-			Replicas: uint32(t.Cluster.Replicas), RepairAfter: state.outlook.RepairAfter.Seconds(),
+			Replicas: uint32(t.Cluster.Replicas), RepairAfter: state.repairStatus.RepairAfter.Seconds(),
 			SplitBytes: float64(t.Cluster.AutoSplit.SizeThreshold()), SplitAfter: float64(t.Cluster.AutoSplit.BusyThreshold()) / 1000,
 			LeaderZone: t.Cluster.LeaderZone,
 		},

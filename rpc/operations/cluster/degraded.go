@@ -139,7 +139,7 @@ func (s *survey) zoneAtRisk() (list []string) {
 	}
 
 	advice := "to survive that, a cluster needs three zones, at least three replicas, and enough nodes in each zone"
-	if s.outlook.ZoneFaultTolerant {
+	if s.repairStatus.ZoneFaultTolerant {
 		advice = "wait until replicas and votes have moved"
 	}
 

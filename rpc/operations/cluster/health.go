@@ -25,7 +25,7 @@ const (
 // health returns the cluster's health according to the survey and the warnings of services.
 func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	h := &pb.ClusterHealth{State: stateHealthy, ZoneMayFail: s.zoneMayFail()}
-	tolerableFailures := s.spareForClients()
+	tolerableFailures := s.tolerableFailuresForClients()
 	for i := range s.groups {
 		g := &s.groups[i]
 		tolerableFailures = min(tolerableFailures, g.spareVoters())
@@ -72,11 +72,11 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	add("settings_differ", false, s.differentSettings())
 
 	if groupsHealthy { // otherwise the issues above already explain the risk
-		add("zone_at_risk", !s.outlook.ZoneFaultTolerant, s.zoneAtRisk())
+		add("zone_at_risk", !s.repairStatus.ZoneFaultTolerant, s.zoneAtRisk())
 	}
 
 	add("disk_slow", true, s.slowDisks())
-	add("work_paused", true, s.heldDeliveries())
+	add("work_paused", true, s.pausedDeliveries())
 
 	for _, w := range warnings {
 		add(w.Kind, true, []string{w.Advice})
@@ -153,7 +153,7 @@ func (s *survey) downNodes() []string {
 			continue
 		}
 
-		downtime := s.outlook.DownFor[n.ID]
+		downtime := s.repairStatus.DownFor[n.ID]
 		since := "does not respond"
 		if downtime >= time.Second {
 			since = "has been down for " + formatSeconds(downtime)
@@ -181,12 +181,12 @@ func (s *survey) downNodeAdvice(n *catalog.Node, downtime time.Duration) string 
 		return "no other node can take its replicas; start it again. If its data is gone, start it with --join, its name and an empty data directory"
 	case n.State == catalog.Draining:
 		return "its replicas are being replaced"
-	case s.outlook.RepairAfter == 0:
+	case s.repairStatus.RepairAfter == 0:
 		return fmt.Sprintf("it is not replaced automatically; start it again or, if it is gone for good, use %s --force", remove)
-	case s.outlook.Partitioned:
+	case s.repairStatus.Partitioned:
 		return fmt.Sprintf("too many nodes are down to replace one automatically; start it again or, if it is gone for good, use %s --force", remove)
-	case s.outlook.RepairAfter-downtime >= time.Second:
-		return fmt.Sprintf("it is replaced in %s unless it comes back", formatSeconds(s.outlook.RepairAfter-downtime))
+	case s.repairStatus.RepairAfter-downtime >= time.Second:
+		return fmt.Sprintf("it is replaced in %s unless it comes back", formatSeconds(s.repairStatus.RepairAfter-downtime))
 	}
 
 	return "its replicas are being replaced"
@@ -272,7 +272,7 @@ func (s *survey) unfinishedRestore() []string {
 	return []string{"a restore is unfinished, so its data types are unavailable: if it was interrupted, run it again or use holdfast backup abort"}
 }
 
-func (s *survey) heldDeliveries() []string {
+func (s *survey) pausedDeliveries() []string {
 	isHeld := func(t fsm.RestoredType) bool { return t.Held }
 	if !s.restore.Held && !slices.ContainsFunc(s.restore.Restored, isHeld) {
 		return nil
@@ -280,9 +280,9 @@ func (s *survey) heldDeliveries() []string {
 	return []string{"deliveries are paused after a restore: holdfast backup status lists them; when the old cluster has stopped, run holdfast backup resume"}
 }
 
-// spareForClients returns how many nodes can fail while clients can still connect to at least one. This can be fewer than the quorums
+// tolerableFailuresForClients returns how many nodes can fail while clients can still connect to at least one. This can be fewer than the quorums
 // tolerate, because a node with an expired certificate still votes but cannot serve clients.
-func (s *survey) spareForClients() int {
+func (s *survey) tolerableFailuresForClients() int {
 	usable := 0
 	for _, status := range s.statuses {
 		if !status.CertificateExpired {

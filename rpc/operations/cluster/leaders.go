@@ -55,11 +55,11 @@ func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequ
 // pin records in the catalog that the node should lead the group. An empty nodeID removes the pin.
 func (s *service) pin(ctx context.Context, group uint32, nodeID string) error {
 	call := catalog.Call(catalog.OpPinLeader, catalog.PinLeader{Shard: group, Node: nodeID, Reason: "asked by " + serve.Actor(ctx)})
-	return s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.PinnedLeader(group) == nodeID })
+	return s.changeLeaderPlacement(ctx, call, func(t *catalog.Topology) bool { return t.PinnedLeader(group) == nodeID })
 }
 
-// placeLeaders executes a catalog command and waits until isApplied returns true for this node's copy of the topology.
-func (s *service) placeLeaders(ctx context.Context, call fsm.Call, isApplied func(*catalog.Topology) bool) error {
+// changeLeaderPlacement executes a catalog command and waits until isApplied returns true for this node's copy of the topology.
+func (s *service) changeLeaderPlacement(ctx context.Context, call fsm.Call, isApplied func(*catalog.Topology) bool) error {
 	if !serve.AllHaveLevel(s.node, fsm.HealthLevel) {
 		return fmt.Errorf("%w: the placement of leaders", fsm.ErrTooNew)
 	}
@@ -105,7 +105,7 @@ func (s *service) drainLeaders(ctx context.Context, req *pb.DrainRequest) (*pb.P
 
 func (s *service) setNoLeaders(ctx context.Context, nodeID string, drained bool) error {
 	call := catalog.Call(catalog.OpSetNoLeaders, catalog.SetNoLeaders{Node: nodeID, NoLeaders: drained, Reason: "asked by " + serve.Actor(ctx)})
-	return s.placeLeaders(ctx, call, func(t *catalog.Topology) bool {
+	return s.changeLeaderPlacement(ctx, call, func(t *catalog.Topology) bool {
 		n, _ := t.Node(nodeID)
 		return n.NoLeaders == drained
 	})
@@ -136,7 +136,7 @@ func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (
 	}
 
 	call := catalog.Call(catalog.OpSetLeaderZone, catalog.SetLeaderZone{Zone: zone, Reason: reason + ", asked by " + serve.Actor(ctx)})
-	return &pb.PlacementPlan{}, s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.Cluster.LeaderZone == zone })
+	return &pb.PlacementPlan{}, s.changeLeaderPlacement(ctx, call, func(t *catalog.Topology) bool { return t.Cluster.LeaderZone == zone })
 }
 
 // unableToLeadIn returns the groups that cannot be led from the zone, because none of their voters there is eligible to lead.

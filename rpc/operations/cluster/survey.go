@@ -19,7 +19,7 @@ const maxLag = 1000
 // survey is a point-in-time view of the cluster, assembled from the status that each node reports.
 type survey struct {
 	topology     *catalog.Topology
-	outlook      RepairStatus
+	repairStatus RepairStatus
 	restore      fsm.Restore           // the restore state, according to this node's catalog
 	statuses     map[string]NodeStatus // by node id
 	deadInGossip map[string]bool       // nodes that gossip considers dead, by node id
@@ -55,7 +55,7 @@ type replicaSurvey struct {
 
 // takeSurvey collects the status of all nodes. n.Topology() must not be nil.
 func takeSurvey(ctx context.Context, n Node) *survey {
-	s := &survey{topology: n.Topology(), outlook: n.RepairStatus(), statuses: n.Statuses(ctx), deadInGossip: make(map[string]bool)}
+	s := &survey{topology: n.Topology(), repairStatus: n.RepairStatus(), statuses: n.Statuses(ctx), deadInGossip: make(map[string]bool)}
 	view := n.CatalogView()
 	s.restore, _ = fsm.ReadRestore(view) // on error, the survey is still useful without the restore state
 	_ = view.Close()
@@ -69,7 +69,7 @@ func takeSurvey(ctx context.Context, n Node) *survey {
 	}
 
 	s.findCutOff()
-	s.groups = append(s.groups, s.group(serve.CatalogGroup, s.outlook.CatalogVoters, nil, reports[serve.CatalogGroup]))
+	s.groups = append(s.groups, s.group(serve.CatalogGroup, s.repairStatus.CatalogVoters, nil, reports[serve.CatalogGroup]))
 	for i := range s.topology.Shards {
 		c := &s.topology.Shards[i]
 		s.groups = append(s.groups, s.group(c.ID, s.topology.Cluster.Replicas, c.Replicas, reports[c.ID]))

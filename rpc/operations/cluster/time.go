@@ -87,8 +87,8 @@ func (s *survey) rewinds() []string {
 	return []string{"the time of " + groupNames(groups) + " is being set back: requests wait until that has finished"}
 }
 
-// mayResetTime returns the reason why shard time cannot be reset now, or nil.
-func (s *survey) mayResetTime() error {
+// checkResetTime returns the reason why shard time cannot be reset now, or nil.
+func (s *survey) checkResetTime() error {
 	if s.topology.Level() < fsm.HealthLevel {
 		return fmt.Errorf("%w: resetting shard time", fsm.ErrTooNew)
 	}
@@ -108,7 +108,7 @@ func (s *service) ResetTime(ctx context.Context, req *pb.ResetTimeRequest) (*pb.
 	}
 
 	state := takeSurvey(ctx, s.node)
-	if err := state.mayResetTime(); err != nil {
+	if err := state.checkResetTime(); err != nil {
 		return nil, err
 	}
 

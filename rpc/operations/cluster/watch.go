@@ -24,8 +24,8 @@ const (
 	warningsTimeout = 3 * time.Second
 )
 
-// shareWarnings registers the handler through which other nodes fetch the health issues of this node's services.
-func shareWarnings(n Node, services []*serve.Service) {
+// registerWarningsHandler registers the handler through which other nodes fetch the health issues of this node's services.
+func registerWarningsHandler(n Node, services []*serve.Service) {
 	n.HandleGather(topicWarnings, func([]byte) ([]byte, error) {
 		var all []serve.HealthIssue
 		for _, service := range services {

@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// maxListed is the maximum number of paused work items that GetRestore returns for each data type.
-const maxListed = 100
+// maxListedWork is the maximum number of paused work items that GetRestore returns for each data type.
+const maxListedWork = 100
 
 // delivers reports whether a data type makes outbound deliveries, which a restore pauses until ResumeDeliveries.
 func (s *service) delivers(t *serve.Type) bool {
@@ -39,7 +39,7 @@ func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.
 	return held
 }
 
-// summarize returns the totals of a type's paused work, and the maxListed items that are due first. listErr is the error from listing
+// summarize returns the totals of a type's paused work, and the maxListedWork items that are due first. listErr is the error from listing
 // the work, if any.
 func summarize(name string, work []serve.PausedWork, listErr error) *pb.HeldType {
 	held := &pb.HeldType{Type: name, Total: uint32(len(work))}
@@ -52,7 +52,7 @@ func summarize(name string, work []serve.PausedWork, listErr error) *pb.HeldType
 		if w.Waiting != nil {
 			held.Waiting += *w.Waiting
 		}
-		if i < maxListed {
+		if i < maxListedWork {
 			held.Work = append(held.Work, &pb.HeldWork{Kind: w.Kind, Name: w.Name, Waiting: w.Waiting, DueAt: serve.Timestamp(w.Due)})
 		}
 	}
@@ -70,7 +70,7 @@ func (s *service) resume(ctx context.Context, req *pb.ResumeDeliveriesRequest) (
 		return nil, err
 	}
 
-	state, err := s.step(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{})
+	state, err := s.runInGroup(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{})
 	if err != nil {
 		return nil, err
 	}
@@ -89,7 +89,7 @@ func (s *service) resume(ctx context.Context, req *pb.ResumeDeliveriesRequest) (
 			command.Restored = append(command.Restored, entry)
 		}
 	}
-	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpResume, command))
+	return s.statusOf(s.runInGroup(ctx, serve.CatalogGroup, fsm.OpResume, command))
 }
 
 // cutoff returns drop_due_before as a shard time, or 0.

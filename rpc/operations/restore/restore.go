@@ -57,9 +57,9 @@ type service struct {
 	buckets *blobs.Buckets
 }
 
-// step runs a restore operation on a group's state machine and returns the group's restore state. For the catalog, a command returns
+// runInGroup runs a restore operation on a group's state machine and returns the group's restore state. For the catalog, a command returns
 // only after all live nodes have applied it.
-func (s *service) step(ctx context.Context, group uint32, op uint8, args fsm.Restore) (state fsm.Restore, err error) {
+func (s *service) runInGroup(ctx context.Context, group uint32, op uint8, args fsm.Restore) (state fsm.Restore, err error) {
 	call := fsm.Call{Op: op, Body: args.Append(nil)}
 	out := fsm.FrameOutcome{Results: make([]fsm.Result, 1)}
 
@@ -96,7 +96,7 @@ func (s *service) inShards(ctx context.Context, op uint8, args fsm.Restore) ([]f
 
 	for i := range shards {
 		g.Go(func() (err error) {
-			states[i], err = s.step(ctx, shards[i].ID, op, args)
+			states[i], err = s.runInGroup(ctx, shards[i].ID, op, args)
 			return err
 		})
 	}
@@ -156,7 +156,7 @@ func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.R
 	}
 
 	next := fsm.Restore{Backup: req.BackupId, Types: types, Base: req.Index}
-	last, err := s.step(ctx, serve.CatalogGroup, fsm.OpInspect, next)
+	last, err := s.runInGroup(ctx, serve.CatalogGroup, fsm.OpInspect, next)
 	if err != nil {
 		return nil, err
 	}
@@ -197,7 +197,7 @@ func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.R
 	}
 
 	inCatalog := s.perType(next, &last)
-	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpBeginRestore, inCatalog); err != nil {
+	if _, err := s.runInGroup(ctx, serve.CatalogGroup, fsm.OpBeginRestore, inCatalog); err != nil {
 		return nil, err
 	}
 
@@ -236,7 +236,7 @@ func (s *service) clear(ctx context.Context, req *pb.ClearGroupRequest) (*pb.Cle
 	if err := s.checkGroup(ctx, req.Group); err != nil {
 		return nil, err
 	}
-	state, err := s.step(ctx, req.Group, fsm.OpClear, fsm.Restore{Attempt: req.Attempt})
+	state, err := s.runInGroup(ctx, req.Group, fsm.OpClear, fsm.Restore{Attempt: req.Attempt})
 	return &pb.ClearGroupResponse{Done: state.Phase == fsm.Loading}, err
 }
 
@@ -278,22 +278,22 @@ func (s *service) finish(ctx context.Context, req *pb.FinishRestoreRequest) (*pb
 	// Until this node sees the restored catalog.Cluster record, it rejects the old cluster's session tokens. The wait is best
 	// effort: a timeout does not fail the restore.
 	_ = s.awaitTopology(ctx, func(own, latest *catalog.Topology) bool { return own.Cluster.Epoch < latest.Cluster.Epoch })
-	commit, err := s.commitOf(req)
+	commit, err := s.commitCommand(req)
 	if err != nil {
 		return nil, err
 	}
 
-	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpCommitRestore, commit); err != nil {
+	if _, err := s.runInGroup(ctx, serve.CatalogGroup, fsm.OpCommitRestore, commit); err != nil {
 		return nil, err
 	}
 	if _, err := s.inShards(ctx, fsm.OpCommitRestore, attempt); err != nil {
 		return nil, err
 	}
-	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpEndRestore, attempt))
+	return s.statusOf(s.runInGroup(ctx, serve.CatalogGroup, fsm.OpEndRestore, attempt))
 }
 
-// commitOf returns the command that commits a restore in the catalog.
-func (s *service) commitOf(req *pb.FinishRestoreRequest) (fsm.Restore, error) {
+// commitCommand returns the command that commits a restore in the catalog.
+func (s *service) commitCommand(req *pb.FinishRestoreRequest) (fsm.Restore, error) {
 	commit := fsm.Restore{Attempt: req.Attempt, Phase: fsm.Committed}
 	if len(req.Types) == 0 {
 		commit.Held = req.HoldDeliveries
@@ -357,7 +357,7 @@ func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *ca
 }
 
 func (s *service) get(ctx context.Context, req *pb.GetRestoreRequest) (*pb.RestoreStatus, error) {
-	state, err := s.step(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{})
+	state, err := s.runInGroup(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{})
 	status, err := s.statusOf(state, err)
 	if err == nil && req.List {
 		status.Held = s.heldWork(ctx, &state)

@@ -214,7 +214,7 @@ func (s *service) addDifferences(r *pb.AuditRecord, edits ...change.Edit) {
 		target := sanitize(strings.TrimSpace(e.Noun + " " + e.Name + " " + redact.pseudonym(e.Client)))
 		for _, d := range change.Diff(e.Before, e.After) {
 			next := &pb.AuditDifference{
-				Target: target, Path: pathOf(schema, d.Path),
+				Target: target, Path: redactedPath(schema, d.Path),
 				Before: redact.json(schema, d.Path, d.Before), After: redact.json(schema, d.Path, d.After),
 			}
 			if size += next.SizeVT(); size > maxDifferencesBytes {

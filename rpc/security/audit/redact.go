@@ -83,8 +83,8 @@ func (r redactor) json(schema change.Schema, pointer, text string) string {
 	return change.JSON(r.value(schema, partsOf(pointer), v))
 }
 
-// pathOf truncates a JSON pointer before its first client-chosen key.
-func pathOf(schema change.Schema, pointer string) string {
+// redactedPath truncates a JSON pointer before its first client-chosen key.
+func redactedPath(schema change.Schema, pointer string) string {
 	parts := partsOf(pointer)
 	shown := ""
 	for i, part := range parts {

@@ -22,15 +22,15 @@ var fullAdmin = access.Grant{Role: access.Admin, Area: access.Everything, Patter
 
 const retryInterval = 250 * time.Millisecond
 
-// admin reports whether r is an admin key: an API key with the grant admin and no expiry. It also returns true for a revoked admin key.
-func (r *record) admin() bool {
+// isAdminKey reports whether r is an admin key: an API key with the grant admin and no expiry. It also returns true for a revoked admin key.
+func (r *record) isAdminKey() bool {
 	return !r.Key.Certificate && r.Key.ExpiresAt == nil && slices.Contains(r.grants, fullAdmin)
 }
 
 // isLastAdmin reports whether r is the only valid admin key.
 func (v *keySnapshot) isLastAdmin(r *record) bool {
-	return r.admin() && !slices.ContainsFunc(v.list, func(other *record) bool {
-		return other != r && other.admin() && other.Key.RevokedAt == nil
+	return r.isAdminKey() && !slices.ContainsFunc(v.list, func(other *record) bool {
+		return other != r && other.isAdminKey() && other.Key.RevokedAt == nil
 	})
 }
 
@@ -54,16 +54,16 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 	hash := digest(sha256.Sum256([]byte(text)))
 	var createdByUs bool
 	err := s.changeWithRetry(ctx, func(v *keySnapshot) (edit, error) {
-		if slices.ContainsFunc(v.list, (*record).admin) {
+		if slices.ContainsFunc(v.list, (*record).isAdminKey) {
 			createdByUs = v.find(hash) != nil // an earlier attempt with an unknown outcome may have stored our key
 			return edit{}, nil
 		}
 
 		createdByUs = true
 		if v.records[idOf("admin", false)] != nil {
-			return s.adminKey(adminKeyName(hash), hash), nil
+			return s.adminKeyEdit(adminKeyName(hash), hash), nil
 		}
-		return s.adminKey("admin", hash), nil
+		return s.adminKeyEdit("admin", hash), nil
 	})
 	if err != nil || !createdByUs {
 		return "", err
@@ -72,9 +72,9 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 	return text, nil
 }
 
-// install stores Options.AdminKey. The key's record remains in the catalog after a rotation or revocation, so a restart does not
+// installAdminKey stores Options.AdminKey. The key's record remains in the catalog after a rotation or revocation, so a restart does not
 // reinstall the old secret.
-func (s *service) install(ctx context.Context) {
+func (s *service) installAdminKey(ctx context.Context) {
 	name := adminKeyName(s.adminKeyHash)
 	err := s.changeWithRetry(ctx, func(v *keySnapshot) (edit, error) {
 		id := idOf(name, false)
@@ -86,7 +86,7 @@ func (s *service) install(ctx context.Context) {
 			s.log.Warn("the key in --admin-key-file was revoked or rotated and has no effect", "key", name)
 		default:
 			s.log.Warn("storing the key in --admin-key-file as an admin key", "key", name)
-			return s.adminKey(name, s.adminKeyHash), nil
+			return s.adminKeyEdit(name, s.adminKeyHash), nil
 		}
 		return edit{}, nil
 	})
@@ -97,8 +97,8 @@ func (s *service) install(ctx context.Context) {
 
 func adminKeyName(hash digest) string { return "admin-" + hex.EncodeToString(hash[:4]) }
 
-// adminKey returns the edit that creates an admin key.
-func (s *service) adminKey(name string, hash digest) edit {
+// adminKeyEdit returns the edit that creates an admin key.
+func (s *service) adminKeyEdit(name string, hash digest) edit {
 	return edit{idOf(name, false), &pb.StoredKey{
 		Key:     &pb.Key{Name: name, Grants: []string{fullAdmin.String()}, Owner: "admin", CreatedBy: access.NodeName, CreatedAt: timestamppb.New(s.store.now())},
 		Secrets: []*pb.StoredSecret{{Sha256: hash[:]}},

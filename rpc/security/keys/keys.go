@@ -103,7 +103,7 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	}
 
 	if o.AdminKey != "" {
-		running.Go(func() { s.install(ctx) })
+		running.Go(func() { s.installAdminKey(ctx) })
 	} else {
 		close(s.adminKeyStored)
 	}

@@ -21,13 +21,13 @@ const (
 
 // touch records that the key was used now. It writes at most once per second, to avoid cache-line contention.
 func (r *record) touch() {
-	if now := time.Now().Unix(); r.used.Load() != now {
-		r.used.Store(now)
+	if now := time.Now().Unix(); r.lastUsed.Load() != now {
+		r.lastUsed.Store(now)
 	}
 }
 
 func (r *record) hasUnsavedUse() bool {
-	return r.used.Load()-r.Key.LastUsedAt.GetSeconds() >= int64(minSaveLag.Seconds())
+	return r.lastUsed.Load()-r.Key.LastUsedAt.GetSeconds() >= int64(minSaveLag.Seconds())
 }
 
 // saveLastUsedLoop periodically persists last-used times until ctx is done.
@@ -44,13 +44,13 @@ func (s *store) saveLastUsedLoop(ctx context.Context) {
 			}
 
 			next := proto.CloneOf(v.list[i].StoredKey)
-			next.Key.LastUsedAt = &timestamppb.Timestamp{Seconds: v.list[i].used.Load()}
+			next.Key.LastUsedAt = &timestamppb.Timestamp{Seconds: v.list[i].lastUsed.Load()}
 			return edit{v.list[i].id, next}, nil
 		})
 	}
 }
 
-// handleLastUsed handles topicUses. It returns this node's last-used times for the requested keys.
+// handleLastUsed handles topicLastUsed. It returns this node's last-used times for the requested keys.
 func (s *store) handleLastUsed(request []byte) ([]byte, error) {
 	var uses map[string]int64
 	if err := json.Unmarshal(request, &uses); err != nil {
@@ -59,7 +59,7 @@ func (s *store) handleLastUsed(request []byte) ([]byte, error) {
 
 	for id := range uses {
 		if r := s.current.Load().records[id]; r != nil {
-			uses[id] = r.used.Load()
+			uses[id] = r.lastUsed.Load()
 		}
 	}
 	return json.Marshal(uses)
@@ -77,7 +77,7 @@ func (s *store) gatherLastUsed(ctx context.Context, list []*record) (map[string]
 		return nil, err
 	}
 
-	for _, resp := range s.node.Gather(ctx, topicUses, request) {
+	for _, resp := range s.node.Gather(ctx, topicLastUsed, request) {
 		var local map[string]int64
 		if err := json.Unmarshal(resp, &local); err != nil {
 			return nil, err

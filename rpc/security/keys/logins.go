@@ -38,7 +38,7 @@ const (
 	loginReloadInterval = time.Second
 	// minLoginReloadInterval is the minimum time between reloads, which unknown tokens can trigger.
 	minLoginReloadInterval = 50 * time.Millisecond
-	announceTimeout        = 500 * time.Millisecond
+	broadcastTimeout       = 500 * time.Millisecond
 	// viewReloadTimeout is how long a page view waits for a stale copy of the logins to be reloaded.
 	viewReloadTimeout = 50 * time.Millisecond
 )
@@ -63,9 +63,9 @@ type Logins struct {
 
 // loginSet is a copy of all logins. It is immutable.
 type loginSet struct {
-	read   time.Time // when loading this copy began
-	list   []*login  // newest first
-	tokens map[digest]*login
+	loadedAt time.Time // when loading this copy began
+	list     []*login  // newest first
+	tokens   map[digest]*login
 }
 
 type login struct {
@@ -148,7 +148,7 @@ func (l *Logins) read(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 
-	set := &loginSet{read: time.Now(), tokens: make(map[digest]*login)}
+	set := &loginSet{loadedAt: time.Now(), tokens: make(map[digest]*login)}
 	sessions, err := l.sessionStore().ListOwn(ctx)
 	if err != nil {
 		return err
@@ -175,9 +175,9 @@ func (l *Logins) refresh(ctx context.Context) error {
 	return nil
 }
 
-// announce broadcasts topicLogins, which makes every node reload the logins.
-func (l *Logins) announce(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), announceTimeout)
+// broadcastReload broadcasts topicLogins, which makes every node reload the logins.
+func (l *Logins) broadcastReload(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), broadcastTimeout)
 	defer cancel()
 	l.keys.store.node.Broadcast(ctx, topicLogins, nil)
 }
@@ -230,7 +230,7 @@ func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, sto
 		}
 	}
 
-	l.announce(ctx)
+	l.broadcastReload(ctx)
 	return token, nil
 }
 
@@ -306,7 +306,7 @@ func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, err
 		}
 	case use == Change:
 		l.reloader.refresh(ctx)
-	case time.Since(set.read) > 2*loginReloadInterval:
+	case time.Since(set.loadedAt) > 2*loginReloadInterval:
 		awaitFor(ctx, l.reloader.request().done, viewReloadTimeout)
 	}
 
@@ -404,7 +404,7 @@ func (l *Logins) end(ctx context.Context, req *pb.EndLoginRequest) (*pb.Login, e
 		return nil, err
 	}
 
-	defer l.announce(ctx) // even if the outcome is unknown
+	defer l.broadcastReload(ctx) // even if the outcome is unknown
 	return found.describe(p), l.sessionStore().EndOwn(ctx, found.session)
 }
 

@@ -93,8 +93,8 @@ func verifiedClaims(token *jwt.JSONWebToken, key *jose.JSONWebKey) (claims map[s
 // rulePattern matches VALUE=GRANT. Both parts may contain "=", as the names of LDAP groups do.
 var rulePattern = regexp.MustCompile(`^(.+?)=((?:read|write|admin)(?::.*)?)$`)
 
-// rule gives grant to tokens whose OIDC.Claim contains value.
-type rule struct {
+// grantRule gives grant to tokens whose OIDC.Claim contains value.
+type grantRule struct {
 	value string
 	grant access.Grant
 }
@@ -114,7 +114,7 @@ func (o *OIDC) Check(types serve.Types) error {
 	return err
 }
 
-func (o *OIDC) parse() (rules []rule, err error) {
+func (o *OIDC) parse() (rules []grantRule, err error) {
 	if o.Issuer == "" || o.Audience == "" || len(o.Grants) == 0 {
 		return nil, errors.New("an issuer, an audience and at least one grant are needed")
 	}
@@ -129,7 +129,7 @@ func (o *OIDC) parse() (rules []rule, err error) {
 		if err != nil {
 			return nil, err
 		}
-		rules = append(rules, rule{parts[1], g})
+		rules = append(rules, grantRule{parts[1], g})
 	}
 
 	return rules, checkURL(cmp.Or(o.JWKS, o.Issuer))
@@ -148,7 +148,7 @@ func (p *provider) check(ctx context.Context, text string) (*access.Principal, *
 
 	principal, _, keyFetch, err := p.verify(ctx, text, p.Audience)
 	if err == nil {
-		p.remember(hash, principal)
+		p.addToCache(hash, principal)
 	}
 	return principal, keyFetch, err
 }
@@ -296,7 +296,7 @@ func (p *provider) cached(hash digest) *access.Principal {
 	return p.verified[hash]
 }
 
-func (p *provider) remember(hash digest, principal *access.Principal) {
+func (p *provider) addToCache(hash digest, principal *access.Principal) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 

@@ -229,7 +229,7 @@ func TestTokenCacheIsBounded(t *testing.T) {
 	p, err := newProvider(new(issuer).options().OIDC, nil)
 	want(t, "configure", err, ok)
 	for i := range 2 * maxCachedTokens {
-		p.remember(digest{byte(i), byte(i >> 8)}, nil)
+		p.addToCache(digest{byte(i), byte(i >> 8)}, nil)
 	}
 	equal(t, "cached tokens", len(p.verified), maxCachedTokens)
 }

@@ -35,7 +35,7 @@ const (
 // provider verifies the tokens of an OpenID Connect provider.
 type provider struct {
 	OIDC
-	rules  []rule
+	rules  []grantRule
 	client *http.Client
 	fetch  *refresher
 	keys   atomic.Pointer[map[string]*jose.JSONWebKey] // by id and thumbprint; nil until a fetch succeeds

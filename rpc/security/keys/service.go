@@ -236,7 +236,7 @@ func (s *service) RevokeKey(ctx context.Context, req *pb.RevokeKeyRequest) (*pb.
 		}
 
 		key.RevokedAt = timestamppb.New(s.store.now())
-		if key.Certificate || old.admin() || key.CreatedBy == access.NodeName { // without a tombstone, it would be accepted or installed again
+		if key.Certificate || old.isAdminKey() || key.CreatedBy == access.NodeName { // without a tombstone, it would be accepted or installed again
 			return edit{id, &pb.StoredKey{Key: key}}, nil
 		}
 		return edit{id: id}, nil

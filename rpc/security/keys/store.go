@@ -30,8 +30,8 @@ const (
 	topicRevision = "keys/revision"
 	// topicSync asks all nodes to sync their catalog to disk.
 	topicSync = "keys/sync"
-	// topicUses asks all nodes when keys were last used.
-	topicUses = "keys/uses"
+	// topicLastUsed asks all nodes when keys were last used.
+	topicLastUsed = "keys/uses"
 )
 
 const (
@@ -75,7 +75,7 @@ type record struct {
 	revision uint64
 	grants   []access.Grant
 	founder  *access.Principal // nil unless Key.Founder is set
-	used     *atomic.Int64     // the last use on this node in Unix seconds, shared by the versions of the record
+	lastUsed *atomic.Int64     // the last use on this node in Unix seconds, shared by the versions of the record
 	quota    *access.Quota     // shared like used, so that a new quota applies to open streams
 }
 
@@ -105,7 +105,7 @@ func (v *keySnapshot) find(hash digest) *secret {
 func openStore(env serve.Env) (*store, error) {
 	s := &store{table: env.Table, node: env.Node, writeSem: make(chan struct{}, 1)}
 	s.current.Store(&keySnapshot{replaced: make(chan struct{})})
-	s.revisionCheck = newRefresher(minRevisionCheckInterval, s.askLeader)
+	s.revisionCheck = newRefresher(minRevisionCheckInterval, s.fetchLeaderRevision)
 	s.diskSync = newRefresher(0, func(context.Context) error { return s.node.SyncCatalog() })
 
 	s.unwatch = s.node.WatchCatalog(func() {
@@ -130,7 +130,7 @@ func openStore(env serve.Env) (*store, error) {
 		return nil, nil
 	})
 
-	s.node.HandleGather(topicUses, s.handleLastUsed)
+	s.node.HandleGather(topicLastUsed, s.handleLastUsed)
 	return s, nil
 }
 
@@ -196,7 +196,7 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 		return old, nil
 	}
 
-	r = &record{StoredKey: new(pb.StoredKey), id: setting.Name, revision: setting.Revision, used: new(atomic.Int64), quota: new(access.Quota)}
+	r = &record{StoredKey: new(pb.StoredKey), id: setting.Name, revision: setting.Revision, lastUsed: new(atomic.Int64), quota: new(access.Quota)}
 	if err := proto.Unmarshal(setting.Value, r.StoredKey); err != nil {
 		return nil, err
 	}
@@ -211,7 +211,7 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 	}
 
 	if old != nil && proto.Equal(old.Key.CreatedAt, r.Key.CreatedAt) {
-		r.used = old.used
+		r.lastUsed = old.lastUsed
 		r.quota = old.quota
 	}
 
@@ -254,7 +254,7 @@ func (s *store) observeRevision(revision uint64) {
 	}
 }
 
-func (s *store) askLeader(ctx context.Context) error {
+func (s *store) fetchLeaderRevision(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, revisionCheckTimeout)
 	defer cancel()
 

@@ -60,7 +60,7 @@ type Listener struct {
 	unauthenticated list.List                 // of *Conn, least recently active first
 	addresses       map[netip.Addr]*address   // only those with open connections
 	proxied         map[netip.Addr]int        // unauthenticated requests in progress, per client behind a proxy
-	paidUntil       [numBuckets]time.Duration // theoretical arrival times of the generic cell rate algorithm (GCRA), relative to epoch
+	arrivalTimes    [numBuckets]time.Duration // theoretical arrival times of the generic cell rate algorithm (GCRA), relative to epoch
 }
 
 // address is the state of one client address. Listener.mu guards it.
@@ -167,7 +167,7 @@ func (l *Listener) charge(a *address, n int) bool {
 		return true
 	}
 
-	paid := &l.paidUntil[maphash.Comparable(l.seed, a.key)%numBuckets]
+	paid := &l.arrivalTimes[maphash.Comparable(l.seed, a.key)%numBuckets]
 	now := time.Since(l.epoch)
 	until := max(*paid, now) + time.Duration(n)*time.Second/time.Duration(l.limits.Rate)
 	if until > now+burstWindow {

@@ -36,16 +36,16 @@ func TestVerifyChecksKeyAreaActionAndExpiry(t *testing.T) {
 	})
 }
 
-// signed pins the encoding of tickets. It must not change, because links in emails that were already sent must remain valid.
-const signed = "hft_OaHfqYz7Q-bqsK7Mcn33E4Cw9pXyAQEDYW5u"
+// goldenTicket pins the encoding of tickets. It must not change, because links in emails that were already sent must remain valid.
+const goldenTicket = "hft_OaHfqYz7Q-bqsK7Mcn33E4Cw9pXyAQEDYW5u"
 
 func FuzzOnlyTheSignedTextIsValid(f *testing.F) {
-	f.Add(signed)
-	f.Add(signed[:len(signed)-1])
-	f.Add(signed + "\n")
+	f.Add(goldenTicket)
+	f.Add(goldenTicket[:len(goldenTicket)-1])
+	f.Add(goldenTicket + "\n")
 
 	f.Fuzz(func(t *testing.T, text string) {
-		if got, err := Verify(key, "files", "read", text); (err == nil) != (text == signed) {
+		if got, err := Verify(key, "files", "read", text); (err == nil) != (text == goldenTicket) {
 			t.Errorf("%q: got %+v and %v", text, got, err)
 		}
 	})

@@ -54,7 +54,7 @@ func TestHourlyDoesNotMakeUpForASkippedHour(t *testing.T) {
 		"2026-03-29T03:30:00+02:00")
 }
 
-func TestASkippedMidnightRunsAtOne(t *testing.T) {
+func TestSkippedMidnightRunsAtOneAM(t *testing.T) {
 	wantRuns(t, "0 0 * * *", "America/Santiago", "2026-09-05T12:00:00-04:00",
 		"2026-09-06T01:00:00-03:00", "2026-09-07T00:00:00-03:00")
 }
@@ -69,7 +69,7 @@ func TestDateMustMatchBothDayFieldsIfOneStartsWithStar(t *testing.T) {
 		"2026-09-09T00:00:00Z", "2026-09-23T00:00:00Z")
 }
 
-func TestASkippedHalfHourKeepsItsRun(t *testing.T) {
+func TestRunInSkippedHalfHourMovesToEndOfGap(t *testing.T) {
 	wantRuns(t, "15 * * * *", "Australia/Lord_Howe", "2026-10-04T01:15:00+10:30",
 		"2026-10-04T02:30:00+11:00", "2026-10-04T03:15:00+11:00")
 }
@@ -135,8 +135,8 @@ func TestBadAndNeverRunningExpressionsAreRejected(t *testing.T) {
 	}
 }
 
-// watchClock finds the next run by brute force, reading the wall clock minute by minute. s must allow every day.
-func watchClock(s *Schedule, after time.Time) time.Time {
+// bruteForceNext finds the next run by brute force, reading the wall clock minute by minute. s must allow every day.
+func bruteForceNext(s *Schedule, after time.Time) time.Time {
 	read := func(t time.Time) time.Time {
 		return time.Date(t.Year(), t.Month(), t.Day(), t.Hour(), t.Minute(), 0, 0, time.UTC)
 	}
@@ -173,7 +173,7 @@ func TestNextMatchesBruteForceSearch(t *testing.T) {
 			after := change.Add(time.Duration(rapid.IntRange(-24, 16).Draw(t, "distance")) * 450 * time.Second)
 			for range 4 {
 				got := s.Next(after)
-				want := watchClock(s, after)
+				want := bruteForceNext(s, after)
 				if !got.Equal(want) {
 					t.Fatalf("in %s, Next(%v) = %v, want %v", zone, after, got, want)
 				}

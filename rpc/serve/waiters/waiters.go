@@ -35,7 +35,7 @@ type PollFunc func(ctx context.Context, queue, filter string) (tasks int, again 
 
 // Set holds the long polls that are waiting for tasks in one shard. It is safe for concurrent use.
 type Set struct {
-	look    PollFunc
+	poll    PollFunc
 	ctx     context.Context
 	cancel  context.CancelFunc
 	serving sync.WaitGroup
@@ -61,7 +61,7 @@ type waiter struct {
 
 // New returns an empty Set that calls poll to find out how much work is available. The caller must call Close.
 func New(poll PollFunc) *Set {
-	r := &Set{look: poll, queues: make(map[string]map[string]*waitList)}
+	r := &Set{poll: poll, queues: make(map[string]map[string]*waitList)}
 	r.ctx, r.cancel = context.WithCancel(context.Background())
 	return r
 }
@@ -155,7 +155,7 @@ func (r *Set) join(queue, filter string, w *waiter) (leave func(), err error) {
 // serve polls for tasks on behalf of one wait list and wakes its waiters, until ctx is done.
 func (r *Set) serve(ctx context.Context, queue, filter string, l *waitList) {
 	for ctx.Err() == nil {
-		tasks, again := r.look(ctx, queue, filter)
+		tasks, again := r.poll(ctx, queue, filter)
 		if tasks > 0 {
 			r.wake(queue, l, tasks)
 			again = leaseGracePeriod

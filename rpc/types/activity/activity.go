@@ -32,7 +32,7 @@ var Type = serve.Type{
 	State:    machine.Type(),
 	Services: []protoreflect.FullName{"holdfast.activity.v1.Activity"},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterActivityHandlerClient, pb.NewActivityClient)},
-	JSON:     restForm{},
+	JSON:     restJSON{},
 	Routes: []serve.Route{
 		{Pattern: collect.SendRoute, AnyOrigin: true}, {Pattern: collect.SettingsRoute, AnyOrigin: true}, {Pattern: fileRoute, AnyOrigin: true},
 	},

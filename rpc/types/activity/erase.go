@@ -63,7 +63,7 @@ type erasure struct {
 // eraseInAllPartitions writes a tombstone for id in all partitions, and returns the alias in that tombstone.
 func (d *erasure) eraseInAllPartitions(ctx context.Context, id, alias string) (storedAlias string, _ error) {
 	// The first partition chooses the alias, so that the person keeps a single alias even if the erasure is retried.
-	storedAlias, err := d.forget(ctx, 0, id, alias)
+	storedAlias, err := d.eraseInPartition(ctx, 0, id, alias)
 	if err != nil {
 		return "", err
 	}
@@ -73,7 +73,7 @@ func (d *erasure) eraseInAllPartitions(ctx context.Context, id, alias string) (s
 
 	err = store.EachPartition(ctx, d.project, func(ctx context.Context, i int, _ []byte) (err error) {
 		if i > 0 {
-			_, err = d.forget(ctx, i, id, alias)
+			_, err = d.eraseInPartition(ctx, i, id, alias)
 		}
 		return err
 	})
@@ -84,8 +84,8 @@ func (d *erasure) eraseInAllPartitions(ctx context.Context, id, alias string) (s
 	return storedAlias, nil
 }
 
-// forget writes tombstones for id and all its devices in partition i.
-func (d *erasure) forget(ctx context.Context, i int, id, alias string) (storedAlias string, _ error) {
+// eraseInPartition writes tombstones for id and all its devices in partition i.
+func (d *erasure) eraseInPartition(ctx context.Context, i int, id, alias string) (storedAlias string, _ error) {
 	asUser := d.project.Hash(project.ForUser, id)
 	asDevice := d.project.Hash(project.ForDevice, id)
 	req := &state.Forget{Partition: d.project.Partitions[i], Hash: asUser[:], Alias: alias}
@@ -107,14 +107,14 @@ func (d *erasure) forget(ctx context.Context, i int, id, alias string) (storedAl
 		}
 
 		result, err := calls.Decode[state.Forgotten](serve.SingleResult(out))
-		if d.pending[i] = pendingIn(result.GetPartition()); err != nil || !result.More {
+		if d.pending[i] = pendingErasures(result.GetPartition()); err != nil || !result.More {
 			return result.GetAlias(), err
 		}
 		req.Continues = true
 	}
 }
 
-func pendingIn(p *state.Partition) uint32 { return uint32(p.GetMarked() - p.GetApplied()) }
+func pendingErasures(p *state.Partition) uint32 { return uint32(p.GetMarked() - p.GetApplied()) }
 
 // deletions returns the number of erasures that have not yet been applied to the Parquet files. It takes the maximum over the
 // partitions rather than the sum, because every erasure is recorded in all of them.
@@ -122,7 +122,7 @@ func (s *service) deletions(ctx context.Context, p *project.Project, _ *pb.Activ
 	pending := make([]uint32, len(p.Partitions))
 	err := store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
 		status, err := s.store.Status(ctx, partition)
-		pending[i] = pendingIn(status.GetPartition())
+		pending[i] = pendingErasures(status.GetPartition())
 		return err
 	})
 	return &pb.ActivityDeletions{Pending: slices.Max(pending)}, err

@@ -103,7 +103,7 @@ func (s *service) flush(ctx context.Context, p *project.Project, partition []byt
 			return nil, err
 		}
 
-		isComplete := isFlushed || (listed.Partition.Sealed >= listed.End && pendingIn(listed.Partition) == 0)
+		isComplete := isFlushed || (listed.Partition.Sealed >= listed.End && pendingErasures(listed.Partition) == 0)
 
 		// A leader with stale settings flushes without applying the retention, so check for expired files too.
 		if isComplete && !slices.ContainsFunc(listed.Files, hasExpired) {

@@ -69,7 +69,7 @@ func TestUserWithVeryManyDevicesIsErasedOnAllOfThem(t *testing.T) {
 	})
 }
 
-func TestAnonymizedEventsStayOnePersonWithoutIDsAndProperties(t *testing.T) {
+func TestAnonymizationStripsIDsAndPropertiesButKeepsOnePerson(t *testing.T) {
 	withNode(t, func(n *node) {
 		events := []string{
 			n.event("/", "/laptop", ago(3*time.Second)), n.event("identify", "ann/laptop", ago(2*time.Second)),

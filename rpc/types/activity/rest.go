@@ -12,11 +12,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
 )
 
-// restForm implements serve.JSON.
-type restForm struct{}
+// restJSON implements serve.JSON.
+type restJSON struct{}
 
 // Decoder implements serve.JSON. It distinguishes an empty drop_properties list from an absent one, which protobuf cannot do.
-func (restForm) Decoder(request proto.Message) func([]byte) error {
+func (restJSON) Decoder(request proto.Message) func([]byte) error {
 	req, isProject := request.(*pb.ActivityProject)
 	if !isProject {
 		return nil
@@ -37,6 +37,6 @@ func (restForm) Decoder(request proto.Message) func([]byte) error {
 }
 
 // Rewrite implements serve.JSON.
-func (restForm) Rewrite(response proto.Message, encoded []byte) ([]byte, error) {
+func (restJSON) Rewrite(response proto.Message, encoded []byte) ([]byte, error) {
 	return protocol.RewriteJSON(response, encoded)
 }

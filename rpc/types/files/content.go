@@ -32,8 +32,8 @@ const (
 	maxThumbnailBytes = 1 << 20
 )
 
-// errWaiting is returned for a file whose scan or digest verification is pending. The client should retry.
-var errWaiting = &store.RejectedError{Status: http.StatusForbidden, Reason: "the file waits for its scan or for the check of its digest: try again in a moment"}
+// errVerificationPending is returned for a file whose scan or digest verification is pending. The client should retry.
+var errVerificationPending = &store.RejectedError{Status: http.StatusForbidden, Reason: "the file waits for its scan or for the check of its digest: try again in a moment"}
 
 // checkServable returns an error if the file's content must not be served.
 func checkServable(f *state.File, settings *pb.FileSpace) error {
@@ -46,7 +46,7 @@ func checkServable(f *state.File, settings *pb.FileSpace) error {
 	case machine.StateOf(f) == pb.Refused:
 		return forbidden("the file was rejected: " + f.Reason)
 	case scan == pb.Waiting, !machine.IsVerified(f):
-		return errWaiting
+		return errVerificationPending
 	case isUnscanned && !settings.ServeUnscanned:
 		return forbidden("the file was not scanned, and its space lacks serve_unscanned")
 	}
@@ -146,9 +146,9 @@ func (s *service) findDerived(ctx context.Context, f *state.File, name string) (
 	return s.store.Find(ctx, derived.Id)
 }
 
-// withRetryAfter sets the Retry-After header if err is errWaiting, and returns err.
+// withRetryAfter sets the Retry-After header if err is errVerificationPending, and returns err.
 func withRetryAfter(w http.ResponseWriter, err error) error {
-	if err == errWaiting { //nolint:errorlint // it is never wrapped
+	if err == errVerificationPending { //nolint:errorlint // it is never wrapped
 		w.Header().Set("Retry-After", "2")
 	}
 	return err

@@ -92,9 +92,9 @@ type planBuilder struct {
 func (d *planBuilder) add(call fsm.Call) error {
 	switch call.Op {
 	case catalog.OpPutDomain:
-		return withDecoded(call, d.domain)
+		return withDecoded(call, d.addDomainEdit)
 	case catalog.OpAssign, catalog.OpUnassign:
-		return withDecoded(call, func(req catalog.Assign) error { return d.assignments(&req, call.Op == catalog.OpAssign) })
+		return withDecoded(call, func(req catalog.Assign) error { return d.addAssignmentEdits(&req, call.Op == catalog.OpAssign) })
 	case catalog.OpDeletePolicy:
 		return withDecoded(call, func(req catalog.PolicyRef) error { return d.replace(req.Policy, "") })
 	}
@@ -147,8 +147,8 @@ func (d *planBuilder) replace(ref, after string) error {
 	return nil
 }
 
-// assignments adds an edit for each client that req assigns or, if assign is false, unassigns.
-func (d *planBuilder) assignments(req *catalog.Assign, assign bool) (err error) {
+// addAssignmentEdits adds an edit for each client that req assigns or, if assign is false, unassigns.
+func (d *planBuilder) addAssignmentEdits(req *catalog.Assign, assign bool) (err error) {
 	p := catalog.Policy{Name: req.Policy}
 	if req.Policy != d.created {
 		if p, err = d.find(req.Policy); err != nil {
@@ -185,8 +185,8 @@ func (d *planBuilder) assignments(req *catalog.Assign, assign bool) (err error) 
 	return nil
 }
 
-// domain adds the edit that imports or deletes an Envoy domain.
-func (d *planBuilder) domain(req catalog.Domain) error {
+// addDomainEdit adds the edit that imports or deletes an Envoy domain.
+func (d *planBuilder) addDomainEdit(req catalog.Domain) error {
 	lines := func(yaml string) string {
 		if yaml == "" {
 			return ""

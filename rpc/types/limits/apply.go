@@ -96,7 +96,7 @@ func (s *policies) planApply(ctx context.Context, granted tenant.Names, req *pb.
 			return nil, serve.Invalidf("policy %q is listed twice", spec.Name)
 		}
 		listed[spec.Name] = true
-		if err := a.policy(ctx, spec, known[spec.Name], req.Prune); err != nil {
+		if err := a.addPolicySteps(ctx, spec, known[spec.Name], req.Prune); err != nil {
 			return nil, fmt.Errorf("policy %q, number %d in the list: %w", spec.Name, i+1, err)
 		}
 	}
@@ -109,7 +109,7 @@ func (s *policies) planApply(ctx context.Context, granted tenant.Names, req *pb.
 
 	for _, step := range a.steps {
 		if p := known[step.change.Policy]; p != nil {
-			if err := s.allowExclusive(granted, p); err != nil {
+			if err := s.authorizePolicyAndClients(granted, p); err != nil {
 				return nil, err
 			}
 		}
@@ -121,9 +121,9 @@ func (a *applier) add(action, name, detail string, call fsm.Call) {
 	a.steps = append(a.steps, step{&pb.AppliedChange{Action: action, Policy: name, Detail: detail}, call})
 }
 
-// policy adds the steps that make one policy and its assignments match spec. old is the stored policy, or nil if there is
+// addPolicySteps adds the steps that make one policy and its assignments match spec. old is the stored policy, or nil if there is
 // none.
-func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.Policy, prune bool) error {
+func (a *applier) addPolicySteps(ctx context.Context, spec *pb.PolicySpec, old *catalog.Policy, prune bool) error {
 	want, err := newPolicy(&pb.CreatePolicyRequest{
 		Name: spec.Name, Algorithm: spec.Algorithm, RateLimit: spec.RateLimit, TimeWindow: spec.TimeWindow,
 		BurstCapacity: spec.BurstCapacity, Active: spec.Active, Shadow: spec.Shadow, RolloutPercent: spec.RolloutPercent,
@@ -156,7 +156,7 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 		}
 	}
 
-	return a.clients(ctx, want, spec.Clients, prune)
+	return a.addAssignmentSteps(ctx, want, spec.Clients, prune)
 }
 
 // differences lists the fields that differ, with their old and new values.
@@ -180,9 +180,9 @@ func formatValue(v protoreflect.Value) string {
 	return v.String()
 }
 
-// clients adds the steps that make the assignments of p match list. Consecutive clients with the same settings share a step.
+// addAssignmentSteps adds the steps that make the assignments of p match list. Consecutive clients with the same settings share a step.
 // If prune is set and list is not empty, all other clients are unassigned.
-func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assignment, prune bool) error {
+func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, list []*pb.Assignment, prune bool) error {
 	var commands []catalog.Assign
 	listed := make(map[string]bool, len(list))
 	for _, c := range list {

@@ -32,9 +32,9 @@ type checkBatch struct {
 type check struct {
 	plan *plan
 	who  serve.RequestIdentity
-	// rejected is the error of a check that could not be planned. It is not returned if an earlier attempt executed the
+	// planErr is the error of a check that could not be planned. It is not returned if an earlier attempt executed the
 	// check: the stored result stays valid even if, for example, the policy has since been deleted.
-	rejected error
+	planErr error
 }
 
 const (
@@ -99,7 +99,7 @@ func (b *checkBatch) Prepare(i int, number uint32, request []byte, w serve.Reque
 	}
 
 	p := b.plan()
-	err := b.limits.planWithin(tenant.Of(w.Principal, access.Write, access.Limits), p, &b.request, b.limits.planCheck)
+	err := b.limits.planAuthorized(tenant.Of(w.Principal, access.Write, access.Limits), p, &b.request, b.limits.planCheck)
 	if err != nil {
 		*p = plan{}
 	}
@@ -139,8 +139,8 @@ func (b *checkBatch) FastPath(dst []byte, i int, d serve.StepResult) ([]byte, bo
 	switch {
 	case c.plan == nil:
 		return b.Batch.FastPath(dst, i, d)
-	case skipped && c.rejected != nil:
-		return dst, false, c.rejected
+	case skipped && c.planErr != nil:
+		return dst, false, c.planErr
 	case skipped && len(c.plan.parts) > 0:
 		return dst, true, nil
 	}

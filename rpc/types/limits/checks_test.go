@@ -16,7 +16,7 @@ import (
 // stubBatch stands in for the batch that handles operations other than checks.
 type stubBatch struct{ serve.Batch }
 
-func (stubBatch) End() {}
+func (stubBatch) Release() {}
 
 // A stale plan in a pooled batch could be applied to another check.
 func TestPooledCheckBatchIsCleared(t *testing.T) {

@@ -328,7 +328,7 @@ func (r *round) mayHaveTaken() bool {
 // leavesLongHold reports whether a first step that is executed after the refund would leave a long-lived hold: a reservation with
 // the client's TTL, or a concurrency slot.
 func (r *round) leavesLongHold() bool {
-	return r.ttl != 0 || slices.ContainsFunc(r.parts, func(p part) bool { return len(p.slots(r.ID)) > 0 })
+	return r.ttl != 0 || slices.ContainsFunc(r.parts, func(p part) bool { return len(p.concurrencyHolds(r.ID)) > 0 })
 }
 
 // refund executes the second step when not all groups have reserved. decided reports whether a group with an enforced
@@ -370,8 +370,8 @@ func (p *part) canDeny() bool {
 	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return !l.Shadow })
 }
 
-// slots returns a hold, with the given id, on the part's concurrency limits. It returns nil if the part has none.
-func (p *part) slots(id uint64) []hold {
+// concurrencyHolds returns a hold, with the given id, on the part's concurrency limits. It returns nil if the part has none.
+func (p *part) concurrencyHolds(id uint64) []hold {
 	var keys []limits.Key
 	for i := range p.limits {
 		if l := &p.limits[i]; l.Algorithm == limits.Concurrency {

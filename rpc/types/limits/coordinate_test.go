@@ -117,8 +117,8 @@ func limitIn(group uint32) limits.Limit {
 	}}
 }
 
-// slotsIn returns limitIn(group) as a concurrency limit.
-func slotsIn(group uint32) limits.Limit {
+// concurrencyLimitIn returns limitIn(group) as a concurrency limit.
+func concurrencyLimitIn(group uint32) limits.Limit {
 	l := limitIn(group)
 	l.Algorithm = limits.Concurrency
 	return l
@@ -193,7 +193,7 @@ func runWithRetries(t *testing.T, ttl time.Duration, slots bool, faults map[int]
 	g := newFakeShards(t, 1, 2)
 	all := []limits.Limit{limitIn(1), limitIn(2)}
 	if slots {
-		all[1] = slotsIn(2)
+		all[1] = concurrencyLimitIn(2)
 	}
 
 	g.fault = func(n int, _ uint32) fault { return faults[n] }
@@ -331,7 +331,7 @@ func TestLostReserveCommandReturnsOutcomeUnknown(t *testing.T) {
 	}{
 		"a check":          {0, limitIn(2), false},
 		"a reservation":    {time.Hour, limitIn(2), true},
-		"a check of slots": {0, slotsIn(2), true},
+		"a check of slots": {0, concurrencyLimitIn(2), true},
 	} {
 		g := newFakeShards(t, 1, 2)
 		g.fault = func(n int, group uint32) fault { return map[bool]fault{true: lost}[n < 2 && group == 2] }

@@ -24,10 +24,10 @@ type decisions struct {
 type outcomes struct{ allowed, denied, shadowDenied prometheus.Counter }
 
 const (
-	// maxCounted caps the cardinality of the policy label, because every label value costs memory here and in Prometheus.
+	// maxPolicyLabels caps the cardinality of the policy label, because every label value costs memory here and in Prometheus.
 	// Any further policies are counted together under overflowLabel.
-	maxCounted = 1000
-	// overflowLabel is the label for policies beyond maxCounted. It cannot collide with a policy, because it is not a valid policy
+	maxPolicyLabels = 1000
+	// overflowLabel is the label for policies beyond maxPolicyLabels. It cannot collide with a policy, because it is not a valid policy
 	// name.
 	overflowLabel = "(others)"
 )
@@ -77,7 +77,7 @@ func (d *decisions) add(policy string) *outcomes {
 	defer d.mu.Unlock()
 
 	known := *d.known.Load()
-	if len(known) >= maxCounted {
+	if len(known) >= maxPolicyLabels {
 		policy = overflowLabel
 	}
 
@@ -117,7 +117,7 @@ func (l envoyCounters) Decided(d envoyrls.Decision) {
 	}
 
 	l.decisions.count(name, d.Denied, d.Shadow)
-	l.rules.of(d.Domain, d.Path, d.Detail).count(d.Denied, d.Shadow)
+	l.rules.outcomesFor(d.Domain, d.Path, d.Detail).count(d.Denied, d.Shadow)
 	if d.Denied {
 		l.denials.Add(l.minute(), top.Limit{Policy: subject.Normalize(name), Domain: d.Domain}, subject.Normalize(d.Client), d.Shadow)
 	}

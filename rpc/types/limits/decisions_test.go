@@ -138,11 +138,11 @@ func TestPolicyLabelCardinalityIsBounded(t *testing.T) {
 	d := newDecisions()
 	d.count("\xff", false, false) // an invalid name, which Prometheus would reject
 
-	for i := range 3 * maxCounted {
+	for i := range 3 * maxPolicyLabels {
 		d.count(fmt.Sprint("p", i), false, false)
 	}
 
-	if n := len(*d.known.Load()); n != maxCounted+1 {
-		t.Errorf("got counters for %d policies, want %d and one for all others", n, maxCounted)
+	if n := len(*d.known.Load()); n != maxPolicyLabels+1 {
+		t.Errorf("got counters for %d policies, want %d and one for all others", n, maxPolicyLabels)
 	}
 }

@@ -92,42 +92,42 @@ type assignmentSearch struct {
 
 // outranks reports whether r outranks p for any client that the change affects.
 func (s *assignmentSearch) outranks(ctx context.Context, r *changedPolicy, p *catalog.Policy) bool {
-	everyone := s.of(p, catalog.Everyone)
+	everyone := s.assignmentOf(p, catalog.Everyone)
 	tried := make(map[int32]bool) // priorities that were already compared with all assignments of p
 	outranksAny := func(a catalog.Assignment) bool {
 		isOutranked := func(b catalog.Assignment) bool { return policy.Outranks(&r.Policy, &a, p, &b) }
 		if a.Client == catalog.Everyone {
-			return s.contains(ctx, p, isOutranked)
+			return s.anyAssignment(ctx, p, isOutranked)
 		}
 
 		if priority := a.EffectivePriority(&r.Policy); policy.NamesOverlap(p) && !tried[priority] {
 			tried[priority] = true
-			return s.contains(ctx, p, isOutranked)
+			return s.anyAssignment(ctx, p, isOutranked)
 		}
-		return slices.ContainsFunc(append(s.of(p, a.Client), everyone...), isOutranked)
+		return slices.ContainsFunc(append(s.assignmentOf(p, a.Client), everyone...), isOutranked)
 	}
 
 	if r.allClients {
-		return slices.ContainsFunc(r.added, outranksAny) || s.contains(ctx, &r.Policy, outranksAny)
+		return slices.ContainsFunc(r.added, outranksAny) || s.anyAssignment(ctx, &r.Policy, outranksAny)
 	}
 
 	// Also compare r's assignment to "*", because a client falls back to it when its own assignment is removed or expires.
-	return slices.ContainsFunc(append(s.of(&r.Policy, catalog.Everyone), r.added...), outranksAny)
+	return slices.ContainsFunc(append(s.assignmentOf(&r.Policy, catalog.Everyone), r.added...), outranksAny)
 }
 
-// of returns the assignment of a client to a policy, if there is one.
-func (s *assignmentSearch) of(p *catalog.Policy, client string) []catalog.Assignment {
+// assignmentOf returns the assignment of a client to a policy, if there is one.
+func (s *assignmentSearch) assignmentOf(p *catalog.Policy, client string) []catalog.Assignment {
 	list, err := catalog.AssignmentsOf(s.view, client)
 	s.err = cmp.Or(s.err, err)
 	return slices.DeleteFunc(list, func(a catalog.Assignment) bool { return a.Policy != p.Number })
 }
 
-// contains reports whether f is true for any assignment of p.
-func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f func(catalog.Assignment) bool) bool {
+// anyAssignment reports whether f is true for any assignment of p.
+func (s *assignmentSearch) anyAssignment(ctx context.Context, p *catalog.Policy, f func(catalog.Assignment) bool) bool {
 	for after := ""; ; {
 		clients, more, err := catalog.ClientsOf(s.view, p.Number, after, catalog.MaxPage)
 		for _, after = range clients {
-			if slices.ContainsFunc(s.of(p, after), f) {
+			if slices.ContainsFunc(s.assignmentOf(p, after), f) {
 				return true
 			}
 		}
@@ -149,7 +149,7 @@ func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
 	defer view.Close()
 
 	search := assignmentSearch{view: catalog.View(view)}
-	for _, a := range search.of(p, catalog.Everyone) {
+	for _, a := range search.assignmentOf(p, catalog.Everyone) {
 		changed := &catalog.Assign{Clients: []string{a.Client}, Priority: new(a.EffectivePriority(p)), Unlimited: a.Unlimited, Blocked: a.Blocked}
 		if err := s.checkCrowding(p, changed); err != nil {
 			return err

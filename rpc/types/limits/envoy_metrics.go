@@ -40,16 +40,16 @@ func newRuleDecisions() *ruleDecisions {
 	}, []string{"domain", "rule", "decision"})}
 }
 
-// of returns the counters labeled with detail. If detail is empty or the cardinality limit is reached, it returns those
+// outcomesFor returns the counters labeled with detail. If detail is empty or the cardinality limit is reached, it returns those
 // labeled with path.
-func (d *ruleDecisions) of(domain, path, detail string) *outcomes {
+func (d *ruleDecisions) outcomesFor(domain, path, detail string) *outcomes {
 	key := ruleKey{subject.Normalize(domain), subject.Normalize(path)}
 	detail = subject.Normalize(detail)
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if len(d.rules) >= maxCounted && d.rules[key] == nil {
+	if len(d.rules) >= maxPolicyLabels && d.rules[key] == nil {
 		key = ruleKey{overflowLabel, overflowLabel}
 		detail = ""
 	}

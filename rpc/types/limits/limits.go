@@ -200,7 +200,7 @@ func decisionFromTake(p *plan, group uint32, t *limits.TakeResult, now fsm.Time)
 		// Since the take, a split may have moved some of its limits to other groups.
 		pt := &p.parts[i]
 		if t.Hold != 0 && (pt.group == group || slices.ContainsFunc(pt.limits, inResult)) {
-			d.holds = append(d.holds, pt.slots(t.Hold)...)
+			d.holds = append(d.holds, pt.concurrencyHolds(t.Hold)...)
 		}
 	}
 	return d

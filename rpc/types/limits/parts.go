@@ -147,9 +147,9 @@ func (p *plan) propose(ctx context.Context, c serve.Caller, pt *part, id serve.C
 	return body, out, err
 }
 
-// narrow drops the results of limits that are not in the part. Such extra results appear when the shard returns the stored result
+// dropExtraResults drops the results of limits that are not in the part. Such extra results appear when the shard returns the stored result
 // of an earlier attempt that sent a larger part.
-func (p *part) narrow() {
+func (p *part) dropExtraResults() {
 	if len(p.result.Limits) <= len(p.limits) {
 		return
 	}
@@ -176,7 +176,7 @@ func (p *plan) merge() decision {
 	d := decision{allowed: true, results: make([]limits.LimitResult, len(p.matches))}
 	for i := range p.parts {
 		pt := &p.parts[i]
-		pt.narrow()
+		pt.dropExtraResults()
 		d.allowed = d.allowed && pt.result.Allowed
 		d.now = max(d.now, pt.time)
 

@@ -77,12 +77,12 @@ func checkPolicy(p *catalog.Policy) error {
 	if _, ok := onUnavailable[p.OnUnavailable]; !ok {
 		return serve.Invalidf("on_unavailable %q: use allow, deny or local", p.OnUnavailable)
 	}
-	return checkRules(p)
+	return checkLimitParams(p)
 }
 
-// checkRules validates the algorithm, rate, window, burst and time zone. For a calendar policy, it sets the window to the length of
+// checkLimitParams validates the algorithm, rate, window, burst and time zone. For a calendar policy, it sets the window to the length of
 // the calendar unit, such as a day.
-func checkRules(p *catalog.Policy) error {
+func checkLimitParams(p *catalog.Policy) error {
 	algorithm, _ := limits.ParseAlgorithm(p.Algorithm)
 	if p.Burst != 0 && algorithm != 0 && !algorithm.HasBurst() {
 		return serve.Invalidf("burst_capacity is for token_bucket and leaky_bucket: %s has none", algorithm)
@@ -262,7 +262,7 @@ func (s *policies) UpdatePolicy(ctx context.Context, req *pb.UpdatePolicyRequest
 
 // update makes one attempt to apply req to p, the policy as it was last read.
 func (s *policies) update(ctx context.Context, p catalog.Policy, req *pb.UpdatePolicyRequest) (catalog.Policy, error) {
-	if err := s.allowExclusive(namesOf(ctx, access.Admin), &p); err != nil {
+	if err := s.authorizePolicyAndClients(namesOf(ctx, access.Admin), &p); err != nil {
 		return p, err
 	}
 
@@ -333,7 +333,7 @@ func merge(p *catalog.Policy, req *pb.UpdatePolicyRequest) (err error) {
 	case req.TimeWindow != nil:
 		p.WindowMS, err = milliseconds(*req.TimeWindow)
 	case p.Calendar != old.Calendar && p.Calendar != "":
-		p.WindowMS = 0 // checkRules sets it from the calendar
+		p.WindowMS = 0 // checkLimitParams sets it from the calendar
 	case p.Calendar != old.Calendar:
 		err = serve.Invalidf("time_window is missing: a policy without a calendar needs one")
 	}
@@ -480,7 +480,7 @@ func (s *policies) newAssign(p catalog.Policy, req *pb.AssignClientsRequest) (a 
 			p.Burst = 0
 		}
 		a.Rate, p.Rate = *req.OverrideRateLimit, *req.OverrideRateLimit
-		if err := checkRules(&p); err != nil {
+		if err := checkLimitParams(&p); err != nil {
 			return a, serve.Invalidf("override_rate_limit: %v", err)
 		}
 	}
@@ -490,7 +490,7 @@ func (s *policies) newAssign(p catalog.Policy, req *pb.AssignClientsRequest) (a 
 		if a.Burst == 0 {
 			return a, serve.Invalidf("override_burst_capacity must be at least 1")
 		}
-		if err := checkRules(&p); err != nil {
+		if err := checkLimitParams(&p); err != nil {
 			return a, serve.Invalidf("override_burst_capacity: %v", err)
 		}
 	}

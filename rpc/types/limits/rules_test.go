@@ -73,23 +73,23 @@ func TestEnvoyConfigSelectsValuesInRuleLabel(t *testing.T) {
 func TestRuleLabelCardinalityIsBounded(t *testing.T) {
 	d := newRuleDecisions()
 	for i := range maxDetailsPerRule {
-		d.of("edge", "user", fmt.Sprint("user_\xff", i)) // Prometheus would reject this label
+		d.outcomesFor("edge", "user", fmt.Sprint("user_\xff", i)) // Prometheus would reject this label
 	}
 
-	if d.of("edge", "user", "user_late") != d.of("edge", "user", "") {
+	if d.outcomesFor("edge", "user", "user_late") != d.outcomesFor("edge", "user", "") {
 		t.Error("a value beyond the maximum is not counted under the path of its rule")
 	}
 
 	distinct := make(map[*outcomes]bool)
 	d = newRuleDecisions()
-	for i := range 2 * maxCounted {
-		distinct[d.of("edge", fmt.Sprint(i), "")] = true
+	for i := range 2 * maxPolicyLabels {
+		distinct[d.outcomesFor("edge", fmt.Sprint(i), "")] = true
 		for j := range 10 {
-			distinct[d.of("edge", fmt.Sprint(i), fmt.Sprint(i, "_", j))] = true
+			distinct[d.outcomesFor("edge", fmt.Sprint(i), fmt.Sprint(i, "_", j))] = true
 		}
 	}
 
-	if want := maxCounted + 1 + maxDetails; len(distinct) != want {
+	if want := maxPolicyLabels + 1 + maxDetails; len(distinct) != want {
 		t.Errorf("got %d labels, want %d", len(distinct), want)
 	}
 }

@@ -46,7 +46,7 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 }
 
 func TestReservationExpiresWithEarliestHold(t *testing.T) {
-	slots := slotsIn(2)
+	slots := concurrencyLimitIn(2)
 	for name, tt := range map[string]struct {
 		limits []limits.Limit
 		window time.Duration // window of the concurrency limit

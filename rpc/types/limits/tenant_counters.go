@@ -26,16 +26,16 @@ func namesOf(ctx context.Context, role access.Role) tenant.Names {
 // resetNames returns the names that a Reset request must be authorized for.
 func resetNames(req *pb.LimitResetRequest) []string { return tenant.NonEmpty(req.ClientId) }
 
-// planFor allocates a plan, and fills and authorizes it with planWithin.
+// planFor allocates a plan, and fills and authorizes it with planAuthorized.
 func (l *service) planFor(granted tenant.Names, req *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) (*plan, error) {
 	p := &plan{}
-	return p, l.planWithin(granted, p, req, fill)
+	return p, l.planAuthorized(granted, p, req, fill)
 }
 
-// planWithin calls fill to plan a request into p. It returns a permission error unless granted covers the request's client,
+// planAuthorized calls fill to plan a request into p. It returns a permission error unless granted covers the request's client,
 // its policies and all its counters. It fails instead of skipping the counters that are not covered, because that would silently
 // disable their limits.
-func (l *service) planWithin(granted tenant.Names, p *plan, req *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) error {
+func (l *service) planAuthorized(granted tenant.Names, p *plan, req *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) error {
 	if granted.All() {
 		return fill(p, req)
 	}
@@ -44,7 +44,7 @@ func (l *service) planWithin(granted tenant.Names, p *plan, req *pb.CheckRequest
 	}
 
 	for _, name := range req.GetPolicies() {
-		if number, isID := catalog.ParsePolicyID(name); isID && !l.hasPolicy(granted, number) {
+		if number, isID := catalog.ParsePolicyID(name); isID && !l.coversPolicy(granted, number) {
 			return errNoPolicy(name)
 		} else if !isID && !granted.Has(name) {
 			return granted.Allow(name)
@@ -66,8 +66,8 @@ func (l *service) planWithin(granted tenant.Names, p *plan, req *pb.CheckRequest
 	return nil
 }
 
-// hasPolicy reports whether the policy with the given number exists and granted covers its name.
-func (l *service) hasPolicy(granted tenant.Names, number uint32) bool {
+// coversPolicy reports whether the policy with the given number exists and granted covers its name.
+func (l *service) coversPolicy(granted tenant.Names, number uint32) bool {
 	p := l.resolver.Policy(number)
 	return p != nil && granted.Has(p.Name)
 }
@@ -107,7 +107,7 @@ func (l *service) holdsOf(granted tenant.Names, kind tokenKind, token string) ([
 			return nil, errToken
 		}
 		key, number, client := policy.ParseCounter(name)
-		proven[key] = granted.Has(client) || (client == "" && l.hasPolicy(granted, number))
+		proven[key] = granted.Has(client) || (client == "" && l.coversPolicy(granted, number))
 	}
 
 	for _, h := range holds {
@@ -126,7 +126,7 @@ func (l *service) ownDenials(granted tenant.Names, all top.Report) top.Report {
 
 	r := top.Report{Error: all.Error}
 	for _, row := range all.Rows {
-		if l.hasRow(granted, row.Key) {
+		if l.coversDenialRow(granted, row.Key) {
 			r.Rows = append(r.Rows, row)
 			r.Total.Denied += row.Denied
 			r.Total.Shadow += row.Shadow
@@ -135,8 +135,8 @@ func (l *service) ownDenials(granted tenant.Names, all top.Report) top.Report {
 	return r
 }
 
-// hasRow reports whether granted covers the counter that a row of the top denials describes.
-func (l *service) hasRow(granted tenant.Names, k top.Key) bool {
+// coversDenialRow reports whether granted covers the counter that a row of the top denials describes.
+func (l *service) coversDenialRow(granted tenant.Names, k top.Key) bool {
 	switch p := l.resolver.PolicyByName(k.Policy); {
 	case k.Domain != "":
 		return granted.Has(k.Domain)

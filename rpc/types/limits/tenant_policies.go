@@ -64,11 +64,11 @@ func (s *policies) authorizePolicy(ctx context.Context, role access.Role, idOrNa
 	if err != nil {
 		return "", err
 	}
-	return p.Name, s.allowExclusive(granted, &p)
+	return p.Name, s.authorizePolicyAndClients(granted, &p)
 }
 
-// allowExclusive returns a permission error unless granted covers the policy and all clients assigned to it.
-func (s *policies) allowExclusive(granted tenant.Names, p *catalog.Policy) error {
+// authorizePolicyAndClients returns a permission error unless granted covers the policy and all clients assigned to it.
+func (s *policies) authorizePolicyAndClients(granted tenant.Names, p *catalog.Policy) error {
 	if err := granted.Allow(p.Name); err != nil || granted.All() {
 		return err
 	}

@@ -242,7 +242,7 @@ func (s *service) shortURL(domain, code string, o origin) string {
 	base := d.GetBaseUrl()
 	if base == "" {
 		if o.host == "" || s.isClusterNode(o.host) {
-			o = s.memberOrigin()
+			o = s.firstMemberOrigin()
 		}
 		if o.host == "" {
 			return ""
@@ -266,8 +266,8 @@ func (s *service) isClusterNode(host string) bool {
 // origin is the scheme and host to which a REST request was sent. For other requests, host is empty.
 type origin struct{ scheme, host string }
 
-// memberOrigin returns the HTTP address of the first active member, so that all nodes show the same short URL.
-func (s *service) memberOrigin() origin {
+// firstMemberOrigin returns the HTTP address of the first active member, so that all nodes show the same short URL.
+func (s *service) firstMemberOrigin() origin {
 	scheme := "http"
 	if s.tls {
 		scheme = "https"

@@ -126,7 +126,7 @@ func TestFramesCreateOnceAcrossSplits(t *testing.T) {
 	})
 }
 
-func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
+func TestRetryKeepsCodeAcrossSplitsWhenCodesAreScarce(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		var fill []fsm.Call
 		for _, a := range codeAlphabet {
@@ -255,7 +255,7 @@ func TestLargeTotalsAreRecountedOnceAfterSplit(t *testing.T) {
 	})
 }
 
-func TestErasureCoversBothHalves(t *testing.T) {
+func TestEraseUserDeletesAllLinksAcrossSplits(t *testing.T) {
 	splitAtEachStep(t, func(t *testing.T, s *splittingCluster) {
 		createMany(t, s, 20)
 		resp := callDuringSplit(t, s, func(ctx context.Context) (*pb.EraseUserResponse, error) {

@@ -16,8 +16,8 @@ import (
 
 const (
 	maxMostVisited = 100
-	// maxSums is the number of distinct tags and domains after which a summary returns a partial page.
-	maxSums = 5000
+	// maxSummaryTagsAndDomains is the number of distinct tags and domains after which a summary returns a partial page.
+	maxSummaryTagsAndDomains = 5000
 	// walkPageSize is the number of links that walk reads at a time.
 	walkPageSize = 1000
 )
@@ -50,7 +50,7 @@ func (s *service) summarize(ctx context.Context, req *pb.SearchRequest) (resp *p
 	resp = new(pb.Summary)
 	resp.NextPageToken, err = s.walk(ctx, req, func(found []*pb.Link) bool {
 		resp.Add(s.summaryOf(found), numMostVisited)
-		return len(resp.Tags)+len(resp.Domains) < maxSums
+		return len(resp.Tags)+len(resp.Domains) < maxSummaryTagsAndDomains
 	})
 
 	for _, l := range resp.MostVisited {

@@ -167,7 +167,7 @@ func TestRemovingRuleResolvesItsAlerts(t *testing.T) {
 	})
 }
 
-func TestRecordingRulesBuildOnEachOtherAndCatchUp(t *testing.T) {
+func TestChainedRecordingRulesCatchUpAfterFailover(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.putRules(`{record: twice, expr: 2 * (a > 0), labels: {by: rule}}`, `{record: more, expr: twice + 1}`).wantStatus(http.StatusOK)
 		n.pushFor("a 1", 2*time.Minute)

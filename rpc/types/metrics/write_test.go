@@ -340,7 +340,7 @@ func TestScopedKeyDefaultsToItsDatabaseAndCannotAccessOthers(t *testing.T) {
 	})
 }
 
-func TestDeletionLeavesNoRowAndLaterSamplesStartAfresh(t *testing.T) {
+func TestDeleteRemovesAllRowsAndMetricCanBeRecreated(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write(`a{x="1"} 1`, `b 1`)
 		n.compact("a", "b")

@@ -88,7 +88,7 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 	var c check.Fields
 	selection := &state.Audience{Owners: tenant.From(ctx, serve.Write, Area).Patterns()}
 	for _, name := range slices.Sorted(maps.Keys(segment.Criteria)) {
-		c.Add(check.Name("the name of a criterion", name, maxLabel))
+		c.Add(check.Name("the name of a criterion", name, maxLabelBytes))
 		criterion := &state.Criterion{Attribute: name}
 		for _, value := range segment.Criteria[name].GetValues() {
 			if _, isText := value.GetKind().(*structpb.Value_StringValue); !isText {

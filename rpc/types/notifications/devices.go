@@ -82,8 +82,8 @@ func takeAddress(ctx context.Context, request *shards.Request, user string, devi
 func deviceOf(req *pb.PushDevice) (*state.Device, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))
-	c.Add(check.Name("device_id", req.DeviceId, maxName))
-	c.Add(serve.CheckLongText("provider", req.Provider, maxLabel))
+	c.Add(check.Name("device_id", req.DeviceId, maxNameBytes))
+	c.Add(serve.CheckLongText("provider", req.Provider, maxLabelBytes))
 
 	d := &state.Device{Id: req.DeviceId, Platform: req.Platform, Provider: req.Provider, Address: req.Token}
 	switch {
@@ -144,7 +144,7 @@ func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
 }
 
 func (s *service) deleteDevice(ctx context.Context, req *pb.PushDeviceRequest) (*pb.Accepted, error) {
-	if err := cmp.Or(checkName("user_id", req.UserId), check.Name("device_id", req.DeviceId, maxName)); err != nil {
+	if err := cmp.Or(checkName("user_id", req.UserId), check.Name("device_id", req.DeviceId, maxNameBytes)); err != nil {
 		return nil, err
 	}
 

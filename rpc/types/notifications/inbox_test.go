@@ -141,7 +141,7 @@ func TestInboxStreamDeliversNewItemsAndResumes(t *testing.T) {
 	})
 }
 
-func TestInboxStreamTellsEventSourceToReconnectDuringOutage(t *testing.T) {
+func TestInboxStreamMakesEventSourceReconnectDuringOutage(t *testing.T) {
 	withInbox(t, func(n *node) {
 		link := "/api/v1/users/ann/inbox/stream?ticket=" + n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
 		n.ShardForKey("ann").Unreadable.Store(true)

@@ -85,7 +85,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	return &serve.Service{
 		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
 		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
-		PausedWork: s.heldWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave,
+		PausedWork: s.pausedWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave,
 		Close: func() {
 			s.sender.Close()
 			providers.Close()
@@ -142,16 +142,16 @@ func (s *service) ops() []serve.Op {
 	}
 }
 
-// maxName is the maximum length of user, template and device ids, in bytes. maxLabel is the maximum length of shorter names, such as those
+// maxNameBytes is the maximum length of user, template and device ids, in bytes. maxLabelBytes is the maximum length of shorter names, such as those
 // of categories and variants.
-const maxName, maxLabel = 256, 64
+const maxNameBytes, maxLabelBytes = 256, 64
 
 // checkName validates a user or template id. It rejects "*" because a ticket uses the user id as its grant pattern.
 func checkName(what, name string) error {
 	if strings.Contains(name, "*") {
 		return serve.Invalidf("%s must not contain *", what)
 	}
-	return check.Name(what, name, maxName)
+	return check.Name(what, name, maxNameBytes)
 }
 
 func checkChannel(what, name string) error {

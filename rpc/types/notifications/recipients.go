@@ -57,7 +57,7 @@ func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (se
 	c.AtMost("devices", len(req.Devices), machine.MaxDevices, "entries")
 
 	if slices.ContainsFunc(req.Devices, func(d *pb.PushDevice) bool {
-		return d.Token != "" || d.Subscription != nil || proto.Size(d) > 4*maxName
+		return d.Token != "" || d.Subscription != nil || proto.Size(d) > 4*maxNameBytes
 	}) {
 		c.Failf("a profile cannot register devices: put each device by itself")
 	}
@@ -65,7 +65,7 @@ func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (se
 	c.AtMost("attributes", len(req.Attributes), maxAttributes, "entries")
 	profile := &state.Contact{Email: req.Email, Phone: req.Phone, VoicePhone: req.VoicePhone, Timezone: req.Timezone, Language: req.Language}
 	for _, name := range slices.Sorted(maps.Keys(req.Attributes)) {
-		c.Add(check.Name("the name of an attribute", name, maxLabel))
+		c.Add(check.Name("the name of an attribute", name, maxLabelBytes))
 		c.Add(serve.CheckLongText("the value of an attribute", req.Attributes[name], maxAttributeValue))
 		profile.Attributes = append(profile.Attributes, &state.Attribute{Name: name, Value: req.Attributes[name]})
 	}
@@ -75,7 +75,7 @@ func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (se
 }
 
 func (s *service) checkZone(what, name string) error {
-	if err := serve.CheckLongText(what, name, maxLabel); err != nil {
+	if err := serve.CheckLongText(what, name, maxLabelBytes); err != nil {
 		return err
 	}
 	if _, err := s.zones.Load(name); err != nil {

@@ -134,7 +134,7 @@ func (s *streams) serve(w http.ResponseWriter, r *http.Request) error {
 
 // stream writes new inbox items to w until the client disconnects, the node drains or maxStreamDuration has passed.
 func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
-	req, err := s.startOf(r)
+	req, err := s.initialQuery(r)
 	if err != nil {
 		return err
 	}
@@ -184,8 +184,8 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// startOf returns the query for a stream's first items: those after Last-Event-ID or, without that header, only new ones.
-func (s *streams) startOf(r *http.Request) (*state.ReadInbox, error) {
+// initialQuery returns the query for a stream's first items: those after Last-Event-ID or, without that header, only new ones.
+func (s *streams) initialQuery(r *http.Request) (*state.ReadInbox, error) {
 	req := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPageSize}
 	if err := checkName("user_id", req.User); err != nil {
 		return nil, err

@@ -95,14 +95,14 @@ func checkLabel(what, label string) error {
 	if label == pb.Any {
 		return serve.Invalidf("%s must not be *", what)
 	}
-	return check.Name(what, label, maxLabel)
+	return check.Name(what, label, maxLabelBytes)
 }
 
 func checkContent(c *check.Fields, field string, all []*pb.Content) {
 	c.AtMost(field, len(all), maxLanguages, "languages")
 	for i, content := range all {
 		path := fmt.Sprintf("%s[%d]", field, i)
-		c.Add(serve.CheckLongText(path+".language", content.Language, maxLabel))
+		c.Add(serve.CheckLongText(path+".language", content.Language, maxLabelBytes))
 		c.Add(serve.CheckLongText(path+".title", content.Title, maxTemplateBytes))
 		c.Add(serve.CheckLongText(path+".body", content.Body, maxTemplateBytes))
 		c.Add(serve.CheckLongText(path+".html", content.Html, maxTemplateBytes))

@@ -30,8 +30,8 @@ func (s *service) effects(ctx context.Context, by func(principal string) bool) (
 	return effects, err
 }
 
-// heldWork implements serve.Service.PausedWork.
-func (s *service) heldWork(ctx context.Context) (held []serve.PausedWork, _ error) {
+// pausedWork implements serve.Service.PausedWork.
+func (s *service) pausedWork(ctx context.Context) (held []serve.PausedWork, _ error) {
 	jobs, err := s.unfinishedJobs(ctx, func(*state.Job) bool { return true })
 	for _, waiting := range jobs {
 		count := waiting.Deliveries

@@ -26,7 +26,7 @@ const (
 
 func (e *Engine) awaitTask(ctx context.Context, req *pb.AwaitTaskRequest) (*pb.Task, error) {
 	var c checker
-	wait := time.Duration(c.Millis("wait_seconds", *cmp.Or(req.WaitSeconds, new(defaultAwaitSeconds)), 0, maxWait)) * time.Millisecond
+	wait := time.Duration(c.Millis("wait_seconds", *cmp.Or(req.WaitSeconds, new(defaultAwaitSeconds)), 0, maxWaitSeconds)) * time.Millisecond
 	if c.Err != nil {
 		return nil, c.Err
 	}
@@ -92,7 +92,7 @@ func (e *Engine) serveFinished(ctx context.Context, shard uint32, request []byte
 
 	for began := time.Now(); ; {
 		r, ok := e.node.Replica(shard)
-		if _, leads := e.rooms.Load(shard); !leads || !ok {
+		if _, leads := e.waiterSets.Load(shard); !leads || !ok {
 			return nil, fsm.ErrNotLeader
 		}
 

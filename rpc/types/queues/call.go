@@ -158,8 +158,8 @@ func (e *Engine) overdue(queue string, resp timerResult) bool {
 	return resp.GetNextDueAt() != 0 && resp.GetNextDueAt() <= int64(e.node.Now(shard))
 }
 
-// advance proposes a command that fires a limited batch of a queue's due timers.
-func (e *Engine) advance(ctx context.Context, queue string) error {
+// fireDueTimers proposes a command that fires a limited batch of a queue's due timers.
+func (e *Engine) fireDueTimers(ctx context.Context, queue string) error {
 	return e.Do(ctx, routing.Slot(queue), queues.OpAdvance, &state.QueueRef{Queue: queue}, &state.Available{})
 }
 
@@ -171,7 +171,7 @@ const maxAdvances = 4
 func (e *Engine) read(ctx context.Context, queue string, op uint8, req proto.Message, resp timerResult) error {
 	for i := 0; ; i++ {
 		err := e.Do(ctx, routing.Slot(queue), op, req, resp)
-		if err != nil || i == maxAdvances || !e.overdue(queue, resp) || e.advance(ctx, queue) != nil {
+		if err != nil || i == maxAdvances || !e.overdue(queue, resp) || e.fireDueTimers(ctx, queue) != nil {
 			return err
 		}
 	}

@@ -16,11 +16,11 @@ import (
 
 // Maximum sizes of request fields, in bytes.
 const (
-	maxName    = 200
-	maxPayload = 200_000
-	maxLabels  = 1024
-	maxTrace   = 4096
-	maxError   = 4096
+	maxName              = 200
+	maxPayload           = 200_000
+	maxLabelsBytes       = 1024
+	maxTraceContextBytes = 4096
+	maxErrorBytes        = 4096
 )
 
 // Upper bounds for duration fields, in seconds.
@@ -137,10 +137,10 @@ func newTask(req *pb.NewTask) (*state.NewTask, error) {
 		Group:          c.Text("group", req.Group),
 		UniqueKey:      c.Text("unique_key", req.UniqueKey),
 		UniqueWindowMs: c.Millis("unique_window", req.UniqueWindow, 0, century),
-		Requires:       c.pairs("requires", req.Requires, maxLabels),
+		Requires:       c.pairs("requires", req.Requires, maxLabelsBytes),
 		ExpiresAt:      c.Time("expires_at", req.ExpiresAt),
 		ExpiresInMs:    c.positiveMillis("expires_in", req.ExpiresIn, 0.001, century),
-		TraceContext:   c.pairs("trace_context", req.TraceContext, maxTrace),
+		TraceContext:   c.pairs("trace_context", req.TraceContext, maxTraceContextBytes),
 		Dependencies:   c.dependencies(req),
 		FairnessKey:    c.Text("fairness_key", req.FairnessKey),
 		Attributes:     c.attributes(req.Attributes),
@@ -183,12 +183,12 @@ func (c *checker) priority(p uint32) uint32 {
 func (e *Engine) checkLevel(tasks ...*state.NewTask) error {
 	isNew := func(t *state.NewTask) bool { return t.FairnessKey != "" || len(t.Attributes) > 0 || t.Replace }
 	if slices.ContainsFunc(tasks, isNew) {
-		return e.needFairLevel("fairness_key, attributes and replace")
+		return e.requireFairnessLevel("fairness_key, attributes and replace")
 	}
 	return nil
 }
 
-func (e *Engine) needFairLevel(what string) error {
+func (e *Engine) requireFairnessLevel(what string) error {
 	if !serve.AllHaveLevel(e.node, queues.FairnessLevel) {
 		return fmt.Errorf("%w: %s", fsm.ErrTooNew, what)
 	}

@@ -110,7 +110,7 @@ func (e *Engine) configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.Q
 
 	command.KeepSqs = req.KeepSqs && req.Sqs != nil
 	if req.GetMaxRunningPerKey() > 0 || req.Sqs != nil {
-		c.Add(e.needFairLevel("max_running_per_key and sqs"))
+		c.Add(e.requireFairnessLevel("max_running_per_key and sqs"))
 	} else if !serve.AllHaveLevel(e.node, queues.FairnessLevel) { // ignore a 0 that the client copied from GetQueue
 		command.Settings.MaxRunningPerKey = nil
 	}
@@ -189,7 +189,7 @@ func (e *Engine) deleteQueue(ctx context.Context, req *pb.DeleteQueueRequest) (*
 	if !req.Force {
 		return &pb.Deleted{}, e.doForClient(ctx, req, req.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: req.Queue}, &state.Empty{})
 	}
-	if err := e.needFairLevel("force"); err != nil {
+	if err := e.requireFairnessLevel("force"); err != nil {
 		return nil, err
 	}
 
@@ -203,8 +203,8 @@ func (e *Engine) deleteQueue(ctx context.Context, req *pb.DeleteQueueRequest) (*
 	return &pb.Deleted{}, nil
 }
 
-// filtered is a request that selects tasks.
-type filtered interface {
+// taskFilterRequest is a request that selects tasks.
+type taskFilterRequest interface {
 	GetState() string
 	GetType() string
 	GetGroup() string
@@ -222,7 +222,7 @@ func (c *checker) implied(what, given, implied string) string {
 	return cmp.Or(implied, given)
 }
 
-func (c *checker) filter(req filtered, impliedState string) *state.Filter {
+func (c *checker) filter(req taskFilterRequest, impliedState string) *state.Filter {
 	name := c.implied("state", req.GetState(), impliedState)
 	s := state.State(slices.Index(stateNames[1:], name) + 1)
 	if name != "" && s == state.State_NONE {
@@ -282,7 +282,7 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 			c.Failf("the job has no filter: select tasks, for example by state or type, or set all to true")
 		}
 		if command.Force = req.Force; req.Force {
-			c.Add(e.needFairLevel("force"))
+			c.Add(e.requireFairnessLevel("force"))
 		}
 
 		if c.AtMost("task_ids", len(req.TaskIds), queues.MaxTasks, "ids"); c.Err == nil {

@@ -29,9 +29,9 @@ type graph struct {
 
 type vertex struct {
 	*state.Member
-	dependsOn []string
-	ahead     *vertex // the previous task of its group
-	index     int     // in graph.sorted, or -1
+	dependsOn       []string
+	previousInGroup *vertex // the previous task of its group
+	index           int     // in graph.sorted, or -1
 }
 
 // newWorkflow validates a request and converts it to a workflow whose members (its tasks) are in topological order.
@@ -56,7 +56,7 @@ func newWorkflow(req *pb.SubmitRequest) (*state.Workflow, error) {
 
 		m.Position = uint32(i)
 		group := [2]string{t.Queue, t.Group}
-		g.vertices[m.Name] = &vertex{Member: m, dependsOn: t.DependsOn, ahead: last[group], index: -1}
+		g.vertices[m.Name] = &vertex{Member: m, dependsOn: t.DependsOn, previousInGroup: last[group], index: -1}
 		if t.Group != "" {
 			last[group], g.staged = g.vertices[m.Name], true
 		}
@@ -105,8 +105,8 @@ func (g *graph) visit(v *vertex) error {
 	}
 
 	g.path = append(g.path, v.Name)
-	if v.ahead != nil {
-		if err := g.orderAfter(v, v.ahead); err != nil {
+	if v.previousInGroup != nil {
+		if err := g.orderAfter(v, v.previousInGroup); err != nil {
 			return err
 		}
 	}

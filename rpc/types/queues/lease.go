@@ -20,7 +20,7 @@ import (
 // Limits of a LeaseRequest.
 const (
 	maxQueues      = 100
-	maxWait        = 60 // seconds
+	maxWaitSeconds = 60 // seconds
 	maxFilterBytes = 32 << 10
 )
 
@@ -44,10 +44,10 @@ func parseLeaseRequest(req *pb.LeaseRequest) (*leaseParams, error) {
 	}
 
 	params := &leaseParams{
-		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(req.Types))), Labels: c.pairs("labels", req.Labels, maxLabels)},
+		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(req.Types))), Labels: c.pairs("labels", req.Labels, maxLabelsBytes)},
 		worker: c.name("worker_id", req.WorkerId), max: cmp.Or(c.positive("max", req.Max), 1), strict: req.StrictOrder,
 		leaseMs: c.positiveMillis("lease_seconds", req.LeaseSeconds, 1, day),
-		wait:    time.Duration(c.Millis("wait_seconds", req.WaitSeconds, 0, maxWait)) * time.Millisecond,
+		wait:    time.Duration(c.Millis("wait_seconds", req.WaitSeconds, 0, maxWaitSeconds)) * time.Millisecond,
 	}
 
 	c.Between("max", float64(params.max), 1, queues.MaxTasks)

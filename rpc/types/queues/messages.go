@@ -20,7 +20,7 @@ import (
 func IsFIFO(queue string) bool { return strings.HasSuffix(queue, ".fifo") }
 
 // CheckSQSLevel returns an error until all nodes have reached the feature level that the SQS protocol requires.
-func (e *Engine) CheckSQSLevel() error { return e.needFairLevel("the SQS protocol") }
+func (e *Engine) CheckSQSLevel() error { return e.requireFairnessLevel("the SQS protocol") }
 
 // SQSQueue returns a queue's SQS settings and whether the queue exists.
 func (e *Engine) SQSQueue(ctx context.Context, queue string) (*state.SQSQueue, error) {

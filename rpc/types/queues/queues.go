@@ -61,13 +61,13 @@ type Engine struct {
 	draining <-chan struct{}
 	runTimes *prometheus.HistogramVec
 
-	ctx           context.Context // cancelled when the service is closed
-	work          sync.WaitGroup
-	elected       chan struct{} // triggers an early leadership check
-	rooms         sync.Map      // shard id → *waiters.Set, for the shards that this node leads
-	polls         tenant.Semaphore
-	usage         *usageCache
-	scheduleCache scheduleCache
+	ctx             context.Context // cancelled when the service is closed
+	work            sync.WaitGroup
+	checkLeadership chan struct{} // triggers an early leadership check
+	waiterSets      sync.Map      // shard id → *waiters.Set, for the shards that this node leads
+	polls           tenant.Semaphore
+	usage           *usageCache
+	scheduleCache   scheduleCache
 }
 
 // EngineOf returns the engine of a node, or nil if the node does not serve task queues.
@@ -84,7 +84,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{
 		node: env.Node, log: env.Log, limits: limitspb.NewLimitsClient(env.API), draining: env.Draining,
-		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
+		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, checkLeadership: make(chan struct{}, 1),
 	}
 
 	e.polls.Max, e.usage, e.scheduleCache.names = maxPolls, newUsageCache(ctx, e), make(map[string]bool)
@@ -94,16 +94,16 @@ func open(env serve.Env) (*serve.Service, error) {
 	e.node.HandleLeader(topicFinished, e.serveFinished)
 
 	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, QuotaReached: func(ctx context.Context, queue string) bool {
-		return e.usage.full(ctx, queue) != nil
+		return e.usage.checkQuota(ctx, queue) != nil
 	}}
 
 	e.work.Go(func() {
-		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheckInterval, Wake: e.elected}, e.wakeWaiters, deliveries.Run)
+		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheckInterval, Wake: e.checkLeadership}, e.wakeWaiters, deliveries.Run)
 	})
 
 	return &serve.Service{
 		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues,
-		PausedWork: e.heldWork,
+		PausedWork: e.pausedWork,
 		Close: func() {
 			cancel()
 			e.work.Wait()

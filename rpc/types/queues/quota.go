@@ -67,8 +67,8 @@ func (u *usageCache) of(queue string) queueUsage {
 	return known
 }
 
-// full returns an error if one of the queues has reached its quota. It waits briefly for stale entries to be refreshed.
-func (u *usageCache) full(ctx context.Context, names ...string) error {
+// checkQuota returns an error if one of the queues has reached its quota. It waits briefly for stale entries to be refreshed.
+func (u *usageCache) checkQuota(ctx context.Context, names ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, usageRefreshWait)
 	defer cancel()
 
@@ -221,7 +221,7 @@ func (e *Engine) checkQuotas(ctx context.Context, w *state.Workflow) error {
 		names[i] = m.Queue
 	}
 
-	full := e.usage.full(ctx, names...)
+	full := e.usage.checkQuota(ctx, names...)
 	if full == nil {
 		return nil
 	}

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// heldWork implements serve.Service.PausedWork. It lists the queues and schedules that a restore has paused.
-func (e *Engine) heldWork(ctx context.Context) ([]serve.PausedWork, error) {
+// pausedWork implements serve.Service.PausedWork. It lists the queues and schedules that a restore has paused.
+func (e *Engine) pausedWork(ctx context.Context) ([]serve.PausedWork, error) {
 	held, err := e.restoredQueues(ctx)
 	if err != nil {
 		return held, err

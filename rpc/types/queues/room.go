@@ -50,9 +50,9 @@ func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica)
 			}
 		})
 
-		e.rooms.Store(shard, waiterSet)
+		e.waiterSets.Store(shard, waiterSet)
 		<-watchCtx.Done()
-		e.rooms.CompareAndDelete(shard, waiterSet)
+		e.waiterSets.CompareAndDelete(shard, waiterSet)
 		stop()
 		waiterSet.Close() // the waiters poll again
 	}
@@ -87,10 +87,10 @@ func (e *Engine) countAvailable(ctx context.Context, r serve.Replica, queue, fil
 		case a.Count > 0 || a.NextDueAt == 0:
 			return int(a.Count), 0, nil
 		case left > 0 || i == maxAdvances:
-			return 0, time.Duration(min(max(left, 1), maxWait*1000)) * time.Millisecond, nil
+			return 0, time.Duration(min(max(left, 1), maxWaitSeconds*1000)) * time.Millisecond, nil
 		}
 
-		if err := e.advance(ctx, queue); err != nil {
+		if err := e.fireDueTimers(ctx, queue); err != nil {
 			return 0, 0, err
 		}
 	}
@@ -129,7 +129,7 @@ func (e *Engine) forwardPoll(ctx context.Context, shard uint32, req *state.Poll)
 		return nil, fsm.ErrNotLeader
 	}
 
-	ready, err := e.askLeaders(ctx, req, maxWait*time.Second)
+	ready, err := e.askLeaders(ctx, req, maxWaitSeconds*time.Second)
 	if req.Block && ctx.Err() != nil { // the normal end of a long poll
 		err = nil
 	}
@@ -178,11 +178,11 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, fi
 
 // waitUntilReady blocks in the shard's waiters.Set until one of the queues in req has a matching task.
 func (e *Engine) waitUntilReady(ctx context.Context, shard uint32, req *state.Poll, filter string) ([]string, error) {
-	waiterSet, ok := e.rooms.Load(shard)
+	waiterSet, ok := e.waiterSets.Load(shard)
 	r, here := e.node.Replica(shard)
 	if !ok || !here {
 		select {
-		case e.elected <- struct{}{}:
+		case e.checkLeadership <- struct{}{}:
 		default:
 		}
 		return nil, fsm.ErrNotLeader

@@ -92,7 +92,7 @@ func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.RequestIdentity) 
 func (e *Engine) planFail(req *pb.FailRequest, w serve.RequestIdentity) (serve.Step, error) {
 	var c checker
 	command := &state.Fail{
-		Error: strings.ToValidUTF8(req.Error[:min(len(req.Error), maxError)], ""), Permanent: req.Permanent, Random: rand.Uint32(),
+		Error: strings.ToValidUTF8(req.Error[:min(len(req.Error), maxErrorBytes)], ""), Permanent: req.Permanent, Random: rand.Uint32(),
 		RetryAfterMs: c.optionalMillis("retry_after", req.RetryAfter), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken),
 	}
 

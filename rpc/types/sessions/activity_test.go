@@ -59,7 +59,7 @@ func TestActivityWritesAreThrottled(t *testing.T) {
 }
 
 // Activity is recorded with a lag of up to allowedLag, so a session may time out early by that much, but never late.
-func TestIdleSessionNeverEndsLate(t *testing.T) {
+func TestIdleSessionNeverExpiresLate(t *testing.T) {
 	for _, timeout := range []time.Duration{time.Second, 3 * time.Second, time.Minute, 10 * time.Minute, 2 * time.Hour} {
 		maxLag := time.Duration(allowedLag(millis(timeout))) * time.Millisecond
 		for _, lastUse := range []time.Duration{0, maxLag / 2, maxLag, maxLag * 3 / 2, maxLag * 5 / 2} { // time of the last use, after constant use

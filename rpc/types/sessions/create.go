@@ -53,10 +53,10 @@ func secret() (s sessiontoken.Secret) {
 
 // Limits on the fields of a create request.
 const (
-	maxUserBytes   = 512
-	maxDeviceBytes = 2 << 10
-	maxAttributes  = 16 << 10
-	maxNames       = 64 // attributes per session
+	maxUserBytes      = 512
+	maxDeviceBytes    = 2 << 10
+	maxAttributeBytes = 16 << 10
+	maxAttributeCount = 64 // attributes per session
 )
 
 // planCreate validates a create request and plans its command.
@@ -303,10 +303,10 @@ func parseIP(text string) (netip.Addr, error) {
 
 func checkAttributes(a *structpb.Struct) error {
 	switch {
-	case len(a.Fields) > maxNames:
-		return serve.Invalidf("there are %d attributes, at most %d are allowed", len(a.Fields), maxNames)
-	case proto.Size(a) > maxAttributes:
-		return serve.Invalidf("the attributes have %d bytes, at most %d are allowed", proto.Size(a), maxAttributes)
+	case len(a.Fields) > maxAttributeCount:
+		return serve.Invalidf("there are %d attributes, at most %d are allowed", len(a.Fields), maxAttributeCount)
+	case proto.Size(a) > maxAttributeBytes:
+		return serve.Invalidf("the attributes have %d bytes, at most %d are allowed", proto.Size(a), maxAttributeBytes)
 	}
 	return checkStruct("attributes", a)
 }

@@ -52,7 +52,7 @@ var badStructs = map[string]*structpb.Struct{
 	"no value": structOf(&structpb.Value{}), "nothing": structOf(nil), "no value in a list": structOf(structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{nil}})),
 	"a text that is not UTF-8": structOf(structpb.NewStringValue("\xff")), "a name that is not UTF-8": notUTF8,
 	"a name in a value that is not UTF-8": structOf(structpb.NewStructValue(notUTF8)), "too deep": structOf(nested(maxDepth)),
-	"too large": structOf(structpb.NewStringValue(strings.Repeat("x", maxAttributes))),
+	"too large": structOf(structpb.NewStringValue(strings.Repeat("x", maxAttributeBytes))),
 }
 
 // Invalid logins must not reach a shard. The error must be short and name the field.
@@ -85,7 +85,7 @@ func TestInvalidLoginsAreRejected(t *testing.T) {
 		"no impersonator":    {func(req *login) { req.Impersonator = "\xff" }, "impersonator"},
 		"refresh of nothing": {func(req *login) { req.RefreshTimeout = proto.Float64(60) }, "refresh_timeout"},
 		"no life":            {func(req *login) { req.AbsoluteTimeout = proto.Float64(0) }, "absolute_timeout"},
-		"many attributes":    {func(req *login) { req.Attributes = structWithFields(maxNames + 1) }, "attributes"},
+		"many attributes":    {func(req *login) { req.Attributes = structWithFields(maxAttributeCount + 1) }, "attributes"},
 		"a large device":     {func(req *login) { req.Device = structOf(structpb.NewStringValue(strings.Repeat("x", maxDeviceBytes))) }, "device"},
 	}
 
@@ -303,7 +303,7 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 
 		req := &pb.CreateSessionRequest{
 			UserId: text, Type: "api", Login: text, Service: text, Impersonator: text, Ip: ip, IpBinding: "subnet", DeviceBinding: true,
-			Device: large(maxDeviceBytes), Attributes: large(maxAttributes), RememberMe: true, MaxSessions: proto.Uint32(sessions.MaxSessions),
+			Device: large(maxDeviceBytes), Attributes: large(maxAttributeBytes), RememberMe: true, MaxSessions: proto.Uint32(sessions.MaxSessions),
 			MaxDevices: proto.Uint32(math.MaxUint32), IdleTimeout: proto.Float64(float64(sessions.MaxLife) / 1000),
 			AbsoluteTimeout: proto.Float64(float64(sessions.MaxLife) / 1000), RefreshTimeout: proto.Float64(float64(sessions.MaxLife) / 1000),
 		}
@@ -331,7 +331,7 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 		}
 
 		for what, more := range map[string]*pb.SetAttributesRequest{
-			"names": {Set: structWithFields(maxNames)}, "bytes": {Set: large(maxAttributes + 1)},
+			"names": {Set: structWithFields(maxAttributeCount)}, "bytes": {Set: large(maxAttributeBytes + 1)},
 		} {
 			more.SessionId = m.SessionId
 			if _, err := c.SetAttributes(t.Context(), more); serve.KindOf(err) != serve.Invalid {

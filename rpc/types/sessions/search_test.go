@@ -38,7 +38,7 @@ func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
 		defer c.Close()
 
 		var old, annIDs []string
-		for _, user := range users(3 * matchPage) {
+		for _, user := range users(3 * scanPageSize) {
 			old = append(old, c.login(user).SessionId)
 		}
 
@@ -78,7 +78,7 @@ func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
 			}
 		}
 
-		for _, pause := range []time.Duration{0, matchTime} {
+		for _, pause := range []time.Duration{0, maxScanTime} {
 			c.sessions.node = &slowNode{testCluster: c, pause: pause}
 			check(&pb.SearchSessionsRequest{PageSize: 100, CreatedBefore: middle}, old)
 			check(&pb.SearchSessionsRequest{PageSize: 2, CreatedAfter: middle}, annIDs)

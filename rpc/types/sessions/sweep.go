@@ -50,10 +50,10 @@ const slotCount = 1 << 16
 
 // filter selects sessions for a sweep or a search.
 type filter struct {
-	kind   sessions.Kind // 0 means any
-	device string
-	before fsm.Time // 0 means any
-	from   netip.Prefix
+	kind    sessions.Kind // 0 means any
+	device  string
+	before  fsm.Time // 0 means any
+	ipRange netip.Prefix
 
 	// Only searches have these conditions.
 	createdSince             fsm.Time
@@ -89,7 +89,7 @@ func parseFilter(req *pb.RevokeMatchingRequest) (*filter, error) {
 		if at := prefix.Addr(); at.Is4In6() && prefix.Bits() >= 96 { // sessions store IPv4-mapped addresses as IPv4
 			prefix = netip.PrefixFrom(at.Unmap(), prefix.Bits()-96)
 		}
-		f.from = prefix.Masked()
+		f.ipRange = prefix.Masked()
 	}
 
 	return f, nil
@@ -108,9 +108,9 @@ func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device, l
 
 	inRange := func(ip string) bool {
 		a, _ := parseIP(ip) // an empty ip yields the zero Addr, which no prefix contains
-		return f.from.Contains(a)
+		return f.ipRange.Contains(a)
 	}
-	if f.from.IsValid() && !inRange(profile.Ip) && !inRange(profile.OtherIp) && !inRange(profile.LoginIp) {
+	if f.ipRange.IsValid() && !inRange(profile.Ip) && !inRange(profile.OtherIp) && !inRange(profile.LoginIp) {
 		return false
 	}
 	return f.device == "" || containsText(structpb.NewStructValue(device), f.device) || containsText(structpb.NewStructValue(loginDevice), f.device)
@@ -139,9 +139,9 @@ func containsText(v *structpb.Value, text string) bool {
 }
 
 const (
-	matchPage = 500 // sessions per shard query
-	// matchTime is how long one RevokeMatching or Search call keeps scanning.
-	matchTime = 2 * time.Second
+	scanPageSize = 500 // sessions per shard query
+	// maxScanTime is how long one RevokeMatching or Search call keeps scanning.
+	maxScanTime = 2 * time.Second
 )
 
 // RevokeMatching implements the service.
@@ -227,7 +227,7 @@ func (s *service) revokeAll(ctx context.Context, list []sessions.Key) (uint32, e
 
 // scanBudget returns how long a call may scan.
 func scanBudget(ctx context.Context) time.Duration {
-	budget := matchTime
+	budget := maxScanTime
 	if end, ok := ctx.Deadline(); ok {
 		budget = min(budget, time.Until(end)/2) // so that the client gets the response before its deadline
 	}
@@ -244,7 +244,7 @@ func (s *service) matchesFilter(f *filter, i *sessions.Info) (bool, error) {
 	device := &structpb.Struct{}
 	loginDevice := &structpb.Struct{}
 
-	if f.device != "" || f.from.IsValid() || f.service != "" || f.impersonated {
+	if f.device != "" || f.ipRange.IsValid() || f.service != "" || f.impersonated {
 		if err := s.decryptInto(i.Profile, i.Session.User, profilePart, profile); err != nil {
 			return false, err
 		}
@@ -258,7 +258,7 @@ func (s *service) matchesFilter(f *filter, i *sessions.Info) (bool, error) {
 // scanPage returns the next page of sessions, and moves the cursor past them.
 func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.InfoPage, error) {
 	slot := max(uint16(pos.slot), pos.after.Slot())
-	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: matchPage}))
+	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: scanPageSize}))
 	if err != nil {
 		return nil, err
 	}

@@ -80,12 +80,12 @@ func TestRevokeMatchingContinuesFromCursor(t *testing.T) {
 		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		const all = 3 * matchPage
+		const all = 3 * scanPageSize
 		for i, user := range users(all) {
 			c.login(user, func(req *pb.CreateSessionRequest) { req.Type = []string{"web", "api"}[i%2] })
 		}
 
-		node := &slowNode{testCluster: c, pause: matchTime}
+		node := &slowNode{testCluster: c, pause: maxScanTime}
 		c.sessions.node = node
 		for _, dry := range []bool{true, false} {
 			scanned := uint32(0)

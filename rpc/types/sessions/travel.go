@@ -21,8 +21,8 @@ type travelDetector struct {
 
 // networkHistory is the current and the previous network of a session that has changed its network.
 type networkHistory struct {
-	before, now               netip.Prefix
-	changed, reportedAt, used fsm.Time // times of the last network change, risk signal, and use that involved another network
+	before, now                   netip.Prefix
+	changedAt, reportedAt, usedAt fsm.Time // times of the last network change, risk signal, and use that involved another network
 }
 
 const (
@@ -58,18 +58,18 @@ func (d *travelDetector) observe(k sessions.Key, stored, from netip.Prefix, at f
 	if history.now.Addr().Is4() != from.Addr().Is4() || (history.now == from && stored == from) {
 		return false
 	}
-	if history.now != from && at <= history.changed { // probably from before the change, because concurrent requests can arrive in any order
+	if history.now != from && at <= history.changedAt { // probably from before the change, because concurrent requests can arrive in any order
 		return false
 	}
 
-	alternating := from == history.before && at-history.changed <= returnWindow
+	alternating := from == history.before && at-history.changedAt <= returnWindow
 	if history.now != from {
 		history.before = history.now
 		history.now = from
-		history.changed = at
+		history.changedAt = at
 	}
 
-	history.used = max(history.used, at) // keep tracking, or the next use from this network would look like a network change
+	history.usedAt = max(history.usedAt, at) // keep tracking, or the next use from this network would look like a network change
 	d.tracked[k] = history
 	d.numTracked.Store(int64(len(d.tracked)))
 	return alternating
@@ -102,7 +102,7 @@ func (d *travelDetector) prune(at fsm.Time) {
 
 	d.lastPruned = at
 	for k, history := range d.tracked {
-		if at-history.used >= reportInterval {
+		if at-history.usedAt >= reportInterval {
 			delete(d.tracked, k)
 		}
 	}

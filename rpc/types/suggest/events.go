@@ -26,9 +26,9 @@ var eventTypes = []string{pb.Searched, pb.Shown, pb.Clicked, pb.Converted}
 // the first countedPositions positions of a suggestion list.
 const maxTicketEvents, countedPositions = 100, 10
 
-// summary aggregates a request's events by phrase and by user. Its lists preserve order, so that a retry produces the same
+// eventSummary aggregates a request's events by phrase and by user. Its lists preserve order, so that a retry produces the same
 // commands.
-type summary struct {
+type eventSummary struct {
 	index.Index
 	tallies [machine.Partitions][]*state.Tally
 	visits  [machine.Partitions][]*state.Visit
@@ -50,7 +50,7 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 	}
 
 	// Validate all events before storing any.
-	sum := &summary{Index: x, ticketUser: holder, byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
+	sum := &eventSummary{Index: x, ticketUser: holder, byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
 	for i, e := range req.Events {
 		user, err := userFor(ctx, e.User)
 		if err != nil {
@@ -99,7 +99,7 @@ func requestID(ctx context.Context, req *pb.SuggestEvents) string {
 	return fmt.Sprintf("%x %s", sha256.Sum256(encoded), key)
 }
 
-func (sum *summary) add(e *pb.SuggestEvent, user string) error {
+func (sum *eventSummary) add(e *pb.SuggestEvent, user string) error {
 	if !slices.Contains(eventTypes, e.Type) {
 		return serve.Invalidf("type %.64q: use %s", e.Type, serve.JoinWords(eventTypes, "or"))
 	}
@@ -152,7 +152,7 @@ func countsOf(e *pb.SuggestEvent) *state.Counts {
 	return counts
 }
 
-func (sum *summary) tallyOf(form string) *state.Tally {
+func (sum *eventSummary) tallyOf(form string) *state.Tally {
 	if sum.byForm[form] == nil {
 		hash := sum.Hash(index.ForPhrase, form)
 		sum.byForm[form] = &state.Tally{Normal: form, Hash: hash[:], Counts: &state.Counts{}}
@@ -161,7 +161,7 @@ func (sum *summary) tallyOf(form string) *state.Tally {
 	return sum.byForm[form]
 }
 
-func (sum *summary) visitOf(user string) *state.Visit {
+func (sum *eventSummary) visitOf(user string) *state.Visit {
 	if sum.byUser[user] == nil {
 		hash := sum.Hash(index.ForUser, user)
 		sum.byUser[user] = &state.Visit{Hash: hash[:], Profile: uint32(sum.ProfileOf(user))}
@@ -172,7 +172,7 @@ func (sum *summary) visitOf(user string) *state.Visit {
 
 // vote counts a user towards the min_users threshold for publishing a phrase. The voter hash differs for each phrase, so the rows
 // do not reveal a user's search history.
-func (sum *summary) vote(t *state.Tally, text, user string) {
+func (sum *eventSummary) vote(t *state.Tally, text, user string) {
 	if t.Text == "" {
 		if normal.MayContainPII(t.Normal) {
 			return
@@ -187,7 +187,7 @@ func (sum *summary) vote(t *state.Tally, text, user string) {
 }
 
 // maxGrowth estimates how many bytes the events add to the usage of the index if all their phrases and users are new.
-func (sum *summary) maxGrowth() int64 {
+func (sum *eventSummary) maxGrowth() int64 {
 	const userBytes = 64 // the key and the fields of a user's row, without searches
 	learningBytes := machine.UsedBytes(&state.Partition{Learning: 1})
 
@@ -204,7 +204,7 @@ func (sum *summary) maxGrowth() int64 {
 // group returns the value of Report.Group, or 0 without a ticket. Ticket users are hashed into groups, each with a daily limit on new
 // candidate phrases. The groups are reshuffled every day, so that an attacker who exhausts a group's limit does not keep blocking the
 // same users.
-func (sum *summary) group() uint32 {
+func (sum *eventSummary) group() uint32 {
 	if sum.ticketUser == "" {
 		return 0
 	}
@@ -213,7 +213,7 @@ func (sum *summary) group() uint32 {
 }
 
 // items returns the reports to append to the index's partitions. id is the result of requestID, and may be empty.
-func (sum *summary) items(id string, maxCost int64) (items []pages.Item[*state.Report]) {
+func (sum *eventSummary) items(id string, maxCost int64) (items []pages.Item[*state.Report]) {
 	const commandSize = 24 // bytes of overhead per command, excluding the report
 	for i := range machine.Partitions {
 		tallies := splitIntoCommands(sum.tallies[i])

@@ -50,7 +50,7 @@ func TestQueryMatchingRules(t *testing.T) {
 	}
 }
 
-func TestTypoDividesScoreBy64AndExactMatchesKeepSlots(t *testing.T) {
+func TestTypoDividesScoreBy64AndExactMatchesAreKept(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("card*1000", "care*65000", "carp*63000")
 		n.expect("card", "care|card|carp").wantJSON("suggestions.0.why", "")

@@ -85,7 +85,7 @@ type service struct {
 
 	queries *prometheus.CounterVec
 	// byOutcome caches the Prometheus counter in queries for each outcome.
-	byOutcome [outcomes]prometheus.Counter
+	byOutcome [numOutcomes]prometheus.Counter
 	events    *prometheus.CounterVec
 }
 
@@ -123,12 +123,12 @@ const (
 	outcomeEmpty
 	outcomePartial
 	outcomeUnavailable
-	outcomes // the number of outcomes
+	numOutcomes // the number of outcomes
 )
 
 func (s *service) declareMetrics() {
 	s.queries = prometheus.NewCounterVec(prometheus.CounterOpts{Name: "holdfast_suggest_queries_total", Help: "Queries for suggestions on this node."}, []string{"outcome"})
-	for i, outcome := range [outcomes]string{"found", "empty", "partial", "unavailable"} {
+	for i, outcome := range [numOutcomes]string{"found", "empty", "partial", "unavailable"} {
 		s.byOutcome[i] = s.queries.WithLabelValues(outcome)
 	}
 

@@ -25,7 +25,7 @@ type sinkFile struct{ vfs.File }
 
 func (sinkFile) Write(p []byte) (int, error) { return len(p), nil }
 
-func relaxed() *FS {
+func newPacingFS() *FS {
 	fs := New(newSink(), logBytes)
 	fs.Resume()
 	return fs
@@ -58,7 +58,7 @@ func write(t *testing.T, fs vfs.FS, category vfs.DiskWriteCategory, n int) time.
 	return time.Since(start)
 }
 
-func begin(t *testing.T, fs vfs.FS, log string) {
+func createWAL(t *testing.T, fs vfs.FS, log string) {
 	t.Helper()
 	f, err := fs.Create(log, "pebble-wal")
 	if err != nil {
@@ -70,7 +70,7 @@ func begin(t *testing.T, fs vfs.FS, log string) {
 	}
 }
 
-func about(t *testing.T, what string, got, want time.Duration) {
+func wantAbout(t *testing.T, what string, got, want time.Duration) {
 	t.Helper()
 	if got < want-want/20-maxCredit-minPause || got > want+want/20+minPause {
 		t.Errorf("%s took %v, want %v", what, got, want)
@@ -88,12 +88,12 @@ func TestATableIsWrittenFasterThanItsLogWasFilled(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				fs := relaxed()
-				begin(t, fs, "1.log")
+				fs := newPacingFS()
+				createWAL(t, fs, "1.log")
 				time.Sleep(test.filled)
-				begin(t, fs, "2.log")
+				createWAL(t, fs, "2.log")
 
-				about(t, "a memtable", write(t, fs, Flush, logBytes), test.want)
+				wantAbout(t, "a memtable", write(t, fs, Flush, logBytes), test.want)
 				if took := write(t, fs, "pebble-compaction", logBytes); took != 0 {
 					t.Errorf("a compaction took %v", took)
 				}
@@ -106,10 +106,10 @@ func TestATableIsWrittenFasterThanItsLogWasFilled(t *testing.T) {
 // a free memtable.
 func TestAFasterLogSpeedsUpATableThatIsBeingWritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		fs := relaxed()
-		begin(t, fs, "1.log")
+		fs := newPacingFS()
+		createWAL(t, fs, "1.log")
 		time.Sleep(8 * time.Second)
-		begin(t, fs, "2.log") // 16 MiB/s
+		createWAL(t, fs, "2.log") // 16 MiB/s
 
 		go func() {
 			time.Sleep(time.Second)
@@ -122,7 +122,7 @@ func TestAFasterLogSpeedsUpATableThatIsBeingWritten(t *testing.T) {
 			_ = f.Close()
 		}()
 
-		about(t, "the table", write(t, fs, Flush, logBytes), time.Second+time.Second/8)
+		wantAbout(t, "the table", write(t, fs, Flush, logBytes), time.Second+time.Second/8)
 	})
 }
 
@@ -130,7 +130,7 @@ func TestAFasterLogSpeedsUpATableThatIsBeingWritten(t *testing.T) {
 // longer. The pacer must therefore pause rarely, and catch up after a short delay.
 func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, err := relaxed().Create("table.sst", Flush)
+		f, err := newPacingFS().Create("table.sst", Flush)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -189,13 +189,13 @@ func TestSuspendDisablesPacingUntilResume(t *testing.T) {
 			events.WriteStallEnd()
 		}()
 
-		about(t, "a table, hurried after a second,", write(t, fs, Flush, logBytes), time.Second)
+		wantAbout(t, "a table, hurried after a second,", write(t, fs, Flush, logBytes), time.Second)
 		if took := write(t, fs, Flush, logBytes); took != 0 {
 			t.Errorf("with pacing still suspended, the next table took %v", took)
 		}
 
 		fs.Resume()
-		about(t, "a table, after all hurry,", write(t, fs, Flush, logBytes), 2*time.Second)
+		wantAbout(t, "a table, after all hurry,", write(t, fs, Flush, logBytes), 2*time.Second)
 
 		// Data that was written without pauses does not delay later writes.
 		f, err := fs.Create("half.sst", Flush)

@@ -29,15 +29,15 @@ import (
 // gaps. The value of a bucket is the number of its root page (8) and 8 bytes that are ignored here. If the page number is 0,
 // the bucket is inline and its page follows.
 const (
-	magic        = 0xed0cdaed
-	version      = 2
-	pageHeader   = 16
-	elementBytes = 16
-	metaSum      = 56 // bytes of a meta page before its checksum
-	bucketHeader = 16
-	kindBranch   = 0x01
-	kindLeaf     = 0x02
-	kindBucket   = 0x01 // kind of an element
+	magic              = 0xed0cdaed
+	version            = 2
+	pageHeader         = 16
+	elementBytes       = 16
+	metaChecksumOffset = 56 // bytes of a meta page before its checksum
+	bucketHeader       = 16
+	kindBranch         = 0x01
+	kindLeaf           = 0x02
+	kindBucket         = 0x01 // kind of an element
 )
 
 // The buckets of raft-boltdb: log entries by index, and stable store values by key.
@@ -132,14 +132,14 @@ const firstCommit = 2
 // being created.
 func (p *pageWalker) readMeta(size int64) (root, commit uint64, err error) {
 	for i := range int64(2) {
-		var meta [metaSum + 8]byte
+		var meta [metaChecksumOffset + 8]byte
 		if _, err := p.file.ReadAt(meta[:], i*p.pageSize+pageHeader); err != nil {
 			return 0, 0, p.log.corrupt("page %d: %v", i, err)
 		}
 
 		sum := fnv.New64a()
-		_, _ = sum.Write(meta[:metaSum])
-		checksumOK := sum.Sum64() == binary.NativeEndian.Uint64(meta[metaSum:])
+		_, _ = sum.Write(meta[:metaChecksumOffset])
+		checksumOK := sum.Sum64() == binary.NativeEndian.Uint64(meta[metaChecksumOffset:])
 		formatOK := binary.NativeEndian.Uint32(meta[:]) == magic && binary.NativeEndian.Uint32(meta[4:]) == version
 		if !checksumOK || !formatOK {
 			return 0, 0, p.log.corrupt("damaged meta page %d", i)
@@ -155,7 +155,7 @@ func (p *pageWalker) readMeta(size int64) (root, commit uint64, err error) {
 		}
 	}
 
-	if p.pageSize < pageHeader+metaSum+8 || uint64(size/p.pageSize) < p.used {
+	if p.pageSize < pageHeader+metaChecksumOffset+8 || uint64(size/p.pageSize) < p.used {
 		return 0, 0, p.log.corrupt("the file has %d bytes, but %d pages of %d bytes are in use", size, p.used, p.pageSize)
 	}
 	return root, commit, nil

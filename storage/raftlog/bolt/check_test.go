@@ -23,8 +23,8 @@ import (
 // damaged data is never returned.
 func TestADamagedFileIsRejectedWithoutACrash(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "group-1.db")
-	good, entries := written(t, path)
-	if !read(t, path, "no damage", good, entries) {
+	good, entries := writeSampleLog(t, path)
+	if !openAndVerify(t, path, "no damage", good, entries) {
 		t.Fatal("the file is rejected without damage")
 	}
 
@@ -45,7 +45,7 @@ func TestADamagedFileIsRejectedWithoutACrash(t *testing.T) {
 		"zeroes after meta": func(b []byte) []byte { clear(b[2*page:]); return b },
 		"noise after meta":  func(b []byte) []byte { noise(b[2*page:]); return b },
 	} {
-		if read(t, path, name, damage(slices.Clone(good)), entries) {
+		if openAndVerify(t, path, name, damage(slices.Clone(good)), entries) {
 			t.Errorf("%s: opened", name)
 		}
 	}
@@ -54,7 +54,7 @@ func TestADamagedFileIsRejectedWithoutACrash(t *testing.T) {
 		for _, from := range []int{0, 16} { // damage the page header, which BoltDB checks in part, or the bytes after it
 			b := slices.Clone(good)
 			noise(b[at+from:][:64])
-			if opens := read(t, path, fmt.Sprint("noise in page ", at/page), b, entries); opens && at < 2*page {
+			if opens := openAndVerify(t, path, fmt.Sprint("noise in page ", at/page), b, entries); opens && at < 2*page {
 				t.Errorf("noise in page %d: opened", at/page)
 			}
 		}
@@ -120,8 +120,8 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 
 func TestAFlippedBitIsFound(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "group-1.db")
-	good, entries := written(t, path)
-	if !read(t, path, "no damage", good, entries) {
+	good, entries := writeSampleLog(t, path)
+	if !openAndVerify(t, path, "no damage", good, entries) {
 		t.Fatal("the file is rejected without damage")
 	}
 
@@ -134,7 +134,7 @@ func TestAFlippedBitIsFound(t *testing.T) {
 			flipped := slices.Clone(stored)
 			flipped[bit/8] ^= 1 << (bit % 8)
 			file := bytes.ReplaceAll(good, stored, flipped) // free pages may contain it too
-			if read(t, path, "a flipped bit", file, entries) {
+			if openAndVerify(t, path, "a flipped bit", file, entries) {
 				t.Errorf("bit %d of %.20q flipped: opened", bit, stored)
 			}
 		}
@@ -146,7 +146,7 @@ func TestAFlippedBitIsFound(t *testing.T) {
 func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 	const every = 53 // testing every bit would take minutes
 	path := filepath.Join(t.TempDir(), "group-1.db")
-	good, entries := written(t, path)
+	good, entries := writeSampleLog(t, path)
 	page := os.Getpagesize()
 
 	flipped := 0
@@ -165,7 +165,7 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 			b := slices.Clone(good)
 			b[at+bit/8] ^= 1 << (bit % 8)
 			flipped++
-			if !read(t, path, fmt.Sprintf("bit %d of page %d", bit, at/page), b, entries) {
+			if !openAndVerify(t, path, fmt.Sprintf("bit %d of page %d", bit, at/page), b, entries) {
 				rejected++
 			}
 		}
@@ -181,7 +181,7 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 // If checkFile missed these errors, BoltDB would panic on them in its own goroutine and crash the process.
 func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "group-1.db")
-	good, _ := written(t, path)
+	good, _ := writeSampleLog(t, path)
 	page := os.Getpagesize()
 
 	// element returns element i of a page.
@@ -311,7 +311,7 @@ func TestANewFileCannotBeOpenedReadOnly(t *testing.T) {
 
 func TestABucketAmongEntriesIsRejected(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "group-1.db")
-	written(t, path)
+	writeSampleLog(t, path)
 	db, err := bbolt.Open(path, 0o600, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -336,8 +336,8 @@ func TestABucketAmongEntriesIsRejected(t *testing.T) {
 
 const currentTerm = 0x5a17_c0de_9e3b_7712 // occurs nowhere else in the file
 
-// written creates a log and returns the content of its file, and its entries.
-func written(t *testing.T, path string) (file []byte, entries []*raft.Log) {
+// writeSampleLog creates a log and returns the content of its file, and its entries.
+func writeSampleLog(t *testing.T, path string) (file []byte, entries []*raft.Log) {
 	t.Helper()
 	p, err := Open(Options{Dir: filepath.Dir(path)})
 	if err != nil {
@@ -374,9 +374,9 @@ func written(t *testing.T, path string) (file []byte, entries []*raft.Log) {
 	return file, entries
 }
 
-// read replaces the file at path, opens it and reports whether that succeeded. If so, it also checks that the entries, the
+// openAndVerify replaces the file at path, opens it and reports whether that succeeded. If so, it also checks that the entries, the
 // term and the vote are unchanged.
-func read(t *testing.T, path, name string, file []byte, entries []*raft.Log) bool {
+func openAndVerify(t *testing.T, path, name string, file []byte, entries []*raft.Log) bool {
 	t.Helper()
 	if err := errors.Join(os.Remove(path), os.WriteFile(path, file, 0o600)); err != nil { // as a new file, because a panic leaves the old one locked
 		t.Fatal(err)
@@ -448,10 +448,10 @@ func FuzzCheck(f *testing.F) {
 	f.Add(good[:16*512])
 	f.Fuzz(func(t *testing.T, file []byte) {
 		for i := range 2 { // with valid checksums the fuzzer gets beyond the meta pages
-			if at := i*512 + pageHeader; len(file) >= at+metaSum+8 {
+			if at := i*512 + pageHeader; len(file) >= at+metaChecksumOffset+8 {
 				sum := fnv.New64a()
-				_, _ = sum.Write(file[at:][:metaSum])
-				binary.NativeEndian.PutUint64(file[at+metaSum:], sum.Sum64())
+				_, _ = sum.Write(file[at:][:metaChecksumOffset])
+				binary.NativeEndian.PutUint64(file[at+metaChecksumOffset:], sum.Sum64())
 			}
 		}
 

@@ -21,9 +21,9 @@ import (
 )
 
 const (
-	name  = "files"
-	space = "load"
-	step  = "judge"
+	name           = "files"
+	space          = "load"
+	processingStep = "judge"
 )
 
 // The kinds of violations.
@@ -53,9 +53,9 @@ func Type() models.Type {
 type load struct {
 	callers int
 
-	mu      sync.Mutex
-	uploads []*upload
-	large   int // number of uploads that span several blocks
+	mu           sync.Mutex
+	uploads      []*upload
+	largeUploads int // number of uploads that span several blocks
 }
 
 // upload is a client's record of one file. The file is named after the upload's number.
@@ -90,7 +90,7 @@ func (c call) Describe() string { return fmt.Sprint(c.What, " of upload ", c.Upl
 
 // Prepare implements models.Preparer.
 func (*load) Prepare(ctx context.Context, proc *models.Process) error {
-	_, err := proc.Client.Files().PutSpace(ctx, &sdk.Space{Space: space, Steps: []string{step}})
+	_, err := proc.Client.Files().PutSpace(ctx, &sdk.Space{Space: space, Steps: []string{processingStep}})
 	return err
 }
 
@@ -99,17 +99,17 @@ func (l *load) Callers() []models.Caller {
 	return slices.Repeat([]models.Caller{{Step: l.step}}, l.callers)
 }
 
-// maxLarge keeps the total size of large Raft log entries in a run below 2 MiB. Beyond that, nodes truncate their logs regardless of
+// maxLargeUploads keeps the total size of large Raft log entries in a run below 2 MiB. Beyond that, nodes truncate their logs regardless of
 // --trailing-entries, and the checks need complete logs.
-const maxLarge = 10
+const maxLargeUploads = 10
 
 func (l *load) newUpload(rng *rand.Rand) *upload {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	u := &upload{number: len(l.uploads), size: rng.IntN(2000)}
-	if rng.IntN(16) == 0 && l.large < maxLarge {
-		l.large++
+	if rng.IntN(16) == 0 && l.largeUploads < maxLargeUploads {
+		l.largeUploads++
 		u.size += 140_000 // several blocks
 	}
 
@@ -132,7 +132,7 @@ func (l *load) step(proc *models.Process) error {
 	results := make([]string, 2)
 	err = proc.Concurrently(len(results), func(proc *models.Process, i int) error {
 		return proc.Do(call{"report", u.number}, func(ctx context.Context) (any, error) {
-			f, err := api.Report(ctx, &sdk.Report{FileId: u.id, Name: step, State: pb.Done, Reason: fmt.Sprint("worker ", i)})
+			f, err := api.Report(ctx, &sdk.Report{FileId: u.id, Name: processingStep, State: pb.Done, Reason: fmt.Sprint("worker ", i)})
 			if err == nil {
 				results[i] = f.Steps[0].Reason
 			}

@@ -21,7 +21,7 @@ type state [6]int64
 
 // observation records the flag values that one SDK or node served at one revision.
 type observation struct {
-	by       string // name of the SDK or node
+	source   string // name of the SDK or node
 	revision uint32
 	state    state
 }

@@ -44,10 +44,10 @@ func judge(ops []history.Op, observations []observation) models.CheckResult {
 	// The revision that an SDK or node serves must never decrease.
 	lastRevision := make(map[string]uint32)
 	for _, v := range observations {
-		if v.revision < lastRevision[v.by] {
-			c.violate("%s went back from revision %d to %d", v.by, lastRevision[v.by], v.revision)
+		if v.revision < lastRevision[v.source] {
+			c.violate("%s went back from revision %d to %d", v.source, lastRevision[v.source], v.revision)
 		}
-		lastRevision[v.by] = v.revision
+		lastRevision[v.source] = v.revision
 		r := c.at(v.revision)
 		r.observations = append(r.observations, v)
 	}
@@ -154,7 +154,7 @@ func (c *checker) narrow(n, flag int, values []int64) []int64 {
 		if got := v.state[flag]; slices.Contains(values, got) {
 			values = []int64{got}
 		} else {
-			c.violate("%s served %d for flag %d at revision %d, but the writes give %v", v.by, got, flag, n, values)
+			c.violate("%s served %d for flag %d at revision %d, but the writes give %v", v.source, got, flag, n, values)
 		}
 	}
 

@@ -47,7 +47,7 @@ func TestJudgeReportsViolations(t *testing.T) {
 		{"half of an apply", "served 0 for flag 1", func(_ []history.Op, v []observation) { v[0].state[1] = 0 }},
 		{"skipped delete", "served 1 for flag 1", func(_ []history.Op, v []observation) { v[2].state[1] = 1 }},
 		{"put lifts a kill", "served 3 for flag 0", func(_ []history.Op, v []observation) { v[1].state[0] = 3 }},
-		{"going back", "went back", func(_ []history.Op, v []observation) { v[3].by = "a" }},
+		{"going back", "went back", func(_ []history.Op, v []observation) { v[3].source = "a" }},
 		{"executed twice", "no acknowledged write", func(_ []history.Op, v []observation) { v[4].revision = 7 }},
 		{"failed but executed", "served 4 for flag 2", func(o []history.Op, _ []observation) { o[3].Outcome = history.Failed }},
 		{"ignored kill", "not in effect", func(_ []history.Op, v []observation) { v[3].state[0] = 1 }},

@@ -68,7 +68,7 @@ func (l *load) sdk(proc *models.Process) *flags.Flags {
 // evaluate evaluates all flags. It retries until no update arrives in between, so that all values belong to one revision.
 func evaluate(ctx context.Context, f *flags.Flags, who string) observation {
 	for {
-		v := observation{by: who, revision: f.Revision()}
+		v := observation{source: who, revision: f.Revision()}
 		for flag := range v.state {
 			v.state[flag] = f.Int(ctx, strconv.Itoa(flag), 0, nil)
 		}
@@ -172,7 +172,7 @@ func (l *load) observeNode(ctx context.Context, node grpc.ClientConnInterface) (
 		return 0, err
 	}
 
-	v := observation{by: "the node at " + node.(*grpc.ClientConn).Target(), revision: u.Revision}
+	v := observation{source: "the node at " + node.(*grpc.ClientConn).Target(), revision: u.Revision}
 	for _, item := range u.Items {
 		var d struct{ Variants struct{ On int64 } }
 		// A flag that cannot be parsed keeps the value 0, which judge reports as a violation.

@@ -95,11 +95,11 @@ func (a *admissions) check() error {
 	case limits.SlidingWindow:
 		return a.checkRate(int64(a.rules.Rate) + 1) // +1 because the algorithm rounds the previous window's weighted count down
 	case limits.SlidingLog:
-		return a.checkWindows()
+		return a.checkSlidingLog()
 	case limits.FixedWindow:
-		return a.checkFixed()
+		return a.checkFixedWindows()
 	case limits.Concurrency:
-		return a.checkSlots()
+		return a.checkConcurrency()
 	}
 	return nil
 }
@@ -174,8 +174,8 @@ func (a *admissions) checkRate(burst int64) error {
 	return nil
 }
 
-// checkWindows checks that no window, wherever it begins, has more than rate tokens.
-func (a *admissions) checkWindows() error {
+// checkSlidingLog checks that no window, wherever it begins, has more than rate tokens.
+func (a *admissions) checkSlidingLog() error {
 	starts := a.prefixSumBy(admissionStart)
 	ended := a.prefixSumBy(admissionEnd)
 	for _, x := range starts.sorted {
@@ -188,8 +188,8 @@ func (a *admissions) checkWindows() error {
 	return nil
 }
 
-// checkFixed checks that each fixed window has at most rate tokens. A lease must expire by the end of the window that granted it.
-func (a *admissions) checkFixed() error {
+// checkFixedWindows checks that each fixed window has at most rate tokens. A lease must expire by the end of the window that granted it.
+func (a *admissions) checkFixedWindows() error {
 	sums := make(map[fsm.Time]int64)
 	for _, x := range a.all {
 		start, end := calendarWindow(a.rules.Calendar, x.from, a.rules.Window)
@@ -207,8 +207,8 @@ func (a *admissions) checkFixed() error {
 	return nil
 }
 
-// checkSlots checks that at most rate concurrency slots are in use at any time.
-func (a *admissions) checkSlots() error {
+// checkConcurrency checks that at most rate concurrency slots are in use at any time.
+func (a *admissions) checkConcurrency() error {
 	starts := a.prefixSumBy(admissionStart)
 	ended := a.prefixSumBy(admissionEnd)
 	for _, x := range starts.sorted {

@@ -72,8 +72,8 @@ type chaosLoad struct {
 	shards []uint32
 	keys   map[uint32][]string // by shard: the keys of the first epoch, then those of the second, and so on
 	// addresses maps each shard to an IP address whose counter is in that shard.
-	addresses map[uint32]string
-	oldRules  bool // the cluster starts below fsm.RulesLevel
+	addresses       map[uint32]string
+	belowRulesLevel bool // the cluster starts below fsm.RulesLevel
 }
 
 func newChaosLoad() models.Load {
@@ -82,7 +82,7 @@ func newChaosLoad() models.Load {
 
 // Prepare implements models.Preparer: it creates the policies and finds keys for each shard.
 func (l *chaosLoad) Prepare(ctx context.Context, proc *models.Process) error {
-	l.oldRules = proc.OldRules
+	l.belowRulesLevel = proc.OldRules
 	for _, req := range slices.Concat(neverDenyingPolicies, crossShardPolicies, []*pb.CreatePolicyRequest{leasedPolicy}, denyingPolicies) {
 		if _, err := CreateAndAssignPolicy(ctx, proc.Client, req); err != nil {
 			return err
@@ -240,7 +240,7 @@ func countEarlyReads(ops []history.Op) (n int) {
 func (l *chaosLoad) Sequences() models.LinearizabilitySpec {
 	rules := rulesOf(slices.Concat(neverDenyingPolicies, denyingPolicies)...)
 	delete(rules, resourceOverload)
-	if l.oldRules { // only the log shows when sliding windows switched to rounding down, so only the log replay checks them
+	if l.belowRulesLevel { // only the log shows when sliding windows switched to rounding down, so only the log replay checks them
 		maps.DeleteFunc(rules, func(_ string, p limits.Params) bool { return p.Algorithm == limits.SlidingWindow })
 	}
 

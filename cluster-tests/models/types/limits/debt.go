@@ -14,7 +14,7 @@ func (m *meter) payDebt(n int64) int64 {
 
 // charge counts n tokens as used now, even beyond the limit. For window algorithms, the excess becomes debt.
 func (m *meter) charge(now fsm.Time, n int64) {
-	if m.oldRules {
+	if m.belowRulesLevel {
 		m.use(now, n)
 		return
 	}

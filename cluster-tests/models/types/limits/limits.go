@@ -38,7 +38,7 @@ type model struct {
 	leases          map[uint64]*grantedLease   // by lease id
 	routingSlots    map[limits.Key]uint16      // by counter; shared with the models that a split creates
 	violations      []string                   // over-admissions that closeAdmissions has found
-	oldRules        bool                       // the last command was written below fsm.RulesLevel
+	belowRulesLevel bool                       // the last command was written below fsm.RulesLevel
 }
 
 func newModel() models.Model {
@@ -61,7 +61,7 @@ type command struct {
 // newCommand looks up the meters of the requested limits. It creates missing meters but does not store them.
 func (l *model) newCommand(m *models.ExecContext, requested []limits.Limit) *command {
 	cmd := &command{model: l, moment: m, requested: requested, insufficient: make([]bool, len(requested))}
-	l.oldRules = m.OldRules
+	l.belowRulesLevel = m.OldRules
 	for i := range requested {
 		mtr := l.meters[requested[i].Key]
 		if mtr == nil {
@@ -74,7 +74,7 @@ func (l *model) newCommand(m *models.ExecContext, requested []limits.Limit) *com
 			mtr.restart(mtr.rules.Algorithm)
 		}
 
-		mtr.oldRules = m.OldRules
+		mtr.belowRulesLevel = m.OldRules
 		cmd.counters = append(cmd.counters, mtr)
 	}
 
@@ -341,8 +341,8 @@ func (l *model) settle(m *models.ExecContext, req *limits.SettleRequest) (*limit
 			continue
 		}
 
-		if mtr.oldRules || !mtr.hadHolds { // the state machine cannot advance the counter, because it stored no rules for it
-			mtr.expireReservations(m.Now)
+		if mtr.belowRulesLevel || !mtr.hadHolds { // the state machine cannot advance the counter, because it stored no rules for it
+			mtr.expireNonLeaseHolds(m.Now)
 		} else {
 			mtr.advance(mtr.rules, m.Now)
 		}
@@ -371,7 +371,7 @@ func (l *model) settle(m *models.ExecContext, req *limits.SettleRequest) (*limit
 		case extra < 0:
 			mtr.refund(h.at, -extra)
 			s.Refunded = max(s.Refunded, uint32(-extra))
-		case extra > 0 && mtr.oldRules:
+		case extra > 0 && mtr.belowRulesLevel:
 			mtr.use(h.at, extra)
 			mtr.expiresAt = mtr.expiryAfterUse(mtr.expiresAt, extra)
 			s.Charged = max(s.Charged, uint32(extra))
@@ -530,11 +530,11 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	if in.Kind == KindStatus {
 		n = 0
 	}
-	if l.oldRules && slices.ContainsFunc(requested, func(each limits.Limit) bool { return each.Algorithm == limits.SlidingWindow }) {
+	if l.belowRulesLevel && slices.ContainsFunc(requested, func(each limits.Limit) bool { return each.Algorithm == limits.SlidingWindow }) {
 		return fsm.Result{}, false // how a query rounds depends on the version of the node
 	}
 
-	cmd := l.newCommand(&models.ExecContext{Now: now, OldRules: l.oldRules}, requested)
+	cmd := l.newCommand(&models.ExecContext{Now: now, OldRules: l.belowRulesLevel}, requested)
 	for i, each := range cmd.counters {
 		cmd.counters[i] = each.clone()
 	}

@@ -27,9 +27,9 @@ type meter struct {
 	// sliding log pays one window's quota at a time, and its next payment is due at nextPaymentAt.
 	debt          int64
 	nextPaymentAt fsm.Time
-	// oldRules is set if the last command with limit parameters was written below fsm.RulesLevel. At those levels there is
+	// belowRulesLevel is set if the last command with limit parameters was written below fsm.RulesLevel. At those levels there is
 	// no debt, and a sliding window rounds up.
-	oldRules bool
+	belowRulesLevel bool
 	// hadHolds is set if the meter had holds after the last command with limit parameters. A settle command carries no
 	// parameters, and can advance the meter only in that case.
 	hadHolds bool
@@ -199,7 +199,7 @@ func (m *meter) spent(now fsm.Time) int64 {
 func (m *meter) restart(a limits.Algorithm) {
 	keeps := m.keepsReservations(a)
 	held := slices.DeleteFunc(m.holds, func(h hold) bool { return h.kind == slotHold || (h.kind != leaseHold && !keeps) })
-	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, expiresAt: m.expiresAt, holds: held, oldRules: m.oldRules}
+	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, expiresAt: m.expiresAt, holds: held, belowRulesLevel: m.belowRulesLevel}
 }
 
 // keepsReservations reports whether reservations survive a change to algorithm a. They are dropped on a reset, and on a
@@ -234,8 +234,8 @@ func (m *meter) recountHolds(rules limits.Params, now fsm.Time) {
 	}
 }
 
-// expireReservations expires all holds that are due, except leases, without refilling the meter.
-func (m *meter) expireReservations(now fsm.Time) {
+// expireNonLeaseHolds expires all holds that are due, except leases, without refilling the meter.
+func (m *meter) expireNonLeaseHolds(now fsm.Time) {
 	for i := 0; i < len(m.holds); {
 		h := m.holds[i]
 		if h.kind == leaseHold || h.until > now {
@@ -478,7 +478,7 @@ func (m *meter) capacity() int64 {
 
 // free returns how many tokens will be free at the given time if no command runs before then. That time must not precede the
 // last call of fill.
-func (m *meter) free(at fsm.Time) int64 { return m.freeRounded(at, m.oldRules) }
+func (m *meter) free(at fsm.Time) int64 { return m.freeRounded(at, m.belowRulesLevel) }
 
 // freeRounded implements free. up selects whether the previous sliding window's weighted count is rounded up or down.
 func (m *meter) freeRounded(at fsm.Time, up bool) int64 {

@@ -40,12 +40,12 @@ var (
 		{Name: resourceSlots, Algorithm: "concurrency", RateLimit: 3, TimeWindow: 20},
 		{Name: resourceChanged, Algorithm: "fixed_window", RateLimit: 10, TimeWindow: 30},
 	}
-	// simChecked are the resources from which ordinary checks pick at random.
-	simChecked = []string{"token_bucket", "sliding_window", "sliding_log", "fixed_window", "leaky_bucket", resourceLease, resourceChanged}
-	// simSequential are the resources whose linearizability Porcupine can verify, because callers only check, read and reset them.
-	simSequential = []string{resourceSum, "token_bucket", "sliding_window", "sliding_log", "fixed_window", "leaky_bucket"}
-	// simSubjects are the client IDs in requests. There are only a few, so that callers contend for the same counters.
-	simSubjects = []string{"ann", "bob", "cid", "dot"}
+	// simCheckResources are the resources from which ordinary checks pick at random.
+	simCheckResources = []string{"token_bucket", "sliding_window", "sliding_log", "fixed_window", "leaky_bucket", resourceLease, resourceChanged}
+	// simLinearizableResources are the resources whose linearizability Porcupine can verify, because callers only check, read and reset them.
+	simLinearizableResources = []string{resourceSum, "token_bucket", "sliding_window", "sliding_log", "fixed_window", "leaky_bucket"}
+	// simClientIDs are the client IDs in requests. There are only a few, so that callers contend for the same counters.
+	simClientIDs = []string{"ann", "bob", "cid", "dot"}
 )
 
 // reservationTTL is how long reservations last if they are not settled.
@@ -76,8 +76,8 @@ func (l *simLoad) Prepare(ctx context.Context, proc *models.Process) error {
 		}
 	}
 
-	for _, resource := range append(slices.Clone(simChecked), resourceSum) {
-		for _, clientID := range simSubjects {
+	for _, resource := range append(slices.Clone(simCheckResources), resourceSum) {
+		for _, clientID := range simClientIDs {
 			_, _ = decide(proc, KindCheck, sdklimits.Request{Client: clientID, Resource: resource, Weight: 1}) // the history records the outcome
 		}
 	}
@@ -94,7 +94,7 @@ func (l *simLoad) Callers() []models.Caller {
 // request returns a request for a random client and resource.
 func (l *simLoad) request(proc *models.Process) sdklimits.Request {
 	return sdklimits.Request{
-		Client: simSubjects[proc.Rand.IntN(len(simSubjects))], Weight: uint32(1 + proc.Rand.IntN(3)), Resource: simChecked[proc.Rand.IntN(len(simChecked))],
+		Client: simClientIDs[proc.Rand.IntN(len(simClientIDs))], Weight: uint32(1 + proc.Rand.IntN(3)), Resource: simCheckResources[proc.Rand.IntN(len(simCheckResources))],
 	}
 }
 
@@ -149,7 +149,7 @@ func (l *simLoad) step(proc *models.Process) (err error) {
 		n := l.changes.Add(1)
 		rate, text := 5+n%10, fmt.Sprint("change ", n) // a unique description, because a no-op update creates no revision
 		err = proc.Do(PolicyOp{l.changingPolicyID, rate}, func(ctx context.Context) (any, error) {
-			ctx, cancel := context.WithTimeout(ctx, plainCallTimeout)
+			ctx, cancel := context.WithTimeout(ctx, rawCallTimeout)
 			defer cancel()
 			return pb.NewPoliciesClient(l.admin.Conn()).UpdatePolicy(ctx, &pb.UpdatePolicyRequest{PolicyId: l.changingPolicyID, RateLimit: &rate, Description: &text})
 		})
@@ -204,9 +204,9 @@ func (l *simLoad) HitHotKey(ctx context.Context, cl *client.Client, _ uint32) {
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: "all", Resource: resourceSum})
 }
 
-// plainCallTimeout equals the SDK's default timeout, which does not apply to raw gRPC calls on its connection. Without a
+// rawCallTimeout equals the SDK's default timeout, which does not apply to raw gRPC calls on its connection. Without a
 // timeout, a request to an unreachable node would block until the injected fault ends.
-const plainCallTimeout = 10 * time.Second
+const rawCallTimeout = 10 * time.Second
 
 // MayFail implements models.FailureAllower. The SDK waits only two seconds for a lease, and has no fallback until it has
 // received its first lease. A policy update is a raw gRPC call to one node, so it fails if that node crashes or is partitioned.
@@ -227,7 +227,7 @@ func (l *simLoad) Finish(ctx context.Context, proc *models.Process) (j models.Ch
 	ops := proc.History.Ops()
 	want := simSums(ops)
 	for _, resource := range []string{resourceSum, resourceReserve} {
-		for _, clientID := range simSubjects {
+		for _, clientID := range simClientIDs {
 			d, err := proc.Client.Limits().Peek(ctx, sdklimits.Request{Client: clientID, Resource: resource})
 			if err != nil || len(d.Limits) != 1 {
 				j.Violations = append(j.Violations, models.Violationf(models.KindSum, "read %s of %s: %d limits, %v", resource, clientID, len(d.Limits), err))
@@ -308,7 +308,7 @@ func (l *simLoad) Sequences() models.LinearizabilitySpec {
 	return models.LinearizabilitySpec{
 		Key: func(op *history.Op) (string, bool) {
 			in, ok := op.Input.(Op)
-			return in.Request.Resource + "/" + in.Request.Client, ok && slices.Contains(simSequential, in.Request.Resource)
+			return in.Request.Resource + "/" + in.Request.Client, ok && slices.Contains(simLinearizableResources, in.Request.Resource)
 		},
 		Model: func(_ string, ops []*history.Op) (porcupine.Model, bool) {
 			p := rules[resource(ops[0])]

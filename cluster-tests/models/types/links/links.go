@@ -171,7 +171,7 @@ func (m *model) insert(at *models.ExecContext, req *pb.Insert) (*pb.Outcome, err
 	}
 
 	if req.Reuse {
-		if old := m.newestLike(l); exists(at, old) {
+		if old := m.newestInterchangeable(l); exists(at, old) {
 			return outcome(at, old), nil
 		}
 	}
@@ -184,7 +184,7 @@ func (m *model) insert(at *models.ExecContext, req *pb.Insert) (*pb.Outcome, err
 	return &pb.Outcome{}, nil
 }
 
-func (m *model) newestLike(l *pb.Link) (newest *pb.Link) {
+func (m *model) newestInterchangeable(l *pb.Link) (newest *pb.Link) {
 	for _, old := range m.links {
 		if interchangeable(old, l) && (newest == nil || slices.Compare(links.Position(old), links.Position(newest)) < 0) {
 			newest = old

@@ -25,8 +25,8 @@ const (
 
 	poolSize    = 8
 	movingLinks = poolSize / 2
-	// maxShortCodes is the number of two-character codes that the workload requests at most, out of the 3,249 that exist.
-	maxShortCodes = 3000
+	// maxTwoCharCodes is the number of two-character codes that the workload requests at most, out of the 3,249 that exist.
+	maxTwoCharCodes = 3000
 )
 
 func (p pool) code(i int) string { return fmt.Sprint(p, "-", i) }
@@ -72,7 +72,7 @@ func (l *load) create(proc *models.Process) error {
 			req.ExpiresAt = timestamppb.Now()
 		}
 	default:
-		if l.drawn.Add(1) <= maxShortCodes {
+		if l.drawn.Add(1) <= maxTwoCharCodes {
 			req.CodeLength = 2
 		}
 	}

@@ -32,29 +32,29 @@ func (*model) CommandSlots(call fsm.Call) []uint16 {
 	case links.OpInsert:
 		req := decoded[pb.Insert](call)
 		if alias := req.Link.GetShortCode(); alias != "" {
-			return slotsOf(alias)
+			return slotsOfCodes(alias)
 		}
 		if req.Slots != nil {
 			return []uint16{uint16(req.Slots.First), uint16(req.Slots.Last)}
 		}
-		return slotsOf(req.Drawn...)
+		return slotsOfCodes(req.Drawn...)
 	case links.OpEdit:
-		return slotsAt(decoded[pb.Edit](call).Address)
+		return slotsOfAddress(decoded[pb.Edit](call).Address)
 	case links.OpAdmit:
-		return slotsAt(decoded[pb.Admit](call).Address)
+		return slotsOfAddress(decoded[pb.Admit](call).Address)
 	case links.OpRemove, links.OpLocate:
-		return slotsAt(decoded[pb.Address](call))
+		return slotsOfAddress(decoded[pb.Address](call))
 	case links.OpClaim, links.OpRelease:
-		return slotsOf(decoded[pb.Claim](call).Code)
+		return slotsOfCodes(decoded[pb.Claim](call).Code)
 	case links.OpFence:
-		return slotsOf(decoded[pb.Claim](call).Pointer.GetRef().GetFirstCode())
+		return slotsOfCodes(decoded[pb.Claim](call).Pointer.GetRef().GetFirstCode())
 	}
 
 	return nil
 }
 
 // QuerySlots implements models.Divider.
-func (*model) QuerySlots(op *history.Op) []uint16 { return slotsAt(requestOf(op).(*pb.Address)) }
+func (*model) QuerySlots(op *history.Op) []uint16 { return slotsOfAddress(requestOf(op).(*pb.Address)) }
 
 func decoded[Q any, P models.Message[Q]](call fsm.Call) P {
 	req := P(new(Q))
@@ -62,14 +62,14 @@ func decoded[Q any, P models.Message[Q]](call fsm.Call) P {
 	return req
 }
 
-func slotsAt(a *pb.Address) []uint16 {
+func slotsOfAddress(a *pb.Address) []uint16 {
 	if a.GetRef() != nil {
-		return slotsOf(a.Ref.FirstCode)
+		return slotsOfCodes(a.Ref.FirstCode)
 	}
-	return slotsOf(a.GetCode())
+	return slotsOfCodes(a.GetCode())
 }
 
-func slotsOf(codes ...string) (slots []uint16) {
+func slotsOfCodes(codes ...string) (slots []uint16) {
 	for _, code := range codes {
 		slots = append(slots, routing.Slot(code))
 	}

@@ -31,9 +31,9 @@ const (
 	coverageStopped    = "deliveries that were stopped before they began"
 )
 
-// settleTimeout is how long deliveries may remain unfinished once the cluster is healthy. It allows for lost attempts, backoff and open
+// deliveryTimeout is how long deliveries may remain unfinished once the cluster is healthy. It allows for lost attempts, backoff and open
 // circuit breakers.
-const settleTimeout = 3 * time.Minute
+const deliveryTimeout = 3 * time.Minute
 
 // outcome is a user's final delivery log, together with the messages that the sinks (the webhook and the inbox) received.
 type outcome struct {
@@ -44,7 +44,7 @@ type outcome struct {
 // Finish implements models.Finisher.
 func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
 	j.Examined = map[string]int{coverageDeliveries: 0}
-	deadline := time.Now().Add(settleTimeout)
+	deadline := time.Now().Add(deliveryTimeout)
 	var mu sync.Mutex
 	var readers errgroup.Group
 	readers.SetLimit(16)

@@ -15,10 +15,10 @@ import (
 // taskChecker indexes a history by task and collects the violations found in it. Times are shard times in milliseconds.
 type taskChecker struct {
 	models.CheckResult
-	oldRules bool             // the cluster starts below fsm.RulesLevel
-	tasks    []*task          // every task that a client tried to enqueue
-	stored   []*task          // the tasks that exist at the end, grouped by queue, oldest first
-	byID     map[string]*task // stored, indexed by task ID
+	belowRulesLevel bool             // the cluster starts below fsm.RulesLevel
+	tasks           []*task          // every task that a client tried to enqueue
+	stored          []*task          // the tasks that exist at the end, grouped by queue, oldest first
+	byID            map[string]*task // stored, indexed by task ID
 	// responseTimes holds the times of all responses by queue, in order. Any outage of a queue's shard must lie
 	// within a gap between two consecutive responses.
 	responseTimes map[string][]int64
@@ -168,9 +168,9 @@ type requeueInfo struct {
 // After a shard has had no leader for at least minOutageMs, its leases are extended by outageGraceMs.
 const minOutageMs, outageGraceMs = 1000, 10_000
 
-// latestEnd returns the latest time at which a lease may have expired, given that outages extend leases. until is the
+// latestLeaseEnd returns the latest time at which a lease may have expired, given that outages extend leases. until is the
 // expiry time if there was no outage.
-func (tc *taskChecker) latestEnd(l *lease, until int64) int64 {
+func (tc *taskChecker) latestLeaseEnd(l *lease, until int64) int64 {
 	times := tc.responseTimes[l.Queue]
 	first, _ := slices.BinarySearch(times, timeOf(l.granted))
 	for i := first; i+1 < len(times) && times[i] < until; i++ {
@@ -193,10 +193,10 @@ func (tc *taskChecker) requeueAfter(l *lease) requeueInfo {
 	expiry := func(op *history.Op, seconds float64) requeueInfo {
 		until := addSeconds(timeOf(op), seconds)
 		earliest := addSeconds(until, minDelay)
-		if tc.oldRules { // the old feature level has no backoff after a lease expires
+		if tc.belowRulesLevel { // the old feature level has no backoff after a lease expires
 			earliest = until
 		}
-		return requeueInfo{op.Trace.Index, until, earliest, addSeconds(tc.latestEnd(l, until), maxDelay), true}
+		return requeueInfo{op.Trace.Index, until, earliest, addSeconds(tc.latestLeaseEnd(l, until), maxDelay), true}
 	}
 
 	requeue := expiry(l.granted, request(l.granted).(*pb.LeaseRequest).GetLeaseSeconds())

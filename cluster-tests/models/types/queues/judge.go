@@ -30,7 +30,7 @@ const (
 // judge checks a history. final holds the tasks of all queues, read after workers have drained the queues.
 func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.CheckResult {
 	tc := newTaskChecker(ops, final)
-	tc.oldRules = oldRules
+	tc.belowRulesLevel = oldRules
 
 	for _, t := range tc.tasks {
 		tc.checkExistence(t)
@@ -151,7 +151,7 @@ func (tc *taskChecker) checkLeases(t *task) {
 // outage, and only before the next lease.
 func (tc *taskChecker) checkToken(t *task, l *lease) {
 	until := millis(l.LeaseExpiresAt)
-	latest := tc.latestEnd(l, until)
+	latest := tc.latestLeaseEnd(l, until)
 	superseded := func(op *history.Op) bool {
 		return slices.ContainsFunc(t.leases, func(next *lease) bool { return next.Fence > l.Fence && compareLogIndex(next.granted, op) < 0 })
 	}
@@ -171,7 +171,7 @@ func (tc *taskChecker) checkToken(t *task, l *lease) {
 
 		if resp, ok := op.Output.(*pb.ExtendResponse); ok && !resp.Cancelled {
 			until = millis(resp.LeaseExpiresAt)
-			latest = tc.latestEnd(l, until)
+			latest = tc.latestLeaseEnd(l, until)
 		} else if endsLease {
 			until, latest = timeOf(op), timeOf(op)
 		}
@@ -282,13 +282,13 @@ func (tc *taskChecker) checkGroups() {
 			}
 			holdUntil(tc.requeueAfter(l).releasedAt)
 		}
-		holdUntil(t.firstEnd())
+		holdUntil(t.firstFinalStateAt())
 	}
 }
 
-// firstEnd returns when a task first reached a final state. This can be earlier than finished_at, because cancelling a
+// firstFinalStateAt returns when a task first reached a final state. This can be earlier than finished_at, because cancelling a
 // failed or skipped task updates finished_at.
-func (t *task) firstEnd() int64 {
+func (t *task) firstFinalStateAt() int64 {
 	for _, step := range t.final.Timeline {
 		if step.State == "failed" || step.State == "skipped" {
 			return millis(step.At)

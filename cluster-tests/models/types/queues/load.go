@@ -26,21 +26,21 @@ const (
 // load is the workload of producers and workers. It bypasses the SDK's high-level API and records the
 // protobuf messages, which judge inspects.
 type load struct {
-	oldRules  bool
-	maxBatch  int // maximum number of tasks in one enqueue or lease call
-	queues    []string
-	serial    atomic.Int64                       // source of unique payloads and results
-	recent    [16]atomic.Pointer[pb.TaskRequest] // recently enqueued tasks, used as cancellation targets and as dependencies
-	postponed chan *pb.Task                      // leased tasks that a later step continues to work on
-	final     []*pb.Task                         // all tasks at the end of the run
-	hasFinal  bool                               // final has been read successfully
+	belowRulesLevel bool
+	maxBatch        int // maximum number of tasks in one enqueue or lease call
+	queues          []string
+	serial          atomic.Int64                       // source of unique payloads and results
+	recent          [16]atomic.Pointer[pb.TaskRequest] // recently enqueued tasks, used as cancellation targets and as dependencies
+	postponed       chan *pb.Task                      // leased tasks that a later step continues to work on
+	final           []*pb.Task                         // all tasks at the end of the run
+	hasFinal        bool                               // final has been read successfully
 }
 
 func transport(proc *models.Process) *conn.Conn { return proc.Client.Conn().(*conn.Conn) }
 
 // Prepare implements models.Preparer. It chooses three queues, in different shards as far as possible.
 func (l *load) Prepare(_ context.Context, proc *models.Process) error {
-	l.oldRules = proc.OldRules
+	l.belowRulesLevel = proc.OldRules
 	l.postponed = make(chan *pb.Task, 4*l.maxBatch)
 
 	shards := transport(proc).Shards()
@@ -270,5 +270,5 @@ func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.CheckResult {
 	if !l.hasFinal { // the run has failed already
 		return models.CheckResult{}
 	}
-	return judge(ops, l.final, l.oldRules)
+	return judge(ops, l.final, l.belowRulesLevel)
 }

@@ -137,8 +137,8 @@ func (m *model) enqueue(req *pb.NewTask) (holder *modelTask, replaced bool) {
 	return nil, false
 }
 
-// settle expires overdue leases and tasks, and propagates the failures of dependencies.
-func (m *model) settle() {
+// applyDueTransitions expires overdue leases and tasks, and propagates the failures of dependencies.
+func (m *model) applyDueTransitions() {
 	unsuccessful := func(d *modelTask) bool { return d.finalState != "" && d.finalState != "completed" && !d.leased }
 	for _, t := range m.tasks {
 		switch {
@@ -267,7 +267,7 @@ func (m *model) complete(t *modelTask, req *pb.CompleteRequest) {
 	t.finalState = "completed"
 	t.result = req.Result
 	t.attemptsUsed++
-	m.settle()
+	m.applyDueTransitions()
 
 	for _, next := range req.FollowUps {
 		m.enqueue(next)

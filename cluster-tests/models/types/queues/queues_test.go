@@ -188,7 +188,7 @@ func (p *pair) cancelWorkflow(t *rapid.T) {
 
 // finishTick sleeps until one tick after begin. It realigns real and model time after a call that waited for the outbox.
 func (p *pair) finishTick(begin time.Time) {
-	p.model.settle()
+	p.model.applyDueTransitions()
 	time.Sleep(time.Duration(tick*float64(time.Second)) - time.Since(begin))
 	p.model.now += tick
 }
@@ -427,7 +427,7 @@ func (p *pair) sleep(t *rapid.T) {
 	for range oneOf(t, "ticks", 1, 2, 5) {
 		time.Sleep(time.Duration(tick * float64(time.Second)))
 		p.model.now += tick
-		p.model.settle()
+		p.model.applyDueTransitions()
 	}
 }
 
@@ -449,7 +449,7 @@ func (p *pair) requireSameTask(t *rapid.T, got *pb.Task, want *modelTask) {
 
 // compare checks all tasks and the queue depth against the model, and copies the IDs of new tasks into the model.
 func (p *pair) compare(t *rapid.T) {
-	p.model.settle()
+	p.model.applyDueTransitions()
 	_, err := p.queues.GetQueue(t.Context(), &pb.QueueRequest{Queue: "q"}) // fires the timers that are due
 	must(t, err)
 	synctest.Wait() // let the outbox deliver pending follow-up tasks

@@ -114,7 +114,7 @@ func (s *model) create(m *models.ExecContext, req *sessions.CreateRequest) (resu
 	if len(sessionsToEvict(u.live, req.Device, maxSessions, int(req.MaxDevices))) > 0 {
 		counted := func(sameKindOnly bool) []*session {
 			return slices.DeleteFunc(slices.Clone(alive), func(sess *session) bool {
-				return sess.guest || (sameKindOnly && sess.kind != req.Kind) || slices.Contains(evicted, sess)
+				return sess.isImpersonated || (sameKindOnly && sess.kind != req.Kind) || slices.Contains(evicted, sess)
 			})
 		}
 
@@ -135,7 +135,7 @@ func (s *model) create(m *models.ExecContext, req *sessions.CreateRequest) (resu
 
 	sess := &session{
 		key: sessions.Key{User: req.User, Number: m.ID()}, kind: req.Kind, device: req.Device, loginID: req.Login, created: m.Now, lastSeen: m.Now, issued: m.Now,
-		idleTimeout: req.IdleTimeout, accessTTL: req.AccessTTL, until: m.Now + fsm.Time(req.AccessTTL), chains: 1, guest: req.Impersonated,
+		idleTimeout: req.IdleTimeout, accessTTL: req.AccessTTL, until: m.Now + fsm.Time(req.AccessTTL), chains: 1, isImpersonated: req.Impersonated,
 	}
 
 	sess.access.issue(req.Access, sess.chains, sess.until)
@@ -155,9 +155,9 @@ func (s *model) create(m *models.ExecContext, req *sessions.CreateRequest) (resu
 	s.sessionsByKey[sess.key], s.hasStatsRow = sess, true
 	u.live = append(u.live, sess)
 	s.emit(m, sdksessions.EventCreated, sess.key, "")
-	schedule(m, storedKey('s', sess.key), sess.expiry())
+	schedule(m, sessionSweepKey('s', sess.key), sess.expiry())
 
-	uncounted := func(sess *session) bool { return sess.guest || (req.SessionsOfKind && sess.kind != req.Kind) }
+	uncounted := func(sess *session) bool { return sess.isImpersonated || (req.SessionsOfKind && sess.kind != req.Kind) }
 	if n := len(slices.DeleteFunc(alive, uncounted)) - len(evicted) + 1; n > maxSessions {
 		s.violate("a user has %d sessions at entry %d, %d are allowed", n, m.Index, maxSessions)
 	}
@@ -216,7 +216,7 @@ func (s *model) reissue(m *models.ExecContext, req *sessions.ReissueRequest) (re
 		return nil, fsm.Conflict
 	}
 
-	if t := sess.access.of[req.Access]; t != nil && !t.exchanged {
+	if t := sess.access.byHash[req.Access]; t != nil && !t.exchanged {
 		return &sessions.FoundResult{Found: true}, fsm.OK
 	}
 
@@ -241,7 +241,7 @@ func (s *model) touch(m *models.ExecContext, req *sessions.TouchRequest) result 
 	count := &sessions.Count{}
 	for _, use := range req.Uses {
 		at := min(use.At, m.Now)
-		if sess := s.activeSession(use.Session, m.Now); sess != nil && at > sess.lastSeen && m.Now < sess.accessEnd() {
+		if sess := s.activeSession(use.Session, m.Now); sess != nil && at > sess.lastSeen && m.Now < sess.accessExpiry() {
 			sess.lastSeen = at
 			count.N++
 		}
@@ -253,7 +253,7 @@ func (s *model) touch(m *models.ExecContext, req *sessions.TouchRequest) result 
 // req.FirstAttemptAt marks the request as a retry.
 func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (result, fsm.Code) {
 	sess := s.activeSession(req.Session, m.Now)
-	if sess != nil && sess.family != req.Family && slices.Contains(sess.exchanged, req.Family) {
+	if sess != nil && sess.family != req.Family && slices.Contains(sess.replacedHashes, req.Family) {
 		if req.FirstAttemptAt != 0 {
 			return nil, fsm.Conflict
 		}
@@ -267,7 +267,7 @@ func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (r
 		return &sessions.RefreshResult{Verdict: sessions.LifetimeExpired}, fsm.OK
 	}
 
-	presented := sess.refresh.of[req.Token]
+	presented := sess.refresh.byHash[req.Token]
 	switch {
 	case presented.accepted(m.Now):
 	case req.FirstAttemptAt == 0:
@@ -282,7 +282,7 @@ func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (r
 	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle <= m.Now && !m.OldRules {
 		for _, t := range sess.access.list {
 			if !t.exchanged {
-				t.end = min(t.end, idle)
+				t.expiresAt = min(t.expiresAt, idle)
 			}
 		}
 	}
@@ -292,8 +292,8 @@ func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (r
 		chain = presented.chain
 		end := m.Now + fsm.Time(cmp.Or(req.Grace[sess.kind-1], sessions.DefaultGrace))
 		presented.exchanged = true
-		presented.end = end
-		sess.replaceAccessTokens(end, func(t *sessionToken) bool { return t.chain == chain || t.end <= m.Now })
+		presented.expiresAt = end
+		sess.replaceAccessTokens(end, func(t *sessionToken) bool { return t.chain == chain || t.expiresAt <= m.Now })
 		sess.issued = m.Now
 	}
 
@@ -317,7 +317,7 @@ func (s *model) rotate(m *models.ExecContext, req *sessions.RotateRequest) resul
 		return &sessions.RefreshResult{Verdict: verdict}
 	}
 
-	presented := sess.access.of[req.Token]
+	presented := sess.access.byHash[req.Token]
 	if presented.exchanged {
 		return &sessions.RefreshResult{Verdict: sessions.Superseded}
 	}
@@ -325,28 +325,28 @@ func (s *model) rotate(m *models.ExecContext, req *sessions.RotateRequest) resul
 		sess.rotatedAt = make(map[sessions.Hash]time.Duration)
 	}
 
-	for h := range sess.access.of {
+	for h := range sess.access.byHash {
 		if _, alreadyRotated := sess.rotatedAt[h]; !alreadyRotated {
 			sess.rotatedAt[h] = m.CommittedBy
 		}
 	}
 
 	s.emit(m, sdksessions.EventChanged, sess.key, "")
-	end := presented.end
+	end := presented.expiresAt
 
 	if sess.refreshUntil != 0 && req.Family != (sessions.Hash{}) {
-		sess.exchanged = append(sess.exchanged, sess.family)
+		sess.replacedHashes = append(sess.replacedHashes, sess.family)
 		sess.family = req.Family
 		for _, t := range sess.refresh.list {
 			t.exchanged = true
-			t.end = m.Now
+			t.expiresAt = m.Now
 		}
 		sess.refresh.issue(req.Refresh, presented.chain, 0)
 	}
 
 	sess.replaceAccessTokens(m.Now, func(*sessionToken) bool { return true })
 	for _, t := range sess.access.list { // including tokens in their grace period
-		t.end = min(t.end, m.Now)
+		t.expiresAt = min(t.expiresAt, m.Now)
 	}
 
 	sess.access.issue(req.Access, presented.chain, end)
@@ -506,7 +506,7 @@ func (s *model) save(m *models.ExecContext, req *sessions.SaveRequest) (result, 
 		return nil, fsm.Conflict
 	}
 	if prev == nil || until < prev.until {
-		schedule(m, savedKey(req.Token), until)
+		schedule(m, savedSweepKey(req.Token), until)
 	}
 
 	s.saved[req.Token] = &savedSession{until: until, ciphertext: req.Ciphertext}

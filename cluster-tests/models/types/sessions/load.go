@@ -151,8 +151,8 @@ func (c *clientGroup) pick(proc *models.Process, user string) *clientSession {
 	return nil
 }
 
-// learn stores the tokens and the attribute version from a response, and starts tracking the session if it is new.
-func (c *clientGroup) learn(in Op, out Response) {
+// trackResponse stores the tokens and the attribute version from a response, and starts tracking the session if it is new.
+func (c *clientGroup) trackResponse(in Op, out Response) {
 	if out.Session == "" {
 		return
 	}
@@ -229,7 +229,7 @@ func (c *clientGroup) doWithResponse(proc *models.Process, in Op, call func(ctx 
 		return out, err
 	})
 	if err == nil {
-		c.learn(in, out)
+		c.trackResponse(in, out)
 	}
 	return out, err
 }

@@ -68,7 +68,7 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		}
 
 		if info.Verdict == sessions.Valid {
-			info.Until = sess.tokenEnd(h)
+			info.Until = sess.tokenExpiry(h)
 			info.Version = sess.version
 		}
 		res = info
@@ -138,7 +138,7 @@ func (s *model) sessionInfo(id string, now fsm.Time) (*sessions.Info, error) {
 	case sess.expiryReason(now) != 0:
 		info.Verdict, info.Reason, info.Until = sessions.Ended, sess.expiryReason(now), sess.expiry()
 	default:
-		info.Verdict, info.Until, info.Version = sessions.Valid, sess.accessEnd(), sess.version
+		info.Verdict, info.Until, info.Version = sessions.Valid, sess.accessExpiry(), sess.version
 	}
 
 	return info, nil
@@ -317,7 +317,7 @@ func (s *model) checkIssuedTokens(k sessions.Key, out Response) error {
 
 		// Ended sessions are exempt from this check. A retry after a lost response returns new tokens, and these are not stored
 		// if the session has ended in the meantime.
-		if sess.access.of[h] == nil && sess.refresh.of[h] == nil && sess.endReason == 0 {
+		if sess.access.byHash[h] == nil && sess.refresh.byHash[h] == nil && sess.endReason == 0 {
 			return fmt.Errorf("the response has a token that the log does not have")
 		}
 	}
@@ -372,7 +372,7 @@ func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) 
 		}
 
 		judged++
-		if sess.access.of[h] == nil {
+		if sess.access.byHash[h] == nil {
 			violate("a token that was never issued is accepted at %s", op.Call)
 		}
 

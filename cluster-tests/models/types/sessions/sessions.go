@@ -73,8 +73,8 @@ type session struct {
 	family                 sessions.Hash // hash of the secret that all refresh tokens since the last rotation share
 	refresh                sessionTokens
 	chains                 int             // number of token chains; see sessionToken.chain
-	exchanged              []sessions.Hash // the most recently replaced access tokens and refresh token families, newest last
-	guest                  bool            // the session is impersonated, and does not count toward the user's limits
+	replacedHashes         []sessions.Hash // the most recently replaced access tokens and refresh token families, newest last
+	isImpersonated         bool            // the session is impersonated, and does not count toward the user's limits
 	flagged                bool            // a risk signal was raised
 	stepUp                 bool            // the user must authenticate again
 	version                uint64          // of the attributes
@@ -96,10 +96,10 @@ type userSessions struct{ live, past []*session }
 
 // Limits on what a shard stores. They mirror those of the state machine.
 const (
-	maxEndedSessions = 100 // ended sessions that are retained for each user
-	endedRetentionMs = 30 * 24 * 3600 * 1000
-	maxCurrentTokens = 64 // tokens of a session that have not been replaced
-	maxHashPrefixes  = 8  // replaced tokens that a session still recognizes
+	maxEndedSessions    = 100 // ended sessions that are retained for each user
+	endedRetentionMs    = 30 * 24 * 3600 * 1000
+	maxCurrentTokens    = 64 // tokens of a session that have not been replaced
+	maxRememberedTokens = 8  // replaced tokens that a session still recognizes
 	// Stored rows are checked for expiry at least every recheckMs. A deleted saved session leaves a tombstone
 	// for tombstoneTTLMs.
 	recheckMs      = 24 * 3600 * 1000
@@ -111,26 +111,28 @@ func schedule(m *models.ExecContext, key string, t fsm.Time) {
 	m.ScheduleSweep(key, min(t, m.Now+recheckMs))
 }
 
-// accessEnd returns when the newest access token expires: at the idle timeout or the absolute timeout, whichever comes first.
-func (sess *session) accessEnd() fsm.Time {
+// accessExpiry returns when the newest access token expires: at the idle timeout or the absolute timeout, whichever comes first.
+func (sess *session) accessExpiry() fsm.Time {
 	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle < sess.until {
 		return idle
 	}
 	return sess.until
 }
 
-// tokenEnd returns when the access token with hash h expires. For a replaced token, that is the end of its grace period at the latest.
-func (s *session) tokenEnd(h sessions.Hash) fsm.Time { return min(s.accessEnd(), s.access.of[h].end) }
+// tokenExpiry returns when the access token with hash h expires. For a replaced token, that is the end of its grace period at the latest.
+func (s *session) tokenExpiry(h sessions.Hash) fsm.Time {
+	return min(s.accessExpiry(), s.access.byHash[h].expiresAt)
+}
 
 // expiry returns when the session expires, which is when neither access nor refresh tokens are valid.
-func (sess *session) expiry() fsm.Time { return max(sess.accessEnd(), sess.refreshUntil) }
+func (sess *session) expiry() fsm.Time { return max(sess.accessExpiry(), sess.refreshUntil) }
 
 // expiryReason returns why the session has expired by time t, or 0 if it has not.
 func (sess *session) expiryReason(t fsm.Time) sessions.Reason {
 	switch {
 	case t < sess.expiry():
 		return 0
-	case sess.refreshUntil == 0 && sess.accessEnd() < sess.until:
+	case sess.refreshUntil == 0 && sess.accessExpiry() < sess.until:
 		return sessions.Idle
 	}
 	return sessions.Expired
@@ -138,15 +140,15 @@ func (sess *session) expiryReason(t fsm.Time) sessions.Reason {
 
 // tokenVerdict validates the access token with hash h at time t. The session must not have been ended by a command.
 func (sess *session) tokenVerdict(h sessions.Hash, t fsm.Time) sessions.Verdict {
-	token := sess.access.of[h]
+	token := sess.access.byHash[h]
 	switch {
-	case !token.accepted(t) && slices.Contains(sess.exchanged, h):
+	case !token.accepted(t) && slices.Contains(sess.replacedHashes, h):
 		return sessions.Superseded
 	case !token.accepted(t):
 		return sessions.UnknownToken
-	case t >= sess.until || t >= token.end:
+	case t >= sess.until || t >= token.expiresAt:
 		return sessions.LifetimeExpired
-	case t >= sess.accessEnd():
+	case t >= sess.accessExpiry():
 		return sessions.IdleExpired
 	case sess.stepUp:
 		return sessions.StepUp
@@ -200,7 +202,7 @@ func (s *model) endSession(m *models.ExecContext, sess *session, reason sessions
 	}
 
 	sess.inHistory = true
-	sess.mayLogoutOthers = !m.OldRules && !sess.guest && (reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted)
+	sess.mayLogoutOthers = !m.OldRules && !sess.isImpersonated && (reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted)
 
 	if m.OldRules { // feature levels below fsm.RulesLevel do not store the login of an ended session
 		sess.historyLoginID = 0
@@ -208,19 +210,19 @@ func (s *model) endSession(m *models.ExecContext, sess *session, reason sessions
 		sess.historyLoginID = sess.loginID
 	}
 
-	schedule(m, storedKey('e', sess.key), m.Now+endedRetentionMs)
+	schedule(m, sessionSweepKey('e', sess.key), m.Now+endedRetentionMs)
 	if u.past = append(u.past, sess); len(u.past) > maxEndedSessions {
 		u.past[0].inHistory = false
 		u.past = u.past[1:]
 	}
 }
 
-// storedKey returns the sweep key of a session's row: prefix is 's' for an active session and 'e' for an ended one. Keys
+// sessionSweepKey returns the sweep key of a session's row: prefix is 's' for an active session and 'e' for an ended one. Keys
 // must sort as in the state machine, because a sweep handles a limited number of rows and breaks ties by key.
-func storedKey(prefix byte, k sessions.Key) string { return string(k.Append([]byte{prefix})) }
+func sessionSweepKey(prefix byte, k sessions.Key) string { return string(k.Append([]byte{prefix})) }
 
-// savedKey returns the sweep key of a saved session.
-func savedKey(h sessions.Hash) string { return "x" + string(h[:]) }
+// savedSweepKey returns the sweep key of a saved session.
+func savedSweepKey(h sessions.Hash) string { return "x" + string(h[:]) }
 
 // Sweep implements models.Sweeper.
 func (s *model) Sweep(m *models.ExecContext, key string) {

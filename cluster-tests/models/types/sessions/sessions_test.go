@@ -314,7 +314,7 @@ func (fz *fuzzer) checkGet(ts *testSession) {
 
 	want := sessions.Info{
 		Session: ts.Key, Verdict: sessions.Valid, Kind: sess.kind, Flagged: sess.flagged, StepUp: sess.stepUp, Created: sess.created, LastSeen: sess.lastSeen,
-		Until: sess.accessEnd(), RefreshUntil: sess.refreshUntil, IdleTimeout: sess.idleTimeout, Login: sess.loginID, Profile: ts.profile, Version: sess.version, Attributes: ts.attributes,
+		Until: sess.accessExpiry(), RefreshUntil: sess.refreshUntil, IdleTimeout: sess.idleTimeout, Login: sess.loginID, Profile: ts.profile, Version: sess.version, Attributes: ts.attributes,
 	}
 	if !bytes.Equal(i.Append(nil), want.Append(nil)) {
 		fz.t.Fatalf("get at %d: got %+v, want %+v", fz.Now, i, want)

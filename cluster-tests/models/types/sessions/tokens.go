@@ -14,24 +14,26 @@ type sessionToken struct {
 	// chain. An exchange invalidates only the tokens of its own chain.
 	chain     int
 	exchanged bool     // the token was replaced, and is valid only for its grace period
-	end       fsm.Time // expiry; 0 for a refresh token that was not exchanged
+	expiresAt fsm.Time // expiry; 0 for a refresh token that was not exchanged
 }
 
 // accepted reports whether a token is current or in its grace period.
-func (t *sessionToken) accepted(now fsm.Time) bool { return t != nil && (!t.exchanged || now < t.end) }
+func (t *sessionToken) accepted(now fsm.Time) bool {
+	return t != nil && (!t.exchanged || now < t.expiresAt)
+}
 
 // sessionTokens are the access tokens of a session, or its refresh tokens.
 type sessionTokens struct {
-	list []*sessionToken                 // in the order of issue
-	of   map[sessions.Hash]*sessionToken // the same tokens, by hash
+	list   []*sessionToken                 // in the order of issue
+	byHash map[sessions.Hash]*sessionToken // the same tokens, by hash
 }
 
 func (ts *sessionTokens) issue(h sessions.Hash, chain int, end fsm.Time) {
-	if ts.of == nil {
-		ts.of = make(map[sessions.Hash]*sessionToken)
+	if ts.byHash == nil {
+		ts.byHash = make(map[sessions.Hash]*sessionToken)
 	}
-	ts.of[h] = &sessionToken{hash: h, chain: chain, end: end}
-	ts.list = append(ts.list, ts.of[h])
+	ts.byHash[h] = &sessionToken{hash: h, chain: chain, expiresAt: end}
+	ts.list = append(ts.list, ts.byHash[h])
 }
 
 // current returns the tokens that have not been replaced, oldest first.
@@ -50,16 +52,16 @@ func (sess *session) replaceAccessTokens(end fsm.Time, match func(*sessionToken)
 	for _, t := range sess.access.current() {
 		if match(t) {
 			t.exchanged = true
-			t.end = min(t.end, end)
-			sess.exchanged = append(sess.exchanged, t.hash)
+			t.expiresAt = min(t.expiresAt, end)
+			sess.replacedHashes = append(sess.replacedHashes, t.hash)
 		}
 	}
 
-	sess.exchanged = sess.exchanged[max(0, len(sess.exchanged)-maxHashPrefixes):]
+	sess.replacedHashes = sess.replacedHashes[max(0, len(sess.replacedHashes)-maxRememberedTokens):]
 }
 
 // recognizedTokens returns the tokens for which an ended session reports "ended" rather than "unknown": the newest access
-// token, and up to maxHashPrefixes others.
+// token, and up to maxRememberedTokens others.
 func (sess *session) recognizedTokens() (list []sessions.Hash) {
 	if sess.refreshUntil != 0 {
 		list = append(list, sess.family)
@@ -72,8 +74,8 @@ func (sess *session) recognizedTokens() (list []sessions.Hash) {
 		list = append(list, t.hash)
 	}
 
-	for _, h := range slices.Backward(sess.exchanged) {
+	for _, h := range slices.Backward(sess.replacedHashes) {
 		list = append(list, h)
 	}
-	return append(list[:min(len(list), maxHashPrefixes)], newest.hash)
+	return append(list[:min(len(list), maxRememberedTokens)], newest.hash)
 }

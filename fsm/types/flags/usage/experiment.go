@@ -27,9 +27,9 @@ func runKey(run uint64) string { return string(binary.BigEndian.AppendUint64(nil
 
 func unitKey(req *pb.UnitEvent) string { return runKey(req.Run) + string(req.Unit) }
 
-// borrowRows returns the run and unit rows that an event refers to, without copying them. unit is nil if the unit has not yet
+// getRowsNoCopy returns the run and unit rows that an event refers to, without copying them. unit is nil if the unit has not yet
 // been exposed to any variant.
-func borrowRows(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
+func getRowsNoCopy(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
 	if req.Slot == nil && tx.Slots() != (fsm.SplitState{}).Slots() { // after a split, the unit may belong to another shard
 		return nil, nil, fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slot")
 	}
@@ -89,7 +89,7 @@ func addConversions(arm *pb.Arm, metric int, n uint32) {
 // expose implements OpExpose. Only a unit's first exposure is counted. A unit that is later exposed to a different variant is
 // counted once as a crossover.
 func expose(tx *fsm.Tx, req *pb.UnitEvent) (*pb.Recorded, error) {
-	run, unit, err := borrowRows(tx, req)
+	run, unit, err := getRowsNoCopy(tx, req)
 	if err != nil || run.DroppedMs != 0 {
 		return &pb.Recorded{}, err
 	}
@@ -116,7 +116,7 @@ func expose(tx *fsm.Tx, req *pb.UnitEvent) (*pb.Recorded, error) {
 // convert implements OpConvert. It counts at most one conversion per unit and metric, and only for a unit that has been
 // exposed.
 func convert(tx *fsm.Tx, req *pb.UnitEvent) (*pb.Recorded, error) {
-	run, unit, err := borrowRows(tx, req)
+	run, unit, err := getRowsNoCopy(tx, req)
 	if err != nil || run.DroppedMs != 0 || unit == nil || unit.Converted&(1<<req.Metric) != 0 {
 		return &pb.Recorded{}, err
 	}

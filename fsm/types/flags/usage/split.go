@@ -6,8 +6,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// touches implements fsm.Type.CallSlots.
-func touches(_ uint8, request any) (fsm.SlotRange, bool) {
+// callSlots implements fsm.Type.CallSlots.
+func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
 	switch req := request.(type) {
 	case *pb.UnitEvent:
 		return fsm.OneSlot(uint16(req.GetSlot())), req.Slot != nil

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-func TestTouchesReturnsSlotExceptForWholeShardOps(t *testing.T) {
+func TestCallSlotsReturnsSlotExceptForWholeShardOps(t *testing.T) {
 	slot := routing.Slot("shop/default")
 	event := &pb.UnitEvent{Slot: new(uint32(slot))}
 	requests := map[uint8]any{

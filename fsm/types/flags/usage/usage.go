@@ -42,7 +42,7 @@ const (
 // Type returns the data type.
 func Type() fsm.Type {
 	return fsm.Type{
-		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, CallSlots: touches, Inherit: inherit, Rewind: rewind,
+		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, CallSlots: callSlots, Inherit: inherit, Rewind: rewind,
 		Ops: []fsm.Op{
 			message.Command(OpReport, "report_usage", report),
 			message.Command(OpExpose, "expose", expose),

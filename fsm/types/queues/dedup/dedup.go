@@ -13,8 +13,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// maxCopied is the size in bytes up to which each referrer gets its own copy of an output. It is part of the stored format.
-const maxCopied = 1024
+// maxUnsharedBytes is the size in bytes up to which each referrer gets its own copy of an output. It is part of the stored format.
+const maxUnsharedBytes = 1024
 
 // The shared outputs and their reference counts. Both tables are keyed by slot and task id.
 var (
@@ -28,7 +28,7 @@ func key(slot uint16, p *pb.Parent) string {
 
 // IsShared reports whether the output of p is stored by this package rather than copied. p may be nil.
 func IsShared(p *pb.Parent) bool {
-	return p.GetState() == pb.State_COMPLETED && p.OutputBytes > maxCopied
+	return p.GetState() == pb.State_COMPLETED && p.OutputBytes > maxUnsharedBytes
 }
 
 // Retain adds a reference to the output of p, and stores the output if this is the first reference. The caller must not modify the

@@ -31,8 +31,8 @@ const (
 	maxMessages = 128       // per delivery
 	maxBytes    = 224 << 10 // per delivery, unless it has only one message
 	pageSize    = 10_000
-	// maxCopied is the total Receiver.Cost, in bytes, at which a delivery stops early. It must be the same on all replicas.
-	maxCopied = 1 << 20
+	// maxDeliveryCost is the total Receiver.Cost, in bytes, at which a delivery stops early. It must be the same on all replicas.
+	maxDeliveryCost = 1 << 20
 	// After each recovery from quorum loss, sequence numbers continue at the next multiple of stride. The target may have received
 	// messages that the source has lost, and would discard new messages with the same numbers as duplicates.
 	stride = 1 << 40
@@ -156,7 +156,7 @@ func read(v *fsm.View, req *pb.Cursor) (*pb.Delivery, error) {
 	return d, nil
 }
 
-// deliver applies the messages that the target has not received yet, until their total cost reaches maxCopied, and returns the target's
+// deliver applies the messages that the target has not received yet, until their total cost reaches maxDeliveryCost, and returns the target's
 // new position in the channel.
 func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 	k := key(d.After.Target, d.After.Source)
@@ -193,7 +193,7 @@ func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 		}
 
 		at.Received++
-		if copied += cost; copied >= maxCopied {
+		if copied += cost; copied >= maxDeliveryCost {
 			break
 		}
 	}

@@ -13,7 +13,7 @@ const maxChainLength = 64
 // items and variants, cycles, and chains that are too long. Its errors are of type *Error, and have a JSON pointer but no line number;
 // see Error.Locate.
 func (s *Set) Check(changed []Name) error {
-	c := checker{set: s, chainLengths: map[Name]int{}, usersChecked: map[Name]bool{}}
+	c := checker{set: s, chainLengths: map[Name]int{}, dependentsChecked: map[Name]bool{}}
 	for _, name := range changed {
 		if err := c.checkChanged(name); err != nil {
 			return err
@@ -30,10 +30,10 @@ func (s *Set) Check(changed []Name) error {
 
 // checker walks the references between items depth-first.
 type checker struct {
-	set          *Set
-	path         []Name        // the items that are being visited
-	chainLengths map[Name]int  // the longest chain from each visited item
-	usersChecked map[Name]bool // items whose dependents have been visited
+	set               *Set
+	path              []Name        // the items that are being visited
+	chainLengths      map[Name]int  // the longest chain from each visited item
+	dependentsChecked map[Name]bool // items whose dependents have been visited
 }
 
 func errorf(name Name, pointer, format string, args ...any) error {
@@ -59,11 +59,11 @@ func (c *checker) checkChanged(name Name) error {
 
 // checkDependents checks the items that depend on an item. They may now require a missing variant or have too long a chain.
 func (c *checker) checkDependents(name Name) error {
-	if c.usersChecked[name] {
+	if c.dependentsChecked[name] {
 		return nil
 	}
 
-	c.usersChecked[name] = true
+	c.dependentsChecked[name] = true
 	for _, dependent := range c.set.Dependents(name) {
 		if err := c.visit(c.set.Get(dependent)); err != nil {
 			return err

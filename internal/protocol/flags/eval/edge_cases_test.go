@@ -55,7 +55,7 @@ func TestNonStringTargetingKeyIsHashedOrRejected(t *testing.T) {
 	}
 }
 
-func TestSplitIsSetOnlyIfFractionalDecides(t *testing.T) {
+func TestResultSplitIsTrueOnlyIfFractionalChoseVariant(t *testing.T) {
 	set := setWith(t, CurrentSplit, `"targeting":{"if":[{"var":"staff"},"on",{"fractional":[["on",1],["off",1]]}]}`)
 	for _, staff := range []bool{false, true} {
 		if got := set.Evaluate("f", map[string]any{"targetingKey": "ann", "staff": staff}, in2030); got.Split == staff {

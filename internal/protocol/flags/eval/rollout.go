@@ -22,17 +22,17 @@ type rollout struct {
 	variant  string
 	bucketBy *logic.Rule // nil for the targeting key
 	linear   bool
-	steps    []step
+	steps    []rolloutStep
 }
 
-type step struct {
+type rolloutStep struct {
 	unixTime int64 // Unix seconds, like flagd's timestamp
 	buckets  int64
 }
 
 // buckets returns how many buckets get the variant at the Unix time now.
 func (r *rollout) buckets(now int64) int64 {
-	var last step
+	var last rolloutStep
 	for i, next := range r.steps {
 		if now < next.unixTime {
 			if r.linear && i > 0 {
@@ -49,7 +49,7 @@ func (r *rollout) buckets(now int64) int64 {
 func (r *rollout) bucketsRule() any {
 	now := variable(logic.Timestamp)
 	var branches []any
-	var last step
+	var last rolloutStep
 	for i, next := range r.steps {
 		var buckets any = last.buckets
 		if span := next.unixTime - last.unixTime; r.linear && i > 0 && span > 0 {
@@ -109,7 +109,7 @@ func (p *parser) rollout(f field) *rollout {
 			p.failf(s.get("percent").pointer, "step %d needs a percent from 0 to 100, not %s", i+1, logic.Describe(s.values["percent"]))
 		}
 
-		r.steps = append(r.steps, step{at.Unix(), int64(math.Round(percent * bucketsPerPercent))})
+		r.steps = append(r.steps, rolloutStep{at.Unix(), int64(math.Round(percent * bucketsPerPercent))})
 		previous = at
 	}
 

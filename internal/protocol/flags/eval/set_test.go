@@ -105,8 +105,8 @@ func TestDependsOnTime(t *testing.T) {
 	}
 }
 
-// typical returns a set with equal numbers of static flags, targeted flags and percentage splits.
-func typical(t testing.TB, count int) *Set {
+// newTypicalSet returns a set with equal numbers of static flags, targeted flags and percentage splits.
+func newTypicalSet(t testing.TB, count int) *Set {
 	rules := []string{`{}`, `{"if":[{"ends_with":[{"var":"email"},"@example.com"]},"on","off"]}`, `{"fractional":[["on",25],["off",75]]}`}
 	items := make([]*Item, count)
 	for i := range items {
@@ -125,7 +125,7 @@ func heapBytes() int {
 
 func TestTypicalFlagUsesUnderOneKilobyte(t *testing.T) {
 	before := heapBytes()
-	set := typical(t, 6000)
+	set := newTypicalSet(t, 6000)
 	if got := (heapBytes() - before) / set.Len(Flag); got >= 1000 {
 		t.Errorf("got %d bytes per flag, want less than 1000", got)
 	}
@@ -133,7 +133,7 @@ func TestTypicalFlagUsesUnderOneKilobyte(t *testing.T) {
 
 func BenchmarkLargeSet(b *testing.B) {
 	before := heapBytes()
-	set := typical(b, 100_000)
+	set := newTypicalSet(b, 100_000)
 
 	size := heapBytes() - before
 	put := parseItems(b, `{"flags":{"feature-500":{ON}}}`)

@@ -26,7 +26,7 @@ func (it *Item) Warnings() (warnings []string) {
 
 	warnings = ruleWarnings(fields["targeting"], false)
 	results := outcomes(fields["targeting"])
-	if slices.ContainsFunc(results, isTest) && it.flag.variant("true") == nil && it.flag.variant("false") == nil {
+	if slices.ContainsFunc(results, isBooleanRule) && it.flag.variant("true") == nil && it.flag.variant("false") == nil {
 		warnings = append(warnings, `the targeting gives true or false, which are not names of variants; write {"if": [CONDITION, "VARIANT"]}`)
 	}
 
@@ -67,11 +67,11 @@ func outcomes(rule any) (branches []any) {
 	return append(branches, outcomes(args[len(args)-1])...)
 }
 
-// isTest reports whether a rule always evaluates to true or false.
-func isTest(rule any) bool {
+// isBooleanRule reports whether a rule always evaluates to true or false.
+func isBooleanRule(rule any) bool {
 	op, args := operationOf(rule)
 	if op == "and" || op == "or" {
-		return len(args) > 0 && !slices.ContainsFunc(args, func(arg any) bool { return !isTest(arg) })
+		return len(args) > 0 && !slices.ContainsFunc(args, func(arg any) bool { return !isBooleanRule(arg) })
 	}
 	return op == "$ref" || logic.IsPredicate(op)
 }

@@ -15,10 +15,10 @@ import (
 // fakeShard simulates a shard with one fixed-window limit for each key, and a slow network that loses responses. As in the
 // real shard, granted tokens are deducted, and a lease never outlasts its window.
 type fakeShard struct {
-	limit    uint32
-	length   time.Duration
-	up, down func() time.Duration // delays of requests and responses
-	lose     func() bool          // whether the next response is lost
+	limit                       uint32
+	windowLength                time.Duration
+	requestDelay, responseDelay func() time.Duration // delays of requests and responses
+	lose                        func() bool          // whether the next response is lost
 
 	mu       sync.Mutex
 	fail     error // if set, all requests fail with it
@@ -35,7 +35,7 @@ type windowState struct {
 
 func newFakeShard(limit uint32, length time.Duration) *fakeShard {
 	none := func() time.Duration { return 0 }
-	return &fakeShard{limit: limit, length: length, up: none, down: none, lose: func() bool { return false }, keys: make(map[string]*windowState)}
+	return &fakeShard{limit: limit, windowLength: length, requestDelay: none, responseDelay: none, lose: func() bool { return false }, keys: make(map[string]*windowState)}
 }
 
 // set calls change with the shard locked, because requests may be in flight.
@@ -64,7 +64,7 @@ func numKeys(table *Table[string]) int {
 	return n
 }
 
-func (shard *fakeShard) number() int64 { return time.Now().UnixNano() / int64(shard.length) }
+func (shard *fakeShard) windowIndex() int64 { return time.Now().UnixNano() / int64(shard.windowLength) }
 
 func (shard *fakeShard) ask(ctx context.Context, key string, req Request) (Grant, error) {
 	shard.mu.Lock()
@@ -75,14 +75,14 @@ func (shard *fakeShard) ask(ctx context.Context, key string, req Request) (Grant
 		return Grant{}, fail
 	}
 
-	time.Sleep(shard.up())
+	time.Sleep(shard.requestDelay())
 	g := shard.decide(key, req)
 	if shard.lose() {
 		<-ctx.Done()
 		return Grant{}, ctx.Err()
 	}
 
-	time.Sleep(shard.down())
+	time.Sleep(shard.responseDelay())
 	return g, nil
 }
 
@@ -97,7 +97,7 @@ func (shard *fakeShard) decide(key string, req Request) Grant {
 		shard.keys[key] = k
 	}
 
-	if n := shard.number(); n != k.number {
+	if n := shard.windowIndex(); n != k.number {
 		*k = windowState{number: n, leases: make(map[uint64]uint32)}
 	}
 
@@ -108,7 +108,7 @@ func (shard *fakeShard) decide(key string, req Request) Grant {
 		}
 	}
 
-	left := shard.length - time.Duration(time.Now().UnixNano()%int64(shard.length))
+	left := shard.windowLength - time.Duration(time.Now().UnixNano()%int64(shard.windowLength))
 	g := Grant{Leasable: true, TTL: min(req.TTL, left), RetryAfter: left, Fallback: Fallback{Mode: Deny}}
 	if g.Granted = min(req.Want, shard.limit-k.used); g.Granted > 0 {
 		shard.next++
@@ -134,8 +134,8 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 
 			const limit = 500
 			shard := newFakeShard(limit, time.Second)
-			shard.up = delay
-			shard.down = delay
+			shard.requestDelay = delay
+			shard.responseDelay = delay
 			shard.lose = func() bool { mu.Lock(); defer mu.Unlock(); return random.IntN(50) == 0 }
 			allowed := make(map[int64]int) // by window
 			var allowedMu sync.Mutex
@@ -153,7 +153,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 							d, err := table.Take(t.Context(), "k", weight)
 							if err == nil && d.Allowed { // an error means that a response was lost before the fallback was known
 								allowedMu.Lock()
-								allowed[shard.number()] += int(weight)
+								allowed[shard.windowIndex()] += int(weight)
 								allowedMu.Unlock()
 							}
 							time.Sleep(time.Duration(callerRand.IntN(int(4 * time.Millisecond))))
@@ -199,8 +199,8 @@ func take(t *testing.T, table *Table[string]) Decision {
 func TestLeaseExpiresAtHolderBeforeShard(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		shard := newFakeShard(1000, time.Hour)
-		shard.up = func() time.Duration { return 100 * time.Millisecond }
-		shard.down = func() time.Duration { return 200 * time.Millisecond }
+		shard.requestDelay = func() time.Duration { return 100 * time.Millisecond }
+		shard.responseDelay = func() time.Duration { return 200 * time.Millisecond }
 		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 
@@ -218,7 +218,7 @@ func TestLeaseExpiresAtHolderBeforeShard(t *testing.T) {
 func TestLeaseIsRenewedBeforeTokensRunOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		shard := newFakeShard(1_000_000, time.Hour)
-		shard.up = func() time.Duration { return 5 * time.Millisecond }
+		shard.requestDelay = func() time.Duration { return 5 * time.Millisecond }
 		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 
@@ -371,10 +371,10 @@ func TestNotLeasableResultIsCached(t *testing.T) {
 	})
 }
 
-func TestNowNeverWaits(t *testing.T) {
+func TestTryTakeNeverBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		shard := newFakeShard(100, time.Hour)
-		shard.up = func() time.Duration { return 10 * time.Millisecond }
+		shard.requestDelay = func() time.Duration { return 10 * time.Millisecond }
 		table := New(shard.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 

@@ -111,8 +111,8 @@ func (s *source) inherited(f *folder) (_ fsm.ObjectSource, found bool) {
 	return restored.Sources[i], true
 }
 
-// namedBuckets returns the candidate buckets for a folder that are specified in the options or recorded in the backup.
-func (s *source) namedBuckets(f *folder) []string {
+// candidateBuckets returns the candidate buckets for a folder that are specified in the options or recorded in the backup.
+func (s *source) candidateBuckets(f *folder) []string {
 	source, _ := s.inherited(f)
 	named := []string{s.Options.Bucket, source.Bucket, s.Backup.Bucket}
 	return slices.Compact(slices.DeleteFunc(named, func(bucket string) bool { return bucket == "" }))
@@ -123,7 +123,7 @@ func (s *source) namedBuckets(f *folder) []string {
 func (s *source) locate(ctx context.Context, check checkFunc) {
 	for _, f := range s.objects.folders {
 		// A folder without samples has only deleted objects. There is nothing to probe, so use the first candidate.
-		buckets := append(s.namedBuckets(f), "")
+		buckets := append(s.candidateBuckets(f), "")
 		if len(f.samples) == 0 {
 			f.dir.Bucket = buckets[0]
 			continue
@@ -137,11 +137,11 @@ func (s *source) locate(ctx context.Context, check checkFunc) {
 			}
 		}
 		if count(""); found[""] == len(f.samples) { // skip the other buckets, whose region may be down
-			f.dir.Bucket, f.alternatives = "", s.namedBuckets(f)
+			f.dir.Bucket, f.alternatives = "", s.candidateBuckets(f)
 			continue
 		}
 
-		for _, bucket := range s.namedBuckets(f) {
+		for _, bucket := range s.candidateBuckets(f) {
 			count(bucket)
 		}
 		slices.SortStableFunc(buckets, func(a, b string) int { return cmp.Compare(found[b], found[a]) })

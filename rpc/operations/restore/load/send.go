@@ -76,7 +76,7 @@ func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard)
 		// Renew signing keys only if all nodes support it. Older nodes would sign with one key and verify with another.
 		if s.attempt.Level >= fsm.IsolationLevel {
 			var err error
-			if value, err = renewed(stored, value); err != nil {
+			if value, err = withNewSigningKeys(stored, value); err != nil {
 				return err
 			}
 		}

@@ -21,8 +21,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// maxKeys limits the number of required keys and of ciphertext samples, so that they fit into one request.
-const maxKeys = 256
+// maxRequiredKeys limits the number of required keys and of ciphertext samples, so that they fit into one request.
+const maxRequiredKeys = 256
 
 // source is a backup being restored or verified, together with the metadata that scan collects from it.
 type source struct {
@@ -182,7 +182,7 @@ func (s *source) examineSetting(typeID uint8, name string, record []byte) error 
 func (s *source) requireKey(sealed []byte, usedBy string) {
 	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(key *pb.RequiredKey) bool { return key.Id == id }
-	if encrypted && len(s.begin.Keys) < maxKeys && !slices.ContainsFunc(s.begin.Keys, isKnown) {
+	if encrypted && len(s.begin.Keys) < maxRequiredKeys && !slices.ContainsFunc(s.begin.Keys, isKnown) {
 		s.begin.Keys = append(s.begin.Keys, &pb.RequiredKey{Id: id, UsedBy: usedBy})
 	}
 }
@@ -195,14 +195,14 @@ func (s *source) sampleSession(sealed, associatedData []byte) {
 		other, _ := fieldcrypt.KeyOf(sample.Sealed)
 		return other == id
 	}
-	if encrypted && len(s.begin.Samples) < maxKeys && !slices.ContainsFunc(s.begin.Samples, isKnown) {
+	if encrypted && len(s.begin.Samples) < maxRequiredKeys && !slices.ContainsFunc(s.begin.Samples, isKnown) {
 		s.begin.Samples = append(s.begin.Samples, &pb.SealedSample{Sealed: sealed, Place: associatedData})
 	}
 }
 
-// renewed returns the value to store for a row in the restored cluster. Settings that hold signing keys get new ones (see
+// withNewSigningKeys returns the value to store for a row in the restored cluster. Settings that hold signing keys get new ones (see
 // serve.SettingKind.RegenerateSecrets), and all other rows are unchanged.
-func renewed(stored, value []byte) ([]byte, error) {
+func withNewSigningKeys(stored, value []byte) ([]byte, error) {
 	name, isSetting := catalog.SettingKind(stored[1:])
 	if stored[0] != catalog.TypeID || !isSetting {
 		return value, nil

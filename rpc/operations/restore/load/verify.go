@@ -60,7 +60,7 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 	}
 
 	// Backups made by older versions do not record their bucket.
-	hasNoKnownBucket := func(f *folder) bool { return f.needed > 0 && len(src.namedBuckets(f)) == 0 }
+	hasNoKnownBucket := func(f *folder) bool { return f.needed > 0 && len(src.candidateBuckets(f)) == 0 }
 	if o.SkipObjects || slices.ContainsFunc(src.objects.folders, hasNoKnownBucket) {
 		unchecked.Objects = src.objects.needed()
 		return unchecked, nil

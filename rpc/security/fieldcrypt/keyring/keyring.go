@@ -73,7 +73,7 @@ func ring(m *keyset.Manager, primary uint32) (*Ring, error) {
 // Prepare returns a copy of the ring with an additional key, which decrypts but does not encrypt yet. All nodes of a cluster must
 // have the key before one of them encrypts with it.
 func (r *Ring) Prepare() (*Ring, error) {
-	if _, prepared := r.next(); prepared {
+	if _, prepared := r.preparedKey(); prepared {
 		return nil, errors.New("a new key is already prepared")
 	}
 
@@ -91,7 +91,7 @@ func (r *Ring) Prepare() (*Ring, error) {
 
 // Rotate returns a copy of the ring with a different primary key: the prepared one if there is one, otherwise a new one.
 func (r *Ring) Rotate() (*Ring, error) {
-	id, prepared := r.next()
+	id, prepared := r.preparedKey()
 	m := keyset.NewManagerFromHandle(r.handle)
 
 	if !prepared {
@@ -103,8 +103,8 @@ func (r *Ring) Rotate() (*Ring, error) {
 	return ring(m, id)
 }
 
-// next returns the prepared key. Keys are listed oldest first, so this is the last enabled key after the primary one.
-func (r *Ring) next() (id uint32, prepared bool) {
+// preparedKey returns the prepared key. Keys are listed oldest first, so this is the last enabled key after the primary one.
+func (r *Ring) preparedKey() (id uint32, prepared bool) {
 	for _, k := range r.Keys() {
 		switch {
 		case k.Primary:

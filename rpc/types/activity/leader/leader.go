@@ -99,13 +99,13 @@ type partitionSchedule struct {
 	backoff time.Duration
 }
 
-// findAll is a special key in term.queue that requests a listing of all partitions.
-const findAll = ""
+// rescanKey is a special key in term.queue that requests a listing of all partitions.
+const rescanKey = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
 	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, id string) (time.Duration, error) {
-		if id == findAll {
+		if id == rescanKey {
 			return leaderjob.NoRequeue, t.scan(reqCtx)
 		}
 		return t.visit(ctx, id), nil // not reqCtx, whose timeout is too short for a rewrite
@@ -113,7 +113,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 { // the watch missed events, so rescan
-			t.queue.Add(findAll)
+			t.queue.Add(rescanKey)
 		}
 
 		for _, e := range events {
@@ -124,7 +124,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	})
 
 	defer stop()
-	t.queue.Add(findAll)
+	t.queue.Add(rescanKey)
 	t.queue.Wait()
 }
 

@@ -132,9 +132,9 @@ func mergeGroups(files []*state.File, merges bool) (lists [][]*state.File) {
 // rewriter holds the state that one rewrite applies to all files.
 type rewriter struct {
 	*job
-	markers      *store.Tombstones
-	expiredUntil int64
-	hasDeletions bool
+	tombstones      *store.Tombstones
+	retentionCutoff int64
+	hasDeletions    bool
 }
 
 // rewriteFiles replaces files with a single file, or with none if no events remain. It does nothing if there is only one file
@@ -153,7 +153,7 @@ func (r *rewriter) rewriteFiles(ctx context.Context, files []*state.File) error 
 		}
 
 		for e := range table.All() {
-			if e.Time >= r.expiredUntil && r.markers.Apply(e) != machine.Erased {
+			if e.Time >= r.retentionCutoff && r.tombstones.Apply(e) != machine.Erased {
 				events = append(events, new(*e))
 			}
 		}
@@ -169,7 +169,7 @@ func (r *rewriter) rewriteFiles(ctx context.Context, files []*state.File) error 
 // isStale reports whether a file needs rewriting. It must read the ids instead of using the Bloom filters, because tombstones hold
 // only hashes.
 func (r *rewriter) isStale(ctx context.Context, f *state.File) (bool, error) {
-	if hasExpired := f.MinTime < r.expiredUntil; hasExpired || !r.hasDeletions {
+	if hasExpired := f.MinTime < r.retentionCutoff; hasExpired || !r.hasDeletions {
 		return hasExpired, nil
 	}
 
@@ -179,7 +179,7 @@ func (r *rewriter) isStale(ctx context.Context, f *state.File) (bool, error) {
 	}
 
 	for e := range table.All() {
-		if r.markers.Apply(e) != machine.Kept {
+		if r.tombstones.Apply(e) != machine.Kept {
 			return true, nil
 		}
 	}

@@ -74,7 +74,7 @@ func (s *Set) applyRequest(ctx context.Context, req *pb.ActivityProject, old *pb
 	stored := proto.CloneOf(old)
 	exists := old != nil
 	if !exists {
-		if err := s.checkShare(ctx); err != nil {
+		if err := s.checkFairShare(ctx); err != nil {
 			return nil, err
 		}
 		stored = &pb.StoredActivityProject{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Project: &pb.ActivityProject{
@@ -108,7 +108,7 @@ func (s *Set) applyRequest(ctx context.Context, req *pb.ActivityProject, old *pb
 	return stored, nil
 }
 
-func (s *Set) checkShare(ctx context.Context) error {
+func (s *Set) checkFairShare(ctx context.Context) error {
 	own := tenant.From(ctx, serve.Admin, Area)
 	if own.All() {
 		return nil

@@ -25,8 +25,8 @@ type paths struct {
 	labels  interner
 	records recordList
 	// found assigns numbers to paths. A path is encoded as its label numbers, four bytes each.
-	found interner
-	taken pairs
+	found      interner
+	pathPeople pairs
 }
 
 func planPaths(p *planner, req *pb.ActivityQuestion) analysis {
@@ -84,11 +84,11 @@ func (p *paths) follow(steps []eventRecord) {
 		path = binary.BigEndian.AppendUint32(path, uint32(m.first))
 	}
 
-	p.taken.add(p.found.of(string(path)), steps[start].second)
+	p.pathPeople.add(p.found.of(string(path)), steps[start].second)
 }
 
 func (p *paths) size() (int, error) {
-	return p.records.size() + p.labels.bytes + p.found.bytes + p.taken.size(), nil
+	return p.records.size() + p.labels.bytes + p.found.bytes + p.pathPeople.size(), nil
 }
 
 func (p *paths) result(_ context.Context, into *pb.ActivityAnswer) error {
@@ -99,7 +99,7 @@ func (p *paths) result(_ context.Context, into *pb.ActivityAnswer) error {
 		into.Paths = into.Paths[:min(len(into.Paths), maxPaths)]
 	}
 
-	for i, people := range p.taken.count(len(p.found.texts)) {
+	for i, people := range p.pathPeople.count(len(p.found.texts)) {
 		row := &pb.ActivityPathRow{People: people}
 		for label := range slices.Chunk([]byte(p.found.texts[i]), 4) {
 			row.Path = append(row.Path, p.labels.texts[binary.BigEndian.Uint32(label)])

@@ -34,8 +34,8 @@ type scan struct {
 }
 
 // Estimates of the memory that scanning a partition needs. weightCost is the bytes needed per byte of unflushed events (the
-// partition's OpenWeight), and markerCost is the bytes needed per tombstone.
-const weightCost, markerCost = 3, 160
+// partition's OpenWeight), and tombstoneCost is the bytes needed per tombstone.
+const weightCost, tombstoneCost = 3, 160
 
 func (s *scan) run(ctx context.Context) error {
 	s.From = max(s.From, s.project.RetentionCutoff(time.Now().UnixMilli()))
@@ -102,7 +102,7 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 		return err
 	}
 
-	if s.tombstoneBytes = tombstones.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
+	if s.tombstoneBytes = tombstones.Len() * tombstoneCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
 		return serve.Errorf(serve.Unavailable, "too many events wait to be written to files: try again in a moment")
 	}
 

@@ -28,12 +28,12 @@ type trend struct {
 	sum       *field
 	from      *timestamppb.Timestamp
 
-	records  recordList
-	numbers  map[cell]int32
-	rows     []trendRow
-	rowBytes int
-	present  pairs
-	sessions int // number of sessions seen so far, which also identifies the current one
+	records   recordList
+	rowByCell map[cell]int32
+	rows      []trendRow
+	rowBytes  int
+	rowPeople pairs
+	sessions  int // number of sessions seen so far, which also identifies the current one
 }
 
 type cell struct {
@@ -56,7 +56,7 @@ const rowCost = 50
 func planTrend(p *planner, req *pb.ActivityQuestion) analysis {
 	t := &trend{
 		people: p.people, selected: p.condition(req.Event, nil), intervals: p.intervals(req), groups: p.grouping(req.GroupBy),
-		from: req.From, numbers: make(map[cell]int32),
+		from: req.From, rowByCell: make(map[cell]int32),
 	}
 
 	if req.Sum != "" {
@@ -85,10 +85,10 @@ func (t *trend) add(e *event.Event, matches bool) {
 }
 
 func (t *trend) rowOf(c cell) int32 {
-	number, known := t.numbers[c]
+	number, known := t.rowByCell[c]
 	if !known {
 		number = int32(len(t.rows))
-		t.numbers[c], t.rows = number, append(t.rows, trendRow{cell: c, person: none})
+		t.rowByCell[c], t.rows = number, append(t.rows, trendRow{cell: c, person: none})
 		t.rowBytes += rowCost + len(t.groups.texts[c.group])
 	}
 	return number
@@ -117,7 +117,7 @@ func (t *trend) count(number, person int32) {
 
 	if row.person != person { // avoids most duplicates
 		row.person = person
-		t.present.add(number, person)
+		t.rowPeople.add(number, person)
 	}
 }
 
@@ -125,11 +125,11 @@ func (t *trend) size() (int, error) {
 	if len(t.rows) > maxRows || t.rowBytes > serve.MaxPageBytes {
 		return 0, errTooLong
 	}
-	return t.records.size() + t.present.size(), nil
+	return t.records.size() + t.rowPeople.size(), nil
 }
 
 func (t *trend) result(_ context.Context, into *pb.ActivityAnswer) error {
-	people := t.present.count(len(t.rows))
+	people := t.rowPeople.count(len(t.rows))
 	for i, row := range t.rows {
 		shown := &pb.ActivityTrendRow{
 			Time: event.Timestamp(row.start), Group: t.groups.texts[row.group], Events: row.events, People: people[i], Sessions: row.sessions, Sum: row.sum,

@@ -117,7 +117,7 @@ func (s *Store) Commit(ctx context.Context, b *Batch) error {
 		}
 	}
 
-	if err := s.collector.Append(ctx, items); err != nil {
+	if err := s.batcher.Append(ctx, items); err != nil {
 		return err
 	}
 

@@ -30,10 +30,10 @@ type Store struct {
 	// Writer encodes the files.
 	Writer *columnar.Writer
 
-	node      serve.Node
-	codec     *event.Codec
-	collector *pages.Batcher[*chunk]
-	quotas    quota.Tracker
+	node    serve.Node
+	codec   *event.Codec
+	batcher *pages.Batcher[*chunk]
+	quotas  quota.Tracker
 }
 
 // Open returns a store. The caller must call Close.
@@ -47,13 +47,13 @@ func Open(env serve.Env) (_ *Store, err error) {
 		return nil, err
 	}
 
-	s.collector = pages.New(env.Node, s.encode)
+	s.batcher = pages.New(env.Node, s.encode)
 	return s, nil
 }
 
 // Close stops the page batcher and closes the blob store.
 func (s *Store) Close() {
-	s.collector.Close()
+	s.batcher.Close()
 	s.Blobs.Close()
 }
 

@@ -74,7 +74,7 @@ func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Up
 	defer done()
 
 	if f.Size == 0 && !f.Deferred {
-		if err := s.completeAtOnce(req, nil, sha256.New().Sum(nil)); err != nil {
+		if err := s.prepareCompleteFile(req, nil, sha256.New().Sum(nil)); err != nil {
 			return nil, err
 		}
 	}
@@ -169,14 +169,14 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 		return nil, err
 	}
 
-	if err := s.completeAtOnce(req, head[:min(len(head), headSize)], nil); err != nil {
+	if err := s.prepareCompleteFile(req, head[:min(len(head), headSize)], nil); err != nil {
 		return nil, err
 	}
 	return s.create(ctx, req)
 }
 
-// completeAtOnce prepares the create command of a file that is already complete, because it is empty or concatenated.
-func (s *Store) completeAtOnce(req *state.Create, head, digest []byte) error {
+// prepareCompleteFile prepares the create command of a file that is already complete, because it is empty or concatenated.
+func (s *Store) prepareCompleteFile(req *state.Create, head, digest []byte) error {
 	f := req.File
 	if f.Kind != state.Kind_PARTIAL {
 		f.ContentType = detectType(head)

@@ -44,7 +44,7 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 
 	start := u.File.Offset
 	chunk := make([]byte, readSize)
-	p := &partWriter{ctx: ctx, upload: u, claim: reservation, buffers: u.store.apiKeyBuffers, lock: make(chan struct{}, 1)}
+	p := &partWriter{ctx: ctx, upload: u, reservation: reservation, buffers: u.store.apiKeyBuffers, lock: make(chan struct{}, 1)}
 	if serve.IsPublic(ctx) {
 		p.buffers = u.store.publicBuffers
 	}
@@ -64,10 +64,10 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 
 // partWriter buffers the body of one request, and splits it into parts. A timer flushes the buffer even if the client stalls.
 type partWriter struct {
-	ctx     context.Context
-	upload  *Upload
-	claim   *budget.Reservation
-	buffers buffers
+	ctx         context.Context
+	upload      *Upload
+	reservation *budget.Reservation
+	buffers     bufferLimits
 
 	lock      chan struct{} // a mutex that may be held during blocking calls; guards upload and the fields below
 	data      []byte        // the current part; its capacity counts against the request's budget and the node's buffer pool
@@ -145,16 +145,16 @@ func pooled(capacity int) int64 { return int64(max(capacity-unpooledSize, 0)) }
 func (p *partWriter) reserve(capacity int) bool {
 	const pollInterval = 50 * time.Millisecond
 
-	tryReserve := p.claim.TryReserve
+	tryReserve := p.reservation.TryReserve
 	wait := bufferWaitTimeout
 	switch {
 	case len(p.data) >= minEarlyFlush:
-		tryReserve = p.claim.TryReserveOptional
+		tryReserve = p.reservation.TryReserveOptional
 		wait = 0
 	case p.data != nil:
 		// Only an upload that has a buffer is protected from eviction. If uploads that still wait for their first buffer were
 		// protected too, they could fill the memory budget of public clients and deadlock.
-		defer p.claim.MarkBusy()()
+		defer p.reservation.MarkBusy()()
 		wait = flushInterval - time.Since(p.startedAt)
 	}
 
@@ -169,7 +169,7 @@ func (p *partWriter) reserve(capacity int) bool {
 	}
 
 	if !p.buffers.acquire(ctx, pooled(capacity)-pooled(cap(p.data))) {
-		p.claim.ForceReserve(-size)
+		p.reservation.ForceReserve(-size)
 		return false
 	}
 	return true
@@ -189,11 +189,11 @@ func (p *partWriter) flush() {
 	if p.data == nil {
 		return
 	}
-	defer p.claim.MarkBusy()()
+	defer p.reservation.MarkBusy()()
 
 	p.timer.Stop()
 	p.err = cmp.Or(p.err, p.upload.append(p.ctx, p.data, nil))
 	p.buffers.release(pooled(cap(p.data)))
-	p.claim.ForceReserve(-int64(cap(p.data)))
+	p.reservation.ForceReserve(-int64(cap(p.data)))
 	p.data = nil
 }

@@ -17,7 +17,7 @@ func TestReserveDoesNotEvictIfPartCanBeFlushed(t *testing.T) {
 	defer detach()
 	defer neighbor.MarkIdle()()
 
-	p := &partWriter{ctx: t.Context(), claim: b.NewReservation(access.Account{Name: "ann", Public: true}), data: make([]byte, minEarlyFlush)}
+	p := &partWriter{ctx: t.Context(), reservation: b.NewReservation(access.Account{Name: "ann", Public: true}), data: make([]byte, minEarlyFlush)}
 	if grew := p.reserve(maxPartSize); grew || b.Usage().Evicted != 0 {
 		t.Errorf("reserve() = %v with %d evictions, want false with none", grew, b.Usage().Evicted)
 	}

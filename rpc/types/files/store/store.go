@@ -30,7 +30,7 @@ type Store struct {
 	spaces    *space.Set
 	quotas    quota.Tracker
 
-	apiKeyBuffers, publicBuffers buffers
+	apiKeyBuffers, publicBuffers bufferLimits
 
 	// closeCtx is cancelled by Close.
 	closeCtx context.Context
@@ -43,7 +43,7 @@ type Store struct {
 // New returns a store. The caller must call Close.
 func New(env serve.Env, blobStore *blobs.Store, spaces *space.Set) *Store {
 	s := &Store{node: env.Node, blobs: blobStore, spaces: spaces}
-	s.apiKeyBuffers, s.publicBuffers = newBuffers(env.Memory)
+	s.apiKeyBuffers, s.publicBuffers = newBufferLimits(env.Memory)
 	s.downloads = blobs.NewDownloads(blobStore, env.Memory)
 	s.closeCtx, s.cancel = context.WithCancel(context.Background())
 	s.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{

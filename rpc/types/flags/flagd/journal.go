@@ -132,7 +132,7 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 
 	changes := make(map[string]*structpb.Value)
 	kept := after.Len(eval.Flag)
-	for name := range affected(before, after) {
+	for name := range affectedItems(before, after) {
 		switch {
 		case name.Kind != eval.Flag:
 		case before.Get(name) == nil:
@@ -154,9 +154,9 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 	return changes
 }
 
-// affected returns the items that were written between before and after, and their direct and indirect dependents. If the
+// affectedItems returns the items that were written between before and after, and their direct and indirect dependents. If the
 // settings have changed, it returns all flags and segments.
-func affected(before, after *eval.Set) map[eval.Name]bool {
+func affectedItems(before, after *eval.Set) map[eval.Name]bool {
 	settingsChanged := settingsOf(before) != settingsOf(after)
 	var queue []eval.Name
 	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {

@@ -123,7 +123,7 @@ func (s *Service) deliverRound(ctx context.Context, name string, w *pb.StoredWeb
 		}
 
 		for _, b := range advanced {
-			advance(current, b.id.Env, b.delivered)
+			advanceCheckpoint(current, b.id.Env, b.delivered)
 		}
 
 		// If the URL was replaced during this round, the result applies to the old URL and is not recorded.

@@ -131,8 +131,8 @@ func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWe
 
 		for _, b := range s.backlogs(w) {
 			// A newly subscribed environment starts at its current revision, so past changes are not delivered.
-			if old == nil || !follows(old, b.id.Env) {
-				advance(w, b.id.Env, b.latest)
+			if old == nil || !subscribesTo(old, b.id.Env) {
+				advanceCheckpoint(w, b.id.Env, b.latest)
 			}
 		}
 
@@ -179,8 +179,10 @@ func (s *Service) delete(ctx context.Context, req *pb.DeleteWebhookRequest) (*pb
 	return &pb.Acknowledged{}, s.settings.Delete(ctx, req.Project+"/"+req.Name)
 }
 
-// follows reports whether a webhook receives the changes of an environment. An empty Envs means all environments.
-func follows(w *pb.Webhook, env string) bool { return len(w.Envs) == 0 || slices.Contains(w.Envs, env) }
+// subscribesTo reports whether a webhook receives the changes of an environment. An empty Envs means all environments.
+func subscribesTo(w *pb.Webhook, env string) bool {
+	return len(w.Envs) == 0 || slices.Contains(w.Envs, env)
+}
 
 // backlog is the range of revisions of a flag set that a webhook has not received.
 type backlog struct {
@@ -191,19 +193,19 @@ type backlog struct {
 // backlogs returns a webhook's backlog for each subscribed environment that has undelivered revisions.
 func (s *Service) backlogs(w *pb.StoredWebhook) (list []backlog) {
 	for _, id := range s.flags.IDs() {
-		if id.Project != w.Project || !follows(w.Webhook, id.Env) {
+		if id.Project != w.Project || !subscribesTo(w.Webhook, id.Env) {
 			continue
 		}
 		set, _ := s.flags.Set(id)
-		if b := (backlog{id, position(w, id.Env).GetRevision(), set.Revision()}); b.delivered < b.latest {
+		if b := (backlog{id, checkpointOf(w, id.Env).GetRevision(), set.Revision()}); b.delivered < b.latest {
 			list = append(list, b)
 		}
 	}
 	return list
 }
 
-// position returns a webhook's checkpoint for an environment, or nil if it has none.
-func position(w *pb.StoredWebhook, env string) *pb.WebhookPosition {
+// checkpointOf returns a webhook's checkpoint for an environment, or nil if it has none.
+func checkpointOf(w *pb.StoredWebhook, env string) *pb.WebhookPosition {
 	for _, p := range w.Positions {
 		if p.Env == env {
 			return p
@@ -212,9 +214,9 @@ func position(w *pb.StoredWebhook, env string) *pb.WebhookPosition {
 	return nil
 }
 
-// advance moves a webhook's checkpoint for an environment forward to revision. It never moves it back.
-func advance(w *pb.StoredWebhook, env string, revision uint32) {
-	if p := position(w, env); p != nil {
+// advanceCheckpoint moves a webhook's checkpoint for an environment forward to revision. It never moves it back.
+func advanceCheckpoint(w *pb.StoredWebhook, env string, revision uint32) {
+	if p := checkpointOf(w, env); p != nil {
 		p.Revision = max(p.Revision, revision)
 	} else {
 		w.Positions = append(w.Positions, &pb.WebhookPosition{Env: env, Revision: revision})

@@ -35,8 +35,8 @@ import (
 // fakeNode is a node whose leadership of the catalog the test controls. It counts its catalog writes.
 type fakeNode struct {
 	serve.Node
-	leads  atomic.Bool
-	writes atomic.Int32
+	isLeader atomic.Bool
+	writes   atomic.Int32
 }
 
 type replica struct {
@@ -49,20 +49,24 @@ func (r replica) IsLeader() bool { return r.leads }
 // Applied reports that the replica is fully caught up, because both fake nodes use the same catalog.
 func (replica) Applied() fsm.Applied { return fsm.Applied{Index: math.MaxUint64} }
 
-func (m *fakeNode) Replica(uint32) (serve.Replica, bool) { return replica{leads: m.leads.Load()}, true }
+func (m *fakeNode) Replica(uint32) (serve.Replica, bool) {
+	return replica{leads: m.isLeader.Load()}, true
+}
 
 func (m *fakeNode) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	m.writes.Add(1)
 	return m.Node.Catalog(ctx, call)
 }
 
-// encoder is a fake cipher that applies base64 instead of encrypting.
-type encoder struct{}
+// base64Cipher is a fake cipher that applies base64 instead of encrypting.
+type base64Cipher struct{}
 
-func (encoder) Encrypt(b, _ []byte) ([]byte, error) {
+func (base64Cipher) Encrypt(b, _ []byte) ([]byte, error) {
 	return base64.StdEncoding.AppendEncode(nil, b), nil
 }
-func (encoder) Decrypt(b, _ []byte) ([]byte, error) { return base64.StdEncoding.AppendDecode(nil, b) }
+func (base64Cipher) Decrypt(b, _ []byte) ([]byte, error) {
+	return base64.StdEncoding.AppendDecode(nil, b)
+}
 
 const key = "0123456789abcdef0123456789abcdef"
 
@@ -81,7 +85,7 @@ type fixture struct {
 func run(t *testing.T, test func(*fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		var env serve.Env
-		c := servetest.New(t, encoder{}, serve.Type{Area: access.Flags, State: state.Type(), Catalog: flags.Definitions(), Open: func(e serve.Env) (*serve.Service, error) {
+		c := servetest.New(t, base64Cipher{}, serve.Type{Area: access.Flags, State: state.Type(), Catalog: flags.Definitions(), Open: func(e serve.Env) (*serve.Service, error) {
 			env = e
 			env.Types = serve.Types{{Settings: []serve.AnySettingKind{Settings}}}
 			return &serve.Service{}, nil
@@ -104,7 +108,7 @@ func run(t *testing.T, test func(*fixture)) {
 			t.Cleanup(s.Close)
 		}
 
-		s.nodes[0].leads.Store(true)
+		s.nodes[0].isLeader.Store(true)
 		test(s)
 	})
 }
@@ -231,10 +235,10 @@ func TestFailingReceiverIsIsolatedAndCatchesUpAfterLeaderChange(t *testing.T) {
 			s.t.Errorf("got %v, %v and %d writes, want a backlog of 2, an error and one write", r, err, writes)
 		}
 
-		s.nodes[0].leads.Store(false)
+		s.nodes[0].isLeader.Store(false)
 		s.expectEvents("flaky", "a1")
 		s.down.Store(false)
-		s.nodes[1].leads.Store(true)
+		s.nodes[1].isLeader.Store(true)
 		s.expectEvents("flaky", "a1", "a2", "a3")
 
 		s.expectEvents("good", "a1", "a2", "a3")

@@ -99,7 +99,7 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 		return nil, err
 	}
 
-	a := &attempts{Store: s, write: w}
+	a := &writeAttempts{Store: s, write: w}
 	if caller.Idempotent {
 		a.requestID = fmt.Sprintf("%x/%s", caller.ID, w.name.Kind)
 	}
@@ -161,8 +161,8 @@ func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Call
 	return caller, err
 }
 
-// attempts is the state of one write across its attempts. Only the goroutine that handles the request uses it.
-type attempts struct {
+// writeAttempts is the state of one write across its attempts. Only the goroutine that handles the request uses it.
+type writeAttempts struct {
 	*Store
 	write
 	requestID          string // key of the idempotency record; empty if the request has no idempotency key
@@ -172,7 +172,7 @@ type attempts struct {
 }
 
 // run repeats the write until the state machine no longer reports it as stale.
-func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
+func (a *writeAttempts) run(ctx context.Context) (*pb.Receipt, error) {
 	defer func() {
 		// A commit without edits releases the reservation. If that fails, the reservation expires.
 		if a.mayHoldReservation {
@@ -220,10 +220,10 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 
 // requestReservation assigns the write a writer ID. If a commit with that ID is stale, the state machine reserves the set for the
 // write's next attempt.
-func (a *attempts) requestReservation() { a.writer = cmp.Or(a.writer, rand.Uint64()|1) }
+func (a *writeAttempts) requestReservation() { a.writer = cmp.Or(a.writer, rand.Uint64()|1) }
 
 // try makes one attempt: it brings the node's copy up to date, validates the write against it, and proposes the commit.
-func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
+func (a *writeAttempts) try(ctx context.Context) (*pb.Receipt, error) {
 	head := &pb.HeadQuery{Set: a.id.String(), Request: a.requestID}
 	original, err := a.catchUp(ctx, head)
 	if err != nil {
@@ -271,7 +271,7 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 
 // reject stores a permanent error in the request's idempotency record, so that a delayed duplicate of the request cannot take
 // effect after the client has seen the error. If a duplicate was executed first, its record is returned instead.
-func (a *attempts) reject(ctx context.Context, cause error) (*pb.Receipt, error) {
+func (a *writeAttempts) reject(ctx context.Context, cause error) (*pb.Receipt, error) {
 	code := serve.CodeOf(cause)
 	if a.requestID == "" || code == fsm.OK || serve.KindOf(cause).Retryable {
 		return nil, cause

@@ -26,11 +26,11 @@ const (
 	copyTimeout = 400 * time.Millisecond
 
 	// The maximum numbers of open and of closed watches that a node lists for a set.
-	maxListedOpen, maxListedEnded = 20, 10
-	// A node remembers up to maxEndedWatches closed watches for endedWatchTTL, because an SDK that cannot reconnect keeps
+	maxListedOpen, maxListedClosed = 20, 10
+	// A node remembers up to maxClosedWatches closed watches for closedWatchTTL, because an SDK that cannot reconnect keeps
 	// evaluating the last revision that it received, which operators need to see.
-	maxEndedWatches = 1024
-	endedWatchTTL   = 24 * time.Hour
+	maxClosedWatches = 1024
+	closedWatchTTL   = 24 * time.Hour
 )
 
 // watches tracks the open and recently closed streams of all sets on a node.
@@ -70,7 +70,7 @@ func (s *Store) Track(ctx context.Context, id ID, protocol string) (markSent fun
 		defer registry.mu.Unlock()
 		delete(registry.open, w)
 		w.ended = timestamppb.Now()
-		registry.ended = append(registry.ended[max(len(registry.ended)+1-maxEndedWatches, 0):], w)
+		registry.ended = append(registry.ended[max(len(registry.ended)+1-maxClosedWatches, 0):], w)
 	}
 }
 
@@ -90,7 +90,7 @@ func (registry *watches) list(id ID) (open, ended []*pb.Watcher) {
 	}
 
 	for _, w := range slices.Backward(registry.ended) {
-		if w.id == id && len(ended) < maxListedEnded && time.Since(w.ended.AsTime()) < endedWatchTTL {
+		if w.id == id && len(ended) < maxListedClosed && time.Since(w.ended.AsTime()) < closedWatchTTL {
 			ended = append(ended, w.describe())
 		}
 	}

@@ -79,7 +79,7 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 	}
 
 	if e, ok := errors.AsType[*eval.Error](err); ok {
-		w.locate(e)
+		w.addLineNumber(e)
 	}
 	if err != nil {
 		return nil, invalid(err)
@@ -100,8 +100,8 @@ func (d *draft) checkWritten(item *eval.Item) error {
 	return item.Lint()
 }
 
-// locate adds a line number to a validation error, if the invalid text is part of the request.
-func (w write) locate(e *eval.Error) {
+// addLineNumber adds a line number to a validation error, if the invalid text is part of the request.
+func (w write) addLineNumber(e *eval.Error) {
 	switch req := w.request.(type) {
 	case *pb.ApplyRequest:
 		e.LocateInDocument([]byte(req.Document))
@@ -120,9 +120,9 @@ func invalid(err error) error {
 	return serve.Invalidf("%v", err)
 }
 
-// expect checks the expected revision of a compare-and-set. If want is nil, any revision matches. Revision 0 means that the item
+// checkRevision checks the expected revision of a compare-and-set. If want is nil, any revision matches. Revision 0 means that the item
 // must not exist.
-func (d *draft) expect(name eval.Name, want *uint32) error {
+func (d *draft) checkRevision(name eval.Name, want *uint32) error {
 	item := d.base.Get(name)
 	switch {
 	case want == nil, item == nil && *want == 0, item != nil && item.Revision == *want:
@@ -139,7 +139,7 @@ func (d *draft) existing(name eval.Name, want *uint32) (*eval.Item, error) {
 	if item == nil {
 		return nil, notFound(idOf(d.commit.Set), name)
 	}
-	return item, d.expect(name, want)
+	return item, d.checkRevision(name, want)
 }
 
 // put adds an edit that writes a definition, unless the definition is unchanged. action is recorded in the history and

@@ -184,9 +184,9 @@ func (s *Store) ListSets(ctx context.Context, req *pb.ListSetsRequest) (*pb.List
 	return s.listSets(ctx, req.Project, strings.ToLower(req.Text), idOf(after), size), nil
 }
 
-// mentions reports whether the name of a set or the key of one of its flags or segments contains text, ignoring case. text must be
+// containsText reports whether the name of a set or the key of one of its flags or segments contains text, ignoring case. text must be
 // in lower case.
-func (s *Store) mentions(id ID, text string) bool {
+func (s *Store) containsText(id ID, text string) bool {
 	if strings.Contains(strings.ToLower(id.String()), text) {
 		return true
 	}
@@ -205,7 +205,7 @@ func (s *Store) mentions(id ID, text string) bool {
 func (s *Store) listSets(ctx context.Context, project, text string, after ID, size int) *pb.ListSetsResponse {
 	own := tenant.From(ctx, access.Read, access.Flags)
 	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool {
-		return (project != "" && id.Project != project) || !own.Has(id.String()) || countItems(s.published(id).set) == 0 || !s.mentions(id, text)
+		return (project != "" && id.Project != project) || !own.Has(id.String()) || countItems(s.published(id).set) == 0 || !s.containsText(id, text)
 	})
 
 	resp := &pb.ListSetsResponse{Total: uint32(len(ids))}

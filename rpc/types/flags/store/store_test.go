@@ -229,7 +229,7 @@ func TestWatchResumesWithDeltaOrSnapshot(t *testing.T) {
 	withStores(t, func(_ *testing.T, s, _ testStore) {
 		want := s.watch(0, "")
 		want("0-0 snapshot")
-		s.put("a", strings.Repeat("x", updateBytes))
+		s.put("a", strings.Repeat("x", maxUpdateBytes))
 		want("0-1 snapshot a")
 		s.put("b", "")
 		s.put("c", "")

@@ -20,8 +20,8 @@ const (
 	heartbeatInterval = 4 * time.Second
 	// stallTimeout is how long a watcher may take to accept a message. A blocked watcher pins an old revision in memory.
 	stallTimeout = 30 * time.Second
-	// updateBytes is the approximate maximum size of a message. A larger update is split into several messages.
-	updateBytes = 128 << 10
+	// maxUpdateBytes is the approximate maximum size of a message. A larger update is split into several messages.
+	maxUpdateBytes = 128 << 10
 	// maxDeltaItems is the number of missed items at which a watcher gets a snapshot instead of a delta. A snapshot is
 	// streamed from the shared set, whereas a delta is built for each watcher.
 	maxDeltaItems = 4096
@@ -125,7 +125,7 @@ func (w *watcher) update(r *publishedSet, first bool) error {
 	size := 0
 	for item := range items {
 		size += proto.Size(item)
-		if size > updateBytes && len(part) > 0 {
+		if size > maxUpdateBytes && len(part) > 0 {
 			if err := w.send(&pb.Update{FromRevision: from, Snapshot: snapshot, Items: part, More: true}); err != nil {
 				return err
 			}

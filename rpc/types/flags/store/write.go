@@ -31,7 +31,7 @@ func (s *Store) Put(ctx context.Context, req *pb.PutRequest, kind eval.Kind) (*p
 
 	return execute(ctx, s, write{id, name, req, func(d *draft) error {
 		d.put(item, "", "")
-		return d.expect(name, req.Revision)
+		return d.checkRevision(name, req.Revision)
 	}}, itemResponse)
 }
 
@@ -210,7 +210,7 @@ func (s *Store) Revert(ctx context.Context, req *pb.RevertRequest, kind eval.Kin
 	}
 
 	return execute(ctx, s, write{id, name, req, func(d *draft) error {
-		if err := d.expect(name, req.Revision); err != nil {
+		if err := d.checkRevision(name, req.Revision); err != nil {
 			return err
 		}
 
@@ -299,7 +299,7 @@ func (s *Store) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.WriteR
 
 		d.warnOfDifferences(source, from, item)
 		d.put(item, "promote", "")
-		return d.expect(name, req.Revision)
+		return d.checkRevision(name, req.Revision)
 	}})
 }
 

@@ -45,15 +45,15 @@ type descriptor struct {
 
 // rule is a rate limit.
 type rule struct {
-	name      string
-	perUnit   uint32
-	unit      string
-	units     uint32 // length of the window in units; 0 means 1
-	unlimited bool
-	shadow    bool
-	quota     bool     // quota_mode: denies only if all quota rules of the request are exceeded
-	replaces  []string // names of rules that are ignored if this one matches
-	label     label
+	name           string
+	perUnit        uint32
+	unit           string
+	unitMultiplier uint32 // length of the window in units; 0 means 1
+	unlimited      bool
+	shadow         bool
+	quota          bool     // quota_mode: denies only if all quota rules of the request are exceeded
+	replaces       []string // names of rules that are ignored if this one matches
+	label          label
 }
 
 // The YAML format.
@@ -217,7 +217,7 @@ func (r *rule) params() limits.Params {
 }
 
 func (r *rule) window() fsm.Millis {
-	units := min(max(r.units, 1), limits.MaxWindow/1000) // so that the product below cannot overflow
+	units := min(max(r.unitMultiplier, 1), limits.MaxWindow/1000) // so that the product below cannot overflow
 	return min(unitMillis[r.unit]*fsm.Millis(units), limits.MaxWindow)
 }
 

@@ -171,7 +171,7 @@ func (s *Service) ShouldRateLimit(ctx context.Context, req *rls.RateLimitRequest
 	}
 
 	rules := s.match(req)
-	results, err := s.count(ctx, rules)
+	results, err := s.updateCounters(ctx, rules)
 	if err != nil {
 		return nil, err
 	}
@@ -180,7 +180,7 @@ func (s *Service) ShouldRateLimit(ctx context.Context, req *rls.RateLimitRequest
 	for i := range rules {
 		if f := &rules[i]; f.rule != nil && !f.credit {
 			shadow := f.rule.shadow || (f.rule.quota && resp.OverallCode == rls.RateLimitResponse_OK)
-			s.counters.Decided(f.decision(req.Domain, f.over(&results[i]), shadow))
+			s.counters.Decided(f.decision(req.Domain, f.isOverLimit(&results[i]), shadow))
 		}
 	}
 	return resp, nil
@@ -234,7 +234,7 @@ func (s *Service) match(req *rls.RateLimitRequest) []matchedRule {
 // override returns the rule for a limit that is part of the request. Values that are too large are reduced to the
 // maximum, and the default unit is a day.
 func override(l *ratelimit.RateLimitDescriptor_RateLimitOverride, entries []entry) (*rule, []string) {
-	r := &rule{perUnit: min(l.RequestsPerUnit, limits.MaxRate), unit: strings.ToLower(l.Unit.String()), units: l.UnitMultiplier.GetValue()}
+	r := &rule{perUnit: min(l.RequestsPerUnit, limits.MaxRate), unit: strings.ToLower(l.Unit.String()), unitMultiplier: l.UnitMultiplier.GetValue()}
 	r.label.path = overridePath
 	if _, known := unitMillis[r.unit]; !known {
 		r.unit = "day"
@@ -252,8 +252,8 @@ func override(l *ratelimit.RateLimitDescriptor_RateLimitOverride, entries []entr
 func limitOf(domain string, r *rule, name []string) policy.Match {
 	b := []byte("envoy")
 	unit := r.unit
-	if r.units > 1 {
-		unit = fmt.Sprint(r.units, r.unit)
+	if r.unitMultiplier > 1 {
+		unit = fmt.Sprint(r.unitMultiplier, r.unit)
 	}
 
 	for _, part := range append([]string{domain, unit}, name...) {
@@ -270,12 +270,14 @@ func limitOf(domain string, r *rule, name []string) policy.Match {
 	return m
 }
 
-// counted reports whether a rule needs a counter. Rules that always allow or always deny need none.
-func (f *matchedRule) counted() bool { return f.rule != nil && !f.rule.unlimited && f.rule.perUnit > 0 }
+// needsCounter reports whether a rule needs a counter. Rules that always allow or always deny need none.
+func (f *matchedRule) needsCounter() bool {
+	return f.rule != nil && !f.rule.unlimited && f.rule.perUnit > 0
+}
 
-// over reports whether the rule's limit is exceeded. r is the result of its counter.
-func (f *matchedRule) over(r *limits.LimitResult) bool {
-	return (f.counted() && r.Denied) || (!f.rule.unlimited && f.rule.perUnit == 0)
+// isOverLimit reports whether the rule's limit is exceeded. r is the result of its counter.
+func (f *matchedRule) isOverLimit(r *limits.LimitResult) bool {
+	return (f.needsCounter() && r.Denied) || (!f.rule.unlimited && f.rule.perUnit == 0)
 }
 
 // batch collects the limits for one call of Counters.Take or Counters.Credit.
@@ -292,7 +294,7 @@ func collect(rules []matchedRule, include func(*matchedRule) bool) *batch {
 	for i := range rules {
 		f := &rules[i]
 		b.indexByRule[i] = -1
-		if !f.counted() || !include(f) {
+		if !f.needsCounter() || !include(f) {
 			continue
 		}
 
@@ -327,9 +329,9 @@ func (b *batch) execute(ctx context.Context, results []limits.LimitResult,
 	return nil
 }
 
-// count updates the counters: first for the rules that take tokens, then for those that credit tokens. If an enforced rule
+// updateCounters updates the counters: first for the rules that take tokens, then for those that credit tokens. If an enforced rule
 // with a limit of 0 denies the request, no tokens are taken.
-func (s *Service) count(ctx context.Context, rules []matchedRule) ([]limits.LimitResult, error) {
+func (s *Service) updateCounters(ctx context.Context, rules []matchedRule) ([]limits.LimitResult, error) {
 	alwaysDenied := slices.ContainsFunc(rules, func(f matchedRule) bool {
 		return f.rule != nil && !f.rule.unlimited && f.rule.perUnit == 0 && !f.rule.shadow && !f.rule.quota && !f.credit
 	})
@@ -394,15 +396,15 @@ func (s *Service) status(f *matchedRule, r *limits.LimitResult) *rls.RateLimitRe
 	}
 
 	st.CurrentLimit = &rls.RateLimitResponse_RateLimit{RequestsPerUnit: f.rule.perUnit, Unit: units[f.rule.unit], Name: f.rule.name}
-	if f.rule.units > 1 {
-		st.CurrentLimit.UnitMultiplier = wrapperspb.UInt32(f.rule.units)
+	if f.rule.unitMultiplier > 1 {
+		st.CurrentLimit.UnitMultiplier = wrapperspb.UInt32(f.rule.unitMultiplier)
 	}
 
 	window := f.rule.window()
 	until := window - s.now().UnixMilli()%window
 
-	over := f.over(r)
-	if f.counted() && !over {
+	over := f.isOverLimit(r)
+	if f.needsCounter() && !over {
 		st.LimitRemaining = r.Remaining
 	}
 

@@ -46,8 +46,8 @@ func specificity(resource string) int {
 	return math.MaxInt
 }
 
-// entry is a rule that is assigned to every client ("*"), together with that assignment.
-type entry struct {
+// everyoneRule is a rule that is assigned to every client ("*"), together with that assignment.
+type everyoneRule struct {
 	*rule
 	assignment catalog.Assignment
 	priority   int32
@@ -60,17 +60,17 @@ type index struct {
 	byValue  []*rule // rules whose assignments can name a value other than a client; see values.go
 	// Rules that are assigned to every client: by exact resource, by resource prefix, and for all resources. Each list
 	// is sorted by class, and then by priority, highest first.
-	exact    map[string][]entry
-	prefixes map[string][]entry
+	exact    map[string][]everyoneRule
+	prefixes map[string][]everyoneRule
 	lengths  []int // distinct lengths of the keys in prefixes
-	all      []entry
+	all      []everyoneRule
 }
 
 // compile builds the index of policies. everyone lists the assignments to every client.
 func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 	idx := &index{
 		byNumber: make(map[uint32]*rule, len(policies)), byName: make(map[string]*rule, len(policies)),
-		exact: make(map[string][]entry), prefixes: make(map[string][]entry),
+		exact: make(map[string][]everyoneRule), prefixes: make(map[string][]everyoneRule),
 	}
 
 	for i := range policies {
@@ -101,7 +101,7 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 		}
 
 		r.everyone = &a
-		e := entry{rule: r, assignment: a, priority: a.EffectivePriority(r.policy)}
+		e := everyoneRule{rule: r, assignment: a, priority: a.EffectivePriority(r.policy)}
 
 		switch {
 		case r.policy.Resource == "":
@@ -117,7 +117,7 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 		}
 	}
 
-	byClassAndPriority := func(a, b entry) int {
+	byClassAndPriority := func(a, b everyoneRule) int {
 		return cmp.Or(cmp.Compare(a.class, b.class), cmp.Compare(b.priority, a.priority), cmp.Compare(a.policy.Number, b.policy.Number))
 	}
 

@@ -52,8 +52,8 @@ type Resolver struct {
 
 	refreshMu sync.Mutex // serializes refresh; taken before mu
 
-	// assigned is true if any individual client has an assignment. If none has, Resolve skips the lookup.
-	assigned atomic.Bool
+	// hasAssignments is true if any individual client has an assignment. If none has, Resolve skips the lookup.
+	hasAssignments atomic.Bool
 	// valueFields is the set of request fields, other than the client, that assignments can match; see values.go.
 	valueFields atomic.Int32
 	networks    networks
@@ -127,7 +127,7 @@ func (r *Resolver) refresh() error {
 		return err
 	}
 
-	r.assigned.Store(assigned)
+	r.hasAssignments.Store(assigned)
 
 	// Invalidate the cached assignments that changed. The index needs rebuilding only if a policy or an assignment to
 	// every client changed.
@@ -319,7 +319,7 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 	defer r.workspaces.Put(w)
 
 	if len(req.Policies) > 0 {
-		return idx.named(matches, req, w, own, presentFields, clock)
+		return idx.appendListedPolicies(matches, req, w, own, presentFields, clock)
 	}
 	if len(own) == 0 && len(idx.all) == 0 && len(idx.exact) == 0 && len(idx.prefixes) == 0 {
 		return matches, nil
@@ -374,7 +374,7 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 // a block by listing other policies in req.Policies. It does nothing if req.Policies is empty, because Resolve then includes the
 // blocks.
 func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Time) ([]Match, error) {
-	if len(req.Policies) == 0 || !r.assigned.Load() {
+	if len(req.Policies) == 0 || !r.hasAssignments.Load() {
 		return matches, nil
 	}
 
@@ -392,7 +392,7 @@ func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Tim
 // offerHighestPriority passes to offer the applicable entries of list that have the highest priority in their class. It offers only
 // the oldest limits.MaxLimits+1 entries per class, because a check enforces at most MaxLimits. It skips policies to which the
 // client has its own assignment, which replaces the assignment to every client.
-func offerHighestPriority(found []candidate, list []entry, req *Request, own []catalog.Assignment, presentFields int, clock *lazyClock) []candidate {
+func offerHighestPriority(found []candidate, list []everyoneRule, req *Request, own []catalog.Assignment, presentFields int, clock *lazyClock) []candidate {
 	class := -1
 	priority := int32(0)
 	n := 0
@@ -419,8 +419,8 @@ func offerHighestPriority(found []candidate, list []entry, req *Request, own []c
 	return found
 }
 
-// named appends the limits of the policies listed in req.Policies.
-func (idx *index) named(matches []Match, req *Request, w *workspace, own []catalog.Assignment, presentFields int, clock *lazyClock) ([]Match, error) {
+// appendListedPolicies appends the limits of the policies listed in req.Policies.
+func (idx *index) appendListedPolicies(matches []Match, req *Request, w *workspace, own []catalog.Assignment, presentFields int, clock *lazyClock) ([]Match, error) {
 	if len(req.Policies) > limits.MaxLimits {
 		return nil, fsm.Errorf(fsm.Invalid, "the request names more than %d policies", limits.MaxLimits)
 	}

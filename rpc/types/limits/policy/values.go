@@ -164,7 +164,7 @@ func (r *Resolver) refreshValues(reader kv.Reader, changes []catalog.Change, all
 // ownAssignments returns the assignments that match the request's client or one of its other fields, in order of precedence: blocks
 // first, then in the order of the request's fields. For each policy, the first effective assignment wins.
 func (r *Resolver) ownAssignments(idx *index, req *Request, clock *lazyClock) (own []catalog.Assignment, err error) {
-	if !r.assigned.Load() {
+	if !r.hasAssignments.Load() {
 		return nil, nil
 	}
 

@@ -81,11 +81,11 @@ type Recorder struct {
 
 // summary has the denials of one minute.
 type summary struct {
-	mu     sync.Mutex
-	minute int64
-	rows   map[Key]*candidate
-	totals map[Limit]*Counts
-	rounds uint64 // number of evict calls; each undercounts any key by at most one denial
+	mu        sync.Mutex
+	minute    int64
+	rows      map[Key]*candidate
+	totals    map[Limit]*Counts
+	evictions uint64 // number of evict calls; each undercounts any key by at most one denial
 }
 
 // candidate is a key that the summary currently tracks.
@@ -108,7 +108,7 @@ func (r *Recorder) Add(minute int64, l Limit, client string, shadow bool) {
 
 	if s.rows == nil || s.minute != minute {
 		s.minute = minute
-		s.rounds = 0
+		s.evictions = 0
 		s.rows = make(map[Key]*candidate)
 		s.totals = make(map[Limit]*Counts)
 	}
@@ -140,7 +140,7 @@ func (l Limit) clone() Limit { return Limit{strings.Clone(l.Policy), strings.Clo
 // evict is the Misra-Gries decrement step: it lowers all weights by one and deletes the rows that reach 0. Each decrement
 // undoes one Add, so the amortized cost of Add is constant.
 func (s *summary) evict() {
-	s.rounds++
+	s.evictions++
 	for k, c := range s.rows {
 		if c.weight--; c.weight == 0 {
 			delete(s.rows, k)
@@ -189,7 +189,7 @@ func (s *summary) report(q *Query) (r Report) {
 		}
 	}
 
-	r.Error = min(s.rounds, untracked)
+	r.Error = min(s.evictions, untracked)
 	return r
 }
 

@@ -23,11 +23,11 @@ const (
 
 // batch holds the clicks for one command, or for several commands if the shard splits before the batch is sent.
 type batch struct {
-	index  map[groupKey]*group
-	groups []*group
-	clicks int
-	bytes  int
-	sealed bool // the sender has taken the batch, so no more clicks may be added
+	index   map[groupKey]*group
+	groups  []*group
+	clicks  int
+	bytes   int
+	sending bool // the sender has taken the batch, so no more clicks may be added
 
 	done chan struct{}
 	err  error // valid when done is closed
@@ -52,7 +52,7 @@ type group struct {
 
 func newBatch() *batch { return &batch{index: make(map[groupKey]*group), done: make(chan struct{})} }
 
-func (b *batch) canAdd() bool { return !b.sealed && b.bytes < maxBatchBytes }
+func (b *batch) canAdd() bool { return !b.sending && b.bytes < maxBatchBytes }
 
 // add counts a click in its group. key is the secret for hashing visitors; if it is nil, the click does not count towards unique visitors.
 func (b *batch) add(c *Click, visitors *visitor.Classifier, key []byte) {

@@ -258,7 +258,7 @@ func (r *Recorder) send(slots fsm.SlotRange) {
 
 	for len(r.backlogs[slots]) > 0 {
 		b := r.backlogs[slots][0]
-		b.sealed = true
+		b.sending = true
 		r.mu.Unlock()
 		b.err = r.deliver(b)
 		r.mu.Lock()

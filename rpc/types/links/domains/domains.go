@@ -156,11 +156,11 @@ func Serves(d *pb.Domain, canonical string) bool {
 	if host, _ := target.Host(canonical); d == nil || host != d.Name {
 		return false
 	}
-	return strings.HasPrefix(folderOf(canonical), folderOf(d.BaseUrl))
+	return strings.HasPrefix(normalizedPath(canonical), normalizedPath(d.BaseUrl))
 }
 
-// folderOf returns the path of a URL as a lenient proxy may normalize it, with a trailing slash. It is "/" for an empty URL.
-func folderOf(address string) string {
+// normalizedPath returns the path of a URL as a lenient proxy may normalize it, with a trailing slash. It is "/" for an empty URL.
+func normalizedPath(address string) string {
 	_, rest, _ := strings.Cut(address, "://")
 	_, rest, _ = strings.Cut(rest, "/")
 	if end := strings.IndexAny(rest, "?#"); end >= 0 {

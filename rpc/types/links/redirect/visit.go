@@ -30,17 +30,17 @@ const (
 // visit is the state of one request. Only that request's goroutine uses it.
 type visit struct {
 	*Site
-	w            http.ResponseWriter
-	r            *http.Request
-	now          time.Time
-	addr         netip.Addr
-	host         endpoint
-	domain       *pb.Domain
-	key          cache.Key
-	password     string // from a submitted form
-	verifiedHash string // the link's password hash, set once the submitted password has matched it
-	preview      bool   // the path ends with +
-	rateLimited  bool   // the limit on unknown codes applies to this client
+	w                http.ResponseWriter
+	r                *http.Request
+	now              time.Time
+	addr             netip.Addr
+	host             endpoint
+	domain           *pb.Domain
+	key              cache.Key
+	password         string // from a submitted form
+	verifiedHash     string // the link's password hash, set once the submitted password has matched it
+	preview          bool   // the path ends with +
+	missLimitApplies bool   // the limit on unknown codes applies to this client
 }
 
 // Serve implements serve.Site.
@@ -66,8 +66,8 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 
 	// Loopback clients of the API listener are exempt, because they can list all links anyway. A client over the limit is
 	// rejected for existing links too; otherwise it could still tell which codes exist.
-	v.rateLimited = s.missLimiter != nil && (public || !v.addr.IsLoopback())
-	if v.rateLimited {
+	v.missLimitApplies = s.missLimiter != nil && (public || !v.addr.IsLoopback())
+	if v.missLimitApplies {
 		if wait := s.missLimiter.wait(clientOf(v.addr, ""), v.now); wait > 0 {
 			v.retryAfter(wait, pageTooManyMisses)
 			return
@@ -200,7 +200,7 @@ func (v *visit) fail(err error) {
 		return
 	}
 
-	if v.rateLimited {
+	if v.missLimitApplies {
 		v.missLimiter.charge(clientOf(v.addr, ""), v.key, v.now)
 	}
 

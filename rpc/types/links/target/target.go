@@ -21,17 +21,17 @@ const MaxBytes = 8192
 
 var errURL = errors.New("use an http or https URL with a valid host and port, such as https://example.com/page")
 
-var parser = url.NewParser(url.WithPreParseHostFunc(rejectMisread))
+var parser = url.NewParser(url.WithPreParseHostFunc(rejectMisparsedHost))
 
-// misread matches hosts that the whatwg-url library, unlike browsers, parses as a different host: those with repeated brackets, and
+// misparsedHost matches hosts that the whatwg-url library, unlike browsers, parses as a different host: those with repeated brackets, and
 // those that look like IPv4 addresses but contain a plus or minus sign. The library would read -1 as 255.255.255.255.
-var misread = regexp.MustCompile(`\[\[|\]\]|(^|\.)(0?[+-]\d+|0x[+-][\da-f]+)(\.(\d+|0x[\da-f]*))*\.?$`)
+var misparsedHost = regexp.MustCompile(`\[\[|\]\]|(^|\.)(0?[+-]\d+|0x[+-][\da-f]+)(\.(\d+|0x[\da-f]*))*\.?$`)
 
-// rejectMisread replaces a host that the library would misparse with one that it rejects.
-func rejectMisread(_ *url.Url, host string) string {
+// rejectMisparsedHost replaces a host that the library would misparse with one that it rejects.
+func rejectMisparsedHost(_ *url.Url, host string) string {
 	name, _ := neturl.PathUnescape(host) // errors from both conversions are ignored: the parser reports them later
 	name, _ = idna.Lookup.ToUnicode(name)
-	if strings.ContainsAny(name, "[+-") && misread.MatchString(name) {
+	if strings.ContainsAny(name, "[+-") && misparsedHost.MatchString(name) {
 		return "<"
 	}
 	return host

@@ -156,7 +156,7 @@ func (s *Set) PutClass(ctx context.Context, req *pb.MetricClass) (*pb.MetricClas
 	if err := s.classes.CatchUp(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.checkOthers(ctx, req); err != nil {
+	if err := s.checkClassConflictsAndLimits(ctx, req); err != nil {
 		return nil, err
 	}
 
@@ -171,8 +171,8 @@ func (s *Set) PutClass(ctx context.Context, req *pb.MetricClass) (*pb.MetricClas
 	return req, err
 }
 
-// checkOthers rejects a class that repeats a pattern of another class, or that would exceed a limit on the number of classes.
-func (s *Set) checkOthers(ctx context.Context, req *pb.MetricClass) error {
+// checkClassConflictsAndLimits rejects a class that repeats a pattern of another class, or that would exceed a limit on the number of classes.
+func (s *Set) checkClassConflictsAndLimits(ctx context.Context, req *pb.MetricClass) error {
 	others := SettingsOf(s.classes.All(), req.Database)
 	for _, other := range others {
 		i := slices.IndexFunc(req.Match, func(pattern string) bool { return slices.Contains(other.Value.Match, pattern) })

@@ -18,12 +18,12 @@ var errFull = fmt.Errorf("%w: too many samples of this client wait for their sha
 
 // queue provides admission control by counting the samples in flight per client. It is safe for concurrent use.
 type queue struct {
-	mu      sync.Mutex
-	total   int
-	byShare map[string]int
+	mu        sync.Mutex
+	total     int
+	byAccount map[string]int
 }
 
-func newQueue() *queue { return &queue{byShare: make(map[string]int)} }
+func newQueue() *queue { return &queue{byAccount: make(map[string]int)} }
 
 func (q *queue) used() int64 {
 	q.mu.Lock()
@@ -38,7 +38,7 @@ func (q *queue) enter(ctx context.Context, samples int) (isBurst bool, leave fun
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
-	own := q.byShare[share]
+	own := q.byAccount[share]
 	allowed := (maxQueued - (q.total - own)) / 2
 	if own >= allowed {
 		return false, nil, errFull
@@ -54,7 +54,7 @@ func (q *queue) enter(ctx context.Context, samples int) (isBurst bool, leave fun
 
 func (q *queue) add(share string, samples int) {
 	q.total += samples
-	if q.byShare[share] += samples; q.byShare[share] == 0 {
-		delete(q.byShare, share)
+	if q.byAccount[share] += samples; q.byAccount[share] == 0 {
+		delete(q.byAccount, share)
 	}
 }

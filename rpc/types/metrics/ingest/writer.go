@@ -27,7 +27,7 @@ import (
 type Writer struct {
 	node      serve.Node
 	databases *database.Set
-	collector *pages.Batcher[*run]
+	batcher   *pages.Batcher[*run]
 	declared  *declarationCache
 	names     *names
 	queue     *queue
@@ -49,7 +49,7 @@ const outcomeStored, outcomeRejected, outcomeShed = "stored", "refused", "thinne
 // New returns a Writer. The caller must call Close.
 func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	w := &Writer{
-		node: env.Node, databases: databases, store: s, collector: pages.New(env.Node, encode),
+		node: env.Node, databases: databases, store: s, batcher: pages.New(env.Node, encode),
 		declared: newDeclarationCache(store.MemoryOf(env) / 8), names: newNames(s), queue: newQueue(),
 	}
 
@@ -63,7 +63,7 @@ func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 }
 
 // Close fails all pending writes.
-func (w *Writer) Close() { w.collector.Close() }
+func (w *Writer) Close() { w.batcher.Close() }
 
 // Metrics returns the writer's metrics.
 func (w *Writer) Metrics() prometheus.Collector { return w.samples }
@@ -176,7 +176,7 @@ func (a *attempt) write(ctx context.Context, b *Batch) error {
 			items = a.appendRuns(items, p)
 		}
 	}
-	return a.collector.Append(ctx, items)
+	return a.batcher.Append(ctx, items)
 }
 
 // targetRunBytes is the size at which appendRuns starts a new run. It leaves space for one more sample within pages.MaxItemBytes.

@@ -70,7 +70,7 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 
 	l.stopWatch = leaderjob.OnFirstUse(env.Node, database.Settings.Name, func() {
 		l.wg.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.runAsLeader, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
 		})
 	})
 	return l
@@ -97,8 +97,8 @@ type term struct {
 // scanAllKey is a special key in term.queue that triggers a scan for all metrics.
 const scanAllKey = ""
 
-// lead maintains the metrics of one shard until ctx is canceled.
-func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
+// runAsLeader maintains the metrics of one shard until ctx is canceled.
+func (l *Leader) runAsLeader(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
 	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, partition string) (time.Duration, error) {
 		if partition == scanAllKey {

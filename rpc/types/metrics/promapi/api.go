@@ -81,8 +81,8 @@ type call struct {
 	*http.Request
 	check.Fields
 	database database.Database
-	// unread holds the parameters that the endpoint has not asked for.
-	unread          url.Values
+	// unreadParams holds the parameters that the endpoint has not asked for.
+	unreadParams    url.Values
 	warnings, infos []string
 }
 
@@ -94,7 +94,7 @@ func (a *API) begin(r *http.Request) (*call, error) {
 	}
 
 	c := &call{Request: r}
-	if c.unread, err = parameters(r); err != nil {
+	if c.unreadParams, err = parameters(r); err != nil {
 		return nil, err
 	}
 
@@ -134,8 +134,8 @@ func parameters(r *http.Request) (url.Values, error) {
 
 // all returns all values of a parameter and marks the parameter as read.
 func (c *call) all(name string) []string {
-	values := c.unread[name]
-	delete(c.unread, name)
+	values := c.unreadParams[name]
+	delete(c.unreadParams, name)
 	return values
 }
 
@@ -165,7 +165,7 @@ func (c *call) time(name string, defaultValue time.Time) time.Time {
 // that Prometheus clients send to mean "unbounded".
 func (c *call) bound(name string, defaultValue int64) int64 {
 	const extremeYearPrefix = "292"
-	given := append(c.unread[name], "")[0]
+	given := append(c.unreadParams[name], "")[0]
 	seconds, _ := strconv.ParseFloat(given, 64) // non-numeric values are checked below
 	switch hasLongYear := len(given) > 24; {
 	case hasLongYear && strings.HasPrefix(given, "-"+extremeYearPrefix), seconds <= -serve.MaxTimestampMillis/1000:
@@ -220,8 +220,8 @@ func truncate[S ~[]E, E any](c *call, list S, limit int) S {
 // write writes a success response in Prometheus' JSON envelope.
 func (c *call) write(w http.ResponseWriter, data any) {
 	// Proxies and clients of other backends add their own parameters, so unknown ones are not an error.
-	if len(c.unread) > 0 {
-		c.infos = append(c.infos, fmt.Sprintf("these parameters have no effect: %.200q", fmt.Sprint(slices.Sorted(maps.Keys(c.unread)))))
+	if len(c.unreadParams) > 0 {
+		c.infos = append(c.infos, fmt.Sprintf("these parameters have no effect: %.200q", fmt.Sprint(slices.Sorted(maps.Keys(c.unreadParams)))))
 	}
 
 	w.Header().Set("Content-Type", "application/json")

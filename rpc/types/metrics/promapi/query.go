@@ -28,8 +28,8 @@ func (a *API) rangeQuery(c *call) (any, error) {
 
 func (a *API) run(c *call, req query.Request) (any, error) {
 	const resolution, intervalsPerStep = "max_source_resolution", 5
-	if c.unread.Get(resolution) == "auto" {
-		c.unread.Set(resolution, strconv.Itoa(int(req.Step.Seconds()/intervalsPerStep)))
+	if c.unreadParams.Get(resolution) == "auto" {
+		c.unreadParams.Set(resolution, strconv.Itoa(int(req.Step.Seconds()/intervalsPerStep)))
 	}
 
 	req.Database, req.Expr = c.database, c.text("query")

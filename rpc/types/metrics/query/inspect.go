@@ -23,24 +23,26 @@ const (
 	maxRegexpWork = 3e8
 )
 
-// extent is a size expressed as a linear function of a series' label size: copies*labelBytes + bytes.
-type extent struct{ copies, bytes float64 }
+// linearSize is a size expressed as a linear function of a series' label size: copies*labelBytes + bytes.
+type linearSize struct{ copies, bytes float64 }
 
-func (e extent) plus(other extent) extent {
-	return extent{e.copies + other.copies, e.bytes + other.bytes}
+func (e linearSize) plus(other linearSize) linearSize {
+	return linearSize{e.copies + other.copies, e.bytes + other.bytes}
 }
 
-func (e extent) times(n int) extent { return extent{e.copies * float64(n), e.bytes * float64(n)} }
+func (e linearSize) times(n int) linearSize {
+	return linearSize{e.copies * float64(n), e.bytes * float64(n)}
+}
 
-func (e extent) of(labelBytes int) float64 { return e.copies*float64(labelBytes) + e.bytes }
+func (e linearSize) of(labelBytes int) float64 { return e.copies*float64(labelBytes) + e.bytes }
 
 // cost is the estimated cost of a query per selected series.
 type cost struct {
 	// generated is the size of the labels that the query generates.
-	generated extent
+	generated linearSize
 	// regexpWork is the matching work of label_replace, limited by maxRegexpWork. It is a function of the length of the longest value
 	// of any label in sourceLabels.
-	regexpWork extent
+	regexpWork linearSize
 	// sourceLabels holds the names of the labels that label_replace and label_join read.
 	sourceLabels map[string]bool
 	// countValuesSteps is the number of steps at which count_values can derive a new series from the selected one.
@@ -97,12 +99,14 @@ func checkRegexpWork(work float64) error {
 }
 
 // labelSizes maps each label that an expression generates to the maximum size of its value.
-type labelSizes map[string]extent
+type labelSizes map[string]linearSize
 
-func (v labelSizes) of(name parser.Expr) extent { return cmp.Or(v[textOf(name)], extent{copies: 1}) }
+func (v labelSizes) of(name parser.Expr) linearSize {
+	return cmp.Or(v[textOf(name)], linearSize{copies: 1})
+}
 
-func (v labelSizes) raise(name string, e extent) {
-	v[name] = extent{max(v[name].copies, e.copies, 1), max(v[name].bytes, e.bytes)}
+func (v labelSizes) raise(name string, e linearSize) {
+	v[name] = linearSize{max(v[name].copies, e.copies, 1), max(v[name].bytes, e.bytes)}
 }
 
 // visit adds the cost of node, evaluated at the given times, to c. It returns the sizes of the labels that node generates.
@@ -142,19 +146,19 @@ func (c *cost) visit(node parser.Node, at stepGrid) labelSizes {
 // its result.
 func (c *cost) addCall(call *parser.Call, generated labelSizes) labelSizes {
 	const target, text, source, pattern = 1, 2, 3, 4 // argument positions
-	var value extent
+	var value linearSize
 
 	switch args := call.Args; call.Func.Name {
 	case "label_join":
 		for _, name := range args[source:] {
 			c.sourceLabels[textOf(name)] = true
-			value = value.plus(generated.of(name)).plus(extent{bytes: float64(len(textOf(args[text])))})
+			value = value.plus(generated.of(name)).plus(linearSize{bytes: float64(len(textOf(args[text])))})
 		}
 	case "label_replace":
 		c.sourceLabels[textOf(args[source])] = true
 		replacement := textOf(args[text])
 		read := generated.of(args[source])
-		value = read.times(strings.Count(replacement, "$")).plus(extent{bytes: float64(len(replacement))})
+		value = read.times(strings.Count(replacement, "$")).plus(linearSize{bytes: float64(len(replacement))})
 
 		if err := c.patterns.add(textOf(args[pattern])); err != nil {
 			c.err = executionf("label_replace: %v", err)
@@ -171,7 +175,7 @@ func (c *cost) addCall(call *parser.Call, generated labelSizes) labelSizes {
 
 	name := textOf(call.Args[target])
 	generated.raise(name, value)
-	c.generated = c.generated.plus(value).plus(extent{bytes: float64(len(name))})
+	c.generated = c.generated.plus(value).plus(linearSize{bytes: float64(len(name))})
 	return generated
 }
 

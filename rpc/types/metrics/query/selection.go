@@ -34,8 +34,8 @@ type selection struct {
 	length   int64
 	// at holds the evaluation times, which are the ends of the ranges.
 	at stepGrid
-	// lacksSamples is set if the client wants only raw samples, and some have expired.
-	lacksSamples bool
+	// rawSamplesExpired is set if the client wants only raw samples, and some have expired.
+	rawSamplesExpired bool
 }
 
 // levelFor picks the resolution level for a query that starts at time from, and also returns the oldest time that this level retains.
@@ -121,12 +121,12 @@ func (s *Source) selectIn(ctx context.Context, name string, hints *storage.Selec
 	}
 
 	found.at = stepGrid{float64(hints.End-hints.Start-hints.Range) / 1000, float64(hints.Step) / 1000}
-	found.lacksSamples = s.onlyRaw && req.From > max(from, int64(listed.Metric.FirstHour)*machine.Hour)
+	found.rawSamplesExpired = s.onlyRaw && req.From > max(from, int64(listed.Metric.FirstHour)*machine.Hour)
 	found.series, err = s.engine.store.Series(ctx, req.Partition, listed, store.Selector{Matchers: matchers, From: max(from, req.From), To: to}, s.Meter)
 	switch err := cmp.Or(err, s.chargeSeries(found.series)); {
 	case err != nil:
 		return nil, err
-	case len(found.series) == 0 && found.lacksSamples:
+	case len(found.series) == 0 && found.rawSamplesExpired:
 		return found, nil
 	case len(found.series) == 0:
 		return nil, nil
@@ -156,7 +156,7 @@ func (s *selection) column() sample.Column {
 
 // notes returns the PromQL warnings and infos that tell the client how downsampling or retention affects the result.
 func (s *selection) notes() []error {
-	if s.lacksSamples {
+	if s.rawSamplesExpired {
 		return []error{fmt.Errorf("%w: older raw samples may have expired: ask for a resolution to read their rollups", annotations.PromQLWarning)}
 	}
 	if s.level == 0 {

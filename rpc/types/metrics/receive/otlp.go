@@ -108,7 +108,7 @@ func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.Expor
 	}
 
 	err := unmarshal(body, req)
-	if err != nil && kind == typeProtobuf && repairTexts(body, req.ProtoReflect().Descriptor(), maxDepth) {
+	if err != nil && kind == typeProtobuf && repairUTF8Fields(body, req.ProtoReflect().Descriptor(), maxDepth) {
 		err = unmarshal(body, req)
 	}
 	if err != nil {

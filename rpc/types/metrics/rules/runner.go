@@ -73,7 +73,7 @@ func Start(env serve.Env, parts Deps) *Runner {
 	ctx, stop := context.WithCancel(context.Background())
 	r.cancel = stop
 	r.stopWatch = leaderjob.OnFirstUse(env.Node, FileSettings.Name, func() {
-		r.wg.Go(func() { leaderjob.WhileLeading(ctx, r.node, leaderjob.Options{Interval: time.Second}, r.lead) })
+		r.wg.Go(func() { leaderjob.WhileLeading(ctx, r.node, leaderjob.Options{Interval: time.Second}, r.runAsLeader) })
 	})
 
 	return r

@@ -140,8 +140,8 @@ func (e *expander) expand(text string) string {
 	t.Funcs(template.FuncMap{
 		"charge": e.charge, "chargeLoop": e.chargeLoop,
 		// Replace the built-in functions whose cost can far exceed the size of their arguments or results.
-		"print": limited(fmt.Sprint), "println": limited(fmt.Sprintln), "printf": printf, "args": limited(numbered),
-		"html": limited(template.HTMLEscaper), "js": limited(template.JSEscaper), "urlquery": limited(template.URLQueryEscaper),
+		"print": limitArgs(fmt.Sprint), "println": limitArgs(fmt.Sprintln), "printf": printf, "args": limitArgs(numbered),
+		"html": limitArgs(template.HTMLEscaper), "js": limitArgs(template.JSEscaper), "urlquery": limitArgs(template.URLQueryEscaper),
 		"match": e.match, "reReplaceAll": e.replaceAll,
 	})
 
@@ -222,8 +222,8 @@ func (e *expander) replaceAll(pattern, replacement, text string) (string, error)
 	return re.ReplaceAllString(text, replacement), nil
 }
 
-// limited wraps a template function so that it rejects arguments larger than maxValue in total.
-func limited[R any](f func(...any) R) func(...any) (R, error) {
+// limitArgs wraps a template function so that it rejects arguments larger than maxValue in total.
+func limitArgs[R any](f func(...any) R) func(...any) (R, error) {
 	return func(args ...any) (none R, _ error) {
 		if sizeOfAll(args) > maxValue {
 			return none, errLongText

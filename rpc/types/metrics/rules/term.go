@@ -71,8 +71,8 @@ type activeGroup struct {
 	written    map[string][]labels.Labels
 }
 
-// lead evaluates the rule groups of one shard until ctx is canceled.
-func (r *Runner) lead(ctx context.Context, shard uint32, replica serve.Replica) {
+// runAsLeader evaluates the rule groups of one shard until ctx is canceled.
+func (r *Runner) runAsLeader(ctx context.Context, shard uint32, replica serve.Replica) {
 	t := &term{Runner: r, ctx: ctx, shard: shard, replica: replica, began: time.Now(), groups: make(map[string]*activeGroup), pools: make(map[string]*workerPool)}
 	discovery := leaderjob.NewQueue(ctx, func(reqCtx context.Context, _ string) (time.Duration, error) {
 		return leaderjob.NoRequeue, t.findGroups(reqCtx)

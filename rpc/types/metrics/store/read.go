@@ -34,7 +34,7 @@ type seriesData struct {
 	open   []sample.Sample
 }
 
-func newReading(req *state.List, listed *state.Listed, meter Meter) *SeriesData {
+func newSeriesData(req *state.List, listed *state.Listed, meter Meter) *SeriesData {
 	return &SeriesData{listed: listed, req: req, meter: meter, series: make(map[uint64]*seriesData)}
 }
 
@@ -45,7 +45,7 @@ func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed,
 		return nil, err
 	}
 
-	r := newReading(req, listed, meter)
+	r := newSeriesData(req, listed, meter)
 	for _, id := range ids {
 		r.series[id] = &seriesData{}
 	}
@@ -74,7 +74,7 @@ func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed,
 
 // ReadCompacted is like Read, but loads all series with an ID in [minID, maxID], skips open pages and bypasses the cache.
 func (s *Store) ReadCompacted(ctx context.Context, req *state.List, listed *state.Listed, minID, maxID uint64) (*SeriesData, error) {
-	r := newReading(req, listed, Unmetered)
+	r := newSeriesData(req, listed, Unmetered)
 	overlapsIDs := func(segment *state.Segment) bool { return segment.MaxId >= minID && segment.MinId <= maxID }
 	return r, r.addSegments(ctx, overlapsIDs, s.segment, func(id uint64) *seriesData {
 		if r.series[id] == nil && id >= minID && id <= maxID {

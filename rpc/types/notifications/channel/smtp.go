@@ -61,15 +61,15 @@ type session struct {
 // limitedConn is a connection whose reads fail after a limited number of bytes, so that an endless reply cannot exhaust the node's memory.
 type limitedConn struct {
 	net.Conn
-	left int // the number of bytes that may still be read
+	remainingBytes int // the number of bytes that may still be read
 }
 
 func (c *limitedConn) Read(b []byte) (int, error) {
-	if c.left <= 0 {
+	if c.remainingBytes <= 0 {
 		return 0, errors.New("the reply is too long")
 	}
 	n, err := c.Conn.Read(b)
-	c.left -= n
+	c.remainingBytes -= n
 	return n, err
 }
 
@@ -219,7 +219,7 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 		}
 	}()
 
-	s.conn.left = maxReplyBytes
+	s.conn.remainingBytes = maxReplyBytes
 	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout)) // if this fails, so does the next command
 
 	isASCII := !strings.ContainsFunc(t.from.Address+to, func(r rune) bool { return r >= utf8.RuneSelf })

@@ -8,13 +8,13 @@ import (
 )
 
 const (
-	// maxDefined is the maximum number of templates that one text (a title, body or HTML source) can declare with {{define}}.
-	maxDefined = 50
+	// maxDefinedTemplates is the maximum number of templates that one text (a title, body or HTML source) can declare with {{define}}.
+	maxDefinedTemplates = 50
 	// maxDepth limits the nesting of actions, parentheses and template calls, which bounds stack use. Each "else if" adds a level.
 	maxDepth = 200
-	// maxEscaping limits the work of html/template's escaping pass, as a multiple of the source size. That pass reads each loop body twice
+	// maxEscapingFactor limits the work of html/template's escaping pass, as a multiple of the source size. That pass reads each loop body twice
 	// and each called template up to twice, so nesting multiplies its work. It runs before execution, where maxSteps cannot limit it.
-	maxEscaping = 64
+	maxEscapingFactor = 64
 )
 
 // instrument validates the parse trees of a text, including branches that may never run, and inserts calls that count steps (loop
@@ -22,9 +22,9 @@ const (
 func instrument(trees map[string]*parse.Tree) (escaping float64, _ error) {
 	w := walker{trees: trees, done: make(map[string]*cost)}
 	for _, name := range slices.Sorted(maps.Keys(trees)) {
-		if len(trees) > maxDefined+1 {
+		if len(trees) > maxDefinedTemplates+1 {
 			w.tree = trees[name]
-			w.failf(w.tree.Root, "a text can define up to %d templates", maxDefined)
+			w.failf(w.tree.Root, "a text can define up to %d templates", maxDefinedTemplates)
 			break
 		}
 		escaping = max(escaping, w.template(name).escaping)

@@ -16,7 +16,7 @@ import (
 // Resource limits for rendering one text: a title, a body or an HTML body.
 const (
 	maxOutputBytes = 256 << 10
-	maxTitle       = 1000 // characters
+	maxTitleRunes  = 1000 // characters
 	// maxSteps limits loop iterations and template calls. maxExecutedBytes limits the bytes of source that they execute.
 	maxSteps         = 10_000
 	maxExecutedBytes = 4 << 20
@@ -92,7 +92,7 @@ func (p *program) parseHTML(name, source string) (executable, error) {
 	if err != nil {
 		return nil, err
 	}
-	if escaping > float64(maxEscaping*len(source)) {
+	if escaping > float64(maxEscapingFactor*len(source)) {
 		return nil, fmt.Errorf("template: %s: loops and calls of templates are nested too deep for HTML", name)
 	}
 	return t.Funcs(html.FuncMap{stepFunction: p.step, loopFunction: p.loop}), nil

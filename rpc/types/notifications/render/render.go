@@ -249,8 +249,8 @@ func (t *translation) render(in *Input, data map[string]any) (out Output, err er
 		return out, fmt.Errorf("%s.title would contain a line break or another control character", t.fieldPath)
 	}
 
-	if n := utf8.RuneCountInString(out.Title); n > maxTitle {
-		return out, fmt.Errorf("%s.title would have %d characters, the maximum is %d", t.fieldPath, n, maxTitle)
+	if n := utf8.RuneCountInString(out.Title); n > maxTitleRunes {
+		return out, fmt.Errorf("%s.title would have %d characters, the maximum is %d", t.fieldPath, n, maxTitleRunes)
 	}
 	if out.Body, err = p.run(p.body, in, data); err != nil || !in.WithHTML || p.html == nil {
 		return out, err

@@ -22,8 +22,8 @@ func UsersPerPage(plan *state.Plan) int {
 	return min(limit, bytesPerCommand/(len(plan.Variables)+1))
 }
 
-// advance creates the notifications for a job's next page of users, and records the progress. It is idempotent.
-func (t *term) advance(ctx context.Context, w *state.Work) error {
+// advanceJob creates the notifications for a job's next page of users, and records the progress. It is idempotent.
+func (t *term) advanceJob(ctx context.Context, w *state.Work) error {
 	j := w.Job
 	var schedule *cron.Schedule
 	if j.Cron != "" {

@@ -225,7 +225,7 @@ func (t *term) processEntries(ctx context.Context, queue string, entries []*stat
 		switch {
 		case machine.IsJobQueue(queue):
 			// A job that advances within the same millisecond keeps its queue position.
-			p.do(w, func() (bool, error) { return false, t.advance(ctx, w) })
+			p.do(w, func() (bool, error) { return false, t.advanceJob(ctx, w) })
 		case queue == machine.SendingQueue:
 			p.do(w, func() (bool, error) { return t.recoverAttempt(ctx, deliveryOf(w)) })
 		default:

@@ -156,7 +156,7 @@ func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
 
 		for _, e := range events {
 			if e.Type == pb.TypeID {
-				t.observe(e.Body)
+				t.handleEvent(e.Body)
 			}
 		}
 	})
@@ -168,8 +168,8 @@ func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
 	t.workQueue.Wait()
 }
 
-// observe handles a state machine event: a new queue entry or a new inbox item.
-func (t *term) observe(event []byte) {
+// handleEvent handles a state machine event: a new queue entry or a new inbox item.
+func (t *term) handleEvent(event []byte) {
 	if queue, due, ok := machine.ParseQueueEvent(event); ok {
 		t.wake(queue, due)
 	} else if user, ok := machine.ParseInboxEvent(event); ok {

@@ -20,14 +20,14 @@ type Templates struct {
 	node      serve.Node
 	scheduler *render.Scheduler
 
-	mu       sync.Mutex
-	versions map[[2]string]*render.Template // by id and version
-	size     int
-	readers  map[string]*readers // by id
+	mu             sync.Mutex
+	versions       map[[2]string]*render.Template // by id and version
+	size           int
+	versionLookups map[string]*versionLookup // by id
 }
 
-// readers is the singleflight state of the callers that are waiting for a template's current version.
-type readers struct {
+// versionLookup is the singleflight state of the callers that are waiting for a template's current version.
+type versionLookup struct {
 	lock  chan struct{} // held by the caller that queries the shard
 	count int           // the number of waiting callers
 	// started counts the queries that have started. completed is the sequence number of the last query that succeeded, and version is its
@@ -38,7 +38,7 @@ type readers struct {
 
 // NewTemplates returns an empty cache.
 func NewTemplates(n serve.Node) *Templates {
-	return &Templates{node: n, scheduler: render.NewScheduler(), versions: make(map[[2]string]*render.Template), readers: make(map[string]*readers)}
+	return &Templates{node: n, scheduler: render.NewScheduler(), versions: make(map[[2]string]*render.Template), versionLookups: make(map[string]*versionLookup)}
 }
 
 // Current returns the latest version of a template. The read is linearizable.
@@ -54,10 +54,10 @@ func (t *Templates) Current(ctx context.Context, id string) (*render.Template, e
 // that started after the caller arrived.
 func (t *Templates) currentVersion(ctx context.Context, id string) (string, error) {
 	t.mu.Lock()
-	r := t.readers[id]
+	r := t.versionLookups[id]
 	if r == nil {
-		r = &readers{lock: make(chan struct{}, 1)}
-		t.readers[id] = r
+		r = &versionLookup{lock: make(chan struct{}, 1)}
+		t.versionLookups[id] = r
 	}
 
 	r.count++
@@ -67,7 +67,7 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		if r.count--; r.count == 0 {
-			delete(t.readers, id)
+			delete(t.versionLookups, id)
 		}
 	}()
 

@@ -54,11 +54,11 @@ func (c *conn) inspect(ctx context.Context, req request) error {
 	case "peek":
 		return c.peek(ctx, &state.BeanstalkPeek{Id: req.id})
 	case "peek-ready":
-		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.used, State: state.BeanstalkJob_READY})
+		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.usedTube, State: state.BeanstalkJob_READY})
 	case "peek-delayed":
-		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.used, State: state.BeanstalkJob_DELAYED})
+		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.usedTube, State: state.BeanstalkJob_DELAYED})
 	case "peek-buried":
-		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.used, State: state.BeanstalkJob_BURIED})
+		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.usedTube, State: state.BeanstalkJob_BURIED})
 	case "stats":
 		return c.stats(ctx)
 	case "stats-job":
@@ -70,7 +70,7 @@ func (c *conn) inspect(ctx context.Context, req request) error {
 	case "list-tubes-watched":
 		return c.replyList(c.watched)
 	case "list-tube-used":
-		return c.reply("USING %s", c.used)
+		return c.reply("USING %s", c.usedTube)
 	}
 
 	return errUnknown
@@ -83,7 +83,7 @@ func (c *conn) put(ctx context.Context, req request) error {
 	}
 	defer free()
 
-	put := &state.BeanstalkPut{Tube: c.used, Priority: req.priority, Delay: int64(req.delay) * second, Ttr: int64(max(req.ttr, 1)) * second, Body: body}
+	put := &state.BeanstalkPut{Tube: c.usedTube, Priority: req.priority, Delay: int64(req.delay) * second, Ttr: int64(max(req.ttr, 1)) * second, Body: body}
 	var resp state.BeanstalkResult
 	if err := c.tubes.write(ctx, machine.OpBeanstalkPut, put, &resp); err != nil {
 		return err
@@ -139,7 +139,7 @@ func (c *conn) changeReserved(ctx context.Context, op uint8, req request, reply 
 // jobs that remain to be kicked, so jobs that are buried in the meantime cannot keep the loop running.
 func (c *conn) kick(ctx context.Context, bound uint32) error {
 	var total uint32
-	for req := (&state.BeanstalkKick{Tube: c.used, Bound: bound}); req.Bound > 0 && c.server.servingCtx.Err() == nil; {
+	for req := (&state.BeanstalkKick{Tube: c.usedTube, Bound: bound}); req.Bound > 0 && c.server.servingCtx.Err() == nil; {
 		var resp state.BeanstalkKicked
 		if err := c.tubes.write(ctx, machine.OpBeanstalkKick, req, &resp); err != nil && (total == 0 || !serve.KindOf(err).Retryable) {
 			return err
@@ -196,7 +196,7 @@ func (c *conn) findTube(ctx context.Context, name string) (*state.BeanstalkTube,
 	if err != nil {
 		return nil, err
 	}
-	if isIdleTube(v.Tube) && name != defaultTube && c.server.usage.of(name) == (users{}) {
+	if isIdleTube(v.Tube) && name != defaultTube && c.server.usage.of(name) == (tubeConnCounts{}) {
 		return nil, errNotFound
 	}
 	return v.Tube, nil
@@ -208,9 +208,9 @@ func isIdleTube(t *state.BeanstalkTube) bool {
 }
 
 func (c *conn) use(tube string) error {
-	c.server.usage.add(users{using: 1}, tube)
-	c.server.usage.add(users{using: -1}, c.used)
-	c.used = tube
+	c.server.usage.add(tubeConnCounts{using: 1}, tube)
+	c.server.usage.add(tubeConnCounts{using: -1}, c.usedTube)
+	c.usedTube = tube
 	return c.reply("USING %s", tube)
 }
 
@@ -220,7 +220,7 @@ func (c *conn) watch(tube string) error {
 			return errOutOfMemory
 		}
 		c.watched = append(c.watched, tube)
-		c.server.usage.add(users{watching: 1}, tube)
+		c.server.usage.add(tubeConnCounts{watching: 1}, tube)
 	}
 	return c.reply("WATCHING %d", len(c.watched))
 }
@@ -232,7 +232,7 @@ func (c *conn) ignore(tube string) error {
 		}
 		c.watched[i] = c.watched[last] // gives list-tubes-watched the same order as in beanstalkd
 		c.watched = c.watched[:last]
-		c.server.usage.add(users{watching: -1}, tube)
+		c.server.usage.add(tubeConnCounts{watching: -1}, tube)
 	}
 	return c.reply("WATCHING %d", len(c.watched))
 }

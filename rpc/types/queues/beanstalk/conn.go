@@ -25,7 +25,7 @@ type conn struct {
 	in     *bufio.Reader
 	tubes  tubes
 
-	used             string
+	usedTube         string
 	watched          []string
 	reserved         map[uint64]reservation
 	producer, worker bool
@@ -34,12 +34,12 @@ type conn struct {
 func (s *Server) open(socket net.Conn) *conn {
 	s.usage.connections.Add(1)
 	s.usage.accepted.Add(1)
-	s.usage.add(users{using: 1, watching: 1}, defaultTube)
+	s.usage.add(tubeConnCounts{using: 1, watching: 1}, defaultTube)
 
 	return &conn{
 		server: s, socket: socket, in: bufio.NewReaderSize(socket, bufferSize),
-		tubes: tubes{node: s.node, engine: s.engine, principal: s.options.Principal, addr: socket.RemoteAddr(), worker: "beanstalk/" + socket.RemoteAddr().String()},
-		used:  defaultTube, watched: []string{defaultTube}, reserved: make(map[uint64]reservation),
+		tubes:    tubes{node: s.node, engine: s.engine, principal: s.options.Principal, addr: socket.RemoteAddr(), worker: "beanstalk/" + socket.RemoteAddr().String()},
+		usedTube: defaultTube, watched: []string{defaultTube}, reserved: make(map[uint64]reservation),
 	}
 }
 
@@ -63,8 +63,8 @@ func (c *conn) serve(ctx context.Context) {
 func (c *conn) close(ctx context.Context) {
 	c.abandonAll(ctx)
 	u := &c.server.usage
-	u.add(users{using: -1}, c.used)
-	u.add(users{watching: -1}, c.watched...)
+	u.add(tubeConnCounts{using: -1}, c.usedTube)
+	u.add(tubeConnCounts{watching: -1}, c.watched...)
 
 	if c.producer {
 		u.producers.Add(-1)
@@ -90,7 +90,7 @@ func (c *conn) handleCommand(ctx context.Context) error {
 
 	req, err := parse(line, c.server.options.MaxJobSize)
 	if req.command != "" {
-		c.server.usage.count(req.command)
+		c.server.usage.countCommand(req.command)
 	}
 	if err != nil {
 		return err

@@ -49,7 +49,7 @@ func (c *conn) reserve(ctx context.Context, timeout int64) error {
 	}
 
 	c.becomeWorker()
-	if c.full() {
+	if c.atReservationLimit() {
 		return errOutOfMemory
 	}
 
@@ -139,8 +139,8 @@ func (c *conn) await(until time.Time) (*pb.Task, error) {
 	u.waiting.Add(1)
 	defer u.waiting.Add(-1)
 
-	u.add(users{waiting: 1}, c.watched...)
-	defer u.add(users{waiting: -1}, c.watched...)
+	u.add(tubeConnCounts{waiting: 1}, c.watched...)
+	defer u.add(tubeConnCounts{waiting: -1}, c.watched...)
 
 	ctx, stop := c.untilHangUp()
 	defer stop()
@@ -165,7 +165,7 @@ func (c *conn) await(until time.Time) (*pb.Task, error) {
 }
 
 func (c *conn) reserveJob(ctx context.Context, id uint64) error {
-	if c.full() {
+	if c.atReservationLimit() {
 		return errOutOfMemory
 	}
 
@@ -201,8 +201,8 @@ func (c *conn) recordReservation(tube string, lease *state.BeanstalkResult) {
 	c.reserved[lease.Id] = reservation{tube, lease.Fence, time.Now().Add(left)}
 }
 
-// full reports whether the connection has reached maxReserved, not counting expired reservations.
-func (c *conn) full() bool {
+// atReservationLimit reports whether the connection has reached maxReserved, not counting expired reservations.
+func (c *conn) atReservationLimit() bool {
 	if len(c.reserved) >= maxReserved {
 		maps.DeleteFunc(c.reserved, func(_ uint64, held reservation) bool { return time.Since(held.expires) > 0 })
 	}

@@ -82,7 +82,7 @@ func Start(l net.Listener, n serve.Node, local serve.Local, log *slog.Logger, o 
 		options: o, listener: l, node: n, engine: queues.EngineOf(local), log: log,
 		id: fmt.Sprintf("%016x", rand.Uint64()), started: time.Now(), memory: semaphore.NewWeighted(transferMemory),
 		tubeScans: semaphore.NewWeighted(maxTubeScans),
-		usage:     usage{commands: make(map[string]uint64), tubes: make(map[string]users)},
+		usage:     usage{commands: make(map[string]uint64), tubes: make(map[string]tubeConnCounts)},
 	}
 
 	ctx, abort := context.WithCancel(context.Background())

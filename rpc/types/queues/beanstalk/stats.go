@@ -18,8 +18,8 @@ import (
 // that.
 const version = "1.12+holdfast"
 
-// maxListed limits how many tube names a scan collects. At this limit, list-tubes fails, and current-tubes in stats stops increasing.
-const maxListed = 100_000
+// maxListedTubes limits how many tube names a scan collects. At this limit, list-tubes fails, and current-tubes in stats stops increasing.
+const maxListedTubes = 100_000
 
 // field is a line of a YAML mapping. Many clients split these lines themselves, so values are written as beanstalkd
 // writes them, not by a YAML library.
@@ -84,10 +84,10 @@ func (c *conn) scanTubes(ctx context.Context) (names map[string]bool, sum *state
 	}
 
 	defer c.server.tubeScans.Release(1)
-	names = c.server.usage.names(maxListed)
+	names = c.server.usage.names(maxListedTubes)
 	sum = new(state.BeanstalkTube)
 	err = c.tubes.each(ctx, func(t *state.BeanstalkTube) {
-		if !isIdleTube(t) && len(names) < maxListed {
+		if !isIdleTube(t) && len(names) < maxListedTubes {
 			names[t.Name] = true
 		}
 
@@ -108,7 +108,7 @@ func (c *conn) listTubes(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if len(names) == maxListed {
+	if len(names) == maxListedTubes {
 		return errOutOfMemory
 	}
 
@@ -130,7 +130,7 @@ func (c *conn) stats(ctx context.Context) error {
 		"use", "watch", "ignore", "bury", "kick", "touch", "stats", "stats-job", "stats-tube", "list-tubes", "list-tube-used",
 		"list-tubes-watched", "pause-tube",
 	} {
-		commands = append(commands, field{"cmd-" + name, u.counted(name)})
+		commands = append(commands, field{"cmd-" + name, u.commandCount(name)})
 	}
 
 	user, system := cpuTime()

@@ -11,26 +11,26 @@ type usage struct {
 
 	mu       sync.Mutex
 	commands map[string]uint64
-	tubes    map[string]users // only tubes that a connection refers to
+	tubes    map[string]tubeConnCounts // only tubes that a connection refers to
 }
 
-// users counts the connections that use, watch or wait on a tube.
-type users struct{ using, watching, waiting int }
+// tubeConnCounts counts the connections that use, watch or wait on a tube.
+type tubeConnCounts struct{ using, watching, waiting int }
 
-func (u *usage) add(change users, tubes ...string) {
+func (u *usage) add(change tubeConnCounts, tubes ...string) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
 	for _, name := range tubes {
 		old := u.tubes[name]
-		u.tubes[name] = users{old.using + change.using, old.watching + change.watching, old.waiting + change.waiting}
-		if u.tubes[name] == (users{}) {
+		u.tubes[name] = tubeConnCounts{old.using + change.using, old.watching + change.watching, old.waiting + change.waiting}
+		if u.tubes[name] == (tubeConnCounts{}) {
 			delete(u.tubes, name)
 		}
 	}
 }
 
-func (u *usage) of(tube string) users {
+func (u *usage) of(tube string) tubeConnCounts {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return u.tubes[tube]
@@ -51,13 +51,13 @@ func (u *usage) names(limit int) map[string]bool {
 	return names
 }
 
-func (u *usage) count(command string) {
+func (u *usage) countCommand(command string) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.commands[command]++
 }
 
-func (u *usage) counted(command string) uint64 {
+func (u *usage) commandCount(command string) uint64 {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return u.commands[command]

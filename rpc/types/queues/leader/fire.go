@@ -15,8 +15,8 @@ import (
 const (
 	// graceMs is how late an occurrence may be without counting as missed, in milliseconds.
 	graceMs = 60_000
-	// One command examines at most maxSteps occurrences, and enqueues at most maxTimes tasks with a total size of maxBytes.
-	maxSteps, maxTimes, maxBytes = 100_000, 100, 1 << 20
+	// One command examines at most maxSteps occurrences, and enqueues at most maxTasksPerFire tasks with a total size of maxBytes.
+	maxSteps, maxTasksPerFire, maxBytes = 100_000, 100, 1 << 20
 )
 
 // fire enqueues the due tasks of a schedule, or returns how long to wait for them.
@@ -72,7 +72,7 @@ func sleepFor(ms int64) time.Duration {
 // planDue fills in move with the due occurrences that the next command enqueues, those that it skips, and the occurrence at which
 // to continue.
 func planDue(move *state.MoveSchedule, c *cron.Schedule, s *state.Schedule, now int64) {
-	limit := min(maxTimes, maxBytes/s.SizeVT())
+	limit := min(maxTasksPerFire, maxBytes/s.SizeVT())
 	var times []int64
 	next := s.Next
 	for steps := 0; next <= now; steps++ {

@@ -18,8 +18,8 @@ import (
 
 // This file converts between SQS queue attributes and Holdfast's queue settings.
 
-// numbersIn returns pointers to the numeric settings in s, keyed by SQS attribute name.
-func numbersIn(s *pb.SQSSettings) map[string]**uint32 {
+// numericSettings returns pointers to the numeric settings in s, keyed by SQS attribute name.
+func numericSettings(s *pb.SQSSettings) map[string]**uint32 {
 	return map[string]**uint32{
 		"VisibilityTimeout":             &s.VisibilityTimeout,
 		"DelaySeconds":                  &s.Delay,
@@ -32,7 +32,7 @@ func numbersIn(s *pb.SQSSettings) map[string]**uint32 {
 // parseAttributes converts the attributes that a client sets. Their ranges are validated later, by the queue API.
 func parseAttributes(queue string, given map[string]string) (*pb.SQSSettings, error) {
 	s := &pb.SQSSettings{}
-	numbers := numbersIn(s)
+	numbers := numericSettings(s)
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		var valid bool
 		switch value := given[name]; {
@@ -88,7 +88,7 @@ func parseRedrivePolicy(text string, s *pb.SQSSettings) bool {
 // attributesOf returns the attributes for the non-nil fields of s. An attribute that does not apply has an empty value.
 func (c *call) attributesOf(queue string, s *pb.SQSSettings) map[string]string {
 	all := make(map[string]string)
-	for name, value := range numbersIn(s) {
+	for name, value := range numericSettings(s) {
 		if *value != nil {
 			all[name] = fmt.Sprint(**value)
 		}

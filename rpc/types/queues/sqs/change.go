@@ -76,7 +76,7 @@ func errorOf(outcome state.SQSOutcomes_Outcome, queue string) error {
 }
 
 // authorizeAndApply authorizes and audits the request, and then calls apply. The command itself checks whether the queue exists.
-func (c *call) authorizeAndApply(ctx context.Context, to *onQueue, changes ...change) (errs []error, err error) {
+func (c *call) authorizeAndApply(ctx context.Context, to *queueRef, changes ...change) (errs []error, err error) {
 	queue, err := to.name()
 	if err != nil {
 		return nil, err
@@ -96,7 +96,7 @@ func (c *call) authorizeAndApply(ctx context.Context, to *onQueue, changes ...ch
 	return errs, err
 }
 
-func (c *call) applyOne(ctx context.Context, to *onQueue, one change) (empty, error) {
+func (c *call) applyOne(ctx context.Context, to *queueRef, one change) (empty, error) {
 	errs, err := c.authorizeAndApply(ctx, to, one)
 	if err != nil {
 		return empty{}, err
@@ -105,23 +105,23 @@ func (c *call) applyOne(ctx context.Context, to *onQueue, one change) (empty, er
 }
 
 type deleteRequest struct {
-	onQueue
+	queueRef
 	ReceiptHandle string
 }
 
 func (c *call) deleteMessage(ctx context.Context, req *deleteRequest) (empty, error) {
-	return c.applyOne(ctx, &req.onQueue, change{ReceiptHandle: req.ReceiptHandle})
+	return c.applyOne(ctx, &req.queueRef, change{ReceiptHandle: req.ReceiptHandle})
 }
 
 type visibilityRequest struct {
-	onQueue
+	queueRef
 	ReceiptHandle string
 	// VisibilityTimeout is not a pointer, because SDKs for Go omit the field when it is 0.
 	VisibilityTimeout int
 }
 
 func (c *call) changeVisibility(ctx context.Context, req *visibilityRequest) (empty, error) {
-	return c.applyOne(ctx, &req.onQueue, change{req.ReceiptHandle, &req.VisibilityTimeout})
+	return c.applyOne(ctx, &req.queueRef, change{req.ReceiptHandle, &req.VisibilityTimeout})
 }
 
 type deleteEntry struct {
@@ -145,7 +145,7 @@ type changeEntry interface {
 }
 
 type changeBatchRequest[E changeEntry] struct {
-	onQueue
+	queueRef
 	Entries []E
 }
 
@@ -167,6 +167,6 @@ func changeBatch[E changeEntry](ctx context.Context, c *call, req *changeBatchRe
 		changes[i] = e.change()
 	}
 
-	errs, err := c.authorizeAndApply(ctx, &req.onQueue, changes...)
+	errs, err := c.authorizeAndApply(ctx, &req.queueRef, changes...)
 	return batchResultOf(req.Entries, errs, func(i int) entry { return entry{req.Entries[i].id()} }), err
 }

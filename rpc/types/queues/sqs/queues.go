@@ -31,7 +31,7 @@ type createQueueRequest struct {
 	Tags       map[string]string `json:"tags"`
 }
 
-func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*onQueue, error) {
+func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*queueRef, error) {
 	name := req.QueueName
 	isFIFO, err := strconv.ParseBool(cmp.Or(req.Attributes["FifoQueue"], "false"))
 	delete(req.Attributes, "FifoQueue")
@@ -65,7 +65,7 @@ func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*onQue
 		return nil, fail(queueDeletedRecently, "the queue %q is still being deleted: try again in a moment", name)
 	// A queue that was never configured through SQS has no attributes that could conflict, so it is configured below.
 	case found.Exists && (found.Settings.CreatedAt != 0 || len(req.Attributes) == 0):
-		return &onQueue{c.urlOf(name)}, c.checkSame(name, found.Settings, wanted)
+		return &queueRef{c.urlOf(name)}, c.checkSameAttributes(name, found.Settings, wanted)
 	}
 
 	if err := c.configure(ctx, &pb.ConfigureRequest{Queue: name, Sqs: wanted, KeepSqs: true}); err != nil {
@@ -76,11 +76,11 @@ func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*onQue
 	if err != nil {
 		return nil, err
 	}
-	return &onQueue{c.urlOf(name)}, c.checkSame(name, settings, wanted)
+	return &queueRef{c.urlOf(name)}, c.checkSameAttributes(name, settings, wanted)
 }
 
-// checkSame returns an error if a setting in wanted differs from the queue's current one. Unset fields are ignored.
-func (c *call) checkSame(queue string, current *state.SQSSettings, wanted *pb.SQSSettings) error {
+// checkSameAttributes returns an error if a setting in wanted differs from the queue's current one. Unset fields are ignored.
+func (c *call) checkSameAttributes(queue string, current *state.SQSSettings, wanted *pb.SQSSettings) error {
 	present := c.attributesOf(queue, queues.SQSSettingsOf(current))
 	given := c.attributesOf(queue, wanted)
 	for _, name := range slices.Sorted(maps.Keys(given)) {
@@ -139,16 +139,16 @@ type getQueueURLRequest struct {
 	Owner string `json:"QueueOwnerAWSAccountId"`
 }
 
-func (c *call) getQueueURL(ctx context.Context, req *getQueueURLRequest) (*onQueue, error) {
+func (c *call) getQueueURL(ctx context.Context, req *getQueueURLRequest) (*queueRef, error) {
 	if err := queues.CheckName("QueueName", req.QueueName); err != nil {
 		return nil, err
 	}
 	_, err := c.settingsOf(ctx, req.QueueName)
-	return &onQueue{c.urlOf(req.QueueName)}, err
+	return &queueRef{c.urlOf(req.QueueName)}, err
 }
 
 // resolveQueue returns the name and the settings of the queue in a request, or an error if the queue does not exist.
-func (c *call) resolveQueue(ctx context.Context, req *onQueue) (string, *state.SQSSettings, error) {
+func (c *call) resolveQueue(ctx context.Context, req *queueRef) (string, *state.SQSSettings, error) {
 	name, err := req.name()
 	if err != nil {
 		return "", nil, err
@@ -158,7 +158,7 @@ func (c *call) resolveQueue(ctx context.Context, req *onQueue) (string, *state.S
 }
 
 type getAttributesRequest struct {
-	onQueue
+	queueRef
 	AttributeNames []string
 }
 
@@ -167,7 +167,7 @@ type getAttributesResult struct {
 }
 
 func (c *call) getQueueAttributes(ctx context.Context, req *getAttributesRequest) (*getAttributesResult, error) {
-	name, settings, err := c.resolveQueue(ctx, &req.onQueue)
+	name, settings, err := c.resolveQueue(ctx, &req.queueRef)
 	if err != nil {
 		return nil, err
 	}
@@ -195,12 +195,12 @@ func selectAttributes(all map[string]string, names []string) (map[string]string,
 }
 
 type setAttributesRequest struct {
-	onQueue
+	queueRef
 	Attributes map[string]string
 }
 
 func (c *call) setQueueAttributes(ctx context.Context, req *setAttributesRequest) (empty, error) {
-	name, _, err := c.resolveQueue(ctx, &req.onQueue)
+	name, _, err := c.resolveQueue(ctx, &req.queueRef)
 	if err != nil {
 		return empty{}, err
 	}
@@ -215,7 +215,7 @@ func (c *call) setQueueAttributes(ctx context.Context, req *setAttributesRequest
 	return empty{}, c.configure(ctx, &pb.ConfigureRequest{Queue: name, Sqs: changes})
 }
 
-func (c *call) purgeQueue(ctx context.Context, req *onQueue) (empty, error) {
+func (c *call) purgeQueue(ctx context.Context, req *queueRef) (empty, error) {
 	name, _, err := c.resolveQueue(ctx, req)
 	if err != nil {
 		return empty{}, err
@@ -235,7 +235,7 @@ func (c *call) purgeQueue(ctx context.Context, req *onQueue) (empty, error) {
 	return empty{}, nil
 }
 
-func (c *call) deleteQueue(ctx context.Context, req *onQueue) (empty, error) {
+func (c *call) deleteQueue(ctx context.Context, req *queueRef) (empty, error) {
 	name, _, err := c.resolveQueue(ctx, req)
 	if err == nil {
 		_, err = callAPI[*pb.Deleted](ctx, c, pb.Queues_DeleteQueue_FullMethodName, &pb.DeleteQueueRequest{Queue: name, Force: true})

@@ -29,7 +29,7 @@ const (
 const worker = "sqs"
 
 type receiveRequest struct {
-	onQueue
+	queueRef
 	// AttributeNames is the older name of MessageSystemAttributeNames.
 	AttributeNames, MessageSystemAttributeNames, MessageAttributeNames []string
 	MaxNumberOfMessages, VisibilityTimeout, WaitTimeSeconds            *int

@@ -134,8 +134,8 @@ func (m *newMessage) task(queue string, s *state.SQSSettings) (*pb.NewTask, erro
 	return t, nil
 }
 
-// sent is the result of sending one message.
-type sent struct {
+// sendResult is the result of sending one message.
+type sendResult struct {
 	entry
 	MessageID                    string `json:"MessageId"`
 	MD5OfMessageBody             string
@@ -145,13 +145,13 @@ type sent struct {
 }
 
 // send enqueues messages in order. It returns a result and an error per message, or a single error if the whole call failed.
-func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (results []sent, errs []error, _ error) {
+func (c *call) send(ctx context.Context, to *queueRef, messages []*newMessage) (results []sendResult, errs []error, _ error) {
 	queue, err := to.name()
 	if err != nil {
 		return nil, nil, err
 	}
 
-	results = make([]sent, len(messages))
+	results = make([]sendResult, len(messages))
 	errs = make([]error, len(messages))
 	request := &pb.EnqueueBatchRequest{Queue: queue}
 	err = c.withQueue(ctx, pb.Tasks_EnqueueBatch_FullMethodName, queue, request, func(s *state.SQSSettings) error {
@@ -176,27 +176,27 @@ func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (r
 	return results, errs, err
 }
 
-func sentOf(queue string, m *newMessage, r *pb.EnqueueResult) (sent, error) {
+func sentOf(queue string, m *newMessage, r *pb.EnqueueResult) (sendResult, error) {
 	if r.Reason == serve.NotFound.Reason {
-		return sent{}, noQueue(queue)
+		return sendResult{}, noQueue(queue)
 	}
 	if r.TaskId == "" {
-		return sent{}, &failure{codeOfReason(r.Reason), errors.New(r.Error)}
+		return sendResult{}, &failure{codeOfReason(r.Reason), errors.New(r.Error)}
 	}
 
-	return sent{
+	return sendResult{
 		MessageID: r.TaskId, SequenceNumber: ifFIFO(queue, sequenceNumberOf(r.TaskId)), MD5OfMessageBody: digestOf([]byte(m.MessageBody)),
 		MD5OfMessageAttributes: digestOfAttributes(m.MessageAttributes), MD5OfMessageSystemAttributes: digestOfAttributes(m.MessageSystemAttributes),
 	}, nil
 }
 
 type sendRequest struct {
-	onQueue
+	queueRef
 	newMessage
 }
 
-func (c *call) sendMessage(ctx context.Context, req *sendRequest) (*sent, error) {
-	results, errs, err := c.send(ctx, &req.onQueue, []*newMessage{&req.newMessage})
+func (c *call) sendMessage(ctx context.Context, req *sendRequest) (*sendResult, error) {
+	results, errs, err := c.send(ctx, &req.queueRef, []*newMessage{&req.newMessage})
 	if err != nil {
 		return nil, err
 	}
@@ -209,11 +209,11 @@ type sendEntry struct {
 }
 
 type sendBatchRequest struct {
-	onQueue
+	queueRef
 	Entries []sendEntry
 }
 
-func (c *call) sendMessageBatch(ctx context.Context, req *sendBatchRequest) (*batchResult[sent], error) {
+func (c *call) sendMessageBatch(ctx context.Context, req *sendBatchRequest) (*batchResult[sendResult], error) {
 	if err := checkBatch(req.Entries); err != nil {
 		return nil, err
 	}
@@ -229,12 +229,12 @@ func (c *call) sendMessageBatch(ctx context.Context, req *sendBatchRequest) (*ba
 		return nil, fail(batchTooLong, "the messages of the batch have %d bytes, the maximum is %d", size, maxBatchBytes)
 	}
 
-	results, errs, err := c.send(ctx, &req.onQueue, messages)
+	results, errs, err := c.send(ctx, &req.queueRef, messages)
 	if err != nil {
 		return nil, err
 	}
 
-	return batchResultOf(req.Entries, errs, func(i int) sent {
+	return batchResultOf(req.Entries, errs, func(i int) sendResult {
 		results[i].entry = req.Entries[i].entry
 		return results[i]
 	}), nil

@@ -167,21 +167,21 @@ func (c *call) arnOf(queue string) string {
 	return "arn:aws:sqs:" + c.region + ":" + account + ":" + queue
 }
 
-// onQueue is the part of a request that identifies its queue.
-type onQueue struct {
+// queueRef is the part of a request that identifies its queue.
+type queueRef struct {
 	QueueURL string `json:"QueueUrl"`
 }
 
-// beforeName matches the part of a queue URL before the queue name: through the account id or, if there is none, through the host.
-var beforeName = regexp.MustCompile(`^(.*?/)??\d{12}/|^\w+://[^/]*/`)
+// queueURLPrefix matches the part of a queue URL before the queue name: through the account id or, if there is none, through the host.
+var queueURLPrefix = regexp.MustCompile(`^(.*?/)??\d{12}/|^\w+://[^/]*/`)
 
 // name returns the name of the queue. The host and the account are ignored, so a URL issued by any node, or by AWS, works.
-func (q *onQueue) name() (string, error) {
+func (q *queueRef) name() (string, error) {
 	if q.QueueURL == "" {
 		return "", fail(missingParameter, "the request needs the parameter QueueUrl")
 	}
 
-	name, err := url.PathUnescape(q.QueueURL[len(beforeName.FindString(q.QueueURL)):])
+	name, err := url.PathUnescape(q.QueueURL[len(queueURLPrefix.FindString(q.QueueURL)):])
 	if err != nil || queues.CheckName("queue", name) != nil {
 		return "", fail(queueDoesNotExist, "the QueueUrl does not end with the name of a queue")
 	}

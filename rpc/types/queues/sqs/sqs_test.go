@@ -299,7 +299,7 @@ func TestQueueNameIsURLPathAfterAccountID(t *testing.T) {
 		"http://localhost:9324/orders":                  "orders",
 		"t/orders":                                      "t/orders",
 	} {
-		if got, err := (&onQueue{url}).name(); got != want {
+		if got, err := (&queueRef{url}).name(); got != want {
 			t.Errorf("%s: got %q, %v, want %q", url, got, err, want)
 		}
 	}

@@ -50,13 +50,13 @@ func (s *service) supervise(ctx context.Context) {
 
 	leaderjob.WhileLeading(ctx, s.Node, leaderjob.Options{Interval: checkInterval}, func(ctx context.Context, shard uint32, replica serve.Replica) {
 		for ctx.Err() == nil {
-			s.leadUntilChanged(ctx, shard, replica)
+			s.deliverUntilChanged(ctx, shard, replica)
 		}
 	})
 }
 
-// leadUntilChanged delivers a shard's notices until ctx is canceled or the settings change.
-func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica serve.Replica) {
+// deliverUntilChanged delivers a shard's notices until ctx is canceled or the settings change.
+func (s *service) deliverUntilChanged(ctx context.Context, shard uint32, replica serve.Replica) {
 	var running sync.WaitGroup
 	defer running.Wait()
 
@@ -65,7 +65,7 @@ func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica se
 
 	all := s.current()
 	if all != nil {
-		running.Go(func() { s.lead(ctx, shard, replica, all) })
+		running.Go(func() { s.deliverShard(ctx, shard, replica, all) })
 	}
 
 	for sleep.For(ctx, checkInterval) == nil {
@@ -97,8 +97,8 @@ func (s *service) awaitSettings(ctx context.Context) {
 	}
 }
 
-// lead updates the shard's subscriptions, then delivers its notices until ctx is canceled.
-func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica, all *pb.NoticeSettings) {
+// deliverShard updates the shard's subscriptions, then delivers its notices until ctx is canceled.
+func (s *service) deliverShard(ctx context.Context, shard uint32, replica serve.Replica, all *pb.NoticeSettings) {
 	for s.subscribe(ctx, shard, all) != nil {
 		if sleep.For(ctx, minBackoff) != nil {
 			return

@@ -79,7 +79,7 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 		},
 		Metrics: []prometheus.Collector{newCollector(s)},
 		Caps:    []serve.Cap{{Name: "logout_receivers", Max: maxReceivers, Used: func() int64 { return int64(len(s.receivers())) }}},
-		Effects: s.effects, PausedWork: s.heldWork,
+		Effects: s.effects, PausedWork: s.pausedWork,
 		Close: func() {
 			stop()
 			running.Wait()

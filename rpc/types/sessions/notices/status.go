@@ -76,8 +76,8 @@ func (s *service) ListReceivers(ctx context.Context, _ *pb.ListReceiversRequest)
 	return &pb.ListReceiversResponse{Receivers: list}, nil
 }
 
-// heldWork implements serve.Service.PausedWork.
-func (s *service) heldWork(ctx context.Context) (held []serve.PausedWork, _ error) {
+// pausedWork implements serve.Service.PausedWork.
+func (s *service) pausedWork(ctx context.Context) (held []serve.PausedWork, _ error) {
 	list, err := s.ListReceivers(ctx, &pb.ListReceiversRequest{})
 	for _, r := range list.GetReceivers() {
 		held = append(held, serve.PausedWork{Kind: "logout receiver", Name: r.Name, Waiting: new(uint32(r.Backlog))})

@@ -20,9 +20,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
 )
 
-// topic is the Gather topic for invalidations. A node that receives one refreshes its copy before using it again. The payload is the
+// invalidateTopic is the Gather topic for invalidations. A node that receives one refreshes its copy before using it again. The payload is the
 // index name.
-const topic = "suggest/confirm"
+const invalidateTopic = "suggest/confirm"
 
 // minCopyBytes is the minimum number of bytes charged for a copy, to account for the work of keeping it current.
 const minCopyBytes = 256 << 10
@@ -53,7 +53,7 @@ func New(env serve.Env, indexes *index.Set, memory int64) *Set {
 	s.closeCtx, s.cancel = context.WithCancel(context.Background())
 	s.loads = prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_suggest_loads_total", Help: "Indexes that this node has loaded as a whole."})
 
-	env.Node.HandleGather(topic, func(name []byte) ([]byte, error) {
+	env.Node.HandleGather(invalidateTopic, func(name []byte) ([]byte, error) {
 		if e := s.find(string(name)); e != nil && !inject.On(inject.IgnoreAnnouncement) {
 			e.invalidate()
 		}
@@ -81,7 +81,7 @@ func (s *Set) Cap() serve.Cap {
 // Invalidate invalidates an index on all nodes, so that they see all changes made before the call. If a node does not respond within
 // two seconds, it adds a warning to the client's response.
 func (s *Set) Invalidate(ctx context.Context, x index.Index) {
-	responses := s.node.Gather(ctx, topic, []byte(x.Name()))
+	responses := s.node.Gather(ctx, invalidateTopic, []byte(x.Name()))
 	var missing []string
 	for _, n := range s.node.Topology().Nodes {
 		if _, responded := responses[n.ID]; !responded && n.State != catalog.Removed {

@@ -170,7 +170,7 @@ func (f *follower) catchUp(ctx context.Context) error {
 	}
 
 	began := time.Now()
-	ends, err := f.locate(ctx)
+	ends, err := f.fetchAndReserve(ctx)
 	if err != nil {
 		return err
 	}
@@ -195,8 +195,8 @@ func (f *follower) catchUp(ctx context.Context) error {
 	return nil
 }
 
-// locate returns the positions of all partitions, and reserves the memory for their phrases and the rules.
-func (f *follower) locate(ctx context.Context) (Positions, error) {
+// fetchAndReserve returns the positions of all partitions, and reserves the memory for their phrases and the rules.
+func (f *follower) fetchAndReserve(ctx context.Context) (Positions, error) {
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
 
@@ -210,7 +210,7 @@ func (f *follower) locate(ctx context.Context) (Positions, error) {
 // load reads all phrases. Some may already include changes after the cursors. That is harmless, because catchUp then replays those
 // changes in order.
 func (f *follower) load(ctx context.Context) error {
-	starts, err := f.locate(ctx)
+	starts, err := f.fetchAndReserve(ctx)
 	if err != nil {
 		return err
 	}

@@ -56,11 +56,11 @@ func (s *Search) IsPartial() bool { return s.trees.Budget < 0 }
 func (s *Search) Reject(m Match) {
 	const bytesPerVisit = 8
 	s.trees.Budget -= len(m.Normalized) / bytesPerVisit
-	s.waste(1 + len(m.Normalized)/bytesPerVisit)
+	s.recordWaste(1 + len(m.Normalized)/bytesPerVisit)
 }
 
-// waste records visits to hidden or banned phrases. It requests a merge long before such phrases can use up the budget.
-func (s *Search) waste(visits int) {
+// recordWaste records visits to hidden or banned phrases. It requests a merge long before such phrases can use up the budget.
+func (s *Search) recordWaste(visits int) {
 	if s.wasted += visits; s.wasted > maxVisits/8 {
 		s.view.needsMerge.Store(true)
 	}
@@ -88,7 +88,7 @@ func (s *Search) Matches(words, sounds []*tree.Pattern) iter.Seq[Match] {
 		for m, ok := s.trees.Next(); ok; m, ok = s.trees.Next() {
 			l := &s.view.layers[m.Tag]
 			if l.isHidden(int(m.ID)) {
-				s.waste(1)
+				s.recordWaste(1)
 				continue
 			}
 

@@ -33,7 +33,7 @@ func TestFormKeepsMarksThatDistinguishLetters(t *testing.T) {
 	}
 }
 
-func TestStartsYieldsLeadingWordOrCharacterOffsets(t *testing.T) {
+func TestMatchOffsetsYieldsLeadingWordsOrCharacters(t *testing.T) {
 	for text, want := range map[string]string{
 		"a b c d e": "a b c d e|b c d e|c d e|d e", "xyz-123, ok": "xyz-123, ok|123, ok|ok", "o'neil": "o'neil", "🌱plants": "🌱plants|plants", "(a)": "(a)|a)",
 		"一二三四五六七八九": "一二三四五六七八九|二三四五六七八九|三四五六七八九|四五六七八九|五六七八九|六七八九|七八九|八九", "ガイド tv": "ガイド tv|イド tv|ド tv|tv",
@@ -67,7 +67,7 @@ func TestWordSetMatchesOnlyWholeWords(t *testing.T) {
 	}
 }
 
-func TestAddressesCardsAndPhoneNumbersLookPrivate(t *testing.T) {
+func TestMayContainPIIDetectsEmailCardAndPhoneNumbers(t *testing.T) {
 	for text, want := range map[string]bool{
 		"ann@example.com": true, "mail ann ＠ example.com": true, "4111 1111 1111 1111": true, "+1 (555) 010-9999": true, "٠١٢٣٤٥٦٧٨": true,
 		"555−123_4567": true, "iphone 15 pro 256": false, "1920x1080": false, "@nasa": false, "meet @ noon": false,

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestOldTokensAreValidAfterRestore(t *testing.T) {
+func TestSessionTokensRemainValidAfterRestore(t *testing.T) {
 	issued, err := shell.ClientFor(t).Sessions().Create(t.Context(), sessions.Login{UserID: "ann"})
 	if err != nil {
 		t.Fatal(err)

@@ -61,7 +61,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 
 			err := i.run(ctx, progressReader{file, progress})
 			if progress.Done(); err != nil {
-				return fmt.Errorf("the import has ended after line %d; run it again: %w", i.linesBefore, err)
+				return fmt.Errorf("the import has ended after line %d; run it again: %w", i.linesSent, err)
 			}
 			return i.report()
 		}),
@@ -78,8 +78,8 @@ type importer struct {
 	format string
 
 	lines            []string
-	bytes            int
-	linesBefore      int
+	batchBytes       int
+	linesSent        int
 	stored, rejected int
 }
 
@@ -109,8 +109,8 @@ func (i *importer) run(ctx context.Context, file io.Reader) error {
 		}
 
 		i.lines = append(i.lines, line)
-		i.bytes += len(line)
-		if isLast || i.bytes >= maxBatch || len(i.lines) == pb.MaxImportLines {
+		i.batchBytes += len(line)
+		if isLast || i.batchBytes >= maxBatch || len(i.lines) == pb.MaxImportLines {
 			if err := i.send(ctx); err != nil || isLast {
 				return err
 			}
@@ -120,19 +120,19 @@ func (i *importer) run(ctx context.Context, file io.Reader) error {
 
 func (i *importer) send(ctx context.Context) error {
 	const maxReportedErrors = 20
-	resp, err := i.api.Import(ctx, i.format, i.lines, i.linesBefore)
+	resp, err := i.api.Import(ctx, i.format, i.lines, i.linesSent)
 	if err != nil {
 		return err
 	}
 
 	for _, line := range resp.Rejected {
 		if i.rejected++; i.rejected <= maxReportedErrors {
-			i.c.Warnf("line %d is rejected: %s", i.linesBefore+int(line.Index)+1, line.Reason)
+			i.c.Warnf("line %d is rejected: %s", i.linesSent+int(line.Index)+1, line.Reason)
 		}
 	}
 
 	i.stored += int(resp.Stored)
-	i.lines, i.bytes, i.linesBefore = nil, 0, i.linesBefore+len(i.lines)
+	i.lines, i.batchBytes, i.linesSent = nil, 0, i.linesSent+len(i.lines)
 	return nil
 }
 

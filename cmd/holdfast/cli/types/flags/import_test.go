@@ -57,7 +57,7 @@ flags:
 	}
 }
 
-func TestSplitCanBeSetOnEmptyProject(t *testing.T) {
+func TestSplitAlgorithmCanBeSetOnEmptyProject(t *testing.T) {
 	p := newProject(t)
 	p.expect("split flagd-0.15", 0, "will use flagd-0.15")
 	p.expect("create f", 0, "f enabled")

@@ -15,9 +15,9 @@ import (
 
 // kind describes one kind of item, flags or segments, for the commands that exist for both.
 type kind struct {
-	name                  string
-	path, key, definition string // command path, sample key and sample definition for the examples in the help
-	filters, deletion     help   // extra options of the list and delete commands, respectively
+	name                       string
+	path, key, definition      string // command path, sample key and sample definition for the examples in the help
+	listOptions, deleteOptions help   // extra options of the list and delete commands, respectively
 
 	put     func(*flags.Flags, context.Context, *pb.PutRequest) (*pb.Item, error)
 	get     func(*flags.Flags, context.Context, string) (*pb.Item, error)
@@ -30,9 +30,9 @@ type kind struct {
 func flagKind() kind {
 	return kind{
 		name: "flag", path: "flag", key: "banner", definition: `{"state":"ENABLED","variants":{"red":"#f00","off":""},"defaultVariant":"red"}`,
-		filters:  help{"text": "only flags with this text in their key or description", "owner": "only flags of this owner", "state": "enabled, disabled or killed"},
-		deletion: liftHelp,
-		put:      (*flags.Flags).Put, get: (*flags.Flags).Get, delete: (*flags.Flags).Delete, revert: (*flags.Flags).Revert,
+		listOptions:   help{"text": "only flags with this text in their key or description", "owner": "only flags of this owner", "state": "enabled, disabled or killed"},
+		deleteOptions: liftHelp,
+		put:           (*flags.Flags).Put, get: (*flags.Flags).Get, delete: (*flags.Flags).Delete, revert: (*flags.Flags).Revert,
 		list: pb.FlagsClient.List, history: pb.FlagsClient.History,
 	}
 }
@@ -40,8 +40,8 @@ func flagKind() kind {
 func segmentKind() kind {
 	return kind{
 		name: "segment", path: "flag segment", key: "testers", definition: `{"keys":["ann","bob"]}`,
-		filters: help{"text": "only segments with this text in their key"},
-		put:     (*flags.Flags).PutSegment, get: (*flags.Flags).GetSegment, delete: (*flags.Flags).DeleteSegment, revert: (*flags.Flags).RevertSegment,
+		listOptions: help{"text": "only segments with this text in their key"},
+		put:         (*flags.Flags).PutSegment, get: (*flags.Flags).GetSegment, delete: (*flags.Flags).DeleteSegment, revert: (*flags.Flags).RevertSegment,
 		list: pb.FlagsClient.ListSegments, history: pb.FlagsClient.SegmentHistory,
 	}
 }
@@ -102,7 +102,7 @@ func (s *scope) list(k kind) *cobra.Command {
 			return err
 		}
 		return s.Print(resp, withPageHint(itemTable(k.name, resp.Items...), resp.NextPageToken))
-	}), req, k.filters, pageHelp)
+	}), req, k.listOptions, pageHelp)
 }
 
 func (s *scope) delete(k kind) *cobra.Command {
@@ -114,7 +114,7 @@ func (s *scope) delete(k kind) *cobra.Command {
 			return err
 		}
 		return s.printChanges(resp, false)
-	}), req, writeHelp, k.deletion)
+	}), req, writeHelp, k.deleteOptions)
 }
 
 var liftHelp = help{"lift": "also delete a killed flag; clients then use their own default"}
@@ -233,7 +233,7 @@ func (s *scope) explainAll() *cobra.Command {
 				t.Add(x.Key, x.Variant, x.Value, strings.TrimSpace(x.Reason+" "+x.ErrorCode), strings.TrimSuffix(fmt.Sprint(x.DecidedBy, " ", x.Position), " 0"))
 			}
 			return s.Print(resp, withPageHint(t, resp.NextPageToken))
-		}), req, explainHelp, pageHelp, help{"text": flagKind().filters["text"]})
+		}), req, explainHelp, pageHelp, help{"text": flagKind().listOptions["text"]})
 }
 
 func (s *scope) copies() *cobra.Command {

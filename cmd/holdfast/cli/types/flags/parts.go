@@ -61,7 +61,7 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyR
 
 	if req.DryRun {
 		w.add(p.changes())
-		return w.sum, nil
+		return w.combined, nil
 	}
 
 	progress := s.Progress("writing", int64(len(p.put)+len(p.remove)))
@@ -69,11 +69,11 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyR
 
 	switch err := w.write(ctx, p, progress.Add); {
 	case errors.Is(err, client.ErrInvalid): // do not wrap err: its line number refers to the part, not to the file
-		return nil, fmt.Errorf("a part was rejected after %d changes: %s", w.sum.Total, positionPattern.ReplaceAllString(err.Error(), ""))
+		return nil, fmt.Errorf("a part was rejected after %d changes: %s", w.combined.Total, positionPattern.ReplaceAllString(err.Error(), ""))
 	case err != nil:
-		return nil, fmt.Errorf("%w (%d changes were written; run the command again for the others)", err, w.sum.Total)
+		return nil, fmt.Errorf("%w (%d changes were written; run the command again for the others)", err, w.combined.Total)
 	}
-	return w.sum, nil
+	return w.combined, nil
 }
 
 // fetchSet downloads the current flag set. A set that does not exist is returned as an empty set.
@@ -190,9 +190,9 @@ func (p *plan) changes() *pb.WriteResponse {
 
 // partWriter executes a plan as a series of requests, and combines their responses.
 type partWriter struct {
-	flags *flags.Flags
-	req   *pb.ApplyRequest
-	sum   *pb.WriteResponse // the combined response so far
+	flags    *flags.Flags
+	req      *pb.ApplyRequest
+	combined *pb.WriteResponse // the combined response so far
 }
 
 // write sends the puts in parts of about partBytes, and then the deletions one by one. After each request, it calls onProgress
@@ -234,7 +234,7 @@ func (w *partWriter) write(ctx context.Context, p *plan, onProgress func(int64))
 func (w *partWriter) put(ctx context.Context, items ...*eval.Item) error {
 	req := &pb.ApplyRequest{Document: string(setOf(0, items).Document()), Reason: w.req.Reason, DryRun: w.req.DryRun}
 	if w.req.Revision != nil {
-		req.Revision = &w.sum.Revision
+		req.Revision = &w.combined.Revision
 	}
 
 	resp, err := w.flags.Apply(ctx, req)
@@ -245,7 +245,7 @@ func (w *partWriter) put(ctx context.Context, items ...*eval.Item) error {
 }
 
 func (w *partWriter) add(resp *pb.WriteResponse) {
-	w.sum.Revision = resp.Revision
-	w.sum.Total += resp.Total
-	w.sum.Changes = append(w.sum.Changes, resp.Changes[:min(len(resp.Changes), maxListedChanges-len(w.sum.Changes))]...)
+	w.combined.Revision = resp.Revision
+	w.combined.Total += resp.Total
+	w.combined.Changes = append(w.combined.Changes, resp.Changes[:min(len(resp.Changes), maxListedChanges-len(w.combined.Changes))]...)
 }

@@ -122,7 +122,7 @@ func printDecision(c *cli.CLI, resp *pb.CheckResponse) error {
 
 	for _, l := range resp.Limits {
 		t.Add(decisionText(l.Denied, l.Shadow), l.PolicyName, l.Scope, strconv.Itoa(int(l.RemainingQuota)), limitText(l.Limit, l.Window, l.Calendar, l.Concurrency),
-			cli.FormatTimeUntil(l.ResetTime), secondsText(l.RetryAfter))
+			cli.FormatTimeUntil(l.ResetTime), retryAfterText(l.RetryAfter))
 	}
 
 	if len(resp.Limits) == 0 {
@@ -135,7 +135,7 @@ func printDecision(c *cli.CLI, resp *pb.CheckResponse) error {
 		if policy == "" {
 			policy = "(none applies)"
 		}
-		t.Add(decisionText(!resp.Allowed, false), policy, "", remaining, "", "", secondsText(resp.RetryAfter))
+		t.Add(decisionText(!resp.Allowed, false), policy, "", remaining, "", "", retryAfterText(resp.RetryAfter))
 	}
 
 	if err := c.Print(resp, t); err != nil {
@@ -160,8 +160,8 @@ func limitText(quota uint32, window float64, calendar string, concurrency bool) 
 	return fmt.Sprintf("%d per %s", quota, cli.FormatDuration(time.Duration(window*float64(time.Second))))
 }
 
-// secondsText formats a retry delay given in seconds. A negative delay means that a retry can never succeed.
-func secondsText(s float64) string {
+// retryAfterText formats a retry delay given in seconds. A negative delay means that a retry can never succeed.
+func retryAfterText(s float64) string {
 	switch {
 	case s < 0:
 		return "never"

@@ -262,11 +262,11 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 			setIfGiven(cmd.Flags().Changed("priority"), &req.Priority, &priority)
 
 			var err error
-			if req.EffectiveFrom, err = timeFlag("from", from); err != nil {
+			if req.EffectiveFrom, err = parseTimeFlag("from", from); err != nil {
 				return err
 			}
 
-			if req.EffectiveTo, err = timeFlag("to", to); err != nil {
+			if req.EffectiveTo, err = parseTimeFlag("to", to); err != nil {
 				return err
 			}
 
@@ -293,8 +293,8 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// timeFlag parses the value of a time flag. It returns nil for an empty value.
-func timeFlag(name, value string) (*timestamppb.Timestamp, error) {
+// parseTimeFlag parses the value of a time flag. It returns nil for an empty value.
+func parseTimeFlag(name, value string) (*timestamppb.Timestamp, error) {
 	if value == "" {
 		return nil, nil
 	}

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestTopListsClientsWithoutControlCharacters(t *testing.T) {
+func TestTopEscapesControlCharactersInClientIDs(t *testing.T) {
 	shell.Must(t, "policy", "create", "--name", "tight", "--algorithm", "fixed_window", "--rate", "1", "--calendar", "year")
 	for _, client := range []string{"tom", "tom", "\x1b[2J"} {
 		shell.Run(t, "limit", "check", client, "--policy", "tight", "--weight", "2")

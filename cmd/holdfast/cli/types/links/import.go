@@ -101,11 +101,11 @@ func readFile(name string, r io.Reader) ([]byte, error) {
 
 // importer sends links in batches. Its exported fields form the report that is printed at the end.
 type importer struct {
-	links   *links.Links
-	domain  *string                            // --domain, or nil to keep the domains in the file
-	user    string                             // --user
-	folders map[string]string                  // the path prefix of each domain's base URL, keyed by domain
-	planned map[[2]string]*links.CreateRequest // in a dry run, the links that would be created, keyed by domain and code
+	links        *links.Links
+	domain       *string                            // --domain, or nil to keep the domains in the file
+	user         string                             // --user
+	pathPrefixes map[string]string                  // the path prefix of each domain's base URL, keyed by domain
+	planned      map[[2]string]*links.CreateRequest // in a dry run, the links that would be created, keyed by domain and code
 
 	DryRun         bool       `json:"dry_run"`
 	RandomCodes    int        `json:"random_codes"` // number of imported links that have no short code in the file
@@ -132,7 +132,7 @@ type item struct {
 
 func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress) error {
 	defer progress.Done()
-	im.folders = make(map[string]string)
+	im.pathPrefixes = make(map[string]string)
 	im.planned = make(map[[2]string]*links.CreateRequest)
 
 	for d, err := range im.links.Domains().List(ctx) {
@@ -140,9 +140,9 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 			return err
 		}
 		if d.GetDefault() {
-			im.folders[""] = d.Folder()
+			im.pathPrefixes[""] = d.Folder()
 		}
-		im.folders[d.GetName()] = d.Folder()
+		im.pathPrefixes[d.GetName()] = d.Folder()
 	}
 
 	var batch []*item
@@ -157,7 +157,7 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 		if r.Err == nil && r.Link != nil {
 			r.Err = im.prepare(r.Link)
 			if r.CodeIsPath {
-				r.Link.Alias = strings.TrimPrefix(r.Link.Alias, im.folders[r.Link.Domain])
+				r.Link.Alias = strings.TrimPrefix(r.Link.Alias, im.pathPrefixes[r.Link.Domain])
 			}
 		}
 
@@ -191,14 +191,16 @@ func (im *importer) prepare(l *links.CreateRequest) error {
 	switch {
 	case l.SizeVT() > batchBytes:
 		return errors.New("the link is larger than 1 MiB")
-	case l.Reuse && (isInactive || protected(l) || l.MaxClicks != nil):
+	case l.Reuse && (isInactive || hasPassword(l) || l.MaxClicks != nil):
 		return errors.New("a link that is off or has a password or max_clicks needs a short code, so that it is not imported twice")
 	}
 	return nil
 }
 
-// protected reports whether a link has a password or a password hash.
-func protected(l *links.CreateRequest) bool { return l.Password != "" || l.Imported.PasswordHash != "" }
+// hasPassword reports whether a link has a password or a password hash.
+func hasPassword(l *links.CreateRequest) bool {
+	return l.Password != "" || l.Imported.PasswordHash != ""
+}
 
 // flush imports a batch and adds it to the report.
 func (im *importer) flush(ctx context.Context, batch []*item) error {
@@ -213,7 +215,7 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 	lookups.SetLimit(parallelLookups)
 
 	for _, it := range batch {
-		if it.taken && im.planned[addressOf(it.Link)] == nil {
+		if it.taken && im.planned[domainAndCode(it.Link)] == nil {
 			lookups.Go(func() error { return im.compareWithExisting(ctx, it) })
 		}
 	}
@@ -244,7 +246,7 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 	return nil
 }
 
-func addressOf(l *links.CreateRequest) [2]string { return [2]string{l.Domain, l.Alias} }
+func domainAndCode(l *links.CreateRequest) [2]string { return [2]string{l.Domain, l.Alias} }
 
 // detectDuplicates marks the links whose short code already appears on an earlier line of the file. It is needed only in a dry run,
 // which creates nothing, so the server cannot detect these conflicts.
@@ -254,10 +256,10 @@ func (im *importer) detectDuplicates(batch []*item) {
 			continue
 		}
 
-		first := im.planned[addressOf(it.Link)]
+		first := im.planned[domainAndCode(it.Link)]
 		if first == nil {
 			if it.created {
-				im.planned[addressOf(it.Link)] = it.Link
+				im.planned[domainAndCode(it.Link)] = it.Link
 			}
 			continue
 		}
@@ -265,7 +267,7 @@ func (im *importer) detectDuplicates(batch []*item) {
 		it.created = false
 		it.taken = true
 		it.Err = nil
-		if first.LongUrl != it.Link.LongUrl || first.UserId != it.Link.UserId || protected(first) != protected(it.Link) {
+		if first.LongUrl != it.Link.LongUrl || first.UserId != it.Link.UserId || hasPassword(first) != hasPassword(it.Link) {
 			it.Err = errTaken
 		}
 	}
@@ -333,7 +335,7 @@ func (im *importer) compareWithExisting(ctx context.Context, it *item) error {
 		return err
 	}
 
-	if !sameTarget(old.LongUrl, it.Link.LongUrl) || old.UserId != it.Link.UserId || old.HasPassword != protected(it.Link) {
+	if !sameTarget(old.LongUrl, it.Link.LongUrl) || old.UserId != it.Link.UserId || old.HasPassword != hasPassword(it.Link) {
 		it.Err = errTaken
 		return nil
 	}

@@ -107,7 +107,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "delete CODE", Short: "Delete a short link; its code can be used again", Example: "  holdfast link delete home",
 			Method: service + "Delete", Args: code, Flags: flags{"domain": domainHelp},
 		},
-		deleteStatsVerb(),
+		deleteStatsCommand(),
 	)
 
 	cmd.AddCommand(newQR(c), newStats(c), newTop(c), newImport(c), newExport(c), newErase(c), newDomain(c))

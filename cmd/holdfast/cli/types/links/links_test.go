@@ -142,7 +142,7 @@ func TestQRFormatFollowsFileExtension(t *testing.T) {
 	}
 }
 
-func TestImportWarnsOfMissingPages(t *testing.T) {
+func TestImportWarnsAboutIncompletePaginatedExport(t *testing.T) {
 	const (
 		shlink = `{"shortUrls":{"data":[{"shortCode":"page%d","longUrl":"https://example.com/"}],"pagination":{"totalItems":2}}}`
 		yourls = `{"links":{"link_1":{"shorturl":"https://s.example/page3","url":"https://example.com/"}},"stats":{"total_links":"7"}}`

@@ -49,7 +49,7 @@ func yamlToJSON(b []byte) ([]byte, error) {
 		return nil, errors.New("it has more than one document; put the tasks into one list")
 	}
 
-	keepDates(&document)
+	keepDatesAsStrings(&document)
 	var v any
 	if err := document.Decode(&v); err != nil {
 		return nil, err
@@ -57,12 +57,12 @@ func yamlToJSON(b []byte) ([]byte, error) {
 	return json.Marshal(v)
 }
 
-// keepDates retags YAML timestamps as strings. Otherwise a date such as 2026-01-31 in a payload would become 2026-01-31T00:00:00Z.
-func keepDates(n *yaml.Node) {
+// keepDatesAsStrings retags YAML timestamps as strings. Otherwise a date such as 2026-01-31 in a payload would become 2026-01-31T00:00:00Z.
+func keepDatesAsStrings(n *yaml.Node) {
 	if n.Tag == "!!timestamp" {
 		n.Tag = "!!str"
 	}
 	for _, child := range n.Content {
-		keepDates(child)
+		keepDatesAsStrings(child)
 	}
 }

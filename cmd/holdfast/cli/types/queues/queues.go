@@ -67,7 +67,7 @@ func newGroup(c *cli.CLI, use, short string, commands ...cli.RPCCommand) *cobra.
 
 // New returns the command "queue".
 func New(c *cli.CLI) *cobra.Command {
-	cmd := newGroup(c, "queue", "Task queues, dead letters, workflows and recurring tasks", append(taskVerbs(), queueVerbs()...)...)
+	cmd := newGroup(c, "queue", "Task queues, dead letters, workflows and recurring tasks", append(taskCommands(), queueCommands()...)...)
 	cmd.AddCommand(newBatch(c), newComplete(c), newRedrive(c), newDiscard(c), newJob(c), newWorkflow(c), newCron(c), newSchedule(c))
 
 	cmd.Example = `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
@@ -77,7 +77,7 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-func queueVerbs() []cli.RPCCommand {
+func queueCommands() []cli.RPCCommand {
 	queue, details := []string{"queue"}, tableOf(queueTable)
 	oneType := flags{"type": "only this type of tasks"}
 	return []cli.RPCCommand{

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func taskVerbs() []cli.RPCCommand {
+func taskCommands() []cli.RPCCommand {
 	id := []string{"task_id"}
 	lease := []string{"task_id", "lease_token"}
 	outcome := []string{"task_id", "state", "run_at"}

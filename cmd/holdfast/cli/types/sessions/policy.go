@@ -38,12 +38,12 @@ func policyTable(list []*pb.SessionPolicy) *cli.Table {
 		if n == 0 {
 			return "any"
 		}
-		return count(n)
+		return formatUint(n)
 	}
 
 	for _, p := range list {
 		t.Add(p.Type, durationText(p.IdleTimeout), durationText(p.AbsoluteTimeout), durationText(p.RefreshTimeout), durationText(p.RefreshGrace), limitText(p.MaxSessions), limitText(p.MaxDevices), p.OnLimit,
-			p.IpBinding, p.OnNetworkChange, p.OnTwoNetworks, p.OnDeviceChange, count(p.Burst), p.OnBurst, count(p.Revision))
+			p.IpBinding, p.OnNetworkChange, p.OnTwoNetworks, p.OnDeviceChange, formatUint(p.Burst), p.OnBurst, formatUint(p.Revision))
 	}
 	return t
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// endSessions calls f, which revokes sessions, and prints the number of revoked sessions.
-func endSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) (*pb.RevokedSessions, error)) error {
+// revokeAndPrint calls f, which revokes sessions, and prints the number of revoked sessions.
+func revokeAndPrint(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) (*pb.RevokedSessions, error)) error {
 	return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 		resp, err := f(ctx, s)
 		if err != nil {
@@ -23,18 +23,18 @@ func endSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.Sess
 		}
 
 		t := &cli.Table{Header: []string{"sessions ended"}}
-		t.Add(count(resp.Revoked))
+		t.Add(formatUint(resp.Revoked))
 		return c.Print(resp, t)
 	})
 }
 
-func count[T uint32 | uint64](n T) string { return strconv.FormatUint(uint64(n), 10) }
+func formatUint[T uint32 | uint64](n T) string { return strconv.FormatUint(uint64(n), 10) }
 
 func newRevoke(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "revoke SESSION", Short: "End a session", Example: "  holdfast session revoke ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
+			return revokeAndPrint(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
 				return s.Revoke(ctx, &pb.RevokeSessionRequest{SessionId: args[0]})
 			})
 		},
@@ -70,7 +70,7 @@ func newRevokeUser(c *cli.CLI) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.UserId = args[0]
-			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
+			return revokeAndPrint(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
 				return s.RevokeUser(ctx, req)
 			})
 		},
@@ -86,7 +86,7 @@ func newEraseUser(c *cli.CLI) *cobra.Command {
 		Use: "erase-user USER", Aliases: []string{"erase"}, Short: "End a user's sessions and delete all their data, including the history (GDPR)",
 		Example: "  holdfast session erase-user ann", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
+			return revokeAndPrint(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
 				return s.EraseUser(ctx, &pb.EraseUserRequest{UserId: args[0]})
 			})
 		},
@@ -207,6 +207,6 @@ func runSweep(c *cli.CLI, req *pb.RevokeMatchingRequest, step func(*pb.RevokeMat
 	}
 
 	t := &cli.Table{Header: []string{"scanned", "matched", "ended"}}
-	t.Add(count(total.Scanned), count(total.Matched), count(total.Revoked))
+	t.Add(formatUint(total.Scanned), formatUint(total.Matched), formatUint(total.Revoked))
 	return c.PrintValue(total, t)
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
+func TestSweepRevokesOnlySessionsThatMeetAllConditions(t *testing.T) {
 	phone := logIn(t, "create", "sweep-a", "--device", "os=SweepOS 7", "--ip", "198.51.100.9", "--type", "mobile")
 	laptop := logIn(t, "create", "sweep-b", "--device", "os=SweepOS 7", "--ip", "203.0.113.9")
 

@@ -196,7 +196,7 @@ func printTokens(c *cli.CLI, resp *pb.SessionTokens) error {
 	}
 
 	if resp.Evicted > 0 {
-		t.Add("evicted sessions", count(resp.Evicted))
+		t.Add("evicted sessions", formatUint(resp.Evicted))
 	}
 	return c.Print(resp, t)
 }
@@ -228,11 +228,11 @@ func newValidate(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	originFlags(cmd, &req.Ip, &device)
+	addOriginFlags(cmd, &req.Ip, &device)
 	return cmd
 }
 
-func originFlags(cmd *cobra.Command, ip *string, device *[]string) {
+func addOriginFlags(cmd *cobra.Command, ip *string, device *[]string) {
 	cmd.Flags().StringVar(ip, "ip", "", "IP address from which the token was presented")
 	cmd.Flags().StringArrayVar(device, "device", nil, "NAME=VALUE of the device on which it was presented")
 }
@@ -289,7 +289,7 @@ stolen, and the session ends.`,
 		},
 	}
 
-	originFlags(cmd, &req.Ip, &device)
+	addOriginFlags(cmd, &req.Ip, &device)
 	return cmd
 }
 
@@ -320,7 +320,7 @@ func newRotate(c *cli.CLI) *cobra.Command {
 	}
 
 	cmd.Flags().BoolVar(&req.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag, and adopt --ip and --device")
-	originFlags(cmd, &req.Ip, &device)
+	addOriginFlags(cmd, &req.Ip, &device)
 	return cmd
 }
 
@@ -335,7 +335,7 @@ func newLogout(c *cli.CLI) *cobra.Command {
 			if req.Token, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) { return s.Logout(ctx, req) })
+			return revokeAndPrint(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) { return s.Logout(ctx, req) })
 		},
 	}
 

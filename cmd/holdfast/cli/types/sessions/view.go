@@ -201,7 +201,7 @@ func attributesTable(resp *pb.SetAttributesResponse) *cli.Table {
 	}
 
 	t.Add()
-	t.Add("version " + count(resp.Version))
+	t.Add("version " + formatUint(resp.Version))
 	return t
 }
 

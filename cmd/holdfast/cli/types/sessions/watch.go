@@ -81,7 +81,7 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 func printEvent(c *cli.CLI, e *sessions.Event) error {
 	if c.Format == "table" {
 		at := e.At.UTC().Format("2006-01-02T15:04:05.000Z")
-		return printEventLine(c.Stdout, at, string(e.Kind), e.Reason, e.SessionID, count(e.Shard), strconv.Quote(e.UserID))
+		return printEventLine(c.Stdout, at, string(e.Kind), e.Reason, e.SessionID, formatUint(e.Shard), strconv.Quote(e.UserID))
 	}
 
 	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(&pb.SessionEvent{
@@ -91,12 +91,12 @@ func printEvent(c *cli.CLI, e *sessions.Event) error {
 		return err
 	}
 
-	all := map[string]json.RawMessage{"shard": json.RawMessage(count(e.Shard))}
+	all := map[string]json.RawMessage{"shard": json.RawMessage(formatUint(e.Shard))}
 	if err := json.Unmarshal(text, &all); err != nil {
 		return err
 	}
 
-	all["index"] = json.RawMessage(count(e.Index)) // protojson encodes it as a string
+	all["index"] = json.RawMessage(formatUint(e.Index)) // protojson encodes it as a string
 	if text, err = json.Marshal(all); err != nil {
 		return err
 	}

@@ -49,7 +49,7 @@ func (m *Machine) fractional(n *node) any {
 
 	var total int64
 	for _, share := range shares {
-		_, weight, ok := m.share(share)
+		_, weight, ok := m.parseShare(share)
 		if total += weight; !ok || total > maxTotalWeight {
 			if m.tracing() {
 				m.Trace.Addf("fractional cannot use the share %s", Describe(share))
@@ -61,7 +61,7 @@ func (m *Machine) fractional(n *node) any {
 	bucket := scale(hash, total)
 	end := int64(0)
 	for _, share := range shares {
-		variant, weight, _ := m.share(share)
+		variant, weight, _ := m.parseShare(share)
 		if end += weight; bucket < end {
 			if m.tracing() {
 				m.Trace.Addf("fractional puts the context in bucket %d of %d; %s has buckets %d to %d", bucket, total, Describe(variant), end-weight, end-1)
@@ -94,8 +94,8 @@ func (m *Machine) splitArguments(n *node) (hash uint32, shares []any, ok bool) {
 	return hash, args[1:], ok
 }
 
-// share parses one [variant, weight] pair of a fractional. A missing weight is 1, and a negative one is 0.
-func (m *Machine) share(v any) (variant any, weight int64, ok bool) {
+// parseShare parses one [variant, weight] pair of a fractional. A missing weight is 1, and a negative one is 0.
+func (m *Machine) parseShare(v any) (variant any, weight int64, ok bool) {
 	pair, _ := v.([]any)
 	if len(pair) == 0 {
 		return nil, 0, false
@@ -121,7 +121,7 @@ func checkShares(args []node, pointer string) error {
 		if _, isShare := arg.value.([]any); arg.op != nil || (i == 0 && !isShare) {
 			continue
 		}
-		_, weight, ok := m.share(arg.value)
+		_, weight, ok := m.parseShare(arg.value)
 		if total += weight; !ok || total > maxTotalWeight {
 			return jsonvalue.Errorf(jsonvalue.Element(pointer, i), "must be [variant, weight]; weights are whole numbers that add up to at most %d", maxTotalWeight)
 		}

@@ -203,7 +203,7 @@ func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
 		R: bytes.NewReader(data), ImageFormat: format, Sources: imagemeta.EXIF,
 		HandleTag: func(tag imagemeta.TagInfo) error {
 			if slices.Contains(wanted, tag.Tag) {
-				tags["exif."+tag.Tag] = printable(fmt.Sprint(tag.Value), maxValue)
+				tags["exif."+tag.Tag] = sanitizeText(fmt.Sprint(tag.Value), maxValue)
 			}
 			return nil
 		},

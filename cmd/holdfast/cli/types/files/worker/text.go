@@ -21,16 +21,16 @@ import (
 )
 
 const (
-	// maxText is the maximum number of bytes of a document's text that are indexed.
-	maxText = 16 << 20
-	// Only words of at least minWord characters and at most maxWord bytes are indexed.
-	minWord, maxWord = 2, 64
+	// maxTextBytes is the maximum number of bytes of a document's text that are indexed.
+	maxTextBytes = 16 << 20
+	// Only words of at least minWordRunes characters and at most maxWordBytes bytes are indexed.
+	minWordRunes, maxWordBytes = 2, 64
 )
 
 // extractWords implements the "text" processing step. It reports a document's most frequent words for the search index.
 func extractWords(ctx context.Context, j *job) (*files.Report, error) {
 	if j.file.ContentType != "application/pdf" {
-		text, err := j.read(ctx, maxText)
+		text, err := j.read(ctx, maxTextBytes)
 		return &files.Report{State: pb.Done, Words: frequentWords(decodeText(text))}, err
 	}
 
@@ -41,7 +41,7 @@ func extractWords(ctx context.Context, j *job) (*files.Report, error) {
 		return nil, err
 	}
 
-	text, err := j.execute(ctx, maxText, "pdftotext", "-enc", "UTF-8", inputName, "-")
+	text, err := j.execute(ctx, maxTextBytes, "pdftotext", "-enc", "UTF-8", inputName, "-")
 	if err != nil {
 		return newReport(pb.Failed, "%v", err), nil
 	}
@@ -52,7 +52,7 @@ func extractWords(ctx context.Context, j *job) (*files.Report, error) {
 func decodeText(data []byte) string {
 	fallback := charmap.Windows1252.NewDecoder()
 	invalid := len(data) - len(bytes.ToValidUTF8(data, nil))
-	if endsMidRune := len(data) == maxText && invalid < utf8.UTFMax; invalid == 0 || endsMidRune {
+	if endsMidRune := len(data) == maxTextBytes && invalid < utf8.UTFMax; invalid == 0 || endsMidRune {
 		fallback = encoding.Nop.NewDecoder()
 	}
 
@@ -75,7 +75,7 @@ func frequentWords(text string) []string {
 	counts := make(map[string]int)
 	isSeparator := func(r rune) bool { return !unicode.In(r, unicode.Letter, unicode.Mark, unicode.Digit) }
 	for word := range strings.FieldsFuncSeq(strings.ToLower(text), isSeparator) {
-		if len(word) <= maxWord && utf8.RuneCountInString(word) >= minWord {
+		if len(word) <= maxWordBytes && utf8.RuneCountInString(word) >= minWordRunes {
 			counts[word]++
 		}
 	}

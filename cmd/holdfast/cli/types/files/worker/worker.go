@@ -126,13 +126,13 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 
 // newReport returns a report with the given state and a formatted reason.
 func newReport(state, format string, args ...any) *files.Report {
-	return &files.Report{State: state, Reason: printable(fmt.Sprintf(format, args...), maxReason)}
+	return &files.Report{State: state, Reason: sanitizeText(fmt.Sprintf(format, args...), maxReason)}
 }
 
 const maxReason = 300 // bytes
 
-// printable sanitizes text from a file or an external tool: it removes control characters and invalid UTF-8, and truncates the text.
-func printable(text string, limit int) string {
+// sanitizeText sanitizes text from a file or an external tool: it removes control characters and invalid UTF-8, and truncates the text.
+func sanitizeText(text string, limit int) string {
 	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' || r == '\x7f' }), " ")
 	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
 }

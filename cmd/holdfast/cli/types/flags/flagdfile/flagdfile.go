@@ -82,7 +82,7 @@ func Adapt(text []byte, o Options) File {
 }
 
 func (a *adapter) warnf(n *node, format string, args ...any) {
-	line, _ := slices.BinarySearch(a.lineEnds, skipSeparators(a.Text, n.lead))
+	line, _ := slices.BinarySearch(a.lineEnds, skipSeparators(a.Text, n.prefixStart))
 	a.Warnings = append(a.Warnings, Warning{line + 1, fmt.Sprintf(format, args...)})
 }
 

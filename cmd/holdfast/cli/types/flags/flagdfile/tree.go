@@ -12,12 +12,12 @@ type node struct {
 	token    json.Token // the value itself, or its opening bracket
 	children []*node
 	// text[start:end] is the value. text[prefixStart:start] holds the preceding comma and the key, if any.
-	lead, start, end int
+	prefixStart, start, end int
 }
 
 // parseNode parses the next value from d, which must be a decoder of text. The text must be valid JSON.
 func parseNode(d *json.Decoder, text []byte, isMember bool) *node {
-	n := &node{lead: int(d.InputOffset())}
+	n := &node{prefixStart: int(d.InputOffset())}
 	if isMember {
 		key, _ := d.Token()
 		n.key, _ = key.(string)
@@ -62,11 +62,11 @@ func (n *node) remove(text []byte, unwanted func(*node) bool) {
 		if !unwanted(c) {
 			return false
 		}
-		overwrite(text[c.lead:c.end], "")
+		overwrite(text[c.prefixStart:c.end], "")
 		return true
 	})
 	if len(n.children) > 0 { // remove any comma in front of what is now the first child
-		lead := n.children[0].lead
+		lead := n.children[0].prefixStart
 		overwrite(text[lead:skipSeparators(text, lead)], "")
 	}
 }

@@ -52,15 +52,15 @@ var errStopped = errors.New("the caller has stopped reading")
 
 type jsonReader struct {
 	*json.Decoder
-	data  []byte
-	found emitFunc
+	data []byte
+	emit emitFunc
 	// listed counts the links in the file, and total is the number that the exporting service says it has.
 	listed, total int64
 }
 
 // readJSON reads one JSON document or several concatenated ones, such as the pages of a paginated API response.
 func readJSON(data []byte, emit emitFunc) {
-	r := &jsonReader{Decoder: json.NewDecoder(bytes.NewReader(data)), data: data, found: emit}
+	r := &jsonReader{Decoder: json.NewDecoder(bytes.NewReader(data)), data: data, emit: emit}
 	for r.next() < len(data) {
 		if err := r.readDocument(true); errors.Is(err, errStopped) {
 			return
@@ -102,7 +102,7 @@ func (r *jsonReader) readDocument(outermost bool) error {
 		}
 		return r.Decode(new(json.RawMessage))
 	})
-	if err == nil && !isWrapper && !r.found(start, jsonRecord(r.data[start:r.InputOffset()])) {
+	if err == nil && !isWrapper && !r.emit(start, jsonRecord(r.data[start:r.InputOffset()])) {
 		return errStopped
 	}
 
@@ -160,7 +160,7 @@ func (r *jsonReader) readLink(json.Token) error {
 	start := r.next()
 	var raw json.RawMessage
 	err := r.Decode(&raw)
-	if err == nil && !r.found(start, jsonRecord(raw)) {
+	if err == nil && !r.emit(start, jsonRecord(raw)) {
 		return errStopped
 	}
 	return err
