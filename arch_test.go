@@ -26,8 +26,8 @@ var sdkExceptions = map[string]string{
 	"client/admin/backup": "it writes the format of backups",
 }
 
-// listsOfTypes lists the packages that belong to no data type but may import all of them. The value is the reason.
-var listsOfTypes = map[string]string{
+// importersOfAllTypes lists the packages that belong to no data type but may import all of them. The value is the reason.
+var importersOfAllTypes = map[string]string{
 	"cmd/holdfast":                "it lists the commands",
 	"cmd/holdfast/demo":           "it shows all data types",
 	"client":                      "it has a method for each data type",
@@ -120,7 +120,7 @@ func forbidden(from, to string) string {
 	toType := dataTypeOf(to)
 
 	// Cluster tests and examples may use any data type. That does not extend to the test models of individual data types.
-	usesAnyType := fromType == "" && (within(from, "cluster-tests", "examples") || listsOfTypes[from] != "")
+	usesAnyType := fromType == "" && (within(from, "cluster-tests", "examples") || importersOfAllTypes[from] != "")
 	otherType := toType != "" && toType != fromType && !usesAnyType
 	switch {
 	case layerOf(to) < layerOf(from):
@@ -177,14 +177,14 @@ var pureLeaves = []string{"storage/kv", "storage/wire", "internal/inject", "inte
 // maxLines limits the length of a file. Blank lines are not counted, so that authors can use them freely to structure code.
 const maxLines = 600
 
-// vague lists forbidden package names, which do not say what a package is for.
-var vague = []string{"util", "utils", "common", "helper", "helpers", "misc", "base", "shared"}
+// vaguePackageNames lists forbidden package names, which do not say what a package is for.
+var vaguePackageNames = []string{"util", "utils", "common", "helper", "helpers", "misc", "base", "shared"}
 
 func checkShape(f *file) (problems []string) {
 	if f.lineCount > maxLines && !f.generated() {
 		problems = append(problems, fmt.Sprintf("%s has %d lines that are not blank, at most %d are allowed: split it", f.path, f.lineCount, maxLines))
 	}
-	if slices.Contains(vague, f.code.Name.Name) {
+	if slices.Contains(vaguePackageNames, f.code.Name.Name) {
 		problems = append(problems, fmt.Sprintf("%s: the name of package %s does not say what it is for", f.path, f.code.Name.Name))
 	}
 	return problems
@@ -226,8 +226,8 @@ var rules = map[string]func(*file) []string{
 	"imports": checkImports, "shape": checkShape,
 }
 
-// isForeign reports whether a folder should be skipped because it is hidden or contains build output, dependencies or test data.
-func isForeign(folder string) bool {
+// isSkippedFolder reports whether a folder should be skipped because it is hidden or contains build output, dependencies or test data.
+func isSkippedFolder(folder string) bool {
 	isHidden := folder != "." && strings.HasPrefix(folder, ".")
 	return isHidden || slices.Contains([]string{"bin", "dist", "node_modules", "testdata"}, folder)
 }
@@ -238,7 +238,7 @@ func sourceFiles(t *testing.T) (files []*file) {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && isForeign(d.Name()):
+		case d.IsDir() && isSkippedFolder(d.Name()):
 			return fs.SkipDir
 		case d.IsDir() || !strings.HasSuffix(name, ".go") || !strings.ContainsRune(filepath.ToSlash(name), '/'):
 			return nil
@@ -312,11 +312,11 @@ func TestCheckFoldersReportsTooManyEntries(t *testing.T) {
 	}
 }
 
-// places holds the positions of all parsed files. Type checking requires the files of a package to share one file set.
-var places = token.NewFileSet()
+// fileSet holds the positions of all parsed files. Type checking requires the files of a package to share one file set.
+var fileSet = token.NewFileSet()
 
 func parse(name, text string) (*file, error) {
-	code, err := parser.ParseFile(places, name, text, parser.ParseComments)
+	code, err := parser.ParseFile(fileSet, name, text, parser.ParseComments)
 	return &file{path: name, test: strings.HasSuffix(name, "_test.go"), code: code, lineCount: nonBlankLines(text)}, err
 }
 

@@ -21,7 +21,7 @@ func filesWith(t *testing.T, extensions ...string) map[string]string {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && isForeign(d.Name()):
+		case d.IsDir() && isSkippedFolder(d.Name()):
 			return fs.SkipDir
 		case d.IsDir() || !slices.Contains(extensions, filepath.Ext(name)):
 			return nil

@@ -14,17 +14,17 @@ import (
 	"testing"
 )
 
-// pure is the allowlist of external packages that state machines may import. Most nondeterminism enters through an import,
+// allowedImports is the allowlist of external packages that state machines may import. Most nondeterminism enters through an import,
 // such as time, maps, unicode or math/rand, so every unlisted package is rejected.
-var pure = strings.Fields(`bytes cmp crypto/sha256 crypto/subtle encoding/binary encoding/hex encoding/json errors fmt hash/crc32 io iter math
+var allowedImports = strings.Fields(`bytes cmp crypto/sha256 crypto/subtle encoding/binary encoding/hex encoding/json errors fmt hash/crc32 io iter math
 	math/bits slices sort strconv strings unicode/utf8 github.com/zeebo/xxh3 google.golang.org/protobuf/encoding/protowire
 	google.golang.org/protobuf/proto google.golang.org/protobuf/reflect/protoreflect google.golang.org/protobuf/types/known/timestamppb`)
 
-// publishes is the only state machine file that may import sync/atomic, which it needs to publish the applied log position to
+// fileAllowedAtomics is the only state machine file that may import sync/atomic, which it needs to publish the applied log position to
 // other goroutines.
-const publishes = "fsm/machine.go"
+const fileAllowedAtomics = "fsm/machine.go"
 
-const usesTables = "it uses the tables of Unicode, which change with the version of Go"
+const unicodeTablesReason = "it uses the tables of Unicode, which change with the version of Go"
 
 // impureNames lists the identifiers that state machines must not use even though their package is on the allowlist.
 var impureNames = []struct {
@@ -33,8 +33,8 @@ var impureNames = []struct {
 	why      string
 }{
 	{"math", regexp.MustCompile(`^([^M]|Max$|Min$|Mod)`), "its results can differ between processors; only constants such as MaxInt64 are safe"},
-	{"strings bytes", regexp.MustCompile(`^(To(Lower|Upper|Title)(Special)?|Title|EqualFold|Fields(Seq)?|TrimSpace)$`), usesTables},
-	{"strconv", regexp.MustCompile(`^((Append)?Quote(Rune)?(ToGraphic)?|IsPrint|IsGraphic)$`), usesTables},
+	{"strings bytes", regexp.MustCompile(`^(To(Lower|Upper|Title)(Special)?|Title|EqualFold|Fields(Seq)?|TrimSpace)$`), unicodeTablesReason},
+	{"strconv", regexp.MustCompile(`^((Append)?Quote(Rune)?(ToGraphic)?|IsPrint|IsGraphic)$`), unicodeTablesReason},
 	{"fmt", regexp.MustCompile(`^(Print|Scan)`), "it uses the terminal"},
 	{"google.golang.org/protobuf/types/known/timestamppb", regexp.MustCompile(`^Now$`), "it reads the clock; use the time of the transaction"},
 	{"google.golang.org/protobuf/proto", regexp.MustCompile(`^Marshal`), "its bytes change with the version of the library; use MarshalVT"},
@@ -43,16 +43,16 @@ var impureNames = []struct {
 // impureVerb matches the verbs of package fmt that use the tables of Unicode or print an address. %+q is safe.
 var impureVerb = regexp.MustCompile(`%[-# 0-9.*\[\]]*[qp]|%#[vU]`)
 
-// machines holds the type-checked state machine packages. External packages are not loaded, so expressions that depend on them
+// purityChecker holds the type-checked state machine packages. External packages are not loaded, so expressions that depend on them
 // have no type.
-type machines struct {
+type purityChecker struct {
 	files   map[string][]*file // by folder
 	checked map[string]*types.Package
 	info    *types.Info
 }
 
 // Import implements types.Importer.
-func (m *machines) Import(importPath string) (*types.Package, error) {
+func (m *purityChecker) Import(importPath string) (*types.Package, error) {
 	dir := strings.TrimPrefix(importPath, module)
 	if m.files[dir] == nil {
 		return nil, errors.New("not a state machine")
@@ -64,14 +64,14 @@ func (m *machines) Import(importPath string) (*types.Package, error) {
 			code = append(code, f.code)
 		}
 		config := types.Config{Importer: m, Error: func(error) {}} // the compiler reports real errors
-		m.checked[dir], _ = config.Check(importPath, places, code, m.info)
+		m.checked[dir], _ = config.Check(importPath, fileSet, code, m.info)
 	}
 	return m.checked[dir], nil
 }
 
 // checkPurity reports whatever could make two replicas compute different states from the same log.
 func checkPurity(files []*file) (problems []string) {
-	m := &machines{
+	m := &purityChecker{
 		files: make(map[string][]*file), checked: make(map[string]*types.Package),
 		info: &types.Info{Types: make(map[ast.Expr]types.TypeAndValue)},
 	}
@@ -91,10 +91,10 @@ func checkPurity(files []*file) (problems []string) {
 	return problems
 }
 
-func (m *machines) check(f *file) (problems []string) {
+func (m *purityChecker) check(f *file) (problems []string) {
 	report := func(n ast.Node, problem string) {
 		if problem != "" {
-			problems = append(problems, fmt.Sprintf("%s: %s", places.Position(n.Pos()), problem))
+			problems = append(problems, fmt.Sprintf("%s: %s", fileSet.Position(n.Pos()), problem))
 		}
 	}
 
@@ -107,7 +107,7 @@ func (m *machines) check(f *file) (problems []string) {
 		}
 
 		imported[name] = path
-		allowed := strings.HasPrefix(path, module) || slices.Contains(pure, path) || (path == "sync/atomic" && f.path == publishes)
+		allowed := strings.HasPrefix(path, module) || slices.Contains(allowedImports, path) || (path == "sync/atomic" && f.path == fileAllowedAtomics)
 		if !allowed || name == "." {
 			report(spec, "a state machine must not import "+path+": the same log must give the same state everywhere")
 		}
@@ -138,7 +138,7 @@ func (m *machines) check(f *file) (problems []string) {
 	return problems
 }
 
-func (m *machines) typeOf(e ast.Expr) types.Type {
+func (m *purityChecker) typeOf(e ast.Expr) types.Type {
 	if t := m.info.TypeOf(e); t != nil {
 		return t
 	}
@@ -146,7 +146,7 @@ func (m *machines) typeOf(e ast.Expr) types.Type {
 }
 
 // readsErrorMessage reports whether an expression reads an error's message.
-func (m *machines) readsErrorMessage(e *ast.SelectorExpr) bool {
+func (m *purityChecker) readsErrorMessage(e *ast.SelectorExpr) bool {
 	from := m.typeOf(e.X)
 	isValue := m.info.Types[e.X].IsValue()
 	isFSMError := strings.HasSuffix(from.String(), module+"fsm.Error")

@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-// listedIn describes the files that must import one package per data type. The key is the file, and the value is the folder that
+// typeListFiles describes the files that must import one package per data type. The key is the file, and the value is the folder that
 // contains those packages.
-var listedIn = map[string]string{
+var typeListFiles = map[string]string{
 	"rpc/all/all.go":                  "rpc/types/",
 	"client/client.go":                "client/",
 	"cmd/holdfast/root.go":            "cmd/holdfast/cli/types/",
@@ -18,8 +18,8 @@ var listedIn = map[string]string{
 	"cluster-tests/models/all/all.go": "cluster-tests/models/types/",
 }
 
-// pagesOf maps a data type to its page in docs/types, if the page has a different name.
-var pagesOf = map[string]string{"limits": "rate-limits", "suggest": "autocomplete"}
+// docPageNames maps a data type to its page in docs/types, if the page has a different name.
+var docPageNames = map[string]string{"limits": "rate-limits", "suggest": "autocomplete"}
 
 // The conformance suite sees only the types in rpc/all. This test detects a data type that is missing from rpc/all or from any other
 // layer.
@@ -31,7 +31,7 @@ func TestEveryDataTypeIsInEveryLayer(t *testing.T) {
 
 	for _, folder := range folders {
 		name := folder.Name()
-		for list, layer := range listedIn {
+		for list, layer := range typeListFiles {
 			text, err := os.ReadFile(list)
 			if err != nil {
 				t.Fatal(err)
@@ -42,7 +42,7 @@ func TestEveryDataTypeIsInEveryLayer(t *testing.T) {
 		}
 
 		page := name
-		if other, ok := pagesOf[name]; ok {
+		if other, ok := docPageNames[name]; ok {
 			page = other
 		}
 

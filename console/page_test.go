@@ -35,7 +35,7 @@ func TestFormatHelpers(t *testing.T) {
 	}
 }
 
-func TestLocalRejectsURLsOutsideConsole(t *testing.T) {
+func TestLocalURLRejectsURLsOutsideConsole(t *testing.T) {
 	for _, target := range []string{"//evil.example", "https://evil.example", `\\evil.example`, "javascript:x", "../api", "a/../..", "a?\n", ".//evil.example"} {
 		if got := page.LocalURL(target); got != "./" {
 			t.Errorf("LocalURL(%q) = %q, want ./", target, got)

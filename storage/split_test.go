@@ -24,9 +24,9 @@ func divideByHash(at uint16, key, value []byte) (bool, []byte, bool) {
 	return n != 0, fmt.Appendf(nil, "%s/%d", value, n), n != 1
 }
 
-// family applies random operations both to real shards and to a model. The model has one map per shard, and its splits
+// splitModel applies random operations both to real shards and to a model. The model has one map per shard, and its splits
 // complete immediately.
-type family struct {
+type splitModel struct {
 	*testing.T
 	*rand.Rand
 	fs     *vfs.MemFS
@@ -34,22 +34,22 @@ type family struct {
 	want   []map[string]string // the model, indexed by Raft group ID
 }
 
-func (f *family) ok(err error) {
+func (f *splitModel) ok(err error) {
 	f.Helper()
 	if err != nil {
 		f.Fatal(err)
 	}
 }
 
-func (f *family) open() {
+func (f *splitModel) open() {
 	var err error
 	f.engine, err = storage.Open(storage.Options{FS: f.fs, Divide: divideByHash, CacheBytes: 1 << 20, MemTableBytes: 1 << 20})
 	f.ok(err)
 }
 
-func (f *family) key() string { return fmt.Sprintf("%04d", f.IntN(6000)) }
+func (f *splitModel) key() string { return fmt.Sprintf("%04d", f.IntN(6000)) }
 
-func (f *family) write(group uint32, n int) {
+func (f *splitModel) write(group uint32, n int) {
 	b := f.engine.Shard(group).NewBatch()
 	for range n {
 		if key := f.key(); f.IntN(4) == 0 {
@@ -68,7 +68,7 @@ func (f *family) write(group uint32, n int) {
 	f.ok(next.Close())
 }
 
-func (f *family) split(group uint32) {
+func (f *splitModel) split(group uint32) {
 	key := f.key()
 	s := kv.Split{
 		Child: uint32(len(f.want)), At: uint16(len(f.want)), Divide: divideByHash, Discard: f.IntN(4) == 0,
@@ -96,7 +96,7 @@ func (f *family) split(group uint32) {
 }
 
 // powerCut simulates a power loss that preserves all writes, but loses the latest unsynced progress of the row moves.
-func (f *family) powerCut() {
+func (f *splitModel) powerCut() {
 	f.ok(f.engine.Sync())
 	time.Sleep(time.Millisecond)
 	synctest.Wait()
@@ -105,7 +105,7 @@ func (f *family) powerCut() {
 	f.open()
 }
 
-func (f *family) reinstall(s *storage.Shard) {
+func (f *splitModel) reinstall(s *storage.Shard) {
 	x, err := s.Export(f.Context(), func(kv.Reader) error { return nil })
 	f.ok(err)
 	in, err := s.NewInstall()
@@ -114,7 +114,7 @@ func (f *family) reinstall(s *storage.Shard) {
 	f.ok(errors.Join(err, x.Close(), in.Finish(), in.Apply()))
 }
 
-func (f *family) compare(r kv.Reader, want map[string]string) {
+func (f *splitModel) compare(r kv.Reader, want map[string]string) {
 	f.Helper()
 	for range 50 {
 		key := f.key()
@@ -146,7 +146,7 @@ func (f *family) compare(r kv.Reader, want map[string]string) {
 	}
 }
 
-func (f *family) step(group uint32) {
+func (f *splitModel) step(group uint32) {
 	s := f.engine.Shard(group)
 	switch n := f.IntN(24); n {
 	case 0:
@@ -183,7 +183,7 @@ func TestHalvesAreIndependentWhileTheirRowsMove(t *testing.T) {
 }
 
 func checkHalves(t *testing.T, seed uint64) {
-	f := &family{T: t, Rand: rand.New(rand.NewPCG(seed, 0)), fs: vfs.NewCrashableMem(), want: []map[string]string{{}}}
+	f := &splitModel{T: t, Rand: rand.New(rand.NewPCG(seed, 0)), fs: vfs.NewCrashableMem(), want: []map[string]string{{}}}
 	f.open()
 	defer func() { f.ok(f.engine.Close()) }()
 

@@ -51,7 +51,7 @@ func TestStaticAndFractionalFlagsDoNotAllocate(t *testing.T) {
 	equal(t, testing.AllocsPerRun(100, func() { d.String(ctx, "banner", "", evalCtx) }), 0)
 }
 
-func TestExplainNamesUnmetPrerequisite(t *testing.T) {
+func TestExplainMentionsUnmetPrerequisite(t *testing.T) {
 	got, steps := newLoadedDouble(t).Explain(t.Context(), "child", nil)
 	if string(got.Value) != "false" || !strings.Contains(strings.Join(steps, "\n"), "base") {
 		t.Errorf("got %s, %q, want false because of base", got.Value, steps)

@@ -42,7 +42,7 @@ func leasedTask(t *testing.T, q *queues.Queues, task queues.NewTask) *queues.Tas
 	return tasks[0]
 }
 
-func TestQueuesSplitLargeBatchAndKeepOrder(t *testing.T) {
+func TestEnqueueBatchSplitsLargeBatchAndKeepsOrder(t *testing.T) {
 	q, name := newQueue(t)
 	tasks := make([]queues.NewTask, 700)
 	tasks[1].Payload, tasks[2].Payload = make([]byte, 200_000), make([]byte, 1<<20)
@@ -189,7 +189,7 @@ func TestQueuesCancelWorkflow(t *testing.T) {
 	})
 }
 
-func TestQueuesStartJobForIDsAndCount(t *testing.T) {
+func TestStartJobForAffectsOnlyGivenTasks(t *testing.T) {
 	q, name := newQueue(t)
 	ctx := t.Context()
 	all := queues.Filter{Queue: name}

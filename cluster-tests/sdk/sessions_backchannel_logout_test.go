@@ -21,7 +21,7 @@ import (
 )
 
 // The receiver verifies tokens with go-oidc, as a relying party does.
-func TestLogoutTokensAreValidWithEitherKey(t *testing.T) {
+func TestLogoutTokensVerifyWithGeneratedOrConfiguredKey(t *testing.T) {
 	const issuer = "https://id.example.com"
 	var (
 		verifier atomic.Pointer[oidc.IDTokenVerifier] // nil while the receiver is down

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-func TestSessionSearchPagesAcrossSDKAndREST(t *testing.T) {
+func TestSessionSearchPageTokenFromSDKWorksOverREST(t *testing.T) {
 	s := cluster.ClientFor(t).Sessions()
 	if _, err := s.RevokeUser(t.Context(), t.Name()); err != nil {
 		t.Fatal(err)

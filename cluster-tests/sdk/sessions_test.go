@@ -102,7 +102,7 @@ func TestClientEvictsCachedSessionOnOwnRevocation(t *testing.T) {
 	}
 }
 
-func TestRefreshedTokenIsCachedOnlyForGracePeriod(t *testing.T) {
+func TestOldTokenIsCachedOnlyForGracePeriodAfterRefresh(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	login := beginSession(t, c)
 	if _, err := c.Sessions().Refresh(t.Context(), login.RefreshToken); err != nil {
@@ -285,7 +285,7 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	}
 }
 
-func TestRevokeMatchingEndsAndCountsSessions(t *testing.T) {
+func TestRevokeMatchingRevokesAndCountsSessions(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions()
 	login, err := s.Create(t.Context(), sessions.Login{UserID: t.Name(), Type: sessions.API, Device: map[string]any{"model": t.Name()}})

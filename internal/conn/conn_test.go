@@ -247,7 +247,7 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 	})
 }
 
-func TestCloseEndsTheSearchForALeader(t *testing.T) {
+func TestCloseStopsLeaderDiscovery(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.SetLeader(1, "")
 	assertNoLeak := goroutineLeakCheck(t)

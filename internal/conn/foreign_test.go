@@ -124,7 +124,7 @@ func TestAClientReturnsToItsFirstClusterIfTheReplacementIsUndone(t *testing.T) {
 	})
 }
 
-func TestExhaustingNodesRefreshesClusterMap(t *testing.T) {
+func TestIteratingOverAllNodesRefreshesClusterMap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		c := connect(f, 0).Conn().(*conn.Conn)

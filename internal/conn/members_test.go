@@ -47,7 +47,7 @@ func TestWatchNodesRefreshesMapOnlyIfAddressesChange(t *testing.T) {
 	}
 }
 
-func TestTheWatchOfNodesBacksOffUnlessANodeClosedItCleanly(t *testing.T) {
+func TestWatchNodesBacksOffUnlessStreamClosedCleanly(t *testing.T) {
 	for code, want := range map[codes.Code]int32{
 		codes.OK: 98, codes.Unavailable: 4, codes.Unimplemented: 4, codes.Unauthenticated: 4, codes.ResourceExhausted: 4,
 	} {

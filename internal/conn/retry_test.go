@@ -201,7 +201,7 @@ func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 	}
 }
 
-func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
+func TestLeaderHintToNodeMissingFromClusterMapIsFollowed(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
 	f.Add("n2")

@@ -42,7 +42,7 @@ func showSplit(f *fake.Cluster, parent, child uint32) {
 	}
 }
 
-func TestForwardedResponseLeadsToTheNewShard(t *testing.T) {
+func TestClientRoutesToNewShardAfterForwardedResponse(t *testing.T) {
 	withConn(t, func(t *testing.T, f *fake.Cluster, c *conn.Conn) {
 		showSplit(f, 1, 3)
 		f.SetReaction("n1", func(*corepb.FrameRequest) fake.Reaction {

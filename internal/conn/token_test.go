@@ -54,7 +54,7 @@ func (k *apiKeyCluster) check(ctx context.Context) error {
 	return nil
 }
 
-func TestFramesWhenTheKeyStopsBeingValid(t *testing.T) {
+func TestFrameOutcomeAfterKeyRotationOrRevocation(t *testing.T) {
 	for name, test := range map[string]struct {
 		executed, replaced bool
 		denied, unknown    bool

@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// zoned returns a topology with one node per letter of zones. The letter is the name of the node's zone.
-func zoned(zones string) *catalog.Topology {
+// topologyWithZones returns a topology with one node per letter of zones. The letter is the name of the node's zone.
+func topologyWithZones(zones string) *catalog.Topology {
 	t := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}}
 	for i, zone := range zones {
 		t.Nodes = append(t.Nodes, catalog.Node{ID: fmt.Sprint("n", i), Zone: string(zone), State: catalog.Active, Level: fsm.Level})
@@ -25,7 +25,7 @@ func zoned(zones string) *catalog.Topology {
 
 func TestEveryNodeLeadsOneShardIfThatIsPossible(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
-		top := zoned("aaaaaaaaa")
+		top := topologyWithZones("aaaaaaaaa")
 		for i := range top.Nodes {
 			top.Shards = append(top.Shards, catalog.Shard{ID: uint32(i + 1)})
 		}
@@ -49,7 +49,7 @@ func TestCatalogToleratesZoneLossForAnyJoinOrder(t *testing.T) {
 		members := map[string]bool{"n0/1": true}
 		var top *catalog.Topology
 		for joined := range zones {
-			top = zoned(zones[:joined+1])
+			top = topologyWithZones(zones[:joined+1])
 			g := placement.Group{Members: members, Alive: func(string) bool { return true }, CaughtUp: func(string) bool { return true }}
 			for steps := 0; ; steps++ {
 				c, more := placement.NextCatalogChange(top, placement.View{}, g)
@@ -80,7 +80,7 @@ func TestCatalogToleratesZoneLossForAnyJoinOrder(t *testing.T) {
 }
 
 func TestBalancerDoesNotMovePinnedLeader(t *testing.T) {
-	top := zoned("abca")
+	top := topologyWithZones("abca")
 	for id := range uint32(4) {
 		s := catalog.Shard{ID: id + 1, Leader: "n0"}
 		for _, n := range top.Nodes[:3] {

@@ -57,7 +57,7 @@ func shards(on ...string) []catalog.Shard {
 	return list
 }
 
-func away(times ...any) placement.View {
+func viewWithNodesDown(times ...any) placement.View {
 	v := placement.View{DownFor: make(map[string]time.Duration)}
 	for i := 0; i < len(times); i += 2 {
 		v.DownFor[times[i].(string)] = times[i+1].(time.Duration)
@@ -65,7 +65,9 @@ func away(times ...any) placement.View {
 	return v
 }
 
-func full(node string) placement.View { return placement.View{DiskFull: map[string]bool{node: true}} }
+func viewWithFullDisk(node string) placement.View {
+	return placement.View{DiskFull: map[string]bool{node: true}}
+}
 
 // formatSteps formats a plan as "1+b 2-c 3+d(instead of a)".
 func formatSteps(steps []placement.Step) string {
@@ -97,9 +99,9 @@ func TestPlan(t *testing.T) {
 		"one replica at a time":                             {nodes: nodes("a", "b", "c"), shards: shards("a"), want: "1+b"},
 		"new replicas are spread":                           {nodes: nodes("a", "b", "c"), shards: shards("a", "a"), want: "1+b 2+c"},
 		"a shard with a learner waits for it":               {nodes: nodes("a", "b", "c"), shards: shards("a b?"), want: ""},
-		"a dead node gets no replica":                       {nodes: nodes("a", "b", "c"), shards: shards("a"), view: away("b", short), want: "1+c"},
-		"a node with a full disk gets no replica":           {nodes: nodes("a", "b", "c"), shards: shards("a"), view: full("b"), want: "1+c"},
-		"a node with a full disk is not used to balance":    {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c", "a b c", "a b c", "a b c"), view: full("d"), want: ""},
+		"a dead node gets no replica":                       {nodes: nodes("a", "b", "c"), shards: shards("a"), view: viewWithNodesDown("b", short), want: "1+c"},
+		"a node with a full disk gets no replica":           {nodes: nodes("a", "b", "c"), shards: shards("a"), view: viewWithFullDisk("b"), want: "1+c"},
+		"a node with a full disk is not used to balance":    {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c", "a b c", "a b c", "a b c"), view: viewWithFullDisk("d"), want: ""},
 		"a joining node gets no replica yet":                {nodes: nodes("a", "b+", "c"), shards: shards("a"), want: "1+c"},
 		"a draining node gets no replica":                   {nodes: nodes("a", "b-", "c"), shards: shards("a"), want: "1+c"},
 		"no other node is free":                             {nodes: nodes("a", "b"), shards: shards("a b"), want: ""},
@@ -107,30 +109,30 @@ func TestPlan(t *testing.T) {
 		"the same zone is used if there is no other":        {nodes: nodes("a/x", "b/x"), shards: shards("a"), want: "1+b"},
 		"a zone counts more than a light load":              {nodes: nodes("a/x", "b/x", "c/y"), shards: shards("a", "c", "c"), want: "1+c 2+b 3+a"},
 		"a second node in one zone gets its share":          {nodes: nodes("a/x", "b/y", "c/z", "d/x"), shards: shards("a b c", "a b c"), want: "1+d"},
-		"a restart moves nothing":                           {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: away("c", 4*time.Minute), want: ""},
-		"a lost node is replaced":                           {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: away("c", long), want: "1+d(instead of c)"},
-		"a lost node is not replaced if repair is off":      {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: away("c", long), repair: -time.Millisecond, want: ""},
-		"a lost node is not replaced before its time":       {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: away("c", long), repair: time.Hour, want: ""},
-		"a lost node keeps its vote if no other is free":    {nodes: nodes("a", "b", "c"), shards: shards("a b c"), view: away("c", long), want: ""},
-		"a partition is not repaired":                       {nodes: nodes("a", "b", "c", "d", "e"), shards: shards("a b c", "c d e"), view: away("c", long, "d", long), want: ""},
-		"an empty node does not count for a partition":      {nodes: nodes("a", "b", "c", "d", "e"), shards: shards("a b c"), view: away("c", long, "d", long), want: "1+e(instead of c)"},
+		"a restart moves nothing":                           {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: viewWithNodesDown("c", 4*time.Minute), want: ""},
+		"a lost node is replaced":                           {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: viewWithNodesDown("c", long), want: "1+d(instead of c)"},
+		"a lost node is not replaced if repair is off":      {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: viewWithNodesDown("c", long), repair: -time.Millisecond, want: ""},
+		"a lost node is not replaced before its time":       {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: viewWithNodesDown("c", long), repair: time.Hour, want: ""},
+		"a lost node keeps its vote if no other is free":    {nodes: nodes("a", "b", "c"), shards: shards("a b c"), view: viewWithNodesDown("c", long), want: ""},
+		"a partition is not repaired":                       {nodes: nodes("a", "b", "c", "d", "e"), shards: shards("a b c", "c d e"), view: viewWithNodesDown("c", long, "d", long), want: ""},
+		"an empty node does not count for a partition":      {nodes: nodes("a", "b", "c", "d", "e"), shards: shards("a b c"), view: viewWithNodesDown("c", long, "d", long), want: "1+e(instead of c)"},
 		"a removed node is replaced at once":                {nodes: nodes("a", "b", "c!", "d"), shards: shards("a b c"), want: "1+d"},
-		"a removed dead node is replaced at once":           {nodes: nodes("a", "b", "c!", "d"), shards: shards("a b c"), view: away("c", short), want: "1+d(instead of c)"},
+		"a removed dead node is replaced at once":           {nodes: nodes("a", "b", "c!", "d"), shards: shards("a b c"), view: viewWithNodesDown("c", short), want: "1+d(instead of c)"},
 		"a removed node leaves if no other is free":         {nodes: nodes("a", "b", "c!"), shards: shards("a b c"), want: "1-c"},
-		"a removed node stays if a majority needs it":       {nodes: nodes("a", "b", "c!"), shards: shards("a b c"), view: away("b", short), want: ""},
+		"a removed node stays if a majority needs it":       {nodes: nodes("a", "b", "c!"), shards: shards("a b c"), view: viewWithNodesDown("b", short), want: ""},
 		"a draining node is replaced":                       {nodes: nodes("a", "b", "c-", "d"), shards: shards("a b c"), want: "1+d"},
 		"a draining node stays if no other is free":         {nodes: nodes("a", "b", "c-"), shards: shards("a b c"), want: ""},
 		"the surplus replica on a draining node leaves":     {nodes: nodes("a", "b", "c-", "d"), shards: shards("a b c d"), want: "1-c"},
-		"the surplus replica on a node that is away leaves": {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c d"), view: away("b", time.Minute), want: "1-b"},
-		"no surplus replica leaves during a restart":        {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c d"), view: away("b", short), want: ""},
+		"the surplus replica on a node that is away leaves": {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c d"), view: viewWithNodesDown("b", time.Minute), want: "1-b"},
+		"no surplus replica leaves during a restart":        {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c d"), view: viewWithNodesDown("b", short), want: ""},
 		"the surplus replica in a crowded zone leaves":      {nodes: nodes("a/x", "b/y", "c/y", "d/z"), shards: shards("a b c d"), want: "1-c"},
-		"a dead learner is given up":                        {nodes: nodes("a", "b", "c"), shards: shards("a b?"), view: away("b", 30*time.Second), want: "1-b"},
-		"a learner may be away for a moment":                {nodes: nodes("a", "b", "c"), shards: shards("a b?"), view: away("b", short), want: ""},
+		"a dead learner is given up":                        {nodes: nodes("a", "b", "c"), shards: shards("a b?"), view: viewWithNodesDown("b", 30*time.Second), want: "1-b"},
+		"a learner may be away for a moment":                {nodes: nodes("a", "b", "c"), shards: shards("a b?"), view: viewWithNodesDown("b", short), want: ""},
 		"a learner on a draining node is given up":          {nodes: nodes("a", "b-", "c"), shards: shards("a b?"), want: "1-b"},
 		"a new node gets its share":                         {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c", "a b c", "a b c", "a b c"), want: "1+d 2+d"},
 		"a difference of one is even":                       {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), want: ""},
 		"a free zone gets a replica":                        {nodes: nodes("a/x", "b/y", "c/y", "d/z"), shards: shards("a b c"), want: "1+d"},
-		"nothing is balanced while a node is away":          {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c", "a b c", "a b c", "a b c"), view: away("a", short), want: ""},
+		"nothing is balanced while a node is away":          {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c", "a b c", "a b c", "a b c"), view: viewWithNodesDown("a", short), want: ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3, RepairAfter: tt.repair.Milliseconds()}, Nodes: tt.nodes, Shards: tt.shards}
@@ -164,7 +166,7 @@ func TestTheNumberOfShardsThatChangeAtOnceIsLimited(t *testing.T) {
 	}
 
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c!", "d"), Shards: shards(list...)}
-	if got := len(placement.Plan(topology, away("c", time.Minute))); got != 8 {
+	if got := len(placement.Plan(topology, viewWithNodesDown("c", time.Minute))); got != 8 {
 		t.Errorf("%d of 40 shards are repaired at once, want 8", got)
 	}
 }
@@ -181,9 +183,9 @@ func TestRemovalIsRejectedIfQuorumWouldBeLost(t *testing.T) {
 		"an empty node":                                {node: "d"},
 		"a live node with replicas":                    {node: "c", want: "drain it first"},
 		"a live node with replicas, by force":          {node: "c", force: true, want: "drain it first"},
-		"a dead node with replicas":                    {node: "c", away: away("c", time.Minute), want: "use --force"},
-		"a dead node with replicas, by force":          {node: "c", away: away("c", time.Minute), force: true},
-		"a dead node without a majority of the others": {node: "c", away: away("b", time.Minute, "c", time.Minute), force: true, want: "shard 1 has no majority without c"},
+		"a dead node with replicas":                    {node: "c", away: viewWithNodesDown("c", time.Minute), want: "use --force"},
+		"a dead node with replicas, by force":          {node: "c", away: viewWithNodesDown("c", time.Minute), force: true},
+		"a dead node without a majority of the others": {node: "c", away: viewWithNodesDown("b", time.Minute, "c", time.Minute), force: true, want: "shard 1 has no majority without c"},
 		"an unknown node":                              {node: "x"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -196,7 +198,7 @@ func TestRemovalIsRejectedIfQuorumWouldBeLost(t *testing.T) {
 	}
 
 	topology.Shards = shards("a d")
-	v := away("b", time.Minute, "c", time.Minute)
+	v := viewWithNodesDown("b", time.Minute, "c", time.Minute)
 	v.Catalog = votes
 	if err := placement.CheckRemove(topology, v, "c", true); err == nil || !strings.Contains(err.Error(), "catalog") {
 		t.Errorf("a removal that costs the catalog its majority: %v", err)
@@ -213,10 +215,10 @@ func TestLeadersAreSpreadOverActiveNodes(t *testing.T) {
 }
 
 // The dry run of a drain shows whether the node becomes empty.
-func TestForecast(t *testing.T) {
+func TestDryRunOfDrain(t *testing.T) {
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c", "d"), Shards: shards("a b c", "b c d")}
 	drain := func(t *catalog.Topology) { t.Nodes[2].State = catalog.Draining }
-	if got, want := formatSteps(placement.DryRun(topology, away(), drain)), "1+d 2+a 1-c 2-c"; got != want {
+	if got, want := formatSteps(placement.DryRun(topology, viewWithNodesDown(), drain)), "1+d 2+a 1-c 2-c"; got != want {
 		t.Errorf("DryRun planned %q, want %q", got, want)
 	}
 	if topology.Nodes[2].State != catalog.Active || len(topology.Shards[0].Replicas) != 3 {
@@ -224,7 +226,7 @@ func TestForecast(t *testing.T) {
 	}
 }
 
-func TestReplicasMoveOnlyAfterASplit(t *testing.T) {
+func TestReplicasDoNotMoveDuringASplit(t *testing.T) {
 	for _, first := range []string{"a-", "a"} { // replicas must move to drain node a, or to balance the load
 		topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 1}, Nodes: nodes(first, "b"), Shards: shards("a", "a")}
 		for i := range topology.Shards {

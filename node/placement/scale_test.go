@@ -25,7 +25,7 @@ func balanced(nodes, empty int) *catalog.Topology {
 	return t
 }
 
-func TestAJoinCopiesOnlyTheShareOfTheNewNode(t *testing.T) {
+func TestJoinCopiesOnlyTheReplicasThatTheNewNodeNeeds(t *testing.T) {
 	copies := 0
 	for _, step := range placement.DryRun(balanced(100, 1), placement.View{}, nil) {
 		if !step.Remove {
@@ -38,7 +38,7 @@ func TestAJoinCopiesOnlyTheShareOfTheNewNode(t *testing.T) {
 	}
 }
 
-func TestConcurrentChangesGrowWithTheClusterButNotForOneNode(t *testing.T) {
+func TestConcurrentChangesAreLimitedPerNodeAndPerCluster(t *testing.T) {
 	for name, tt := range map[string]struct{ empty, removed, want int }{
 		"one node joins":          {empty: 1, want: 2},
 		"ten nodes join":          {empty: 10, want: 20},

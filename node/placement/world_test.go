@@ -67,13 +67,13 @@ func (w *world) view() placement.View {
 	return v
 }
 
-// has reports whether the catalog still has a replica, so that its node keeps the data.
-func (w *world) has(group uint32, id string) bool {
+// isInCatalog reports whether the catalog still has a replica, so that its node keeps the data.
+func (w *world) isInCatalog(group uint32, id string) bool {
 	return group == 0 || slices.ContainsFunc(w.top.Shards[group-1].Replicas, func(r catalog.Replica) bool { return r.ID() == id })
 }
 
-// majority reports whether a majority of a group's voters is alive.
-func (w *world) majority(group uint32) bool {
+// hasQuorum reports whether a majority of a group's voters is alive.
+func (w *world) hasQuorum(group uint32) bool {
 	voters := 0
 	alive := 0
 	for id, votes := range w.groups[group] {
@@ -96,7 +96,7 @@ func (w *world) leader(group uint32) (string, bool) {
 		}
 	}
 
-	if !w.majority(group) {
+	if !w.hasQuorum(group) {
 		return "", false
 	}
 
@@ -112,7 +112,7 @@ func (w *world) shardAt(id uint32, epoch uint64) *catalog.Shard {
 	return nil
 }
 
-func (w *world) set(s *catalog.Shard, node string, role catalog.Role) {
+func (w *world) setRole(s *catalog.Shard, node string, role catalog.Role) {
 	i := slices.IndexFunc(s.Replicas, func(r catalog.Replica) bool { return r.Node == node })
 	if i < 0 {
 		return
@@ -164,7 +164,7 @@ func (w *world) plan() (steps int) {
 		w.logs = append(w.logs, fmt.Sprintf("%+v", step))
 		s := w.shardAt(step.Shard, step.Epoch)
 		if step.Remove {
-			w.set(s, step.Node, catalog.Leaving)
+			w.setRole(s, step.Node, catalog.Leaving)
 			continue
 		}
 
@@ -183,8 +183,8 @@ func (w *world) group(id uint32, leader string) placement.Group {
 	}
 }
 
-// lead runs a round of a shard's leader, with the newest copy of the catalog or an older one.
-func (w *world) lead(s *catalog.Shard) (steps int) {
+// runShardLeader runs a round of a shard's leader, with the newest copy of the catalog or an older one.
+func (w *world) runShardLeader(s *catalog.Shard) (steps int) {
 	leader, ok := w.leader(s.ID)
 	if !ok {
 		return 0
@@ -217,12 +217,12 @@ func (w *world) applyChange(group uint32, s *catalog.Shard, c placement.Change) 
 		delete(members, c.Replica)
 	case placement.UpdateCatalog:
 		if now := w.shardAt(s.ID, s.Epoch); now != nil {
-			w.set(now, c.Node, c.Role)
+			w.setRole(now, c.Node, c.Role)
 		}
 	case placement.TransferLeadership: // any other voter leads next
 	}
 
-	if !w.majority(group) {
+	if !w.hasQuorum(group) {
 		w.t.Fatalf("group %d has no majority after %+v: %v, away %v", group, c, members, w.away)
 	}
 }
@@ -235,12 +235,12 @@ func (w *world) round(stale bool) (steps int) {
 		if stale && len(w.old.Shards) > i && rapid.IntRange(0, 3).Draw(w.t, "copy") == 0 {
 			s = w.old.Shards[i]
 		}
-		steps += w.lead(&s)
+		steps += w.runShardLeader(&s)
 	}
 
 	for group := range w.groups {
 		for id := range w.groups[group] {
-			if w.alive(id[:1]) && w.majority(group) && w.has(group, id) {
+			if w.alive(id[:1]) && w.hasQuorum(group) && w.isInCatalog(group, id) {
 				w.caughtUp[fmt.Sprint(group, id)] = true
 			}
 		}
@@ -267,7 +267,7 @@ func (w *world) randomEvent() {
 			w.join()
 		}
 	case "drains":
-		if n.State == catalog.Active && w.active() > 1 {
+		if n.State == catalog.Active && w.countActive() > 1 {
 			n.State = catalog.Draining
 		}
 	case "stays":
@@ -276,7 +276,7 @@ func (w *world) randomEvent() {
 		}
 	case "removed":
 		force := rapid.Bool().Draw(w.t, "force")
-		if _, ok := w.leader(0); ok && (n.State != catalog.Active || w.active() > 1) && placement.CheckRemove(&w.top, w.view(), n.ID, force) == nil {
+		if _, ok := w.leader(0); ok && (n.State != catalog.Active || w.countActive() > 1) && placement.CheckRemove(&w.top, w.view(), n.ID, force) == nil {
 			n.State = catalog.Removed
 			w.away[n.ID] = max(w.away[n.ID], 1) // a node exits when it learns of its removal
 		}
@@ -287,7 +287,7 @@ func (w *world) randomEvent() {
 	}
 }
 
-func (w *world) active() (count int) {
+func (w *world) countActive() (count int) {
 	for _, n := range w.top.Nodes {
 		if n.State == catalog.Active {
 			count++
@@ -335,7 +335,7 @@ func TestPlansPreserveQuorumAndConverge(t *testing.T) {
 func (w *world) checkConverged() {
 	load := make(map[string]int)
 	for _, s := range w.top.Shards {
-		if !w.majority(s.ID) {
+		if !w.hasQuorum(s.ID) {
 			continue // it lost its majority for good earlier
 		}
 
@@ -351,14 +351,14 @@ func (w *world) checkConverged() {
 			load[r.Node]++
 		}
 
-		if want := min(w.top.Cluster.Replicas, w.active()); stay < want || len(s.Replicas) > w.top.Cluster.Replicas || len(w.groups[s.ID]) != len(s.Replicas) {
+		if want := min(w.top.Cluster.Replicas, w.countActive()); stay < want || len(s.Replicas) > w.top.Cluster.Replicas || len(w.groups[s.ID]) != len(s.Replicas) {
 			w.t.Fatalf("shard %d ends with %+v and the group %v, want %d active voters", s.ID, s.Replicas, w.groups[s.ID], want)
 		}
 	}
 
 	for _, a := range w.top.Nodes {
 		for _, b := range w.top.Nodes {
-			if a.State == catalog.Active && b.State == catalog.Active && w.active() > w.top.Cluster.Replicas && load[a.ID] > load[b.ID]+2 {
+			if a.State == catalog.Active && b.State == catalog.Active && w.countActive() > w.top.Cluster.Replicas && load[a.ID] > load[b.ID]+2 {
 				w.t.Fatalf("uneven: %v, %+v, groups %v, away %v", load, w.top, w.groups, w.away)
 			}
 		}
@@ -375,7 +375,7 @@ func (w *world) checkConverged() {
 		}
 	}
 
-	if want := placement.CatalogVoters(w.active(), w.top.Cluster.Replicas); w.majority(0) && votes != want {
+	if want := placement.CatalogVoters(w.countActive(), w.top.Cluster.Replicas); w.hasQuorum(0) && votes != want {
 		w.t.Fatalf("the catalog has %d voters on active nodes, want %d: %v", votes, want, w.groups[0])
 	}
 }

@@ -262,7 +262,7 @@ func (g *authNode) auditExport(key string) string {
 	return b.String()
 }
 
-func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T) {
+func TestSecretsAndPersonalDataDoNotLeakIntoTelemetryOrAudit(t *testing.T) {
 	var log logBuffer
 	spans := newCollector(t)
 	g := startAuthNode(t, func(c *process.Config) {
@@ -313,7 +313,7 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 	}
 }
 
-func TestInstalledKeysAndDenialsOfOFREPAreRecorded(t *testing.T) {
+func TestKeyInstallationAndOFREPDenialsAreAudited(t *testing.T) {
 	admin := keys.Generate()
 	g := startAuthNode(t, func(c *process.Config) { c.Credentials.AdminKey = admin })
 	if _, err := keys.FirstAdminKey(t.Context(), g.local); err != nil { // waits until the key is stored

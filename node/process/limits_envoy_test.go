@@ -74,7 +74,7 @@ func TestEnvoyCanReportCostAfterRequest(t *testing.T) {
 	}
 }
 
-func TestEnvoyCanReturnHits(t *testing.T) {
+func TestEnvoyCanRefundHits(t *testing.T) {
 	e := startEnvoy(t, envoyUsersConfig)
 	e.shouldRateLimit(withHits(entry("user", "a"), 5))
 	refund := withHits(entry("user", "a"), 5)
@@ -128,7 +128,7 @@ func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
 }
 
 // Envoy copies header values into descriptors without checking that they are valid UTF-8.
-func TestEnvoyRequestsWithoutUTF8AreLimited(t *testing.T) {
+func TestEnvoyRequestsWithInvalidUTF8AreRateLimited(t *testing.T) {
 	e := startEnvoy(t, envoyUsersConfig)
 	valid, err := proto.Marshal(&rls.RateLimitRequest{Domain: "api", Descriptors: []*ratelimit.RateLimitDescriptor{entry("once", "ab")}})
 	if err != nil {

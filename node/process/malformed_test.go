@@ -54,7 +54,7 @@ func TestUndecodableStreamRequestIsInvalid(t *testing.T) {
 	}
 }
 
-func TestChecksWithoutUTF8CanHaveIdempotencyKey(t *testing.T) {
+func TestRateLimitCheckWithInvalidUTF8AcceptsIdempotencyKey(t *testing.T) {
 	conn := dial(t, holdfasttest.Start(t, 1))
 	for _, key := range []string{"", "once", "once"} {
 		var resp []byte

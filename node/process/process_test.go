@@ -296,7 +296,7 @@ func TestIdempotencyKeyOverSeveralShards(t *testing.T) {
 	}
 }
 
-func TestReservationsAndSlotsOverREST(t *testing.T) {
+func TestReservationsAndConcurrencyLimitsOverREST(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	r := rest{t, c.URL(0)}
 	r.ok("POST", "/api/v1/policies", `{"name":"tokens","algorithm":"fixed_window","rate_limit":100,"calendar":"year","resource":"llm"}`)

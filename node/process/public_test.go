@@ -106,7 +106,7 @@ func TestLowDiskSpaceRejectsPublicWritesFirst(t *testing.T) {
 	g.expect(http.StatusOK, "POST /v1/track", event)
 }
 
-func TestResultsOfFrameOfScansAreBounded(t *testing.T) {
+func TestResponseSizeIsBoundedForFrameFullOfScans(t *testing.T) {
 	const sessionsType, saveMethod, scanMethod = 3, 9, 69
 	g := startAuthNode(t, nil)
 	stream, err := pb.NewDataClient(g.conn).Frames(metadata.AppendToOutgoingContext(t.Context(), "x-api-key", g.key("admin")), grpc.MaxCallRecvMsgSize(1<<30))

@@ -98,7 +98,7 @@ func TestChangingLimitKeepsUsedQuota(t *testing.T) {
 	}
 }
 
-func TestRetryAfterIncludesReturnedLeases(t *testing.T) {
+func TestRetryAfterAccountsForLeasedTokensBeingReturned(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
 	r.createPolicyForAll("hourly", `"algorithm":"token_bucket","rate_limit":5,"time_window":3600`)
 	r.check(`{"client_id":"a","async":true}`) // the node leases some tokens for about a second

@@ -32,20 +32,20 @@ func (r rest) refresh(token string) tokenPair {
 	return tokenPairOf(r.ok("POST", "/api/v1/sessions/refresh", fmt.Sprintf(`{"refresh_token":%q}`, token)))
 }
 
-// reason validates a token and returns the reason why it is not valid, or "". extraFields holds further request fields, as
+// invalidReason validates a token and returns the reason why it is not valid, or "". extraFields holds further request fields, as
 // JSON.
-func (r rest) reason(token, extraFields string) string {
+func (r rest) invalidReason(token, extraFields string) string {
 	r.t.Helper()
 	return r.ok("POST", "/api/v1/sessions/validate", fmt.Sprintf(`{"token":%q%s}`, token, extraFields))["reason"].(string)
 }
 
-func TestTabsCanShareRefreshToken(t *testing.T) {
+func TestBrowserTabsCanShareRefreshToken(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
 	login := r.login("ann", "")
 	last := r.refresh(r.refresh(login.refresh).refresh)
 	late := r.refresh(login.refresh) // two generations old
 	for name, tokens := range map[string]tokenPair{"newest token": last, "token of the late tab": late} {
-		if reason := r.reason(tokens.access, ""); reason != "" {
+		if reason := r.invalidReason(tokens.access, ""); reason != "" {
 			t.Errorf("%s: got reason %s, want it valid", name, reason)
 		}
 		r.refresh(tokens.refresh)
@@ -58,7 +58,7 @@ func TestTabsCanShareRefreshToken(t *testing.T) {
 	}
 	all.Wait()
 	for i, tokens := range tabs {
-		if reason := r.reason(tokens.access, ""); reason != "" {
+		if reason := r.invalidReason(tokens.access, ""); reason != "" {
 			t.Errorf("tab %d: got reason %s, want its token valid", i, reason)
 		}
 		r.refresh(tokens.refresh)
@@ -138,7 +138,7 @@ func TestSessionTracksIPv4AndIPv6AddressSeparately(t *testing.T) {
 	session := func() map[string]any { return r.ok("GET", "/api/v1/sessions/"+login.id, "") }
 	use := func(ip string) {
 		t.Helper()
-		if reason := r.reason(login.access, fmt.Sprintf(`,"ip":%q`, ip)); reason != "" {
+		if reason := r.invalidReason(login.access, fmt.Sprintf(`,"ip":%q`, ip)); reason != "" {
 			t.Errorf("use from %s: got reason %s, want none", ip, reason)
 		}
 	}

@@ -17,7 +17,7 @@ import (
 )
 
 // Each error must get the gRPC code, reason and retry information that docs/errors.md lists for it.
-func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
+func TestStatusMatchesDocumentedErrorTable(t *testing.T) {
 	for name, tt := range map[string]struct {
 		err       error
 		code      codes.Code

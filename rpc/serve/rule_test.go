@@ -22,7 +22,7 @@ import (
 
 // The operation numbers of the toy data type that withRules declares, one for each authorization scope under test.
 const (
-	wholeOp = iota + 1
+	wholeAreaOp = iota + 1
 	namedOp
 	filteredOp
 )
@@ -36,7 +36,7 @@ func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, execu
 		}
 
 		ops := []serve.Op{
-			serve.Handled("Whole", wholeOp, serve.Write, serve.Traffic, count),
+			serve.Handled("Whole", wholeAreaOp, serve.Write, serve.Traffic, count),
 			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, serve.Traffic, count), func(req *limitspb.CheckRequest) []string { return strings.Fields(req.ClientId) }),
 			serve.Handled("Filtered", filteredOp, serve.Write, serve.Traffic, func(ctx context.Context, req *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
 				if err := serve.Allow(ctx, req.ClientId); err != nil {
@@ -92,7 +92,7 @@ func TestEachOperationOfAFrameIsAuthorizedSeparately(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, executed *atomic.Int32) {
 		const denied = "PERMISSION_DENIED"
 		wantReasons(t, c, servetest.Principal(t, "shop", "write:*:shop/*", "read"), []*corepb.Op{
-			opOn(9, wholeOp, "shop/a"), opOn(9, namedOp, "shop/a shop/b"), opOn(9, namedOp, "shop/a bank/a"), opOn(9, namedOp, ""),
+			opOn(9, wholeAreaOp, "shop/a"), opOn(9, namedOp, "shop/a shop/b"), opOn(9, namedOp, "shop/a bank/a"), opOn(9, namedOp, ""),
 			opOn(9, filteredOp, "shop/a"), opOn(9, filteredOp, "bank/a"), opOn(1, 1, "a"),
 		}, denied, "", denied, denied, "", denied, denied)
 

@@ -74,7 +74,7 @@ func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 		}
 
 		id = serve.ScopedClientID(id) // if accepted, a frame with this client id would overwrite the stored result
-		c.Frames(&corepb.PackedFrame{Client: id[:], Shard: shard, Seq: 1 + fsm.MaxWindow, AckUpTo: 1, Ops: servetest.Packed(opOn(9, wholeOp, ""))})
+		c.Frames(&corepb.PackedFrame{Client: id[:], Shard: shard, Seq: 1 + fsm.MaxWindow, AckUpTo: 1, Ops: servetest.Packed(opOn(9, wholeAreaOp, ""))})
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
 	})
 }

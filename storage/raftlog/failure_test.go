@@ -17,15 +17,15 @@ import (
 
 // After a disk error it is unknown what is on disk. The process exits, and everything acknowledged is still there.
 func TestAFailingDiskExitsTheProcessBeforeAnythingIsLost(t *testing.T) {
-	storagetest.TestFailures(t, storagetest.Writes, lives(2))
+	storagetest.TestFailures(t, storagetest.Writes, workloadWithTerms(2))
 }
 
 func TestReadErrorsAreReported(t *testing.T) {
-	storagetest.TestFailures(t, storagetest.Reads, lives(1))
+	storagetest.TestFailures(t, storagetest.Reads, workloadWithTerms(1))
 }
 
 // If deleting entries fails half-way, the log must not look empty.
-func TestALogWhoseBoundsCannotBeReadKeepsThem(t *testing.T) {
+func TestAReadErrorInDeleteRangeKeepsFirstAndLastIndex(t *testing.T) {
 	disk := vfs.NewMem()
 	s, l := opened(t, disk)
 	for i := range uint64(20) {
@@ -96,7 +96,7 @@ type workload struct {
 	groups []*storagetest.History
 }
 
-func lives(terms uint64) func(*testing.T) storagetest.Workload {
+func workloadWithTerms(terms uint64) func(*testing.T) storagetest.Workload {
 	return func(t *testing.T) storagetest.Workload {
 		return &workload{t, terms, []*storagetest.History{storagetest.NewHistory(), storagetest.NewHistory(), storagetest.NewHistory()}}
 	}
@@ -118,14 +118,14 @@ func (l *workload) run(disk vfs.FS, fatal func(error), from, to uint64) error {
 	errs := make([]error, len(l.groups))
 	var all sync.WaitGroup
 	for i, h := range l.groups {
-		all.Go(func() { errs[i] = l.member(s, uint32(i), h, from, to) })
+		all.Go(func() { errs[i] = l.runGroup(s, uint32(i), h, from, to) })
 	}
 	all.Wait()
 	return errors.Join(append(errs, s.Close())...)
 }
 
-// member runs a group through several terms, until the first error.
-func (l *workload) member(s *raftlog.Store, group uint32, h *storagetest.History, from, to uint64) error {
+// runGroup runs a group through several terms, until the first error.
+func (l *workload) runGroup(s *raftlog.Store, group uint32, h *storagetest.History, from, to uint64) error {
 	log, err := s.Open(group)
 	if err != nil {
 		return err
@@ -148,7 +148,7 @@ func (l *workload) member(s *raftlog.Store, group uint32, h *storagetest.History
 	for term := from; term <= to; term++ {
 		err := vote(log, h, term)
 		if err == nil {
-			err = cut(log, h)
+			err = trimBothEnds(log, h)
 		}
 		if err == nil {
 			err = store(log, durable, h, term)
@@ -178,9 +178,9 @@ func vote(l raftlog.Log, h *storagetest.History, term uint64) error {
 	return nil
 }
 
-// cut deletes an entry at each end of the log. These changes are acknowledged together with the next entry that is
+// trimBothEnds deletes an entry at each end of the log. These changes are acknowledged together with the next entry that is
 // stored.
-func cut(l raftlog.Log, h *storagetest.History) error {
+func trimBothEnds(l raftlog.Log, h *storagetest.History) error {
 	first, err1 := l.FirstIndex()
 	last, err2 := l.LastIndex()
 	if err := errors.Join(err1, err2); err != nil || last == 0 {
@@ -205,7 +205,7 @@ func store(l raftlog.Log, durable raftlog.Durability, h *storagetest.History, te
 
 		entry := commands(term, last+1, last+1)
 		entry[0].Data = make([]byte, 2<<10)
-		acknowledge := h.Change(func(c map[string]string) { c[fmt.Sprint(last+1)] = described(entry[0]) })
+		acknowledge := h.Change(func(c map[string]string) { c[fmt.Sprint(last+1)] = describeEntry(entry[0]) })
 		if err := l.StoreLogs(entry); err != nil {
 			return err
 		}
@@ -286,9 +286,11 @@ func contentOf(l raftlog.Log) (map[string]string, error) {
 		if err := l.GetLog(i, &entry); err != nil {
 			return nil, err
 		}
-		content[fmt.Sprint(i)] = described(&entry)
+		content[fmt.Sprint(i)] = describeEntry(&entry)
 	}
 	return content, nil
 }
 
-func described(l *raft.Log) string { return fmt.Sprintf("%d bytes of term %d", len(l.Data), l.Term) }
+func describeEntry(l *raft.Log) string {
+	return fmt.Sprintf("%d bytes of term %d", len(l.Data), l.Term)
+}

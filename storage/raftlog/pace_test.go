@@ -13,7 +13,7 @@ import (
 )
 
 // Opening and closing the log are not slowed down by flush pacing.
-func TestTablesAreWrittenSlowlyWhileTheLogIsOpen(t *testing.T) {
+func TestFlushesArePacedExceptDuringOpenAndClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &storagetest.Tables{FS: vfs.NewMem()}
 		s, err := raftlog.Open(raftlog.Options{FS: disk, Dir: "log", LogBytes: 8 << 20})

@@ -82,7 +82,7 @@ func TestPrewrittenWALsSurvivePowerCuts(t *testing.T) {
 				}
 			}
 
-			if run == 0 && prepared(t, fs, logBytes) == 0 {
+			if run == 0 && countFullSizeWALs(t, fs, logBytes) == 0 {
 				t.Errorf("seed %d: no WAL was prewritten to its full size after %d entries", seed, stored)
 			}
 
@@ -95,8 +95,8 @@ func TestPrewrittenWALsSurvivePowerCuts(t *testing.T) {
 	}
 }
 
-// prepared returns the number of write-ahead logs of full size.
-func prepared(t *testing.T, fs vfs.FS, size int64) (n int) {
+// countFullSizeWALs returns the number of write-ahead logs of full size.
+func countFullSizeWALs(t *testing.T, fs vfs.FS, size int64) (n int) {
 	t.Helper()
 	names, err := fs.List("log")
 	if err != nil {

@@ -116,7 +116,7 @@ func TestWALCorruptionIsNotMistakenForATornWrite(t *testing.T) {
 				at := rng.IntN(size)
 				damaged := copyDir(t, disk, "log", name, func(b []byte) { b[at] ^= 1 << rng.IntN(8) })
 
-				last, err := reopened(damaged)
+				last, err := lastIndexAfterReopen(damaged)
 				switch {
 				case err != nil:
 					if !errors.Is(err, raftlog.ErrCorrupt) && !strings.Contains(err.Error(), "corrupt") {
@@ -138,8 +138,8 @@ func TestWALCorruptionIsNotMistakenForATornWrite(t *testing.T) {
 	}
 }
 
-// reopened returns the index of the last entry after a restart.
-func reopened(fs vfs.FS) (uint64, error) {
+// lastIndexAfterReopen returns the index of the last entry after a restart.
+func lastIndexAfterReopen(fs vfs.FS) (uint64, error) {
 	s, err := raftlog.Open(raftlog.Options{FS: fs, Dir: "log", CacheBytes: 4096, OnFatal: func(err error) { panic(fmt.Sprint(err)) }})
 	if err != nil {
 		return 0, err

@@ -44,7 +44,7 @@ var shell = clitest.NewFor(newRules)
 
 func TestMain(m *testing.M) { os.Exit(shell.Main(m)) }
 
-func TestVerbsCallTheirMethods(t *testing.T) {
+func TestRPCCommandsCallTheirMethods(t *testing.T) {
 	out := shell.Must(t, "rules", "create", "api", "--rate-limit", "5", "--time-window", "0.5", "--active", "--algorithm", "fixed_window", "-o", "json")
 	var p struct {
 		Name, Algorithm string
@@ -78,7 +78,7 @@ func TestVerbsCallTheirMethods(t *testing.T) {
 	}
 }
 
-func TestVerbsHaveExitCodesOfOtherCommands(t *testing.T) {
+func TestRPCCommandsUseStandardExitCodes(t *testing.T) {
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{
 		"rules get nope": `no policy "nope"`,
 	})
@@ -100,7 +100,7 @@ func TestVerbsHaveExitCodesOfOtherCommands(t *testing.T) {
 	}
 }
 
-func TestHelpOfVerbs(t *testing.T) {
+func TestRPCCommandHelp(t *testing.T) {
 	help := shell.Must(t, "rules", "create", "--help")
 	for _, want := range []string{"Create a policy\n", "holdfast rules create NAME [flags]", "holdfast rules create api --rate-limit 5", "--rate-limit uint32 ", "--active ", "tokens per window"} {
 		if !strings.Contains(help, want) {
@@ -113,7 +113,7 @@ func TestHelpOfVerbs(t *testing.T) {
 	}
 }
 
-func TestVerbWithUnknownNamePanics(t *testing.T) {
+func TestRPCCommandWithUnknownNamePanics(t *testing.T) {
 	for name, v := range map[string]cli.RPCCommand{
 		"method":   {Method: "holdfast.v1.Policies/Nope"},
 		"argument": {Method: "holdfast.v1.Policies/GetPolicy", Args: []string{"nope"}},

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestEveryGetterExists(t *testing.T) {
+func TestEveryAuditGetterIsRegisteredMethod(t *testing.T) {
 	run(t, func(t *testing.T, w *testCluster) {
 		for _, op := range w.Conn.Operations() {
 			if _, _, err := w.Conn.NewRequest(op.AuditGetter.Method); op.AuditGetter.Method != "" && err != nil {

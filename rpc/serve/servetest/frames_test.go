@@ -138,7 +138,7 @@ func TestRetryReturnsForwardedResultOrPreventsLaterExecution(t *testing.T) {
 	}
 }
 
-func TestPlaceholderInAFormerShardDoesNotHideTheResult(t *testing.T) {
+func TestRetryAsNoopWithStaleTopologyReturnsOriginalResult(t *testing.T) {
 	withFixture(t, func(_ *testing.T, w *fixture) {
 		child := w.Split(1)
 		w.PublishTopology()

@@ -43,7 +43,7 @@ func TestPartlyExecutedCallsHaveAnUnknownOutcome(t *testing.T) {
 	})
 }
 
-func TestLateRetryAtTheParentFindsTheResultOfSeparatedSlots(t *testing.T) {
+func TestRetryIsReplayedAfterSplitSeparatesItsSlots(t *testing.T) {
 	withFixture(t, func(t *testing.T, w *fixture) {
 		child := w.Split(1)
 		f := &fsm.Frame{Client: fsm.OneShotClientID([16]byte{}), Seq: 1, Deadline: servetest.Now(), Calls: []fsm.Call{call(opAdd, high, top)}}

@@ -157,7 +157,7 @@ func TestApplyWritesOnlyDifferences(t *testing.T) {
 	a.expect(409, "POST flag-sets/shop/apply", exported)
 }
 
-func TestSplitAppliesToAllEnvironments(t *testing.T) {
+func TestSplitSchemeAppliesToAllEnvironments(t *testing.T) {
 	a := newRESTAPI(t)
 	a.expect(200, "PUT flags/shop/f", booleanFlag("on"))
 	a.expect(200, "PUT flag-sets/shop/split", `{"split":"flagd-0.15"}`, `"split":"flagd-0.15"`, `"total":1`)

@@ -43,11 +43,11 @@ func booleanWith(fields string) string {
 	return `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"` + fields + `}`
 }
 
-const andForStaff = `,"targeting":{"if":[{"$ref":"staff"},"on","off"]}`
+const staffTargetingField = `,"targeting":{"if":[{"$ref":"staff"},"on","off"]}`
 
 func TestKilledFlagSurvivesPruneAndDelete(t *testing.T) {
 	w := newWriter(t)
-	release := `{"prune":true,"$segments":{"staff":{"keys":["ann"]}},"flags":{"f":` + booleanWith(andForStaff) + `}}`
+	release := `{"prune":true,"$segments":{"staff":{"keys":["ann"]}},"flags":{"f":` + booleanWith(staffTargetingField) + `}}`
 	w.do(200, "POST flag-sets/p/apply", release)
 	w.do(200, "POST flags/p/f/kill", `{}`)
 
@@ -69,7 +69,7 @@ func TestPromoteWarnsAboutDifferencesInTarget(t *testing.T) {
 	w := newWriter(t)
 	w.do(200, "PUT segments/p/staff", `{"keys":["ann"]}`)
 	w.do(200, "PUT flags/p/plain", booleanWith(""))
-	w.do(200, "PUT flags/p/f", booleanWith(andForStaff))
+	w.do(200, "PUT flags/p/f", booleanWith(staffTargetingField))
 	w.do(200, "POST flags/p/plain/promote", `{"to_env":"live"}`, "creates the environment p/live")
 	w.do(200, "PUT segments/p/staff?env=live", `{"keys":["bob"]}`)
 	w.do(200, "POST flags/p/f/promote", `{"to_env":"live","dry_run":true}`, `segment "staff"`)
@@ -77,7 +77,7 @@ func TestPromoteWarnsAboutDifferencesInTarget(t *testing.T) {
 	w.do(409, "POST flags/p/f/promote", `{"to_env":"live"}`, "is killed in p/default")
 }
 
-func TestWritesRejectInvalidRulesAndWarnAboutOmittedFlags(t *testing.T) {
+func TestWritesRejectInvalidRulesAndWarnAboutFlagsOmittedFromFlagd(t *testing.T) {
 	w := newWriter(t)
 	w.do(400, "PUT flags/p/f", booleanWith(`,"targeting":{"if":[{"var":"a"},true]}`), "line 1", "not the name of a variant")
 	split := booleanWith(`,"targeting":{"fractional":[["on",50],["off",50]]}`)

@@ -12,23 +12,23 @@ import (
 	"github.com/holdfastdb/holdfast/storage/internal/opening"
 )
 
-// busy is a fake database that has a compaction waiting.
-type busy struct{ started int }
+// busyDB is a fake database that has a compaction waiting.
+type busyDB struct{ started int }
 
-func (*busy) GetAllowedWithoutPermission() int { return 1 }
+func (*busyDB) GetAllowedWithoutPermission() int { return 1 }
 
-func (b *busy) GetWaitingCompaction() (bool, pebble.WaitingCompaction) {
+func (b *busyDB) GetWaitingCompaction() (bool, pebble.WaitingCompaction) {
 	return b.started == 0, pebble.WaitingCompaction{}
 }
 
-func (b *busy) Schedule(pebble.CompactionGrantHandle) bool {
+func (b *busyDB) Schedule(pebble.CompactionGrantHandle) bool {
 	b.started++
 	return true
 }
 
 func TestAWaitingCompactionStartsWhenTheDatabaseIsOpen(t *testing.T) {
 	s := opening.NewScheduler()
-	db := &busy{}
+	db := &busyDB{}
 	s.Register(1, db)
 	if granted, _ := s.TrySchedule(); granted || db.started != 0 {
 		t.Error("a compaction started before the database was open")

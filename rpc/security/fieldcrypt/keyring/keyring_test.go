@@ -136,7 +136,7 @@ func TestPreparedKeyDecryptsBeforeItEncrypts(t *testing.T) {
 	}
 }
 
-func TestFiles(t *testing.T) {
+func TestKeyFileCreateReplaceAndPermissions(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "keys.json")
 	first := newRing(t)
 	if err := first.Create(path); err != nil {

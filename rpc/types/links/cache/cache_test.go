@@ -193,7 +193,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	})
 }
 
-func TestInheritedTargetsAreMadeCanonical(t *testing.T) {
+func TestLegacyTargetsAreCanonicalized(t *testing.T) {
 	for raw, want := range map[string]string{"HTTP://A.example:80/ü": "http://a.example/%C3%BC", "http://a@b.example/": ""} {
 		if l := cache.FromStored(&pb.Link{LongUrl: raw}); l.Location[0] != want || l.Gone != (want == "") {
 			t.Errorf("%s: got %q, gone %t; want %q", raw, l.Location[0], l.Gone, want)
@@ -201,7 +201,7 @@ func TestInheritedTargetsAreMadeCanonical(t *testing.T) {
 	}
 }
 
-func TestParentDoesNotConfirmLinksOfItsChild(t *testing.T) {
+func TestParentShardDoesNotConfirmLinksMovedBySplit(t *testing.T) {
 	for _, invalidated := range []bool{false, true} {
 		run(t, func(t *testing.T, n *node) {
 			n.hit()

@@ -190,7 +190,7 @@ func TestCallsWithoutKeyAreNotLimited(t *testing.T) {
 }
 
 // A key function sees the method, so it can exempt some methods.
-func TestKeySelectsMethodsAndWeight(t *testing.T) {
+func TestKeyFuncExemptsMethodsAndSetsWeight(t *testing.T) {
 	defer cluster.Quota("grpc-weighed", "client", "weigher", 10)()
 	c := serve(t, grpclimit.New(sdk.Limits(), func(_ context.Context, method string) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, method == grpc_health_v1.Health_Check_FullMethodName

@@ -190,7 +190,7 @@ func TestCanceledRequestIsNotServed(t *testing.T) {
 	}
 }
 
-func TestKeySetsRequestWeight(t *testing.T) {
+func TestKeyFuncSetsRequestWeight(t *testing.T) {
 	defer cluster.Quota("weighed", "client", "weigher", 10)()
 	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, true
