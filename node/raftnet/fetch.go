@@ -37,21 +37,30 @@ func (n *Net) Fetch(ctx context.Context, nodeID string, req []byte, w io.Writer)
 	defer stalled.Stop()
 
 	st, err := conn.NewStream(ctx, &fetchDesc, methodFetch)
-	if err == nil {
-		err = st.SendMsg(&req)
-	}
-	for err == nil {
-		var chunk []byte
-		if err = st.RecvMsg(&chunk); err == nil {
-			stalled.Reset(installStallTimeout)
-			_, err = w.Write(chunk)
-		}
+	if err != nil {
+		return fmt.Errorf("fetch from node %s: %w", nodeID, err)
 	}
 
-	if errors.Is(err, io.EOF) {
-		return nil
+	// SendMsg returns io.EOF if the stream has failed. RecvMsg then returns the cause.
+	if err := st.SendMsg(&req); err != nil && !errors.Is(err, io.EOF) {
+		return fmt.Errorf("fetch from node %s: %w", nodeID, err)
 	}
-	return fmt.Errorf("fetch from node %s: %w", nodeID, err)
+
+	for {
+		var chunk []byte
+		err := st.RecvMsg(&chunk)
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return fmt.Errorf("fetch from node %s: %w", nodeID, err)
+		}
+
+		stalled.Reset(installStallTimeout)
+		if _, err := w.Write(chunk); err != nil {
+			return fmt.Errorf("store the response of node %s: %w", nodeID, err)
+		}
+	}
 }
 
 // fetchStartTimeout is how long the peer may take to prepare its response and send the first bytes.
