@@ -361,5 +361,10 @@ func (l *log) Destroy() error {
 	if err := os.Remove(l.path); err != nil {
 		return fmt.Errorf("remove the log: %w", err)
 	}
+
+	// Otherwise a power cut could bring the log back after the replica's state is gone.
+	if err := durable.SyncDir(os.Open, filepath.Dir(l.path)); err != nil {
+		return fmt.Errorf("sync the removal of the log: %w", err)
+	}
 	return nil
 }
