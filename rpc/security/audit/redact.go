@@ -20,7 +20,7 @@ import (
 const hidden = "(hidden)"
 
 // secretPattern matches keys and tokens that a client put into the wrong field.
-var secretPattern = regexp.MustCompile(`(hf[cksr]_|whsec_|eyJ)[\w+/=.-]{16,}`)
+var secretPattern = regexp.MustCompile(`(hf[a-z]_|whsec_|eyJ)[\w+/=.-]{16,}`)
 
 // redactor removes secrets and personal values. A value is hidden unless its protobuf field has an audit option (options.AuditMark), so
 // a new field cannot leak.
