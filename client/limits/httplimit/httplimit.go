@@ -7,6 +7,7 @@
 package httplimit
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"log/slog"
@@ -67,13 +68,14 @@ type Limiter struct {
 
 // New returns a middleware with the default settings.
 func New(l *limits.Limits, key Key) *Limiter {
-	return &Limiter{Limits: l, Key: key, Logger: slog.Default()}
+	return &Limiter{Limits: l, Key: key}
 }
 
 // Wrap returns a handler that checks the limit of each request before it calls next. It frees the slots of concurrency
 // limits when next returns or panics.
 func (l *Limiter) Wrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		log := cmp.Or(l.Logger, slog.Default())
 		req, limited := l.Key(r)
 		if !limited {
 			next.ServeHTTP(w, r)
@@ -91,18 +93,18 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		case errors.Is(err, client.ErrInvalid): // invalid values must not bypass the limit either
-			l.Logger.Info("request rejected: its values are invalid for a rate limit", "error", err)
+			log.Info("request rejected: its values are invalid for a rate limit", "error", err)
 			writeProblem(w, http.StatusBadRequest, map[string]any{"detail": "the request cannot be rate limited: " + err.Error()})
 			return
 		case err != nil && !limits.IsOutage(err):
-			l.Logger.Error("cannot check the rate limit, request rejected", "error", err)
+			log.Error("cannot check the rate limit, request rejected", "error", err)
 			writeProblem(w, http.StatusInternalServerError, map[string]any{"detail": "the rate limits of this service are not set up correctly"})
 			return
 		case err != nil && l.OnError != nil:
 			l.OnError(w, r, err, next)
 			return
 		case err != nil:
-			l.Logger.Warn("cannot check the rate limit, request allowed", "error", err)
+			log.Warn("cannot check the rate limit, request allowed", "error", err)
 			next.ServeHTTP(w, r)
 			return
 		}
@@ -112,7 +114,7 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			writeDenial(w, &d)
 			return
 		}
-		defer slots.Release(r.Context(), l.Limits, req, &d, l.Logger)
+		defer slots.Release(r.Context(), l.Limits, req, &d, log)
 		next.ServeHTTP(w, r)
 	})
 }

@@ -9,8 +9,10 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client/clientip"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/limits/httplimit"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
 // Both headers are lists of quoted policy names with parameters, as in draft-ietf-httpapi-ratelimit-headers.
@@ -137,4 +139,21 @@ func TestKeys(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestLimiterWithoutLoggerFailsOpen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := fake.New(t, "n1")
+		sdk := fakeclient.Dial(cluster, time.Second)
+		cluster.All()[0].Stop()
+
+		limiter := &httplimit.Limiter{Limits: sdk.Limits(), Key: httplimit.ByIP}
+		next := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })
+		resp := httptest.NewRecorder()
+		limiter.Wrap(next).ServeHTTP(resp, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
+
+		if resp.Code != http.StatusNoContent {
+			t.Errorf("status during an outage = %d, want that of the wrapped handler", resp.Code)
+		}
+	})
 }
