@@ -2,6 +2,7 @@ package files_test
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net"
 	"net/http"
@@ -113,4 +114,30 @@ func TestTransferFailsOverEarlyFromUnresponsiveNode(t *testing.T) {
 			})
 		}
 	}
+}
+
+func TestTransferWithMalformedCredentialIsUnauthenticated(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var malformed atomic.Bool
+		token := func(context.Context) (string, error) {
+			if malformed.Load() {
+				return "two words", nil
+			}
+			return "key", nil
+		}
+
+		cluster := fake.New(t, "n1")
+		c, err := client.Dial(t.Context(), client.Config{
+			Addrs: cluster.Seeds(), HTTPURLs: []string{"https://web1"}, Dial: cluster.Dial, Token: token, AllowPlaintextKey: true,
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+
+		malformed.Store(true)
+		if _, err := c.Files().Open(t.Context(), "id"); !errors.Is(err, client.ErrUnauthenticated) {
+			t.Errorf("Open() = %v, want ErrUnauthenticated", err)
+		}
+	})
 }

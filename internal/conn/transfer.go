@@ -224,8 +224,11 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 	}
 
 	values, err := credential.GetRequestMetadata(ctx)
+	if authErr := AsAuthError(err); authErr != nil {
+		return nil, authErr
+	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: %s", resultErrors[status.Code(err)], status.Convert(err).Message())
+		return nil, fmt.Errorf("%w: %s", ErrUnavailable, status.Convert(err).Message())
 	}
 
 	req.Header.Set("Authorization", values["authorization"])
