@@ -77,7 +77,11 @@ func (h *repairHandler) serveSkip(ctx context.Context, request []byte) ([]byte, 
 
 // serveResetTime handles callResetTime.
 func (h *repairHandler) serveResetTime(ctx context.Context, request []byte) ([]byte, error) {
-	group, _ := binary.Uvarint(request)
+	group, used := binary.Uvarint(request)
+	if used <= 0 {
+		return nil, errors.New("malformed request to reset shard time")
+	}
+
 	g, ok := h.group(uint32(group))
 	switch {
 	case !ok:

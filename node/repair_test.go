@@ -66,6 +66,9 @@ func TestRepairHandlerResetTimeRequiresLeaderWithCorrectClock(t *testing.T) {
 			t.Errorf("error without a local replica = %v, want ErrNotLeader", err)
 		}
 
+		_, err := h.serveResetTime(t.Context(), nil)
+		wantErrorContaining(t, err, "malformed")
+
 		mustSucceed(t, reset(1))
 		if got := m.Applied().Index - before; got != 1 {
 			t.Errorf("applied %d entries, want only that of the accepted request", got)
