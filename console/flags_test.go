@@ -154,7 +154,7 @@ func TestFlagsRespectRolesAndApprovals(t *testing.T) {
 
 		approvals := approvalspb.NewApprovalsClient(c.conn)
 		must(approvals.Protect(t.Context(), &approvalspb.Protection{Kind: "flag", Pattern: "shop/prod/*"}))
-		writer.changeFlag("flag-default", "variant", "on").has("Nothing has changed yet")
+		writer.changeFlag("flag-default", "variant", "on").has("Nothing has changed yet", "Show pending requests")
 		reader.get("flag"+flagQuery).has("Waiting for approval", "approval?id=1", "serves off")
 		reader.get("flag" + flagSet + "&key=other").has("may include this flag")
 		must(approvals.Approve(t.Context(), &approvalspb.Decision{Id: 1}))

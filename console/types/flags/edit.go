@@ -142,7 +142,7 @@ func save(r *page.Request, p itemRef, change rewrite) (page.Done, error) {
 	})
 	switch kind := serve.KindOf(err); {
 	case kind == serve.ApprovalRequired:
-		return page.Done{Message: "Nothing has changed yet: " + page.Message(err), To: p.URL("flag")}, nil
+		return page.Done{Message: "Nothing has changed yet: " + page.Message(err), To: p.URL("flag"), Held: true}, nil
 	case kind == serve.Conflict && d.revision == 0:
 		return page.Done{}, serve.Errorf(kind, "%s %q exists already in %s", p.Kind(), p.Key, p.Set())
 	case err != nil:
