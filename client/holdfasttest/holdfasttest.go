@@ -207,9 +207,9 @@ func (c *Cluster) stopAll() {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 
-	for i, p := range c.runningNodes() {
+	for _, p := range c.runningNodes() {
 		if err := p.Close(ctx); err != nil {
-			c.t.Errorf("stop node %d: %v", i+1, err)
+			c.t.Errorf("stop a node: %v", err)
 		}
 	}
 }

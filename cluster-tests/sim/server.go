@@ -185,7 +185,7 @@ func (p *processRun) onFatal(err error) {
 		default:
 		}
 	} else if !p.isInjectedFailure(err) && !isRemoved(err) {
-		p.s.c.fail(fmt.Errorf("%s cannot go on: %w", p.s.name, err))
+		p.s.c.fail(fmt.Errorf("%s cannot continue: %w", p.s.name, err))
 	}
 
 	p.s.c.work.Go(p.die)

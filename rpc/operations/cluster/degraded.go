@@ -44,7 +44,7 @@ func (s *survey) cutOffNodes() (list []string) {
 func (s *survey) hangingDisks() (list []string) {
 	for i := range s.topology.Nodes {
 		if n := &s.topology.Nodes[i]; s.statuses[n.ID].DiskStalled {
-			list = append(list, fmt.Sprintf("the disk of %s has not finished a write for seconds: check its volume; the node stops if that goes on", n.Name))
+			list = append(list, fmt.Sprintf("the disk of %s has not finished a write for seconds: check its volume; the node stops if that continues", n.Name))
 		}
 	}
 	return list

@@ -116,7 +116,7 @@ func (s *survey) halts() (list []string) {
 			}
 		}
 
-		advice := cmp.Or(s.skipBlocker(g, fault, nil), fmt.Sprintf("to go on without it, run holdfast cluster skip %d %d", g.id, fault.Index))
+		advice := cmp.Or(s.skipBlocker(g, fault, nil), fmt.Sprintf("to continue without it, run holdfast cluster skip %d %d", g.id, fault.Index))
 		list = append(list, fmt.Sprintf("%s has halted at entry %d on %s, because %s failed (%s): %s",
 			groupName(g.id), fault.Index, joinNames(names), fault.Command, fault.Reason, advice))
 	}

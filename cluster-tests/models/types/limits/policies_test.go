@@ -18,7 +18,7 @@ func TestComparePolicyChangesDetectsLostUpdates(t *testing.T) {
 		return &pb.PolicyChange{Action: "update", Revision: revision, Policy: &pb.Policy{RateLimit: rate}}
 	}
 
-	unknown := history.Op{Outcome: history.Failed, Input: PolicyOp{Rate: 9}, Error: "unavailable"}
+	unknown := history.Op{Outcome: history.Unknown, Input: PolicyOp{Rate: 9}, Error: "timeout"}
 	for _, test := range []struct {
 		name          string
 		ops           []history.Op

@@ -25,7 +25,7 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 	a.get(t, other, "/login?user=dave")
 
 	list, err := sdk.Sessions().List(t.Context(), "carol")
-	if err != nil || len(list) != 2 || list[0].Device["user_agent"] == "" {
+	if err != nil || len(list) != 2 || list[0].Device["user_agent"] == nil {
 		t.Fatalf("carol has the sessions %+v, %v; want two with a device", list, err)
 	}
 

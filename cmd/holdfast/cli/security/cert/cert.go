@@ -87,7 +87,7 @@ func (cc *commands) newInit() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "init", Short: "Create a CA and a join secret", Args: cobra.NoArgs,
 		Long: `init writes ca.crt, ca.key and join-secret. Clients need ca.crt, which is public. Keep ca.key off the nodes:
-whoever has it can issue certificates with any grants.`,
+anyone who has it can issue certificates with any grants.`,
 		Example: "  holdfast cert init\n  holdfast cert init --join-secret-file secret     # for a cluster that exists; see holdfast debug join-secret",
 	}
 

@@ -271,14 +271,14 @@ func effectsTable(m proto.Message) *cli.Table {
 	effects := m.(*pb.Effects)
 	t := &cli.Table{Header: []string{"kind", "name", "author", "state"}}
 	for _, e := range effects.List {
-		state := "goes on"
+		state := "still active"
 		switch {
 		case e.Cancelled:
 			state = "cancelled"
 		case e.Paused:
 			state = "paused"
 		case isKey(e):
-			state = "goes on until holdfast key revoke " + e.Name
+			state = "active until holdfast key revoke " + e.Name
 		}
 		t.Add(e.Kind, e.Name, e.Author, state)
 	}

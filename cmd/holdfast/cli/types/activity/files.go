@@ -172,7 +172,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 		}
 
 		if err := download(ctx, api, files, args[0], c.Progress("downloading", size)); err != nil {
-			return fmt.Errorf("%w; run the same command again to go on", err)
+			return fmt.Errorf("%w; run the same command again to continue", err)
 		}
 
 		t := &cli.Table{Header: []string{"files", "events", "size"}}

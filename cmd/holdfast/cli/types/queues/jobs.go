@@ -109,7 +109,7 @@ func waitForJob(ctx context.Context, c *cli.CLI, cl *client.Client, job *pb.Job)
 		_ = sleep.For(ctx, jobPollInterval) // if ctx is done, the next call fails
 		next, err := cl.Queues().Job(ctx, job.Queue, job.JobId)
 		if err != nil {
-			return job, fmt.Errorf("%w; the job goes on, see holdfast queue job get %s %s", err, job.Queue, job.JobId)
+			return job, fmt.Errorf("%w; the job continues, see holdfast queue job get %s %s", err, job.Queue, job.JobId)
 		}
 		job = next
 	}

@@ -159,7 +159,7 @@ func jobTable(j *pb.Job) *cli.Table {
 		state = "done"
 	}
 
-	t := &cli.Table{Header: []string{"job id", "action", "state", "total", "examined", "changed", "refused"}}
+	t := &cli.Table{Header: []string{"job id", "action", "state", "total", "examined", "changed", "rejected"}}
 	addRow(t, j.JobId, j.Action, state, j.Total, j.Examined, j.Changed, j.Refused)
 	return t
 }
