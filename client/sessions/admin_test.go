@@ -111,7 +111,7 @@ func TestRevokeMatchingReturnsCursorOnError(t *testing.T) {
 		dryRun bool
 		want   error
 	}{
-		"refused":           {codes.InvalidArgument, "INVALID", false, client.ErrInvalid},
+		"rejected":          {codes.InvalidArgument, "INVALID", false, client.ErrInvalid},
 		"without a leader":  {codes.Unavailable, "UNAVAILABLE", false, client.ErrUnavailable},
 		"too late":          {codes.DeadlineExceeded, "EXPIRED", false, client.ErrUnavailable},
 		"unknown":           {codes.DeadlineExceeded, "OUTCOME_UNKNOWN", false, client.ErrOutcomeUnknown},

@@ -14,9 +14,9 @@ func TestAwaitResponseRequiresResponseFromShard(t *testing.T) {
 		"an item has ended":           {client.ErrNotFound, client.ErrUnavailable, nil},
 		"an item has changed":         {fmt.Errorf("save: %w", client.ErrConflict), client.ErrUnavailable, nil},
 		"one user is at a limit":      {client.ErrExhausted, nil, nil},
-		"the node refuses every step": {client.ErrExhausted, client.ErrExhausted, client.ErrExhausted},
+		"the node rejects every step": {client.ErrExhausted, client.ErrExhausted, client.ErrExhausted},
 		"unavailable":                 {client.ErrUnavailable, nil, client.ErrUnavailable},
-		"no answer":                   {client.ErrOutcomeUnknown, nil, client.ErrOutcomeUnknown},
+		"no response":                 {client.ErrOutcomeUnknown, nil, client.ErrOutcomeUnknown},
 	} {
 		next := c.first
 		got := awaitResponse(func() error {

@@ -49,7 +49,7 @@ func mixedOutcomeWorld(t *testing.T) *world {
 func TestReplayAcceptsCorrectHistory(t *testing.T) {
 	w := mixedOutcomeWorld(t)
 	w.applyEntry(fsm.Entry{Kind: fsm.Sweep})
-	w.log = append(w.log, Entry{Index: uint64(len(w.log) + 1), Term: 1, Type: raft.LogConfiguration, Data: []byte("of Raft")})
+	w.log = append(w.log, Entry{Index: uint64(len(w.log) + 1), Term: 1, Type: raft.LogConfiguration, Data: []byte("raft configuration")})
 
 	r := w.replay()
 	if len(r.Violations) > 0 {
@@ -71,7 +71,7 @@ func TestReplayFindsViolations(t *testing.T) {
 			d.Allowed = !d.Allowed
 			w.ops[len(w.ops)-8].Output = d
 		}},
-		{"an answer with a wrong number of remaining tokens", "result", func(w *world) {
+		{"a response with a wrong number of remaining tokens", "result", func(w *world) {
 			w.ops[5].Output.(sdklimits.Decision).Limits[0].Remaining++
 		}},
 		{"an acknowledged operation that is not in the log", "lost", func(w *world) { w.ops[4].Trace.Seq = 500 }},
@@ -88,29 +88,29 @@ func TestReplayFindsViolations(t *testing.T) {
 		{"no log of the shard", "log", func(w *world) { w.ops[0].Trace.Shard = 9 }},
 		{"a failed operation with an effect", "effect", func(w *world) { w.ops[0].Outcome = history.Failed }},
 		{"an order that contradicts real time", "order", func(w *world) { w.ops[12].Return = w.ops[4].Call - 1 }},
-		{"an answer with a wrong position", "order", func(w *world) { w.ops[4].Trace.Index++ }},
-		{"an answer with a wrong time", "time", func(w *world) { w.ops[4].Trace.Time = w.ops[4].Trace.Time.Add(time.Millisecond) }},
+		{"a response with a wrong position", "order", func(w *world) { w.ops[4].Trace.Index++ }},
+		{"a response with a wrong time", "time", func(w *world) { w.ops[4].Trace.Time = w.ops[4].Trace.Time.Add(time.Millisecond) }},
 		{"a query of an old state", "order", func(w *world) {
 			old, late := w.ops[3], w.peek("b")
 			late.Trace = old.Trace
 			late.Output = old.Output
 		}},
-		{"an answer that no state explains", "result", func(w *world) {
+		{"a response that no state explains", "result", func(w *world) {
 			w.ops[11].Output = w.ops[3].Output
 		}},
-		{"a query answered from an entry that is not committed", "lost", func(w *world) { w.peek("b").Trace.Index = 10_000 }},
+		{"a query served from an entry that is not committed", "lost", func(w *world) { w.peek("b").Trace.Index = 10_000 }},
 		{"a query without a position", "lost", func(w *world) { w.peek("b").Trace.Index = 0 }},
-		{"an answer without a shard", "lost", func(w *world) {
+		{"a response without a shard", "lost", func(w *world) {
 			w.markLimited()
 			w.ops[4].Trace = client.Trace{}
 			w.ops = w.ops[:len(w.ops)-1]
 		}},
-		{"an answer without the limit that applies", "result", func(w *world) {
+		{"a response without the limit that applies", "result", func(w *world) {
 			w.ops[5].Output = sdklimits.Decision{Allowed: true, Remaining: sdklimits.Unlimited}
 			w.markLimited()
 		}},
-		{"an answer without a shard although a limit applies", "result", func(w *world) { w.markLimited() }},
-		{"a query answered without the limit that applies", "result", func(w *world) {
+		{"a response without a shard although a limit applies", "result", func(w *world) { w.markLimited() }},
+		{"a query served without the limit that applies", "result", func(w *world) {
 			w.ops = w.ops[:len(w.ops)-1]
 			w.ops[3].Output = sdklimits.Decision{Allowed: true}
 			w.markLimited()

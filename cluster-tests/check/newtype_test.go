@@ -235,12 +235,12 @@ func TestChecksSupportNewDataType(t *testing.T) {
 		corrupt        func(w *world)
 		porcupineFinds bool // porcupine finds it too
 	}{
-		{"a stale answer", KindResult, func(w *world) { w.ops[11].Output = wrapperspb.UInt32(1) }, true},
-		{"a query refused wrongly", KindResult, func(w *world) { w.ops[11].Output = models.Rejection{Code: fsm.NotFound} }, true},
-		{"a command refused wrongly", KindResult, func(w *world) { w.ops[9].Output = models.Rejection{Code: fsm.Conflict} }, true},
-		{"a refusal for another reason", KindResult, func(w *world) { w.ops[17].Output = models.Rejection{Code: fsm.NotFound} }, false},
-		{"an answer in place of a refusal", KindResult, func(w *world) { w.ops[17].Output = wrapperspb.UInt32(1) }, true},
-		{"an answer of another type", KindResult, func(w *world) { w.ops[9].Output = 3 }, true},
+		{"a stale response", KindResult, func(w *world) { w.ops[11].Output = wrapperspb.UInt32(1) }, true},
+		{"a query rejected wrongly", KindResult, func(w *world) { w.ops[11].Output = models.Rejection{Code: fsm.NotFound} }, true},
+		{"a command rejected wrongly", KindResult, func(w *world) { w.ops[9].Output = models.Rejection{Code: fsm.Conflict} }, true},
+		{"a rejection for another reason", KindResult, func(w *world) { w.ops[17].Output = models.Rejection{Code: fsm.NotFound} }, false},
+		{"a response in place of a rejection", KindResult, func(w *world) { w.ops[17].Output = wrapperspb.UInt32(1) }, true},
+		{"a response of another type", KindResult, func(w *world) { w.ops[9].Output = 3 }, true},
 		{"an acknowledged operation that is not in the log", KindLost, func(w *world) { w.ops[9].Trace.Seq = 500 }, false},
 		{"an order that contradicts real time", KindOrder, func(w *world) { w.ops[9].Return = w.ops[5].Call - 1; w.ops[9].Call = w.ops[5].Call - 2 }, true},
 	} {

@@ -75,7 +75,7 @@ func TestPorcupineAllowsLeadingUnknownOutcomes(t *testing.T) {
 func TestPorcupineFindsViolations(t *testing.T) {
 	for name, corrupt := range map[string]func(w *world){
 		"a token granted twice": func(w *world) { w.ops[5].Output = w.ops[1].Output },
-		"a stale answer":        func(w *world) { w.ops[11].Output = w.ops[3].Output },
+		"a stale response":      func(w *world) { w.ops[11].Output = w.ops[3].Output },
 		"time that goes back":   func(w *world) { w.ops[5].Trace.Time = w.ops[5].Trace.Time.Add(-time.Second) },
 		"an operation of unknown outcome that counts twice": func(w *world) {
 			for _, op := range []*history.Op{w.check("x"), w.check("x")} {

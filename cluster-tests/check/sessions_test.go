@@ -405,7 +405,7 @@ func TestReplayDetectsWrongSessionResponses(t *testing.T) {
 		{"a token of another session", sessions.KindLogin, func(o *sessions.Response) {
 			o.Token = (&testSession{}).token(sessiontoken.Access, sessiontoken.Secret{})
 		}},
-		{"why a refresh was refused", sessions.KindRefresh, func(o *sessions.Response) { o.Reason += "x" }},
+		{"why a refresh was rejected", sessions.KindRefresh, func(o *sessions.Response) { o.Reason += "x" }},
 		{"whether a saved session exists", sessions.KindFind, func(o *sessions.Response) { o.Found = !o.Found }},
 		{"whether a deleted session existed", sessions.KindDrop, func(o *sessions.Response) { o.Found = !o.Found }},
 		{"how many sessions a logout ended", sessions.KindLogout, func(o *sessions.Response) { o.EndedCount++ }},

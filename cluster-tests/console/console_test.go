@@ -83,7 +83,7 @@ func TestConsole(t *testing.T) {
 	t.Run("every page is accessible", s.accessible)
 	t.Run("the first view is small", s.firstView)
 	t.Run("markup in data stays text", s.markupStaysText)
-	t.Run("other sites are refused", s.otherSites)
+	t.Run("other sites are rejected", s.otherSites)
 	t.Run("a reader can send no form", s.readerSendsForms)
 	t.Run("the keyboard is enough", s.keyboardAlone)
 	t.Run("forms work without JavaScript", s.withoutJavaScript)

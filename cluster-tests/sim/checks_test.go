@@ -35,7 +35,7 @@ func TestCheckShardTimesReportsSkew(t *testing.T) {
 		found bool
 	}{
 		{"as called", op(time.Minute, false), nil, false},
-		{"as answered", op(time.Minute+1400*time.Millisecond, false), nil, false},
+		{"as reported", op(time.Minute+1400*time.Millisecond, false), nil, false},
 		{"ahead", op(time.Minute+1600*time.Millisecond, false), nil, true},
 		{"behind", op(time.Minute-600*time.Millisecond, false), nil, true},
 		{"a query of an old state", op(time.Second, true), nil, false},
@@ -106,10 +106,10 @@ func TestCheckAvailabilityReportsFailuresWithQuorum(t *testing.T) {
 		mayFail bool
 		found   bool
 	}{
-		{"refused", opWith(history.Failed, time.Second), nil, false, true},
+		{"rejected", opWith(history.Failed, time.Second), nil, false, true},
 		{"unknown", opWith(history.Unknown, time.Second), nil, false, true},
 		{"done", opWith(history.Definite, time.Second), nil, false, false},
-		{"refused, which is allowed", opWith(history.Failed, time.Second), nil, true, false},
+		{"rejected, which is allowed", opWith(history.Failed, time.Second), nil, true, false},
 		{"its caller gave up early", opWith(history.Failed, maxShortTimeout), nil, false, false},
 		{"one server", opWith(history.Failed, time.Second), []span{{"x", begin, begin.Add(time.Hour), true}}, false, true},
 		{"all servers", opWith(history.Failed, time.Second), allServersDown(0, time.Hour), false, false},

@@ -46,7 +46,7 @@
 //
 //   - net.go: configuration, lifecycle and unary calls.
 //   - transport.go, pipeline.go, install.go: raft.Transport, pipelined appends and snapshot transfer.
-//   - catchup.go, silence.go: workarounds that let a lagging or returning follower catch up promptly.
+//   - catchup.go, unreachable.go: workarounds that let a lagging or returning follower catch up promptly.
 //   - peer.go, server.go: the sending and the receiving end of a stream. queue.go batches frames; codec.go encodes them.
 //   - terms.go: term queries for reads, and sampling of peers' clocks.
 //   - tls.go, auth.go, accepted.go, run.go: authentication, limits before authentication, and duplicate node detection.

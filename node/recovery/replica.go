@@ -185,7 +185,7 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 
 		if !maySkip {
 			return nil, fmt.Errorf("%w: the command may have been acknowledged, and another survivor may have an intact copy: "+
-				"begin again with the copies of the directories and without this node, or repeat this with --skip-failing", err)
+				"restore the data directories from your copies and recover without this node, or rerun this command with --skip-failing", err)
 		}
 
 		faults = append(faults, fault)

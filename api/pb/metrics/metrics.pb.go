@@ -1238,13 +1238,13 @@ type MetricRetention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The default is 15.
 	Raw *uint32 `protobuf:"varint,1,opt,name=raw,proto3,oneof" json:"raw,omitempty"`
-	// One minute; the default is 15.
+	// Days to keep 1-minute rollups; the default is 15.
 	M1 *uint32 `protobuf:"varint,2,opt,name=m1,proto3,oneof" json:"m1,omitempty"`
-	// Five minutes; the default is 90.
+	// Days to keep 5-minute rollups; the default is 90.
 	M5 *uint32 `protobuf:"varint,3,opt,name=m5,proto3,oneof" json:"m5,omitempty"`
-	// One hour; the default is 730.
+	// Days to keep 1-hour rollups; the default is 730.
 	H1 *uint32 `protobuf:"varint,4,opt,name=h1,proto3,oneof" json:"h1,omitempty"`
-	// One day; the default is 2557.
+	// Days to keep 1-day rollups; the default is 2557.
 	D1            *uint32 `protobuf:"varint,5,opt,name=d1,proto3,oneof" json:"d1,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -93,7 +93,8 @@ type MetricsClient interface {
 	DeleteRules(ctx context.Context, in *MetricSettingRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error)
 	// ListRules lists the rule files of a database by name, without their YAML.
 	ListRules(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricRuleFiles, error)
-	// PutReceiver creates or replaces a receiver. Receivers require a grant for all databases, because nodes call their URLs.
+	// PutReceiver creates or replaces a receiver. It requires a grant for all databases, because a receiver makes
+	// nodes send requests to an arbitrary URL.
 	PutReceiver(ctx context.Context, in *MetricReceiver, opts ...grpc.CallOption) (*MetricReceiver, error)
 	// GetReceiver returns a receiver.
 	GetReceiver(ctx context.Context, in *MetricReceiverRequest, opts ...grpc.CallOption) (*MetricReceiver, error)
@@ -399,7 +400,8 @@ type MetricsServer interface {
 	DeleteRules(context.Context, *MetricSettingRequest) (*DeletedMetricItem, error)
 	// ListRules lists the rule files of a database by name, without their YAML.
 	ListRules(context.Context, *MetricDatabaseRequest) (*MetricRuleFiles, error)
-	// PutReceiver creates or replaces a receiver. Receivers require a grant for all databases, because nodes call their URLs.
+	// PutReceiver creates or replaces a receiver. It requires a grant for all databases, because a receiver makes
+	// nodes send requests to an arbitrary URL.
 	PutReceiver(context.Context, *MetricReceiver) (*MetricReceiver, error)
 	// GetReceiver returns a receiver.
 	GetReceiver(context.Context, *MetricReceiverRequest) (*MetricReceiver, error)

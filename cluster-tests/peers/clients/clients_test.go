@@ -79,7 +79,7 @@ func TestRealClients(t *testing.T) {
 		converge(t, "base", "ann", true, "false")
 		converge(t, "child", "ann", true, "false")
 	})
-	t.Run("the last node answers without a leader", func(t *testing.T) {
+	t.Run("the last node responds without a leader", func(t *testing.T) {
 		defer keepEvaluating(t, direct)()
 		nodes[2].kill()
 

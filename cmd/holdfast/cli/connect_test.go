@@ -18,7 +18,7 @@ func TestExitCodesOfServiceErrors(t *testing.T) {
 		err  error
 		code int
 	}{
-		"refused":           {status.Error(codes.NotFound, "no such policy"), ExitRejected},
+		"rejected":          {status.Error(codes.NotFound, "no such policy"), ExitRejected},
 		"invalid":           {status.Error(codes.InvalidArgument, "no"), ExitUsage},
 		"unavailable":       {status.Error(codes.Unavailable, "no leader"), ExitUnreachable},
 		"unknown outcome":   {status.Error(codes.DeadlineExceeded, "outcome unknown"), ExitUnreachable},

@@ -27,7 +27,7 @@ func ParseFilter(text string) (*pb.ActivityFilter, error) {
 		return f, nil
 	}
 
-	return nil, fmt.Errorf("condition %q: use FIELD=VALUE, or !=, >, < or ^= for a prefix, as in properties.plan=pro", text)
+	return nil, fmt.Errorf("condition %q: use FIELD=VALUE, as in properties.plan=pro; the other operators are !=, >, < and ^= (starts with)", text)
 }
 
 // ParseFilters parses each text with ParseFilter.

@@ -57,7 +57,7 @@ func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.C
 
 	release, ok := e.polls.Take(access.From(ctx))
 	if !ok {
-		return nil, nil, serve.Errorf(serve.Overloaded, "this client has used its share of the %d workers that may wait at this node", maxPolls)
+		return nil, nil, serve.Errorf(serve.Overloaded, "this client has used its share of the %d concurrent long polls of this node", maxPolls)
 	}
 
 	ctx, cancel := serve.LongPoll(ctx, wait)
@@ -116,7 +116,7 @@ func (e *Engine) askLeaders(ctx context.Context, req *state.Poll, timeout time.D
 		})
 	}
 
-	longPoll := !req.Linearizable
+	longPoll := !req.Linearizable // only calls that do not wait are linearizable
 	var draining <-chan struct{}
 	if longPoll {
 		draining = e.draining

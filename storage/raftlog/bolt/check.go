@@ -20,7 +20,7 @@ import (
 //
 // Version 2 of the file format has this layout, with sizes in bytes:
 //
-//	page     number (8 bytes), kind (2), elements (2), overflow pages (4), elements, keys and values
+//	page     number (8 bytes), kind (2), element count (2), overflow page count (4), element headers, keys and values
 //	leaf     kind of the element (4), offset of the key from the element (4), sizes of key (4) and value (4)
 //	branch   offset of the key from the element (4), its size (4), page (8)
 //	meta     magic, version, size of a page, flags (4 each), root page (8), ignored (16), pages in use (8), transaction ID (8), FNV-1a (8)
@@ -92,7 +92,7 @@ func (l *log) checkFile() (entries []uint64, err error) {
 	buckets := 0
 	err = p.walk(root, bounds{}, func(name, bucket []byte, kind uint32) error {
 		if kind != kindBucket || (string(name) != logBucket && string(name) != confBucket) {
-			return l.corrupt("unexpected element %.16q of kind %d beside the buckets", name, kind)
+			return l.corrupt("unexpected top-level element %.16q of kind %d", name, kind)
 		}
 
 		buckets++
@@ -198,7 +198,7 @@ func (p *pageWalker) walk(id uint64, within bounds, f visitFunc) error {
 
 	p.depth++
 	if p.depth > maxDepth {
-		return p.log.corrupt("more than %d pages above page %d", maxDepth, id)
+		return p.log.corrupt("the tree is deeper than %d levels at page %d", maxDepth, id)
 	}
 
 	end, err := p.walkElements(page, within, f)

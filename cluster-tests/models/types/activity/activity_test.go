@@ -13,13 +13,13 @@ func TestJudgeDetectsEachViolationKind(t *testing.T) {
 		events, people uint32
 		want           string
 	}{
-		"all is well":               {person{acknowledged: sent}, 3, 1, ""},
-		"nothing was acknowledged":  {person{}, 0, 0, ""},
-		"a deletion has no answer":  {person{acknowledged: sent, mayBeErased: true}, 0, 0, ""},
-		"an event is missing":       {person{acknowledged: sent}, 2, 1, Lost},
-		"a copy counts":             {person{}, 4, 1, Duplicated},
-		"a view stays anonymous":    {person{acknowledged: sent}, 3, 2, IdentitySplit},
-		"an erased person has some": {person{erased: true, mayBeErased: true}, 1, 1, Resurrected},
+		"all is well":                {person{acknowledged: sent}, 3, 1, ""},
+		"nothing was acknowledged":   {person{}, 0, 0, ""},
+		"a deletion has no response": {person{acknowledged: sent, mayBeErased: true}, 0, 0, ""},
+		"an event is missing":        {person{acknowledged: sent}, 2, 1, Lost},
+		"a copy counts":              {person{}, 4, 1, Duplicated},
+		"a view stays anonymous":     {person{acknowledged: sent}, 3, 2, IdentitySplit},
+		"an erased person has some":  {person{erased: true, mayBeErased: true}, 1, 1, Resurrected},
 	} {
 		var rows []*pb.ActivityTrendRow
 		if c.events > 0 {

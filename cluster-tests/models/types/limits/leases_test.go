@@ -19,7 +19,7 @@ func TestCheckSpendingCoveredDetectsOverspending(t *testing.T) {
 		{"all of a loan", []tokenDelta{leased(10, 100, 5), spent(20, 20, 3), spent(100, 100, 2)}, false},
 		{"one token too many", []tokenDelta{leased(10, 100, 5), spent(20, 20, 3), spent(50, 60, 3)}, true},
 		{"before the lease", []tokenDelta{leased(10, 100, 5), spent(9, 9, 1)}, true},
-		{"requested before the lease, answered after its start", []tokenDelta{leased(10, 100, 5), spent(2, 11, 1)}, false},
+		{"requested before the lease, granted after its start", []tokenDelta{leased(10, 100, 5), spent(2, 11, 1)}, false},
 		{"after its end", []tokenDelta{leased(10, 100, 5), spent(101, 102, 1)}, true},
 		{"requested before its end", []tokenDelta{leased(10, 100, 5), spent(99, 140, 5)}, false},
 		{"tokens of two leases", []tokenDelta{leased(10, 100, 5), leased(50, 150, 5), spent(60, 60, 10)}, false},

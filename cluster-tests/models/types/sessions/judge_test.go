@@ -175,7 +175,7 @@ func TestJudgeSessionsDetectsWrongResponses(t *testing.T) {
 		{"valid after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), validAt(30, "a")}, true},
 		{"valid while it is being ended", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), validAt(20, "a")}, false},
 		{"possibly ended", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), validAt(30, "a"), invalidAt(40, "a", reasonEnded)}, false},
-		{"refused as ended, then valid", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), invalidAt(40, "a", reasonEnded), validAt(50, "a")}, true},
+		{"rejected as ended, then valid", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), invalidAt(40, "a", reasonEnded), validAt(50, "a")}, true},
 		{"valid after a logout", []history.Op{loginAt(0, "a"), logout(20, "a", false, 1), validAt(30, "a")}, true},
 		{"logout everywhere, but another session is valid", []history.Op{loginAt(0, "a"), loginAt(5, "b"), logout(20, "a", true, 2), validAt(30, "b")}, true},
 		{"logout everywhere by a session that had ended", []history.Op{loginAt(0, "a"), loginAt(5, "b"), logout(10, "a", false, 1), logout(20, "a", true, 0), validAt(30, "b")}, false},
@@ -186,7 +186,7 @@ func TestJudgeSessionsDetectsWrongResponses(t *testing.T) {
 		{"refreshed after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), refreshAt(30, "a", "r", "s", "")}, true},
 		{"cached as long as allowed", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), cachedValidAt(70, "a", 50*time.Millisecond)}, false},
 		{"cached for too long", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), cachedValidAt(72, "a", 50*time.Millisecond)}, true},
-		{"refused, but nothing ended it", []history.Op{loginAt(0, "a"), invalidAt(10, "a", "unknown"), revokeAt(20, "a", 1)}, true},
+		{"rejected, but nothing ended it", []history.Op{loginAt(0, "a"), invalidAt(10, "a", "unknown"), revokeAt(20, "a", 1)}, true},
 		{"a forged token is accepted", []history.Op{loginAt(0, "a"), forged}, true},
 		{"a refresh token used twice at about the same time", []history.Op{loginAt(0, "a"), refreshAt(10, "a", "r", "s", ""), refreshAt(12, "a", "r", "t", ""), refreshAt(20, "a", "s", "u", "")}, false},
 		{"a refresh token in its grace", []history.Op{loginAt(0, "a"), refreshAt(10, "a", "r", "s", ""), refreshAt(20, "a", "s", "u", ""), refreshAt(10_009, "a", "r", "t", "")}, false},
@@ -265,9 +265,9 @@ func TestPorcupineModelEnforcesSessionLifecycle(t *testing.T) {
 		{"active in a read after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), getAt(30, "a", true, "")}, false},
 		{"valid after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), validAt(30, "a")}, false},
 		{"ended twice", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), revokeAt(30, "a", 1)}, false},
-		{"refused before it ended", []history.Op{loginAt(0, "a"), invalidAt(10, "a", "unknown"), validAt(20, "a")}, false},
+		{"rejected before it ended", []history.Op{loginAt(0, "a"), invalidAt(10, "a", "unknown"), validAt(20, "a")}, false},
 		{"possibly ended", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), validAt(30, "a"), invalidAt(40, "a", reasonEnded)}, true},
-		{"possibly ended, refused, then valid", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), invalidAt(40, "a", reasonEnded), validAt(50, "a")}, false},
+		{"possibly ended, rejected, then valid", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), invalidAt(40, "a", reasonEnded), validAt(50, "a")}, false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			var list []porcupine.Operation

@@ -18,9 +18,9 @@ func TestJudgeDetectsEachViolationKind(t *testing.T) {
 	}{
 		"all is well":                   {phrase{shownFrom: now}, shown, ""},
 		"an import is on its way":       {phrase{shownFrom: later}, nil, ""},
-		"a removal had no answer":       {phrase{shownFrom: now, removalStarted: true}, nil, ""},
+		"a removal had no response":     {phrase{shownFrom: now, removalStarted: true}, nil, ""},
 		"a removal had a warning":       {phrase{goneFrom: later, removalStarted: true}, shown, ""},
-		"a removed phrase is answered":  {phrase{goneFrom: now, removalStarted: true}, shown, RemovedButShown},
+		"a removed phrase is returned":  {phrase{goneFrom: now, removalStarted: true}, shown, RemovedButShown},
 		"an imported phrase is missing": {phrase{shownFrom: now}, nil, Missing},
 	} {
 		got := ""

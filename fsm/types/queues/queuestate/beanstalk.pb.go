@@ -152,12 +152,13 @@ func (x *BeanstalkPut) GetBody() []byte {
 	return nil
 }
 
-// BeanstalkChange is the request of all commands for one job.
+// BeanstalkChange is the request type of every command that acts on a single job.
 type BeanstalkChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Tube  string                 `protobuf:"bytes,1,opt,name=tube,proto3" json:"tube,omitempty"`
 	Id    uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
-	// The fencing token of the lease that the connection holds, or 0. Clients cannot choose the value, so no lease secret is needed.
+	// The fencing token of the lease that the connection holds, or 0. The server takes it from the connection's state,
+	// so a client cannot forge it, and the lease secret need not be checked.
 	Fence uint32 `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
 	// For release and bury.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
@@ -565,7 +566,7 @@ type BeanstalkView struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Tube  *BeanstalkTube         `protobuf:"bytes,1,opt,name=tube,proto3" json:"tube,omitempty"`
 	Job   *BeanstalkJob          `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"`
-	// Timers are due and have not fired yet.
+	// True if the tube has timers that are due but have not fired, so that this view may be out of date.
 	Overdue       bool `protobuf:"varint,3,opt,name=overdue,proto3" json:"overdue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

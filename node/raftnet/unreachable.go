@@ -84,9 +84,9 @@ func (g *GroupTransport) deposed(term uint64) bool {
 	return !g.mayLead() || (state != nil && state.CurrentTerm() > term)
 }
 
-// awaitReachable returns immediately unless the replica is marked as unreachable. In that case it periodically sends the
-// given heartbeat, until the replica responds to that or to one of Raft's own heartbeats. It gives up after unreachableTimeout.
-// It also gives up when this replica loses leadership or is closed, because Raft waits for its appends when it shuts down.
+// awaitReachable returns immediately unless the follower is marked as unreachable. In that case it periodically sends the
+// given heartbeat, until the follower responds to that or to one of Raft's own heartbeats. It gives up after unreachableTimeout.
+// It also gives up when the local replica loses leadership or is closed, because Raft waits for its appends when it shuts down.
 func (g *GroupTransport) awaitReachable(id raft.ServerID, heartbeat *raft.AppendEntriesRequest) error {
 	term := heartbeat.Term
 	recovered := g.unreachable.whenReachable(id, term)
