@@ -49,7 +49,8 @@ type Frame struct {
 	Seq uint64
 	// AckUpTo is a cumulative acknowledgement: the client has the results of all frames up to and including this number.
 	AckUpTo uint64
-	// Deadline is the shard time after which the frame is rejected. Retries keep the deadline of the first attempt.
+	// Deadline is the shard time after which the frame is rejected. The SDK's retries keep the deadline of the first attempt.
+	// A retry with an idempotency key gets a new deadline, and is recognized for as long as Retention says.
 	Deadline Time
 	// Retention is how long the client's record is kept after the deadline; 0 means twice MaxDeadline. Requests with an
 	// idempotency key use 24 hours.

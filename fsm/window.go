@@ -256,7 +256,7 @@ func (m *Machine) replay(id [16]byte, s *windowSlot) (*FrameOutcome, error) {
 	return &FrameOutcome{Replayed: true, Index: s.index, Time: s.time, Results: results}, err
 }
 
-// recordFrame stores the encoded results of an executed frame in the client's window. If the client has no record yet, record
+// recordFrame stores the encoded results of an executed frame in the client's window. If the client has no record yet, it
 // creates one and counts it according to recordCharge.
 func (m *Machine) recordFrame(c *client, f *Frame, recordCharge charge, results []byte) error {
 	// No limit applies to uncounted records, so they get only the default retention period.

@@ -48,8 +48,9 @@
 //
 //  1. The splitter or the autoSplitter records the split in the catalog, which assigns the child's ID.
 //  2. The reconciler on the parent's leader proposes a split entry to the parent's log.
-//  3. Each replica applies the entry (fsm, storage), which moves the upper half of the slots into a child on the same node. The
-//     replicaSet opens the child, and the topologyCache routes requests to it before the catalog lists it.
+//  3. Each replica applies the entry (fsm, storage), which assigns the upper half of the slots to a child on the same node.
+//     Storage moves the rows lazily. The replicaSet opens the child, and the topologyCache routes requests to it before the
+//     catalog lists it.
 //  4. The reconciler on the child's leader records in the catalog that the split has finished.
 //
 // # Goroutines and locks

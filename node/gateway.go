@@ -69,7 +69,7 @@ func newGateway(client [16]byte, tracer *tracing.Tracer, now func(group uint32) 
 	return &gateway{client: client, send: send, now: now, tracer: tracer, batchers: make(map[uint32]*frameBatcher), ctx: ctx, stop: stop}
 }
 
-// do executes calls atomically in the group and returns their results. If ctx ends first, the calls may still be executed.
+// do executes calls in one log entry of the group and returns their results. If ctx ends first, the calls may still be executed.
 func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	if len(calls) > fsm.MaxOps {
 		return fsm.FrameOutcome{}, fmt.Errorf("%d operations in one request, but at most %d are allowed", len(calls), fsm.MaxOps)

@@ -288,7 +288,7 @@ func (r *replicaSet) removeLeftovers(group uint32) error {
 	return r.stores.destroy(group, log)
 }
 
-// takeOverLog records that log belongs to replica id, and returns the log to use. If an earlier replica on this node owns the log, claim
+// takeOverLog records that log belongs to replica id, and returns the log to use. If an earlier replica on this node owns the log, it
 // deletes that replica's log and state first. This is safe because the new replica has not voted or acknowledged anything yet.
 func (r *replicaSet) takeOverLog(group uint32, id string, log raftlog.Log) (raftlog.Log, error) {
 	owner, err := log.Get([]byte(keyReplica))

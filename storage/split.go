@@ -22,9 +22,8 @@ import (
 // own prefix. Keys are settled in two ways:
 //
 //   - A background goroutine settles all keys in ascending order, and persists a cursor as it goes.
-// - A write to a key at or after the cursor first settles that key, and stores a mark (a row that flags the key as settled)
-// in the same batch. The
-//     mark prevents the new value from being divided again.
+//   - A write to a key at or after the cursor first settles that key, and stores a mark (a row that flags the key as
+//     settled) in the same batch. The mark prevents the new value from being divided again.
 //
 // A key is therefore settled if and only if it is below the cursor or has a mark. When the cursor reaches the end, the
 // progress record and the marks are deleted.

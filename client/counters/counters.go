@@ -23,7 +23,7 @@ type Counter struct {
 	ExpiresAt time.Time
 }
 
-// Change is the result of Add or Set: the state of the counter after the call, and whether the call changed it.
+// Change is the result of Add or Set: the state of the counter after the call, and whether the call was applied.
 type Change struct {
 	Counter
 	// Applied is false if a Min, Max or IfValue condition was not met, in which case the counter is unchanged.

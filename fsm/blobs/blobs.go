@@ -270,8 +270,8 @@ func read(v *fsm.View, req *state.Read) (*state.Blocks, error) {
 // trashPageSize is the maximum number of objects that OpTrash returns.
 const trashPageSize = 64
 
-// listTrash returns a page of the objects that have been in the trash for at least req.Age milliseconds. If more objects remain, the
-// result's Wait is the time until the next one is due.
+// listTrash returns a page of the objects that have been in the trash for at least req.Age milliseconds, or whose Since is 0. If
+// more objects remain, the result's Wait is the time until the next one is due.
 func listTrash(v *fsm.View, req *state.ReadTrash) (*state.Trash, error) {
 	found := &state.Trash{}
 	after := ""

@@ -295,7 +295,8 @@ func (p *planner) pickTarget(s *catalog.Shard, without string) (string, bool) {
 }
 
 // balance moves a replica if the target node has at least two replicas fewer than the source, or if the target zone has
-// no replica of the shard. A move adds the new replica first; trim removes the surplus one in a later round.
+// fewer replicas of the shard than the rest of the source's zone. A move adds the new replica first; trim removes the surplus one
+// in a later round.
 func (p *planner) balance(eligibleCount int) {
 	want := p.topology.Cluster.Replicas
 	var idle []*catalog.Shard

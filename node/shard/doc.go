@@ -10,7 +10,7 @@
 //
 // This package does not deduplicate writes. It supports exactly-once execution by classifying failures:
 // fsm.ErrOutcomeUnknown means that the frame may be in the log, and any other error means that this attempt had no effect.
-// In either case the client resends the frame with the same client ID and sequence number, possibly to another leader, so the log can
+// In either case the client may resend the frame with the same client ID and sequence number, possibly to another leader, so the log can
 // contain a frame twice. Package fsm recognizes the duplicate and returns the stored results.
 //
 // # Reads

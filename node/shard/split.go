@@ -15,7 +15,8 @@ import (
 )
 
 // A split moves the upper hash slots of a shard (the parent) to a new shard (the child) on the same nodes. Package node records
-// the intent in the catalog and freezes the parent's membership (node/split.go). The parent's group then does the following:
+// the intent in the catalog (node/split.go), and package placement leaves the parent's membership unchanged until the split is
+// complete. The parent's group then does the following:
 //
 //  1. Each replica flushes its state in the background (PrepareSplit), so that the split itself blocks commands only briefly.
 //  2. The leader proposes one Split entry (Split). Commands before that entry execute in the parent. For commands after it
@@ -75,7 +76,7 @@ func (g *Group) Split(ctx context.Context, d fsm.SplitSpec) error {
 		return fmt.Errorf("split group %d: %w", g.cfg.Group, err)
 	}
 
-	// If the shard still owns all its slots, the entry had no effect, because a restore began just before it.
+	// If the shard still owns all its slots, the entry had no effect, because a restore or a rewind began just before it.
 	if g.Applied().LastSplit.Slots().Covers(d.Whole) {
 		return ErrSplitBlocked
 	}

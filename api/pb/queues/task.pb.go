@@ -72,7 +72,7 @@ type NewTask struct {
 	// Usually identifies a customer. Within a priority, leases go round-robin over the keys of a queue. All tasks without a key
 	// count as one key.
 	FairnessKey string `protobuf:"bytes,21,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
-	// If true, a taken unique_key replaces the task that holds it instead of causing an error. If that task is not running, it keeps
+	// If true, this task replaces an unfinished task that holds its unique_key. If that task is not running, it keeps
 	// its id and gets this task's contents, settings and start time. If it is running, this task is added and takes over the key, and
 	// the running task is not retried. Combine replace with a delay to debounce a task.
 	Replace bool `protobuf:"varint,22,opt,name=replace,proto3" json:"replace,omitempty"`

@@ -262,7 +262,7 @@ func (r *row) saveRules(p *Params) {
 // chargesDenied reports whether limit i denied the request and charges denied requests; see Limit.CountDenied.
 func (d *decision) chargesDenied(i int) bool { return d.short[i] && d.limits[i].CountDenied }
 
-// chargeDenied charges weight tokens to each limit that denied the request and has CountDenied set.
+// chargeDenied charges weight tokens to each limit that denied the request and has CountDenied set, except concurrency limits.
 func (d *decision) chargeDenied(weight int64) {
 	for i := range d.limits {
 		if d.chargesDenied(i) && d.limits[i].Algorithm != Concurrency {

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// ReportTimeoutMillis is the time, in milliseconds, after which a leader considers another leader's unreported attempt lost.
-// The timeout is long enough for a deposed leader to report the outcome of an HTTP request.
+// ReportTimeoutMillis is the time, in milliseconds, after which a leader considers an unreported attempt lost, unless it is still
+// running the attempt itself. The timeout is long enough for a deposed leader to report the outcome of an HTTP request.
 const ReportTimeoutMillis = 20_000
 
 // otherChannelDelayMillis is how long a delivery with the route "first" is postponed while another channel is in flight.

@@ -198,8 +198,8 @@ func (r *row) retireAccess(graceEnd fsm.Time, match func(*token) bool) {
 	r.replaced = r.replaced[max(0, len(r.replaced)-maxHashPrefixes):]
 }
 
-// hashPrefixes returns the hash prefixes for ended.otherTokens: the family secret, then access tokens from newest to oldest. The
-// newest access token is omitted, because it is stored separately.
+// hashPrefixes returns the hash prefixes for ended.otherTokens: the family secret, then the current access tokens and
+// r.replaced, each from newest to oldest. The newest access token is omitted, because it is stored separately.
 func (r *row) hashPrefixes() (list []hashPrefix) {
 	if r.refreshUntil != 0 {
 		list = append(list, hashPrefixOf(&r.family))

@@ -101,7 +101,7 @@ func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.Plac
 	})
 }
 
-// RemoveNode removes a node from the cluster. A node that still has replicas needs req.Force.
+// RemoveNode removes a node from the cluster. A live node must be drained first; a dead one with replicas needs req.Force.
 func (s *service) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*pb.PlacementPlan, error) {
 	return s.change(ctx, req.DryRun, func(t *catalog.Topology) (operation, error) {
 		n, err := findMember(t, req.Node)

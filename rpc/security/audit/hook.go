@@ -150,7 +150,7 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 		return s.runAndRecordAsync(ctx, kind, c, next)
 	}
 
-	// Dry runs and the node's internal calls get no record, but their plans are still reviewed.
+	// Dry runs and the node's calls on behalf of another request get no record, but their plans are still reviewed.
 	if req, ok := c.Request.(interface{ GetDryRun() bool }); (ok && req.GetDryRun()) || !s.shouldRecord(ctx, c) {
 		return next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 			_, err := approvals.Review(ctx, s.Node, c, p)

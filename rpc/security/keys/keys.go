@@ -1,9 +1,10 @@
 // Package keys authenticates clients by API key, client certificate or OpenID Connect token, and manages console logins. It serves
 // holdfast.keys.v1.Keys.
 //
-// Keys are stored in the catalog, with only the hashes of their secrets. Each node authenticates against an in-memory snapshot of
-// them, so a known credential needs no network round trip. An unknown credential may be newer than the snapshot, so the node
-// refreshes the snapshot before rejecting it. Refreshes are coalesced and rate-limited; see refresher.
+// Keys are stored in the catalog, with only the hashes of their secrets. The exception is a secret access key for SQS, which is stored
+// in full, and encrypted if encryption keys are configured. Each node authenticates against an in-memory snapshot of the keys, so a
+// known credential needs no network round trip. An unknown credential may be newer than the snapshot, so the node refreshes the
+// snapshot before rejecting it. Refreshes are coalesced and rate-limited; see refresher.
 package keys
 
 import (

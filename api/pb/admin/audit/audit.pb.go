@@ -43,7 +43,7 @@ type AuditRecord struct {
 	// OK, or the error reason. STARTED means that the change is in progress, or that its outcome was lost.
 	Outcome     string             `protobuf:"bytes,11,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	Differences []*AuditDifference `protobuf:"bytes,12,rep,name=differences,proto3" json:"differences,omitempty"`
-	// True if request or differences is truncated.
+	// True if request was omitted, or if some or all differences are missing.
 	Incomplete bool `protobuf:"varint,13,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	// If not 0, this is a summary record that counts this many calls.
 	Count uint32 `protobuf:"varint,14,opt,name=count,proto3" json:"count,omitempty"`

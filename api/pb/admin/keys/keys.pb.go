@@ -856,7 +856,7 @@ type Effect struct {
 	// For example schedule, webhook, notification job or key.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// The principal that created the resource.
+	// The principal that created the resource or last configured it.
 	Author string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
 	Paused bool   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`
 	// A notification job cannot be paused, and is cancelled instead.

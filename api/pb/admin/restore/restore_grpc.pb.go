@@ -35,7 +35,7 @@ const (
 //
 // Restore implements the steps of "holdfast backup restore". All methods require the admin grant and are safe to retry.
 type RestoreClient interface {
-	// CheckObjects verifies objects in a bucket by comparing the last block of each with the backup's metadata. It changes nothing.
+	// CheckObjects verifies objects in a bucket by reading the last block of each and verifying its checksum. It changes nothing.
 	CheckObjects(ctx context.Context, in *CheckObjectsRequest, opts ...grpc.CallOption) (*CheckObjectsResponse, error)
 	// BeginRestore fences the data types to restore, which must be empty, or takes over from an interrupted restore.
 	BeginRestore(ctx context.Context, in *BeginRestoreRequest, opts ...grpc.CallOption) (*RestoreAttempt, error)
@@ -150,7 +150,7 @@ func (c *restoreClient) TakeOverObjects(ctx context.Context, in *TakeOverObjects
 //
 // Restore implements the steps of "holdfast backup restore". All methods require the admin grant and are safe to retry.
 type RestoreServer interface {
-	// CheckObjects verifies objects in a bucket by comparing the last block of each with the backup's metadata. It changes nothing.
+	// CheckObjects verifies objects in a bucket by reading the last block of each and verifying its checksum. It changes nothing.
 	CheckObjects(context.Context, *CheckObjectsRequest) (*CheckObjectsResponse, error)
 	// BeginRestore fences the data types to restore, which must be empty, or takes over from an interrupted restore.
 	BeginRestore(context.Context, *BeginRestoreRequest) (*RestoreAttempt, error)

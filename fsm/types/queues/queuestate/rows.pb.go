@@ -458,7 +458,7 @@ type Task struct {
 	// 0 means no limit, for both.
 	MaxAttempts uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
 	TimeoutMs   int64  `protobuf:"varint,8,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// The fencing token: the number of leases so far.
+	// The fencing token. Each lease increments it, and it skips ahead after a recovery from quorum loss.
 	Fence uint32 `protobuf:"varint,9,opt,name=fence,proto3" json:"fence,omitempty"`
 	// The latest lease. It is kept after its end, to recognize a repeated completion.
 	Lease     *Lease `protobuf:"bytes,10,opt,name=lease,proto3" json:"lease,omitempty"`

@@ -88,7 +88,7 @@ type Phrase struct {
 	// In normal form.
 	Aliases []string `protobuf:"bytes,4,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	// Decaying search counts, with half-lives of 30 days (slow) and 6 hours (fast). fast is absent while it is too small to indicate
-	// a trend.
+	// a trend. slow includes the imported weight.
 	Slow          *Sum `protobuf:"bytes,5,opt,name=slow,proto3" json:"slow,omitempty"`
 	Fast          *Sum `protobuf:"bytes,6,opt,name=fast,proto3" json:"fast,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -36,7 +36,7 @@ type service struct {
 	documents  documentCache
 }
 
-// Ops returns the operations of both services. They call count once per flag evaluation, for usage statistics.
+// Ops returns the operations of both services. They call count for each evaluation of an existing flag, for usage statistics.
 func Ops(env serve.Env, sets *store.Store, count func(id store.ID, key, variant string)) []serve.Op {
 	s := &service{countUsage: count, sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documentCache{log: env.Log}}
 	return []serve.Op{

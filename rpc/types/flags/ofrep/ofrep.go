@@ -95,7 +95,7 @@ type Handler struct {
 }
 
 // New returns a handler, and registers it for the requests that other nodes forward.
-// The handler calls count once per flag evaluation, for usage statistics.
+// The handler calls count for each result that it serves for an existing flag, for usage statistics.
 func New(node Node, sets Sets, count func(id store.ID, key, variant string)) *Handler {
 	h := &Handler{node: node, sets: sets, countUsage: count}
 	node.HandleGather(forwardTopic, h.serveForwarded)

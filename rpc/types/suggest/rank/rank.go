@@ -150,8 +150,8 @@ func (r *ranking) addPins() {
 	}
 }
 
-// addRecent adds the user's recent searches. They take at most half of the results, except that for an empty query they also fill the
-// positions that trending phrases leave free.
+// addRecent adds the user's recent searches. They take at most half of the results, rounded up, except that for an empty query they
+// also fill the positions that trending phrases leave free.
 func (r *ranking) addRecent() {
 	limit := len(r.leading) + (r.Limit+1)/2
 	if len(r.words) == 0 {
