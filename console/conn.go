@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/console/ui/page"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -70,7 +71,7 @@ func (c *conn) Invoke(ctx context.Context, method string, req, resp any, _ ...gr
 	if c.idempotencyPrefix != "" {
 		c.mu.Lock()
 		c.calls[method]++
-		md.Append(serve.HeaderIdempotency, fmt.Sprint(c.idempotencyPrefix, method, c.calls[method]))
+		md.Append(options.HeaderKey, fmt.Sprint(c.idempotencyPrefix, method, c.calls[method]))
 		c.mu.Unlock()
 	}
 

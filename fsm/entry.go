@@ -15,9 +15,12 @@ const (
 	MaxWindow     = 16               // unacknowledged frames of one client in one shard
 	MaxDeadline   = 60_000           // longest time from the first receipt of a frame to its deadline, in milliseconds
 	MaxClients    = 65_536           // client records in one shard
-	MaxOneShots   = 1 << 20          // records of one-shot clients in one shard; see OneShotClientID
+	MaxOneShots   = 1 << 25          // records of one-shot clients in one shard; see OneShotClientID
 	MaxRetention  = 24 * 3600 * 1000 // longest Frame.Retention, in milliseconds
 )
+
+// legacyMaxOneShots is MaxOneShots below IdempotencyLevel.
+const legacyMaxOneShots = 1 << 20
 
 // EntryKind says what an entry does. The values are stored in the log and must not change.
 type EntryKind uint8
@@ -52,8 +55,8 @@ type Frame struct {
 	// Deadline is the shard time after which the frame is rejected. The SDK's retries keep the deadline of the first attempt.
 	// A retry with an idempotency key gets a new deadline, and is recognized for as long as Retention says.
 	Deadline Time
-	// Retention is how long the client's record is kept after the deadline; 0 means twice MaxDeadline. Requests with an
-	// idempotency key use 24 hours.
+	// Retention is how long the client's record is kept after the deadline; 0 means twice MaxDeadline. A request with an
+	// idempotency key uses the key's TTL.
 	Retention Millis
 	// Fingerprint is a hash of the request as the client sent it, or 0 to disable the check. A frame that reuses the
 	// sequence number or idempotency key of a different request is rejected with Conflict. Calls cannot be compared instead: they
@@ -62,6 +65,9 @@ type Frame struct {
 	// Owner is the hash of the sending principal, or 0 for a sender that needs no credential. The client's record counts against that
 	// principal's fair share of the shard's client records. A non-zero value requires FairShareLevel.
 	Owner uint64
+	// Fence makes the frame conditional: it is rejected with Fenced if a later attempt of its request has taken over. A non-zero
+	// value requires IdempotencyLevel.
+	Fence Fence
 	Calls []Call
 }
 
@@ -203,10 +209,17 @@ const (
 	frameOfClient  byte = 1
 	frameOfKey     byte = 2 // a client's frame that also has Retention and Fingerprint
 	frameOwned     byte = 4 // flag added to the kind of a client's frame that has an Owner
+	frameFenced    byte = 8 // not a kind, but a prefix: a Fence follows, and then the frame
 )
 
 // Append appends the frame's encoding.
 func (f *Frame) Append(dst []byte) []byte {
+	if f.Fence != (Fence{}) {
+		dst = append(dst, frameFenced)
+		dst = append(dst, f.Fence.Request[:]...)
+		dst = binary.AppendUvarint(dst, f.Fence.Token)
+	}
+
 	kind := frameOfClient
 	switch {
 	case f.Client == [16]byte{}:
@@ -249,6 +262,14 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 	d := wire.NewDecoder(b)
 
 	kind := d.Byte()
+	if kind == frameFenced {
+		copy(f.Fence.Request[:], d.Bytes(16))
+		if f.Fence.Token = d.Uvarint(); f.Fence.Token == 0 {
+			d.Fail()
+		}
+		kind = d.Byte()
+	}
+
 	if kind > frameOwned {
 		kind -= frameOwned
 		if f.Owner = d.Uint64(); f.Owner == 0 {

@@ -23,11 +23,12 @@ const (
 	Restoring  Code = 9  // the data type is being restored, or shard time is being set back; retry later
 	Moved      Code = 10 // the shard has split and no longer owns all slots of the call; see MovedSlots
 	Unapplied  Code = 11 // no replica could apply the command, and an operator skipped it
+	Fenced     Code = 12 // a later attempt of the same request has taken over; see Fence
 )
 
 var codeNames = [...]string{
 	"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full",
-	"skipped", "restoring", "moved", "unapplied",
+	"skipped", "restoring", "moved", "unapplied", "fenced",
 }
 
 func (c Code) String() string {

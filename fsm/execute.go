@@ -11,7 +11,16 @@ import (
 // applyFrame executes a frame at most once (I4) and writes the outcome for its client to out. A frame that is rejected as
 // a whole is not recorded in the window, so a retry is evaluated afresh.
 func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
+	isFenced, err := m.isFenced(f)
+	if err != nil {
+		return err
+	}
+
 	if f.Client == [16]byte{} {
+		if isFenced {
+			*out = m.rejection(Fenced, fencedMessage)
+			return nil
+		}
 		return m.applyAnonymous(tx, f, out)
 	}
 
@@ -36,6 +45,12 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	if !isNew && !m.injectedReexecution(outcome) {
 		*out = *outcome
 		m.redirect(f, out)
+		return nil
+	}
+
+	// This check follows the one for duplicates, so that a frame that was executed before its attempt was fenced off keeps its results.
+	if isFenced {
+		*out = m.rejection(Fenced, fencedMessage)
 		return nil
 	}
 
@@ -72,6 +87,11 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 
 	// Exhausted is temporary. If it were recorded, retries with the same idempotency key could never succeed.
 	if f.hasIdempotencyKey() && out.Results[0].Code == Exhausted && tx.Level() >= FairShareLevel {
+		return nil
+	}
+
+	// So is Restoring, which a command returns if it depends on another data type that is being restored.
+	if f.hasIdempotencyKey() && out.Results[0].Code == Restoring && tx.Level() >= IdempotencyLevel {
 		return nil
 	}
 

@@ -81,6 +81,10 @@ func (r *Registry) Lookup(typeID, op uint8) (Op, bool) {
 
 // SupportedAt reports whether members at the given feature level support all operations of the frame.
 func (r *Registry) SupportedAt(f *Frame, level int) bool {
+	if f.Fence.Token != 0 && level < IdempotencyLevel {
+		return false
+	}
+
 	for i := range f.Calls {
 		c := &f.Calls[i]
 		if c.Type == 0 && c.Op == 0 { // Noop

@@ -193,6 +193,7 @@ func (r *Registry) restoreOps() []Op {
 		Command(OpEndRestore, "end_restore", endRestore).Essential(),
 		Command(OpResume, "resume", resume).Essential(),
 		Command(opFreeRecords, "free_records", freeRecords).Essential().Since(FairShareLevel),
+		Command(opEcho, "echo", echo).Essential().Since(IdempotencyLevel),
 		QueryOp(OpInspect, "inspect", r.inspect),
 	} {
 		ops[op.Number] = op

@@ -94,7 +94,8 @@ func (m *Machine) putShare(key []byte, s share) {
 // chargeRecord decides how the new record of a frame's client will be counted. It changes nothing; see countRecord. If a
 // limit prevents the record, it returns a non-empty reason for rejecting the frame.
 func (m *Machine) chargeRecord(tx *Tx, f *Frame) (_ charge, reason string, err error) {
-	total, limit := m.recordCounter(&f.Client)
+	total := m.recordCounter(&f.Client)
+	limit := recordLimit(&f.Client, tx.Level())
 
 	var own share
 	if f.Owner != 0 {
@@ -110,7 +111,7 @@ func (m *Machine) chargeRecord(tx *Tx, f *Frame) (_ charge, reason string, err e
 		reason = fmt.Sprintf("the shard already has records of %d clients, the maximum; try again later", limit)
 	case f.Owner != 0 && own.counted+*total+reserve >= limit:
 		reason = fmt.Sprintf("this client has used its share of the shard's idempotency records (%d): "+
-			"try again later, and send fewer idempotency keys", own.counted)
+			"try again later, and give idempotency keys a shorter TTL", own.counted)
 	default:
 		return charge{owner: f.Owner, generation: own.generation}, "", nil
 	}
@@ -135,7 +136,7 @@ func (m *Machine) countRecord(id [16]byte, c charge, added bool) error {
 		}
 	}
 
-	total, _ := m.recordCounter(&id)
+	total := m.recordCounter(&id)
 	if c.owner == 0 {
 		adjust(total)
 		return nil

@@ -190,7 +190,11 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release that adds commands or stored formats raises it, so that nothing
 // enters the log before all members can read it. A member that encounters an entry of a higher level stops.
-const Level = 14
+const Level = 15
+
+// IdempotencyLevel is the feature level that added stored responses and fencing for requests with an idempotency key, and
+// raised the limit on idempotency records; docs/operations/upgrade.md has the whole list.
+const IdempotencyLevel = 15
 
 // IsolationLevel is the feature level that added ownership of bucket prefixes, rotation of signing keys, default byte
 // quotas and held upgrades; docs/operations/upgrade.md has the whole list.

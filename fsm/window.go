@@ -83,12 +83,24 @@ var oneShotPrefix = [4]byte{}
 
 func isOneShot(id *[16]byte) bool { return [4]byte(id[:4]) == oneShotPrefix }
 
-// recordCounter returns the shard's count of records for the given client's kind (one-shot or ordinary), and the limit on that count.
-func (m *Machine) recordCounter(id *[16]byte) (count *uint64, limit uint64) {
+// recordCounter returns the shard's count of records for the given client's kind (one-shot or ordinary).
+func (m *Machine) recordCounter(id *[16]byte) *uint64 {
 	if isOneShot(id) {
-		return &m.applied.OneShots, MaxOneShots
+		return &m.applied.OneShots
 	}
-	return &m.applied.Clients, MaxClients
+	return &m.applied.Clients
+}
+
+// recordLimit returns the limit on the count that recordCounter returns, at a feature level. Records are stored on disk, so
+// the limit does not bound memory.
+func recordLimit(id *[16]byte, level int) uint64 {
+	switch {
+	case !isOneShot(id):
+		return MaxClients
+	case level < IdempotencyLevel:
+		return legacyMaxOneShots
+	}
+	return MaxOneShots
 }
 
 func (s *windowSlot) append(dst []byte) []byte {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/fence"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
@@ -40,6 +41,7 @@ type frameBatcher struct {
 // pendingRequest holds the commands of one call to do, which always share a frame. out and err are valid once done is closed.
 type pendingRequest struct {
 	calls   []fsm.Call
+	fence   fsm.Fence
 	callers tracing.ParentSpans
 	done    chan struct{}
 	out     fsm.FrameOutcome
@@ -75,7 +77,7 @@ func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.F
 		return fsm.FrameOutcome{}, fmt.Errorf("%d operations in one request, but at most %d are allowed", len(calls), fsm.MaxOps)
 	}
 
-	p := &pendingRequest{calls: calls, callers: g.tracer.ParentSpans(ctx), done: make(chan struct{})}
+	p := &pendingRequest{calls: calls, fence: fsm.Fence(fence.From(ctx)), callers: g.tracer.ParentSpans(ctx), done: make(chan struct{})}
 	if err := g.enqueue(group, p); err != nil {
 		return fsm.FrameOutcome{}, err
 	}
@@ -132,9 +134,10 @@ func (l *frameBatcher) acked() uint64 {
 	return acked
 }
 
-// pack moves as many waiting requests as fit, and at least one, into the frame with sequence number l.seq.
+// pack moves as many waiting requests as fit, and at least one, into the frame with sequence number l.seq. A fence applies
+// to a whole frame, so only requests with the same fence can share one.
 func (l *frameBatcher) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*pendingRequest) {
-	f := &fsm.Frame{Client: client, Seq: l.seq, Deadline: deadline}
+	f := &fsm.Frame{Client: client, Seq: l.seq, Deadline: deadline, Fence: l.waiting[0].fence}
 	f.AckUpTo = min(l.acked(), l.seq-1)
 
 	n := 0
@@ -144,7 +147,7 @@ func (l *frameBatcher) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*
 			size += len(c.Body) + callOverhead
 		}
 
-		if n > 0 && (len(f.Calls)+len(p.calls) > fsm.MaxOps || size > fsm.MaxFrameBytes) {
+		if n > 0 && (len(f.Calls)+len(p.calls) > fsm.MaxOps || size > fsm.MaxFrameBytes || p.fence != f.Fence) {
 			break
 		}
 

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/fence"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 )
@@ -74,6 +75,12 @@ const (
 // propose executes the frame on the group's leader, retrying until ctx ends. After an unknown outcome it retries only if the frame has
 // a client ID, which lets the state machine deduplicate it.
 func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	if token := fence.From(ctx); token != (fence.Token{}) {
+		fenced := *f
+		fenced.Fence = fsm.Fence(token)
+		f = &fenced
+	}
+
 	request := f.Append(binary.AppendUvarint(nil, uint64(group)))
 	unknown := false
 	begun := time.Now()

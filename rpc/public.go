@@ -173,11 +173,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 		r.URL.RawQuery = query.Encode()
 
 		if !s.isTransfer(r) {
-			kept := []string{"Accept", "Content-Type", "Last-Event-Id"}
-			if route.HandlesIdempotency { // on other routes, the key would create an idempotency record that is kept for a day
-				kept = append(kept, "Idempotency-Key")
-			}
-			r.Header = onlyHeaders(r.Header, kept...)
+			r.Header = onlyHeaders(r.Header, "Accept", "Content-Type", "Last-Event-Id", "Idempotency-Key", "Idempotency-Ttl")
 		}
 	}
 

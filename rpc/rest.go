@@ -22,6 +22,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/api/openapi"
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -53,7 +54,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		}),
 		runtime.WithIncomingHeaderMatcher(func(name string) (string, bool) {
 			switch lower := strings.ToLower(name); lower {
-			case serve.HeaderIdempotency, "holdfast-actor", "x-forwarded-proto", headerScope:
+			case options.HeaderKey, options.HeaderTTL, "holdfast-actor", "x-forwarded-proto", headerScope:
 				return lower, true
 			}
 			return runtime.DefaultHeaderMatcher(name)

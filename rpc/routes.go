@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -194,7 +195,7 @@ func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFun
 			b.patch = r.Method == http.MethodPatch
 		}
 
-		if err := cmp.Or(serve.CheckIdempotencyKey(r.Header.Get(serve.HeaderIdempotency)), checkScope(r), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
+		if err := cmp.Or(serve.CheckIdempotencyKey(r.Header.Get(options.HeaderKey)), checkScope(r), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}

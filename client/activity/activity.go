@@ -78,7 +78,7 @@ type Activity struct {
 
 // New is used by package client. Applications call client.Client.Activity instead.
 func New(c *conn.Conn, project string) *Activity {
-	return &Activity{c, pb.NewActivityClient(c), project}
+	return &Activity{c, pb.NewActivityClient(c.Retrying()), project}
 }
 
 // Where returns a filter. op is eq, ne, prefix, gt or lt. Pass a number or a boolean in its string form.
@@ -101,26 +101,23 @@ func (a *Activity) Put(ctx context.Context, settings *Project) (*Project, error)
 	req := &Project{}
 	proto.Merge(req, settings)
 	req.Project = a.project
-	if req.NewWriteKey {
-		return conn.Call(ctx, a.c, conn.NotIdempotent, a.api.PutProject, req)
-	}
-	return conn.Call(ctx, a.c, conn.Idempotent, a.api.PutProject, req)
+	return a.api.PutProject(ctx, req)
 }
 
 // Usage returns how many bytes the project stores, and its quota. A project that has reached its quota rejects imports with
 // client.ErrExhausted.
 func (a *Activity) Usage(ctx context.Context) (*Usage, error) {
-	return conn.Call(ctx, a.c, conn.CheapRead, a.api.GetUsage, a.request())
+	return a.api.GetUsage(ctx, a.request())
 }
 
 // Get returns the settings of the project, with its write key.
 func (a *Activity) Get(ctx context.Context) (*Project, error) {
-	return conn.Call(ctx, a.c, conn.CheapRead, a.api.GetProject, a.request())
+	return a.api.GetProject(ctx, a.request())
 }
 
 // Delete deletes the project with all its events.
 func (a *Activity) Delete(ctx context.Context) error {
-	_, err := conn.Call(ctx, a.c, conn.NotIdempotent, a.api.DeleteProject, a.request())
+	_, err := a.api.DeleteProject(ctx, a.request())
 	return err
 }
 
@@ -129,7 +126,7 @@ func (a *Activity) Query(ctx context.Context, query *Query) (*Result, error) {
 	req := &Query{}
 	proto.Merge(req, query)
 	req.Project = a.project
-	return conn.LongCall(ctx, a.c, maxQueryTime, conn.ReadOnly, a.api.Query, req)
+	return a.api.Query(ctx, req, conn.MayTake(maxQueryTime))
 }
 
 // Person returns all events of a person in a time range, oldest first. If from or to is zero, the range is unbounded on that side.
@@ -137,7 +134,7 @@ func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*
 	req := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}
 	all := &Person{}
 	for {
-		page, err := conn.LongCall(ctx, a.c, maxQueryTime, conn.ReadOnly, a.api.GetPerson, req)
+		page, err := a.api.GetPerson(ctx, req, conn.MayTake(maxQueryTime))
 		if err != nil {
 			return nil, err
 		}
@@ -159,19 +156,19 @@ func (a *Activity) Anonymize(ctx context.Context, id string) error {
 }
 
 func (a *Activity) erase(ctx context.Context, id, mode string) error {
-	_, err := conn.Call(ctx, a.c, conn.Deduplicated, a.api.ErasePerson, &pb.EraseActivityPersonRequest{Project: a.project, Id: id, Mode: mode})
+	_, err := a.api.ErasePerson(ctx, &pb.EraseActivityPersonRequest{Project: a.project, Id: id, Mode: mode})
 	return err
 }
 
 // Pending returns the number of erasures that have not been applied to the Parquet files yet.
 func (a *Activity) Pending(ctx context.Context) (int, error) {
-	resp, err := conn.Call(ctx, a.c, conn.CheapRead, a.api.GetDeletions, a.request())
+	resp, err := a.api.GetDeletions(ctx, a.request())
 	return int(resp.GetPending()), err
 }
 
 // Rejected returns the last 1,000 rejected events, newest first.
 func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
-	resp, err := conn.Call(ctx, a.c, conn.CheapRead, a.api.ListRejected, a.request())
+	resp, err := a.api.ListRejected(ctx, a.request())
 	return resp.GetEvents(), err
 }
 
@@ -179,7 +176,7 @@ func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
 // them in the file. Import is idempotent for events that have a timestamp. Events without one are stamped with the time of the call.
 func (a *Activity) Import(ctx context.Context, format string, lines []string, linesBefore int) (*Imported, error) {
 	req := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: timestamp(time.Now())}
-	return conn.Call(ctx, a.c, conn.ExpensiveReplaySafe, a.api.Import, req)
+	return a.api.Import(ctx, req)
 }
 
 // Batch holds the next events of a stream, and the cursor from which to resume after them.
@@ -195,7 +192,7 @@ func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, 
 		// events that arrived in the meantime.
 		req := &pb.ActivityStreamRequest{Project: a.project, Cursor: cursor}
 		for {
-			batch, err := conn.LongCall(ctx, a.c, longPollTimeout, conn.ReadOnly, a.api.Stream, req)
+			batch, err := a.api.Stream(ctx, req, conn.MayTake(longPollTimeout))
 			if !yield(batch, err) || err != nil {
 				return
 			}
@@ -208,7 +205,7 @@ func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, 
 // range. If from or to is zero, the range is unbounded on that side.
 func (a *Activity) Export(ctx context.Context, from, to time.Time) ([]*File, error) {
 	req := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
-	resp, err := conn.LongCall(ctx, a.c, maxQueryTime, conn.ExpensiveReplaySafe, a.api.Export, req)
+	resp, err := a.api.Export(ctx, req, conn.MayTake(maxQueryTime))
 	return resp.GetFiles(), err
 }
 

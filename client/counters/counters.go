@@ -105,7 +105,7 @@ func (c *Counters) Delete(ctx context.Context, key string) (deleted bool, _ erro
 func (c *Counters) List(ctx context.Context, prefix string) iter.Seq2[Counter, error] {
 	all := conn.Pages("", func(token string) ([]*pb.Counter, string, error) {
 		req := &pb.ListRequest{Prefix: prefix, PageSize: 1000, PageToken: token}
-		resp, err := conn.Call(ctx, c.c, conn.ReadOnly, pb.NewCountersClient(c.c).List, req)
+		resp, err := pb.NewCountersClient(c.c.Retrying()).List(ctx, req)
 		return resp.GetCounters(), resp.GetNextPageToken(), err
 	})
 

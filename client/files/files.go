@@ -57,47 +57,47 @@ type Files struct {
 }
 
 // New is called by package client. Applications use client.Client.Files instead.
-func New(c *conn.Conn) *Files { return &Files{c, pb.NewFilesClient(c)} }
+func New(c *conn.Conn) *Files { return &Files{c, pb.NewFilesClient(c.Retrying())} }
 
 // PutSpace creates a space, or replaces all of its settings.
 func (f *Files) PutSpace(ctx context.Context, space *Space) (*Space, error) {
-	return conn.Call(ctx, f.c, conn.Idempotent, f.api.PutSpace, space)
+	return f.api.PutSpace(ctx, space)
 }
 
 // Space returns the settings of a space.
 func (f *Files) Space(ctx context.Context, name string) (*Space, error) {
-	return conn.Call(ctx, f.c, conn.CheapRead, f.api.GetSpace, &pb.FileSpaceRequest{Space: name})
+	return f.api.GetSpace(ctx, &pb.FileSpaceRequest{Space: name})
 }
 
 // Spaces yields the spaces that the client may read, ordered by name. Iteration stops after an error.
 func (f *Files) Spaces(ctx context.Context) iter.Seq2[*Space, error] {
 	return conn.Pages("", func(token string) ([]*Space, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.CheapRead, f.api.ListSpaces, &pb.ListFileSpacesRequest{PageToken: token})
+		resp, err := f.api.ListSpaces(ctx, &pb.ListFileSpacesRequest{PageToken: token})
 		return resp.GetSpaces(), resp.GetNextPageToken(), err
 	})
 }
 
 // DeleteSpace deletes a space. If it has files, the error is an ErrConflict.
 func (f *Files) DeleteSpace(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, f.api.DeleteSpace, &pb.FileSpaceRequest{Space: name})
+	_, err := f.api.DeleteSpace(ctx, &pb.FileSpaceRequest{Space: name})
 	return err
 }
 
 // Usage returns a space's storage usage and its daily upload totals for the last 30 days.
 func (f *Files) Usage(ctx context.Context, space string) (*Usage, error) {
-	return conn.Call(ctx, f.c, conn.CheapRead, f.api.GetUsage, &pb.FileSpaceRequest{Space: space})
+	return f.api.GetUsage(ctx, &pb.FileSpaceRequest{Space: space})
 }
 
 // Ticket returns a token that lets a user upload to a space and manage their own files there. A lifetime of 0 means an hour.
 // maxBytes limits the size of each file; with 0, only the limit of the space applies.
 func (f *Files) Ticket(ctx context.Context, space, user string, lifetime time.Duration, maxBytes int64) (*Ticket, error) {
 	req := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), MaxBytes: maxBytes}
-	return conn.Call(ctx, f.c, conn.CheapRead, f.api.CreateTicket, req)
+	return f.api.CreateTicket(ctx, req)
 }
 
 // Get returns a file's metadata. Use Open to read its content.
 func (f *Files) Get(ctx context.Context, id string) (*File, error) {
-	return conn.Call(ctx, f.c, conn.CheapRead, f.api.GetFile, &pb.FileRequest{FileId: id})
+	return f.api.GetFile(ctx, &pb.FileRequest{FileId: id})
 }
 
 // List yields the files that match a query, newest first. It reads one page at a time, so the result is not a consistent snapshot.
@@ -106,20 +106,20 @@ func (f *Files) List(ctx context.Context, req *Query) iter.Seq2[*File, error] {
 	return conn.Pages(req.PageToken, func(token string) ([]*File, string, error) {
 		page := proto.CloneOf(req)
 		page.PageToken = token
-		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, f.api.ListFiles, page)
+		resp, err := f.api.ListFiles(ctx, page)
 		return resp.GetFiles(), resp.GetNextPageToken(), err
 	})
 }
 
 // Update replaces the fields that are set in u, and clears those named in u.Clear.
 func (f *Files) Update(ctx context.Context, u *Update) (*File, error) {
-	return conn.Call(ctx, f.c, conn.Deduplicated, f.api.UpdateFile, u)
+	return f.api.UpdateFile(ctx, u)
 }
 
 // Delete deletes a file with its share URLs and derived files. If the file's RetainUntil time has not passed, the error is an
 // ErrConflict.
 func (f *Files) Delete(ctx context.Context, id string) error {
-	_, err := conn.Call(ctx, f.c, conn.Deduplicated, f.api.DeleteFile, &pb.FileRequest{FileId: id})
+	_, err := f.api.DeleteFile(ctx, &pb.FileRequest{FileId: id})
 	return err
 }
 
@@ -127,16 +127,16 @@ func (f *Files) Delete(ctx context.Context, id string) error {
 // means unlimited.
 func (f *Files) Share(ctx context.Context, id string, lifetime time.Duration, downloads uint32) (*Share, error) {
 	req := &pb.CreateFileShareRequest{FileId: id, ExpiresIn: lifetime.Seconds(), MaxDownloads: downloads}
-	return conn.Call(ctx, f.c, conn.Deduplicated, f.api.CreateShare, req)
+	return f.api.CreateShare(ctx, req)
 }
 
 // Unshare revokes a share URL. Once Unshare returns, no new download can start from that URL.
 func (f *Files) Unshare(ctx context.Context, id, share string) error {
-	_, err := conn.Call(ctx, f.c, conn.ReplaySafe, f.api.DeleteShare, &pb.FileShareRequest{FileId: id, ShareId: share})
+	_, err := f.api.DeleteShare(ctx, &pb.FileShareRequest{FileId: id, ShareId: share})
 	return err
 }
 
 // Report stores the result of a processing step and returns the updated file. Once a step has a result, later reports are ignored.
 func (f *Files) Report(ctx context.Context, r *Report) (*File, error) {
-	return conn.Call(ctx, f.c, conn.ReplaySafe, f.api.ReportStep, r)
+	return f.api.ReportStep(ctx, r)
 }

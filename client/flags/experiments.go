@@ -40,29 +40,29 @@ func (f *Flags) record(ctx context.Context, op conn.Op, req conn.RoutedRequest) 
 
 // StartExperiment starts an experiment on a flag, or resumes a stopped one.
 func (f *Flags) StartExperiment(ctx context.Context, req *StartExperimentRequest) (*Experiment, error) {
-	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, withScope(f, req))
+	return pb.NewExperimentsClient(f.c.Retrying()).StartExperiment(ctx, withScope(f, req))
 }
 
 // StopExperiment stops counting exposures and conversions, and keeps the results.
 func (f *Flags) StopExperiment(ctx context.Context, key string) (*Experiment, error) {
-	return conn.Call(ctx, f.c, conn.Idempotent, pb.NewExperimentsClient(f.c).StopExperiment, withScope(f, &pb.ExperimentRequest{Key: key}))
+	return pb.NewExperimentsClient(f.c.Retrying()).StopExperiment(ctx, withScope(f, &pb.ExperimentRequest{Key: key}))
 }
 
 // DeleteExperiment deletes an experiment with its results.
 func (f *Flags) DeleteExperiment(ctx context.Context, key string) error {
-	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).DeleteExperiment, withScope(f, &pb.ExperimentRequest{Key: key}))
+	_, err := pb.NewExperimentsClient(f.c.Retrying()).DeleteExperiment(ctx, withScope(f, &pb.ExperimentRequest{Key: key}))
 	return err
 }
 
 // Results compares each variant of an experiment with the control.
 func (f *Flags) Results(ctx context.Context, req *ResultsRequest) (*ExperimentResults, error) {
-	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, withScope(f, req))
+	return pb.NewExperimentsClient(f.c.Retrying()).GetResults(ctx, withScope(f, req))
 }
 
 // Experiments yields the experiments, ordered by key. It stops after the first error.
 func (f *Flags) Experiments(ctx context.Context) iter.Seq2[*Experiment, error] {
 	return conn.Pages("", func(token string) ([]*Experiment, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, withScope(f, &pb.ListExperimentsRequest{PageToken: token}))
+		resp, err := pb.NewExperimentsClient(f.c.Retrying()).ListExperiments(ctx, withScope(f, &pb.ListExperimentsRequest{PageToken: token}))
 		return resp.GetExperiments(), resp.GetNextPageToken(), err
 	})
 }

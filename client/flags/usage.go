@@ -26,14 +26,14 @@ var (
 // Usage returns how often the variants of a flag were served in the given number of days (0 means 30). Clients report their
 // evaluations once a minute, and when they are closed.
 func (f *Flags) Usage(ctx context.Context, key string, days uint32) (*Usage, error) {
-	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).GetUsage, withScope(f, &pb.UsageRequest{Key: key, Days: days}))
+	return pb.NewFlagUsageClient(f.c.Retrying()).GetUsage(ctx, withScope(f, &pb.UsageRequest{Key: key, Days: days}))
 }
 
 // Stale yields the flags that were unused or served only one variant in the given number of days (0 means 30). It stops after
 // the first error.
 func (f *Flags) Stale(ctx context.Context, days uint32) iter.Seq2[*StaleFlag, error] {
 	return conn.Pages("", func(token string) ([]*StaleFlag, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).ListStale, withScope(f, &pb.ListStaleRequest{Days: days, PageToken: token}))
+		resp, err := pb.NewFlagUsageClient(f.c.Retrying()).ListStale(ctx, withScope(f, &pb.ListStaleRequest{Days: days, PageToken: token}))
 		return resp.GetFlags(), resp.GetNextPageToken(), err
 	})
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // The requests and responses of webhooks. webhooks.proto describes their fields.
@@ -16,18 +15,18 @@ type (
 // PutWebhook creates or replaces a webhook that is notified of changes in the project. If the server generates a signing
 // secret, PutWebhook returns it.
 func (f *Flags) PutWebhook(ctx context.Context, req *PutWebhookRequest) (secret string, err error) {
-	resp, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).PutWebhook, withScope(f, req))
+	resp, err := pb.NewFlagWebhooksClient(f.c.Retrying()).PutWebhook(ctx, withScope(f, req))
 	return resp.GetSecret(), err
 }
 
 // Webhooks returns the webhooks of the project.
 func (f *Flags) Webhooks(ctx context.Context) ([]*Webhook, error) {
-	resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagWebhooksClient(f.c).ListWebhooks, withScope(f, &pb.ListWebhooksRequest{}))
+	resp, err := pb.NewFlagWebhooksClient(f.c.Retrying()).ListWebhooks(ctx, withScope(f, &pb.ListWebhooksRequest{}))
 	return resp.GetWebhooks(), err
 }
 
 // DeleteWebhook deletes a webhook of the project.
 func (f *Flags) DeleteWebhook(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).DeleteWebhook, withScope(f, &pb.DeleteWebhookRequest{Name: name}))
+	_, err := pb.NewFlagWebhooksClient(f.c.Retrying()).DeleteWebhook(ctx, withScope(f, &pb.DeleteWebhookRequest{Name: name}))
 	return err
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Policy is a stored rate limit policy, and NewPolicy is the input of CreatePolicy. api/proto/holdfast/v1/policy.proto
@@ -16,11 +15,11 @@ type (
 
 // CreatePolicy adds a policy. If its name is taken, the error is a client.ErrConflict. It requires the admin role.
 func (l *Limits) CreatePolicy(ctx context.Context, p *NewPolicy) (*Policy, error) {
-	return conn.Call(ctx, l.c, conn.NotIdempotent, pb.NewPoliciesClient(l.c).CreatePolicy, p)
+	return pb.NewPoliciesClient(l.c.Retrying()).CreatePolicy(ctx, p)
 }
 
 // Assign applies a policy to the given clients; "*" means all clients. It requires the admin role.
 func (l *Limits) Assign(ctx context.Context, policy string, clients ...string) error {
-	_, err := conn.Call(ctx, l.c, conn.Idempotent, pb.NewPoliciesClient(l.c).AssignClients, &pb.AssignClientsRequest{PolicyId: policy, ClientIds: clients})
+	_, err := pb.NewPoliciesClient(l.c.Retrying()).AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: policy, ClientIds: clients})
 	return err
 }

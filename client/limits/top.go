@@ -5,7 +5,6 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // TopQuery selects the denials that Top lists. All fields are optional.
@@ -52,7 +51,7 @@ type LimitedClient struct {
 // Top lists the clients that were denied most often in the last minutes, in the whole cluster. It does not include
 // decisions that Async made locally.
 func (l *Limits) Top(ctx context.Context, q TopQuery) (TopPage, error) {
-	resp, err := conn.Call(ctx, l.c, conn.ReadOnly, pb.NewLimitsClient(l.c).Top, &pb.LimitTopRequest{
+	resp, err := pb.NewLimitsClient(l.c.Retrying()).Top(ctx, &pb.LimitTopRequest{
 		Minutes: q.Minutes, Policy: q.Policy, Domain: q.Domain, ClientPrefix: q.ClientPrefix, PageSize: q.PageSize, PageToken: q.PageToken,
 	})
 	if err != nil {

@@ -27,12 +27,12 @@ type (
 // CreateBatch creates up to 10,000 links, with a total size of at most 4 MiB. Each link succeeds or fails independently,
 // so check the results. After an ErrOutcomeUnknown, some links may exist; those with an alias or Reuse are safe to retry.
 func (l *Links) CreateBatch(ctx context.Context, req *CreateBatchRequest) (*CreateBatchResponse, error) {
-	return conn.Call(ctx, l.c, conn.NotIdempotent, l.api().CreateBatch, req)
+	return l.api().CreateBatch(ctx, req)
 }
 
 // CheckBatch returns the errors that CreateBatch would return, and creates nothing.
 func (l *Links) CheckBatch(ctx context.Context, req *CreateBatchRequest) (*CreateBatchResponse, error) {
-	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().CheckBatch, req)
+	return l.api().CheckBatch(ctx, req)
 }
 
 // Summarize summarizes the links that match req: it returns the most visited ones, and click totals by tag and domain. req may be
@@ -41,7 +41,7 @@ func (l *Links) CheckBatch(ctx context.Context, req *CreateBatchRequest) (*Creat
 func (l *Links) Summarize(ctx context.Context, req *SearchRequest) (*Summary, error) {
 	all := new(Summary)
 	for token := req.GetPageToken(); ; {
-		page, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Summarize, withPageToken(req, token))
+		page, err := l.api().Summarize(ctx, withPageToken(req, token))
 		if err != nil {
 			return nil, err
 		}
@@ -55,7 +55,7 @@ func (l *Links) Summarize(ctx context.Context, req *SearchRequest) (*Summary, er
 
 // SearchPage returns one page of the links that Search yields.
 func (l *Links) SearchPage(ctx context.Context, req *SearchRequest) (*SearchResponse, error) {
-	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().Search, req)
+	return l.api().Search(ctx, req)
 }
 
 // Search iterates over all links that match req, newest first, and stops after the first error. req may be nil.
@@ -70,7 +70,7 @@ func (l *Links) Search(ctx context.Context, req *SearchRequest) iter.Seq2[*Link,
 // contain password hashes.
 func (l *Links) Export(ctx context.Context, req *SearchRequest) iter.Seq2[*CreateRequest, error] {
 	return conn.Pages(req.GetPageToken(), func(token string) ([]*CreateRequest, string, error) {
-		resp, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Export, withPageToken(req, token))
+		resp, err := l.api().Export(ctx, withPageToken(req, token))
 		return resp.GetLinks(), resp.GetNextPageToken(), err
 	})
 }
@@ -79,7 +79,7 @@ func (l *Links) Export(ctx context.Context, req *SearchRequest) iter.Seq2[*Creat
 // lost. EraseUser is idempotent, so call it again after an error.
 func (l *Links) EraseUser(ctx context.Context, userID string) (deleted int, err error) {
 	for {
-		resp, err := conn.Call(ctx, l.c, conn.Idempotent, l.api().EraseUser, &pb.EraseUserRequest{UserId: userID})
+		resp, err := l.api().EraseUser(ctx, &pb.EraseUserRequest{UserId: userID})
 		deleted += int(resp.GetDeleted())
 		if err != nil || !resp.More {
 			return deleted, err

@@ -21,43 +21,43 @@ type Domains struct {
 }
 
 // Domains returns the client for managing domains.
-func (l *Links) Domains() *Domains { return &Domains{l.c, pb.NewDomainsClient(l.c)} }
+func (l *Links) Domains() *Domains { return &Domains{l.c, pb.NewDomainsClient(l.c.Retrying())} }
 
 // Add adds a domain that is usable immediately.
 func (d *Domains) Add(ctx context.Context, req *DomainRequest) (*Domain, error) {
-	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.AddDomain, req)
+	return d.api.AddDomain(ctx, req)
 }
 
 // Claim adds a domain that is unusable until Verify succeeds. The result has the TXT record to publish.
 func (d *Domains) Claim(ctx context.Context, name string) (*Domain, error) {
-	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.ClaimDomain, &pb.DomainName{Name: name})
+	return d.api.ClaimDomain(ctx, &pb.DomainName{Name: name})
 }
 
 // Verify checks DNS for the TXT record of a claimed domain, and makes the domain usable if the record is there.
 func (d *Domains) Verify(ctx context.Context, name string) (*Domain, error) {
-	return conn.Call(ctx, d.c, conn.Idempotent, d.api.VerifyDomain, &pb.DomainName{Name: name})
+	return d.api.VerifyDomain(ctx, &pb.DomainName{Name: name})
 }
 
 // Update changes the fields of a domain that are set in req.
 func (d *Domains) Update(ctx context.Context, req *DomainRequest) (*Domain, error) {
-	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.UpdateDomain, req)
+	return d.api.UpdateDomain(ctx, req)
 }
 
 // Get returns a domain. If there is none, the error is an ErrNotFound.
 func (d *Domains) Get(ctx context.Context, name string) (*Domain, error) {
-	return conn.Call(ctx, d.c, conn.ReadOnly, d.api.GetDomain, &pb.DomainName{Name: name})
+	return d.api.GetDomain(ctx, &pb.DomainName{Name: name})
 }
 
 // List iterates over all domains, sorted by name. It stops after the first error.
 func (d *Domains) List(ctx context.Context) iter.Seq2[*Domain, error] {
 	return conn.Pages("", func(token string) ([]*Domain, string, error) {
-		resp, err := conn.Call(ctx, d.c, conn.ReadOnly, d.api.ListDomains, &pb.ListDomainsRequest{PageToken: token})
+		resp, err := d.api.ListDomains(ctx, &pb.ListDomainsRequest{PageToken: token})
 		return resp.GetDomains(), resp.GetNextPageToken(), err
 	})
 }
 
 // Delete deletes a domain that has no links. The default domain is never removed: deleting it only clears its name.
 func (d *Domains) Delete(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, d.c, conn.NotIdempotent, d.api.DeleteDomain, &pb.DomainName{Name: name})
+	_, err := d.api.DeleteDomain(ctx, &pb.DomainName{Name: name})
 	return err
 }

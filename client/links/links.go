@@ -81,7 +81,7 @@ func (l *Links) TakeDown(ctx context.Context, req *TakeDownRequest) (*Link, erro
 
 // QRCode returns the short URL of a link as a QR code.
 func (l *Links) QRCode(ctx context.Context, req *QRCodeRequest) (*Image, error) {
-	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().QRCode, req)
+	return l.api().QRCode(ctx, req)
 }
 
-func (l *Links) api() pb.LinksClient { return pb.NewLinksClient(l.c) }
+func (l *Links) api() pb.LinksClient { return pb.NewLinksClient(l.c.Retrying()) }

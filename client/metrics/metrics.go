@@ -60,7 +60,7 @@ type Metrics struct {
 }
 
 // New is for package client. Applications call client.Client.Metrics.
-func New(c *conn.Conn) *Metrics { return &Metrics{c: c, api: pb.NewMetricsClient(c)} }
+func New(c *conn.Conn) *Metrics { return &Metrics{c: c, api: pb.NewMetricsClient(c.Retrying())} }
 
 // In returns the API for another database.
 func (m *Metrics) In(database string) *Metrics { return &Metrics{m.c, m.api, database} }
@@ -74,7 +74,7 @@ func (m *Metrics) Push(ctx context.Context, text string) (int, error) {
 // PushAt is like Push, but uses at as the timestamp of lines that have none.
 func (m *Metrics) PushAt(ctx context.Context, text string, at time.Time) (int, error) {
 	req := &pb.PushMetricsRequest{Database: m.database, Text: text, Time: timestamppb.New(at)}
-	resp, err := conn.Call(ctx, m.c, conn.ExpensiveReplaySafe, m.api.Push, req)
+	resp, err := m.api.Push(ctx, req)
 	return int(resp.GetSamples()), err
 }
 
@@ -113,7 +113,7 @@ func (m *Metrics) QueryRange(ctx context.Context, expr string, r Range) (*Result
 }
 
 func (m *Metrics) query(ctx context.Context, req *pb.MetricQuery) (*Result, error) {
-	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ReadOnly, m.api.Query, req)
+	return m.api.Query(ctx, req, conn.MayTake(maxQueryTime))
 }
 
 // Export yields the samples that match selector in (start, end], split into consecutive time ranges. It stops after an error. If
@@ -161,32 +161,32 @@ func (m *Metrics) Export(ctx context.Context, selector string, start, end time.T
 // List yields the metrics whose names begin with prefix, sorted by name.
 func (m *Metrics) List(ctx context.Context, prefix string) iter.Seq2[*Summary, error] {
 	return conn.Pages("", func(token string) ([]*Summary, string, error) {
-		resp, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListMetrics, &pb.ListMetricsRequest{Database: m.database, Prefix: prefix, PageToken: token})
+		resp, err := m.api.ListMetrics(ctx, &pb.ListMetricsRequest{Database: m.database, Prefix: prefix, PageToken: token})
 		return resp.GetMetrics(), resp.GetNextPageToken(), err
 	})
 }
 
 // Delete deletes all existing samples of a metric.
 func (m *Metrics) Delete(ctx context.Context, metric string) error {
-	_, err := conn.Call(ctx, m.c, conn.Deduplicated, m.api.DeleteMetric, &pb.MetricRequest{Database: m.database, Metric: metric})
+	_, err := m.api.DeleteMetric(ctx, &pb.MetricRequest{Database: m.database, Metric: metric})
 	return err
 }
 
 // Compact compacts and downsamples a metric and applies its retention immediately. Shard leaders also do this in the background.
 func (m *Metrics) Compact(ctx context.Context, metric string) (*Sizes, error) {
-	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ExpensiveReplaySafe, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
+	return m.api.Fold(ctx, &pb.MetricRequest{Database: m.database, Metric: metric}, conn.MayTake(maxQueryTime))
 }
 
 // SetQuota limits the bytes that the database stores; 0 means no limit. It creates the database if that does not exist. A database
 // that has reached its quota rejects samples with client.ErrExhausted.
 func (m *Metrics) SetQuota(ctx context.Context, bytes int64) error {
-	_, err := conn.Call(ctx, m.c, conn.Idempotent, m.api.PutDatabase, &pb.MetricDatabase{Database: m.database, QuotaBytes: &bytes})
+	_, err := m.api.PutDatabase(ctx, &pb.MetricDatabase{Database: m.database, QuotaBytes: &bytes})
 	return err
 }
 
 // Usage returns how many bytes the database stores, and its quota. It returns client.ErrNotFound if there is no such database.
 func (m *Metrics) Usage(ctx context.Context) (*Usage, error) {
-	return conn.Call(ctx, m.c, conn.CheapRead, m.api.GetUsage, m.databaseRequest())
+	return m.api.GetUsage(ctx, m.databaseRequest())
 }
 
 func (m *Metrics) databaseRequest() *pb.MetricDatabaseRequest {
@@ -201,40 +201,40 @@ func (m *Metrics) settingRequest(name string) *pb.MetricSettingRequest {
 func (m *Metrics) PutClass(ctx context.Context, class *Class) (*Class, error) {
 	req := &Class{Database: m.database}
 	proto.Merge(req, class)
-	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutClass, req)
+	return m.api.PutClass(ctx, req)
 }
 
 // Classes returns all metric classes, sorted by name.
 func (m *Metrics) Classes(ctx context.Context) ([]*Class, error) {
-	resp, err := conn.Call(ctx, m.c, conn.CheapRead, m.api.ListClasses, m.databaseRequest())
+	resp, err := m.api.ListClasses(ctx, m.databaseRequest())
 	return resp.GetClasses(), err
 }
 
 // DeleteClass deletes a class.
 func (m *Metrics) DeleteClass(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteClass, m.settingRequest(name))
+	_, err := m.api.DeleteClass(ctx, m.settingRequest(name))
 	return err
 }
 
 // PutRules creates or replaces a Prometheus rule file.
 func (m *Metrics) PutRules(ctx context.Context, name, yaml string) (*RuleFile, error) {
-	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutRules, &RuleFile{Database: m.database, Name: name, Yaml: yaml})
+	return m.api.PutRules(ctx, &RuleFile{Database: m.database, Name: name, Yaml: yaml})
 }
 
 // GetRules returns a rule file.
 func (m *Metrics) GetRules(ctx context.Context, name string) (*RuleFile, error) {
-	return conn.Call(ctx, m.c, conn.CheapRead, m.api.GetRules, m.settingRequest(name))
+	return m.api.GetRules(ctx, m.settingRequest(name))
 }
 
 // Rules returns the rules of all files, with their alerts.
 func (m *Metrics) Rules(ctx context.Context) ([]*RuleState, error) {
-	resp, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListAlerts, m.databaseRequest())
+	resp, err := m.api.ListAlerts(ctx, m.databaseRequest())
 	return resp.GetRules(), err
 }
 
 // DeleteRules deletes a rule file.
 func (m *Metrics) DeleteRules(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteRules, m.settingRequest(name))
+	_, err := m.api.DeleteRules(ctx, m.settingRequest(name))
 	return err
 }
 
@@ -242,11 +242,11 @@ func (m *Metrics) DeleteRules(ctx context.Context, name string) error {
 func (m *Metrics) PutReceiver(ctx context.Context, receiver *Receiver) (*Receiver, error) {
 	req := &Receiver{Database: m.database}
 	proto.Merge(req, receiver)
-	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutReceiver, req)
+	return m.api.PutReceiver(ctx, req)
 }
 
 // DeleteReceiver deletes a receiver of any database.
 func (m *Metrics) DeleteReceiver(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteReceiver, &pb.MetricReceiverRequest{Name: name})
+	_, err := m.api.DeleteReceiver(ctx, &pb.MetricReceiverRequest{Name: name})
 	return err
 }

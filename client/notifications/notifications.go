@@ -12,7 +12,6 @@ import (
 	"iter"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/structpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -83,7 +82,9 @@ type Notifications struct {
 }
 
 // New is used by package client. Applications call client.Client.Notifications instead.
-func New(c *conn.Conn) *Notifications { return &Notifications{c, pb.NewNotificationsClient(c)} }
+func New(c *conn.Conn) *Notifications {
+	return &Notifications{c, pb.NewNotificationsClient(c.Retrying())}
+}
 
 // structOf converts variables to a protobuf Struct through JSON. It rejects numbers that a Struct would round.
 func structOf(variables any) (*structpb.Struct, error) {
@@ -109,14 +110,6 @@ func timestampOf(t time.Time) *timestamppb.Timestamp {
 	return timestamppb.New(t)
 }
 
-// callWithKey makes a call that creates a job, with the caller's idempotency key or with a random one.
-func callWithKey[Q, R any](ctx context.Context, c *conn.Conn, key string, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
-	if key == "" {
-		return conn.Call(ctx, c, conn.Deduplicated, method, req)
-	}
-	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.ReplaySafe, method, req)
-}
-
 // Send starts a job that sends a message to up to 100,000 users. Invalid ids are skipped and listed in Job.Rejected.
 func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*Job, error) {
 	variables, err := structOf(m.Variables)
@@ -131,7 +124,7 @@ func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*
 
 	// A send to one user without an idempotency key goes directly to the user's shard in a frame. All other sends are gRPC calls.
 	if len(users) != 1 || m.Key != "" {
-		return callWithKey(ctx, n.c, m.Key, n.api.Send, req)
+		return n.api.Send(ctx, req, conn.WithKey(m.Key))
 	}
 
 	job := &Job{}
@@ -167,10 +160,10 @@ func (n *Notifications) bulk(ctx context.Context, m Message, segment *pb.UserSeg
 		return nil, err
 	}
 
-	return callWithKey(ctx, n.c, m.Key, n.api.Bulk, &pb.BulkRequest{
+	return n.api.Bulk(ctx, &pb.BulkRequest{
 		TemplateId: m.Template, UserSegment: segment, Variables: variables, Priority: m.Priority, Channels: m.Channels,
 		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
-	})
+	}, conn.WithKey(m.Key))
 }
 
 // Preview returns what a user would receive from a send at the given time, or now if at is zero. It sends nothing.
@@ -180,24 +173,24 @@ func (n *Notifications) Preview(ctx context.Context, template, user string, vari
 		return nil, err
 	}
 	req := &pb.NotificationPreviewRequest{TemplateId: template, UserId: user, Variables: s, At: timestampOf(at)}
-	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Preview, req)
+	return n.api.Preview(ctx, req)
 }
 
 // Status returns the progress of a job. After 30 days, the error is an ErrNotFound.
 func (n *Notifications) Status(ctx context.Context, job string) (*Status, error) {
-	return conn.Call(ctx, n.c, conn.CheapRead, n.api.Status, &pb.NotificationJobRequest{JobId: job})
+	return n.api.Status(ctx, &pb.NotificationJobRequest{JobId: job})
 }
 
 // Cancel cancels a job. Once Cancel returns, no further delivery of the job starts.
 func (n *Notifications) Cancel(ctx context.Context, job string) (*Status, error) {
-	return conn.Call(ctx, n.c, conn.ReplaySafe, n.api.CancelNotifications, &pb.NotificationJobRequest{JobId: job})
+	return n.api.CancelNotifications(ctx, &pb.NotificationJobRequest{JobId: job})
 }
 
 // OpenJobs yields recurring jobs, and multi-user jobs that have not yet created all their notifications. Iteration stops after
 // an error.
 func (n *Notifications) OpenJobs(ctx context.Context) iter.Seq2[*Status, error] {
 	return conn.Pages("", func(token string) ([]*Status, string, error) {
-		resp, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListOpenJobs, &pb.ListOpenJobsRequest{PageToken: token})
+		resp, err := n.api.ListOpenJobs(ctx, &pb.ListOpenJobsRequest{PageToken: token})
 		return resp.GetJobs(), resp.GetNextPageToken(), err
 	})
 }
@@ -205,51 +198,51 @@ func (n *Notifications) OpenJobs(ctx context.Context) iter.Seq2[*Status, error] 
 // Record records a delivery event, such as a read or a bounce. After an "acknowledged" event, the notification is not sent on
 // any further channel.
 func (n *Notifications) Record(ctx context.Context, e *Event) error {
-	return dropResponse(conn.Call(ctx, n.c, conn.ReplaySafe, n.api.RecordEvent, e))
+	return dropResponse(n.api.RecordEvent(ctx, e))
 }
 
 func dropResponse[R any](_ R, err error) error { return err }
 
 // PutTemplate stores a template and returns it with defaults filled in. If it cannot be rendered, the error is an ErrInvalid.
 func (n *Notifications) PutTemplate(ctx context.Context, t *Template) (*Template, error) {
-	return conn.Call(ctx, n.c, conn.Deduplicated, n.api.PutTemplate, t)
+	return n.api.PutTemplate(ctx, t)
 }
 
 // Template returns a template.
 func (n *Notifications) Template(ctx context.Context, id string) (*Template, error) {
-	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.GetTemplate, &pb.TemplateRequest{TemplateId: id})
+	return n.api.GetTemplate(ctx, &pb.TemplateRequest{TemplateId: id})
 }
 
 // DeleteTemplate deletes a template, so that new jobs cannot use it. Existing jobs are not affected.
 func (n *Notifications) DeleteTemplate(ctx context.Context, id string) error {
-	return dropResponse(conn.Call(ctx, n.c, conn.Deduplicated, n.api.DeleteTemplate, &pb.TemplateRequest{TemplateId: id}))
+	return dropResponse(n.api.DeleteTemplate(ctx, &pb.TemplateRequest{TemplateId: id}))
 }
 
 // Templates yields the templates in a category, ordered by id. An empty category selects all. Iteration stops after an error.
 func (n *Notifications) Templates(ctx context.Context, category string) iter.Seq2[*Template, error] {
 	return conn.Pages("", func(token string) ([]*Template, string, error) {
-		resp, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListTemplates, &pb.ListTemplatesRequest{Category: category, PageToken: token})
+		resp, err := n.api.ListTemplates(ctx, &pb.ListTemplatesRequest{Category: category, PageToken: token})
 		return resp.GetTemplates(), resp.GetNextPageToken(), err
 	})
 }
 
 // Stats returns a template's daily delivery counts for the last days days (30 if days is 0), and compares its variants.
 func (n *Notifications) Stats(ctx context.Context, template string, days uint32) (*Stats, error) {
-	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Stats, &pb.TemplateStatsRequest{TemplateId: template, Days: days})
+	return n.api.Stats(ctx, &pb.TemplateStatsRequest{TemplateId: template, Days: days})
 }
 
 // PutProvider stores a provider. The result includes the secret only if the server generated one for a webhook.
 func (n *Notifications) PutProvider(ctx context.Context, p *Provider) (*Provider, error) {
-	return conn.Call(ctx, n.c, conn.NotIdempotent, n.api.PutProvider, p) // a retry would lose a generated secret
+	return n.api.PutProvider(ctx, p) // a retry would lose a generated secret
 }
 
 // Providers returns all providers, without their secrets.
 func (n *Notifications) Providers(ctx context.Context) ([]*Provider, error) {
-	resp, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListProviders, &pb.ListProvidersRequest{})
+	resp, err := n.api.ListProviders(ctx, &pb.ListProvidersRequest{})
 	return resp.GetProviders(), err
 }
 
 // DeleteProvider deletes a provider.
 func (n *Notifications) DeleteProvider(ctx context.Context, name string) error {
-	return dropResponse(conn.Call(ctx, n.c, conn.NotIdempotent, n.api.DeleteProvider, &pb.ProviderRequest{Name: name}))
+	return dropResponse(n.api.DeleteProvider(ctx, &pb.ProviderRequest{Name: name}))
 }

@@ -20,17 +20,17 @@ type (
 	Job   = pb.Job
 )
 
-func (q *Queues) api() pb.QueuesClient { return pb.NewQueuesClient(q.c) }
+func (q *Queues) api() pb.QueuesClient { return pb.NewQueuesClient(q.c.Retrying()) }
 
 // Queue returns the settings and statistics of a queue. A queue that was never used is empty.
 func (q *Queues) Queue(ctx context.Context, name string) (*Queue, error) {
-	return conn.Call(ctx, q.c, conn.CheapRead, q.api().GetQueue, &pb.QueueRequest{Queue: name})
+	return q.api().GetQueue(ctx, &pb.QueueRequest{Queue: name})
 }
 
 // List yields the queues whose names begin with prefix, ordered by name. It stops after the first error.
 func (q *Queues) List(ctx context.Context, prefix string) iter.Seq2[*Queue, error] {
 	return conn.Pages("", func(token string) ([]*Queue, string, error) {
-		resp, err := conn.Call(ctx, q.c, conn.CheapRead, q.api().ListQueues, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
+		resp, err := q.api().ListQueues(ctx, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
 		return resp.GetQueues(), resp.GetNextPageToken(), err
 	})
 }
@@ -64,7 +64,7 @@ func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queu
 	}
 
 	seconds := time.Duration.Seconds
-	return conn.Call(ctx, q.c, conn.Deduplicated, q.api().Configure, &pb.ConfigureRequest{
+	return q.api().Configure(ctx, &pb.ConfigureRequest{
 		Queue: queue, MaxAttempts: optional(s.MaxAttempts, clampUint32), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
 		MaxRunning: optional(s.MaxRunning, clampUint32), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
 		Retention: optional(s.Retention, seconds), DeadRetention: optional(s.DeadRetention, seconds),
@@ -74,19 +74,19 @@ func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queu
 
 // DeleteQueue deletes the settings and statistics of a queue without tasks.
 func (q *Queues) DeleteQueue(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.api().DeleteQueue, &pb.DeleteQueueRequest{Queue: name})
+	_, err := q.api().DeleteQueue(ctx, &pb.DeleteQueueRequest{Queue: name})
 	return err
 }
 
 // Pause stops leasing tasks of one type, or all tasks if taskType is empty. Tasks can still be enqueued and completed.
 func (q *Queues) Pause(ctx context.Context, queue, taskType string) error {
-	_, err := conn.Call(ctx, q.c, conn.Deduplicated, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
+	_, err := q.api().Pause(ctx, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
 }
 
 // Resume undoes Pause.
 func (q *Queues) Resume(ctx context.Context, queue, taskType string) error {
-	_, err := conn.Call(ctx, q.c, conn.Deduplicated, q.api().Resume, &pb.PauseRequest{Queue: queue, Type: taskType})
+	_, err := q.api().Resume(ctx, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
 }
 
@@ -136,7 +136,7 @@ func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time, except
 		// Force the cancellation: running tasks were leased to workers of the original cluster, so there is no need to wait for the
 		// leases to expire.
 		req := &pb.JobRequest{Queue: queue.Queue, Action: string(CancelTasks), DueBefore: timestamppb.New(dueBefore), Force: true}
-		job, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, req)
+		job, err := q.api().StartJob(ctx, req)
 		for err == nil && !job.Done {
 			_ = sleep.For(ctx, pollInterval) // if ctx has ended, the next call fails
 			job, err = q.Job(ctx, job.Queue, job.JobId)
@@ -184,7 +184,7 @@ func (q *Queues) Count(ctx context.Context, f Filter) (int, error) {
 }
 
 func (q *Queues) listTasks(ctx context.Context, f Filter, token string, size uint32) (*pb.ListTasksResponse, error) {
-	return conn.Call(ctx, q.c, conn.CheapRead, q.api().ListTasks, &pb.ListTasksRequest{
+	return q.api().ListTasks(ctx, &pb.ListTasksRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
 		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), PageToken: token, PageSize: size,
 	})
@@ -218,7 +218,7 @@ func (q *Queues) StartJobFor(ctx context.Context, a Action, f Filter, ids []stri
 }
 
 func (q *Queues) startJob(ctx context.Context, a Action, f Filter, limit int, ids []string) (*Job, error) {
-	return conn.Call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, &pb.JobRequest{
+	return q.api().StartJob(ctx, &pb.JobRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
 		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: nilIfZero(clampUint32(limit)),
 		TaskIds: ids, All: f.All,
@@ -239,10 +239,10 @@ func (q *Queues) Discard(ctx context.Context, f Filter) (*Job, error) {
 
 // Job returns the progress of a job. A finished job is kept for a day.
 func (q *Queues) Job(ctx context.Context, queue, id string) (*Job, error) {
-	return conn.Call(ctx, q.c, conn.CheapRead, q.api().GetJob, &pb.GetJobRequest{Queue: queue, JobId: id})
+	return q.api().GetJob(ctx, &pb.GetJobRequest{Queue: queue, JobId: id})
 }
 
 // StopJob ends a job early.
 func (q *Queues) StopJob(ctx context.Context, queue, id string) (*Job, error) {
-	return conn.Call(ctx, q.c, conn.Idempotent, q.api().StopJob, &pb.GetJobRequest{Queue: queue, JobId: id})
+	return q.api().StopJob(ctx, &pb.GetJobRequest{Queue: queue, JobId: id})
 }

@@ -151,7 +151,7 @@ func batchError(r *pb.EnqueueResult) error {
 
 // Task returns a task with its timeline. If there is none, the error is a client.ErrNotFound.
 func (q *Queues) Task(ctx context.Context, id string) (*Task, error) {
-	resp, err := conn.Call(ctx, q.c, conn.CheapRead, pb.NewTasksClient(q.c).GetTask, &pb.TaskRequest{TaskId: id})
+	resp, err := pb.NewTasksClient(q.c.Retrying()).GetTask(ctx, &pb.TaskRequest{TaskId: id})
 	if err != nil {
 		return nil, err
 	}

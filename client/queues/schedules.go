@@ -27,7 +27,7 @@ type NewSchedule struct {
 	CatchUp *int
 }
 
-func (q *Queues) schedules() pb.SchedulesClient { return pb.NewSchedulesClient(q.c) }
+func (q *Queues) schedules() pb.SchedulesClient { return pb.NewSchedulesClient(q.c.Retrying()) }
 
 // PutSchedule creates or replaces a schedule. A paused schedule stays paused, and the next run time is kept if Cron and Zone are
 // unchanged.
@@ -38,50 +38,50 @@ func (q *Queues) PutSchedule(ctx context.Context, s NewSchedule) (*Schedule, err
 // putSchedule implements PutSchedule. If keepQueue is true, it fails when a schedule with this name already exists for a different
 // queue.
 func (q *Queues) putSchedule(ctx context.Context, s NewSchedule, keepQueue bool) (*Schedule, error) {
-	return conn.Call(ctx, q.c, conn.Deduplicated, q.schedules().PutSchedule, &pb.PutScheduleRequest{
+	return q.schedules().PutSchedule(ctx, &pb.PutScheduleRequest{
 		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: s.Task.proto(), CatchUp: optional(s.CatchUp, clampUint32), KeepQueue: keepQueue,
 	})
 }
 
 // Schedule returns a schedule.
 func (q *Queues) Schedule(ctx context.Context, name string) (*Schedule, error) {
-	return conn.Call(ctx, q.c, conn.CheapRead, q.schedules().GetSchedule, &pb.ScheduleRequest{Name: name})
+	return q.schedules().GetSchedule(ctx, &pb.ScheduleRequest{Name: name})
 }
 
 // DeleteSchedule deletes a schedule. Tasks that it has already enqueued are not affected.
 func (q *Queues) DeleteSchedule(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.schedules().DeleteSchedule, &pb.ScheduleRequest{Name: name})
+	_, err := q.schedules().DeleteSchedule(ctx, &pb.ScheduleRequest{Name: name})
 	return err
 }
 
 // PauseSchedule stops a schedule from enqueuing tasks until ResumeSchedule is called.
 func (q *Queues) PauseSchedule(ctx context.Context, name string) (*Schedule, error) {
-	return conn.Call(ctx, q.c, conn.Deduplicated, q.schedules().PauseSchedule, &pb.ScheduleRequest{Name: name})
+	return q.schedules().PauseSchedule(ctx, &pb.ScheduleRequest{Name: name})
 }
 
 // ResumeSchedule resumes a schedule at its next occurrence. Occurrences during the pause are skipped.
 func (q *Queues) ResumeSchedule(ctx context.Context, name string) (*Schedule, error) {
-	return conn.Call(ctx, q.c, conn.Deduplicated, q.schedules().ResumeSchedule, &pb.ScheduleRequest{Name: name})
+	return q.schedules().ResumeSchedule(ctx, &pb.ScheduleRequest{Name: name})
 }
 
 // RunSchedule enqueues the task of a schedule now, even if the schedule is paused, and returns the task's id. The scheduled times
 // do not change.
 func (q *Queues) RunSchedule(ctx context.Context, name string) (id string, err error) {
-	resp, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.schedules().RunSchedule, &pb.ScheduleRequest{Name: name})
+	resp, err := q.schedules().RunSchedule(ctx, &pb.ScheduleRequest{Name: name})
 	return resp.GetTaskId(), convertError(err)
 }
 
 // Schedules yields the schedules whose names begin with prefix, ordered by name. It stops after the first error.
 func (q *Queues) Schedules(ctx context.Context, prefix string) iter.Seq2[*Schedule, error] {
 	return conn.Pages("", func(token string) ([]*Schedule, string, error) {
-		resp, err := conn.Call(ctx, q.c, conn.CheapRead, q.schedules().ListSchedules, &pb.ListSchedulesRequest{Prefix: prefix, PageToken: token})
+		resp, err := q.schedules().ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: prefix, PageToken: token})
 		return resp.GetSchedules(), resp.GetNextPageToken(), err
 	})
 }
 
 // Preview returns the next n occurrences of a cron expression. If after is zero, it starts from now.
 func (q *Queues) Preview(ctx context.Context, cron, zone string, after time.Time, n int) ([]time.Time, error) {
-	resp, err := conn.Call(ctx, q.c, conn.CheapRead, q.schedules().Preview, &pb.PreviewRequest{Cron: cron, Zone: zone, After: timestamp(after), Next: clampUint32(n)})
+	resp, err := q.schedules().Preview(ctx, &pb.PreviewRequest{Cron: cron, Zone: zone, After: timestamp(after), Next: clampUint32(n)})
 	if err != nil {
 		return nil, err
 	}

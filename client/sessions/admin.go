@@ -91,15 +91,13 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 
 // sweep processes one batch of a sweep.
 func (s *Sessions) sweep(ctx context.Context, req *pb.RevokeMatchingRequest) (resp *pb.RevokeMatchingResponse, err error) {
-	idempotency := conn.ReadOnly
 	if !req.DryRun {
-		idempotency = conn.Idempotent
 		defer s.cache.invalidateAll()
 	}
-	return conn.Call(ctx, s.c, idempotency, s.admin().RevokeMatching, req)
+	return s.admin().RevokeMatching(ctx, req)
 }
 
-func (s *Sessions) admin() pb.SessionsClient { return pb.NewSessionsClient(s.c) }
+func (s *Sessions) admin() pb.SessionsClient { return pb.NewSessionsClient(s.c.Retrying()) }
 
 // Stats holds cluster-wide session counts.
 type Stats struct {
@@ -110,7 +108,7 @@ type Stats struct {
 
 // Stats returns the cluster's session counts. It queries each shard separately, so the counts are not a consistent snapshot.
 func (s *Sessions) Stats(ctx context.Context) (Stats, error) {
-	resp, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Stats, &pb.SessionStatsRequest{})
+	resp, err := s.admin().Stats(ctx, &pb.SessionStatsRequest{})
 	if err != nil {
 		return Stats{}, err
 	}
@@ -163,7 +161,7 @@ type Policy struct {
 
 // Policies returns the policies of all session types.
 func (s *Sessions) Policies(ctx context.Context) ([]Policy, error) {
-	resp, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().ListPolicies, &pb.ListSessionPoliciesRequest{})
+	resp, err := s.admin().ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -214,7 +212,7 @@ func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
 		return Policy{}, err
 	}
 
-	resp, err := conn.Call(ctx, s.c, conn.NotIdempotent, s.admin().PutPolicy, req)
+	resp, err := s.admin().PutPolicy(ctx, req)
 	if err != nil {
 		return Policy{}, err
 	}

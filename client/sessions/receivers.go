@@ -20,12 +20,7 @@ type (
 // from now on. If the cluster generates a webhook secret, PutReceiver returns it. The secret cannot be read again, so save it even
 // if an error is also returned, and then retry the call.
 func (s *Sessions) PutReceiver(ctx context.Context, req *PutReceiverRequest) (secret string, err error) {
-	idempotency := conn.Idempotent
-	if req.Protocol != "oidc" && req.Secret == "" {
-		idempotency = conn.NotIdempotent // a retry would succeed without returning the secret
-	}
-
-	resp, err := conn.Call(ctx, s.c, idempotency, pb.NewLogoutNoticesClient(s.c).PutReceiver, req)
+	resp, err := pb.NewLogoutNoticesClient(s.c.Retrying()).PutReceiver(ctx, req)
 	secret = resp.GetSecret()
 	if missing := resp.GetMissingShards(); missing > 0 {
 		err = fmt.Errorf("%w: the receiver is stored, but %d shards have not confirmed it", conn.ErrOutcomeUnknown, missing)
@@ -35,17 +30,17 @@ func (s *Sessions) PutReceiver(ctx context.Context, req *PutReceiverRequest) (se
 
 // Receivers returns all receivers with the status of their deliveries, sorted by name.
 func (s *Sessions) Receivers(ctx context.Context) (list []*Receiver, err error) {
-	resp, err := conn.Call(ctx, s.c, conn.ReadOnly, pb.NewLogoutNoticesClient(s.c).ListReceivers, &pb.ListReceiversRequest{})
+	resp, err := pb.NewLogoutNoticesClient(s.c.Retrying()).ListReceivers(ctx, &pb.ListReceiversRequest{})
 	return resp.GetReceivers(), err
 }
 
 // DeleteReceiver deletes a receiver and its undelivered logout requests. If the receiver does not exist, the error is an ErrNotFound.
 func (s *Sessions) DeleteReceiver(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).DeleteReceiver, &pb.DeleteReceiverRequest{Name: name})
+	_, err := pb.NewLogoutNoticesClient(s.c.Retrying()).DeleteReceiver(ctx, &pb.DeleteReceiverRequest{Name: name})
 	return err
 }
 
 // SetLogoutKey replaces the key that signs OpenID Connect logout tokens.
 func (s *Sessions) SetLogoutKey(ctx context.Context, req *SetLogoutKeyRequest) (key *LogoutKey, err error) {
-	return conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).SetLogoutKey, req)
+	return pb.NewLogoutNoticesClient(s.c.Retrying()).SetLogoutKey(ctx, req)
 }

@@ -8,7 +8,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Query selects the sessions that meet all its conditions. Type, Device, CreatedBefore and IPRange select the same
@@ -62,7 +61,7 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 		return Page{}, err
 	}
 
-	resp, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, req)
+	resp, err := s.admin().Search(ctx, req)
 	if err != nil {
 		return Page{}, fmt.Errorf("search sessions: %w", err)
 	}

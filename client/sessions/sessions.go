@@ -215,7 +215,7 @@ func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
 		return err
 	}
 	defer s.cache.invalidateUser(userOf(parsedID))
-	_, err = conn.Call(ctx, s.c, conn.Deduplicated, s.admin().ClearFlag, &pb.ClearSessionFlagRequest{SessionId: id})
+	_, err = s.admin().ClearFlag(ctx, &pb.ClearSessionFlagRequest{SessionId: id})
 	return err
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // RiskSignalList is a list of risk signals. See suspicion.proto for its fields.
@@ -12,7 +11,7 @@ type RiskSignalList = pb.ListSignsResponse
 
 // RiskSignals returns the cluster's last 100 risk signals, newest first.
 func (s *Sessions) RiskSignals(ctx context.Context) (list *RiskSignalList, err error) {
-	return conn.Call(ctx, s.c, conn.ReadOnly, pb.NewSuspiciousSessionsClient(s.c).ListSigns, &pb.ListSignsRequest{})
+	return pb.NewSuspiciousSessionsClient(s.c.Retrying()).ListSigns(ctx, &pb.ListSignsRequest{})
 }
 
 // RequireStepUp makes a session invalid until its user has authenticated again. If the session has already ended, the error is an
@@ -23,6 +22,6 @@ func (s *Sessions) RequireStepUp(ctx context.Context, id string) error {
 		return err
 	}
 	defer s.cache.invalidateUser(userOf(parsedID))
-	_, err = conn.Call(ctx, s.c, conn.Idempotent, pb.NewSuspiciousSessionsClient(s.c).RequireStepUp, &pb.RequireStepUpRequest{SessionId: id})
+	_, err = pb.NewSuspiciousSessionsClient(s.c.Retrying()).RequireStepUp(ctx, &pb.RequireStepUpRequest{SessionId: id})
 	return err
 }

@@ -66,7 +66,9 @@ type Index struct {
 }
 
 // New is used by package client. Applications call client.Client.Suggest instead.
-func New(c *conn.Conn, index string) *Index { return &Index{c, pb.NewSuggestClient(c), index} }
+func New(c *conn.Conn, index string) *Index {
+	return &Index{c, pb.NewSuggestClient(c.Retrying()), index}
+}
 
 func (x *Index) indexRequest() *pb.SuggestIndexRequest { return &pb.SuggestIndexRequest{Index: x.name} }
 
@@ -75,17 +77,17 @@ func (x *Index) Put(ctx context.Context, settings *Settings) (*Settings, error) 
 	req := &Settings{}
 	proto.Merge(req, settings)
 	req.Index = x.name
-	return conn.Call(ctx, x.c, conn.Idempotent, x.api.PutIndex, req)
+	return x.api.PutIndex(ctx, req)
 }
 
 // Get returns the settings.
 func (x *Index) Get(ctx context.Context) (*Settings, error) {
-	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetIndex, x.indexRequest())
+	return x.api.GetIndex(ctx, x.indexRequest())
 }
 
 // Delete deletes the index with its phrases, rules and users.
 func (x *Index) Delete(ctx context.Context) error {
-	_, err := conn.Call(ctx, x.c, conn.NotIdempotent, x.api.DeleteIndex, x.indexRequest())
+	_, err := x.api.DeleteIndex(ctx, x.indexRequest())
 	return err
 }
 
@@ -100,7 +102,7 @@ func (x *Index) Query(ctx context.Context, query *Query) (*Result, error) {
 	req := &Query{}
 	proto.Merge(req, query)
 	req.Index = x.name
-	return conn.Call(ctx, x.c, conn.CheapRead, x.api.Complete, req)
+	return x.api.Complete(ctx, req)
 }
 
 // Import adds or replaces any number of phrases, using as many requests as needed. Existing phrases keep their search counts.
@@ -116,7 +118,7 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 			req.Phrases, size = append(req.Phrases, next), size+proto.Size(next)
 		}
 
-		resp, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.PutPhrases, req)
+		resp, err := x.api.PutPhrases(ctx, req)
 		if err != nil {
 			return all, err
 		}
@@ -135,7 +137,7 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	const textsPerCall = 2000
 	for chunk := range slices.Chunk(texts, textsPerCall) {
-		if _, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: chunk}); err != nil {
+		if _, err := x.api.DeletePhrases(ctx, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: chunk}); err != nil {
 			return err
 		}
 	}
@@ -144,18 +146,18 @@ func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 
 // Report records up to 10,000 events. Its retries are idempotent.
 func (x *Index) Report(ctx context.Context, events ...*Event) error {
-	_, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.Report, &pb.SuggestEvents{Index: x.name, Events: events})
+	_, err := x.api.Report(ctx, &pb.SuggestEvents{Index: x.name, Events: events})
 	return err
 }
 
 // Stats returns the index's event counts for the last 1 to 90 days. If days is 0, it uses 30.
 func (x *Index) Stats(ctx context.Context, days int) (*Stats, error) {
-	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Days: uint32(days)})
+	return x.api.GetStats(ctx, &pb.SuggestStatsRequest{Index: x.name, Days: uint32(days)})
 }
 
 // StatsOf returns the total event counts of one phrase.
 func (x *Index) StatsOf(ctx context.Context, text string) (*Stats, error) {
-	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Text: text})
+	return x.api.GetStats(ctx, &pb.SuggestStatsRequest{Index: x.name, Text: text})
 }
 
 // PutRule creates or replaces a rule. It returns once the rule is in effect on all live nodes.
@@ -163,41 +165,41 @@ func (x *Index) PutRule(ctx context.Context, rule *Rule) error {
 	req := &Rule{}
 	proto.Merge(req, rule)
 	req.Index = x.name
-	_, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.PutRule, req)
+	_, err := x.api.PutRule(ctx, req)
 	return err
 }
 
 // Rules returns all rules, sorted by name.
 func (x *Index) Rules(ctx context.Context) ([]*Rule, error) {
-	resp, err := conn.Call(ctx, x.c, conn.ReadOnly, x.api.ListRules, x.indexRequest())
+	resp, err := x.api.ListRules(ctx, x.indexRequest())
 	return resp.GetRules(), err
 }
 
 // DeleteRule deletes a rule.
 func (x *Index) DeleteRule(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.DeleteRule, &pb.SuggestRuleRequest{Index: x.name, Name: name})
+	_, err := x.api.DeleteRule(ctx, &pb.SuggestRuleRequest{Index: x.name, Name: name})
 	return err
 }
 
 // Prefer replaces the categories that a user prefers.
 func (x *Index) Prefer(ctx context.Context, user string, categories ...string) error {
-	_, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.PutUser, &User{Index: x.name, User: user, Categories: categories})
+	_, err := x.api.PutUser(ctx, &User{Index: x.name, User: user, Categories: categories})
 	return err
 }
 
 // User returns a user's categories and recent searches.
 func (x *Index) User(ctx context.Context, user string) (*User, error) {
-	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetUser, &pb.SuggestUserRequest{Index: x.name, User: user})
+	return x.api.GetUser(ctx, &pb.SuggestUserRequest{Index: x.name, User: user})
 }
 
 // DeleteUser deletes a user's categories and searches.
 func (x *Index) DeleteUser(ctx context.Context, user string) error {
-	_, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.DeleteUser, &pb.SuggestUserRequest{Index: x.name, User: user})
+	_, err := x.api.DeleteUser(ctx, &pb.SuggestUserRequest{Index: x.name, User: user})
 	return err
 }
 
 // Ticket returns a short-lived signed token with which a browser can get suggestions and report events as one user. A ttl of 0
 // means one hour.
 func (x *Index) Ticket(ctx context.Context, user string, ttl time.Duration) (*Ticket, error) {
-	return conn.Call(ctx, x.c, conn.Idempotent, x.api.CreateTicket, &pb.SuggestTicketRequest{Index: x.name, User: user, Ttl: ttl.Seconds()})
+	return x.api.CreateTicket(ctx, &pb.SuggestTicketRequest{Index: x.name, User: user, Ttl: ttl.Seconds()})
 }

@@ -155,6 +155,10 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 // admit reports whether a frame should be executed. If not, the real shard either rejects the frame, or responds with
 // the results that it stored when it first executed the frame.
 func (s *Shard) admit(f *fsm.Frame) bool {
+	if fence, ok := s.clients[f.Fence.Request]; ok && f.Fence.Token <= fence.acked() {
+		return false
+	}
+
 	// A frame without a client ID is not deduplicated.
 	if f.Client == [16]byte{} {
 		return f.Deadline == 0 || s.Now <= f.Deadline
@@ -165,12 +169,8 @@ func (s *Shard) admit(f *fsm.Frame) bool {
 		return s.Now <= f.Deadline && len(s.clients) < fsm.MaxClients
 	}
 
-	var acked uint64
-	for i := range w {
-		acked = max(acked, w[i].AckUpTo)
-	}
-
 	// The frame must be new, within its deadline, and must not evict a frame that the client may still retry.
+	acked := w.acked()
 	evictedSeq := w[f.Seq%fsm.MaxWindow].Seq // the frame that f replaces in the window
 	return f.Seq > acked && evictedSeq < f.Seq && s.Now <= f.Deadline && evictedSeq <= max(acked, f.AckUpTo)
 }
@@ -192,6 +192,8 @@ func (s *Shard) execute(f *fsm.Frame, executedBefore, offset int) error {
 			if s.hasMoved(machine, call) {
 				moved = append(moved, i)
 			}
+		} else if call.IsEcho() {
+			x.Result = fsm.Result{Body: call.Body}
 		} else if call.Type != 0 || call.Op != 0 {
 			m := s.Models[call.Type]
 			if m == nil {
@@ -240,6 +242,14 @@ func (s *Shard) execute(f *fsm.Frame, executedBefore, offset int) error {
 		s.scheduleSweep(0, string(f.Client[:]), w.expiresAt())
 	}
 	return nil
+}
+
+// acked returns the highest sequence number that the client has acknowledged.
+func (w *window) acked() (acked uint64) {
+	for i := range w {
+		acked = max(acked, w[i].AckUpTo)
+	}
+	return acked
 }
 
 // expiresAt returns when the client window may be deleted.

@@ -8,13 +8,13 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	counterspb "github.com/holdfastdb/holdfast/api/pb/counters"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/client/counters"
@@ -22,7 +22,6 @@ import (
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/testenv"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 const day = 24 * time.Hour
@@ -133,7 +132,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 			o.ok(q.EnqueueBatch(ctx, "many", make([]queues.NewTask, 500)))
 		}
 		addIdempotent := func() int64 {
-			change, err := counterspb.NewCountersClient(o.sdk.Conn()).Add(metadata.AppendToOutgoingContext(ctx, serve.HeaderIdempotency, "once"), &counterspb.AddRequest{Key: "once"})
+			change, err := counterspb.NewCountersClient(o.sdk.Conn()).Add(metadata.AppendToOutgoingContext(ctx, options.HeaderKey, "once"), &counterspb.AddRequest{Key: "once"})
 			o.must(err)
 			return change.Value
 		}

@@ -12,8 +12,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -85,13 +87,15 @@ func (c *Conn) isUnhealthy(ctx context.Context, addr string) bool {
 	return isUnreachable || health.GetStatus() == grpc_health_v1.HealthCheckResponse_NOT_SERVING
 }
 
-// hedge runs one of Call's attempts as a hedged request. The function call must be safe to run concurrently with itself. Each time trigger
+// hedge runs one attempt of a unary call as a hedged request. The function call must be safe to run concurrently with itself. Each time trigger
 // fires, hedge also sends the call to another node, because a node that has lost power or is partitioned would not respond before
 // the deadline. Earlier calls keep running, since they may only be slow. The first conclusive result wins and cancels the rest.
-func hedge[R any](ctx context.Context, c *Conn, policy RetryPolicy, trigger hedgeTrigger, call func(context.Context) (R, error)) (R, error) {
+func (c *Conn) hedge(ctx context.Context, policy options.Retry, trigger hedgeTrigger,
+	call func(context.Context) (proto.Message, error),
+) (proto.Message, error) {
 	type result struct {
 		from *destination
-		resp R
+		resp proto.Message
 		err  error
 	}
 
@@ -143,7 +147,7 @@ func hedge[R any](ctx context.Context, c *Conn, policy RetryPolicy, trigger hedg
 			err, _ := unaryError(res.err)
 
 			// If one node rejects the credential, a write may still succeed on another node.
-			isInconclusive := errors.Is(err, ErrUnavailable) || (IsAuthError(err) && policy.writes())
+			isInconclusive := errors.Is(err, ErrUnavailable) || (IsAuthError(err) && !policy.ReadOnly)
 			if errors.Is(err, ErrOutcomeUnknown) {
 				unknownOutcomeErr = res.err
 			} else if !isInconclusive {

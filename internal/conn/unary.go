@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -12,64 +13,97 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// RetryPolicy describes the side effects of a call, which determine whether Call may retry it and whether it may hedge it, that is,
-// send it to a second node while the first has not responded.
-type RetryPolicy uint8
+// keyTTL is the TTL of the idempotency keys that the SDK generates, in seconds. It must exceed maxTimeout.
+const keyTTL = "300"
 
-// The retry policies.
-const (
-	NotIdempotent RetryPolicy = iota // never retried once it may have been executed
-	Idempotent                       // retried, but not hedged
-	// ReadOnly is for calls that change nothing. A slow call is hedged if its node fails a health check.
-	ReadOnly
-	// CheapRead is for cheap calls that change nothing. A slow call is always hedged.
-	CheapRead
-	// Deduplicated is for writes that nodes deduplicate by idempotency key. Call generates the key. A slow call is always hedged.
-	Deduplicated
-	// ReplaySafe is for idempotent writes that no later write reverses, so that even a delayed duplicate is harmless. A slow call is
-	// always hedged.
-	ReplaySafe
-	// ExpensiveReplaySafe is like ReplaySafe, but a slow call is hedged only if its node fails a health check.
-	ExpensiveReplaySafe
-)
+// Retrying returns the connection for unary gRPC calls, which are for operations that do not belong to a single shard and so cannot
+// use frames. It retries each call as the method declares (see options.Retry), gives up after Config.Timeout, and returns the
+// errors of this package. The error is ErrOutcomeUnknown if a write may have been executed. c may be nil in a test double.
+func (c *Conn) Retrying() grpc.ClientConnInterface { return retryingConn{c} }
 
-func (e RetryPolicy) writes() bool { return e != ReadOnly && e != CheapRead }
+type retryingConn struct{ *Conn }
 
-// Call makes a unary gRPC call, for operations that do not belong to a single shard and so cannot use frames. method must be a
-// method of a generated client that was created on c. Call retries only if the failed attempt was certainly not executed, or if the
-// RetryPolicy allows a second execution. It gives up after Config.Timeout, with ErrOutcomeUnknown if a write may have been executed.
-func Call[Q, R any](ctx context.Context, c *Conn, policy RetryPolicy, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
-	return LongCall(ctx, c, 0, policy, method, req)
+// callOption is an option of a call on the connection that Retrying returns.
+type callOption struct {
+	grpc.EmptyCallOption
+	wait time.Duration
+	key  string
 }
 
-// LongCall is like Call, for a method that may legitimately take up to wait. Attempts start only within Config.Timeout, but may
+// MayTake returns an option for a call that may legitimately take up to wait. Attempts start only within Config.Timeout, but may
 // run until Config.Timeout plus wait has passed.
-func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, policy RetryPolicy, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, err error) {
-	if c == nil {
-		return resp, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
-	}
-	if policy == Deduplicated {
-		ctx = WithHeader(ctx, "idempotency-key", rand.Text())
+func MayTake(wait time.Duration) grpc.CallOption { return callOption{wait: wait} }
+
+// WithKey returns an option that gives a write an idempotency key of the user, which the cluster remembers for a day. If key is
+// empty, the call gets a random, short-lived key as usual.
+func WithKey(key string) grpc.CallOption { return callOption{key: key} }
+
+// Invoke implements grpc.ClientConnInterface.
+func (c retryingConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	if c.Conn == nil {
+		return fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
 	}
 
-	send := func(ctx context.Context) (R, error) { return method(ctx, req) }
-	err = c.retry(ctx, wait, policy, func(ctx context.Context) (err error) {
-		switch policy {
-		case CheapRead, Deduplicated, ReplaySafe:
-			resp, err = hedge(ctx, c, policy, awaitDelay, send)
-		case ReadOnly, ExpensiveReplaySafe:
-			resp, err = hedge(ctx, c, policy, c.awaitUnhealthy, send)
-		case NotIdempotent, Idempotent: // not hedged: a delayed copy could undo a later write
-			resp, err = send(ctx)
+	var wait time.Duration
+	var key string
+	for _, opt := range opts {
+		if o, ok := opt.(callOption); ok {
+			wait = cmp.Or(o.wait, wait)
+			key = cmp.Or(o.key, key)
+		}
+	}
+
+	policy := options.RetryOf(method)
+	ctx = withKey(ctx, policy, key)
+	if policy.RejectsKey != "" { // not hedged, because both copies could take effect
+		return c.retry(ctx, wait, policy, func(ctx context.Context) error { return c.Conn.Invoke(ctx, method, req, resp, opts...) })
+	}
+
+	trigger := awaitDelay
+	if policy.Slow {
+		trigger = c.awaitUnhealthy
+	}
+
+	// Hedged copies run concurrently, so each needs its own response.
+	response := resp.(proto.Message)
+	send := func(ctx context.Context) (proto.Message, error) {
+		own := response.ProtoReflect().New().Interface()
+		return own, c.Conn.Invoke(ctx, method, req, own, opts...)
+	}
+
+	return c.retry(ctx, wait, policy, func(ctx context.Context) error {
+		winner, err := c.hedge(ctx, policy, trigger, send)
+		if err == nil {
+			proto.Merge(response, winner)
 		}
 		return err
 	})
+}
 
-	return resp, err
+// withKey returns a context with the idempotency headers for one call. It removes any that ctx already has: a proxy may have
+// copied them from its own request, and they would make all of that request's calls conflict.
+func withKey(ctx context.Context, policy options.Retry, key string) context.Context {
+	md, ok := metadata.FromOutgoingContext(ctx)
+	if !ok {
+		md = metadata.MD{}
+	}
+	md.Delete(options.HeaderKey)
+	md.Delete(options.HeaderTTL)
+
+	switch {
+	case key != "":
+		md.Set(options.HeaderKey, key)
+	case policy.UsesKey():
+		md.Set(options.HeaderKey, rand.Text())
+		md.Set(options.HeaderTTL, keyTTL)
+	}
+	return metadata.NewOutgoingContext(ctx, md)
 }
 
 // WithHeader returns a context that adds a metadata header to outgoing calls, replacing any earlier values of that header.
@@ -84,7 +118,7 @@ func WithHeader(ctx context.Context, name, value string) context.Context {
 
 // retry runs call with exponential backoff until it succeeds, fails with an error that policy does not allow retrying, or
 // times out.
-func (c *Conn) retry(ctx context.Context, wait time.Duration, policy RetryPolicy, call func(context.Context) error) error {
+func (c *Conn) retry(ctx context.Context, wait time.Duration, policy options.Retry, call func(context.Context) error) error {
 	attemptCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout+wait)
 	defer cancel()
 
@@ -101,14 +135,16 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, policy RetryPolicy
 	maybeExecuted := false // an earlier attempt may have had an effect
 	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, time.Second) {
 		err, message := unaryError(call(attemptCtx))
-		if maybeExecuted && policy.writes() && IsAuthError(err) {
+
+		// The cluster does not record these rejections, so they do not rule out that an earlier attempt takes effect.
+		if maybeExecuted && !policy.ReadOnly && (IsAuthError(err) || errors.Is(err, ErrExhausted)) {
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
 
 		outcomeUnknown := errors.Is(err, ErrOutcomeUnknown)
 		retriable := errors.Is(err, ErrUnavailable)
 		if outcomeUnknown {
-			retriable = policy != NotIdempotent
+			retriable = policy.RejectsKey == ""
 		}
 		if !retriable {
 			return err
@@ -121,7 +157,7 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, policy RetryPolicy
 		}
 
 		kind := ErrUnavailable
-		if maybeExecuted && policy.writes() {
+		if maybeExecuted && !policy.ReadOnly {
 			kind = ErrOutcomeUnknown
 		}
 		return fmt.Errorf("%w: %w: %s", kind, ctx.Err(), message)

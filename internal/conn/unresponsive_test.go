@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -39,17 +40,27 @@ func neverRespond(ctx context.Context) error {
 }
 
 // twoNodes starts n1 and n2, and returns a function that makes a call. The client calls n1 first.
-func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(conn.RetryPolicy) error {
+func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(retry bool) error {
 	f := fake.New(t, "n1", "n2")
 	f.Mu.Lock()
 	f.Nodes["n1"].Flags, f.Nodes["n2"].Flags = fakeFlagsServer{put: n1}, fakeFlagsServer{put: n2}
 	f.Mu.Unlock()
 
 	c := connect(f, 0).Conn().(*conn.Conn)
-	return func(policy conn.RetryPolicy) error {
-		_, err := conn.Call(t.Context(), c, policy, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
-		return err
+	return func(retry bool) error {
+		if retry {
+			return putFlag(t.Context(), c.Retrying())
+		}
+
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		return putFlag(ctx, c)
 	}
+}
+
+func putFlag(ctx context.Context, c grpc.ClientConnInterface) error {
+	_, err := flagspb.NewFlagsClient(c).Put(ctx, &flagspb.PutRequest{})
+	return err
 }
 
 func TestHedgedCallIsNotSentToUnresponsiveNodeTwice(t *testing.T) {
@@ -64,7 +75,7 @@ func TestHedgedCallIsNotSentToUnresponsiveNodeTwice(t *testing.T) {
 		}
 
 		call := twoNodes(t, failsOnce, neverRespond)
-		if err := call(conn.Deduplicated); err != nil {
+		if err := call(true); err != nil {
 			t.Errorf("got %v, want the second response of n1", err)
 		}
 	})
@@ -73,11 +84,11 @@ func TestHedgedCallIsNotSentToUnresponsiveNodeTwice(t *testing.T) {
 func TestNextCallAvoidsNodeThatTimedOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		call := twoNodes(t, neverRespond, func(context.Context) error { return nil })
-		if err := call(conn.NotIdempotent); err == nil {
+		if err := call(false); err == nil {
 			t.Fatal("a call to a silent node succeeded")
 		}
 
-		if err := call(conn.NotIdempotent); err != nil {
+		if err := call(false); err != nil {
 			t.Errorf("got %v, want the response of n2", err)
 		}
 	})
@@ -97,7 +108,7 @@ func TestHedgedCallSkipsSeveralUnresponsiveNodes(t *testing.T) {
 		c := connect(f, 0).Conn().(*conn.Conn)
 		for _, maxDuration := range []time.Duration{8 * time.Second, time.Second} { // the second call skips all three silent nodes
 			begin := time.Now()
-			_, err := conn.Call(t.Context(), c, conn.Deduplicated, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
+			err := putFlag(t.Context(), c.Retrying())
 			if took := time.Since(begin); err != nil || took > maxDuration {
 				t.Errorf("got %v after %v, want the response of n4 within %v", err, took, maxDuration)
 			}
@@ -210,7 +221,7 @@ func TestAuthErrorOnHedgedWriteDoesNotOverrideFirstAttempt(t *testing.T) {
 
 	for name, c := range cases {
 		synctest.Test(t, func(t *testing.T) {
-			if err := twoNodes(t, c.first, rejects)(conn.Deduplicated); !errors.Is(err, c.want) {
+			if err := twoNodes(t, c.first, rejects)(true); !errors.Is(err, c.want) {
 				t.Errorf("the first node is %s: got %v, want %v", name, err, c.want)
 			}
 		})
@@ -230,7 +241,7 @@ func TestAnExpensiveCallThatSkipsADeadNodeRunsOnce(t *testing.T) {
 		f.Nodes["n1"].Stop()
 		synctest.Wait()
 
-		_, err := conn.Call(t.Context(), c, conn.ExpensiveReplaySafe, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
+		err := putFlag(t.Context(), c.Retrying())
 		if err != nil || runs.Load() != 1 {
 			t.Errorf("got %v after %d runs, want one that succeeds", err, runs.Load())
 		}

@@ -6,34 +6,18 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
-	"strings"
 	"time"
 
 	"github.com/zeebo/xxh3"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/protocol/codec"
-	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// HeaderIdempotency is the header that carries a request's idempotency key. A request that is retried with the same key
-// within 24 hours returns the original response and has no further effect. The package comment lists the exceptions.
-const HeaderIdempotency = "idempotency-key"
-
-const (
-	// keyRetentionMillis is how long shards keep the idempotency records of a request that has an idempotency key, in
-	// milliseconds.
-	keyRetentionMillis = fsm.MaxRetention
-	// RequestTimeout bounds how long a request's commands may wait to be executed, and how long the node keeps working
-	// on a request after the client has disconnected.
-	RequestTimeout = 10 * time.Second
-	// maxKeyBytes is the maximum length of an idempotency key.
-	maxKeyBytes = 256
-)
+// RequestTimeout bounds how long a request's commands may wait to be executed, and how long the node keeps working on a request
+// after the client has disconnected.
+const RequestTimeout = 10 * time.Second
 
 // Caller proposes the commands of one request under an identity that is the same for all attempts of the request, so
 // that each command takes effect once. Obtain it from CallerOf. The package comment explains the mechanism.
@@ -51,19 +35,19 @@ type Caller struct {
 	// on every attempt. Use SingleResult to extract the result.
 	Propose func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error)
 
-	key   string // result of IdempotencyKey
-	owner uint64 // result of OwnerOf
+	attempt *attempt // nil unless the request has an idempotency key
 }
 
 // ForItem returns the Caller for item i of a batch request whose items are executed independently. If the batch is retried
 // with the same idempotency key, each item takes effect once. If c has no idempotency key, which includes the Caller of
 // an operation in a frame, ForItem returns NonIdempotentCaller(n).
 func (c Caller) ForItem(n Node, i int) Caller {
-	if c.key == "" {
+	if c.attempt == nil {
 		return NonIdempotentCaller(n)
 	}
-	hash := xxh3.HashString128(fmt.Sprint(c.key, "\x00", i)) // keys contain no NUL
-	return Caller{ID: hash.Lo, Idempotent: true, Propose: keyedProposer(n, c.owner, c.key, hash, 0)}
+
+	hash := xxh3.HashString128(fmt.Sprint(c.attempt.identity, "\x00", i)) // keys contain no NUL
+	return Caller{ID: hash.Lo, Idempotent: true, Propose: c.attempt.proposer(hash, 0)}
 }
 
 // CallID identifies a call among those that one request sends to one group.
@@ -106,61 +90,6 @@ func IdentityOf(ctx context.Context) RequestIdentity {
 	return RequestIdentity{Key: IdempotencyKey(ctx), Principal: access.From(ctx), rule: rule}
 }
 
-// IdempotencyKey returns the request's idempotency key, or "" if it has none. For a principal with a credential, the
-// key is hashed together with the principal's name, so that principals cannot collide or read each other's results. The
-// keys of read-only principals are ignored, because such clients could otherwise fill a shard with records that last 24
-// hours.
-func IdempotencyKey(ctx context.Context) string {
-	key := sentKey(ctx)
-	p := access.From(ctx)
-	switch {
-	case key == "" || p.ReadOnly():
-		return ""
-	case p.HasCredential():
-		return fmt.Sprintf("%s%x", privateKeyPrefix, sha256.Sum256([]byte(p.Name+"\x00"+key)))
-	}
-	return key
-}
-
-// privateKeyPrefix is the prefix of idempotency keys that are scoped to a principal. Clients cannot forge it, because
-// CheckIdempotencyKey rejects control characters.
-const privateKeyPrefix = "\x01"
-
-// ScopedClientID returns the client ID for the hash of a principal-scoped idempotency key. XXH3 is invertible, so a
-// malicious client can craft a frame or an unauthenticated key that maps to any result of fsm.OneShotClientID. The lowest bit of those
-// IDs is always 1, and that of a scoped ID is always 0, so a crafted hash cannot reach the idempotency records of a scoped key.
-func ScopedClientID(hash [16]byte) [16]byte {
-	id := fsm.OneShotClientID(hash)
-	id[len(id)-1] = id[len(id)-1]&^1 | 2 // bit 1 keeps the ID nonzero, because zero means no client
-	return id
-}
-
-// sentKey returns the idempotency key as the client sent it, or "".
-func sentKey(ctx context.Context) string {
-	if keys := metadata.ValueFromIncomingContext(ctx, HeaderIdempotency); len(keys) > 0 {
-		return keys[0]
-	}
-	return ""
-}
-
-// CheckIdempotencyKey returns an Invalid error if an idempotency key is too long or is not printable ASCII. gRPC metadata cannot
-// carry other characters: the REST gateway would silently drop the key, and a retry would be executed again.
-func CheckIdempotencyKey(key string) error {
-	if len(key) > maxKeyBytes {
-		return Invalidf("the idempotency key has %d bytes, at most %d are allowed", len(key), maxKeyBytes)
-	}
-
-	for i := range len(key) {
-		if key[i] < ' ' || key[i] > '~' {
-			return Invalidf("the idempotency key %q has characters that are not printable ASCII", key)
-		}
-	}
-	return nil
-}
-
-// CheckRequestIdempotencyKey applies CheckIdempotencyKey to the idempotency key of the request in ctx.
-func CheckRequestIdempotencyKey(ctx context.Context) error { return CheckIdempotencyKey(sentKey(ctx)) }
-
 type identityKey struct{}
 
 // WithIdentity returns a context that carries the identity of an operation in a frame. CallerOf uses it, so the function of
@@ -169,67 +98,29 @@ func WithIdentity(ctx context.Context, w RequestIdentity) context.Context {
 	return context.WithValue(ctx, identityKey{}, w)
 }
 
-// CallerOf returns the Caller for the request req. The identity comes from the request's frame if it arrived in one,
+// CallerOf returns the Caller for the request in ctx. The identity comes from the request's frame if it arrived in one,
 // and otherwise from its idempotency key. With neither, the result is NonIdempotentCaller(n).
-//
-// For a request with an idempotency key, CallerOf first records the key and a fingerprint of req in a shard, which
-// costs one more Raft commit. It returns an fsm.Conflict error if the key was used for a different request, before any
-// command is executed. req must therefore be identical on every attempt: pass it before adding generated values or
-// timestamps.
-func CallerOf(ctx context.Context, n Node, req proto.Message) (Caller, error) {
+func CallerOf(ctx context.Context, n Node) Caller {
 	if w, ok := ctx.Value(identityKey{}).(RequestIdentity); ok {
-		return FrameCaller(n, w), nil
+		return FrameCaller(n, w)
 	}
-
-	key := IdempotencyKey(ctx)
-	if key == "" {
-		return NonIdempotentCaller(n), nil
+	if a := attemptOf(ctx); a != nil {
+		return a.caller()
 	}
-
-	if err := CheckRequestIdempotencyKey(ctx); err != nil {
-		return Caller{}, err
-	}
-
-	fingerprint, err := fingerprintOf(req)
-	if err != nil {
-		return Caller{}, err
-	}
-
-	owner := OwnerOf(n, access.From(ctx))
-	out, err := recordKey(ctx, n, owner, key, fingerprint)
-	if err == nil {
-		err = out.Err()
-	}
-	if CodeOf(err) == fsm.Conflict {
-		return Caller{}, fsm.Errorf(fsm.Conflict, "the idempotency key %q was already used for a different request", sentKey(ctx))
-	}
-	if err != nil {
-		return Caller{}, fmt.Errorf("record the idempotency key: %w", err)
-	}
-
-	hash := xxh3.HashString128(key)
-	return Caller{
-		ID:         hash.Lo,
-		Idempotent: true,
-		IsRetry:    out.Replayed,
-		Propose:    keyedProposer(n, owner, key, hash, fingerprint),
-		key:        key,
-		owner:      owner,
-	}, nil
+	return NonIdempotentCaller(n)
 }
 
-// fingerprintOf hashes the message type and content of a request. The result is never 0, which would disable the shard's check.
-func fingerprintOf(req proto.Message) (uint64, error) {
-	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
-	if err != nil { // some services accept invalid UTF-8, which the protobuf library cannot encode
-		encoded, err = codec.Marshal(req)
+// StepCaller returns a Caller for one step of the request in ctx, with an identity of its own. The identity consists of the
+// request's idempotency key, name, and the number of earlier steps of the attempt with that name. A retry therefore gets the
+// stored results of a step even if it skips other steps, or takes them in another order.
+//
+// Steps with the same name must mean the same on every attempt: if a step's target comes from a query, put the target into the
+// name. For a request without an idempotency key, which includes an operation in a frame, the result is NonIdempotentCaller(n).
+func StepCaller(ctx context.Context, n Node, name string) Caller {
+	if a := attemptOf(ctx); a != nil {
+		return a.step(name).caller()
 	}
-	if err != nil {
-		return 0, err
-	}
-
-	seed := xxh3.HashString(string(req.ProtoReflect().Descriptor().FullName()))
-	return max(xxh3.HashSeed(encoded, seed), 1), nil
+	return NonIdempotentCaller(n)
 }
 
 // OwnerOf returns the fsm.Frame.Owner for a principal's frames. A shard charges a frame's idempotency record to the fair share of its
@@ -249,73 +140,6 @@ func OwnerOf(n Node, p *access.Principal) uint64 {
 	// The hash is cryptographic so that a tenant cannot choose a name that collides with another tenant's share.
 	hash := sha256.Sum256([]byte(share))
 	return max(binary.LittleEndian.Uint64(hash[:]), 1)
-}
-
-// recordKey stores a request's fingerprint in the shard that its idempotency key hashes to. The records of the
-// request's own commands cannot detect reuse of the key, because two different requests may send their commands to
-// different shards. The fingerprint is stored by proposing a no-op, under a client ID that is used for nothing else.
-func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprint uint64) (fsm.FrameOutcome, error) {
-	shard, ok := n.ShardOf(key)
-	if !ok {
-		return fsm.FrameOutcome{}, fsm.ErrNotLeader
-	}
-
-	propose := keyedProposer(n, owner, key, xxh3.HashString128Seed(key, 1), fingerprint)
-	slot := routing.Slot(key)
-	for {
-		out, err := propose(ctx, shard, CallID{Number: 1}, fsm.Noop())
-		if err != nil {
-			return out, err
-		}
-		if hadSlot(n, shard, slot, out.Index) {
-			return out, nil
-		}
-
-		// A no-op has no hash slot, so the shard accepts it even if a split has moved the key. In that case, record the key
-		// in its new shard too.
-		next, err := NextShard(ctx, n, shard, slot)
-		if err != nil {
-			return out, err
-		}
-		if next == shard {
-			return out, nil
-		}
-		shard = next
-	}
-}
-
-// hadSlot reports whether the local replica proves that a shard still owned a slot at the given log index.
-func hadSlot(n Node, shard uint32, slot uint16, index uint64) bool {
-	replica, ok := n.Replica(shard)
-	if !ok {
-		return false
-	}
-	at := replica.Applied()
-	return at.Index >= index && at.LastSplit.Slots().Has(slot)
-}
-
-// proposeFunc is the type of Caller.Propose.
-type proposeFunc = func(context.Context, uint32, CallID, fsm.Call) (fsm.FrameOutcome, error)
-
-// keyedProposer returns a Caller.Propose function whose client ID is derived from hash, the hash of an idempotency key. Its
-// idempotency records are kept for keyRetentionMillis.
-func keyedProposer(n Node, owner uint64, key string, hash xxh3.Uint128, fingerprint uint64) proposeFunc {
-	client := fsm.OneShotClientID(hash.Bytes())
-	if strings.HasPrefix(key, privateKeyPrefix) {
-		client = ScopedClientID(client)
-	}
-
-	return func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
-		return n.Propose(ctx, group, &fsm.Frame{
-			Client:      client,
-			Seq:         id.Number,
-			Deadline:    id.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds())),
-			Retention:   keyRetentionMillis,
-			Owner:       owner,
-			Fingerprint: fingerprint + id.Choice,
-			Calls:       []fsm.Call{call},
-		})
-	}
 }
 
 // NonIdempotentCaller returns a Caller without a stable identity. It ignores CallID, and a retry of the request executes its

@@ -49,14 +49,46 @@ func Actor(ctx context.Context) string {
 	return strings.Join(parts, " ")
 }
 
-// ChangeCatalog executes a catalog command, waits until all live nodes have applied it, and decodes its result.
+// ChangeCatalog executes a catalog command, waits until all live nodes have applied it, and decodes its result. The command
+// is a step of the request in ctx (see StepCaller), named after its operation.
 func ChangeCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
-	body, err := n.Catalog(ctx, call)
+	body, err := changeCatalog(ctx, n, callerForCommand(ctx, n, call), CallID{Number: 1}, call)
 	if err != nil {
 		var none R
 		return none, err
 	}
 	return catalog.Decode[R](body)
+}
+
+// callerForCommand returns the Caller for a step that consists of one command.
+func callerForCommand(ctx context.Context, n Node, call fsm.Call) Caller {
+	return StepCaller(ctx, n, fmt.Sprint(call.Type, ".", call.Op))
+}
+
+// changeCatalog proposes a catalog command through c, waits until all live nodes have applied it, and returns its result.
+func changeCatalog(ctx context.Context, n Node, c Caller, id CallID, call fsm.Call) ([]byte, error) {
+	out, err := proposeInCatalog(ctx, c, id, call)
+	if err != nil {
+		return nil, err
+	}
+
+	body, err := SingleResult(out)
+	if err != nil {
+		return nil, err
+	}
+
+	n.AwaitCatalogPropagation(ctx, out.Index)
+	return body, nil
+}
+
+// proposeInCatalog proposes a catalog command through c. It gives up after RequestTimeout.
+func proposeInCatalog(ctx context.Context, c Caller, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
+	if c.Idempotent { // otherwise c uses Node.Do, which has this limit itself
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, RequestTimeout)
+		defer cancel()
+	}
+	return c.Propose(ctx, CatalogGroup, id, call)
 }
 
 // QueryCatalog runs a linearizable catalog query and decodes its result.
@@ -90,7 +122,7 @@ func ExecuteInCatalog[R any, P message.Pointer[R]](ctx context.Context, n Node, 
 	if op >= FirstQuery {
 		out.Results, _, err = n.Query(ctx, CatalogGroup, calls)
 	} else {
-		out, err = n.Do(ctx, CatalogGroup, calls)
+		out, err = proposeInCatalog(ctx, callerForCommand(ctx, n, calls[0]), CallID{Number: 1}, calls[0])
 	}
 	if err != nil {
 		return nil, err

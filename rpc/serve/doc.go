@@ -34,19 +34,33 @@
 //   - A handled operation from an SDK may call other shards, so it has only a no-op placeholder in the SDK's frame. Its
 //     commands are proposed as separate frames, whose client ID is a hash of the SDK's client ID, the shard, the sequence
 //     number and the operation's position in the frame ([FrameCaller]).
-//   - For a plain call with an Idempotency-Key header, the client ID is a hash of the key. The key is scoped to the principal
-//     if the principal has a credential, and is ignored if the principal is read-only ([IdempotencyKey]). Before any command is
-//     proposed, a fingerprint of the request is stored in the shard that the key hashes to, so that reusing the key for a
-//     different request fails with a conflict ([CallerOf]). The records are kept for 24 hours. One exception: an essential command
-//     (see fsm.Op.IsEssential) that a shard admits beyond its limit on records gets only the default retention (see
-//     fsm.Frame.Retention).
+//   - For a plain call with an Idempotency-Key header, the client ID is a hash of the key, which is scoped to the principal
+//     ([IdempotencyKey]). The records are kept for the key's TTL. One exception: an essential command (see fsm.Op.IsEssential) that
+//     a shard admits beyond its limit on records gets only the default retention (see fsm.Frame.Retention).
 //   - A plain call without a key has no identity that outlasts the attempt. If the client sends it again, it is executed again
 //     ([NonIdempotentCaller]).
 //
-// Direct and planned operations get all of this automatically. The function of a handled operation runs again on every
-// retry, and only its commands are deduplicated. It must therefore obtain a [Caller] from [CallerOf], send its commands
-// through Caller.Propose, and give each command the same [CallID] on every attempt. Commands sent with Node.Do are not
-// deduplicated across attempts of the request.
+// Direct and planned operations get all of this automatically, and so do writes through [Settings], [ChangeCatalog] and
+// [ExecuteDirect]. For any other command that must not be repeated, a handler obtains a [Caller] from [CallerOf] or [StepCaller],
+// and gives the command the same [CallID] on every attempt.
+//
+// # Idempotency keys
+//
+// Deduplicating commands is not enough for a handler that also reads: a retry may take another path than the first attempt, and a
+// delayed first attempt may then send a command that the retry never sent. The dispatcher therefore keeps a record for each key, in
+// the shard that the key hashes to, or in the catalog for an administrative change (once.go):
+//
+//  1. The first attempt stores a fingerprint of the request, so that reusing the key for another request fails with a conflict. It
+//     then runs the handler and stores the response, including a rejection. Only then does it respond.
+//  2. A retry returns the stored response. If there is none, the retry makes sure that the first attempt cannot store one, and takes over.
+//  3. To take over, an attempt raises a fence in every group (see fsm.Fence). All commands of an attempt carry its fencing token,
+//     however they are sent, so earlier attempts can no longer have an effect. It then runs the handler and stores the response.
+//
+// An operation that is declared with [Op.ReplaysCommands] skips the stored response and the takeover whenever its handler has used a
+// Caller, because the records of its commands serve both purposes. The fencing token does not follow Node.CallLeader to
+// another node.
+//
+// Each gRPC method declares in its .proto file whether it is a read, or a write that cannot honor a key; see package options.
 //
 // # Reads
 //
@@ -70,14 +84,14 @@
 //
 // The package has no background workers. An operation runs on the goroutine of its transport, and the helpers that fan out
 // over shards wait for the goroutines that they start. A [Table] is built during startup and is read-only afterwards.
-// [Settings] publish immutable snapshots through an atomic pointer. The mutexes of the package (Table.addMu, Settings.mu and
-// warnings.mu) are never nested.
+// [Settings] publish immutable snapshots through an atomic pointer. The mutexes of the package (Table.addMu, Settings.mu,
+// attempt.mu and warnings.mu) are never nested.
 //
 // # Files
 //
 //   - Declarations: type.go, op.go, rule.go (authorization), audit.go, options.go (flags and ports), types.go (lists of types).
 //   - Dispatch: table.go (plain calls), steps.go (frames), stream.go, local.go (in-process calls), hook.go, memory.go.
-//   - Idempotency: caller.go.
+//   - Idempotency: caller.go, key.go (headers and attempts), once.go (the protocol), response.go (stored responses).
 //   - Access to the cluster: node.go, router.go, shards.go, list.go, catalog.go, settings.go.
 //   - Errors: errors.go.
 package serve

@@ -52,7 +52,7 @@ var (
 var kinds = map[fsm.Code]Kind{
 	fsm.Invalid: Invalid, fsm.NotFound: NotFound, fsm.Conflict: Conflict, fsm.Exhausted: Exhausted,
 	fsm.Expired: Expired, fsm.Stale: Conflict, fsm.WindowFull: Overloaded, fsm.Skipped: Internal, fsm.Restoring: Unavailable,
-	fsm.Moved: Unavailable, fsm.Unapplied: Internal,
+	fsm.Moved: Unavailable, fsm.Unapplied: Internal, fsm.Fenced: OutcomeUnknown,
 }
 
 // kindError is an error with a Kind.

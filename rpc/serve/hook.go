@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
@@ -40,6 +41,8 @@ type Info struct {
 	// PlainNames is true if the operation's resource names are not personal data, so the audit log may show them; see
 	// Op.WithPlainNames.
 	PlainNames bool
+	// Retry is the operation's retry behavior outside frames.
+	Retry options.Retry
 	// FramedRequest returns an empty message of the request type used in frames. It is nil unless the operation is
 	// executed there as a planned step.
 	FramedRequest func() proto.Message
@@ -76,6 +79,7 @@ func (o *operation) info() Info {
 		Audit:         o.Audit,
 		AuditGetter:   o.getter,
 		PlainNames:    o.plainNames,
+		Retry:         o.retry,
 		FramedRequest: o.newFrameRequest,
 	}
 }
@@ -96,14 +100,13 @@ func (o *operation) reportDenial(ctx context.Context, req any, err error) error 
 	return err
 }
 
-// guard authorizes a request, starts its trace span and executes it by calling next through the hook. It reports
-// denials.
+// guard authorizes a request, starts its trace span and executes it by calling next. It reports denials.
 func (o *operation) guard(ctx context.Context, req any, next func(context.Context) (proto.Message, error)) (resp proto.Message, err error) {
 	if err = o.authorize(access.From(ctx), req); err == nil {
 		if t := o.dataType.table.tracer; t != nil && o.scope != Public {
 			ctx = t.Begin(ctx, o.spanName())
 		}
-		resp, err = o.around(ctx, req, next)
+		resp, err = next(ctx)
 	}
 	return resp, o.reportDenial(ctx, req, err)
 }

@@ -79,7 +79,7 @@ func (a nodeConn) Invoke(ctx context.Context, method string, req, reply any, _ .
 }
 
 // CallAs executes a method as a new request from principal p. The request does not inherit the frame or the headers of
-// ctx, including the idempotency key. Authorization and the Hook apply as usual.
+// ctx. If the request in ctx has an idempotency key, the new one is a step of it (see StepCaller). Authorization and the Hook apply as usual.
 func (t *Table) CallAs(ctx context.Context, p *access.Principal, method string, req proto.Message) (proto.Message, error) {
 	t.addMu.RLock()
 	o := t.methods[method]
@@ -87,6 +87,14 @@ func (t *Table) CallAs(ctx context.Context, p *access.Principal, method string, 
 
 	if o == nil || o.newRequest == nil {
 		return nil, noMethod(method)
+	}
+
+	if a := attemptOf(ctx); a != nil && !o.retry.ReadOnly {
+		step, err := a.stepForRequest(method, req)
+		if err != nil {
+			return nil, err
+		}
+		ctx = context.WithValue(ctx, attemptKey{}, step)
 	}
 
 	ctx = WithResponseCopies(ctx, 0)

@@ -2,11 +2,14 @@ package serve
 
 import (
 	"context"
+	"fmt"
 	"net/http"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
@@ -50,6 +53,11 @@ type Op struct {
 	scope Scope
 	names func(request any) []string
 
+	// Retries; see once.go. A gRPC method declares retry in its .proto file.
+	retry           options.Retry
+	replaysCommands bool
+	redact          func(req proto.Message, key string) proto.Message
+
 	// Auditing; see audit.go.
 	getter     AuditGetter
 	plainNames bool
@@ -58,6 +66,35 @@ type Op struct {
 // Since returns a copy of o that requires the given feature level, the one in which the operation was added.
 func (o Op) Since(level int) Op {
 	o.Level = level
+	return o
+}
+
+// ReplaysCommands returns a copy of o whose response is not stored under its idempotency key. Instead, its handler runs again for
+// each retry, sends all its commands through a Caller, and builds the response from their stored results. This saves a Raft
+// commit, allows responses of any size, and lets a retry succeed while unrelated groups are unavailable. It is implied for
+// operations that are available in frames.
+func (o Op) ReplaysCommands() Op {
+	o.replaysCommands = true
+	return o
+}
+
+// WithRedactedFingerprint returns a copy of o that fingerprints the result of redact instead of the request. A fingerprint is a fast
+// hash, which would let an attacker guess a password in the request. redact must not modify req; key is the idempotency key.
+func (o Op) WithRedactedFingerprint(redact func(req proto.Message, key string) proto.Message) Op {
+	o.redact = redact
+	return o
+}
+
+// HonorsKey returns a copy of the HTTP operation o that accepts an idempotency key. Its handler must honor the key, usually by
+// calling Once.
+func (o Op) HonorsKey() Op {
+	o.retry = options.Retry{}
+	return o
+}
+
+// ReadOnly returns a copy of the HTTP operation o that has no side effects, although its method is not GET, HEAD or OPTIONS.
+func (o Op) ReadOnly() Op {
+	o.retry = options.Retry{ReadOnly: true}
 	return o
 }
 
@@ -109,8 +146,8 @@ func DirectStep[Q any, P Request[Q]](number uint8, req P) (Step, error) {
 }
 
 // ExecuteDirect sends req unchanged to the state machine of the shard that owns its routing key, and decodes the response. It is for
-// code inside the node, so it bypasses authorization and the Hook. A command is deduplicated under the identity of the
-// request in ctx, if there is one; see Run.
+// code inside the node, so it bypasses authorization and the Hook. If the request in ctx has an idempotency key, a command
+// is a step of its own (see StepCaller), which a retry does not execute again if it has the same content.
 func ExecuteDirect[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n Node, typeID, number uint8, req PQ) (PR, error) {
 	step, err := DirectStep(number, req)
 	if err != nil {
@@ -125,7 +162,14 @@ func ExecuteDirect[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Con
 		return resp, codec.Unmarshal(d.Body, resp)
 	}
 
-	if _, err := Run(ctx, n, req, step, typeID); err != nil {
+	if a := attemptOf(ctx); a != nil && number < FirstQuery {
+		if a, err = a.stepForRequest(fmt.Sprint(typeID, ".", number), req); err != nil {
+			return nil, err
+		}
+		ctx = context.WithValue(ctx, attemptKey{}, a)
+	}
+
+	if _, err := Run(ctx, n, step, typeID); err != nil {
 		return nil, err
 	}
 	return resp, nil
@@ -156,8 +200,7 @@ func planned[Q any, P messageOf[Q]](o Op, plan func(P, RequestIdentity) (Step, e
 }
 
 // Handled declares an operation that is implemented by f, which may make any number of calls to any shards. f runs
-// again on every retry. For its commands to take effect once, it must propose them through the Caller that CallerOf
-// returns.
+// again if an attempt is interrupted, so a command that must not be repeated has to go through a Caller; see CallerOf and StepCaller.
 func Handled[Q, R any, PQ messageOf[Q], PR messageOf[R]](method string, number uint8, role Access, class AuditClass,
 	f func(context.Context, PQ) (PR, error),
 ) Op {
@@ -192,7 +235,14 @@ func Stream[Q, R any](method string, role Access, class AuditClass, f func(grpc.
 type Handler func(http.ResponseWriter, *http.Request) error
 
 // HTTP declares a plain HTTP operation, outside the generated REST API. pattern has the syntax of http.ServeMux.
-// Functions passed to On receive the *http.Request.
+// Functions passed to On receive the *http.Request. A write rejects an idempotency key unless it is declared with Op.HonorsKey.
 func HTTP(pattern string, role Access, class AuditClass, h Handler) Op {
-	return Op{Method: pattern, Access: role, Audit: class, http: h}
+	o := Op{Method: pattern, Access: role, Audit: class, http: h}
+	switch method, _, _ := strings.Cut(pattern, " "); method {
+	case http.MethodGet, http.MethodHead, http.MethodOptions:
+		o.retry.ReadOnly = true
+	default:
+		o.retry.RejectsKey = "its protocol defines how it is retried"
+	}
+	return o
 }

@@ -228,7 +228,19 @@ func (s *Settings[T, P]) CatchUp(ctx context.Context) error {
 
 // Put stores a setting if its current revision equals expected (compare-and-swap), and returns an fsm.Conflict error
 // otherwise. A setting that does not exist has revision 0. See also AnyRevision.
+//
+// Each write of a setting is a step of the request in ctx (see StepCaller). If an earlier attempt has taken the step, Put
+// stores nothing, and returns the setting as that attempt stored it.
 func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected uint64) (Setting[P], error) {
+	return s.put(ctx, s.step(ctx, name), name, value, expected)
+}
+
+// step returns the Caller for the request's next write of the named setting.
+func (s *Settings[T, P]) step(ctx context.Context, name string) Caller {
+	return StepCaller(ctx, s.node, s.kind+"\x00"+name)
+}
+
+func (s *Settings[T, P]) put(ctx context.Context, c Caller, name string, value P, expected uint64) (Setting[P], error) {
 	b, err := s.encode(value)
 	if err != nil {
 		return Setting[P]{}, err
@@ -238,22 +250,29 @@ func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected
 	if expected != AnyRevision {
 		edit.Expected = &expected
 	}
-
-	stored, err := s.edit(ctx, edit)
-	if err != nil {
-		return Setting[P]{}, err
-	}
-	return Setting[P]{name, value, stored.Revision, stored.Updated}, nil
+	return s.edit(ctx, c, CallID{Number: 1}, edit)
 }
 
 // Update performs an optimistic read-modify-write and returns the stored value. It passes the current value, or nil if
 // there is none, to next and stores the result. After a concurrent change it calls next again. next must not modify its
-// argument.
+// argument. If an earlier attempt of the request has made the update, Update returns that value without calling next.
 func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old P) (P, error)) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
 
 	for {
+		// Look for the result of an earlier attempt first, because next could reject the value which that attempt has stored.
+		c := s.step(ctx, name)
+		if c.IsRetry {
+			stored, err := s.edit(ctx, c, CallID{Number: 1, ReplayOnly: true}, catalog.SettingEdit{Name: name})
+			if CodeOf(err) == fsm.Conflict {
+				continue
+			}
+			if CodeOf(err) != fsm.Expired {
+				return stored.Value, err
+			}
+		}
+
 		if err := s.CatchUp(ctx); err != nil {
 			return nil, err
 		}
@@ -264,8 +283,8 @@ func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old 
 			return nil, err
 		}
 
-		if _, err := s.Put(ctx, name, value, old.Revision); CodeOf(err) != fsm.Conflict {
-			return value, err
+		if stored, err := s.put(ctx, c, name, value, old.Revision); CodeOf(err) != fsm.Conflict {
+			return stored.Value, err
 		}
 	}
 }
@@ -289,26 +308,10 @@ func (s *Settings[T, P]) Pause(ctx context.Context, name string, mark func(P)) e
 	return err
 }
 
-// Delete deletes a setting. It returns a NotFound error if there is none.
+// Delete deletes a setting. It returns a NotFound error if there is none, unless an earlier attempt of the request has deleted it.
 func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
-	_, err := s.edit(ctx, catalog.SettingEdit{Name: name, Delete: true})
+	_, err := s.edit(ctx, s.step(ctx, name), CallID{Number: 1}, catalog.SettingEdit{Name: name, Delete: true})
 	return err
-}
-
-// PutOnce is like Put with AnyRevision, but proposes the write through c, which deduplicates it, so a retry does not overwrite a
-// change that was made after the first attempt. It uses CallID number 1 in the catalog group.
-func (s *Settings[T, P]) PutOnce(ctx context.Context, c Caller, name string, value P) error {
-	b, err := s.encode(value)
-	if err != nil {
-		return err
-	}
-	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Value: b})
-}
-
-// DeleteOnce is like Delete, but proposes the deletion through c, which deduplicates it, so a retry returns the original result
-// and deletes nothing. It uses CallID number 1 in the catalog group.
-func (s *Settings[T, P]) DeleteOnce(ctx context.Context, c Caller, name string) error {
-	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Delete: true})
 }
 
 // encode validates and marshals a value. It rejects a value if a backup that contains it could not be restored, either
@@ -331,42 +334,27 @@ func (s *Settings[T, P]) encode(value P) ([]byte, error) {
 	return b, nil
 }
 
-func (s *Settings[T, P]) command(ctx context.Context, edit catalog.SettingEdit) (fsm.Call, error) {
+// edit executes an edit through c, and returns the setting as it was stored.
+func (s *Settings[T, P]) edit(ctx context.Context, c Caller, id CallID, edit catalog.SettingEdit) (Setting[P], error) {
 	if err := CheckText("the name of the "+s.kind, edit.Name); err != nil {
-		return fsm.Call{}, err
+		return Setting[P]{}, err
 	}
 
 	edit.Kind = s.kind
 	edit.Actor = Actor(ctx)
-	return catalog.Call(catalog.OpEditSetting, edit), nil
-}
-
-func (s *Settings[T, P]) edit(ctx context.Context, edit catalog.SettingEdit) (catalog.Setting, error) {
-	call, err := s.command(ctx, edit)
+	body, err := changeCatalog(ctx, s.node, c, id, catalog.Call(catalog.OpEditSetting, edit))
 	if err != nil {
-		return catalog.Setting{}, err
+		return Setting[P]{}, err
 	}
-	return ChangeCatalog[catalog.Setting](ctx, s.node, call)
-}
 
-func (s *Settings[T, P]) editOnce(ctx context.Context, c Caller, edit catalog.SettingEdit) error {
-	call, err := s.command(ctx, edit)
+	stored, err := catalog.Decode[catalog.Setting](body)
 	if err != nil {
-		return err
+		return Setting[P]{}, err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
-	defer cancel()
-
-	out, err := c.Propose(ctx, CatalogGroup, CallID{Number: 1}, call)
-	if err != nil {
-		return err
+	value := P(new(T))
+	if err := proto.Unmarshal(stored.Value, value); err != nil {
+		return Setting[P]{}, fmt.Errorf("decode a %s: %w", s.kind, err)
 	}
-
-	if _, err := SingleResult(out); err != nil {
-		return err
-	}
-
-	s.node.AwaitCatalogPropagation(ctx, out.Index)
-	return nil
+	return Setting[P]{edit.Name, value, stored.Revision, stored.Updated}, nil
 }

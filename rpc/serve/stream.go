@@ -1,6 +1,7 @@
 package serve
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -25,7 +26,7 @@ func (t *Table) Stream(method string, st grpc.ServerStream) error {
 	defer cancel()
 
 	_, err := o.around(ctx, nil, func(ctx context.Context) (proto.Message, error) {
-		if err := o.checkLevel(); err != nil {
+		if err := cmp.Or(o.checkLevel(), o.checkKeyHeaders(ctx)); err != nil {
 			return nil, err
 		}
 		return nil, o.stream(guardedStream{StreamWithContext(ctx, st), o, access.From(ctx)})

@@ -16,10 +16,12 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 )
 
 // Table is the dispatch table for the operations of all data types on a node. Open and Add build it during startup.
@@ -28,6 +30,7 @@ type Table struct {
 	node     Node
 	tracer   *tracing.Tracer
 	log      *slog.Logger
+	cipher   *fieldcrypt.Cipher
 	methods  map[string]*operation // by full gRPC name: /package.Service/Method
 	types    map[uint32]*Operations
 	all      []*operation
@@ -74,6 +77,7 @@ func Open(env Env, types ...Type) (*Table, error) {
 		node:    env.Node,
 		log:     cmp.Or(env.Log, slog.New(slog.DiscardHandler)),
 		tracer:  env.Tracer,
+		cipher:  cmp.Or(env.Cipher, fieldcrypt.New(nil)),
 		methods: make(map[string]*operation),
 		types:   make(map[uint32]*Operations),
 		byArea:  make(map[access.Area]*Service),
@@ -181,6 +185,10 @@ func (t *Table) Add(env Env, typ *Type) error {
 
 			o.returnsPage = isList(o.Audit, m.Output())
 			o.fullName = "/" + string(name) + "/" + string(m.Name())
+			o.retry = options.RetryOf(o.fullName)
+			if o.stream != nil && o.retry.UsesKey() {
+				o.retry.RejectsKey = "it is a stream"
+			}
 			t.methods[o.fullName] = o
 		}
 	}
@@ -321,7 +329,12 @@ func (t *Table) Call(ctx context.Context, method string, req proto.Message) (pro
 }
 
 func (o *operation) call(ctx context.Context, req proto.Message) (proto.Message, error) {
-	return o.guard(ctx, req, func(ctx context.Context) (proto.Message, error) { return o.executeBudgeted(ctx, req) })
+	return o.guard(ctx, req, func(ctx context.Context) (proto.Message, error) { return o.callOnce(ctx, req) })
+}
+
+// executeWithHook executes an authorized request through the hook.
+func (o *operation) executeWithHook(ctx context.Context, req proto.Message) (proto.Message, error) {
+	return o.around(ctx, req, func(ctx context.Context) (proto.Message, error) { return o.executeBudgeted(ctx, req) })
 }
 
 // execute runs an authorized unary gRPC or REST request, as opposed to an operation in a frame.
@@ -352,7 +365,7 @@ func (o *operation) execute(ctx context.Context, req proto.Message) (proto.Messa
 		}
 	}
 
-	return Run(ctx, o.dataType.table.node, req, step, o.dataType.id)
+	return Run(ctx, o.dataType.table.node, step, o.dataType.id)
 }
 
 // checkAvailable returns an error if this node has no topology yet, or if some member of the cluster does not support the
@@ -390,11 +403,15 @@ func (t *Table) Handlers() map[string]Handler {
 		}
 
 		handlers[o.Method] = func(w http.ResponseWriter, r *http.Request) error {
-			_, err := o.guard(r.Context(), r, func(ctx context.Context) (proto.Message, error) {
-				if err := o.checkLevel(); err != nil {
+			execute := func(ctx context.Context) (proto.Message, error) {
+				if err := cmp.Or(o.checkLevel(), o.checkKeyHeaders(ctx)); err != nil {
 					return nil, err
 				}
 				return nil, o.http(w, r.WithContext(ctx))
+			}
+
+			_, err := o.guard(withKeyHeaders(r.Context(), r.Header), r, func(ctx context.Context) (proto.Message, error) {
+				return o.around(ctx, r, execute)
 			})
 			return err
 		}
@@ -420,9 +437,9 @@ func (t *Table) Redeem(ctx context.Context, area access.Area, ticket string) (*a
 }
 
 // Run executes a step outside a frame and returns its response. A query is read linearizably. A command is proposed
-// through CallerOf(ctx, n, req) with CallID number 1, so a request must not run two commands in the same shard this
+// through CallerOf with CallID number 1, so a request must not run two commands in the same shard this
 // way: the shard would treat the second as a retry of the first. step.FastPath must not be nil.
-func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8) (proto.Message, error) {
+func Run(ctx context.Context, n Node, step Step, typeID uint8) (proto.Message, error) {
 	group := step.Shard
 	if group == 0 {
 		var err error
@@ -445,12 +462,7 @@ func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8
 		d.Result = results[0]
 		d.ExecutedAt = applied.Time
 	default:
-		c, err := CallerOf(ctx, n, req)
-		if err != nil {
-			return nil, err
-		}
-
-		out, err := c.Propose(ctx, group, CallID{Number: 1}, call)
+		out, err := CallerOf(ctx, n).Propose(ctx, group, CallID{Number: 1}, call)
 		if err == nil {
 			err = out.Err()
 		}

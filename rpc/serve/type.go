@@ -119,10 +119,6 @@ type Route struct {
 	// TicketOptional makes the ticket optional on a route that has Ticket set: a request without any credential also reaches the
 	// operation, which must be Public and decide for itself what such a client may access.
 	TicketOptional bool
-	// HandlesIdempotency declares that the operation deduplicates requests itself, without storing idempotency records in shards.
-	// The Idempotency-Key header of a request with a ticket is then passed on. Otherwise the header is removed, because ticket
-	// holders could fill shards with records that last 24 hours.
-	HandlesIdempotency bool
 	// AnyOrigin allows cross-origin requests from any web page to a route without Ticket.
 	AnyOrigin bool
 }
@@ -141,7 +137,7 @@ type Env struct {
 	// Draining is closed earlier in the shutdown than Closing, when long polls must return.
 	Draining <-chan struct{}
 	// API is an in-process connection through which generated gRPC clients can call other data types. Each call is a
-	// new request with all permissions. It does not inherit the frame or idempotency key of the current request.
+	// new request with all permissions. See Table.CallAs.
 	API grpc.ClientConnInterface
 	// Table has the operations of all types. It must not be used before the first request.
 	Table *Table

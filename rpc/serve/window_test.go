@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
-	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -59,7 +59,7 @@ func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 		shard := c.ShardForKey("a").ID
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
 
-		ctx := metadata.NewIncomingContext(access.With(t.Context(), bank), metadata.Pairs(serve.HeaderIdempotency, "order-1"))
+		ctx := metadata.NewIncomingContext(access.With(t.Context(), bank), metadata.Pairs(options.HeaderKey, "order-1"))
 		hash := xxh3.HashString128(serve.IdempotencyKey(ctx))
 		req := forge(hash, shard)
 
@@ -101,10 +101,5 @@ func TestReadOnlyPrincipalsCannotExhaustClientRecords(t *testing.T) {
 			t.Errorf("got %d records in a burst and %d records/s, want a nonzero rate that leaves capacity for writers", burst, rate)
 		}
 		wantReasons(t, c, servetest.Principal(t, "writer", "write"), ops, "")
-
-		ctx := metadata.NewIncomingContext(access.With(t.Context(), reader), metadata.Pairs(serve.HeaderIdempotency, "k"))
-		if caller, err := serve.CallerOf(ctx, c, &limitspb.CheckRequest{}); err != nil || caller.Idempotent {
-			t.Errorf("got Idempotent = %t, %v, want no record of a reader's idempotency key", caller.Idempotent, err)
-		}
 	})
 }

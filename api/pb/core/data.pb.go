@@ -1173,13 +1173,13 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x11WatchNodesRequest\"3\n" +
 	"\x12WatchNodesResponse\x12\x1d\n" +
 	"\n" +
-	"grpc_addrs\x18\x01 \x03(\tR\tgrpcAddrs2\xeb\x01\n" +
+	"grpc_addrs\x18\x01 \x03(\tR\tgrpcAddrs2\xf5\x01\n" +
 	"\x04Data\x12C\n" +
-	"\x06Frames\x12\x19.holdfast.v1.FrameRequest\x1a\x1a.holdfast.v1.FrameResponse(\x010\x01\x12M\n" +
+	"\x06Frames\x12\x19.holdfast.v1.FrameRequest\x1a\x1a.holdfast.v1.FrameResponse(\x010\x01\x12R\n" +
 	"\n" +
-	"ClusterMap\x12\x1e.holdfast.v1.ClusterMapRequest\x1a\x1f.holdfast.v1.ClusterMapResponse\x12O\n" +
+	"ClusterMap\x12\x1e.holdfast.v1.ClusterMapRequest\x1a\x1f.holdfast.v1.ClusterMapResponse\"\x03\x90\x02\x01\x12T\n" +
 	"\n" +
-	"WatchNodes\x12\x1e.holdfast.v1.WatchNodesRequest\x1a\x1f.holdfast.v1.WatchNodesResponse0\x01B1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
+	"WatchNodes\x12\x1e.holdfast.v1.WatchNodesRequest\x1a\x1f.holdfast.v1.WatchNodesResponse\"\x03\x90\x02\x010\x01B1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
 
 var (
 	file_holdfast_v1_data_proto_rawDescOnce sync.Once

@@ -605,7 +605,7 @@ var File_holdfast_counters_v1_counters_proto protoreflect.FileDescriptor
 
 const file_holdfast_counters_v1_counters_proto_rawDesc = "" +
 	"\n" +
-	"#holdfast/counters/v1/counters.proto\x12\x14holdfast.counters.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"l\n" +
+	"#holdfast/counters/v1/counters.proto\x12\x14holdfast.counters.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"l\n" +
 	"\aCounter\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value\x129\n" +
@@ -651,13 +651,13 @@ const file_holdfast_counters_v1_counters_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"I\n" +
 	"\rStoredCounter\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\x12R\x05value\x12\"\n" +
-	"\rexpires_at_ms\x18\x02 \x01(\x03R\vexpiresAtMs2\xb4\x04\n" +
+	"\rexpires_at_ms\x18\x02 \x01(\x03R\vexpiresAtMs2\xbe\x04\n" +
 	"\bCounters\x12o\n" +
-	"\x03Add\x12 .holdfast.counters.v1.AddRequest\x1a\x1c.holdfast.counters.v1.Change\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/counters/{key=**}/add\x12i\n" +
-	"\x03Get\x12 .holdfast.counters.v1.GetRequest\x1a\x1d.holdfast.counters.v1.Counter\"!\x82\xd3\xe4\x93\x02\x1b\x12\x19/api/v1/counters/{key=**}\x12k\n" +
+	"\x03Add\x12 .holdfast.counters.v1.AddRequest\x1a\x1c.holdfast.counters.v1.Change\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/counters/{key=**}/add\x12l\n" +
+	"\x03Get\x12 .holdfast.counters.v1.GetRequest\x1a\x1d.holdfast.counters.v1.Counter\"$\x82\xd3\xe4\x93\x02\x1b\x12\x19/api/v1/counters/{key=**}\x90\x02\x01\x12k\n" +
 	"\x03Set\x12 .holdfast.counters.v1.SetRequest\x1a\x1c.holdfast.counters.v1.Change\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/counters/{key=**}\x12v\n" +
-	"\x06Delete\x12#.holdfast.counters.v1.DeleteRequest\x1a$.holdfast.counters.v1.DeleteResponse\"!\x82\xd3\xe4\x93\x02\x1b*\x19/api/v1/counters/{key=**}\x12g\n" +
-	"\x04List\x12!.holdfast.counters.v1.ListRequest\x1a\".holdfast.counters.v1.ListResponse\"\x18\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/countersB9Z7github.com/holdfastdb/holdfast/api/pb/counters;countersb\x06proto3"
+	"\x06Delete\x12#.holdfast.counters.v1.DeleteRequest\x1a$.holdfast.counters.v1.DeleteResponse\"!\x82\xd3\xe4\x93\x02\x1b*\x19/api/v1/counters/{key=**}\x12n\n" +
+	"\x04List\x12!.holdfast.counters.v1.ListRequest\x1a\".holdfast.counters.v1.ListResponse\"\x1f\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/counters\x90\x02\x01B9Z7github.com/holdfastdb/holdfast/api/pb/counters;countersb\x06proto3"
 
 var (
 	file_holdfast_counters_v1_counters_proto_rawDescOnce sync.Once

@@ -1881,7 +1881,7 @@ var File_holdfast_files_v1_files_proto protoreflect.FileDescriptor
 
 const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x86\x04\n" +
+	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x86\x04\n" +
 	"\tFileSpace\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12!\n" +
 	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01R\bmaxBytes\x12%\n" +
@@ -2047,18 +2047,18 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\tR\x05epoch\x12*\n" +
-	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\xf0\f\n" +
+	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\x91\r\n" +
 	"\x05Files\x12i\n" +
-	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12m\n" +
-	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x12s\n" +
-	"\vDeleteSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1f.holdfast.files.v1.FileDeletion\"\x1e\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/spaces/{space}\x12y\n" +
+	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12p\n" +
+	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12w\n" +
+	"\vDeleteSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1f.holdfast.files.v1.FileDeletion\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/spaces/{space}\x12|\n" +
 	"\n" +
-	"ListSpaces\x12(.holdfast.files.v1.ListFileSpacesRequest\x1a).holdfast.files.v1.ListFileSpacesResponse\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/spaces\x12s\n" +
-	"\bGetUsage\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileUsage\"$\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/usage\x12~\n" +
-	"\fCreateTicket\x12$.holdfast.files.v1.FileTicketRequest\x1a\x1d.holdfast.files.v1.FileTicket\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/spaces/{space}/tickets\x12|\n" +
-	"\tListFiles\x12#.holdfast.files.v1.ListFilesRequest\x1a$.holdfast.files.v1.ListFilesResponse\"$\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/files\x12g\n" +
-	"\aGetFile\x12\x1e.holdfast.files.v1.FileRequest\x1a\x1b.holdfast.files.v1.FileInfo\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/files/{file_id}\x12P\n" +
-	"\fGetThumbnail\x12\x1e.holdfast.files.v1.FileRequest\x1a .holdfast.files.v1.FileThumbnail\x12s\n" +
+	"ListSpaces\x12(.holdfast.files.v1.ListFileSpacesRequest\x1a).holdfast.files.v1.ListFileSpacesResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/spaces\x90\x02\x01\x12v\n" +
+	"\bGetUsage\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileUsage\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/usage\x90\x02\x01\x12\x81\x01\n" +
+	"\fCreateTicket\x12$.holdfast.files.v1.FileTicketRequest\x1a\x1d.holdfast.files.v1.FileTicket\",\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/spaces/{space}/tickets\x90\x02\x01\x12\x83\x01\n" +
+	"\tListFiles\x12#.holdfast.files.v1.ListFilesRequest\x1a$.holdfast.files.v1.ListFilesResponse\"+\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/files\x90\x02\x01\x12j\n" +
+	"\aGetFile\x12\x1e.holdfast.files.v1.FileRequest\x1a\x1b.holdfast.files.v1.FileInfo\"\"\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/files/{file_id}\x90\x02\x01\x12U\n" +
+	"\fGetThumbnail\x12\x1e.holdfast.files.v1.FileRequest\x1a .holdfast.files.v1.FileThumbnail\"\x03\x90\x02\x01\x12s\n" +
 	"\n" +
 	"UpdateFile\x12$.holdfast.files.v1.UpdateFileRequest\x1a\x1b.holdfast.files.v1.FileInfo\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*2\x17/api/v1/files/{file_id}\x12n\n" +
 	"\n" +

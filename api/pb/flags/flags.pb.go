@@ -2923,39 +2923,39 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\atime_ms\x18\x06 \x01(\x03R\x06timeMs\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\a \x01(\tR\tclusterId\x12\x1a\n" +
-	"\bisolated\x18\b \x01(\bR\bisolated2\xa8\x18\n" +
+	"\bisolated\x18\b \x01(\bR\bisolated2\xd2\x18\n" +
 	"\x05Flags\x12g\n" +
-	"\x03Put\x12\x1d.holdfast.flags.v1.PutRequest\x1a\x17.holdfast.flags.v1.Item\"(\x82\xd3\xe4\x93\x02\":\x01*\x1a\x1d/api/v1/flags/{project}/{key}\x12d\n" +
-	"\x03Get\x12\x1d.holdfast.flags.v1.GetRequest\x1a\x17.holdfast.flags.v1.Item\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/flags/{project}/{key}\x12s\n" +
-	"\x06Delete\x12 .holdfast.flags.v1.DeleteRequest\x1a .holdfast.flags.v1.WriteResponse\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/flags/{project}/{key}\x12h\n" +
-	"\x04List\x12\x1e.holdfast.flags.v1.ListRequest\x1a\x1f.holdfast.flags.v1.ListResponse\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/flags/{project}\x12n\n" +
+	"\x03Put\x12\x1d.holdfast.flags.v1.PutRequest\x1a\x17.holdfast.flags.v1.Item\"(\x82\xd3\xe4\x93\x02\":\x01*\x1a\x1d/api/v1/flags/{project}/{key}\x12g\n" +
+	"\x03Get\x12\x1d.holdfast.flags.v1.GetRequest\x1a\x17.holdfast.flags.v1.Item\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/flags/{project}/{key}\x90\x02\x01\x12s\n" +
+	"\x06Delete\x12 .holdfast.flags.v1.DeleteRequest\x1a .holdfast.flags.v1.WriteResponse\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/flags/{project}/{key}\x12k\n" +
+	"\x04List\x12\x1e.holdfast.flags.v1.ListRequest\x1a\x1f.holdfast.flags.v1.ListResponse\"\"\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/flags/{project}\x90\x02\x01\x12n\n" +
 	"\x04Kill\x12\x1e.holdfast.flags.v1.KillRequest\x1a\x17.holdfast.flags.v1.Item\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/flags/{project}/{key}/kill\x12l\n" +
 	"\x02On\x12 .holdfast.flags.v1.SwitchRequest\x1a\x17.holdfast.flags.v1.Item\"+\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/flags/{project}/{key}/on\x12n\n" +
-	"\x03Off\x12 .holdfast.flags.v1.SwitchRequest\x1a\x17.holdfast.flags.v1.Item\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flags/{project}/{key}/off\x12\x7f\n" +
-	"\aHistory\x12!.holdfast.flags.v1.HistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"-\x82\xd3\xe4\x93\x02'\x12%/api/v1/flags/{project}/{key}/history\x12t\n" +
+	"\x03Off\x12 .holdfast.flags.v1.SwitchRequest\x1a\x17.holdfast.flags.v1.Item\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flags/{project}/{key}/off\x12\x82\x01\n" +
+	"\aHistory\x12!.holdfast.flags.v1.HistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/flags/{project}/{key}/history\x90\x02\x01\x12t\n" +
 	"\x06Revert\x12 .holdfast.flags.v1.RevertRequest\x1a\x17.holdfast.flags.v1.Item\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/flags/{project}/{key}/revert\x12\x80\x01\n" +
-	"\aPromote\x12!.holdfast.flags.v1.PromoteRequest\x1a .holdfast.flags.v1.WriteResponse\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/flags/{project}/{key}/promote\x12\x82\x01\n" +
-	"\aExplain\x12!.holdfast.flags.v1.ExplainRequest\x1a\".holdfast.flags.v1.ExplainResponse\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/flags/{project}/{key}/explain\x12q\n" +
+	"\aPromote\x12!.holdfast.flags.v1.PromoteRequest\x1a .holdfast.flags.v1.WriteResponse\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/flags/{project}/{key}/promote\x12\x85\x01\n" +
+	"\aExplain\x12!.holdfast.flags.v1.ExplainRequest\x1a\".holdfast.flags.v1.ExplainResponse\"3\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/flags/{project}/{key}/explain\x90\x02\x01\x12q\n" +
 	"\n" +
-	"PutSegment\x12\x1d.holdfast.flags.v1.PutRequest\x1a\x17.holdfast.flags.v1.Item\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/segments/{project}/{key}\x12n\n" +
+	"PutSegment\x12\x1d.holdfast.flags.v1.PutRequest\x1a\x17.holdfast.flags.v1.Item\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/segments/{project}/{key}\x12q\n" +
 	"\n" +
-	"GetSegment\x12\x1d.holdfast.flags.v1.GetRequest\x1a\x17.holdfast.flags.v1.Item\"(\x82\xd3\xe4\x93\x02\"\x12 /api/v1/segments/{project}/{key}\x12}\n" +
-	"\rDeleteSegment\x12 .holdfast.flags.v1.DeleteRequest\x1a .holdfast.flags.v1.WriteResponse\"(\x82\xd3\xe4\x93\x02\"* /api/v1/segments/{project}/{key}\x12s\n" +
-	"\fListSegments\x12\x1e.holdfast.flags.v1.ListRequest\x1a\x1f.holdfast.flags.v1.ListResponse\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/segments/{project}\x12\x89\x01\n" +
-	"\x0eSegmentHistory\x12!.holdfast.flags.v1.HistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"0\x82\xd3\xe4\x93\x02*\x12(/api/v1/segments/{project}/{key}/history\x12~\n" +
+	"GetSegment\x12\x1d.holdfast.flags.v1.GetRequest\x1a\x17.holdfast.flags.v1.Item\"+\x82\xd3\xe4\x93\x02\"\x12 /api/v1/segments/{project}/{key}\x90\x02\x01\x12}\n" +
+	"\rDeleteSegment\x12 .holdfast.flags.v1.DeleteRequest\x1a .holdfast.flags.v1.WriteResponse\"(\x82\xd3\xe4\x93\x02\"* /api/v1/segments/{project}/{key}\x12v\n" +
+	"\fListSegments\x12\x1e.holdfast.flags.v1.ListRequest\x1a\x1f.holdfast.flags.v1.ListResponse\"%\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/segments/{project}\x90\x02\x01\x12\x8c\x01\n" +
+	"\x0eSegmentHistory\x12!.holdfast.flags.v1.HistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"3\x82\xd3\xe4\x93\x02*\x12(/api/v1/segments/{project}/{key}/history\x90\x02\x01\x12~\n" +
 	"\rRevertSegment\x12 .holdfast.flags.v1.RevertRequest\x1a\x17.holdfast.flags.v1.Item\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/segments/{project}/{key}/revert\x12x\n" +
-	"\x05Apply\x12\x1f.holdfast.flags.v1.ApplyRequest\x1a .holdfast.flags.v1.WriteResponse\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flag-sets/{project}/apply\x12y\n" +
-	"\x06Export\x12 .holdfast.flags.v1.ExportRequest\x1a!.holdfast.flags.v1.ExportResponse\"*\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/export\x12\x89\x01\n" +
+	"\x05Apply\x12\x1f.holdfast.flags.v1.ApplyRequest\x1a .holdfast.flags.v1.WriteResponse\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flag-sets/{project}/apply\x12|\n" +
+	"\x06Export\x12 .holdfast.flags.v1.ExportRequest\x1a!.holdfast.flags.v1.ExportResponse\"-\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/export\x90\x02\x01\x12\x8c\x01\n" +
 	"\n" +
-	"ExplainAll\x12$.holdfast.flags.v1.ExplainAllRequest\x1a%.holdfast.flags.v1.ExplainAllResponse\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/flag-sets/{project}/explain\x12\x85\x01\n" +
+	"ExplainAll\x12$.holdfast.flags.v1.ExplainAllRequest\x1a%.holdfast.flags.v1.ExplainAllResponse\"1\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/flag-sets/{project}/explain\x90\x02\x01\x12\x88\x01\n" +
 	"\n" +
-	"ListCopies\x12$.holdfast.flags.v1.ListCopiesRequest\x1a%.holdfast.flags.v1.ListCopiesResponse\"*\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/copies\x12\x83\x01\n" +
+	"ListCopies\x12$.holdfast.flags.v1.ListCopiesRequest\x1a%.holdfast.flags.v1.ListCopiesResponse\"-\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/copies\x90\x02\x01\x12\x86\x01\n" +
 	"\n" +
-	"SetHistory\x12$.holdfast.flags.v1.SetHistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"+\x82\xd3\xe4\x93\x02%\x12#/api/v1/flag-sets/{project}/history\x12w\n" +
-	"\tDeleteSet\x12#.holdfast.flags.v1.DeleteSetRequest\x1a .holdfast.flags.v1.WriteResponse\"#\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/flag-sets/{project}\x12n\n" +
-	"\bListSets\x12\".holdfast.flags.v1.ListSetsRequest\x1a#.holdfast.flags.v1.ListSetsResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/flag-sets\x12\x81\x01\n" +
-	"\bSetSplit\x12\".holdfast.flags.v1.SetSplitRequest\x1a#.holdfast.flags.v1.ListSetsResponse\",\x82\xd3\xe4\x93\x02&:\x01*\x1a!/api/v1/flag-sets/{project}/split\x12E\n" +
-	"\x05Watch\x12\x1f.holdfast.flags.v1.WatchRequest\x1a\x19.holdfast.flags.v1.Update0\x01B3Z1github.com/holdfastdb/holdfast/api/pb/flags;flagsb\x06proto3"
+	"SetHistory\x12$.holdfast.flags.v1.SetHistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/flag-sets/{project}/history\x90\x02\x01\x12w\n" +
+	"\tDeleteSet\x12#.holdfast.flags.v1.DeleteSetRequest\x1a .holdfast.flags.v1.WriteResponse\"#\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/flag-sets/{project}\x12q\n" +
+	"\bListSets\x12\".holdfast.flags.v1.ListSetsRequest\x1a#.holdfast.flags.v1.ListSetsResponse\"\x1c\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/flag-sets\x90\x02\x01\x12\x81\x01\n" +
+	"\bSetSplit\x12\".holdfast.flags.v1.SetSplitRequest\x1a#.holdfast.flags.v1.ListSetsResponse\",\x82\xd3\xe4\x93\x02&:\x01*\x1a!/api/v1/flag-sets/{project}/split\x12J\n" +
+	"\x05Watch\x12\x1f.holdfast.flags.v1.WatchRequest\x1a\x19.holdfast.flags.v1.Update\"\x03\x90\x02\x010\x01B3Z1github.com/holdfastdb/holdfast/api/pb/flags;flagsb\x06proto3"
 
 var (
 	file_holdfast_flags_v1_flags_proto_rawDescOnce sync.Once

@@ -1567,7 +1567,7 @@ var File_holdfast_flags_v1_usage_proto protoreflect.FileDescriptor
 
 const file_holdfast_flags_v1_usage_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/flags/v1/usage.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x0e\n" +
+	"\x1dholdfast/flags/v1/usage.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x0e\n" +
 	"\fAcknowledged\"x\n" +
 	"\vUsageReport\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x16\n" +
@@ -1694,18 +1694,18 @@ const file_holdfast_flags_v1_usage_proto_rawDesc = "" +
 	"difference\x12\f\n" +
 	"\x01z\x18\x02 \x01(\x01R\x01z\x12\x17\n" +
 	"\ap_value\x18\x03 \x01(\x01R\x06pValue\x12\x18\n" +
-	"\averdict\x18\x04 \x01(\tR\averdict2\x81\x03\n" +
+	"\averdict\x18\x04 \x01(\tR\averdict2\x8f\x03\n" +
 	"\tFlagUsage\x12|\n" +
-	"\vReportUsage\x12\x1e.holdfast.flags.v1.UsageReport\x1a\x1f.holdfast.flags.v1.Acknowledged\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flag-sets/{project}/usage\x12r\n" +
-	"\bGetUsage\x12\x1f.holdfast.flags.v1.UsageRequest\x1a\x18.holdfast.flags.v1.Usage\"+\x82\xd3\xe4\x93\x02%\x12#/api/v1/flags/{project}/{key}/usage\x12\x81\x01\n" +
-	"\tListStale\x12#.holdfast.flags.v1.ListStaleRequest\x1a$.holdfast.flags.v1.ListStaleResponse\")\x82\xd3\xe4\x93\x02#\x12!/api/v1/flag-sets/{project}/stale2\xd4\a\n" +
+	"\vReportUsage\x12\x1e.holdfast.flags.v1.UsageReport\x1a\x1f.holdfast.flags.v1.Acknowledged\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flag-sets/{project}/usage\x12y\n" +
+	"\bGetUsage\x12\x1f.holdfast.flags.v1.UsageRequest\x1a\x18.holdfast.flags.v1.Usage\"2\x98\xc3$\x01\x82\xd3\xe4\x93\x02%\x12#/api/v1/flags/{project}/{key}/usage\x90\x02\x01\x12\x88\x01\n" +
+	"\tListStale\x12#.holdfast.flags.v1.ListStaleRequest\x1a$.holdfast.flags.v1.ListStaleResponse\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02#\x12!/api/v1/flag-sets/{project}/stale\x90\x02\x012\xe2\a\n" +
 	"\vExperiments\x12\x8b\x01\n" +
 	"\x0fStartExperiment\x12).holdfast.flags.v1.StartExperimentRequest\x1a\x1d.holdfast.flags.v1.Experiment\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/experiments/{project}/{key}\x12\x8a\x01\n" +
 	"\x0eStopExperiment\x12$.holdfast.flags.v1.ExperimentRequest\x1a\x1d.holdfast.flags.v1.Experiment\"3\x82\xd3\xe4\x93\x02-:\x01*\"(/api/v1/experiments/{project}/{key}/stop\x12\x86\x01\n" +
-	"\x10DeleteExperiment\x12$.holdfast.flags.v1.ExperimentRequest\x1a\x1f.holdfast.flags.v1.Acknowledged\"+\x82\xd3\xe4\x93\x02%*#/api/v1/experiments/{project}/{key}\x12\x8f\x01\n" +
-	"\x0fListExperiments\x12).holdfast.flags.v1.ListExperimentsRequest\x1a*.holdfast.flags.v1.ListExperimentsResponse\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/experiments/{project}\x12\x82\x01\n" +
+	"\x10DeleteExperiment\x12$.holdfast.flags.v1.ExperimentRequest\x1a\x1f.holdfast.flags.v1.Acknowledged\"+\x82\xd3\xe4\x93\x02%*#/api/v1/experiments/{project}/{key}\x12\x96\x01\n" +
+	"\x0fListExperiments\x12).holdfast.flags.v1.ListExperimentsRequest\x1a*.holdfast.flags.v1.ListExperimentsResponse\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/experiments/{project}\x90\x02\x01\x12\x89\x01\n" +
 	"\n" +
-	"GetResults\x12!.holdfast.flags.v1.ResultsRequest\x1a$.holdfast.flags.v1.ExperimentResults\"+\x82\xd3\xe4\x93\x02%\x12#/api/v1/experiments/{project}/{key}\x12\x81\x01\n" +
+	"GetResults\x12!.holdfast.flags.v1.ResultsRequest\x1a$.holdfast.flags.v1.ExperimentResults\"2\x98\xc3$\x01\x82\xd3\xe4\x93\x02%\x12#/api/v1/experiments/{project}/{key}\x90\x02\x01\x12\x81\x01\n" +
 	"\x06Expose\x12 .holdfast.flags.v1.ExposeRequest\x1a\x1b.holdfast.flags.v1.Recorded\"8\x82\xd3\xe4\x93\x022:\x01*\"-/api/v1/experiments/{project}/{key}/exposures\x12\x85\x01\n" +
 	"\aConvert\x12!.holdfast.flags.v1.ConvertRequest\x1a\x1b.holdfast.flags.v1.Recorded\":\x82\xd3\xe4\x93\x024:\x01*\"//api/v1/experiments/{project}/{key}/conversionsB3Z1github.com/holdfastdb/holdfast/api/pb/flags;flagsb\x06proto3"
 

@@ -665,7 +665,7 @@ var File_holdfast_flags_v1_webhooks_proto protoreflect.FileDescriptor
 
 const file_holdfast_flags_v1_webhooks_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/flags/v1/webhooks.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/flags/v1/flags.proto\x1a\x1dholdfast/flags/v1/usage.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x97\x01\n" +
+	" holdfast/flags/v1/webhooks.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/flags/v1/flags.proto\x1a\x1dholdfast/flags/v1/usage.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x97\x01\n" +
 	"\x11PutWebhookRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x18\n" +
 	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
@@ -708,11 +708,11 @@ const file_holdfast_flags_v1_webhooks_proto_rawDesc = "" +
 	"\tpositions\x18\x05 \x03(\v2\".holdfast.flags.v1.WebhookPositionR\tpositions\"?\n" +
 	"\x0fWebhookPosition\x12\x10\n" +
 	"\x03env\x18\x01 \x01(\tR\x03env\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\rR\brevision2\xb4\x03\n" +
+	"\brevision\x18\x02 \x01(\rR\brevision2\xbb\x03\n" +
 	"\fFlagWebhooks\x12\x8c\x01\n" +
 	"\n" +
-	"PutWebhook\x12$.holdfast.flags.v1.PutWebhookRequest\x1a%.holdfast.flags.v1.PutWebhookResponse\"1\x82\xd3\xe4\x93\x02+:\x01*\x1a&/api/v1/flag-webhooks/{project}/{name}\x12\x88\x01\n" +
-	"\fListWebhooks\x12&.holdfast.flags.v1.ListWebhooksRequest\x1a'.holdfast.flags.v1.ListWebhooksResponse\"'\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/flag-webhooks/{project}\x12\x89\x01\n" +
+	"PutWebhook\x12$.holdfast.flags.v1.PutWebhookRequest\x1a%.holdfast.flags.v1.PutWebhookResponse\"1\x82\xd3\xe4\x93\x02+:\x01*\x1a&/api/v1/flag-webhooks/{project}/{name}\x12\x8f\x01\n" +
+	"\fListWebhooks\x12&.holdfast.flags.v1.ListWebhooksRequest\x1a'.holdfast.flags.v1.ListWebhooksResponse\".\x98\xc3$\x01\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/flag-webhooks/{project}\x90\x02\x01\x12\x89\x01\n" +
 	"\rDeleteWebhook\x12'.holdfast.flags.v1.DeleteWebhookRequest\x1a\x1f.holdfast.flags.v1.Acknowledged\".\x82\xd3\xe4\x93\x02(*&/api/v1/flag-webhooks/{project}/{name}B3Z1github.com/holdfastdb/holdfast/api/pb/flags;flagsb\x06proto3"
 
 var (

@@ -1854,12 +1854,12 @@ const file_holdfast_v1_limit_proto_rawDesc = "" +
 	"\x1aON_UNAVAILABLE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14ON_UNAVAILABLE_ALLOW\x10\x01\x12\x17\n" +
 	"\x13ON_UNAVAILABLE_DENY\x10\x02\x12\x18\n" +
-	"\x14ON_UNAVAILABLE_LOCAL\x10\x032\x9e\b\n" +
+	"\x14ON_UNAVAILABLE_LOCAL\x10\x032\xa7\b\n" +
 	"\x06Limits\x12b\n" +
-	"\x05Check\x12\x19.holdfast.v1.CheckRequest\x1a\x1a.holdfast.v1.CheckResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/ratelimit/check\x12`\n" +
-	"\x04Peek\x12\x19.holdfast.v1.CheckRequest\x1a\x1a.holdfast.v1.CheckResponse\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/api/v1/ratelimit/peek\x12m\n" +
-	"\x06Status\x12\x1f.holdfast.v1.LimitStatusRequest\x1a .holdfast.v1.LimitStatusResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/ratelimit/status\x12a\n" +
-	"\x03Top\x12\x1c.holdfast.v1.LimitTopRequest\x1a\x1d.holdfast.v1.LimitTopResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/ratelimit/top\x12l\n" +
+	"\x05Check\x12\x19.holdfast.v1.CheckRequest\x1a\x1a.holdfast.v1.CheckResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/ratelimit/check\x12c\n" +
+	"\x04Peek\x12\x19.holdfast.v1.CheckRequest\x1a\x1a.holdfast.v1.CheckResponse\"$\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/api/v1/ratelimit/peek\x90\x02\x01\x12p\n" +
+	"\x06Status\x12\x1f.holdfast.v1.LimitStatusRequest\x1a .holdfast.v1.LimitStatusResponse\"#\x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/ratelimit/status\x90\x02\x01\x12d\n" +
+	"\x03Top\x12\x1c.holdfast.v1.LimitTopRequest\x1a\x1d.holdfast.v1.LimitTopResponse\" \x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/ratelimit/top\x90\x02\x01\x12l\n" +
 	"\x05Reset\x12\x1e.holdfast.v1.LimitResetRequest\x1a\x1f.holdfast.v1.LimitResetResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/ratelimit/reset\x12j\n" +
 	"\aReserve\x12\x1b.holdfast.v1.ReserveRequest\x1a\x1c.holdfast.v1.ReserveResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/ratelimit/reserve\x12f\n" +
 	"\x06Commit\x12\x1a.holdfast.v1.CommitRequest\x1a\x1b.holdfast.v1.CommitResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/api/v1/ratelimit/commit\x12f\n" +

@@ -2467,20 +2467,20 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"updated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\"2\n" +
 	"\x12DeleteEnvoyRequest\x12\x1c\n" +
 	"\x06domain\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x06domain\"\x15\n" +
-	"\x13DeleteEnvoyResponse2\xb4\f\n" +
+	"\x13DeleteEnvoyResponse2\xc4\f\n" +
 	"\bPolicies\x12b\n" +
-	"\fCreatePolicy\x12 .holdfast.v1.CreatePolicyRequest\x1a\x13.holdfast.v1.Policy\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/api/v1/policies\x12e\n" +
-	"\tGetPolicy\x12\x1d.holdfast.v1.GetPolicyRequest\x1a\x13.holdfast.v1.Policy\"$\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/policies/{policy_id}\x12m\n" +
-	"\fListPolicies\x12 .holdfast.v1.ListPoliciesRequest\x1a!.holdfast.v1.ListPoliciesResponse\"\x18\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/policies\x12n\n" +
+	"\fCreatePolicy\x12 .holdfast.v1.CreatePolicyRequest\x1a\x13.holdfast.v1.Policy\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/api/v1/policies\x12h\n" +
+	"\tGetPolicy\x12\x1d.holdfast.v1.GetPolicyRequest\x1a\x13.holdfast.v1.Policy\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/policies/{policy_id}\x90\x02\x01\x12p\n" +
+	"\fListPolicies\x12 .holdfast.v1.ListPoliciesRequest\x1a!.holdfast.v1.ListPoliciesResponse\"\x1b\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/policies\x90\x02\x01\x12n\n" +
 	"\fUpdatePolicy\x12 .holdfast.v1.UpdatePolicyRequest\x1a\x13.holdfast.v1.Policy\"'\x82\xd3\xe4\x93\x02!:\x01*2\x1c/api/v1/policies/{policy_id}\x12y\n" +
 	"\fDeletePolicy\x12 .holdfast.v1.DeletePolicyRequest\x1a!.holdfast.v1.DeletePolicyResponse\"$\x82\xd3\xe4\x93\x02\x1e*\x1c/api/v1/policies/{policy_id}\x12\x87\x01\n" +
 	"\rAssignClients\x12!.holdfast.v1.AssignClientsRequest\x1a\".holdfast.v1.AssignClientsResponse\"/\x82\xd3\xe4\x93\x02):\x01*\x1a$/api/v1/policies/{policy_id}/clients\x12\x96\x01\n" +
-	"\x0fUnassignClients\x12#.holdfast.v1.UnassignClientsRequest\x1a$.holdfast.v1.UnassignClientsResponse\"8\x82\xd3\xe4\x93\x022:\x01*\"-/api/v1/policies/{policy_id}/clients:unassign\x12~\n" +
-	"\vListClients\x12\x1f.holdfast.v1.ListClientsRequest\x1a .holdfast.v1.ListClientsResponse\",\x82\xd3\xe4\x93\x02&\x12$/api/v1/policies/{policy_id}/clients\x12\x84\x01\n" +
-	"\rPolicyHistory\x12!.holdfast.v1.PolicyHistoryRequest\x1a\".holdfast.v1.PolicyHistoryResponse\",\x82\xd3\xe4\x93\x02&\x12$/api/v1/policies/{policy_id}/history\x12y\n" +
+	"\x0fUnassignClients\x12#.holdfast.v1.UnassignClientsRequest\x1a$.holdfast.v1.UnassignClientsResponse\"8\x82\xd3\xe4\x93\x022:\x01*\"-/api/v1/policies/{policy_id}/clients:unassign\x12\x81\x01\n" +
+	"\vListClients\x12\x1f.holdfast.v1.ListClientsRequest\x1a .holdfast.v1.ListClientsResponse\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/policies/{policy_id}/clients\x90\x02\x01\x12\x87\x01\n" +
+	"\rPolicyHistory\x12!.holdfast.v1.PolicyHistoryRequest\x1a\".holdfast.v1.PolicyHistoryResponse\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/policies/{policy_id}/history\x90\x02\x01\x12y\n" +
 	"\rApplyPolicies\x12!.holdfast.v1.ApplyPoliciesRequest\x1a\".holdfast.v1.ApplyPoliciesResponse\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/api/v1/policies:apply\x12y\n" +
-	"\vImportEnvoy\x12\x1f.holdfast.v1.ImportEnvoyRequest\x1a .holdfast.v1.ImportEnvoyResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/policies:importEnvoy\x12i\n" +
-	"\tListEnvoy\x12\x1d.holdfast.v1.ListEnvoyRequest\x1a\x1e.holdfast.v1.ListEnvoyResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/envoy/domains\x12x\n" +
+	"\vImportEnvoy\x12\x1f.holdfast.v1.ImportEnvoyRequest\x1a .holdfast.v1.ImportEnvoyResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/policies:importEnvoy\x12l\n" +
+	"\tListEnvoy\x12\x1d.holdfast.v1.ListEnvoyRequest\x1a\x1e.holdfast.v1.ListEnvoyResponse\" \x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/envoy/domains\x90\x02\x01\x12x\n" +
 	"\vDeleteEnvoy\x12\x1f.holdfast.v1.DeleteEnvoyRequest\x1a .holdfast.v1.DeleteEnvoyResponse\"&\x82\xd3\xe4\x93\x02 *\x1e/api/v1/envoy/domains/{domain}B5Z3github.com/holdfastdb/holdfast/api/pb/limits;limitsb\x06proto3"
 
 var (

@@ -484,7 +484,7 @@ var File_holdfast_links_v1_domains_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_domains_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/links/v1/domains.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa9\x03\n" +
+	"\x1fholdfast/links/v1/domains.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xa9\x03\n" +
 	"\x06Domain\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\adefault\x18\x02 \x01(\bR\adefault\x12\x1a\n" +
@@ -530,14 +530,14 @@ const file_holdfast_links_v1_domains_proto_rawDesc = "" +
 	"\adomains\x18\x01 \x03(\v2\x19.holdfast.links.v1.DomainR\adomains\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x14\n" +
 	"\x05total\x18\x03 \x01(\rR\x05total\"\x16\n" +
-	"\x14DeleteDomainResponse2\xb8\x06\n" +
+	"\x14DeleteDomainResponse2\xcb\x06\n" +
 	"\aDomains\x12i\n" +
 	"\tAddDomain\x12 .holdfast.links.v1.DomainRequest\x1a\x19.holdfast.links.v1.Domain\"\x1f\x82\xd3\xe4\x93\x02\x19:\x01*\"\x14/api/v1/link-domains\x12r\n" +
-	"\vClaimDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\")\x82\xd3\xe4\x93\x02#\"!/api/v1/link-domains/{name}/claim\x12t\n" +
-	"\fVerifyDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\"*\x82\xd3\xe4\x93\x02$\"\"/api/v1/link-domains/{name}/verify\x12s\n" +
-	"\fUpdateDomain\x12 .holdfast.links.v1.DomainRequest\x1a\x19.holdfast.links.v1.Domain\"&\x82\xd3\xe4\x93\x02 :\x01*2\x1b/api/v1/link-domains/{name}\x12j\n" +
-	"\tGetDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/link-domains/{name}\x12z\n" +
-	"\vListDomains\x12%.holdfast.links.v1.ListDomainsRequest\x1a&.holdfast.links.v1.ListDomainsResponse\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/link-domains\x12{\n" +
+	"\vClaimDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\")\x82\xd3\xe4\x93\x02#\"!/api/v1/link-domains/{name}/claim\x12x\n" +
+	"\fVerifyDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\".\x98\xc3$\x01\x82\xd3\xe4\x93\x02$\"\"/api/v1/link-domains/{name}/verify\x12s\n" +
+	"\fUpdateDomain\x12 .holdfast.links.v1.DomainRequest\x1a\x19.holdfast.links.v1.Domain\"&\x82\xd3\xe4\x93\x02 :\x01*2\x1b/api/v1/link-domains/{name}\x12q\n" +
+	"\tGetDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\"*\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/link-domains/{name}\x90\x02\x01\x12\x81\x01\n" +
+	"\vListDomains\x12%.holdfast.links.v1.ListDomainsRequest\x1a&.holdfast.links.v1.ListDomainsResponse\"#\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/link-domains\x90\x02\x01\x12{\n" +
 	"\fDeleteDomain\x12\x1d.holdfast.links.v1.DomainName\x1a'.holdfast.links.v1.DeleteDomainResponse\"#\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/link-domains/{name}B3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
 
 var (

@@ -2205,7 +2205,7 @@ var File_holdfast_links_v1_links_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x92\a\n" +
+	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x92\a\n" +
 	"\x04Link\x12#\n" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1f\n" +
@@ -2416,22 +2416,22 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\"A\n" +
 	"\x11EraseUserResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\rR\adeleted\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more2\xc5\v\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more2\xf9\v\n" +
 	"\x05Links\x12]\n" +
-	"\x06Create\x12 .holdfast.links.v1.CreateRequest\x1a\x17.holdfast.links.v1.Link\"\x18\x82\xd3\xe4\x93\x02\x12:\x01*\"\r/api/v1/links\x12|\n" +
-	"\vCreateBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:batch\x12{\n" +
+	"\x06Create\x12 .holdfast.links.v1.CreateRequest\x1a\x17.holdfast.links.v1.Link\"\x18\x82\xd3\xe4\x93\x02\x12:\x01*\"\r/api/v1/links\x12\x80\x01\n" +
+	"\vCreateBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:batch\x12\x82\x01\n" +
 	"\n" +
-	"CheckBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:check\x12i\n" +
-	"\aResolve\x12!.holdfast.links.v1.ResolveRequest\x1a\x17.holdfast.links.v1.Link\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/links/{short_code}\x12k\n" +
-	"\x06QRCode\x12 .holdfast.links.v1.QRCodeRequest\x1a\x18.holdfast.links.v1.Image\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/links/{short_code}/qr\x12j\n" +
+	"CheckBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"%\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:check\x90\x02\x01\x12l\n" +
+	"\aResolve\x12!.holdfast.links.v1.ResolveRequest\x1a\x17.holdfast.links.v1.Link\"%\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/links/{short_code}\x90\x02\x01\x12r\n" +
+	"\x06QRCode\x12 .holdfast.links.v1.QRCodeRequest\x1a\x18.holdfast.links.v1.Image\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/links/{short_code}/qr\x90\x02\x01\x12j\n" +
 	"\x06Update\x12 .holdfast.links.v1.UpdateRequest\x1a\x17.holdfast.links.v1.Link\"%\x82\xd3\xe4\x93\x02\x1f:\x01*2\x1a/api/v1/links/{short_code}\x12w\n" +
 	"\bTakeDown\x12\".holdfast.links.v1.TakeDownRequest\x1a\x17.holdfast.links.v1.Link\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/links/{short_code}/takedown\x12q\n" +
-	"\x06Delete\x12 .holdfast.links.v1.DeleteRequest\x1a!.holdfast.links.v1.DeleteResponse\"\"\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/links/{short_code}\x12d\n" +
-	"\x06Search\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"\x15\x82\xd3\xe4\x93\x02\x0f\x12\r/api/v1/links\x12v\n" +
-	"\bListUser\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/links\x12h\n" +
-	"\tSummarize\x12 .holdfast.links.v1.SearchRequest\x1a\x1a.holdfast.links.v1.Summary\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/links:summary\x12k\n" +
-	"\x06Export\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.ExportResponse\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/links:export\x12}\n" +
-	"\tEraseUser\x12#.holdfast.links.v1.EraseUserRequest\x1a$.holdfast.links.v1.EraseUserResponse\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/users/{user_id}/linksB3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
+	"\x06Delete\x12 .holdfast.links.v1.DeleteRequest\x1a!.holdfast.links.v1.DeleteResponse\"\"\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/links/{short_code}\x12k\n" +
+	"\x06Search\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"\x1c\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x0f\x12\r/api/v1/links\x90\x02\x01\x12y\n" +
+	"\bListUser\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/links\x90\x02\x01\x12o\n" +
+	"\tSummarize\x12 .holdfast.links.v1.SearchRequest\x1a\x1a.holdfast.links.v1.Summary\"$\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/links:summary\x90\x02\x01\x12r\n" +
+	"\x06Export\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.ExportResponse\"#\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/links:export\x90\x02\x01\x12\x81\x01\n" +
+	"\tEraseUser\x12#.holdfast.links.v1.EraseUserRequest\x1a$.holdfast.links.v1.EraseUserResponse\")\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/users/{user_id}/linksB3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
 
 var (
 	file_holdfast_links_v1_links_proto_rawDescOnce sync.Once

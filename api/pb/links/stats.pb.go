@@ -540,7 +540,7 @@ var File_holdfast_links_v1_stats_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_stats_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/links/v1/stats.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xd7\x01\n" +
+	"\x1dholdfast/links/v1/stats.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xd7\x01\n" +
 	"\fStatsRequest\x12#\n" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1c\n" +
@@ -585,11 +585,11 @@ const file_holdfast_links_v1_stats_proto_rawDesc = "" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1c\n" +
 	"\x06domain\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x06domain\"\x15\n" +
-	"\x13DeleteStatsResponse2\x84\x03\n" +
+	"\x13DeleteStatsResponse2\x92\x03\n" +
 	"\n" +
-	"Statistics\x12t\n" +
-	"\x05Stats\x12\x1f.holdfast.links.v1.StatsRequest\x1a .holdfast.links.v1.StatsResponse\"(\x82\xd3\xe4\x93\x02\"\x12 /api/v1/links/{short_code}/stats\x12w\n" +
-	"\bStatsCSV\x12\x1f.holdfast.links.v1.StatsRequest\x1a\x1c.holdfast.links.v1.StatsFile\",\x82\xd3\xe4\x93\x02&\x12$/api/v1/links/{short_code}/stats.csv\x12\x86\x01\n" +
+	"Statistics\x12{\n" +
+	"\x05Stats\x12\x1f.holdfast.links.v1.StatsRequest\x1a .holdfast.links.v1.StatsResponse\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"\x12 /api/v1/links/{short_code}/stats\x90\x02\x01\x12~\n" +
+	"\bStatsCSV\x12\x1f.holdfast.links.v1.StatsRequest\x1a\x1c.holdfast.links.v1.StatsFile\"3\x98\xc3$\x01\x82\xd3\xe4\x93\x02&\x12$/api/v1/links/{short_code}/stats.csv\x90\x02\x01\x12\x86\x01\n" +
 	"\vDeleteStats\x12%.holdfast.links.v1.DeleteStatsRequest\x1a&.holdfast.links.v1.DeleteStatsResponse\"(\x82\xd3\xe4\x93\x02\"* /api/v1/links/{short_code}/statsB3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
 
 var (

@@ -2066,7 +2066,7 @@ var File_holdfast_metrics_v1_metrics_proto protoreflect.FileDescriptor
 
 const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/metrics/v1/metrics.proto\x12\x13holdfast.metrics.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"n\n" +
+	"!holdfast/metrics/v1/metrics.proto\x12\x13holdfast.metrics.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"n\n" +
 	"\x0eMetricDatabase\x12 \n" +
 	"\bdatabase\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bdatabase\x12*\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\n" +
@@ -2233,33 +2233,33 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x12\x14\n" +
 	"\x05share\x18\x04 \x01(\tR\x05share\x12\x16\n" +
-	"\x06paused\x18\x05 \x01(\bR\x06paused2\xf4\x17\n" +
-	"\aMetrics\x12S\n" +
-	"\x04Push\x12'.holdfast.metrics.v1.PushMetricsRequest\x1a\".holdfast.metrics.v1.PushedMetrics\x12L\n" +
-	"\x05Query\x12 .holdfast.metrics.v1.MetricQuery\x1a!.holdfast.metrics.v1.MetricAnswer\x12_\n" +
+	"\x06paused\x18\x05 \x01(\bR\x06paused2\xb9\x18\n" +
+	"\aMetrics\x12Y\n" +
+	"\x04Push\x12'.holdfast.metrics.v1.PushMetricsRequest\x1a\".holdfast.metrics.v1.PushedMetrics\"\x04\x98\xc3$\x01\x12U\n" +
+	"\x05Query\x12 .holdfast.metrics.v1.MetricQuery\x1a!.holdfast.metrics.v1.MetricAnswer\"\a\x98\xc3$\x01\x90\x02\x01\x12h\n" +
 	"\n" +
-	"ListAlerts\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a%.holdfast.metrics.v1.MetricRuleStates\x12\x88\x01\n" +
-	"\rListDatabases\x12/.holdfast.metrics.v1.ListMetricDatabasesRequest\x1a$.holdfast.metrics.v1.MetricDatabases\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/metric-databases\x12\x87\x01\n" +
-	"\vPutDatabase\x12#.holdfast.metrics.v1.MetricDatabase\x1a#.holdfast.metrics.v1.MetricDatabase\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/metric-databases/{database}\x12\x8b\x01\n" +
-	"\vGetDatabase\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a#.holdfast.metrics.v1.MetricDatabase\"+\x82\xd3\xe4\x93\x02%\x12#/api/v1/metric-databases/{database}\x12\x8b\x01\n" +
-	"\bGetUsage\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a .holdfast.metrics.v1.MetricUsage\"1\x82\xd3\xe4\x93\x02+\x12)/api/v1/metric-databases/{database}/usage\x12\x91\x01\n" +
-	"\x0eDeleteDatabase\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"+\x82\xd3\xe4\x93\x02%*#/api/v1/metric-databases/{database}\x12p\n" +
-	"\vListMetrics\x12'.holdfast.metrics.v1.ListMetricsRequest\x1a\x1f.holdfast.metrics.v1.MetricList\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/metrics\x12|\n" +
-	"\fDeleteMetric\x12\".holdfast.metrics.v1.MetricRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\" \x82\xd3\xe4\x93\x02\x1a*\x18/api/v1/metrics/{metric}\x12w\n" +
-	"\x04Fold\x12\".holdfast.metrics.v1.MetricRequest\x1a!.holdfast.metrics.v1.FoldedMetric\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/metrics/{metric}/fold\x12\x84\x01\n" +
+	"ListAlerts\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a%.holdfast.metrics.v1.MetricRuleStates\"\a\x98\xc3$\x01\x90\x02\x01\x12\x8b\x01\n" +
+	"\rListDatabases\x12/.holdfast.metrics.v1.ListMetricDatabasesRequest\x1a$.holdfast.metrics.v1.MetricDatabases\"#\x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/metric-databases\x90\x02\x01\x12\x87\x01\n" +
+	"\vPutDatabase\x12#.holdfast.metrics.v1.MetricDatabase\x1a#.holdfast.metrics.v1.MetricDatabase\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/metric-databases/{database}\x12\x8e\x01\n" +
+	"\vGetDatabase\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a#.holdfast.metrics.v1.MetricDatabase\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/metric-databases/{database}\x90\x02\x01\x12\x8e\x01\n" +
+	"\bGetUsage\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a .holdfast.metrics.v1.MetricUsage\"4\x82\xd3\xe4\x93\x02+\x12)/api/v1/metric-databases/{database}/usage\x90\x02\x01\x12\x95\x01\n" +
+	"\x0eDeleteDatabase\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02%*#/api/v1/metric-databases/{database}\x12w\n" +
+	"\vListMetrics\x12'.holdfast.metrics.v1.ListMetricsRequest\x1a\x1f.holdfast.metrics.v1.MetricList\"\x1e\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/metrics\x90\x02\x01\x12|\n" +
+	"\fDeleteMetric\x12\".holdfast.metrics.v1.MetricRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\" \x82\xd3\xe4\x93\x02\x1a*\x18/api/v1/metrics/{metric}\x12{\n" +
+	"\x04Fold\x12\".holdfast.metrics.v1.MetricRequest\x1a!.holdfast.metrics.v1.FoldedMetric\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/metrics/{metric}/fold\x12\x84\x01\n" +
 	"\vPutMetadata\x12#.holdfast.metrics.v1.MetricMetadata\x1a#.holdfast.metrics.v1.MetricMetadata\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/metric-metadata/{metric}\x12x\n" +
-	"\bPutClass\x12 .holdfast.metrics.v1.MetricClass\x1a .holdfast.metrics.v1.MetricClass\"(\x82\xd3\xe4\x93\x02\":\x01*\x1a\x1d/api/v1/metric-classes/{name}\x12~\n" +
-	"\bGetClass\x12).holdfast.metrics.v1.MetricSettingRequest\x1a .holdfast.metrics.v1.MetricClass\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/metric-classes/{name}\x12\x87\x01\n" +
-	"\vDeleteClass\x12).holdfast.metrics.v1.MetricSettingRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/metric-classes/{name}\x12}\n" +
-	"\vListClasses\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a\".holdfast.metrics.v1.MetricClasses\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/metric-classes\x12|\n" +
-	"\bPutRules\x12#.holdfast.metrics.v1.MetricRuleFile\x1a#.holdfast.metrics.v1.MetricRuleFile\"&\x82\xd3\xe4\x93\x02 :\x01*\x1a\x1b/api/v1/metric-rules/{name}\x12\x7f\n" +
-	"\bGetRules\x12).holdfast.metrics.v1.MetricSettingRequest\x1a#.holdfast.metrics.v1.MetricRuleFile\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/metric-rules/{name}\x12\x85\x01\n" +
-	"\vDeleteRules\x12).holdfast.metrics.v1.MetricSettingRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"#\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/metric-rules/{name}\x12{\n" +
-	"\tListRules\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a$.holdfast.metrics.v1.MetricRuleFiles\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/metric-rules\x12\x83\x01\n" +
-	"\vPutReceiver\x12#.holdfast.metrics.v1.MetricReceiver\x1a#.holdfast.metrics.v1.MetricReceiver\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/metric-receivers/{name}\x12\x87\x01\n" +
-	"\vGetReceiver\x12*.holdfast.metrics.v1.MetricReceiverRequest\x1a#.holdfast.metrics.v1.MetricReceiver\"'\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/metric-receivers/{name}\x12\x8d\x01\n" +
-	"\x0eDeleteReceiver\x12*.holdfast.metrics.v1.MetricReceiverRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"'\x82\xd3\xe4\x93\x02!*\x1f/api/v1/metric-receivers/{name}\x12\x88\x01\n" +
-	"\rListReceivers\x12/.holdfast.metrics.v1.ListMetricReceiversRequest\x1a$.holdfast.metrics.v1.MetricReceivers\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/metric-receiversB7Z5github.com/holdfastdb/holdfast/api/pb/metrics;metricsb\x06proto3"
+	"\bPutClass\x12 .holdfast.metrics.v1.MetricClass\x1a .holdfast.metrics.v1.MetricClass\"(\x82\xd3\xe4\x93\x02\":\x01*\x1a\x1d/api/v1/metric-classes/{name}\x12\x81\x01\n" +
+	"\bGetClass\x12).holdfast.metrics.v1.MetricSettingRequest\x1a .holdfast.metrics.v1.MetricClass\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/metric-classes/{name}\x90\x02\x01\x12\x87\x01\n" +
+	"\vDeleteClass\x12).holdfast.metrics.v1.MetricSettingRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/metric-classes/{name}\x12\x80\x01\n" +
+	"\vListClasses\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a\".holdfast.metrics.v1.MetricClasses\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/metric-classes\x90\x02\x01\x12|\n" +
+	"\bPutRules\x12#.holdfast.metrics.v1.MetricRuleFile\x1a#.holdfast.metrics.v1.MetricRuleFile\"&\x82\xd3\xe4\x93\x02 :\x01*\x1a\x1b/api/v1/metric-rules/{name}\x12\x82\x01\n" +
+	"\bGetRules\x12).holdfast.metrics.v1.MetricSettingRequest\x1a#.holdfast.metrics.v1.MetricRuleFile\"&\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/metric-rules/{name}\x90\x02\x01\x12\x85\x01\n" +
+	"\vDeleteRules\x12).holdfast.metrics.v1.MetricSettingRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"#\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/metric-rules/{name}\x12~\n" +
+	"\tListRules\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a$.holdfast.metrics.v1.MetricRuleFiles\"\x1f\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/metric-rules\x90\x02\x01\x12\x83\x01\n" +
+	"\vPutReceiver\x12#.holdfast.metrics.v1.MetricReceiver\x1a#.holdfast.metrics.v1.MetricReceiver\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/metric-receivers/{name}\x12\x8a\x01\n" +
+	"\vGetReceiver\x12*.holdfast.metrics.v1.MetricReceiverRequest\x1a#.holdfast.metrics.v1.MetricReceiver\"*\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/metric-receivers/{name}\x90\x02\x01\x12\x8d\x01\n" +
+	"\x0eDeleteReceiver\x12*.holdfast.metrics.v1.MetricReceiverRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"'\x82\xd3\xe4\x93\x02!*\x1f/api/v1/metric-receivers/{name}\x12\x8b\x01\n" +
+	"\rListReceivers\x12/.holdfast.metrics.v1.ListMetricReceiversRequest\x1a$.holdfast.metrics.v1.MetricReceivers\"#\x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/metric-receivers\x90\x02\x01B7Z5github.com/holdfastdb/holdfast/api/pb/metrics;metricsb\x06proto3"
 
 var (
 	file_holdfast_metrics_v1_metrics_proto_rawDescOnce sync.Once

@@ -3170,7 +3170,7 @@ var File_holdfast_notifications_v1_notifications_proto protoreflect.FileDescript
 
 const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\n" +
-	"-holdfast/notifications/v1/notifications.proto\x12\x19holdfast.notifications.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(holdfast/notifications/v1/template.proto\x1a\x1eholdfast/v1/audit_option.proto\"\n" +
+	"-holdfast/notifications/v1/notifications.proto\x12\x19holdfast.notifications.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(holdfast/notifications/v1/template.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\n" +
 	"\n" +
 	"\bAccepted\"\x8d\x03\n" +
 	"\vSendRequest\x12%\n" +
@@ -3437,35 +3437,35 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x0eStoredProvider\x12?\n" +
 	"\bprovider\x18\x01 \x01(\v2#.holdfast.notifications.v1.ProviderR\bprovider\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
-	"\x06author\x18\x03 \x01(\tR\x06author2\xc2\x1d\n" +
+	"\x06author\x18\x03 \x01(\tR\x06author2\xfe\x1d\n" +
 	"\rNotifications\x12~\n" +
 	"\x04Send\x12&.holdfast.notifications.v1.SendRequest\x1a'.holdfast.notifications.v1.SendResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/send\x12~\n" +
-	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\x9a\x01\n" +
-	"\aPreview\x125.holdfast.notifications.v1.NotificationPreviewRequest\x1a..holdfast.notifications.v1.NotificationPreview\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/notifications/preview\x12\x90\x01\n" +
-	"\x06Status\x121.holdfast.notifications.v1.NotificationJobRequest\x1a$.holdfast.notifications.v1.JobStatus\"-\x82\xd3\xe4\x93\x02'\x12%/api/v1/notifications/{job_id}/status\x12\xa0\x01\n" +
-	"\x13CancelNotifications\x121.holdfast.notifications.v1.NotificationJobRequest\x1a$.holdfast.notifications.v1.JobStatus\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/notifications/{job_id}/cancel\x12\x8e\x01\n" +
-	"\fListOpenJobs\x12..holdfast.notifications.v1.ListOpenJobsRequest\x1a/.holdfast.notifications.v1.ListOpenJobsResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/notifications\x12\x8f\x01\n" +
+	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\xa1\x01\n" +
+	"\aPreview\x125.holdfast.notifications.v1.NotificationPreviewRequest\x1a..holdfast.notifications.v1.NotificationPreview\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/notifications/preview\x90\x02\x01\x12\x93\x01\n" +
+	"\x06Status\x121.holdfast.notifications.v1.NotificationJobRequest\x1a$.holdfast.notifications.v1.JobStatus\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/notifications/{job_id}/status\x90\x02\x01\x12\xa0\x01\n" +
+	"\x13CancelNotifications\x121.holdfast.notifications.v1.NotificationJobRequest\x1a$.holdfast.notifications.v1.JobStatus\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/notifications/{job_id}/cancel\x12\x95\x01\n" +
+	"\fListOpenJobs\x12..holdfast.notifications.v1.ListOpenJobsRequest\x1a/.holdfast.notifications.v1.ListOpenJobsResponse\"$\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/notifications\x90\x02\x01\x12\x8f\x01\n" +
 	"\vRecordEvent\x12).holdfast.notifications.v1.ReceiptRequest\x1a#.holdfast.notifications.v1.Accepted\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/notifications/{job_id}/events\x12\x83\x01\n" +
-	"\vPutTemplate\x12#.holdfast.notifications.v1.Template\x1a#.holdfast.notifications.v1.Template\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/templates/{template_id}\x12\x87\x01\n" +
-	"\vGetTemplate\x12*.holdfast.notifications.v1.TemplateRequest\x1a#.holdfast.notifications.v1.Template\"'\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/templates/{template_id}\x12\x8a\x01\n" +
-	"\x0eDeleteTemplate\x12*.holdfast.notifications.v1.TemplateRequest\x1a#.holdfast.notifications.v1.Accepted\"'\x82\xd3\xe4\x93\x02!*\x1f/api/v1/templates/{template_id}\x12\x8d\x01\n" +
-	"\rListTemplates\x12/.holdfast.notifications.v1.ListTemplatesRequest\x1a0.holdfast.notifications.v1.ListTemplatesResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/templates\x12\x91\x01\n" +
-	"\x05Stats\x12/.holdfast.notifications.v1.TemplateStatsRequest\x1a(.holdfast.notifications.v1.TemplateStats\"-\x82\xd3\xe4\x93\x02'\x12%/api/v1/templates/{template_id}/stats\x12\x84\x01\n" +
+	"\vPutTemplate\x12#.holdfast.notifications.v1.Template\x1a#.holdfast.notifications.v1.Template\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/templates/{template_id}\x12\x8e\x01\n" +
+	"\vGetTemplate\x12*.holdfast.notifications.v1.TemplateRequest\x1a#.holdfast.notifications.v1.Template\".\x98\xc3$\x01\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/templates/{template_id}\x90\x02\x01\x12\x8a\x01\n" +
+	"\x0eDeleteTemplate\x12*.holdfast.notifications.v1.TemplateRequest\x1a#.holdfast.notifications.v1.Accepted\"'\x82\xd3\xe4\x93\x02!*\x1f/api/v1/templates/{template_id}\x12\x94\x01\n" +
+	"\rListTemplates\x12/.holdfast.notifications.v1.ListTemplatesRequest\x1a0.holdfast.notifications.v1.ListTemplatesResponse\" \x98\xc3$\x01\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/templates\x90\x02\x01\x12\x98\x01\n" +
+	"\x05Stats\x12/.holdfast.notifications.v1.TemplateStatsRequest\x1a(.holdfast.notifications.v1.TemplateStats\"4\x98\xc3$\x01\x82\xd3\xe4\x93\x02'\x12%/api/v1/templates/{template_id}/stats\x90\x02\x01\x12\x84\x01\n" +
 	"\n" +
-	"PutProfile\x12$.holdfast.notifications.v1.Recipient\x1a$.holdfast.notifications.v1.Recipient\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/users/{user_id}/profile\x12\x88\x01\n" +
+	"PutProfile\x12$.holdfast.notifications.v1.Recipient\x1a$.holdfast.notifications.v1.Recipient\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/users/{user_id}/profile\x12\x8b\x01\n" +
 	"\n" +
-	"GetProfile\x12+.holdfast.notifications.v1.RecipientRequest\x1a$.holdfast.notifications.v1.Recipient\"'\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/users/{user_id}/profile\x12\x8f\x01\n" +
+	"GetProfile\x12+.holdfast.notifications.v1.RecipientRequest\x1a$.holdfast.notifications.v1.Recipient\"*\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/users/{user_id}/profile\x90\x02\x01\x12\x8f\x01\n" +
 	"\tPutDevice\x12%.holdfast.notifications.v1.PushDevice\x1a#.holdfast.notifications.v1.Accepted\"6\x82\xd3\xe4\x93\x020:\x01*\x1a+/api/v1/users/{user_id}/devices/{device_id}\x12\x96\x01\n" +
 	"\fDeleteDevice\x12,.holdfast.notifications.v1.PushDeviceRequest\x1a#.holdfast.notifications.v1.Accepted\"3\x82\xd3\xe4\x93\x02-*+/api/v1/users/{user_id}/devices/{device_id}\x12\x9a\x01\n" +
-	"\x0ePutPreferences\x120.holdfast.notifications.v1.PutPreferencesRequest\x1a&.holdfast.notifications.v1.Preferences\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/users/{user_id}/preferences\x12\x92\x01\n" +
-	"\x0eGetPreferences\x12+.holdfast.notifications.v1.RecipientRequest\x1a&.holdfast.notifications.v1.Preferences\"+\x82\xd3\xe4\x93\x02%\x12#/api/v1/users/{user_id}/preferences\x12\x91\x01\n" +
-	"\x03Log\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a*.holdfast.notifications.v1.NotificationLog\"-\x82\xd3\xe4\x93\x02'\x12%/api/v1/users/{user_id}/notifications\x12\x88\x01\n" +
-	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x84\x01\n" +
-	"\bGetInbox\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a .holdfast.notifications.v1.Inbox\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/inbox\x12\x92\x01\n" +
-	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x93\x01\n" +
-	"\vIssueTicket\x12+.holdfast.notifications.v1.RecipientRequest\x1a&.holdfast.notifications.v1.InboxTicket\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x12\x89\x01\n" +
-	"\vPutProvider\x12#.holdfast.notifications.v1.Provider\x1a#.holdfast.notifications.v1.Provider\"0\x82\xd3\xe4\x93\x02*:\x01*\x1a%/api/v1/notification-providers/{name}\x12\x9a\x01\n" +
-	"\rListProviders\x12/.holdfast.notifications.v1.ListProvidersRequest\x1a0.holdfast.notifications.v1.ListProvidersResponse\"&\x82\xd3\xe4\x93\x02 \x12\x1e/api/v1/notification-providers\x12\x90\x01\n" +
+	"\x0ePutPreferences\x120.holdfast.notifications.v1.PutPreferencesRequest\x1a&.holdfast.notifications.v1.Preferences\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/users/{user_id}/preferences\x12\x95\x01\n" +
+	"\x0eGetPreferences\x12+.holdfast.notifications.v1.RecipientRequest\x1a&.holdfast.notifications.v1.Preferences\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/users/{user_id}/preferences\x90\x02\x01\x12\x94\x01\n" +
+	"\x03Log\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a*.holdfast.notifications.v1.NotificationLog\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/users/{user_id}/notifications\x90\x02\x01\x12\x88\x01\n" +
+	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x87\x01\n" +
+	"\bGetInbox\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a .holdfast.notifications.v1.Inbox\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/inbox\x90\x02\x01\x12\x92\x01\n" +
+	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x96\x01\n" +
+	"\vIssueTicket\x12+.holdfast.notifications.v1.RecipientRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\x89\x01\n" +
+	"\vPutProvider\x12#.holdfast.notifications.v1.Provider\x1a#.holdfast.notifications.v1.Provider\"0\x82\xd3\xe4\x93\x02*:\x01*\x1a%/api/v1/notification-providers/{name}\x12\xa1\x01\n" +
+	"\rListProviders\x12/.holdfast.notifications.v1.ListProvidersRequest\x1a0.holdfast.notifications.v1.ListProvidersResponse\"-\x98\xc3$\x01\x82\xd3\xe4\x93\x02 \x12\x1e/api/v1/notification-providers\x90\x02\x01\x12\x90\x01\n" +
 	"\x0eDeleteProvider\x12*.holdfast.notifications.v1.ProviderRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/notification-providers/{name}BCZAgithub.com/holdfastdb/holdfast/api/pb/notifications;notificationsb\x06proto3"
 
 var (

@@ -1730,7 +1730,7 @@ var File_holdfast_queues_v1_queues_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"s\n" +
+	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"s\n" +
 	"\x05Quota\x12&\n" +
 	"\tmax_tasks\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\bmaxTasks\x88\x01\x01\x12&\n" +
 	"\tmax_bytes\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x01R\bmaxBytes\x88\x01\x01B\f\n" +
@@ -1916,24 +1916,24 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"started_at\x18\n" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12;\n" +
 	"\vfinished_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"finishedAt2\xed\r\n" +
-	"\x06Queues\x12g\n" +
-	"\bGetQueue\x12 .holdfast.queues.v1.QueueRequest\x1a\x19.holdfast.queues.v1.Queue\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/queues/{queue}\x12s\n" +
+	"finishedAt2\x84\x0e\n" +
+	"\x06Queues\x12j\n" +
+	"\bGetQueue\x12 .holdfast.queues.v1.QueueRequest\x1a\x19.holdfast.queues.v1.Queue\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/queues/{queue}\x90\x02\x01\x12v\n" +
 	"\n" +
-	"ListQueues\x12%.holdfast.queues.v1.ListQueuesRequest\x1a&.holdfast.queues.v1.ListQueuesResponse\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/queues\x12\x8c\x01\n" +
-	"\tConfigure\x12$.holdfast.queues.v1.ConfigureRequest\x1a\x19.holdfast.queues.v1.Queue\">\x82\xd3\xe4\x93\x028:\x01*Z\x1b:\x01*\x1a\x16/api/v1/queues/{queue}2\x16/api/v1/queues/{queue}\x12r\n" +
-	"\vDeleteQueue\x12&.holdfast.queues.v1.DeleteQueueRequest\x1a\x1b.holdfast.queues.v1.Deleted\"\x1e\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/queues/{queue}\x12m\n" +
+	"ListQueues\x12%.holdfast.queues.v1.ListQueuesRequest\x1a&.holdfast.queues.v1.ListQueuesResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/queues\x90\x02\x01\x12\x8c\x01\n" +
+	"\tConfigure\x12$.holdfast.queues.v1.ConfigureRequest\x1a\x19.holdfast.queues.v1.Queue\">\x82\xd3\xe4\x93\x028:\x01*Z\x1b:\x01*\x1a\x16/api/v1/queues/{queue}2\x16/api/v1/queues/{queue}\x12v\n" +
+	"\vDeleteQueue\x12&.holdfast.queues.v1.DeleteQueueRequest\x1a\x1b.holdfast.queues.v1.Deleted\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/queues/{queue}\x12m\n" +
 	"\x05Pause\x12 .holdfast.queues.v1.PauseRequest\x1a\x19.holdfast.queues.v1.Queue\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/queues/{queue}/pause\x12o\n" +
-	"\x06Resume\x12 .holdfast.queues.v1.PauseRequest\x1a\x19.holdfast.queues.v1.Queue\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/queues/{queue}/resume\x12~\n" +
-	"\tListTasks\x12$.holdfast.queues.v1.ListTasksRequest\x1a%.holdfast.queues.v1.ListTasksResponse\"$\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/queues/{queue}/tasks\x12|\n" +
-	"\bListDead\x12$.holdfast.queues.v1.ListTasksRequest\x1a%.holdfast.queues.v1.ListTasksResponse\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/queues/{queue}/dead\x12k\n" +
+	"\x06Resume\x12 .holdfast.queues.v1.PauseRequest\x1a\x19.holdfast.queues.v1.Queue\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/queues/{queue}/resume\x12\x81\x01\n" +
+	"\tListTasks\x12$.holdfast.queues.v1.ListTasksRequest\x1a%.holdfast.queues.v1.ListTasksResponse\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/queues/{queue}/tasks\x90\x02\x01\x12\x7f\n" +
+	"\bListDead\x12$.holdfast.queues.v1.ListTasksRequest\x1a%.holdfast.queues.v1.ListTasksResponse\"&\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/queues/{queue}/dead\x90\x02\x01\x12k\n" +
 	"\bStartJob\x12\x1e.holdfast.queues.v1.JobRequest\x1a\x17.holdfast.queues.v1.Job\"&\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/queues/{queue}/jobs\x12r\n" +
 	"\aRedrive\x12\x1e.holdfast.queues.v1.JobRequest\x1a\x17.holdfast.queues.v1.Job\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/queues/{queue}/dead/redrive\x12r\n" +
-	"\aDiscard\x12\x1e.holdfast.queues.v1.JobRequest\x1a\x17.holdfast.queues.v1.Job\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/queues/{queue}/dead/discard\x12r\n" +
-	"\x06GetJob\x12!.holdfast.queues.v1.GetJobRequest\x1a\x17.holdfast.queues.v1.Job\",\x82\xd3\xe4\x93\x02&\x12$/api/v1/queues/{queue}/jobs/{job_id}\x12{\n" +
+	"\aDiscard\x12\x1e.holdfast.queues.v1.JobRequest\x1a\x17.holdfast.queues.v1.Job\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/queues/{queue}/dead/discard\x12u\n" +
+	"\x06GetJob\x12!.holdfast.queues.v1.GetJobRequest\x1a\x17.holdfast.queues.v1.Job\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/queues/{queue}/jobs/{job_id}\x90\x02\x01\x12{\n" +
 	"\aStopJob\x12!.holdfast.queues.v1.GetJobRequest\x1a\x17.holdfast.queues.v1.Job\"4\x82\xd3\xe4\x93\x02.:\x01*\")/api/v1/queues/{queue}/jobs/{job_id}/stop\x12g\n" +
-	"\x0fSetDefaultQuota\x12\x19.holdfast.queues.v1.Quota\x1a\x19.holdfast.queues.v1.Quota\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\x1a\x13/api/v1/queue-quota\x12u\n" +
-	"\x0fGetDefaultQuota\x12*.holdfast.queues.v1.GetDefaultQuotaRequest\x1a\x19.holdfast.queues.v1.Quota\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/api/v1/queue-quotaB5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
+	"\x0fSetDefaultQuota\x12\x19.holdfast.queues.v1.Quota\x1a\x19.holdfast.queues.v1.Quota\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\x1a\x13/api/v1/queue-quota\x12x\n" +
+	"\x0fGetDefaultQuota\x12*.holdfast.queues.v1.GetDefaultQuotaRequest\x1a\x19.holdfast.queues.v1.Quota\"\x1e\x82\xd3\xe4\x93\x02\x15\x12\x13/api/v1/queue-quota\x90\x02\x01B5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
 
 var (
 	file_holdfast_queues_v1_queues_proto_rawDescOnce sync.Once

@@ -603,16 +603,16 @@ const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\x05after\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05after\x12\x12\n" +
 	"\x04next\x18\x04 \x01(\rR\x04next\"'\n" +
 	"\x0fPreviewResponse\x12\x14\n" +
-	"\x05times\x18\x01 \x03(\tR\x05times2\xed\a\n" +
+	"\x05times\x18\x01 \x03(\tR\x05times2\xf7\a\n" +
 	"\tSchedules\x12x\n" +
-	"\vPutSchedule\x12&.holdfast.queues.v1.PutScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\x1a\x18/api/v1/schedules/{name}\x12r\n" +
-	"\vGetSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/schedules/{name}\x12t\n" +
+	"\vPutSchedule\x12&.holdfast.queues.v1.PutScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\x1a\x18/api/v1/schedules/{name}\x12u\n" +
+	"\vGetSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\"#\x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/schedules/{name}\x90\x02\x01\x12t\n" +
 	"\x0eDeleteSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1b.holdfast.queues.v1.Deleted\" \x82\xd3\xe4\x93\x02\x1a*\x18/api/v1/schedules/{name}\x12}\n" +
 	"\rPauseSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/schedules/{name}/pause\x12\x7f\n" +
 	"\x0eResumeSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/schedules/{name}/resume\x12\x80\x01\n" +
-	"\vRunSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a#.holdfast.queues.v1.EnqueueResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/schedules/{name}/run\x12\x7f\n" +
-	"\rListSchedules\x12(.holdfast.queues.v1.ListSchedulesRequest\x1a).holdfast.queues.v1.ListSchedulesResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/schedules\x12x\n" +
-	"\aPreview\x12\".holdfast.queues.v1.PreviewRequest\x1a#.holdfast.queues.v1.PreviewResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/schedules:previewB5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
+	"\vRunSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a#.holdfast.queues.v1.EnqueueResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/schedules/{name}/run\x12\x82\x01\n" +
+	"\rListSchedules\x12(.holdfast.queues.v1.ListSchedulesRequest\x1a).holdfast.queues.v1.ListSchedulesResponse\"\x1c\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/schedules\x90\x02\x01\x12{\n" +
+	"\aPreview\x12\".holdfast.queues.v1.PreviewRequest\x1a#.holdfast.queues.v1.PreviewResponse\"'\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/schedules:preview\x90\x02\x01B5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
 
 var (
 	file_holdfast_queues_v1_schedules_proto_rawDescOnce sync.Once

@@ -656,7 +656,7 @@ var File_holdfast_sessions_v1_notices_proto protoreflect.FileDescriptor
 
 const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/sessions/v1/notices.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa7\x02\n" +
+	"\"holdfast/sessions/v1/notices.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xa7\x02\n" +
 	"\x12PutReceiverRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
 	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12 \n" +
@@ -705,10 +705,10 @@ const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\x06key_id\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x05keyId\"@\n" +
 	"\tLogoutKey\x12\x15\n" +
 	"\x06key_id\x18\x01 \x01(\tR\x05keyId\x12\x1c\n" +
-	"\talgorithm\x18\x02 \x01(\tR\talgorithm2\xbf\x04\n" +
+	"\talgorithm\x18\x02 \x01(\tR\talgorithm2\xc6\x04\n" +
 	"\rLogoutNotices\x12\x8e\x01\n" +
-	"\vPutReceiver\x12(.holdfast.sessions.v1.PutReceiverRequest\x1a).holdfast.sessions.v1.PutReceiverResponse\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/logout-receivers/{name}\x12\x8a\x01\n" +
-	"\rListReceivers\x12*.holdfast.sessions.v1.ListReceiversRequest\x1a+.holdfast.sessions.v1.ListReceiversResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/logout-receivers\x12\x94\x01\n" +
+	"\vPutReceiver\x12(.holdfast.sessions.v1.PutReceiverRequest\x1a).holdfast.sessions.v1.PutReceiverResponse\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/logout-receivers/{name}\x12\x91\x01\n" +
+	"\rListReceivers\x12*.holdfast.sessions.v1.ListReceiversRequest\x1a+.holdfast.sessions.v1.ListReceiversResponse\"'\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/logout-receivers\x90\x02\x01\x12\x94\x01\n" +
 	"\x0eDeleteReceiver\x12+.holdfast.sessions.v1.DeleteReceiverRequest\x1a,.holdfast.sessions.v1.DeleteReceiverResponse\"'\x82\xd3\xe4\x93\x02!*\x1f/api/v1/logout-receivers/{name}\x12y\n" +
 	"\fSetLogoutKey\x12).holdfast.sessions.v1.SetLogoutKeyRequest\x1a\x1f.holdfast.sessions.v1.LogoutKey\"\x1d\x82\xd3\xe4\x93\x02\x17:\x01*\"\x12/api/v1/logout-keyB9Z7github.com/holdfastdb/holdfast/api/pb/sessions;sessionsb\x06proto3"
 

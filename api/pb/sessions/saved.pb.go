@@ -361,10 +361,10 @@ const file_holdfast_sessions_v1_saved_proto_rawDesc = "" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x129\n" +
 	"\n" +
 	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1c\n" +
-	"\tframework\x18\x04 \x01(\tR\tframework2\xbe\x04\n" +
+	"\tframework\x18\x04 \x01(\tR\tframework2\xc1\x04\n" +
 	"\rSavedSessions\x12\x89\x01\n" +
-	"\vSaveSession\x12(.holdfast.sessions.v1.SaveSessionRequest\x1a(.holdfast.sessions.v1.SavedSessionResult\"&\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/saved-sessions/save\x12\x84\x01\n" +
-	"\vFindSession\x12).holdfast.sessions.v1.SavedSessionRequest\x1a\".holdfast.sessions.v1.FoundSession\"&\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/saved-sessions/find\x12\x8c\x01\n" +
+	"\vSaveSession\x12(.holdfast.sessions.v1.SaveSessionRequest\x1a(.holdfast.sessions.v1.SavedSessionResult\"&\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/saved-sessions/save\x12\x87\x01\n" +
+	"\vFindSession\x12).holdfast.sessions.v1.SavedSessionRequest\x1a\".holdfast.sessions.v1.FoundSession\")\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/saved-sessions/find\x90\x02\x01\x12\x8c\x01\n" +
 	"\fTouchSession\x12).holdfast.sessions.v1.TouchSessionRequest\x1a(.holdfast.sessions.v1.SavedSessionResult\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/saved-sessions/touch\x12\x8a\x01\n" +
 	"\vDropSession\x12).holdfast.sessions.v1.SavedSessionRequest\x1a(.holdfast.sessions.v1.SavedSessionResult\"&\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/saved-sessions/dropB9Z7github.com/holdfastdb/holdfast/api/pb/sessions;sessionsb\x06proto3"
 

@@ -268,7 +268,7 @@ var File_holdfast_sessions_v1_suspicion_proto protoreflect.FileDescriptor
 
 const file_holdfast_sessions_v1_suspicion_proto_rawDesc = "" +
 	"\n" +
-	"$holdfast/sessions/v1/suspicion.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x12\n" +
+	"$holdfast/sessions/v1/suspicion.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x12\n" +
 	"\x10ListSignsRequest\"q\n" +
 	"\x11ListSignsResponse\x127\n" +
 	"\x05signs\x18\x01 \x03(\v2!.holdfast.sessions.v1.SessionSignR\x05signs\x12#\n" +
@@ -282,9 +282,9 @@ const file_holdfast_sessions_v1_suspicion_proto_rawDesc = "" +
 	"\x14RequireStepUpRequest\x12#\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\tsessionId\"\x17\n" +
-	"\x15RequireStepUpResponse2\xb3\x02\n" +
-	"\x12SuspiciousSessions\x12{\n" +
-	"\tListSigns\x12&.holdfast.sessions.v1.ListSignsRequest\x1a'.holdfast.sessions.v1.ListSignsResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/session-signs\x12\x9f\x01\n" +
+	"\x15RequireStepUpResponse2\xbb\x02\n" +
+	"\x12SuspiciousSessions\x12\x82\x01\n" +
+	"\tListSigns\x12&.holdfast.sessions.v1.ListSignsRequest\x1a'.holdfast.sessions.v1.ListSignsResponse\"$\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/session-signs\x90\x02\x01\x12\x9f\x01\n" +
 	"\rRequireStepUp\x12*.holdfast.sessions.v1.RequireStepUpRequest\x1a+.holdfast.sessions.v1.RequireStepUpResponse\"5\x82\xd3\xe4\x93\x02/\"-/api/v1/sessions/{session_id}/require-step-upB9Z7github.com/holdfastdb/holdfast/api/pb/sessions;sessionsb\x06proto3"
 
 var (

@@ -25,7 +25,7 @@ type Log struct {
 }
 
 // New returns the audit log API for a connection. Applications use client.Client.Audit instead.
-func New(c *conn.Conn) *Log { return &Log{c, pb.NewAuditClient(c)} }
+func New(c *conn.Conn) *Log { return &Log{c, pb.NewAuditClient(c.Retrying())} }
 
 // Records yields the records that match a filter, newest first. The filter may be nil.
 func (l *Log) Records(ctx context.Context, f *Filter) iter.Seq2[*Record, error] {
@@ -33,17 +33,17 @@ func (l *Log) Records(ctx context.Context, f *Filter) iter.Seq2[*Record, error] 
 		req := &Filter{}
 		proto.Merge(req, f)
 		req.PageToken = token
-		resp, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api.ListRecords, req)
+		resp, err := l.api.ListRecords(ctx, req)
 		return resp.GetRecords(), resp.GetNextPageToken(), err
 	})
 }
 
 // Retention returns how long records are kept, and how full the log is.
 func (l *Log) Retention(ctx context.Context) (*Retention, error) {
-	return conn.Call(ctx, l.c, conn.ReadOnly, l.api.GetRetention, &pb.GetRetentionRequest{})
+	return l.api.GetRetention(ctx, &pb.GetRetentionRequest{})
 }
 
 // SetRetention sets how many days records are kept. It also applies to existing records.
 func (l *Log) SetRetention(ctx context.Context, days uint32) (*Retention, error) {
-	return conn.Call(ctx, l.c, conn.Idempotent, l.api.SetRetention, &pb.SetRetentionRequest{Days: days})
+	return l.api.SetRetention(ctx, &pb.SetRetentionRequest{Days: days})
 }

@@ -23,7 +23,7 @@ type (
 type Keys struct{ api pb.KeysClient }
 
 // New returns the keys API for a connection. Applications use client.Client.Keys instead.
-func New(c *conn.Conn) *Keys { return &Keys{pb.NewKeysClient(c)} }
+func New(c *conn.Conn) *Keys { return &Keys{pb.NewKeysClient(c.Retrying())} }
 
 // Create creates a key and returns it with its secret. If the response is lost, call Rotate to get a new secret.
 func (k *Keys) Create(ctx context.Context, req *CreateRequest) (*Key, error) {

@@ -24,6 +24,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -41,7 +42,7 @@ type call struct {
 }
 
 func (c call) allHeaders() []string {
-	return append([]string{serve.HeaderIdempotency, c.key}, c.headers...)
+	return append([]string{options.HeaderKey, c.key}, c.headers...)
 }
 
 // reply is a response as JSON, or an error.

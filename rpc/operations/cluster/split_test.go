@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // SplitSlots begins a split that does not finish.
@@ -46,7 +46,7 @@ func TestRejectedSplitReportsReason(t *testing.T) {
 }
 
 func TestSplitWithIdempotencyKeyNeedsLastSlot(t *testing.T) {
-	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "k"))
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(options.HeaderKey, "k"))
 	c := newFakeCluster(3, 3)
 
 	s := &service{c}

@@ -81,6 +81,7 @@ func (s *service) setRetention(ctx context.Context, req *pb.SetRetentionRequest)
 
 // write stores audit records in the catalog and returns the id of the last one that was new.
 func write(ctx context.Context, n serve.Node, records ...*pb.AuditRecord) (uint64, error) {
-	resp, err := serve.ExecuteInCatalog[pb.LogWritten](ctx, n, state.TypeID, state.OpWrite, &pb.LogWrite{Records: records})
+	// Every attempt of a request is recorded, even one that another attempt has taken over from.
+	resp, err := serve.ExecuteInCatalog[pb.LogWritten](serve.Detach(ctx), n, state.TypeID, state.OpWrite, &pb.LogWrite{Records: records})
 	return resp.GetLastId(), err
 }

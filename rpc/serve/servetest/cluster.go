@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/catalog/catalogtest"
+	"github.com/holdfastdb/holdfast/internal/fence"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc"
@@ -212,6 +213,7 @@ func (c *Cluster) HandleLeader(topic string, handler func(context.Context, uint3
 }
 
 func (c *Cluster) CallLeader(ctx context.Context, group uint32, topic string, request []byte, _ bool) ([]byte, error) {
+	ctx = serve.Detach(ctx) // the leader is usually another node, which gets only the request
 	f, _ := c.topics.Load(topic)
 	for {
 		if group == serve.CatalogGroup || !c.Shard(group).Leaderless.Load() {
@@ -271,8 +273,12 @@ func (c *Cluster) WatchCatalog(f func()) (stop func()) {
 	}
 }
 
-func (c *Cluster) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
-	return serve.SingleResult(c.changeCatalog(&fsm.Frame{Calls: []fsm.Call{call}}))
+func (c *Cluster) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
+	out, err := c.Do(ctx, serve.CatalogGroup, []fsm.Call{call})
+	if err != nil {
+		return nil, err
+	}
+	return serve.SingleResult(out)
 }
 
 // AwaitCatalogPropagation implements serve.Node. It returns at once, because there is no other node to wait for.
@@ -304,10 +310,18 @@ func (c *Cluster) notify() {
 }
 
 func (c groups) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
-	return c.Propose(ctx, group, &fsm.Frame{Calls: calls})
+	out, err := c.Propose(ctx, group, &fsm.Frame{Calls: calls})
+	if out.Code == fsm.Fenced { // a node's gateway returns the rejection of a frame as an error
+		return fsm.FrameOutcome{}, out.Err()
+	}
+	return out, err
 }
 
 func (c groups) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	fenced := *f
+	fenced.Fence = fsm.Fence(fence.From(ctx))
+	f = &fenced
+
 	if group == serve.CatalogGroup {
 		return c.changeCatalog(f), nil
 	}

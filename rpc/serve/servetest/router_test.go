@@ -7,8 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/metadata"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
@@ -116,12 +114,15 @@ func TestAllShardsVisitsShardsThatSplitOffMeanwhile(t *testing.T) {
 
 func TestIdempotencyKeyIsRecordedInItsCurrentShard(t *testing.T) {
 	withFixture(t, func(t *testing.T, w *fixture) {
-		ctx := metadata.NewIncomingContext(servetest.Context(t), metadata.Pairs(serve.HeaderIdempotency, "key"))
 		w.SplitAt(w.ShardForKey("key").ID, routing.Slot("key"))
 
 		for _, want := range []bool{false, true} {
-			if c, err := serve.CallerOf(ctx, w, &pb.Op{}); err != nil || c.IsRetry != want {
-				t.Errorf("got IsRetry %v, %v; want %v", c.IsRetry, err, want)
+			ctx, err := serve.WithProtocolKey(servetest.Context(t), w.Conn.Table, "key", &pb.Op{})
+			if err != nil {
+				t.Fatal(err)
+			}
+			if got := serve.CallerOf(ctx, w).IsRetry; got != want {
+				t.Errorf("got IsRetry %v, want %v", got, want)
 			}
 			w.PublishTopology()
 		}

@@ -36,10 +36,7 @@ func (s *service) erase(ctx context.Context, p *project.Project, req *pb.EraseAc
 		return nil, serve.Invalidf("mode %.64q: use erase or anonymize", req.Mode)
 	}
 
-	caller, err := serve.CallerOf(ctx, s.env.Node, req)
-	if err != nil {
-		return nil, err
-	}
+	caller := serve.CallerOf(ctx, s.env.Node)
 
 	d := &erasure{service: s, caller: caller, project: p, pending: make([]uint32, len(p.Partitions))}
 	storedAlias, err := d.eraseInAllPartitions(ctx, req.Id, alias)

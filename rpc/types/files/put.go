@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -21,7 +22,7 @@ import (
 // put stores the body of a request as a file.
 func (s *service) put(w http.ResponseWriter, r *http.Request) error {
 	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
-	key := r.Header.Get(serve.HeaderIdempotency)
+	key := r.Header.Get(options.HeaderKey)
 	if err := cmp.Or(err, serve.CheckQuery(r, "name", "owner", "sha256"), serve.CheckIdempotencyKey(key), checkPlainBody(r)); err != nil {
 		return err
 	}

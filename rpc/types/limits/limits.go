@@ -138,10 +138,7 @@ func (l *service) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckRes
 		}
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, req)
-	if err != nil {
-		return nil, err
-	}
+	c := serve.CallerOf(ctx, l.node)
 
 	d, err := decide(ctx, p, c)
 	if err != nil {
@@ -339,10 +336,7 @@ func (l *service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Rese
 		return &pb.ReserveResponse{Check: l.finishCheck(new(responseBuf), p, p.localDecision())}, nil
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, req)
-	if err != nil {
-		return nil, err
-	}
+	c := serve.CallerOf(ctx, l.node)
 
 	d, err := coordinate(ctx, p, ttl, c)
 	if err != nil {

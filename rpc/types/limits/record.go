@@ -30,10 +30,7 @@ func (l *service) Record(ctx context.Context, req *pb.RecordRequest) (*pb.Record
 		return nil, err
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, req)
-	if err != nil {
-		return nil, err
-	}
+	c := serve.CallerOf(ctx, l.node)
 
 	d, err := record(ctx, p, sign, c)
 	if err != nil {

@@ -20,10 +20,7 @@ func (l *service) Reset(ctx context.Context, req *pb.LimitResetRequest) (*pb.Lim
 		return nil, err
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, req)
-	if err != nil {
-		return nil, err
-	}
+	c := serve.CallerOf(ctx, l.node)
 
 	reset := resetMatches
 	if req.ApiKey+req.Resource+req.Ip+req.Region+req.PolicyId == "" && serve.AllHaveLevel(l.node, fsm.RulesLevel) {

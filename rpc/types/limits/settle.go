@@ -28,10 +28,7 @@ func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind,
 		}
 	}
 
-	c, err := serve.CallerOf(ctx, l.node, req)
-	if err != nil {
-		return result, err
-	}
+	c := serve.CallerOf(ctx, l.node)
 
 	var s settlement
 	for i, p := range plans {

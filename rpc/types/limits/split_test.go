@@ -12,6 +12,7 @@ import (
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -123,7 +124,7 @@ func (rig *splitRig) send(via string, op splitOp) error {
 	case "frame":
 		return rig.frame(1, op.methodNumber, op.request, op.response)
 	case "key":
-		ctx = metadata.AppendToOutgoingContext(ctx, serve.HeaderIdempotency, "k")
+		ctx = metadata.AppendToOutgoingContext(ctx, options.HeaderKey, "k")
 	}
 
 	proto.Reset(op.response)

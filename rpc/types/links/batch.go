@@ -30,10 +30,7 @@ func (s *service) createBatch(ctx context.Context, req *pb.CreateBatchRequest) (
 	if err := checkBatchSize(len(req.Links)); err != nil {
 		return nil, err
 	}
-	caller, err := s.callerOf(ctx, req)
-	if err != nil {
-		return nil, err
-	}
+	caller := serve.CallerOf(ctx, s.node)
 
 	// The results must reach the client before its deadline, so no link is started in the last quarter of the time.
 	timeout := serve.RequestTimeout

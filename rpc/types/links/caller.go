@@ -1,7 +1,6 @@
 package links
 
 import (
-	"context"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/hex"
@@ -9,18 +8,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// callerOf is serve.CallerOf for requests that may contain passwords. An idempotency record includes a fast hash of its
-// request, which would let an attacker guess passwords without paying for bcrypt. Each password is therefore replaced by its HMAC. The
-// HMAC key is the idempotency key, which is never stored.
-func (s *service) callerOf(ctx context.Context, req proto.Message) (serve.Caller, error) {
-	key := serve.IdempotencyKey(ctx)
-	if key == "" {
-		return serve.CallerOf(ctx, s.node, req)
-	}
-
+// withoutPasswords returns the form of a request that its idempotency record fingerprints; see serve.Op.WithRedactedFingerprint. Each
+// password is replaced by its HMAC. The HMAC key is the idempotency key, which is never stored.
+func withoutPasswords(req proto.Message, key string) proto.Message {
 	replaceWithHMAC := func(password *string) {
 		if password != nil && *password != "" {
 			mac := hmac.New(sha256.New, []byte(key))
@@ -41,5 +33,5 @@ func (s *service) callerOf(ctx context.Context, req proto.Message) (serve.Caller
 		}
 	}
 
-	return serve.CallerOf(ctx, s.node, req)
+	return req
 }

@@ -18,15 +18,14 @@ import (
 
 // beginAt returns the shards.Request and the address for a change to one link. The address carries the client's permissions,
 // which the shard checks against the link's owner.
-func (s *service) beginAt(ctx context.Context, req proto.Message, domain, code string) (*shards.Request, *pb.Address, error) {
+func (s *service) beginAt(ctx context.Context, domain, code string) (*shards.Request, *pb.Address, error) {
 	a, err := s.domains.AddressFor(access.From(ctx), access.Write, domain, code)
 	if err != nil {
 		return nil, nil, err
 	}
 
 	a.KeepTakenDown = shards.KeepTakenDown(access.From(ctx))
-	seq, err := s.begin(ctx, req)
-	return seq, a, err
+	return s.begin(ctx), a, nil
 }
 
 // change executes a command on the link at an address. It returns once no live node serves a stale copy of the link.
@@ -50,7 +49,7 @@ func (s *service) update(ctx context.Context, req *pb.UpdateRequest) (*pb.Link, 
 		return nil, err
 	}
 
-	seq, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
+	seq, a, err := s.beginAt(ctx, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
@@ -125,7 +124,7 @@ func (s *service) takeDown(ctx context.Context, req *pb.TakeDownRequest) (*pb.Li
 		return nil, err
 	}
 
-	seq, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
+	seq, a, err := s.beginAt(ctx, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
@@ -142,7 +141,7 @@ func (s *service) planDelete(req *pb.DeleteRequest, w serve.RequestIdentity) (se
 }
 
 func (s *service) remove(ctx context.Context, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-	seq, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
+	seq, a, err := s.beginAt(ctx, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}

@@ -15,7 +15,7 @@ import (
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -45,7 +45,7 @@ func mustCreate(t *testing.T, client pb.LinksClient, req *pb.CreateRequest) *pb.
 
 // withIdempotencyKey returns a context whose requests carry the given idempotency key.
 func withIdempotencyKey(ctx context.Context, key string) context.Context {
-	return metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
+	return metadata.NewIncomingContext(ctx, metadata.Pairs(options.HeaderKey, key))
 }
 
 func totalLinks(t *testing.T, client pb.LinksClient) int {

@@ -134,12 +134,15 @@ func open(env serve.Env) (*serve.Service, error) {
 	return &serve.Service{
 		Caps: []serve.Cap{s.domains.Cap()},
 		Ops: append(append(s.domains.Ops(s.warnAboutBlockedLinks), stats.Ops(s.node, s.domains, s.clicks)...),
-			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, serve.Traffic, s.create), frameCreate, s.planCreate), s.createNames),
+			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, serve.Traffic, s.create), frameCreate, s.planCreate), s.createNames).
+				WithRedactedFingerprint(withoutPasswords),
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, serve.Traffic, s.resolve), frameResolve, s.planResolve).Filtered(),
-			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, serve.DataChange, s.planUpdate), s.updateNames).Filtered(),
+			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, serve.DataChange, s.planUpdate), s.updateNames).Filtered().
+				WithRedactedFingerprint(withoutPasswords),
 			serve.Planned("Delete", frameDelete, serve.Write, serve.DataChange, s.planDelete).Filtered(),
 			serve.Handled("TakeDown", frameTakeDown, serve.Admin, serve.ConfigChange, s.takeDown).WithAuditDiff(pb.Links_Resolve_FullMethodName),
-			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, serve.Traffic, s.createBatch), s.batchNames),
+			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, serve.Traffic, s.createBatch), s.batchNames).ReplaysCommands().
+				WithRedactedFingerprint(withoutPasswords),
 			serve.OnAll(serve.Handled("CheckBatch", 0, serve.Write, serve.Traffic, s.checkBatch), s.batchNames),
 			serve.OnAll(serve.Handled("Summarize", 0, serve.Read, serve.DataRead, s.summarize), searchNames).Filtered(),
 			serve.Handled("QRCode", 0, serve.Read, serve.Traffic, s.qrCode).Filtered(),
@@ -154,10 +157,9 @@ func open(env serve.Env) (*serve.Service, error) {
 	}, nil
 }
 
-// begin returns the shards.Request through which req sends its commands.
-func (s *service) begin(ctx context.Context, req proto.Message) (*shards.Request, error) {
-	c, err := s.callerOf(ctx, req)
-	return shards.Begin(s.node, c), err
+// begin returns the shards.Request through which the request in ctx sends its commands.
+func (s *service) begin(ctx context.Context) *shards.Request {
+	return shards.Begin(s.node, serve.CallerOf(ctx, s.node))
 }
 
 // handlerStep returns a step that adds no call to the SDK frame and leaves all the work to f.

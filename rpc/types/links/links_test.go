@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -126,7 +127,7 @@ func TestLinksWithoutAliasGetRandomCode(t *testing.T) {
 	}
 
 	key := func(name string) context.Context {
-		return metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, name))
+		return metadata.NewIncomingContext(t.Context(), metadata.Pairs(options.HeaderKey, name))
 	}
 
 	first, err := client.Create(key("one"), &pb.CreateRequest{LongUrl: longURL})
@@ -147,7 +148,7 @@ func TestIdempotencyKeyExpiresAfterOneDay(t *testing.T) {
 		c, client := start(t)
 		defer c.Close()
 
-		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "one"))
+		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(options.HeaderKey, "one"))
 		other := &pb.CreateRequest{LongUrl: "https://example.org/"}
 		if _, err := client.Create(ctx, &pb.CreateRequest{LongUrl: longURL}); err != nil {
 			t.Fatal(err)

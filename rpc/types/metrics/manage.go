@@ -44,10 +44,7 @@ func (s *service) deleteMetric(ctx context.Context, req *pb.MetricRequest) (*pb.
 	}
 
 	// Deduplicate the command, so that a retry does not delete samples that arrived after the first attempt.
-	caller, err := serve.CallerOf(ctx, s.node, req)
-	if err != nil {
-		return nil, err
-	}
+	caller := serve.CallerOf(ctx, s.node)
 
 	ref := &state.Ref{Partition: d.Partition(req.Metric)}
 	shard, err := serve.ShardAt(s.node, pages.SlotOf(ref.Partition))

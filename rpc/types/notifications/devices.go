@@ -34,10 +34,7 @@ func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accept
 		return nil, err
 	}
 
-	request, err := shards.Begin(ctx, s.node, req)
-	if err != nil {
-		return nil, err
-	}
+	request := shards.Begin(ctx, s.node)
 
 	device.Claim = request.Caller.ID | 1 // must be nonzero, because 0 means that an address has no owner
 	staged, err := shards.Next[state.Staged](ctx, request, machine.OpStageDevice, &state.StageDevice{User: req.UserId, Device: device})
@@ -148,10 +145,7 @@ func (s *service) deleteDevice(ctx context.Context, req *pb.PushDeviceRequest) (
 		return nil, err
 	}
 
-	request, err := shards.Begin(ctx, s.node, req)
-	if err != nil {
-		return nil, err
-	}
+	request := shards.Begin(ctx, s.node)
 
 	dropped, err := shards.Next[state.Dropped](ctx, request, machine.OpDropDevice, &state.DeviceRef{User: req.UserId, Id: req.DeviceId})
 	if err != nil {

@@ -76,10 +76,7 @@ func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.Ma
 		return nil, c.Err
 	}
 
-	request, err := shards.Begin(ctx, s.node, req)
-	if err != nil {
-		return nil, err
-	}
+	request := shards.Begin(ctx, s.node)
 	if req.All {
 		command.UpTo = math.MaxUint64
 	}

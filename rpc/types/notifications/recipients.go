@@ -127,10 +127,7 @@ func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Acce
 		return nil, err
 	}
 
-	request, err := shards.Begin(ctx, s.node, req)
-	if err != nil {
-		return nil, err
-	}
+	request := shards.Begin(ctx, s.node)
 
 	ref := &state.UserRef{User: req.UserId}
 	erased, err := shards.Next[state.Dropped](ctx, request, machine.OpErase, ref)

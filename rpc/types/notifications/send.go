@@ -128,18 +128,8 @@ func (s *service) createJob(ctx context.Context, req jobRequest, a *audience) (*
 // no separate record is needed.
 func (s *service) assignJobID(ctx context.Context, req jobRequest, j *state.Job) (request *shards.Request, err error) {
 	key := serve.IdempotencyKey(ctx)
-	if key != "" {
-		request = &shards.Request{Node: s.node, Caller: serve.NonIdempotentCaller(s.node)}
-		err = serve.CheckRequestIdempotencyKey(ctx)
-	} else {
-		request, err = shards.Begin(ctx, s.node, req)
-	}
-
-	if err != nil {
-		return nil, err
-	}
-
-	if key != "" || request.Caller.Idempotent {
+	request = shards.Begin(ctx, s.node)
+	if request.Caller.Idempotent {
 		text, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
 		if err != nil {
 			return nil, serve.Invalidf("the request cannot be encoded: %v", err)

@@ -45,10 +45,7 @@ func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template
 		return nil, err
 	}
 
-	request, err := shards.Begin(ctx, s.node, t)
-	if err != nil {
-		return nil, err
-	}
+	request := shards.Begin(ctx, s.node)
 
 	t = withDefaults(t)
 	stored, err := shards.Next[pb.Template](ctx, request, machine.OpPutTemplate, &state.PutTemplate{Template: t})

@@ -62,7 +62,7 @@ func (e *Engine) getTask(ctx context.Context, req *pb.TaskRequest) (*pb.Task, er
 		return nil, err
 	}
 
-	resp, err := serve.Run(ctx, e.node, req, s, queues.TypeID)
+	resp, err := serve.Run(ctx, e.node, s, queues.TypeID)
 	t, _ := resp.(*pb.Task)
 	return t, err
 }

@@ -77,10 +77,7 @@ func (e *Engine) call(ctx context.Context, c serve.Caller, number uint64, slot u
 // doForClient executes a client request that consists of a single command, on the shard that owns queue. If the client sent an idempotency
 // key, a retry returns the original result.
 func (e *Engine) doForClient(ctx context.Context, request proto.Message, queue string, op uint8, req, resp proto.Message) error {
-	c, err := serve.CallerOf(ctx, e.node, request)
-	if err != nil {
-		return err
-	}
+	c := serve.CallerOf(ctx, e.node)
 	return e.call(ctx, c, 1, routing.Slot(queue), op, req, resp)
 }
 

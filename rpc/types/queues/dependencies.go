@@ -160,7 +160,7 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.RequestIdentity, reques
 		}
 
 		marked.FastPath = finish
-		return serve.Run(ctx, e.node, request, marked, queues.TypeID)
+		return serve.Run(ctx, e.node, marked, queues.TypeID)
 	}
 
 	return s

@@ -141,10 +141,7 @@ func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) 
 		return nil, err
 	}
 
-	c, err := serve.CallerOf(ctx, e.node, req)
-	if err != nil {
-		return nil, err
-	}
+	c := serve.CallerOf(ctx, e.node)
 
 	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(req.Queue), b.tasks), c.IsRetry); err != nil {
 		return nil, err

@@ -100,10 +100,7 @@ func (e *Engine) Lease(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseResp
 }
 
 func (e *Engine) lease(ctx context.Context, req *pb.LeaseRequest, params *leaseParams) (*pb.LeaseResponse, error) {
-	caller, err := serve.CallerOf(ctx, e.node, req)
-	if err != nil {
-		return nil, err
-	}
+	caller := serve.CallerOf(ctx, e.node)
 	return e.leaseAs(ctx, caller, params)
 }
 

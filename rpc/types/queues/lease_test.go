@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
@@ -189,17 +190,17 @@ func TestIdempotentLeaseRetryReturnsSameTasks(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		req := &pb.LeaseRequest{Queues: []string{n.queueInOtherShard(), "q"}, Max: new(uint32(5)), WaitSeconds: 10}
 		n.mustEnqueue("q", `{"delay":1}`)
-		first := n.lease(req, serve.HeaderIdempotency, "a")
+		first := n.lease(req, options.HeaderKey, "a")
 		n.mustEnqueue("q", "")
 		n.mustEnqueue(n.queueInOtherShard(), "")
 		time.Sleep(10 * time.Second)
 
-		again := n.lease(req, serve.HeaderIdempotency, "a")
+		again := n.lease(req, options.HeaderKey, "a")
 		wantEqual(t, "tasks", len(again), 1)
 		wantEqual(t, "token", again[0].LeaseToken, first[0].LeaseToken)
 		wantEqual(t, "time left", again[0].LeaseSeconds, 20)
 		time.Sleep(time.Minute)
-		wantEqual(t, "tasks after the end of the lease", len(n.lease(req, serve.HeaderIdempotency, "a")), 0)
+		wantEqual(t, "tasks after the end of the lease", len(n.lease(req, options.HeaderKey, "a")), 0)
 	})
 }
 
@@ -233,7 +234,7 @@ func TestRatePolicyTakesOneTokenForEachTask(t *testing.T) {
 			n.wantLeased()
 			n.report(200, "complete", n.wantLeased(n.mustEnqueue("q", ""))[0])
 			n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{},{}]}`)
-			wantEqual(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, serve.HeaderIdempotency, "a")), 2)
+			wantEqual(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, options.HeaderKey, "a")), 2)
 			n.wantLeased()
 			time.Sleep(time.Second)
 			wantEqual(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", WaitSeconds: 60})), 1)

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
@@ -49,7 +50,7 @@ func TestBatchIsEnqueuedOnceAcrossSplit(t *testing.T) {
 	withSplitAtEachStep(t, func(t *testing.T, n testNode, _ string) {
 		var responses [2]string
 		for i := range responses {
-			responses[i] = fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{}`+strings.Repeat(",{}", chunkTasks)+`]}`, serve.HeaderIdempotency, "a"))
+			responses[i] = fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{}`+strings.Repeat(",{}", chunkTasks)+`]}`, options.HeaderKey, "a"))
 		}
 		wantEqual(t, "the retry has the same response", responses[1] == responses[0], true)
 		wantEqual(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(1000))})), chunkTasks+1)
@@ -61,12 +62,12 @@ func TestRepeatedLeaseReturnsItsTasksAcrossSplit(t *testing.T) {
 		n.limitTo3PerMinute("token_bucket")
 		n.mustEnqueue("q", `{"payload":7}`)
 		req := &pb.LeaseRequest{Queues: []string{neighbor, "q"}, Max: new(uint32(5))}
-		first := n.lease(req, serve.HeaderIdempotency, "q") // the idempotency key "q" moves to the new shard with the queue
+		first := n.lease(req, options.HeaderKey, "q") // the idempotency key "q" moves to the new shard with the queue
 		wantEqual(t, "tasks", len(first), 1)
 		wantEqual(t, "payload", string(first[0].Payload), "7")
 		n.mustEnqueue("q", "")
 		n.mustEnqueue(neighbor, "")
-		wantEqual(t, "tasks of the retry", fmt.Sprint(n.lease(req, serve.HeaderIdempotency, "q")), fmt.Sprint(first))
+		wantEqual(t, "tasks of the retry", fmt.Sprint(n.lease(req, options.HeaderKey, "q")), fmt.Sprint(first))
 		n.report(200, "extend", first[0])
 		n.report(200, "complete", first[0])
 		wantEqual(t, "other tasks", len(n.lease(req)), 2)

@@ -65,7 +65,7 @@ func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
 			return nil, err
 		}
 
-		m, err := serve.Run(ctx, e.node, req, s, queues.TypeID)
+		m, err := serve.Run(ctx, e.node, s, queues.TypeID)
 		r, _ := m.(PR)
 		return r, err
 	})

@@ -45,10 +45,7 @@ func (s *service) SetAttributes(ctx context.Context, req *pb.SetAttributesReques
 		return nil, err
 	}
 
-	caller, err := serve.CallerOf(ctx, s.node, req) // after validation, so that a rejected request does not consume its idempotency key
-	if err != nil {
-		return nil, err
-	}
+	caller := serve.CallerOf(ctx, s.node)
 
 	k, err := s.authorizeWrite(ctx, keyOf(id), caller.Idempotent)
 	if err != nil {

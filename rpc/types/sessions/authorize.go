@@ -86,7 +86,7 @@ func (s *service) planWrite(req proto.Message, who serve.RequestIdentity, k sess
 		if who.Frame != nil {
 			ctx = serve.WithIdentity(ctx, who)
 		}
-		return serve.Run(ctx, s.node, req, plan(k), sessions.TypeID)
+		return serve.Run(ctx, s.node, plan(k), sessions.TypeID)
 	}
 
 	return step

@@ -172,7 +172,7 @@ func (s *service) planExchange(req proto.Message, who serve.RequestIdentity, tok
 			ctx = serve.WithIdentity(ctx, who)
 		}
 
-		return serve.Run(ctx, s.node, req, plan(token.Session, newProfile), sessions.TypeID)
+		return serve.Run(ctx, s.node, plan(token.Session, newProfile), sessions.TypeID)
 	}}
 }
 

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/structpb"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
@@ -203,7 +204,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 
 	s := c.ShardForKey("alice")
 	key := func(name string) context.Context {
-		return metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, name))
+		return metadata.NewIncomingContext(t.Context(), metadata.Pairs(options.HeaderKey, name))
 	}
 
 	login := &pb.CreateSessionRequest{UserId: "alice", RememberMe: true}
@@ -251,7 +252,7 @@ func TestRejectedRequestDoesNotConsumeIdempotencyKey(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "one"))
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(options.HeaderKey, "one"))
 	id := c.login("alice").SessionId
 	for name, req := range map[string]*pb.SetAttributesRequest{
 		"no id": {Set: structOf(structpb.NewBoolValue(true))}, "no change": {SessionId: id}, "no value": {SessionId: id, Set: structOf(nil)},

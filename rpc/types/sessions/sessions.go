@@ -161,7 +161,7 @@ func run[M proto.Message](ctx context.Context, s *service, req proto.Message, st
 		return none, err
 	}
 
-	m, err := serve.Run(ctx, s.node, req, step, sessions.TypeID)
+	m, err := serve.Run(ctx, s.node, step, sessions.TypeID)
 	if err != nil {
 		return none, err
 	}

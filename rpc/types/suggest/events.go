@@ -1,7 +1,6 @@
 package suggest
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -45,7 +44,7 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 	if holder != "" {
 		limit = maxTicketEvents
 	}
-	if err := cmp.Or(serve.CheckRequestIdempotencyKey(ctx), admit(ctx, req, "events", len(req.Events), limit)); err != nil {
+	if err := admit(ctx, req, "events", len(req.Events), limit); err != nil {
 		return nil, err
 	}
 

@@ -51,12 +51,7 @@ func (s *service) deleteIndex(ctx context.Context, req *pb.SuggestIndexRequest) 
 }
 
 func (s *service) putRule(ctx context.Context, x index.Index, req *pb.SuggestRule) (*pb.SuggestRule, error) {
-	caller, err := serve.CallerOf(ctx, s.env.Node, req)
-	if err != nil {
-		return nil, err
-	}
-
-	if err := s.indexes.PutRule(ctx, caller, req); err != nil {
+	if err := s.indexes.PutRule(ctx, req); err != nil {
 		return nil, err
 	}
 
@@ -68,12 +63,7 @@ func (s *service) putRule(ctx context.Context, x index.Index, req *pb.SuggestRul
 }
 
 func (s *service) deleteRule(ctx context.Context, x index.Index, req *pb.SuggestRuleRequest) (*pb.SuggestDone, error) {
-	caller, err := serve.CallerOf(ctx, s.env.Node, req)
-	if err != nil {
-		return nil, err
-	}
-
-	if err := s.indexes.DeleteRule(ctx, caller, req); err != nil {
+	if err := s.indexes.DeleteRule(ctx, req); err != nil {
 		return nil, err
 	}
 

@@ -143,10 +143,7 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, req *pb.Suggest
 	}
 	defer done()
 
-	caller, err := serve.CallerOf(ctx, s.env.Node, req)
-	if err != nil {
-		return nil, err
-	}
+	caller := serve.CallerOf(ctx, s.env.Node)
 	return resp, eachPartition(func(i int) error { return s.store(ctx, caller.ForItem(s.env.Node, i), x.Partition(i), lists[i]) })
 }
 
@@ -192,12 +189,8 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, req *pb.Dele
 		lists[i] = append(lists[i], ref)
 	}
 
-	caller, err := serve.CallerOf(ctx, s.env.Node, req)
-	if err != nil {
-		return nil, err
-	}
-
-	err = eachPartition(func(i int) error {
+	caller := serve.CallerOf(ctx, s.env.Node)
+	err := eachPartition(func(i int) error {
 		partCaller := caller.ForItem(s.env.Node, i)
 		for n, part := range splitIntoCommands(lists[i]) {
 			command := &state.Delete{Partition: x.Partition(i), Phrases: part}

@@ -45,7 +45,7 @@ var Type = serve.Type{
 		{Pattern: completeRoute, Ticket: true, TicketOptional: true},
 		{Pattern: openSearchRoute, Ticket: true, TicketOptional: true},
 		{Pattern: descriptionRoute, Ticket: true, TicketOptional: true},
-		{Pattern: eventsRoute, Ticket: true, HandlesIdempotency: true},
+		{Pattern: eventsRoute, Ticket: true},
 	},
 	Settings: []serve.AnySettingKind{index.Settings, index.RuleSettings, keySettings},
 	Options:  func() serve.Options { return new(Options) },

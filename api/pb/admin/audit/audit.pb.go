@@ -899,7 +899,7 @@ var File_holdfast_audit_v1_audit_proto protoreflect.FileDescriptor
 
 const file_holdfast_audit_v1_audit_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/audit/v1/audit.proto\x12\x11holdfast.audit.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xe9\x03\n" +
+	"\x1dholdfast/audit/v1/audit.proto\x12\x11holdfast.audit.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xe9\x03\n" +
 	"\vAuditRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
@@ -974,10 +974,10 @@ const file_holdfast_audit_v1_audit_proto_rawDesc = "" +
 	"\arecords\x18\x01 \x03(\v2\x1e.holdfast.audit.v1.AuditRecordR\arecords\"%\n" +
 	"\n" +
 	"LogWritten\x12\x17\n" +
-	"\alast_id\x18\x01 \x01(\x04R\x06lastId2\xed\x02\n" +
-	"\x05Audit\x12s\n" +
-	"\vListRecords\x12%.holdfast.audit.v1.ListRecordsRequest\x1a&.holdfast.audit.v1.ListRecordsResponse\"\x15\x82\xd3\xe4\x93\x02\x0f\x12\r/api/v1/audit\x12u\n" +
-	"\fGetRetention\x12&.holdfast.audit.v1.GetRetentionRequest\x1a\x1c.holdfast.audit.v1.Retention\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/audit/retention\x12x\n" +
+	"\alast_id\x18\x01 \x01(\x04R\x06lastId2\xfb\x02\n" +
+	"\x05Audit\x12z\n" +
+	"\vListRecords\x12%.holdfast.audit.v1.ListRecordsRequest\x1a&.holdfast.audit.v1.ListRecordsResponse\"\x1c\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x0f\x12\r/api/v1/audit\x90\x02\x01\x12|\n" +
+	"\fGetRetention\x12&.holdfast.audit.v1.GetRetentionRequest\x1a\x1c.holdfast.audit.v1.Retention\"&\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/audit/retention\x90\x02\x01\x12x\n" +
 	"\fSetRetention\x12&.holdfast.audit.v1.SetRetentionRequest\x1a\x1c.holdfast.audit.v1.Retention\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\x1a\x17/api/v1/audit/retentionB9Z7github.com/holdfastdb/holdfast/api/pb/admin/audit;auditb\x06proto3"
 
 var (

@@ -350,9 +350,9 @@ const file_holdfast_backup_v1_backup_proto_rawDesc = "" +
 	"\tlast_slot\x18\x03 \x01(\rR\blastSlot\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x05 \x01(\x04R\x04term\x12\x12\n" +
-	"\x04time\x18\x06 \x01(\x03R\x04time2X\n" +
-	"\aBackups\x12M\n" +
-	"\x06Backup\x12!.holdfast.backup.v1.BackupRequest\x1a\x1e.holdfast.backup.v1.BackupPart0\x01B;Z9github.com/holdfastdb/holdfast/api/pb/admin/backup;backupb\x06proto3"
+	"\x04time\x18\x06 \x01(\x03R\x04time2]\n" +
+	"\aBackups\x12R\n" +
+	"\x06Backup\x12!.holdfast.backup.v1.BackupRequest\x1a\x1e.holdfast.backup.v1.BackupPart\"\x03\x90\x02\x010\x01B;Z9github.com/holdfastdb/holdfast/api/pb/admin/backup;backupb\x06proto3"
 
 var (
 	file_holdfast_backup_v1_backup_proto_rawDescOnce sync.Once

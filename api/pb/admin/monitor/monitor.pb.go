@@ -919,11 +919,11 @@ const file_holdfast_monitor_v1_monitor_proto_rawDesc = "" +
 	"\aseconds\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\aseconds\"H\n" +
 	"\x0fProfileResponse\x12!\n" +
 	"\fcontent_type\x18\x01 \x01(\tR\vcontentType\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data2\x96\x03\n" +
-	"\aMonitor\x12\x87\x01\n" +
-	"\fQueryMetrics\x12(.holdfast.monitor.v1.QueryMetricsRequest\x1a).holdfast.monitor.v1.QueryMetricsResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/cluster/metrics\x12y\n" +
-	"\aInspect\x12#.holdfast.monitor.v1.InspectRequest\x1a$.holdfast.monitor.v1.InspectResponse\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/cluster/diagnostics\x12\x85\x01\n" +
-	"\aProfile\x12#.holdfast.monitor.v1.ProfileRequest\x1a$.holdfast.monitor.v1.ProfileResponse\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/nodes/{node}/profileB=Z;github.com/holdfastdb/holdfast/api/pb/admin/monitor;monitorb\x06proto3"
+	"\x04data\x18\x02 \x01(\fR\x04data2\x9f\x03\n" +
+	"\aMonitor\x12\x8a\x01\n" +
+	"\fQueryMetrics\x12(.holdfast.monitor.v1.QueryMetricsRequest\x1a).holdfast.monitor.v1.QueryMetricsResponse\"%\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/cluster/metrics\x90\x02\x01\x12|\n" +
+	"\aInspect\x12#.holdfast.monitor.v1.InspectRequest\x1a$.holdfast.monitor.v1.InspectResponse\"&\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/cluster/diagnostics\x90\x02\x01\x12\x88\x01\n" +
+	"\aProfile\x12#.holdfast.monitor.v1.ProfileRequest\x1a$.holdfast.monitor.v1.ProfileResponse\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/nodes/{node}/profile\x90\x02\x01B=Z;github.com/holdfastdb/holdfast/api/pb/admin/monitor;monitorb\x06proto3"
 
 var (
 	file_holdfast_monitor_v1_monitor_proto_rawDescOnce sync.Once

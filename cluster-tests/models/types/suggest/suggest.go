@@ -169,13 +169,11 @@ func (l *load) importGroup(proc *models.Process) error {
 }
 
 // send calls a gRPC method with the SDK's retry logic, and reports whether the response has a warning trailer.
-func send[Q, R any](ctx context.Context, proc *models.Process, effect conn.RetryPolicy, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), req Q) (hasWarning bool, _ error) {
+func send[Q, R any](ctx context.Context, proc *models.Process, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), req Q, options ...grpc.CallOption) (hasWarning bool, _ error) {
 	c := proc.Client.Conn().(*conn.Conn)
-	return conn.Call(ctx, c, effect, func(ctx context.Context, req Q, options ...grpc.CallOption) (bool, error) {
-		var trailer metadata.MD
-		_, err := method(pb.NewSuggestClient(c), ctx, req, append(slices.Clip(options), grpc.Trailer(&trailer))...)
-		return len(trailer.Get(warning.Trailer)) > 0, err
-	}, req)
+	var trailer metadata.MD
+	_, err := method(pb.NewSuggestClient(c.Retrying()), ctx, req, append(slices.Clip(options), grpc.Trailer(&trailer))...)
+	return len(trailer.Get(warning.Trailer)) > 0, err
 }
 
 // remove bans or deletes phrase i of a group, and records when results must stop including it.
@@ -193,9 +191,9 @@ func (l *load) remove(proc *models.Process, group, i int) error {
 	var hasWarning bool
 	err := proc.Do(opInput{what, p.text}, func(ctx context.Context) (_ any, err error) {
 		if what == "ban" {
-			hasWarning, err = send(ctx, proc, conn.Deduplicated, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
+			hasWarning, err = send(ctx, proc, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
 		} else {
-			hasWarning, err = send(ctx, proc, conn.Deduplicated, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}})
+			hasWarning, err = send(ctx, proc, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}})
 		}
 		return hasWarning, err
 	})
@@ -220,8 +218,7 @@ func (l *load) reportSearch(proc *models.Process) error {
 	event := &sdk.Event{Type: sdk.Searched, Text: reportedPhrase, User: fmt.Sprint("user", proc.Rand.IntN(5))}
 	key := rand.Text()
 	report := func(ctx context.Context) (any, error) {
-		ctx = conn.WithHeader(ctx, "idempotency-key", key) // conn.Deduplicated would generate a new key for each call
-		return send(ctx, proc, conn.ReplaySafe, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}})
+		return send(ctx, proc, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}}, conn.WithKey(key))
 	}
 	if err := proc.Do(opInput{"report", reportedPhrase}, report); err != nil {
 		return err

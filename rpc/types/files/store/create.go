@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	records "github.com/holdfastdb/holdfast/fsm/blobs"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
@@ -27,7 +28,7 @@ func CheckReplaces(h http.Header) error {
 	if replaces == "" {
 		return nil
 	}
-	if h.Get(serve.HeaderIdempotency) == "" {
+	if h.Get(options.HeaderKey) == "" {
 		return serve.Invalidf("%s needs an idempotency key", pb.HeaderReplaces)
 	}
 

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/exp/slog"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -85,7 +86,7 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	key := r.Header.Get(serve.HeaderIdempotency)
+	key := r.Header.Get(options.HeaderKey)
 	if err := cmp.Or(serve.CheckQuery(r, "owner"), serve.CheckIdempotencyKey(key), checkMetadata(r.Header.Get("Upload-Metadata"))); err != nil {
 		return err
 	}

@@ -33,8 +33,6 @@ const (
 	chunkBytes = 192 << 10
 	// parallelChunks limits the chunks in flight. It is small so that other commands do not queue behind a whole upload.
 	parallelChunks = 3
-	// killKeyTimeout is how long a request to kill a flag waits for the shard that stores its idempotency key.
-	killKeyTimeout = 500 * time.Millisecond
 	// maxRetryDelay is the maximum random delay between two attempts of a write that conflicts with other writes.
 	maxRetryDelay = 10 * time.Millisecond
 )
@@ -94,10 +92,9 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 		return nil, err
 	}
 
-	caller, err := s.callerOf(ctx, w.request)
-	if err != nil {
-		return nil, err
-	}
+	// The state machine keeps a receipt for each request ID, which serves as the idempotency record.
+	caller := serve.CallerOf(ctx, s.node)
+	serve.MarkDeduplicated(ctx)
 
 	a := &writeAttempts{Store: s, write: w}
 	if caller.Idempotent {
@@ -141,24 +138,6 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 	rows, done := s.view()
 	defer done()
 	return respond(rows, w, receipt)
-}
-
-// callerOf identifies a request for deduplication, using serve.CallerOf. A kill proceeds even if the shard of its idempotency
-// key is unavailable: that shard only detects the reuse of a key for a different request, and the catalog's idempotency record
-// still deduplicates the kill.
-func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Caller, error) {
-	if req, ok := request.(*pb.KillRequest); !ok || req.Lift {
-		return serve.CallerOf(ctx, s.node, request)
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, killKeyTimeout)
-	defer cancel()
-
-	caller, err := serve.CallerOf(ctx, s.node, request)
-	if k := serve.KindOf(err); k.Retryable || k == serve.OutcomeUnknown {
-		return serve.Caller{ID: xxh3.HashString128(serve.IdempotencyKey(ctx)).Lo, Idempotent: true}, nil
-	}
-	return caller, err
 }
 
 // writeAttempts is the state of one write across its attempts. Only the goroutine that handles the request uses it.

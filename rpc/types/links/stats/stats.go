@@ -103,10 +103,7 @@ func (s *service) deleteStats(ctx context.Context, req *pb.DeleteStatsRequest) (
 		return nil, err
 	}
 
-	caller, err := serve.CallerOf(ctx, s.node, req)
-	if err != nil {
-		return nil, err
-	}
+	caller := serve.CallerOf(ctx, s.node)
 
 	a := &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: links.RefOf(l)}
 	a.Owners = shards.OwnerPatterns(access.From(ctx), access.Write)

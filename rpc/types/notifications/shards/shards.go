@@ -48,10 +48,9 @@ type Request struct {
 	sent   uint64 // the number of commands proposed so far
 }
 
-// Begin returns the Request for a client's request message.
-func Begin(ctx context.Context, n serve.Node, req proto.Message) (*Request, error) {
-	caller, err := serve.CallerOf(ctx, n, req)
-	return &Request{Node: n, Caller: caller}, err
+// Begin returns the Request for the client's request in ctx.
+func Begin(ctx context.Context, n serve.Node) *Request {
+	return &Request{Node: n, Caller: serve.CallerOf(ctx, n)}
 }
 
 // Next executes the request's next command. A request can have up to fsm.MaxWindow commands.

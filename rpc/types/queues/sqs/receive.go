@@ -9,8 +9,6 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"google.golang.org/grpc/metadata"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
@@ -87,14 +85,20 @@ func (c *call) lease(ctx context.Context, queue string, req *receiveRequest, s *
 		return nil, err
 	}
 
-	if req.AttemptID != "" { // the same attempt id with different parameters is treated as a new attempt
-		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, req.AttemptID, maxMessages, visibility, wait))
-		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
+	lease := &pb.LeaseRequest{
+		Queue: queue, WorkerId: worker, Max: new(uint32(maxMessages)), LeaseSeconds: new(float64(max(visibility, 1))), WaitSeconds: float64(wait),
 	}
 
-	leased, err := c.engine.Receive(ctx, &pb.LeaseRequest{
-		Queue: queue, WorkerId: worker, Max: new(uint32(maxMessages)), LeaseSeconds: new(float64(max(visibility, 1))), WaitSeconds: float64(wait),
-	})
+	if req.AttemptID != "" { // the same attempt id with different parameters is treated as a new attempt
+		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, req.AttemptID, maxMessages, visibility, wait))
+
+		var err error
+		if ctx, err = serve.WithProtocolKey(ctx, c.local.Table, key, lease); err != nil {
+			return nil, err
+		}
+	}
+
+	leased, err := c.engine.Receive(ctx, lease)
 	if err != nil || visibility > 0 {
 		return leased.GetTasks(), err
 	}

@@ -115,7 +115,7 @@ func (s *Set) RulesOf(name string) []serve.Setting[*pb.SuggestRule] {
 }
 
 // PutRule creates or replaces a rule. The rule's index must exist.
-func (s *Set) PutRule(ctx context.Context, c serve.Caller, req *pb.SuggestRule) error {
+func (s *Set) PutRule(ctx context.Context, req *pb.SuggestRule) error {
 	if err := checkRule(req); err != nil {
 		return err
 	}
@@ -149,7 +149,9 @@ func (s *Set) PutRule(ctx context.Context, c serve.Caller, req *pb.SuggestRule) 
 	if req.Until != nil && req.Until.AsTime().Before(time.Now()) {
 		serve.Warnf(ctx, "until has passed, so the rule has no effect")
 	}
-	return s.rules.PutOnce(ctx, c, key, req)
+
+	_, err := s.rules.Put(ctx, key, req, serve.AnyRevision)
+	return err
 }
 
 // GetRule implements the method of the service.
@@ -171,12 +173,12 @@ func errNoRule(req *pb.SuggestRuleRequest) error {
 }
 
 // DeleteRule deletes a rule.
-func (s *Set) DeleteRule(ctx context.Context, c serve.Caller, req *pb.SuggestRuleRequest) error {
+func (s *Set) DeleteRule(ctx context.Context, req *pb.SuggestRuleRequest) error {
 	if err := cmp.Or(CheckName(req.Index), check.Name("name", req.Name, maxName)); err != nil {
 		return err
 	}
 
-	err := s.rules.DeleteOnce(ctx, c, req.Index+" "+req.Name)
+	err := s.rules.Delete(ctx, req.Index+" "+req.Name)
 	if serve.CodeOf(err) == fsm.NotFound {
 		return errNoRule(req)
 	}
