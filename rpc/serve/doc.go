@@ -56,9 +56,9 @@
 //  3. To take over, an attempt raises a fence in every group (see fsm.Fence). All commands of an attempt carry its fencing token,
 //     however they are sent, so earlier attempts can no longer have an effect. It then runs the handler and stores the response.
 //
-// An operation that is declared with [Op.ReplaysCommands] skips the stored response and the takeover whenever its handler has used a
-// Caller, because the records of its commands serve both purposes. The fencing token does not follow Node.CallLeader to
-// another node.
+// An operation that is declared with [Op.ReplaysCommands] skips the takeover whenever its handler has used a
+// Caller, because the records of its commands already stop a delayed attempt. The fencing token does not follow
+// Node.CallLeader to another node.
 //
 // Each gRPC method declares in its .proto file whether it is a read, or a write that cannot honor a key; see package options.
 //

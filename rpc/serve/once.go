@@ -28,7 +28,7 @@ const (
 	slotBegun = 1
 	// slotFirstResponse holds the response of the first attempt, or nothing if a retry has claimed the slot first.
 	slotFirstResponse = 2
-	// slotLaterResponse holds the response of an attempt that has taken over.
+	// slotLaterResponse holds the response of an attempt that has taken over, or that has replayed its commands.
 	slotLaterResponse = 3
 )
 
@@ -70,7 +70,7 @@ func (o *operation) callOnce(ctx context.Context, req proto.Message) (proto.Mess
 
 	// The handler can run twice, and may modify its request.
 	handle := func(ctx context.Context) (proto.Message, error) { return o.executeWithHook(ctx, proto.Clone(req)) }
-	return r.execute(ctx, o.Number != 0 || o.replaysCommands, handle)
+	return r.execute(ctx, o.replay, handle)
 }
 
 // Once runs handle so that it takes effect once for the idempotency key in ctx, as the dispatcher does for gRPC methods. It is for
@@ -86,7 +86,7 @@ func Once[R any, P messageOf[R]](ctx context.Context, t *Table, req proto.Messag
 		return nil, err
 	}
 
-	resp, err := r.execute(ctx, false, func(ctx context.Context) (proto.Message, error) { return handle(ctx) })
+	resp, err := r.execute(ctx, replayResponse, func(ctx context.Context) (proto.Message, error) { return handle(ctx) })
 	typed, _ := resp.(P)
 	return typed, err
 }
@@ -161,9 +161,8 @@ func (r *keyRecord) recordFingerprint(ctx context.Context, req proto.Message) (e
 	return nil
 }
 
-// execute returns the response to the request. replaysCommands means that handle builds its response from the stored results of its
-// commands when it runs again; see Op.ReplaysCommands.
-func (r *keyRecord) execute(ctx context.Context, replaysCommands bool, handle handlerFunc) (proto.Message, error) {
+// execute returns the response to the request, which is either stored or comes from handle.
+func (r *keyRecord) execute(ctx context.Context, mode replayMode, handle handlerFunc) (proto.Message, error) {
 	if !AllHaveLevel(r.table.node, fsm.IdempotencyLevel) { // an older member supports neither fences nor stored responses
 		ctx, _ = r.newAttempt(ctx, 0)
 		return handle(ctx)
@@ -171,15 +170,15 @@ func (r *keyRecord) execute(ctx context.Context, replaysCommands bool, handle ha
 
 	isFirst := !r.begun.Replayed
 	if !isFirst {
-		stored, err := r.claimFromFirstAttempt(ctx, !replaysCommands)
+		stored, err := r.claimFromFirstAttempt(ctx, mode == replayResponse)
 		if err != nil {
 			return nil, err
 		}
 		if stored != nil {
 			return stored.deliver(ctx, r.newResponse)
 		}
-		if !replaysCommands {
-			return r.takeOver(ctx, handle)
+		if mode == replayResponse {
+			return r.takeOver(ctx, mode, handle)
 		}
 	}
 
@@ -188,11 +187,14 @@ func (r *keyRecord) execute(ctx context.Context, replaysCommands bool, handle ha
 	resp, err := handle(attemptCtx)
 	switch {
 	case CodeOf(err) == fsm.Fenced:
-		return r.takeOver(ctx, handle)
-	case !isDefinite(err), replaysCommands && a.deduplicated.Load():
+		return r.takeOver(ctx, mode, handle)
+	case !isDefinite(err):
+		return nil, err
+	case mode != replayResponse && a.deduplicated.Load():
+		r.storeIfPossible(attemptCtx, mode, resp, err)
 		return resp, err
 	case !isFirst:
-		return r.takeOver(ctx, handle)
+		return r.takeOver(ctx, mode, handle)
 	}
 
 	stored, storeErr := r.store(attemptCtx, slotFirstResponse, resp, err)
@@ -200,7 +202,7 @@ func (r *keyRecord) execute(ctx context.Context, replaysCommands bool, handle ha
 		return nil, storeErr
 	}
 	if stored == nil { // a retry has claimed the slot, and may be executing commands
-		return r.takeOver(ctx, handle)
+		return r.takeOver(ctx, mode, handle)
 	}
 	return resp, err
 }
@@ -242,8 +244,8 @@ func (r *keyRecord) claimFromFirstAttempt(ctx context.Context, wait bool) (*stor
 }
 
 // takeOver fences off all earlier attempts, runs handle and stores its response.
-func (r *keyRecord) takeOver(ctx context.Context, handle handlerFunc) (proto.Message, error) {
-	stored, err := r.runAlone(ctx, handle)
+func (r *keyRecord) takeOver(ctx context.Context, mode replayMode, handle handlerFunc) (proto.Message, error) {
+	stored, err := r.runAlone(ctx, mode, handle)
 
 	// If an even later attempt has taken over, wait for its response. Taking over again could keep both from finishing.
 	if CodeOf(err) == fsm.Fenced {
@@ -256,7 +258,7 @@ func (r *keyRecord) takeOver(ctx context.Context, handle handlerFunc) (proto.Mes
 }
 
 // runAlone does the work of takeOver. It returns an fsm.Fenced error if another attempt takes over.
-func (r *keyRecord) runAlone(ctx context.Context, handle handlerFunc) (*storedResponse, error) {
+func (r *keyRecord) runAlone(ctx context.Context, mode replayMode, handle handlerFunc) (*storedResponse, error) {
 	// The position of the record's log only grows, so it serves as the fencing token.
 	position, err := r.proposeAtHome(ctx, r.slotFrame(slotLaterResponse, fsm.Noop()), true)
 	if err != nil {
@@ -287,6 +289,10 @@ func (r *keyRecord) runAlone(ctx context.Context, handle handlerFunc) (*storedRe
 	resp, err := handle(attemptCtx)
 	if !isDefinite(err) {
 		return nil, err
+	}
+	if mode != replayResponse && a.deduplicated.Load() {
+		r.storeIfPossible(attemptCtx, mode, resp, err)
+		return &storedResponse{own: resp}, err
 	}
 
 	// A handler that has consulted no record may be rejecting the request because of an earlier attempt's own effect, as in "not

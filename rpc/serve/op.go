@@ -54,9 +54,9 @@ type Op struct {
 	names func(request any) []string
 
 	// Retries; see once.go. A gRPC method declares retry in its .proto file.
-	retry           options.Retry
-	replaysCommands bool
-	redact          func(req proto.Message, key string) proto.Message
+	retry  options.Retry
+	replay replayMode
+	redact func(req proto.Message, key string) proto.Message
 
 	// Auditing; see audit.go.
 	getter     AuditGetter
@@ -69,12 +69,30 @@ func (o Op) Since(level int) Op {
 	return o
 }
 
-// ReplaysCommands returns a copy of o whose response is not stored under its idempotency key. Instead, its handler runs again for
-// each retry, sends all its commands through a Caller, and builds the response from their stored results. This saves a Raft
-// commit, allows responses of any size, and lets a retry succeed while unrelated groups are unavailable. It is implied for
-// operations that are available in frames.
+// replayMode says how an operation gets the response to a retry.
+type replayMode uint8
+
+const (
+	// replayResponse returns the stored response. If there is none, the retry takes over from the earlier attempts.
+	replayResponse replayMode = iota
+	// replayResponseOrCommands also returns the stored response, but otherwise just runs the handler again.
+	replayResponseOrCommands
+	// replayCommands always runs the handler again.
+	replayCommands
+)
+
+// ReplaysCommands returns a copy of o whose handler sends all its commands through a Caller, and builds its response from their
+// results. Its attempts may therefore run concurrently: a retry need not take over, and succeeds while unrelated groups are
+// unavailable. The response may have any size. This is implied for operations that are available in frames.
 func (o Op) ReplaysCommands() Op {
-	o.replaysCommands = true
+	o.replay = replayResponseOrCommands
+	return o
+}
+
+// WithoutStoredResponse is like ReplaysCommands, but the handler runs again even if an earlier attempt has completed. Use it if the
+// response has a secret that must not be stored, or must be brought up to date, or if the handler stores it itself.
+func (o Op) WithoutStoredResponse() Op {
+	o.replay = replayCommands
 	return o
 }
 
@@ -115,7 +133,7 @@ func Direct[Q any, P Request[Q]](method string, number uint8, role Access, class
 			}
 		}
 		return DirectStep(number, req)
-	})
+	}).WithoutStoredResponse() // the command's result is the response
 }
 
 // maxDirectBytes is the maximum encoded size of a direct request, in bytes. The limit exists because a command is stored in

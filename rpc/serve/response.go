@@ -83,6 +83,15 @@ func (r *keyRecord) store(ctx context.Context, slot uint64, resp proto.Message, 
 	return stored, nil
 }
 
+// storeIfPossible stores a definite result that the handler has built from deduplicated commands. The stored response only
+// keeps a retry from seeing later changes, such as a new policy. Without it, the retry replays the commands, so errors are ignored.
+func (r *keyRecord) storeIfPossible(ctx context.Context, mode replayMode, resp proto.Message, rejection error) {
+	isTooLarge := rejection == nil && codec.Size(resp) > maxStoredResponse
+	if mode == replayResponseOrCommands && !isTooLarge {
+		_, _ = r.store(ctx, slotLaterResponse, resp, rejection)
+	}
+}
+
 // lookUp returns the response in a slot of the record, or nil if there is none.
 func (r *keyRecord) lookUp(ctx context.Context, slot uint64) (*storedResponse, error) {
 	out, err := r.proposeAtHome(ctx, r.slotFrame(slot, fsm.Noop()), true)

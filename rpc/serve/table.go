@@ -143,6 +143,10 @@ func (t *Table) Add(env Env, typ *Type) error {
 			return fmt.Errorf("%s: operation %s has no AuditClass", typ.name(), op.Method)
 		}
 
+		if op.Number != 0 {
+			op.replay = max(op.replay, replayResponseOrCommands)
+		}
+
 		op.Level = max(op.Level, typ.level())
 		o := &operation{Op: op, dataType: ops, rule: Rule{cmp.Or(op.area, typ.Area), op.Access, op.scope}}
 		o.returnsPage = op.Audit == DataRead // refined below if the operation has a gRPC method

@@ -37,8 +37,18 @@ const callTimeout = 15 * time.Second
 type call struct {
 	*sample
 	principal *access.Principal
-	key       string        // idempotency key, or ""
-	message   proto.Message // replaces the sample's request if it is set
+	key       string                // idempotency key, or ""
+	message   proto.Message         // replaces the sample's request if it is set
+	intercept servetest.Interceptor // wraps the frames of a call that is not itself in a frame, if it is set
+}
+
+// context returns the context of the call's request.
+func (c call) context(parent context.Context) context.Context {
+	ctx := access.With(parent, c.principal)
+	if c.intercept != nil {
+		return servetest.Intercept(ctx, c.intercept)
+	}
+	return ctx
 }
 
 func (c call) allHeaders() []string {
@@ -148,7 +158,7 @@ func (r *run) send(c call) (resp reply) {
 		return r.inFrame(c, req)
 	}
 
-	ctx, cancel := context.WithTimeout(access.With(r.t.Context(), c.principal), callTimeout)
+	ctx, cancel := context.WithTimeout(c.context(r.t.Context()), callTimeout)
 	defer cancel()
 
 	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(c.allHeaders()...))
@@ -165,7 +175,7 @@ func (r *run) send(c call) (resp reply) {
 
 func (r *run) overHTTP(c call) reply {
 	method, path, _ := strings.Cut(r.vars.expand(c.op), " ")
-	req := httptest.NewRequestWithContext(access.With(r.t.Context(), c.principal), method, path, strings.NewReader(r.vars.expand(c.request)))
+	req := httptest.NewRequestWithContext(c.context(r.t.Context()), method, path, strings.NewReader(r.vars.expand(c.request)))
 	for pair := range slices.Chunk(c.allHeaders(), 2) {
 		req.Header.Set(pair[0], pair[1])
 	}

@@ -27,8 +27,10 @@ func TestConformance(t *testing.T) {
 				return // all other checks would repeat the failure
 			}
 
-			t.Run("retry", func(t *testing.T) { sub.withCluster(t, checkRetry) })
-			t.Run("late attempt", sub.checkLateAttempts)
+			t.Run("repeated request", func(t *testing.T) { sub.withCluster(t, checkRepeatedRequests) })
+			t.Run("interrupted attempt", func(t *testing.T) { sub.eachFrame(t, checkInterruptedAttempts) })
+			t.Run("delayed attempt", func(t *testing.T) { sub.eachFrame(t, checkDelayedAttempts) })
+			t.Run("late attempt in a frame", sub.checkLateAttempts)
 
 			for step := 1; step <= splitSteps; step++ {
 				t.Run(fmt.Sprint("split before step ", step), func(t *testing.T) { sub.withCluster(t, func(r *run) { checkSplit(r, step) }) })
@@ -60,46 +62,16 @@ func checkSamples(r *run) {
 	}
 
 	r.each(r.samples, func(s *sample) {
-		if r.changes(func() { r.sendAndExpect(s) }) && s.expectsError() {
+		changed := r.changes(func() { r.sendAndExpect(s) })
+		if changed && s.expectsError() {
 			r.t.Errorf("%s: %s was rejected, but has changed rows: a command must check everything before it writes", s.location, s.op)
+		}
+		if changed && r.operation(s).Retry.ReadOnly {
+			r.t.Errorf("%s: %s is declared to have no side effects, but has changed rows", s.location, s.op)
 		}
 	})
 
 	r.expireAll(samplesFile(r.typ.Area))
-}
-
-// checkRetry drops the response to each write, and retries the write twice with the same idempotency key.
-func checkRetry(r *run) {
-	const advice = "A retried request must get the original response. A handled operation must send its commands through serve.CallerOf."
-	r.each(r.samples, func(s *sample) {
-		if op := r.operation(s); s.has(ignoresKey) && op.Number != 0 {
-			r.t.Fatalf("%s: SDKs retry %s, so it must take effect once: remove the note %s", s.location, s.op, ignoresKey)
-		}
-
-		if !r.writes(s) || s.has(ignoresKey) {
-			r.sendAndExpect(s)
-			return
-		}
-
-		c := call{sample: s, principal: r.root, key: s.location}
-		if !r.operation(s).HTTP {
-			c.message = r.request(s) // a response may change the variables that the request uses
-		}
-
-		// Lose the response to the request's second shard call. The first call only records the idempotency key.
-		r.BeforeStep(2, func(shard uint32) { r.Shard(shard).FailNext(servetest.ResponseLost) })
-		r.send(c)
-		r.BeforeStep(0, nil)
-
-		for _, shard := range r.shards() {
-			shard.FailNext(servetest.None)
-		}
-
-		r.expect(s, r.send(c), advice)
-		if r.changes(func() { r.expect(s, r.send(c), advice) }) && !s.has(reissues) {
-			r.t.Fatalf("%s: a retry of %s has changed rows. %s", s.location, s.op, advice)
-		}
-	})
 }
 
 // splitSteps is how many of a request's steps (its calls to shards) checkSplit covers. Each run injects a split before one of them.

@@ -7,7 +7,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
 // checkLateAttempts runs checkLateAttempt for every step (call to a shard) of every write that SDKs send in frames.
@@ -57,10 +56,7 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 		}
 	}
 
-	for _, shard := range r.shards() {
-		shard.SweepUntil(servetest.Now()) // otherwise the delayed attempt's log entry would sweep expired rows, a false change
-	}
-
+	r.sweep()
 	changed := r.changes(func() {
 		close(resume)
 		<-done

@@ -16,14 +16,13 @@ import (
 
 // The notes that a sample can carry. Each comment names the check that the note affects.
 const (
-	wholeArea    = "whole-area"  // tenants: the operation is denied to keys that are limited to one tenant
-	public       = "public"      // tenants: every tenant gets the same response
-	essential    = "essential"   // full disk: the command is accepted
-	ignoresKey   = "ignores-key" // retry: an idempotency key has no effect
-	reissues     = "reissues"    // retry: a retry replaces a secret that was lost with the first response
-	notStored    = "not-stored"  // restore: the response comes from in-memory state, which a backup omits
-	tolerates    = "tolerates="  // hostile fields: the field after = may have any value
-	responseType = "answer="     // the full name of the response message, for an operation that only exists in frames
+	wholeArea    = "whole-area" // tenants: the operation is denied to keys that are limited to one tenant
+	public       = "public"     // tenants: every tenant gets the same response
+	essential    = "essential"  // full disk: the command is accepted
+	reissues     = "reissues"   // retries: the response has a secret or a lease, which a retry replaces or renews
+	notStored    = "not-stored" // restore: the response comes from in-memory state, which a backup omits
+	tolerates    = "tolerates=" // hostile fields: the field after = may have any value
+	responseType = "answer="    // the full name of the response message, for an operation that only exists in frames
 )
 
 // sample is a request and its expected response, given that all earlier samples in its file have run.
@@ -54,7 +53,7 @@ func (s *sample) expectsError() bool { return !strings.HasPrefix(s.want, "{") }
 
 var (
 	requestLine = regexp.MustCompile(`^(\w+(?: /\S*)?) (\{.*\}|".*")$`)
-	knownNote   = regexp.MustCompile(`^(` + strings.Join([]string{wholeArea, public, essential, ignoresKey, reissues, notStored, tolerates + `\S+`, responseType + `\S+`}, "|") + `)$`)
+	knownNote   = regexp.MustCompile(`^(` + strings.Join([]string{wholeArea, public, essential, reissues, notStored, tolerates + `\S+`, responseType + `\S+`}, "|") + `)$`)
 )
 
 func samplesFile(area access.Area) string {

@@ -320,8 +320,24 @@ func (c groups) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.Fra
 func (c groups) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	fenced := *f
 	fenced.Fence = fsm.Fence(fence.From(ctx))
-	f = &fenced
 
+	if intercept, ok := ctx.Value(interceptorKey{}).(Interceptor); ok {
+		return intercept(&fenced, func() (fsm.FrameOutcome, error) { return c.propose(ctx, group, &fenced) })
+	}
+	return c.propose(ctx, group, &fenced)
+}
+
+// Interceptor wraps the proposal of a frame to any group. It can delay the frame, drop it, or drop its outcome.
+type Interceptor func(f *fsm.Frame, propose func() (fsm.FrameOutcome, error)) (fsm.FrameOutcome, error)
+
+type interceptorKey struct{}
+
+// Intercept returns a context whose frames pass through i. Unlike BeforeStep, it affects a single request.
+func Intercept(ctx context.Context, i Interceptor) context.Context {
+	return context.WithValue(ctx, interceptorKey{}, i)
+}
+
+func (c groups) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	if group == serve.CatalogGroup {
 		return c.changeCatalog(f), nil
 	}
