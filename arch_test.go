@@ -54,7 +54,7 @@ var typeExceptions = map[[2]string]string{
 var testKits = []string{
 	"cmd/holdfast/cli/clitest", "client/holdfasttest", "client/internal/fakeclient", "rpc/serve/servetest", "fsm/fsmtest",
 	"fsm/catalog/catalogtest", "fsm/message/messagetest", "storage/storagetest", "internal/conn/fake", "internal/testenv",
-	"internal/testenv/memnet",
+	"internal/testenv/memnet", "internal/testenv/testproc",
 }
 
 // file is a parsed Go file, the input of the architecture rules.

@@ -19,6 +19,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const (
@@ -122,7 +123,7 @@ func (b *activityBench) send(ctx context.Context, caller, _ int) error {
 // Parquet files.
 func (s *settings) measureActivity(ctx context.Context) (err error) {
 	b := &activityBench{settings: s, client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 4 * eventCallers}}}
-	binary, err := build(ctx, s.dir)
+	binary, err := testproc.Build(ctx, s.dir)
 	if err != nil {
 		return err
 	}

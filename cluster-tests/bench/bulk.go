@@ -110,7 +110,7 @@ func (s *settings) writtenPerByte(ctx context.Context, h *holdfastPeer) (float64
 // diskBytesWritten returns the total bytes that the nodes have written to disk, as reported by Linux.
 func (p *holdfastPeer) diskBytesWritten() (sum int64, _ error) {
 	for _, n := range p.nodes {
-		counts, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", n.cmd.Process.Pid))
+		counts, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", n.PID()))
 		if err != nil {
 			return 0, err
 		}

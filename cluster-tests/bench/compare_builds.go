@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // buildWorkloads lists the holdfast bench arguments that are used to compare two builds.
@@ -28,7 +29,7 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 		return errors.New("-work against needs -other PROGRAM: use make bench-against REV=…")
 	}
 
-	own, err := build(ctx, s.dir)
+	own, err := testproc.Build(ctx, s.dir)
 	if err != nil {
 		return err
 	}

@@ -13,6 +13,8 @@ import (
 	"go.etcd.io/etcd/server/v3/embed"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // etcdBasePort is the first port of the etcd nodes. Each node has two: one for clients and one for peers.
@@ -67,7 +69,7 @@ func mustURL(s string) url.URL {
 
 // etcdPeer is a running three-node etcd cluster, together with a client that is connected to it.
 type etcdPeer struct {
-	processes []*process
+	processes []*testproc.Process
 	client    *clientv3.Client
 }
 
@@ -141,7 +143,5 @@ func (p *etcdPeer) close() {
 	if p.client != nil {
 		_ = p.client.Close() // an error does not matter: the processes are stopped next
 	}
-	for _, proc := range p.processes {
-		proc.stop()
-	}
+	stopProcesses(p.processes...)
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/internal/load"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const (
@@ -44,7 +45,7 @@ type filesBench struct {
 func (s *settings) measureFiles(ctx context.Context) (err error) {
 	b := &filesBench{settings: s, data: make([]byte, largeFile)}
 	_, _ = rand.Read(b.data) // never fails
-	if b.binary, err = build(ctx, s.dir); err != nil {
+	if b.binary, err = testproc.Build(ctx, s.dir); err != nil {
 		return err
 	}
 
@@ -59,9 +60,9 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	defer weed.stop()
+	defer stopProcesses(weed)
 
-	addrs, err := freeAddrs(2)
+	addrs, err := testproc.FreeAddrs(ctx, 2)
 	if err != nil {
 		return err
 	}
@@ -70,7 +71,7 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 		if err != nil {
 			return err
 		}
-		defer peer.stop()
+		defer stopProcesses(peer)
 	}
 
 	b.uploadToTusd, b.uploadToCopyServer = newUploader("/", addrs[0]).upload, newUploader("/", addrs[1]).post
@@ -276,7 +277,7 @@ func (b *filesBench) measureSlowUploads(ctx context.Context, h *holdfastPeer, u 
 	}
 	all.Wait()
 
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.nodes[0].cmd.Process.Pid))
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.nodes[0].PID()))
 	if err != nil {
 		return err
 	}

@@ -5,10 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -18,11 +16,12 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // holdfastPeer is a running Holdfast cluster and a client.
 type holdfastPeer struct {
-	nodes       []*process
+	nodes       []*testproc.Process
 	client      *client.Client
 	config      client.Config
 	limits      *limits.Limits
@@ -43,7 +42,7 @@ func startHoldfast(ctx context.Context, dir string, shards int) (*holdfastPeer, 
 // TLS and an API key.
 func startCluster(ctx context.Context, dir string, nodes, shards int, secured bool) (_ *holdfastPeer, err error) {
 	c := clusterConfig{dir: dir, nodes: nodes, redirects: true}
-	if c.binary, err = build(ctx, dir); err != nil {
+	if c.binary, err = testproc.Build(ctx, dir); err != nil {
 		return nil, err
 	}
 
@@ -69,19 +68,6 @@ func startCluster(ctx context.Context, dir string, nodes, shards int, secured bo
 	return p, nil
 }
 
-// build builds the holdfast binary in dir, and returns its path.
-func build(ctx context.Context, dir string) (string, error) {
-	binary := filepath.Join(dir, "holdfast")
-	cmd := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")
-	cmd.Dir = "../.."
-	cmd.Stderr = os.Stderr
-
-	if err := cmd.Run(); err != nil {
-		return "", fmt.Errorf("build holdfast: %w", err)
-	}
-	return binary, nil
-}
-
 // clusterConfig describes a cluster to start.
 type clusterConfig struct {
 	binary, dir string
@@ -104,7 +90,7 @@ func startNodes(ctx context.Context, c clusterConfig) (_ *holdfastPeer, err erro
 	}()
 
 	// Each node needs five addresses: gRPC, HTTP, peer, gossip and SQS. One extra address is for the first node's redirect listener.
-	addrs, err := freeAddrs(5*nodes + 1)
+	addrs, err := testproc.FreeAddrs(ctx, 5*nodes+1)
 	if err != nil {
 		return nil, err
 	}
@@ -213,7 +199,7 @@ func (p *holdfastPeer) leasedCheck(ctx context.Context, _, key int) error {
 // usage returns the CPU time of all nodes together, and the resident memory of the largest one in bytes.
 func (p *holdfastPeer) usage() (cpu time.Duration, largest int64, err error) {
 	for _, n := range p.nodes {
-		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", n.cmd.Process.Pid))
+		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", n.PID()))
 		if err != nil {
 			return 0, 0, err
 		}
@@ -277,9 +263,7 @@ func (p *holdfastPeer) close() {
 	if p.client != nil {
 		_ = p.client.Close()
 	}
-	for _, n := range p.nodes {
-		n.stop()
-	}
+	stopProcesses(p.nodes...)
 }
 
 func keyNames(n int) []string {
@@ -288,18 +272,4 @@ func keyNames(n int) []string {
 		names[i] = "client-" + strconv.Itoa(i)
 	}
 	return names
-}
-
-// freeAddrs returns n free addresses on loopback.
-func freeAddrs(n int) ([]string, error) {
-	var addrs []string
-	for range n {
-		l, err := (&net.ListenConfig{}).Listen(context.Background(), "tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer l.Close()
-		addrs = append(addrs, l.Addr().String())
-	}
-	return addrs, nil
 }

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const (
@@ -115,7 +116,7 @@ func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *
 
 // compareRedirects compares redirects with a bare HTTP server, first for a single link and then for all links.
 func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes []string, table *strings.Builder) error {
-	addrs, err := freeAddrs(1)
+	addrs, err := testproc.FreeAddrs(ctx, 1)
 	if err != nil {
 		return err
 	}
@@ -124,15 +125,13 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 	if err != nil {
 		return err
 	}
-	defer server.stop()
+	defer stopProcesses(server)
 
 	bare, stopBare := load.Redirects(addrs, codes, manyCallers)
 	defer stopBare()
 
-	for begin := time.Now(); bare(ctx, 0, 0) != nil; time.Sleep(50 * time.Millisecond) {
-		if time.Since(begin) > 10*time.Second {
-			return errors.New("the bare HTTP server did not start")
-		}
+	if err := testproc.Poll(ctx, 10*time.Second, func() error { return bare(ctx, 0, 0) }); err != nil {
+		return fmt.Errorf("start the bare HTTP server: %w", err)
 	}
 
 	visit, stop := load.Redirects([]string{h.redirect}, codes, manyCallers)

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const sampleCallers, samplesPerRequest = 16, hostsPerRequest * metricsPerHost * seriesPerMetric
@@ -26,13 +27,11 @@ type metricsBench struct {
 	notes
 	h             *holdfastPeer
 	holdfastStore *sampleStore
-	servers       []*process
+	servers       []*testproc.Process
 }
 
 func (b *metricsBench) stopServers() {
-	for _, p := range b.servers {
-		p.stop()
-	}
+	stopProcesses(b.servers...)
 	b.servers = nil
 }
 
@@ -40,7 +39,7 @@ func (b *metricsBench) stopServers() {
 // measures the stored size of real samples.
 func (s *settings) measureMetrics(ctx context.Context) (err error) {
 	b := &metricsBench{settings: s}
-	binary, err := build(ctx, s.dir)
+	binary, err := testproc.Build(ctx, s.dir)
 	if err != nil {
 		return err
 	}

@@ -13,6 +13,8 @@ import (
 	"github.com/nats-io/nats-server/v2/server"
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const natsConfig = `server_name: %q
@@ -42,13 +44,13 @@ func serveNATS(ctx context.Context, config string) error {
 
 // natsPeer is a running JetStream cluster with three servers.
 type natsPeer struct {
-	servers []*process
+	servers []*testproc.Process
 	addrs   map[string]string // by server name
 	conns   []*nats.Conn
 }
 
 func startNATS(ctx context.Context, dir string) (_ *natsPeer, err error) {
-	addrs, err := freeAddrs(6)
+	addrs, err := testproc.FreeAddrs(ctx, 6)
 	if err != nil {
 		return nil, err
 	}
@@ -85,9 +87,7 @@ func (p *natsPeer) close() {
 	for _, c := range p.conns {
 		c.Close()
 	}
-	for _, s := range p.servers {
-		s.stop()
-	}
+	stopProcesses(p.servers...)
 }
 
 // connectToLeader connects directly to the leader of a stream or consumer. This saves NATS a network hop and keeps the comparison

@@ -14,6 +14,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const (
@@ -113,7 +114,7 @@ func mailRate(ctx context.Context, sink string, send func(context.Context) error
 
 // measureMail compares email throughput with Postfix. Both deliver to smtp-sink.
 func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier) (string, error) {
-	addrs, err := freeAddrs(3)
+	addrs, err := testproc.FreeAddrs(ctx, 3)
 	if err != nil {
 		return "", err
 	}

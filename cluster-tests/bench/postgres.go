@@ -14,12 +14,14 @@ import (
 	"syscall"
 
 	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // postgresPeer is a single PostgreSQL server with default settings, so every commit is synced to disk.
 type postgresPeer struct {
 	dir       string
-	server    *process
+	server    *testproc.Process
 	pool      *pgxpool.Pool
 	statement string
 }
@@ -78,7 +80,7 @@ func (p *postgresPeer) start(ctx context.Context) error {
 		return fmt.Errorf("%w: %s", err, out)
 	}
 
-	addrs, err := freeAddrs(1)
+	addrs, err := testproc.FreeAddrs(ctx, 1)
 	if err != nil {
 		return err
 	}
@@ -118,7 +120,7 @@ func (p *postgresPeer) close() {
 		p.pool.Close()
 	}
 	if p.server != nil {
-		p.server.stop()
+		stopProcesses(p.server)
 	}
 
 	_ = os.RemoveAll(p.dir) // best effort: it is a temporary directory

@@ -12,50 +12,36 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
-// process is a server process that the benchmark has started.
-type process struct {
-	cmd    *exec.Cmd
-	exited chan struct{}
-}
+// stopTimeout is how long a server has between SIGTERM and SIGKILL.
+const stopTimeout = 10 * time.Second
 
 // startProcess starts a server. Its output goes to the benchmark's standard error.
-func startProcess(ctx context.Context, name string, args ...string) (*process, error) {
+func startProcess(ctx context.Context, name string, args ...string) (*testproc.Process, error) {
 	return startProcessTo(ctx, os.Stderr, name, args...)
 }
 
-func startProcessTo(ctx context.Context, out io.Writer, name string, args ...string) (*process, error) {
+func startProcessTo(ctx context.Context, out io.Writer, name string, args ...string) (*testproc.Process, error) {
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Stdout = out
 	cmd.Stderr = os.Stderr
 	return startCommand(cmd)
 }
 
-func startCommand(cmd *exec.Cmd) (*process, error) {
+// startCommand starts a server that is stopped when the context of cmd ends. Output that cmd does not redirect is discarded.
+func startCommand(cmd *exec.Cmd) (*testproc.Process, error) {
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.WaitDelay = 10 * time.Second
-	if err := cmd.Start(); err != nil {
-		return nil, fmt.Errorf("start %s: %w", cmd.Path, err)
-	}
-
-	p := &process{cmd: cmd, exited: make(chan struct{})}
-	go func() {
-		defer close(p.exited)
-		_ = cmd.Wait() // the exit code does not matter
-	}()
-	return p, nil
+	cmd.WaitDelay = stopTimeout
+	return testproc.Start(cmd, os.DevNull)
 }
 
-// stop sends SIGTERM and waits for the process to exit. After 10 seconds it kills the process.
-func (p *process) stop() {
-	_ = p.cmd.Process.Signal(syscall.SIGTERM) // an error means that the process has already exited
-	select {
-	case <-p.exited:
-	case <-time.After(10 * time.Second):
-		_ = p.cmd.Process.Kill()
-		<-p.exited
+// stopProcesses stops servers one after the other, and kills those that do not exit in time.
+func stopProcesses(servers ...*testproc.Process) {
+	for _, p := range servers {
+		_ = p.Stop(stopTimeout) // the exit code does not matter
+		p.Kill()
 	}
 }
 
@@ -71,13 +57,8 @@ func serveHTTP(ctx context.Context, addr string, h http.Handler) error {
 
 // awaitSuccess repeats a call until it succeeds, for at most a minute.
 func awaitSuccess(ctx context.Context, what string, call func() error) error {
-	for begin := time.Now(); ; {
-		err := call()
-		if err == nil {
-			return nil
-		}
-		if time.Since(begin) > time.Minute || sleep.For(ctx, 100*time.Millisecond) != nil {
-			return fmt.Errorf("%s: %w", what, err)
-		}
+	if err := testproc.Poll(ctx, time.Minute, call); err != nil {
+		return fmt.Errorf("%s: %w", what, err)
 	}
+	return nil
 }

@@ -19,6 +19,8 @@ import (
 	"github.com/klauspost/compress/snappy"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // By default Prometheus sends 2,000 samples per request, which here is one scrape of two hosts.
@@ -146,7 +148,7 @@ func (s *sampleStore) call(ctx context.Context, method, target string, body []by
 // startServer starts program with the arguments that args builds from a free address and an empty directory. It waits until a GET of
 // readyPath succeeds. The server runs until stopServers is called.
 func (b *metricsBench) startServer(ctx context.Context, program, readyPath string, args func(addr, dir string) []string) (addr string, _ error) {
-	addrs, addrErr := freeAddrs(1)
+	addrs, addrErr := testproc.FreeAddrs(ctx, 1)
 	dir, dirErr := os.MkdirTemp(b.dir, program)
 	if err := errors.Join(addrErr, dirErr); err != nil {
 		return "", err

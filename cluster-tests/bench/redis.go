@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const redisBasePort = 23890
@@ -33,7 +35,7 @@ return {allowed, math.floor(tokens)}
 
 // redisPeer is a running Redis primary with two replicas, and a client. The servers sync every write to disk before they respond.
 type redisPeer struct {
-	processes []*process
+	processes []*testproc.Process
 	client    *redis.Client
 }
 
@@ -87,7 +89,5 @@ func (p *redisPeer) close() {
 	if p.client != nil {
 		_ = p.client.Close()
 	}
-	for _, proc := range p.processes {
-		proc.stop()
-	}
+	stopProcesses(p.processes...)
 }

@@ -42,7 +42,7 @@ func (p *holdfastPeer) runCLIJSON(ctx context.Context, result any, args ...strin
 
 // runCLI runs the holdfast binary that the cluster's nodes use, with the given arguments, and returns its standard output.
 func (p *holdfastPeer) runCLI(ctx context.Context, args ...string) (string, error) {
-	cmd := exec.CommandContext(ctx, p.nodes[0].cmd.Path, args...)
+	cmd := exec.CommandContext(ctx, p.nodes[0].Cmd.Path, args...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
 	if err != nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/admin/keys"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const (
@@ -27,7 +28,7 @@ const (
 // measureSQS compares task throughput over the SQS API and over the Go SDK. It then compares lease latency between a queue with one
 // fairness key and a queue with many.
 func (s *settings) measureSQS(ctx context.Context) error {
-	binary, err := build(ctx, s.dir)
+	binary, err := testproc.Build(ctx, s.dir)
 	if err != nil {
 		return err
 	}

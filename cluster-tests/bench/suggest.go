@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest/phrases"
 	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
 
@@ -160,7 +161,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 		return err
 	}
 
-	addrs, err := freeAddrs(1)
+	addrs, err := testproc.FreeAddrs(ctx, 1)
 	if err != nil {
 		return err
 	}
@@ -169,7 +170,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer constant.stop()
+	defer stopProcesses(constant)
 
 	pg, err := b.startTrigrams(ctx)
 	if err != nil {

@@ -19,19 +19,21 @@ import (
 	"github.com/tus/tusd/v2/pkg/memorylocker"
 	"github.com/tus/tusd/v2/pkg/s3store"
 	"golang.org/x/exp/slog"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const bucketName, bucketKey, bucketSecret = "bytes", "bench", "a secret for benchmarks"
 
 // startBucket starts SeaweedFS at low priority, because a real bucket would not compete with the nodes for CPU. It exports the
 // bucket's address and credentials as environment variables, which child processes started later inherit.
-func startBucket(ctx context.Context, dir string) (_ *process, endpoint string, _ error) {
+func startBucket(ctx context.Context, dir string) (_ *testproc.Process, endpoint string, _ error) {
 	if _, err := exec.LookPath("weed"); err != nil {
 		return nil, "", fmt.Errorf("install SeaweedFS: %w", err)
 	}
 
 	components := []string{"master", "volume", "filer", "s3"}
-	addrs, err := freeAddrs(2 * len(components))
+	addrs, err := testproc.FreeAddrs(ctx, 2*len(components))
 	if err != nil {
 		return nil, "", err
 	}
@@ -60,7 +62,7 @@ func startBucket(ctx context.Context, dir string) (_ *process, endpoint string, 
 		return err
 	})
 	if err != nil {
-		weed.stop()
+		stopProcesses(weed)
 		return nil, "", err
 	}
 	return weed, endpoint, nil

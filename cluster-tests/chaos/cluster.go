@@ -26,29 +26,24 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/internal/inject"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // binary builds the server once for all tests in this process. injectedBinary builds it with support for injected bugs.
 var (
-	binary         = sync.OnceValues(func() (string, error) { return build("holdfast") })
-	injectedBinary = sync.OnceValues(func() (string, error) { return build("holdfast-planted", "-tags", "planted") })
+	binary         = sync.OnceValues(func() (string, error) { return build("plain") })
+	injectedBinary = sync.OnceValues(func() (string, error) { return build("planted", "-tags", "planted") })
 )
 
 // buildDir returns the directory that holds the binaries. TestMain deletes it.
 var buildDir = sync.OnceValues(func() (string, error) { return os.MkdirTemp("", "holdfast-chaos-*") })
 
-func build(name string, flags ...string) (string, error) {
+func build(variant string, flags ...string) (string, error) {
 	dir, err := buildDir()
 	if err != nil {
 		return "", err
 	}
-
-	path := filepath.Join(dir, name)
-	args := slices.Concat([]string{"build", "-ldflags=-w", "-o", path}, flags, []string{"github.com/holdfastdb/holdfast/cmd/holdfast"})
-	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
-		return "", fmt.Errorf("build holdfast: %w\n%s", err, out)
-	}
-	return path, nil
+	return testproc.Build(context.Background(), filepath.Join(dir, variant), append(flags, "-ldflags=-w")...)
 }
 
 // Release is an earlier version of the binary. The zero value means the current build.
@@ -116,11 +111,9 @@ type Node struct {
 	shortLogs bool
 
 	mu              sync.Mutex
-	cmd             *exec.Cmd
-	finished        chan struct{} // closed when the process has exited
-	exitExpected    bool          // the process is expected to exit
-	unexpectedExits []string      // one description per exit
-	exit            error         // exit error of the last process, nil for a clean exit
+	proc            *testproc.Process // the latest process; nil before the first start
+	exitExpected    bool              // proc is expected to exit, or its exit is already in unexpectedExits
+	unexpectedExits []string          // one description per exit
 }
 
 // Start starts a cluster and waits until every shard has its voters. The cluster stops at the end of the test. This
@@ -219,7 +212,7 @@ func (c *Cluster) stop() {
 
 		if c.t.Failed() {
 			if text, err := os.ReadFile(n.log); err == nil {
-				c.t.Logf("log of %s:\n%s", n.Name, tail(string(text), 30))
+				c.t.Logf("log of %s:\n%s", n.Name, testproc.Tail(string(text), 30))
 			}
 		}
 	}
@@ -227,11 +220,6 @@ func (c *Cluster) stop() {
 	if err := c.net.close(); err != nil {
 		c.t.Logf("network: %v", err)
 	}
-}
-
-func tail(text string, lines int) string {
-	all := strings.Split(strings.TrimSpace(text), "\n")
-	return strings.Join(all[max(0, len(all)-lines):], "\n")
 }
 
 // Addrs returns the gRPC addresses of all nodes.
@@ -360,62 +348,40 @@ func (c *Cluster) Leaders(ctx context.Context) (map[*Node][]uint32, error) {
 
 // wait calls try repeatedly until it succeeds or the timeout within expires. what describes the awaited condition in the error.
 func (c *Cluster) wait(within time.Duration, what string, try func() error) error {
-	deadline := time.After(within)
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
-
-	for {
-		err := try()
-		if err == nil {
-			return nil
-		}
-
-		select {
-		case <-tick.C:
-		case <-deadline:
-			return fmt.Errorf("no %s within %v: %w", what, within, err)
-		}
+	if err := testproc.Poll(context.Background(), within, try); err != nil {
+		return fmt.Errorf("no %s within %v: %w", what, within, err)
 	}
+	return nil
 }
 
 // Start starts the process.
 func (n *Node) Start() error { return n.start(n.command()) }
 
 func (n *Node) start(cmd *exec.Cmd) error {
-	log, err := os.OpenFile(n.log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.recordExitLocked()
+
+	proc, err := testproc.Start(cmd, n.log)
 	if err != nil {
 		return err
 	}
 
-	cmd.Stdout = log
-	cmd.Stderr = log
-	if err := cmd.Start(); err != nil {
-		return errors.Join(err, log.Close())
+	n.proc = proc
+	n.exitExpected = false
+	return nil
+}
+
+// recordExitLocked adds to unexpectedExits if the process has exited unexpectedly. It must be called before proc is replaced, before
+// exitExpected is set, and before unexpectedExits is read.
+func (n *Node) recordExitLocked() {
+	if n.proc == nil || n.proc.Running() || n.exitExpected {
+		return
 	}
 
-	finished := make(chan struct{})
-	n.mu.Lock()
-	n.cmd = cmd
-	n.finished = finished
-	n.exitExpected = false
-	n.mu.Unlock()
-
-	go func() {
-		err := cmd.Wait() // usually an error, because the process was killed
-		_ = log.Close()
-
-		n.mu.Lock()
-		n.exit = err
-		if !n.exitExpected {
-			output, _ := os.ReadFile(n.log)
-			n.unexpectedExits = append(n.unexpectedExits, fmt.Sprintf("%s ended by itself: %v: %.500s", n.Name, err, tail(string(output), 1)))
-		}
-
-		n.mu.Unlock()
-		close(finished)
-	}()
-
-	return nil
+	lastLine := testproc.Tail(n.proc.Log(), 1)
+	n.unexpectedExits = append(n.unexpectedExits, fmt.Sprintf("%s ended by itself: %v: %.500s", n.Name, n.proc.Wait(), lastLine))
+	n.exitExpected = true
 }
 
 // command returns the command line of the node.
@@ -449,22 +415,25 @@ func (n *Node) command() *exec.Cmd {
 	return cmd
 }
 
-// pid returns the id of the node's process, or 0 if it never started.
-func (n *Node) pid() int {
+// process returns the node's latest process, or nil if it never started.
+func (n *Node) process() *testproc.Process {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.cmd == nil {
-		return 0
+	return n.proc
+}
+
+// pid returns the id of the node's process, or 0 if it never started.
+func (n *Node) pid() int {
+	if p := n.process(); p != nil {
+		return p.PID()
 	}
-	return n.cmd.Process.Pid
+	return 0
 }
 
 // signal sends a signal to the process, if there is one.
 func (n *Node) signal(s syscall.Signal) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.cmd != nil {
-		_ = n.cmd.Process.Signal(s) // the process may have exited
+	if p := n.process(); p != nil {
+		_ = p.Signal(s) // the process may have exited
 	}
 }
 
@@ -479,13 +448,14 @@ func (n *Node) expectExit() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
+	n.recordExitLocked()
 	n.exitExpected = true
-	if n.finished == nil { // never started
+	if n.proc == nil { // never started
 		exited := make(chan struct{})
 		close(exited)
 		return exited
 	}
-	return n.finished
+	return n.proc.Exited()
 }
 
 // Stop stops the process with SIGTERM. It returns an error if the process does not exit cleanly in time.
@@ -494,45 +464,24 @@ func (n *Node) Stop(within time.Duration) error {
 		return nil
 	}
 
-	exited := n.expectExit()
-	n.signal(syscall.SIGTERM)
-
-	select {
-	case <-exited:
-	case <-time.After(within):
-		return fmt.Errorf("%s did not stop within %v", n.Name, within)
-	}
-
-	n.mu.Lock()
-	defer n.mu.Unlock()
-
-	if n.exit != nil {
-		return fmt.Errorf("%s did not exit cleanly: %w", n.Name, n.exit)
+	n.expectExit()
+	if err := n.process().Stop(within); err != nil {
+		return fmt.Errorf("%s did not exit cleanly: %w", n.Name, err)
 	}
 	return nil
 }
 
 // Running reports whether the process is running.
 func (n *Node) Running() bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-
-	if n.cmd == nil {
-		return false
-	}
-
-	select {
-	case <-n.finished:
-		return false
-	default:
-		return true
-	}
+	p := n.process()
+	return p != nil && p.Running()
 }
 
 // UnexpectedExits describes each unexpected exit of the node's process.
 func (n *Node) UnexpectedExits() []string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	n.recordExitLocked()
 	return slices.Clone(n.unexpectedExits)
 }
 

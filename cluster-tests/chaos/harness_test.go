@@ -192,12 +192,9 @@ func TestUnexpectedNodeExitsAreReported(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			for output := []byte(nil); len(output) == 0; time.Sleep(time.Millisecond) { // until it has started
-				output, _ = os.ReadFile(n.log)
-			}
-
+			n.proc.AwaitLog(t, "up")
 			if !test.stops {
-				<-n.finished
+				<-n.proc.Exited()
 			}
 			if err := n.Stop(10 * time.Second); (err == nil) != test.wantCleanStop {
 				t.Errorf("Stop: %v", err)

@@ -17,6 +17,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // This file contains the faults that simulate slow, resource-starved or damaged machines.
@@ -180,7 +181,7 @@ func (r *run) corruptState() (func() error, error) {
 			return err
 		}
 
-		last := tail(string(logAfter[len(logBefore):]), 1)
+		last := testproc.Tail(string(logAfter[len(logBefore):]), 1)
 		if !strings.Contains(strings.ToLower(last), "corrupt") {
 			return fmt.Errorf("%s ended, but did not say that its data is corrupt: %s", n.Name, last)
 		}

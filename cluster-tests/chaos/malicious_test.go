@@ -1,7 +1,6 @@
 package chaos
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"encoding/json"
@@ -25,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/check/roundtrip"
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const (
@@ -168,30 +168,17 @@ func startTarget(t *testing.T) target {
 		"--public", "127.0.0.1:0", "--sqs", "127.0.0.1:0", "--trusted-proxies", "127.0.0.1",
 		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(targetMemory, "MiB"))
 
-	out, err := cmd.StdoutPipe()
-	if err == nil {
-		err = cmd.Start()
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	p := testproc.MustStart(t, cmd)
+	n.pid = p.PID()
+	n.http = p.Addr(t, "http")
+	n.grpc = p.Addr(t, "grpc")
+	n.beanstalk = p.Addr(t, "beanstalk")
+	n.public = publicAccess{Addr: p.Addr(t, "public"), SQS: p.Addr(t, "sqs")}
 
-	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the test's context has killed the process
-	ready, err := bufio.NewReader(out).ReadString('\n')
-	if err != nil {
-		t.Fatalf("the node did not start: %v", err)
-	}
-
-	address := func(name string) string { return regexp.MustCompile(name + `=(\S+)`).FindStringSubmatch(ready)[1] }
-	n.pid, n.http, n.grpc, n.beanstalk = cmd.Process.Pid, address("http"), address("grpc"), address("beanstalk")
-	n.public = publicAccess{Addr: address("public"), SQS: address("sqs")}
-
-	for range 100 { // until the admin key is stored
-		if _, err := n.send(t.Context(), http.DefaultClient, "GET", "whoami", nil); err == nil {
-			break
-		}
-		time.Sleep(100 * time.Millisecond)
-	}
+	testproc.Eventually(t, "wait until the admin key is stored", func() error {
+		_, err := n.send(t.Context(), http.DefaultClient, "GET", "whoami", nil)
+		return err
+	})
 	return n
 }
 

@@ -1,7 +1,6 @@
 package console
 
 import (
-	"bytes"
 	"crypto/rand"
 	"encoding/json"
 	"errors"
@@ -14,13 +13,14 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 const (
-	anyPort   = "127.0.0.1:0"
 	proxyPath = "/ops/holdfast/"
-	// timeout bounds every wait. It is long enough for a very busy machine.
-	timeout = 2 * time.Minute
+	// timeout bounds every wait.
+	timeout = testproc.Timeout
 )
 
 func check(t *testing.T, err error) {
@@ -64,64 +64,33 @@ func run(t *testing.T, dir, program string, args ...string) {
 	}
 }
 
-// node is a running server process, with the addresses parsed from its log.
-type node struct {
-	HTTP, Gossip string
-	process      *os.Process
-}
-
 // cluster has three nodes that require authentication. Tests call n1, put a proxy in front of n2, and stop or kill n3.
 type cluster struct {
-	n1, n2, n3 *node
+	n1, n2, n3 *testproc.Node
 	key        string // the admin's API key
 }
 
 func startCluster(t *testing.T) *cluster {
 	dir := t.TempDir()
-	program := filepath.Join(dir, "holdfast")
 	keyFile := filepath.Join(dir, "admin.key")
-	run(t, "../..", "go", "build", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+	joinSecretFile := filepath.Join(dir, "join.secret")
+	program, err := testproc.Build(t.Context(), dir, "-ldflags=-s")
+	check(t, err)
 
 	secret := make([]byte, 32)
 	_, _ = rand.Read(secret) // never fails
 	c := &cluster{key: fmt.Sprintf("hfk_%x", secret)}
 	check(t, os.WriteFile(keyFile, []byte(c.key), 0o600))
-	check(t, os.WriteFile(filepath.Join(dir, "join.secret"), fmt.Appendf(nil, "%x", secret), 0o600))
-	c.n1 = startNode(t, program, "n1", "--zone", "eu-a", "--bootstrap", "--admin-key-file", keyFile)
-	c.n2 = startNode(t, program, "n2", "--zone", "eu-b", "--join", c.n1.Gossip, "--console-path", proxyPath)
-	c.n3 = startNode(t, program, "n3", "--zone", "eu-c", "--join", c.n1.Gossip)
+	check(t, os.WriteFile(joinSecretFile, fmt.Appendf(nil, "%x", secret), 0o600))
+
+	start := func(name string, flags ...string) *testproc.Node {
+		return testproc.StartNode(t, program, name, append(flags, "--auth", "--join-secret-file", joinSecretFile)...)
+	}
+	c.n1 = start("n1", "--zone", "eu-a", "--bootstrap", "--admin-key-file", keyFile)
+	c.n2 = start("n2", "--zone", "eu-b", "--join", c.n1.Gossip, "--console-path", proxyPath)
+	c.n3 = start("n3", "--zone", "eu-c", "--join", c.n1.Gossip)
 	c.awaitHealth(t)
 	return c
-}
-
-func startNode(t *testing.T, program, name string, flags ...string) *node {
-	dir := t.TempDir()
-	log, err := os.Create(filepath.Join(dir, "log"))
-	check(t, err)
-	defer log.Close()
-
-	cmd := exec.CommandContext(t.Context(), program, append([]string{
-		"start", "--name", name, "--data", filepath.Join(dir, "data"), "--log-format", "json", "--auth",
-		"--grpc", anyPort, "--http", anyPort, "--peer", anyPort, "--gossip", anyPort,
-		"--join-secret-file", filepath.Join(filepath.Dir(program), "join.secret"),
-	}, flags...)...)
-
-	cmd.Stderr = log
-	check(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
-
-	n := &node{process: cmd.Process}
-	eventually(t, "start "+name, func() error {
-		text, err := os.ReadFile(log.Name())
-		for line := range bytes.Lines(text) {
-			if json.Unmarshal(line, n) == nil && n.HTTP != "" && n.Gossip != "" {
-				return nil
-			}
-		}
-		return errors.Join(err, fmt.Errorf("no addresses in the log:\n%s", text))
-	})
-
-	return n
 }
 
 // awaitHealth waits until the cluster is healthy with all three nodes, so that it can tolerate the loss of one.
@@ -225,7 +194,7 @@ func (c *cluster) newKey(t *testing.T, name, owner string, grants ...string) str
 
 // awaitKey waits until all nodes accept a key.
 func (c *cluster) awaitKey(t *testing.T, key string) {
-	for _, n := range []*node{c.n1, c.n2, c.n3} {
+	for _, n := range []*testproc.Node{c.n1, c.n2, c.n3} {
 		eventually(t, "use a new key", func() error {
 			r, err := (&cluster{n1: n, key: key}).send("GET", "/api/v1/whoami", "")
 			return errors.Join(err, expect(r.status == http.StatusOK, "status %d: %s", r.status, r.body))

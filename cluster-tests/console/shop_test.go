@@ -1,35 +1,33 @@
 package console
 
 import (
-	"bufio"
 	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
-// startProgram runs a program until the test ends, and returns the first line of its output.
-func startProgram(t *testing.T, program string, args ...string) string {
+// startProgram runs a program until the test ends.
+func startProgram(t *testing.T, program string, args ...string) *testproc.Process {
 	cmd := exec.CommandContext(t.Context(), program, args...)
 	cmd.Stderr = t.Output()
-	out, err := cmd.StdoutPipe()
-	check(t, err)
-	check(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
-
-	line, err := bufio.NewReader(out).ReadString('\n')
-	check(t, err)
-	return strings.TrimSpace(line)
+	return testproc.MustStart(t, cmd)
 }
 
 func TestExampleShopUsesEveryDataType(t *testing.T) {
 	chromium := startChromium(t)
 	dir := t.TempDir()
-	holdfast := filepath.Join(dir, "holdfast")
-	run(t, "../..", "go", "build", "-ldflags=-s", "-o", dir, "./cmd/holdfast", "./examples/shop")
-	_, addr, _ := strings.Cut(startProgram(t, holdfast, "dev", "--data", filepath.Join(dir, "data"), "--http", anyPort, "--grpc", anyPort), "grpc=")
-	url := strings.TrimPrefix(startProgram(t, filepath.Join(dir, "shop"), "--addr", addr, "--listen", anyPort), "the shop is at ")
+	holdfast, err := testproc.Build(t.Context(), dir, "-ldflags=-s")
+	check(t, err)
+	run(t, "../..", "go", "build", "-ldflags=-s", "-o", dir, "./examples/shop")
+
+	dev := startProgram(t, holdfast, "dev", "--data", filepath.Join(dir, "data"), "--http", testproc.AnyPort, "--grpc", testproc.AnyPort)
+	addr := dev.Addr(t, "grpc")
+	shop := startProgram(t, filepath.Join(dir, "shop"), "--addr", addr, "--listen", testproc.AnyPort)
+	url := shop.AwaitLog(t, `the shop is at (\S+)\n`)[1]
 	b := newTab(chromium, t, url)
 	shows := func(path, text string) {
 		t.Helper()

@@ -69,9 +69,9 @@ func (s *site) stoppedNode(t *testing.T) {
 	}
 
 	s.makeN3Leader(t)
-	check(t, s.n3.process.Signal(syscall.SIGSTOP))
+	check(t, s.n3.Signal(syscall.SIGSTOP))
 	defer s.awaitHealth(t)
-	defer func() { check(t, s.n3.process.Signal(syscall.SIGCONT)) }()
+	defer func() { check(t, s.n3.Signal(syscall.SIGCONT)) }()
 
 	for _, url := range urls {
 		// Pages must stay fast even before the node is detected as unresponsive and its shards have new leaders.
@@ -106,7 +106,7 @@ func (s *site) retryAll(t *testing.T) {
 			_ = json.Unmarshal(r.body, &q)
 		}
 
-		_ = s.n3.process.Kill()
+		_ = s.n3.Signal(syscall.SIGKILL)
 		seen <- q
 	}()
 	b.submit("job-start")

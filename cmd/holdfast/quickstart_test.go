@@ -1,8 +1,6 @@
 package main
 
 import (
-	"bufio"
-	"fmt"
 	"image"
 	"image/jpeg"
 	"os"
@@ -14,33 +12,24 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
-// startDev runs holdfast dev until the test ends. It returns once a line of the output contains text.
+// startDev runs holdfast dev until the test ends. It returns once the output contains text.
 func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 	t.Helper()
 
 	// dev starts the file worker only if it runs as a separate process.
-	cmd := exec.CommandContext(t.Context(), testBinary(t), append([]string{"dev", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", t.TempDir()}, flags...)...)
-	cmd.Env, cmd.Stderr = append(os.Environ(), runAsHoldfastEnv+"=1"), t.Output()
-	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
+	args := append([]string{"dev", "--grpc", testproc.AnyPort, "--http", testproc.AnyPort, "--data", t.TempDir()}, flags...)
+	cmd := exec.Command(testBinary(t), args...)
+	cmd.Env = append(os.Environ(), runAsHoldfastEnv+"=1")
+	cmd.Stderr = t.Output()
 	cmd.WaitDelay = time.Minute
-	pipe, err := cmd.StdoutPipe()
-	noError(t, err)
-	noError(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // the error only reports the cancelled context
+	dev := testproc.MustStart(t, cmd)
+	t.Cleanup(func() { _ = dev.Stop(time.Minute) }) // lets dev stop its file worker
 
-	stdout := bufio.NewScanner(pipe)
-	for stdout.Scan() {
-		_, _ = fmt.Sscanf(stdout.Text(), "holdfast: ready http=%s grpc=%s", &http, &grpc) // only one line has this form
-		if strings.Contains(stdout.Text(), text) {
-			go discard(stdout)
-			return http, grpc
-		}
-	}
-
-	t.Fatal("holdfast dev exited before printing the expected text")
-	return "", ""
+	dev.AwaitLog(t, regexp.QuoteMeta(text))
+	return dev.Addr(t, "http"), dev.Addr(t, "grpc")
 }
 
 func testBinary(t *testing.T) string {

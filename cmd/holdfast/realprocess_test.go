@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bufio"
 	"bytes"
 	"encoding/json"
 	"errors"
@@ -19,6 +18,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // runAsHoldfastEnv is an environment variable that makes the test binary run as holdfast.
@@ -26,56 +26,29 @@ const runAsHoldfastEnv = "TEST_AS_HOLDFAST"
 
 // server is a node in its own process.
 type server struct {
+	*testproc.Process
 	http, grpc string
-	cmd        *exec.Cmd
-	log        *bytes.Buffer // the process's standard error; complete only after stop has returned
-	done       chan error
+	stderr     *bytes.Buffer // safe to read only after the process has exited
 }
 
 // startServer runs holdfast start with at most maxOpenFiles open files, and waits until the node is ready.
 func startServer(t *testing.T, maxOpenFiles int, args ...string) *server {
 	t.Helper()
 	args = append([]string{"start", "--bootstrap", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--heartbeat", "250ms", "--shards", "1"}, args...)
-	s := &server{log: new(bytes.Buffer), done: make(chan error, 1)}
-	s.cmd = exec.Command("sh", append([]string{"-c", fmt.Sprintf(`ulimit -n %d; exec "$0" "$@"`, maxOpenFiles), os.Args[0]}, args...)...)
-	s.cmd.Env = append(os.Environ(), runAsHoldfastEnv+"=1")
-	s.cmd.Stderr = s.log
-	out, err := s.cmd.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
+	stderr := new(bytes.Buffer)
+	cmd := exec.Command("sh", append([]string{"-c", fmt.Sprintf(`ulimit -n %d; exec "$0" "$@"`, maxOpenFiles), os.Args[0]}, args...)...)
+	cmd.Env = append(os.Environ(), runAsHoldfastEnv+"=1")
+	cmd.Stderr = io.MultiWriter(stderr, t.Output())
 
-	if err := s.cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-
-	line, _ := bufio.NewReader(out).ReadString('\n')
-	go func() { s.done <- s.cmd.Wait() }()
-	t.Cleanup(func() { _ = s.cmd.Process.Kill() })
-
-	if _, err := fmt.Sscanf(line, "holdfast: ready http=%s grpc=%s", &s.http, &s.grpc); err != nil {
-		_ = s.cmd.Process.Kill()
-		<-s.done
-		t.Fatalf("not ready: %q\n%s", line, s.log)
-	}
-	return s
+	p := testproc.MustStart(t, cmd)
+	return &server{Process: p, http: p.Addr(t, "http"), grpc: p.Addr(t, "grpc"), stderr: stderr}
 }
 
-// stop sends SIGTERM, waits for the process, and returns its log.
+// stop sends SIGTERM, waits for a clean exit, and returns the node's standard error.
 func (s *server) stop(t *testing.T) string {
 	t.Helper()
-	_ = s.cmd.Process.Signal(syscall.SIGTERM)
-
-	select {
-	case err := <-s.done:
-		if err != nil {
-			t.Errorf("the process exited with %v\n%s", err, s.log)
-		}
-		return s.log.String()
-	case <-time.After(30 * time.Second):
-		t.Fatal("the process did not exit after SIGTERM")
-		return ""
-	}
+	noError(t, s.Stop(30*time.Second))
+	return s.stderr.String()
 }
 
 func TestIdleConnectionsDoNotBlockRequests(t *testing.T) {
@@ -215,7 +188,7 @@ func TestRestartWithAnotherNumberOfShardsWarns(t *testing.T) {
 
 func TestNodeSurvivesSIGHUP(t *testing.T) {
 	s := startServer(t, 1024, "--data", t.TempDir())
-	noError(t, s.cmd.Process.Signal(syscall.SIGHUP))
+	noError(t, s.Signal(syscall.SIGHUP))
 	runJSON(t, s.grpc, "counter add visits")
 	if log := s.stop(t); !strings.Contains(log, "SIGHUP has no effect") {
 		t.Errorf("the log does not mention the signal:\n%s", log)
@@ -228,9 +201,10 @@ func TestNodeStopsWhenItsDataDirectoryIsMovedAway(t *testing.T) {
 	noError(t, os.Rename(dir, dir+".moved"))
 
 	select {
-	case err := <-s.done:
-		if err == nil || (!strings.Contains(s.log.String(), "no such file") && !strings.Contains(s.log.String(), "was deleted or moved")) {
-			t.Errorf("the process exited with %v\n%s", err, s.log)
+	case <-s.Exited():
+		log := s.stderr.String()
+		if err := s.Wait(); err == nil || (!strings.Contains(log, "no such file") && !strings.Contains(log, "was deleted or moved")) {
+			t.Errorf("the process exited with %v\n%s", err, log)
 		}
 	case <-time.After(time.Minute):
 		t.Error("the process did not exit after its data directory was moved")

@@ -23,6 +23,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
 )
@@ -129,10 +130,9 @@ func TestRecordARelease(t *testing.T) {
 	level := 0
 	recorded := recording{Answers: make(map[string]any)}
 	for round, signal := range []os.Signal{os.Interrupt, os.Kill} {
-		server := exec.CommandContext(t.Context(), program, "start", "--name", "n1", "--data", filepath.Join(dir, "data"), "--bootstrap", "--shards", "2", "--replicas", "1",
+		cmd := exec.CommandContext(t.Context(), program, "start", "--name", "n1", "--data", filepath.Join(dir, "data"), "--bootstrap", "--shards", "2", "--replicas", "1",
 			"--grpc", grpcAt, "--http", httpAt, "--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0")
-		noError(t, server.Start())
-		t.Cleanup(func() { _ = server.Wait() })
+		server := testproc.MustStart(t, cmd)
 
 		variables["secret"] = ""
 		runOld("cluster health --wait 60s")
@@ -160,7 +160,7 @@ func TestRecordARelease(t *testing.T) {
 			recorded.Answers[line] = runOld(line)
 		}
 
-		noError(t, server.Process.Signal(signal))
+		noError(t, server.Signal(signal))
 		_ = server.Wait() // an error if it was killed
 	}
 

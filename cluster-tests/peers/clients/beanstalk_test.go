@@ -1,45 +1,30 @@
 package clients
 
 import (
-	"bufio"
 	"bytes"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/beanstalkd/go-beanstalk"
 
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 // maxJobSize is the largest value that --beanstalk-job-size accepts, in bytes.
 const maxJobSize = 200_000
 
-// startDev starts three nodes in one process and returns the beanstalk address from the "ready" line that it prints.
-func startDev(t *testing.T, program, dir string) (addr string, stop func()) {
+// startDev starts three nodes in one process, with a beanstalk listener.
+func startDev(t *testing.T, program, dir string) *testproc.Process {
 	cmd := exec.CommandContext(t.Context(), program, "dev", "--nodes", "3", "--shards", "3", "--data", dir,
 		"--grpc", anyPort, "--http", anyPort, "--beanstalk", anyPort, "--beanstalk-job-size", fmt.Sprint(maxJobSize))
 	cmd.Stderr = t.Output()
-	out, err := cmd.StdoutPipe()
-	must(t, err)
-	must(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
-
-	line, err := bufio.NewReader(out).ReadString('\n')
-	_, addr, found := strings.Cut(strings.TrimSpace(line), " beanstalk=")
-	if !found {
-		t.Fatalf("ready line = %q, %v; want a beanstalk address", line, err)
-	}
-
-	return addr, func() {
-		must(t, cmd.Process.Signal(os.Interrupt))
-		must(t, cmd.Wait())
-	}
+	return testproc.MustStart(t, cmd)
 }
 
 func must(t *testing.T, err error) {
@@ -59,7 +44,8 @@ func dialBeanstalk(t *testing.T, addr string) *beanstalk.Conn {
 func TestBeanstalk(t *testing.T) {
 	program := build(t)
 	dir := t.TempDir()
-	addr, stop := startDev(t, program, dir)
+	dev := startDev(t, program, dir)
+	addr := dev.Addr(t, "beanstalk")
 	t.Run("same replies as beanstalkd", func(t *testing.T) { compareWithBeanstalkd(t, addr) }) // must run first, because it compares server-wide counters
 	t.Run("go-beanstalk", func(t *testing.T) { useGoBeanstalk(t, addr) })
 	t.Run("jackd", func(t *testing.T) {
@@ -76,8 +62,8 @@ func TestBeanstalk(t *testing.T) {
 	must(t, err)
 	_, err = c.ReserveJob(id)
 	must(t, err)
-	stop()
-	addr, _ = startDev(t, program, dir)
+	must(t, dev.Stop(testproc.Timeout))
+	addr = startDev(t, program, dir).Addr(t, "beanstalk")
 	if stats, err := dialBeanstalk(t, addr).StatsJob(id); stats["state"] != "ready" {
 		t.Errorf("a reserved job after a restart: got %v, %v; want it ready", stats, err)
 	}

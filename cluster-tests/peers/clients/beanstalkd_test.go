@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
 var sequences = flag.Int("sequences", 3, "number of random command sequences to compare with beanstalkd")
@@ -36,20 +37,7 @@ func startBeanstalkd(t *testing.T) (addr string) {
 	}
 
 	cmd := exec.CommandContext(t.Context(), "beanstalkd", "-l", "127.0.0.1", "-p", "0", "-V", "-z", fmt.Sprint(maxJobSize))
-	out, err := cmd.StdoutPipe()
-	must(t, err)
-	must(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
-
-	for lines := bufio.NewScanner(out); lines.Scan(); {
-		if words := strings.Fields(lines.Text()); len(words) == 3 && words[0] == "bind" {
-			go func() { _, _ = io.Copy(io.Discard, out) }()
-			return words[2]
-		}
-	}
-
-	t.Fatal("beanstalkd printed no address")
-	return ""
+	return testproc.MustStart(t, cmd).AwaitLog(t, `(?m)^bind \d+ (\S+)\n`)[1]
 }
 
 // beanstalkServer is one of the two servers under comparison. Job IDs differ between them, so commands and replies use #n for the ID

@@ -66,7 +66,7 @@ func TestRealClients(t *testing.T) {
 	})
 	t.Run("no evaluation fails while another node is killed", func(t *testing.T) {
 		defer keepEvaluating(t, direct)()
-		victim.kill()
+		victim.Kill()
 		apply(t, "first", "third") // retries until the surviving nodes have elected a leader
 	})
 	t.Run("clients of the killed node go on behind a balancer", func(t *testing.T) {
@@ -81,7 +81,7 @@ func TestRealClients(t *testing.T) {
 	})
 	t.Run("the last node responds without a leader", func(t *testing.T) {
 		defer keepEvaluating(t, direct)()
-		nodes[2].kill()
+		nodes[2].Kill()
 
 		eventually(t, "wait for the loss of the leader", func() error {
 			if err := survivor.call(http.MethodGet, "/readyz", nil, new(any)); !strings.Contains(fmt.Sprint(err), "503 ") {

@@ -11,38 +11,19 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"path/filepath"
-	"regexp"
 	"slices"
 	"sync"
 	"testing"
-	"time"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
-const anyPort = "127.0.0.1:0"
+const anyPort = testproc.AnyPort
 
-// node is a running server process. Its listener addresses are parsed from its log output.
-type node struct {
-	GRPC, HTTP, Gossip string
-	cmd                *exec.Cmd
-	log                string // path of the log file
-}
+var eventually = testproc.Eventually
 
-func (n *node) kill() {
-	_ = n.cmd.Process.Kill() // the process may have exited
-	_ = n.cmd.Wait()
-}
-
-func eventually(t *testing.T, what string, try func() error) {
-	t.Helper()
-	deadline := time.Now().Add(2 * time.Minute)
-	for err := try(); err != nil; err = try() {
-		if time.Now().After(deadline) {
-			t.Fatalf("%s: %v", what, err)
-		}
-		time.Sleep(50 * time.Millisecond)
-	}
-}
+// node is a server that the tests call. Process is nil if the value only holds addresses, such as those of a load balancer.
+type node testproc.Node
 
 func run(t *testing.T, dir, program string, args ...string) {
 	t.Helper()
@@ -65,10 +46,16 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-func build(t *testing.T) (program string) {
-	program = filepath.Join(programDir, "holdfast")
-	run(t, "../../..", "go", "build", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+func build(t *testing.T) string {
+	program, err := testproc.Build(t.Context(), programDir, "-ldflags=-s")
+	must(t, err)
 	return program
+}
+
+func freeAddrs(t *testing.T, count int) []string {
+	addrs, err := testproc.FreeAddrs(t.Context(), count)
+	must(t, err)
+	return addrs
 }
 
 // startCluster starts three nodes and waits until the cluster is healthy, so that it tolerates the loss of one node.
@@ -97,58 +84,15 @@ func awaitHealth(t *testing.T, at *node, size int) {
 	})
 }
 
-// address returns the address of a listener, taken from the first ready line in the node's log.
-func (n *node) address(t *testing.T, listener string) string {
-	var found [][]byte
-	eventually(t, "find the address of --"+listener, func() error {
-		text, err := os.ReadFile(n.log)
-		if found = regexp.MustCompile(`holdfast: ready.* ` + listener + `=(\S+)`).FindSubmatch(text); found == nil {
-			return errors.Join(err, fmt.Errorf("not in the log:\n%s", text))
-		}
-		return nil
-	})
-	return string(found[1])
-}
-
 // restart stops a node gracefully, and starts it again with extra flags and the same HTTP and gossip addresses.
 func (n *node) restart(t *testing.T, flags ...string) {
-	must(t, n.cmd.Process.Signal(os.Interrupt))
-	must(t, n.cmd.Wait())
-	args := slices.Concat(n.cmd.Args[1:], []string{"--http", n.HTTP, "--gossip", n.Gossip}, flags)
-	n.cmd = exec.CommandContext(t.Context(), n.cmd.Path, args...)
-	must(t, n.cmd.Start())
+	must(t, n.Stop(testproc.Timeout))
+	args := slices.Concat(n.Cmd.Args[1:], []string{"--http", n.HTTP, "--gossip", n.Gossip}, flags)
+	n.Process = testproc.MustStart(t, exec.CommandContext(t.Context(), n.Cmd.Path, args...))
 }
 
 func startNode(t *testing.T, program, name string, flags ...string) *node {
-	dir := t.TempDir()
-	log, err := os.Create(filepath.Join(dir, "log"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer log.Close()
-
-	n := &node{cmd: exec.CommandContext(t.Context(), program, append([]string{
-		"start", "--name", name, "--data", filepath.Join(dir, "data"), "--log-format", "json",
-		"--grpc", anyPort, "--http", anyPort, "--peer", anyPort, "--gossip", anyPort,
-	}, flags...)...)}
-
-	n.cmd.Stdout, n.cmd.Stderr, n.log = log, log, log.Name()
-	if err := n.cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(n.kill)
-
-	eventually(t, "start "+name, func() error {
-		text, err := os.ReadFile(log.Name())
-		for line := range bytes.Lines(text) {
-			if json.Unmarshal(line, n) == nil && n.HTTP != "" && n.Gossip != "" {
-				return nil
-			}
-		}
-		return errors.Join(err, fmt.Errorf("no addresses in the log:\n%s", text))
-	})
-
-	return n
+	return (*node)(testproc.StartNode(t, program, name, flags...))
 }
 
 // call sends a REST request with a JSON body, and decodes the response into result.

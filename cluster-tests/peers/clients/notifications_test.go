@@ -2,9 +2,7 @@ package clients
 
 import (
 	"fmt"
-	"net"
 	"os"
-	"os/exec"
 	"strings"
 	"testing"
 
@@ -18,14 +16,8 @@ func startPushService(t *testing.T) *node {
 	must(t, os.CopyFS(dir, os.DirFS("testdata/webpush")))
 	run(t, dir, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")
 
-	free, err := net.Listen("tcp", anyPort)
-	must(t, err)
-	must(t, free.Close())
-
-	service := &node{HTTP: free.Addr().String()}
-	service.cmd = exec.Command("node", dir+"/node_modules/web-push-testing/src/bin/server.js", fmt.Sprint(portOf(service.HTTP)))
-	must(t, service.cmd.Start())
-	t.Cleanup(service.kill)
+	service := &node{HTTP: freeAddrs(t, 1)[0]}
+	startProgram(t, "node", dir+"/node_modules/web-push-testing/src/bin/server.js", fmt.Sprint(portOf(service.HTTP)))
 	return service
 }
 

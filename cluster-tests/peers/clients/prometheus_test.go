@@ -33,15 +33,6 @@ func writeFile(t *testing.T, text string) (path string) {
 	return path
 }
 
-func freeAddrs(t *testing.T, count int) (addrs []string) {
-	t.Run("find ports", func(t *testing.T) { // the ports stay bound until this subtest ends, so they are distinct
-		for range count {
-			addrs = append(addrs, "127.0.0.1:"+freePort(t))
-		}
-	})
-	return addrs
-}
-
 func output(t *testing.T, program string, args ...string) string {
 	t.Helper()
 	var stderr strings.Builder
@@ -195,7 +186,7 @@ func TestAlertmanagerKeepsAlertAfterLeaderKill(t *testing.T) {
 	setHeat(7)
 	awaitAlerts(1)
 	began := alerts[0].StartsAt
-	nodes[0].kill()
+	nodes[0].Kill()
 
 	killedAt := time.Now()
 	eventually(t, "wait for a message of the next leader", func() error {

@@ -84,7 +84,7 @@ func startLeaderKillingProxy(t *testing.T, nodes []*node) (url string, hasKilled
 			if r.Request.Method != http.MethodPost || r.StatusCode >= http.StatusMultipleChoices || stored.Add(1) != killAfterWrites {
 				return nil
 			}
-			nodes[0].kill()
+			nodes[0].Kill()
 			return errors.New("the answer is lost")
 		},
 	})

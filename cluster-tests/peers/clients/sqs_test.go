@@ -38,7 +38,7 @@ func useSQS(t *testing.T, nodes []*node) *sqs.Client {
 	must(t, nodes[0].call(http.MethodPost, "/api/v1/keys/shop/access-key", struct{}{}, &key))
 	var addresses []string
 	for _, n := range nodes {
-		addresses = append(addresses, n.address(t, "sqs"))
+		addresses = append(addresses, n.Addr(t, "sqs"))
 	}
 
 	endpoint := "http://" + startBalancer(t, addresses...)
@@ -188,7 +188,7 @@ func TestSQSClientsLoseNoTasksDuringRollingRestart(t *testing.T) {
 	for i := range nodes {
 		var producing sync.WaitGroup
 		producing.Go(func() { produce(tasks*(1+3*i)/10, tasks*(4+3*i)/10) })
-		nodes[i].restart(t, "--sqs", nodes[i].address(t, "sqs"))
+		nodes[i].restart(t, "--sqs", nodes[i].Addr(t, "sqs"))
 		awaitHealth(t, nodes[i], len(nodes))
 		producing.Wait()
 	}

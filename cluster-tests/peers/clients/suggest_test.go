@@ -148,7 +148,7 @@ func TestSuggestionsOnThreeNodes(t *testing.T) {
 	})
 
 	t.Run("a deletion names the node that is down", func(t *testing.T) {
-		nodes[0].kill()
+		nodes[0].Kill()
 		var done struct{ Warnings []string }
 		eventually(t, "delete", func() error {
 			return nodes[1].call(http.MethodPost, "/api/v1/suggest/shop/phrases:delete", map[string]any{"texts": []string{"sofa"}}, &done)

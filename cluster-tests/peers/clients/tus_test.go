@@ -26,26 +26,19 @@ import (
 	sdk "github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
-
-// freePort returns a port that stays bound until t ends. Call it in a subtest to use the port afterwards.
-func freePort(t *testing.T) string {
-	l, err := net.Listen("tcp", anyPort)
-	must(t, err)
-	t.Cleanup(func() { _ = l.Close() })
-	return fmt.Sprint(portOf(l.Addr().String()))
-}
 
 // startProgram runs a program, with its children, until stop is called or the test ends.
 func startProgram(t *testing.T, program string, args ...string) (stop func()) {
 	testenv.RequireBinary(t, program)
 	cmd := exec.Command(program, args...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	must(t, cmd.Start())
+	p := testproc.MustStart(t, cmd)
 
 	stop = sync.OnceFunc(func() {
-		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) // the process may have exited
-		_ = cmd.Wait()
+		_ = syscall.Kill(-p.PID(), syscall.SIGKILL) // the process may have exited
+		<-p.Exited()
 	})
 	t.Cleanup(stop)
 	return stop
@@ -59,12 +52,11 @@ func startBucket(t *testing.T) []string {
 
 	args := []string{"server", "-s3", "-dir", t.TempDir(), "-ip", "127.0.0.1", "-master.volumeSizeLimitMB=1024", "-volume.max=100", "-s3.port.iceberg=0"}
 	ports := make(map[string]string)
-	t.Run("find ports", func(t *testing.T) { // the ports stay bound until this subtest ends, so they are distinct
-		for _, part := range []string{"master", "volume", "filer", "s3"} {
-			ports[part] = freePort(t)
-			args = append(args, "-"+part+".port="+ports[part], "-"+part+".port.grpc="+freePort(t))
-		}
-	})
+	addrs := freeAddrs(t, 8)
+	for i, part := range []string{"master", "volume", "filer", "s3"} {
+		ports[part] = fmt.Sprint(portOf(addrs[2*i]))
+		args = append(args, "-"+part+".port="+ports[part], fmt.Sprint("-", part, ".port.grpc=", portOf(addrs[2*i+1])))
+	}
 
 	startProgram(t, "weed", args...)
 	eventually(t, "start SeaweedFS", func() error {
@@ -136,7 +128,7 @@ type killingProxy struct {
 }
 
 func startKillingProxy(t *testing.T, nodes []*node, after int) (_ *killingProxy, url string) {
-	k := &killingProxy{nodes: nodes, killAfterBytes: int64(after), kill: sync.OnceFunc(nodes[0].kill)}
+	k := &killingProxy{nodes: nodes, killAfterBytes: int64(after), kill: sync.OnceFunc(nodes[0].Kill)}
 	server := httptest.NewServer(&httputil.ReverseProxy{Rewrite: k.rewrite, ErrorLog: log.New(io.Discard, "", 0)})
 	t.Cleanup(server.Close)
 	return k, server.URL
@@ -321,7 +313,7 @@ func TestLargeFileTransferUsesBoundedMemory(t *testing.T) {
 
 	// Read the node's peak memory from /proc, because getrusage would also count the memory that this process had when it
 	// started the node.
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.cmd.Process.Pid))
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))
 	must(t, err)
 	_, highWater, _ := strings.Cut(string(status), "VmHWM:")
 	peak, err := strconv.Atoi(strings.Fields(highWater)[0])
