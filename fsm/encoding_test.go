@@ -26,6 +26,7 @@ func samples() []struct {
 	anonymous := Frame{Deadline: 1234, Calls: calls}
 	client := Frame{Client: id, Seq: 300, AckUpTo: 299, Deadline: 1234, Calls: calls}
 	keyed := Frame{Client: id, Seq: 1, Deadline: 1234, Retention: 24 * 3600 * 1000, Fingerprint: 0x0102030405060708, Calls: calls}
+	fenced := Frame{Client: id, Seq: 1, Deadline: 1234, Owner: 7, Fence: Fence{Request: [16]byte{15: 1}, Token: 300}, Calls: []Call{Echo([]byte("response"))}}
 	results := []Result{{Body: []byte("fine")}, {Code: Conflict, Body: []byte("taken")}}
 	slot := windowSlot{seq: 300, ackUpTo: 299, deadline: 1234, retain: 5, fingerprint: 7, index: 1000, time: 1233, results: AppendResults(nil, results)}
 	applied := Applied{Index: 1000, Term: 3, Time: 1233, Clients: 2, ConfigIndex: 9, Configuration: []byte("voters")}
@@ -47,6 +48,7 @@ func samples() []struct {
 		{"frame anonymous", anonymous.Append(nil)},
 		{"frame of a client", client.Append(nil)},
 		{"frame of a key", keyed.Append(nil)},
+		{"frame with a fence", fenced.Append(nil)},
 		{"results", AppendResults(nil, results)},
 		{"frame outcome", AppendFrameOutcome(nil, &FrameOutcome{Replayed: true, Index: 1000, Time: 1233, Results: results})},
 		{"frame refusal", AppendFrameOutcome(nil, &FrameOutcome{Code: Expired, Message: "late", Index: 1000, Time: 1233})},

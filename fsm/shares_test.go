@@ -137,3 +137,16 @@ func TestWithoutBulkRejectsOnlyBulkCalls(t *testing.T) {
 		}
 	}
 }
+
+func TestLimitOnRecordsRisesWithTheFeatureLevel(t *testing.T) {
+	r := newHarness(t)
+	r.m.applied.OneShots = legacyMaxOneShots
+	frames := []Frame{idempotentFrame(0, 1, call(opAppend, "a", 1))}
+
+	if out := r.apply(Entry{Level: IdempotencyLevel - 1, Frames: frames}).Frames[0]; out.Code != Exhausted {
+		t.Errorf("below the level: got %+v, want Exhausted, as on an older replica", out)
+	}
+	if out := r.apply(Entry{Level: IdempotencyLevel, Frames: frames}).Frames[0]; out.Code != OK {
+		t.Errorf("at the level: got %+v, want OK", out)
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/fence"
 )
 
 // echoServer responds to each call with its body and records the frames it got.
@@ -134,6 +135,38 @@ func TestGatewayRejectsAfterCloseAndWhenFull(t *testing.T) {
 		wg.Wait()
 		if _, err := g.do(t.Context(), 1, []fsm.Call{{Type: 1, Op: 1}}); !errors.Is(err, fsm.ErrClosed) {
 			t.Errorf("closed: %v", err)
+		}
+	})
+}
+
+func TestGatewayKeepsFencedCallsApartFromOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &echoServer{gate: make(chan struct{})}
+		g := newGateway([16]byte{1}, nil, groupTime, s.send)
+
+		// The body of each call is its fencing token.
+		var wg sync.WaitGroup
+		for i := range 20 {
+			token := uint64(i / 2 % 3)
+			ctx := fence.With(t.Context(), fence.Token{Token: token})
+			wg.Go(func() {
+				if _, err := g.do(ctx, 1, []fsm.Call{{Type: 1, Op: 1, Body: []byte{byte(token)}}}); err != nil {
+					t.Error(err)
+				}
+			})
+			synctest.Wait()
+		}
+
+		close(s.gate)
+		wg.Wait()
+		g.close()
+
+		for _, f := range s.frames {
+			for _, c := range f.Calls {
+				if uint64(c.Body[0]) != f.Fence.Token {
+					t.Errorf("a call with token %d is in a frame with token %d", c.Body[0], f.Fence.Token)
+				}
+			}
 		}
 	})
 }

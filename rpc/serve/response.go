@@ -1,6 +1,7 @@
 package serve
 
 import (
+	"bytes"
 	"context"
 	"crypto/aes"
 	"crypto/cipher"
@@ -77,7 +78,8 @@ func (r *keyRecord) store(ctx context.Context, slot uint64, resp proto.Message, 
 		return nil, fmt.Errorf("%w: store the response: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 
-	if stored != nil && rejection == nil {
+	// The slot can hold the response of another attempt instead, which then counts.
+	if rejection == nil && bytes.Equal(out.Results[0].Body, encrypted) {
 		stored.own = resp
 	}
 	return stored, nil
