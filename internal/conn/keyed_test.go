@@ -1,7 +1,9 @@
 package conn_test
 
 import (
-	"context"
+	"errors"
+	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 
@@ -11,70 +13,73 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
-	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/links"
-	"github.com/holdfastdb/holdfast/client/queues"
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	filespb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/api/pb/options"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
-	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// keysOfAttempts makes a call whose first response is lost, and returns the idempotency key of each attempt.
-func keysOfAttempts(t *testing.T, call func(*client.Client) error) (keys []string) {
-	attempt := func(ctx context.Context) error {
-		keys = append(keys, metadata.ValueFromIncomingContext(ctx, "idempotency-key")...)
-		if len(keys) == 1 {
-			return status.Error(codes.DeadlineExceeded, "lost")
-		}
-		return nil
-	}
+var errLost = status.Error(codes.DeadlineExceeded, "lost")
 
-	otherServices := func(_ any, st grpc.ServerStream) error {
-		if err := attempt(st.Context()); err != nil {
-			return err
+// attemptsOf calls a method whose first attempts fail with the given errors. It returns the idempotency key and TTL of each
+// attempt, separated by a space. The caller's context already has a key, as in a proxy that forwards its own request's headers.
+func attemptsOf(t *testing.T, method string, failures []error, opts ...grpc.CallOption) (headers []string, err error) {
+	serve := func(_ any, st grpc.ServerStream) error {
+		md, _ := metadata.FromIncomingContext(st.Context())
+		headers = append(headers, strings.Join(slices.Concat(md.Get(options.HeaderKey), md.Get(options.HeaderTTL)), " "))
+		if len(headers) <= len(failures) {
+			return failures[len(headers)-1]
 		}
 		return st.SendMsg(&emptypb.Empty{})
 	}
 
-	sessions := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-		if info.FullMethod == sessionspb.Sessions_ClearFlag_FullMethodName {
-			return &emptypb.Empty{}, attempt(ctx)
-		}
-		return handle(ctx, req)
-	}
-
 	f := fake.New(t, "n1")
 	f.Nodes["n1"].Stop()
-	f.Add("n1", grpc.UnknownServiceHandler(otherServices), grpc.UnaryInterceptor(sessions))
-	if err := call(connect(f, 0)); err != nil {
-		t.Fatal(err)
-	}
-	return keys
+	f.Add("n1", grpc.UnknownServiceHandler(serve))
+
+	ctx := conn.WithHeader(t.Context(), options.HeaderKey, "forwarded")
+	err = connect(f, 0).Conn().(*conn.Conn).Retrying().Invoke(ctx, method, &emptypb.Empty{}, &emptypb.Empty{}, opts...)
+	return headers, err
 }
 
 // The first attempt may still be pending on its node. Without an idempotency key, it could execute late and overwrite a write that the
 // caller makes after the retry has succeeded.
-func TestOrderSensitiveWritesAreRetriedWithSameIdempotencyKey(t *testing.T) {
-	ctx := context.Background()
-	errorOf := func(_ any, err error) error { return err }
-	for name, call := range map[string]func(*client.Client) error{
-		"erase a user":      func(c *client.Client) error { return c.Notifications().Erase(ctx, "ann") },
-		"delete a device":   func(c *client.Client) error { return c.Notifications().DeleteDevice(ctx, "ann", "phone") },
-		"configure a queue": func(c *client.Client) error { return errorOf(c.Queues().Configure(ctx, "q", queues.Settings{})) },
-		"pause a queue":     func(c *client.Client) error { return c.Queues().Pause(ctx, "q", "") },
-		"resume a queue":    func(c *client.Client) error { return c.Queues().Resume(ctx, "q", "") },
-		"put a schedule":    func(c *client.Client) error { return errorOf(c.Queues().PutSchedule(ctx, queues.NewSchedule{})) },
-		"pause a schedule":  func(c *client.Client) error { return errorOf(c.Queues().PauseSchedule(ctx, "s")) },
-		"resume a schedule": func(c *client.Client) error { return errorOf(c.Queues().ResumeSchedule(ctx, "s")) },
-		"delete statistics": func(c *client.Client) error { return errorOf(c.Links().DeleteStats(ctx, &links.DeleteStatsRequest{})) },
-		"clear a flag":      func(c *client.Client) error { return c.Sessions().ClearFlag(ctx, sessiontoken.ID{}.String()) },
+func TestWriteIsRetriedWithOneShortLivedKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		got, err := attemptsOf(t, filespb.Files_PutSpace_FullMethodName, []error{errLost})
+		if err != nil || len(got) != 2 || got[0] != got[1] || !strings.HasSuffix(got[0], " 300") || strings.Contains(got[0], "forwarded") {
+			t.Errorf("got the attempts %q and %v, want the same new key with a TTL of 300 twice", got, err)
+		}
+	})
+}
+
+func TestCallIsRetriedAsItsMethodDeclares(t *testing.T) {
+	for name, tt := range map[string]struct {
+		method  string
+		key     string
+		want    []string
+		wantErr error
+	}{
+		"a write with the user's key": {filespb.Files_PutSpace_FullMethodName, "order-17", []string{"order-17", "order-17"}, nil},
+		"a read":                      {filespb.Files_GetSpace_FullMethodName, "", []string{"", ""}, nil},
+		"a write that rejects keys":   {keyspb.Keys_CreateKey_FullMethodName, "", []string{""}, conn.ErrOutcomeUnknown},
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				if keys := keysOfAttempts(t, call); len(keys) != 2 || keys[0] != keys[1] {
-					t.Errorf("got the keys %q, want the same one twice", keys)
-				}
-			})
+		synctest.Test(t, func(t *testing.T) {
+			got, err := attemptsOf(t, tt.method, []error{errLost}, conn.WithKey(tt.key))
+			if !slices.Equal(got, tt.want) || !errors.Is(err, tt.wantErr) {
+				t.Errorf("%s: got the attempts %q and %v, want %q and %v", name, got, err, tt.want, tt.wantErr)
+			}
 		})
 	}
+}
+
+// A node does not record such a rejection, so it cannot stop the first attempt.
+func TestExhaustedAfterALostAttemptIsAnUnknownOutcome(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		exhausted := fake.CallError(t, codes.ResourceExhausted, "EXHAUSTED")
+		if _, err := attemptsOf(t, filespb.Files_PutSpace_FullMethodName, []error{errLost, exhausted}); !errors.Is(err, conn.ErrOutcomeUnknown) {
+			t.Errorf("got %v, want an unknown outcome", err)
+		}
+	})
 }

@@ -18,6 +18,7 @@ import (
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
@@ -232,16 +233,16 @@ func TestAnExpensiveCallThatSkipsADeadNodeRunsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		var runs atomic.Int32
-		f.Nodes["n2"].Flags = fakeFlagsServer{put: func(ctx context.Context) error {
+		f.Nodes["n2"].Sweep = func(*sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error) {
 			runs.Add(1)
-			return sleep.For(ctx, 6*time.Second)
-		}}
+			return &sessionspb.RevokeMatchingResponse{}, sleep.For(t.Context(), 6*time.Second)
+		}
 
 		c := connect(f, 0).Conn().(*conn.Conn)
 		f.Nodes["n1"].Stop()
 		synctest.Wait()
 
-		err := putFlag(t.Context(), c.Retrying())
+		_, err := sessionspb.NewSessionsClient(c.Retrying()).RevokeMatching(t.Context(), &sessionspb.RevokeMatchingRequest{})
 		if err != nil || runs.Load() != 1 {
 			t.Errorf("got %v after %d runs, want one that succeeds", err, runs.Load())
 		}
