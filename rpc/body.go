@@ -1,24 +1,28 @@
 package rpc
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"math"
-	"slices"
+	"net/http"
 	"strings"
 
+	"github.com/go-json-experiment/json/jsontext"
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"github.com/tidwall/gjson"
+	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protopath"
 	"google.golang.org/protobuf/reflect/protorange"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/api/pb/options"
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/exact"
 	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
@@ -35,9 +39,9 @@ type body struct {
 	reserved  int64 // bytes reserved so far
 	rejection error // set when a reservation fails; every later Read returns it
 
-	path  map[string]string // fields from the URL path
-	query map[string]string // the scopeFields that are present in the URL query
-	patch bool              // the request is a PATCH, which leaves omitted fields unchanged
+	path   map[string]string // fields from the URL path
+	query  map[string]string // the scopeFields that are present in the URL query
+	method string            // the HTTP method
 }
 
 // mergeURLFields copies the query's scope fields into m. It returns an error if the body and the URL give a field different
@@ -99,158 +103,263 @@ func (b *body) reserve() error {
 	return budget.FromContext(b.ctx).Reserve(b.ctx, more)
 }
 
-// clearNulls handles the fields that a PATCH sets to null, an empty list or an empty map. Decoding drops such values, which
-// would silently leave the fields unchanged, so clearNulls adds their names to the request's "clear" field. If the request
-// has no "clear" field, null is an error.
-func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
-	if !b.patch {
-		return nil
-	}
-
-	var values map[string]any
-	if err := json.Unmarshal(value, &values); err != nil {
-		return err
-	}
-
-	fields := m.Descriptor().Fields()
-	clearField := fields.ByName("clear")
-	for _, name := range slices.Sorted(maps.Keys(values)) {
-		isNull := values[name] == nil
-		if clearField == nil {
-			if isNull {
-				return fmt.Errorf("%s is null, which changes nothing: leave it out", name)
-			}
-			continue
-		}
-
-		f := cmp.Or(fields.ByTextName(name), fields.ByJSONName(name))
-		if f == nil || f == clearField {
-			continue
-		}
-
-		isEmptyCollection := (f.IsList() || f.IsMap()) && !m.Has(f)
-		if isNull || isEmptyCollection {
-			m.Mutable(clearField).List().Append(protoreflect.ValueOfString(f.TextName()))
-		}
-	}
-
-	return nil
-}
-
-// withJSONHint adds advice on how to fix the request to an error from a JSON library.
-func withJSONHint(err error) error {
-	switch {
-	case errors.As(err, new(*json.SyntaxError)):
-		return fmt.Errorf("the body is not JSON: %w", err)
-	case strings.Contains(err.Error(), "google.protobuf.Timestamp value"):
-		return fmt.Errorf("%w: use a time with its zone, such as 2026-01-31T00:00:00Z", err)
-	}
-	return err
-}
-
-// jsonBody is a strict decoder for JSON request bodies. It rejects a body that is not exactly one JSON value, that
-// contradicts the URL, or that has an integer which would be rounded when stored in a float64.
-type jsonBody struct{ *runtime.JSONPb }
-
-// NewDecoder implements runtime.Marshaler.
-func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
-	decoder := json.NewDecoder(r)
-	return runtime.DecoderFunc(func(to any) error {
-		m, ok := to.(proto.Message)
-		if !ok {
-			return fmt.Errorf("cannot decode a body into a %T", to)
-		}
-
-		var value json.RawMessage
-		if err := decoder.Decode(&value); errors.Is(err, io.EOF) {
-			value = json.RawMessage("{}")
-		} else if err != nil {
-			return withJSONHint(err)
-		}
-
-		switch m.(type) {
-		case *limitspb.CheckRequest, *limitspb.ReserveRequest:
-			value = serve.SanitizeJSON(value)
-		}
-
-		if err := j.UnmarshalOptions.Unmarshal(value, m); err != nil {
-			return jsonerror.Explain(withJSONHint(err), value, m)
-		}
-		if err := exact.CheckJSON(value); err != nil && mayRound(m.ProtoReflect()) {
-			return err
-		}
-
-		// The body must end after the first value.
-		switch _, err := decoder.Token(); {
-		case errors.Is(err, io.EOF):
-			if b, ok := r.(*body); ok {
-				return cmp.Or(b.clearNulls(value, m.ProtoReflect()), b.mergeURLFields(m.ProtoReflect()))
-			}
-			return nil
-		case err != nil && !errors.As(err, new(*json.SyntaxError)):
-			return err
-		}
-
-		return errors.New("the body must be a single JSON value, but more data follows it")
-	})
-}
-
-// customJSONMarshaler extends jsonBody with the custom JSON representations that data types define through serve.JSON.
-type customJSONMarshaler struct {
-	types []serve.Type
-	jsonBody
+// jsonBody encodes and decodes the bodies of the REST API, with the custom representations that data types define through serve.JSON.
+// Decoding is strict: it rejects what protobuf would silently drop or round, and a body that contradicts the URL.
+type jsonBody struct {
+	*runtime.JSONPb
+	types       []serve.Type
 	largeBodies pacer
 }
 
 // largeBodyBytes is the size from which decoding a body takes long enough to delay small requests. Such bodies go through a pacer.
 const largeBodyBytes = 32 << 10
 
-// NewDecoder implements runtime.Marshaler.
-func (w customJSONMarshaler) NewDecoder(r io.Reader) runtime.Decoder {
-	return runtime.DecoderFunc(func(to any) error {
-		m, _ := to.(proto.Message)
-		for i := range w.types {
-			if form := w.types[i].JSON; form != nil {
-				if decode := form.Decoder(m); decode != nil {
-					return w.decodeForm(r, m, decode)
-				}
-			}
-		}
-		return w.jsonBody.NewDecoder(r).Decode(to)
-	})
-}
-
-// decodeForm reads the whole body and decodes it into m with a data type's custom decoder.
-func (w customJSONMarshaler) decodeForm(r io.Reader, m proto.Message, decode func([]byte) error) error {
-	text, err := io.ReadAll(r)
-	if err != nil {
-		return err
-	}
-
-	if len(text) >= largeBodyBytes {
-		release := w.largeBodies.acquire()
-		defer release()
-	}
-	if err := decode(text); err != nil {
-		return err
-	}
-
-	if b, ok := r.(*body); ok {
-		return b.mergeURLFields(m.ProtoReflect())
-	}
-	return nil
-}
-
 // Marshal implements runtime.Marshaler.
-func (w customJSONMarshaler) Marshal(v any) ([]byte, error) {
-	text, err := w.jsonBody.Marshal(v)
+func (j jsonBody) Marshal(v any) ([]byte, error) {
+	text, err := j.JSONPb.Marshal(v)
 	m, isMessage := v.(proto.Message)
-	for i := range w.types {
-		if form := w.types[i].JSON; form != nil && isMessage && err == nil {
+	for i := range j.types {
+		if form := j.types[i].JSON; form != nil && isMessage && err == nil {
 			text, err = form.Rewrite(m, text)
 		}
 	}
 	return text, err
+}
+
+// NewDecoder implements runtime.Marshaler.
+func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
+	return runtime.DecoderFunc(func(to any) error {
+		m, ok := to.(proto.Message)
+		if !ok {
+			return fmt.Errorf("cannot decode a body into a %T", to)
+		}
+
+		text, err := io.ReadAll(r)
+		if err != nil {
+			return err
+		}
+		if len(bytes.TrimSpace(text)) == 0 {
+			text = []byte("{}")
+		}
+
+		if len(text) >= largeBodyBytes {
+			release := j.largeBodies.acquire()
+			defer release()
+		}
+
+		b, ok := r.(*body)
+		if !ok {
+			b = &body{}
+		}
+		if err := (bodyDecoder{j.types, b.method}).decodeRequest(text, m); err != nil {
+			return err
+		}
+		return b.mergeURLFields(m.ProtoReflect())
+	})
+}
+
+// bodyDecoder decodes the JSON of one request.
+type bodyDecoder struct {
+	types  []serve.Type
+	method string // the HTTP method
+}
+
+// decodeRequest decodes a whole body. In a batch, an item that cannot be decoded does not fail the request.
+func (d bodyDecoder) decodeRequest(text []byte, m proto.Message) error {
+	err := d.decode(text, m)
+	if err == nil {
+		return nil
+	}
+	if _, ok := serve.TolerantJSON(text); !ok {
+		return err
+	}
+
+	// gjson can delimit items that contain NaN or invalid Unicode.
+	repaired, changed := d.replaceBadItems(gjson.ParseBytes(text), m.ProtoReflect())
+	if !changed {
+		return err
+	}
+	return d.decode([]byte(repaired), m)
+}
+
+// decode decodes a request, or one item of a batch.
+func (d bodyDecoder) decode(text []byte, m proto.Message) error {
+	if err := d.unmarshal(text, m); err != nil {
+		return err
+	}
+	return d.checkGivenFields(gjson.ParseBytes(text), m.ProtoReflect())
+}
+
+func (d bodyDecoder) unmarshal(text []byte, m proto.Message) error {
+	// Some strings in a rate limit check come from the very clients that are being limited. If invalid characters made the check fail,
+	// a service that fails open would let those clients bypass the limit. Workers truncate their error messages at arbitrary positions,
+	// and rejecting a failure report would make them repeat the work.
+	switch m.(type) {
+	case *limitspb.CheckRequest, *limitspb.ReserveRequest, *queuespb.FailRequest:
+		text = serve.SanitizeJSON(text)
+	}
+
+	for i := range d.types {
+		if form := d.types[i].JSON; form != nil {
+			if decode := form.Decoder(m); decode != nil {
+				return decode(text)
+			}
+		}
+	}
+
+	if err := protojson.Unmarshal(text, m); err != nil {
+		if syntaxErr := json.Unmarshal(text, new(json.RawMessage)); syntaxErr != nil {
+			return fmt.Errorf("the body is not JSON: %w", syntaxErr)
+		}
+		if strings.Contains(err.Error(), "google.protobuf.Timestamp value") {
+			err = fmt.Errorf("%w: use a time with its zone, such as 2026-01-31T00:00:00Z", err)
+		}
+		return jsonerror.Explain(err, text, m)
+	}
+
+	if err := exact.CheckJSON(text); err != nil && mayRound(m.ProtoReflect()) {
+		return err
+	}
+	return nil
+}
+
+// checkGivenFields compares a JSON object with m, into which it has been decoded, to find the values that decoding has turned into absent
+// fields. It rejects null, and a zero value in a field with the option nonzero. If m has a field "clear", as the requests of some PATCH
+// methods do, null and an empty list or map add their field's name to it instead.
+func (d bodyDecoder) checkGivenFields(object gjson.Result, m protoreflect.Message) error {
+	clearField := m.Descriptor().Fields().ByName("clear")
+	for name, value := range object.ForEach {
+		f := fieldNamed(m, name.Str)
+		isNull := value.Type == gjson.Null
+
+		switch {
+		case f == nil || f == clearField: // a member without a field belongs to a custom representation
+		case m.Has(f):
+			if err := d.checkNested(value, f, m.Get(f)); err != nil {
+				return err
+			}
+		case clearField != nil && (isNull || f.IsList() || f.IsMap()):
+			m.Mutable(clearField).List().Append(protoreflect.ValueOfString(f.TextName()))
+		case isNull && !d.acceptsNull(m, f):
+			return fmt.Errorf("%s is null: give it a value, or leave it out", name.Str)
+		case proto.GetExtension(f.Options(), options.E_Nonzero).(bool):
+			return fmt.Errorf("%s is empty or 0: give it another value, or leave it out", name.Str)
+		}
+	}
+	return nil
+}
+
+// checkNested calls checkGivenFields for the messages in the field f.
+func (d bodyDecoder) checkNested(given gjson.Result, f protoreflect.FieldDescriptor, decoded protoreflect.Value) error {
+	if !isAPIMessage(f) {
+		return nil
+	}
+	if !f.IsList() {
+		return d.checkGivenFields(given, decoded.Message())
+	}
+
+	for i, item := range given.ForEach {
+		if err := d.checkGivenFields(item, decoded.List().Get(int(i.Num)).Message()); err != nil {
+			return fmt.Errorf("%s[%d]: %w", f.TextName(), int(i.Num), err)
+		}
+	}
+	return nil
+}
+
+// acceptsNull reports whether null is a documented way to say that the field f of m has no value.
+func (d bodyDecoder) acceptsNull(m protoreflect.Message, f protoreflect.FieldDescriptor) bool {
+	if f.IsList() || f.IsMap() {
+		return false
+	}
+
+	switch f.Kind() {
+	case protoreflect.BytesKind: // a payload or a result
+		return true
+	case protoreflect.MessageKind: // responses have null for an unset time or object, and clients PUT back what they have read
+		return d.method == http.MethodPut
+	case protoreflect.StringKind: // a limited client must not be able to make its check fail by omitting a header
+		switch m.Interface().(type) {
+		case *limitspb.CheckRequest, *limitspb.RecordRequest:
+			return true
+		}
+	}
+	return false
+}
+
+// replaceBadItems returns the JSON object of m with a placeholder for each item of a batch that cannot be decoded, and with the errors
+// of those items in the member "unreadable". A message is a batch if it has that field, and its first list holds the items.
+func (d bodyDecoder) replaceBadItems(object gjson.Result, m protoreflect.Message) (_ string, changed bool) {
+	if !object.IsObject() {
+		return object.Raw, false
+	}
+
+	var members []string
+	for name, value := range object.ForEach {
+		text := value.Raw
+		replaced := false
+		switch f := fieldNamed(m, name.Str); {
+		case f == nil || len(members) == m.Descriptor().Fields().Len(): // an unknown or duplicate member fails the request anyway
+			return object.Raw, false
+		case f == batchList(m) && value.IsArray():
+			items, unreadable := d.decodeItems(value, m.NewField(f).List())
+			if replaced = len(unreadable) > 0; replaced {
+				reasons, _ := json.Marshal(unreadable) // cannot fail with this type
+				text = fmt.Sprintf(`[%s],"unreadable":%s`, strings.Join(items, ","), reasons)
+			}
+		case isAPIMessage(f) && !f.IsList():
+			text, replaced = d.replaceBadItems(value, m.NewField(f).Message())
+		}
+
+		members = append(members, name.Raw+":"+text)
+		changed = changed || replaced
+	}
+	return "{" + strings.Join(members, ",") + "}", changed
+}
+
+// decodeItems tries to decode each item of a JSON array as an element of list, which holds messages or strings. It returns the JSON of
+// the items, with placeholders for the bad ones, and their errors by index. It returns nothing if the array is longer than any batch.
+func (d bodyDecoder) decodeItems(array gjson.Result, list protoreflect.List) (items []string, unreadable map[int]string) {
+	if array.Get("#").Int() > codec.MaxItems {
+		return nil, nil
+	}
+
+	unreadable = make(map[int]string)
+	for _, item := range array.ForEach {
+		text := item.Raw
+		if m, isMessage := list.NewElement().Interface().(protoreflect.Message); isMessage {
+			if err := d.decode([]byte(text), m.Interface()); err != nil {
+				unreadable[len(items)] = fmt.Sprintf("%.300v", err)
+				text = "{}"
+			}
+		} else if item.Type != gjson.String || !jsontext.Value(text).IsValid() {
+			unreadable[len(items)] = "it is not a string of valid Unicode"
+			text = `""`
+		}
+		items = append(items, text)
+	}
+	return items, unreadable
+}
+
+// batchList returns the field that holds the items of m, or nil if m is not a batch.
+func batchList(m protoreflect.Message) protoreflect.FieldDescriptor {
+	fields := m.Descriptor().Fields()
+	for i := range fields.Len() {
+		if fields.Get(i).IsList() && fields.ByName("unreadable") != nil {
+			return fields.Get(i)
+		}
+	}
+	return nil
+}
+
+// fieldNamed returns the field of m for the name of a JSON member, or nil.
+func fieldNamed(m protoreflect.Message, name string) protoreflect.FieldDescriptor {
+	fields := m.Descriptor().Fields()
+	return cmp.Or(fields.ByTextName(name), fields.ByJSONName(name))
+}
+
+// isAPIMessage reports whether f holds messages of this API, as opposed to scalars, a map or a well-known type such as Struct.
+func isAPIMessage(f protoreflect.FieldDescriptor) bool {
+	return f.Message() != nil && !f.IsMap() && f.Message().ParentFile().Package() != "google.protobuf"
 }
 
 // mayRound reports whether a decoded request contains a float64 large enough to be a rounded integer. It ignores 64-bit

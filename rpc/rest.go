@@ -36,8 +36,8 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		s.segments.add(pattern)
 	}
 
-	strictJSON := jsonBody{&runtime.JSONPb{MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}}}
-	marshaler := warningsMarshaler{fileMarshaler{customJSONMarshaler{s.options.Types, strictJSON, newPacer()}}}
+	standardJSON := &runtime.JSONPb{MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}}
+	marshaler := warningsMarshaler{fileMarshaler{jsonBody{standardJSON, s.options.Types, newPacer()}}}
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, marshaler),

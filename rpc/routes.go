@@ -180,8 +180,8 @@ func (t routeTable) admit(table *serve.Table) runtime.Middleware {
 	}
 }
 
-// validateRequest rejects requests with parts that the gateway would silently ignore: unknown query parameters, body fields
-// that contradict the path, and headers that gRPC cannot carry. Otherwise a misspelled policy_id, for example, would return
+// validateRequest rejects requests with parts that the gateway would silently ignore: unknown or empty query parameters, body
+// fields that contradict the path, and headers that gRPC cannot carry. Otherwise a misspelled policy_id, for example, would return
 // the limits of all policies. It also restores the slashes that forGateway replaced.
 func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
@@ -192,10 +192,10 @@ func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFun
 		// The decoder compares the body with the URL; see body.mergeURLFields.
 		if b, ok := r.Body.(*body); ok {
 			b.path = path
-			b.patch = r.Method == http.MethodPatch
+			b.method = r.Method
 		}
 
-		if err := cmp.Or(serve.CheckIdempotencyKey(r.Header.Get(options.HeaderKey)), checkScope(r), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
+		if err := cmp.Or(serve.CheckIdempotencyKey(r.Header.Get(options.HeaderKey)), checkScope(r), checkNoBody(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}
@@ -244,21 +244,6 @@ func checkNoBody(r *http.Request) error {
 	return nil
 }
 
-// checkNoEmptyCondition rejects a DELETE with an empty query parameter. An empty filter or precondition would be ignored, so the request
-// would delete more than intended.
-func checkNoEmptyCondition(r *http.Request) error {
-	if r.Method != http.MethodDelete {
-		return nil
-	}
-
-	for name, values := range r.URL.Query() {
-		if slices.Contains(values, "") && !slices.Contains(scopeFields, name) {
-			return serve.Invalidf("the parameter %.64q is empty: give it a value, or leave it out", name)
-		}
-	}
-	return nil
-}
-
 // scopesOf returns the scope fields that are present in a query.
 func scopesOf(query url.Values) map[string]string {
 	found := make(map[string]string)
@@ -299,5 +284,5 @@ func (r route) check(rawQuery string) (wantsStatus bool, err error) {
 		}
 	}
 
-	return wantsStatus, nil
+	return wantsStatus, serve.CheckNoEmptyParameter(query)
 }

@@ -33,3 +33,12 @@ func TestRoutesHaveTheirQueryParameters(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyCursorsMayBeEmptyInTheQuery(t *testing.T) {
+	r := route{query: []string{"owner", "env", "page_token"}}
+	for query, valid := range map[string]bool{"owner=ann&page_token=": true, "owner=": false, "owner": false, "owner=a&owner=": false, "env=": false} {
+		if _, err := r.check(query); (err == nil) != valid {
+			t.Errorf("%q: got error %v, want valid %t", query, err, valid)
+		}
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 	"time"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
@@ -133,7 +134,7 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 }
 
 // DeletePhrases deletes phrases, and returns once no live node suggests them. The index can learn them again from searches, unless
-// they are banned.
+// they are banned. Invalid texts are skipped with a warning.
 func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	const textsPerCall = 2000
 	for chunk := range slices.Chunk(texts, textsPerCall) {
@@ -144,9 +145,20 @@ func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	return nil
 }
 
-// Report records up to 10,000 events. Its retries are idempotent.
+// Report records up to 10,000 events. Its retries are idempotent. Invalid events are skipped with a warning (see
+// client.Config.OnWarning), but a call with only invalid events fails with ErrInvalid.
 func (x *Index) Report(ctx context.Context, events ...*Event) error {
-	_, err := x.api.Report(ctx, &pb.SuggestEvents{Index: x.name, Events: events})
+	// Texts come from visitors, and protobuf cannot encode a request in which any string is not UTF-8.
+	req := &pb.SuggestEvents{Index: x.name, Unreadable: make(map[uint32]string)}
+	for i, e := range events {
+		if !utf8.ValidString(e.GetText()) || !utf8.ValidString(e.GetUser()) {
+			req.Unreadable[uint32(i)] = "text and user must be UTF-8"
+			e = &Event{}
+		}
+		req.Events = append(req.Events, e)
+	}
+
+	_, err := x.api.Report(ctx, req)
 	return err
 }
 

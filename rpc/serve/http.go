@@ -1,16 +1,16 @@
 package serve
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"net/http"
 	"net/url"
 	"regexp"
 	"slices"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
@@ -31,31 +31,62 @@ func WantsDenialStatus(ctx context.Context) bool {
 
 // SanitizeJSON replaces invalid UTF-8 and unpaired surrogates in the strings of a JSON value with U+FFFD. It returns
 // malformed JSON unchanged.
-//
-// Some strings in a rate limit check come from the very clients that are being limited. If invalid characters made the
-// check fail, a service that fails open would let those clients bypass the limit.
 func SanitizeJSON(text []byte) []byte {
 	if utf8.Valid(text) && !surrogate.Match(text) {
 		return text
 	}
 
-	d := json.NewDecoder(bytes.NewReader(text))
-	d.UseNumber()
-
-	var value any
-	if d.Decode(&value) != nil {
+	value := jsontext.Value(text).Clone()
+	if value.Format(jsontext.AllowInvalidUTF8(true), jsontext.AllowDuplicateNames(true)) != nil {
 		return text
 	}
-
-	encoded, err := json.Marshal(value)
-	if err != nil {
-		return text
-	}
-	return encoded
+	return value
 }
 
 // surrogate matches an escaped UTF-16 surrogate, which may be unpaired.
 var surrogate = regexp.MustCompile(`(?i)\\ud[89a-f]`)
+
+// TolerantJSON returns text with null in place of NaN, Infinity and -Infinity, which Python's encoder writes by default. ok reports
+// whether the result is valid JSON, apart from invalid Unicode and duplicate names. These faults are confined to one item of a batch.
+func TolerantJSON(text []byte) (_ []byte, ok bool) {
+	isValid := func(v jsontext.Value) bool {
+		return v.IsValid(jsontext.AllowInvalidUTF8(true), jsontext.AllowDuplicateNames(true))
+	}
+	if isValid(text) {
+		return text, true
+	}
+
+	replaced := make([]byte, 0, len(text))
+	inString := false
+	for len(text) > 0 {
+		if size := nonFiniteLength(text); size > 0 && !inString {
+			replaced = append(replaced, "null"...)
+			text = text[size:]
+			continue
+		}
+
+		token := text[:1]
+		switch text[0] {
+		case '"':
+			inString = !inString
+		case '\\':
+			token = text[:min(2, len(text))]
+		}
+		replaced = append(replaced, token...)
+		text = text[len(token):]
+	}
+	return replaced, isValid(replaced)
+}
+
+// nonFiniteLength returns the length of the NaN or infinity at the start of text, or 0.
+func nonFiniteLength(text []byte) int {
+	for _, word := range [...]string{"NaN", "Infinity", "-Infinity"} {
+		if len(text) >= len(word) && string(text[:len(word)]) == word {
+			return len(word)
+		}
+	}
+	return 0
+}
 
 type trustKey struct{}
 
@@ -74,7 +105,7 @@ func Trust(ctx context.Context, p *access.Principal) error {
 	return nil
 }
 
-// CheckQuery returns an Invalid error if an HTTP request has a query parameter that is repeated or is not one of names.
+// CheckQuery returns an Invalid error if an HTTP request has a query parameter that is empty, is repeated or is not one of names.
 func CheckQuery(r *http.Request, names ...string) error {
 	query, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {
@@ -84,6 +115,18 @@ func CheckQuery(r *http.Request, names ...string) error {
 	for name, values := range query {
 		if !slices.Contains(names, name) || len(values) > 1 {
 			return Invalidf("unknown or repeated query parameter %.64q: this call takes %s", name, cmp.Or(strings.Join(names, ", "), "none"))
+		}
+	}
+	return CheckNoEmptyParameter(query)
+}
+
+// CheckNoEmptyParameter returns an Invalid error if a query has a parameter without a value. An empty filter, condition or scope would
+// count as absent, so a client with an unset variable would read or change more than it intends.
+func CheckNoEmptyParameter(query url.Values) error {
+	for name, values := range query {
+		isCursor := name == "page_token" || name == "pageToken" || name == "cursor" // pagination loops start with an empty one
+		if !isCursor && slices.Contains(values, "") {
+			return Invalidf("the parameter %.64q is empty: give it a value, or leave it out", name)
 		}
 	}
 	return nil

@@ -394,7 +394,9 @@ type ActivityImportRequest struct {
 	// The number of lines in the file that precede these. It is part of the message ids that the import generates.
 	LinesBefore uint64 `protobuf:"varint,4,opt,name=lines_before,json=linesBefore,proto3" json:"lines_before,omitempty"`
 	// The timestamp for events that have none. The default is the arrival time, in which case a retry can count those events twice.
-	Time          *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=time,proto3" json:"time,omitempty"`
+	Time *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=time,proto3" json:"time,omitempty"`
+	// Internal: the errors of the lines that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,6,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -460,6 +462,13 @@ func (x *ActivityImportRequest) GetLinesBefore() uint64 {
 func (x *ActivityImportRequest) GetTime() *timestamppb.Timestamp {
 	if x != nil {
 		return x.Time
+	}
+	return nil
+}
+
+func (x *ActivityImportRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
 	}
 	return nil
 }
@@ -637,7 +646,7 @@ func (x *ActivityFilter) GetValue() *structpb.Value {
 // ActivityStep selects events.
 type ActivityStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty for any event.
+	// The default is any event.
 	Event         string            `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
 	Filters       []*ActivityFilter `protobuf:"bytes,2,rep,name=filters,proto3" json:"filters,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -699,7 +708,7 @@ type ActivityQuestion struct {
 	// The query considers only events that match all of these filters.
 	Filters     []*ActivityFilter `protobuf:"bytes,5,rep,name=filters,proto3" json:"filters,omitempty"`
 	IncludeBots bool              `protobuf:"varint,6,opt,name=include_bots,json=includeBots,proto3" json:"include_bots,omitempty"`
-	// For trend and schema. Empty for all events.
+	// For trend and schema. The default is all events.
 	Event string `protobuf:"bytes,7,opt,name=event,proto3" json:"event,omitempty"`
 	// For trend: minute, hour, day, or all, which is the default.
 	Interval string `protobuf:"bytes,8,opt,name=interval,proto3" json:"interval,omitempty"`
@@ -2338,7 +2347,7 @@ var File_holdfast_activity_v1_activity_proto protoreflect.FileDescriptor
 
 const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\n" +
-	"#holdfast/activity/v1/activity.proto\x12\x14holdfast.activity.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xa8\x03\n" +
+	"#holdfast/activity/v1/activity.proto\x12\x14holdfast.activity.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xa8\x03\n" +
 	"\x0fActivityProject\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12$\n" +
 	"\n" +
@@ -2368,13 +2377,19 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"\x89\x01\n" +
 	"\x1cListActivityProjectsResponse\x12A\n" +
 	"\bprojects\x18\x01 \x03(\v2%.holdfast.activity.v1.ActivityProjectR\bprojects\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xbe\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xda\x02\n" +
 	"\x15ActivityImportRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12\x1c\n" +
 	"\x06format\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x06format\x12\x14\n" +
 	"\x05lines\x18\x03 \x03(\tR\x05lines\x12!\n" +
 	"\flines_before\x18\x04 \x01(\x04R\vlinesBefore\x12.\n" +
-	"\x04time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\"x\n" +
+	"\x04time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12[\n" +
+	"\n" +
+	"unreadable\x18\x06 \x03(\v2;.holdfast.activity.v1.ActivityImportRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"x\n" +
 	"\x16ActivityImportResponse\x12\x16\n" +
 	"\x06stored\x18\x01 \x01(\rR\x06stored\x12F\n" +
 	"\brejected\x18\x02 \x03(\v2*.holdfast.activity.v1.ActivityRejectedLineR\brejected\"D\n" +
@@ -2384,18 +2399,18 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\x0eActivityFilter\x12\x14\n" +
 	"\x05field\x18\x01 \x01(\tR\x05field\x12\x0e\n" +
 	"\x02op\x18\x02 \x01(\tR\x02op\x12,\n" +
-	"\x05value\x18\x03 \x01(\v2\x16.google.protobuf.ValueR\x05value\"d\n" +
-	"\fActivityStep\x12\x14\n" +
-	"\x05event\x18\x01 \x01(\tR\x05event\x12>\n" +
-	"\afilters\x18\x02 \x03(\v2$.holdfast.activity.v1.ActivityFilterR\afilters\"\xd1\x06\n" +
+	"\x05value\x18\x03 \x01(\v2\x16.google.protobuf.ValueR\x05value\"j\n" +
+	"\fActivityStep\x12\x1a\n" +
+	"\x05event\x18\x01 \x01(\tB\x04\xd0\xc3$\x01R\x05event\x12>\n" +
+	"\afilters\x18\x02 \x03(\v2$.holdfast.activity.v1.ActivityFilterR\afilters\"\xd7\x06\n" +
 	"\x10ActivityQuestion\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12\x18\n" +
 	"\x04kind\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12.\n" +
 	"\x04from\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x04from\x12*\n" +
 	"\x02to\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02to\x12>\n" +
 	"\afilters\x18\x05 \x03(\v2$.holdfast.activity.v1.ActivityFilterR\afilters\x12!\n" +
-	"\finclude_bots\x18\x06 \x01(\bR\vincludeBots\x12\x14\n" +
-	"\x05event\x18\a \x01(\tR\x05event\x12\x1a\n" +
+	"\finclude_bots\x18\x06 \x01(\bR\vincludeBots\x12\x1a\n" +
+	"\x05event\x18\a \x01(\tB\x04\xd0\xc3$\x01R\x05event\x12\x1a\n" +
 	"\binterval\x18\b \x01(\tR\binterval\x12\x12\n" +
 	"\x04zone\x18\t \x01(\tR\x04zone\x12\x19\n" +
 	"\bgroup_by\x18\n" +
@@ -2562,7 +2577,7 @@ func file_holdfast_activity_v1_activity_proto_rawDescGZIP() []byte {
 	return file_holdfast_activity_v1_activity_proto_rawDescData
 }
 
-var file_holdfast_activity_v1_activity_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_holdfast_activity_v1_activity_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_holdfast_activity_v1_activity_proto_goTypes = []any{
 	(*ActivityProject)(nil),              // 0: holdfast.activity.v1.ActivityProject
 	(*ActivityRequest)(nil),              // 1: holdfast.activity.v1.ActivityRequest
@@ -2596,77 +2611,79 @@ var file_holdfast_activity_v1_activity_proto_goTypes = []any{
 	(*ActivityFileRequest)(nil),          // 29: holdfast.activity.v1.ActivityFileRequest
 	(*ActivityFile)(nil),                 // 30: holdfast.activity.v1.ActivityFile
 	(*StoredActivityProject)(nil),        // 31: holdfast.activity.v1.StoredActivityProject
-	nil,                                  // 32: holdfast.activity.v1.ActivityQuestion.WeightsEntry
-	(*timestamppb.Timestamp)(nil),        // 33: google.protobuf.Timestamp
-	(*structpb.Value)(nil),               // 34: google.protobuf.Value
+	nil,                                  // 32: holdfast.activity.v1.ActivityImportRequest.UnreadableEntry
+	nil,                                  // 33: holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	(*timestamppb.Timestamp)(nil),        // 34: google.protobuf.Timestamp
+	(*structpb.Value)(nil),               // 35: google.protobuf.Value
 }
 var file_holdfast_activity_v1_activity_proto_depIdxs = []int32{
 	0,  // 0: holdfast.activity.v1.ListActivityProjectsResponse.projects:type_name -> holdfast.activity.v1.ActivityProject
-	33, // 1: holdfast.activity.v1.ActivityImportRequest.time:type_name -> google.protobuf.Timestamp
-	8,  // 2: holdfast.activity.v1.ActivityImportResponse.rejected:type_name -> holdfast.activity.v1.ActivityRejectedLine
-	34, // 3: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
-	9,  // 4: holdfast.activity.v1.ActivityStep.filters:type_name -> holdfast.activity.v1.ActivityFilter
-	33, // 5: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
-	33, // 6: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
-	9,  // 7: holdfast.activity.v1.ActivityQuestion.filters:type_name -> holdfast.activity.v1.ActivityFilter
-	10, // 8: holdfast.activity.v1.ActivityQuestion.steps:type_name -> holdfast.activity.v1.ActivityStep
-	10, // 9: holdfast.activity.v1.ActivityQuestion.start:type_name -> holdfast.activity.v1.ActivityStep
-	10, // 10: holdfast.activity.v1.ActivityQuestion.goal:type_name -> holdfast.activity.v1.ActivityStep
-	32, // 11: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
-	13, // 12: holdfast.activity.v1.ActivityAnswer.trend:type_name -> holdfast.activity.v1.ActivityTrendRow
-	14, // 13: holdfast.activity.v1.ActivityAnswer.funnel:type_name -> holdfast.activity.v1.ActivityFunnelRow
-	15, // 14: holdfast.activity.v1.ActivityAnswer.paths:type_name -> holdfast.activity.v1.ActivityPathRow
-	16, // 15: holdfast.activity.v1.ActivityAnswer.schema:type_name -> holdfast.activity.v1.ActivitySchemaRow
-	17, // 16: holdfast.activity.v1.ActivityAnswer.variants:type_name -> holdfast.activity.v1.ActivityVariant
-	33, // 17: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
-	33, // 18: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
-	33, // 19: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
-	33, // 20: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
-	33, // 21: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
-	33, // 22: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
-	33, // 23: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
-	33, // 24: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
-	18, // 25: holdfast.activity.v1.ActivityPerson.events:type_name -> holdfast.activity.v1.ActivityEvent
-	18, // 26: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
-	26, // 27: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
-	33, // 28: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
-	33, // 29: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
-	33, // 30: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
-	30, // 31: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
-	0,  // 32: holdfast.activity.v1.StoredActivityProject.project:type_name -> holdfast.activity.v1.ActivityProject
-	0,  // 33: holdfast.activity.v1.Activity.PutProject:input_type -> holdfast.activity.v1.ActivityProject
-	1,  // 34: holdfast.activity.v1.Activity.GetProject:input_type -> holdfast.activity.v1.ActivityRequest
-	1,  // 35: holdfast.activity.v1.Activity.GetUsage:input_type -> holdfast.activity.v1.ActivityRequest
-	1,  // 36: holdfast.activity.v1.Activity.DeleteProject:input_type -> holdfast.activity.v1.ActivityRequest
-	4,  // 37: holdfast.activity.v1.Activity.ListProjects:input_type -> holdfast.activity.v1.ListActivityProjectsRequest
-	6,  // 38: holdfast.activity.v1.Activity.Import:input_type -> holdfast.activity.v1.ActivityImportRequest
-	11, // 39: holdfast.activity.v1.Activity.Query:input_type -> holdfast.activity.v1.ActivityQuestion
-	19, // 40: holdfast.activity.v1.Activity.GetPerson:input_type -> holdfast.activity.v1.ActivityPersonRequest
-	21, // 41: holdfast.activity.v1.Activity.ErasePerson:input_type -> holdfast.activity.v1.EraseActivityPersonRequest
-	1,  // 42: holdfast.activity.v1.Activity.GetDeletions:input_type -> holdfast.activity.v1.ActivityRequest
-	23, // 43: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
-	1,  // 44: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
-	27, // 45: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
-	29, // 46: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
-	0,  // 47: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
-	0,  // 48: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
-	2,  // 49: holdfast.activity.v1.Activity.GetUsage:output_type -> holdfast.activity.v1.ActivityUsage
-	3,  // 50: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
-	5,  // 51: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
-	7,  // 52: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
-	12, // 53: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
-	20, // 54: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
-	22, // 55: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
-	22, // 56: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
-	24, // 57: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
-	25, // 58: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
-	28, // 59: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
-	30, // 60: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
-	47, // [47:61] is the sub-list for method output_type
-	33, // [33:47] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	34, // 1: holdfast.activity.v1.ActivityImportRequest.time:type_name -> google.protobuf.Timestamp
+	32, // 2: holdfast.activity.v1.ActivityImportRequest.unreadable:type_name -> holdfast.activity.v1.ActivityImportRequest.UnreadableEntry
+	8,  // 3: holdfast.activity.v1.ActivityImportResponse.rejected:type_name -> holdfast.activity.v1.ActivityRejectedLine
+	35, // 4: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
+	9,  // 5: holdfast.activity.v1.ActivityStep.filters:type_name -> holdfast.activity.v1.ActivityFilter
+	34, // 6: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
+	34, // 7: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
+	9,  // 8: holdfast.activity.v1.ActivityQuestion.filters:type_name -> holdfast.activity.v1.ActivityFilter
+	10, // 9: holdfast.activity.v1.ActivityQuestion.steps:type_name -> holdfast.activity.v1.ActivityStep
+	10, // 10: holdfast.activity.v1.ActivityQuestion.start:type_name -> holdfast.activity.v1.ActivityStep
+	10, // 11: holdfast.activity.v1.ActivityQuestion.goal:type_name -> holdfast.activity.v1.ActivityStep
+	33, // 12: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	13, // 13: holdfast.activity.v1.ActivityAnswer.trend:type_name -> holdfast.activity.v1.ActivityTrendRow
+	14, // 14: holdfast.activity.v1.ActivityAnswer.funnel:type_name -> holdfast.activity.v1.ActivityFunnelRow
+	15, // 15: holdfast.activity.v1.ActivityAnswer.paths:type_name -> holdfast.activity.v1.ActivityPathRow
+	16, // 16: holdfast.activity.v1.ActivityAnswer.schema:type_name -> holdfast.activity.v1.ActivitySchemaRow
+	17, // 17: holdfast.activity.v1.ActivityAnswer.variants:type_name -> holdfast.activity.v1.ActivityVariant
+	34, // 18: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
+	34, // 19: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
+	34, // 20: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
+	34, // 21: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
+	34, // 22: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
+	34, // 23: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
+	34, // 24: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
+	34, // 25: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
+	18, // 26: holdfast.activity.v1.ActivityPerson.events:type_name -> holdfast.activity.v1.ActivityEvent
+	18, // 27: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
+	26, // 28: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
+	34, // 29: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
+	34, // 30: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
+	34, // 31: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
+	30, // 32: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
+	0,  // 33: holdfast.activity.v1.StoredActivityProject.project:type_name -> holdfast.activity.v1.ActivityProject
+	0,  // 34: holdfast.activity.v1.Activity.PutProject:input_type -> holdfast.activity.v1.ActivityProject
+	1,  // 35: holdfast.activity.v1.Activity.GetProject:input_type -> holdfast.activity.v1.ActivityRequest
+	1,  // 36: holdfast.activity.v1.Activity.GetUsage:input_type -> holdfast.activity.v1.ActivityRequest
+	1,  // 37: holdfast.activity.v1.Activity.DeleteProject:input_type -> holdfast.activity.v1.ActivityRequest
+	4,  // 38: holdfast.activity.v1.Activity.ListProjects:input_type -> holdfast.activity.v1.ListActivityProjectsRequest
+	6,  // 39: holdfast.activity.v1.Activity.Import:input_type -> holdfast.activity.v1.ActivityImportRequest
+	11, // 40: holdfast.activity.v1.Activity.Query:input_type -> holdfast.activity.v1.ActivityQuestion
+	19, // 41: holdfast.activity.v1.Activity.GetPerson:input_type -> holdfast.activity.v1.ActivityPersonRequest
+	21, // 42: holdfast.activity.v1.Activity.ErasePerson:input_type -> holdfast.activity.v1.EraseActivityPersonRequest
+	1,  // 43: holdfast.activity.v1.Activity.GetDeletions:input_type -> holdfast.activity.v1.ActivityRequest
+	23, // 44: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
+	1,  // 45: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
+	27, // 46: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
+	29, // 47: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
+	0,  // 48: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
+	0,  // 49: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
+	2,  // 50: holdfast.activity.v1.Activity.GetUsage:output_type -> holdfast.activity.v1.ActivityUsage
+	3,  // 51: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
+	5,  // 52: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
+	7,  // 53: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
+	12, // 54: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
+	20, // 55: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
+	22, // 56: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
+	22, // 57: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
+	24, // 58: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
+	25, // 59: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
+	28, // 60: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
+	30, // 61: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
+	48, // [48:62] is the sub-list for method output_type
+	34, // [34:48] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_activity_v1_activity_proto_init() }
@@ -2682,7 +2699,7 @@ func file_holdfast_activity_v1_activity_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_activity_v1_activity_proto_rawDesc), len(file_holdfast_activity_v1_activity_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -153,7 +153,7 @@ type AddRequest struct {
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The amount, which may be negative. The default is 1.
 	Delta *int64 `protobuf:"varint,2,opt,name=delta,proto3,oneof" json:"delta,omitempty"`
-	// TTL in seconds, applied only if this call creates the counter. 0 means no expiry.
+	// TTL in seconds, applied only if this call creates the counter. By default, the counter does not expire.
 	Ttl float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The amount is only added if the sum is at least min and at most max.
 	Min           *int64 `protobuf:"varint,4,opt,name=min,proto3,oneof" json:"min,omitempty"`
@@ -276,7 +276,7 @@ type SetRequest struct {
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Required.
 	Value *int64 `protobuf:"varint,2,opt,name=value,proto3,oneof" json:"value,omitempty"`
-	// TTL in seconds. 0 means no expiry.
+	// TTL in seconds. By default, the counter does not expire.
 	Ttl float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The counter is only set if it has this value. 0 also matches a counter that does not exist.
 	IfValue       *int64 `protobuf:"varint,4,opt,name=if_value,json=ifValue,proto3,oneof" json:"if_value,omitempty"`
@@ -605,7 +605,7 @@ var File_holdfast_counters_v1_counters_proto protoreflect.FileDescriptor
 
 const file_holdfast_counters_v1_counters_proto_rawDesc = "" +
 	"\n" +
-	"#holdfast/counters/v1/counters.proto\x12\x14holdfast.counters.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"l\n" +
+	"#holdfast/counters/v1/counters.proto\x12\x14holdfast.counters.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"l\n" +
 	"\aCounter\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value\x129\n" +
@@ -615,12 +615,12 @@ const file_holdfast_counters_v1_counters_proto_rawDesc = "" +
 	"\x05value\x18\x01 \x01(\x03R\x05value\x12\x18\n" +
 	"\aapplied\x18\x02 \x01(\bR\aapplied\x129\n" +
 	"\n" +
-	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x99\x01\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x9f\x01\n" +
 	"\n" +
 	"AddRequest\x12\x16\n" +
 	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\x12\x19\n" +
-	"\x05delta\x18\x02 \x01(\x03H\x00R\x05delta\x88\x01\x01\x12\x10\n" +
-	"\x03ttl\x18\x03 \x01(\x01R\x03ttl\x12\x15\n" +
+	"\x05delta\x18\x02 \x01(\x03H\x00R\x05delta\x88\x01\x01\x12\x16\n" +
+	"\x03ttl\x18\x03 \x01(\x01B\x04\xd0\xc3$\x01R\x03ttl\x12\x15\n" +
 	"\x03min\x18\x04 \x01(\x03H\x01R\x03min\x88\x01\x01\x12\x15\n" +
 	"\x03max\x18\x05 \x01(\x03H\x02R\x03max\x88\x01\x01B\b\n" +
 	"\x06_deltaB\x06\n" +
@@ -628,12 +628,12 @@ const file_holdfast_counters_v1_counters_proto_rawDesc = "" +
 	"\x04_max\"$\n" +
 	"\n" +
 	"GetRequest\x12\x16\n" +
-	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\"\x9a\x01\n" +
+	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\"\x9e\x01\n" +
 	"\n" +
 	"SetRequest\x12\x16\n" +
 	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\x12\x1f\n" +
-	"\x05value\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\x05value\x88\x01\x01\x12\x16\n" +
-	"\x03ttl\x18\x03 \x01(\x01B\x04\x88\xc3$\x01R\x03ttl\x12$\n" +
+	"\x05value\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\x05value\x88\x01\x01\x12\x1a\n" +
+	"\x03ttl\x18\x03 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\x03ttl\x12$\n" +
 	"\bif_value\x18\x04 \x01(\x03B\x04\x88\xc3$\x01H\x01R\aifValue\x88\x01\x01B\b\n" +
 	"\x06_valueB\v\n" +
 	"\t_if_value\"'\n" +

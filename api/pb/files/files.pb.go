@@ -1514,7 +1514,7 @@ type CreateFileShareRequest struct {
 	FileId string                 `protobuf:"bytes,1,opt,name=file_id,json=fileId,proto3" json:"file_id,omitempty"`
 	// Seconds. The default is a day.
 	ExpiresIn float64 `protobuf:"fixed64,2,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
-	// Every GET counts as a download, including range requests. 0 means no limit.
+	// Every GET counts as a download, including range requests. By default, there is no limit.
 	MaxDownloads  uint32 `protobuf:"varint,3,opt,name=max_downloads,json=maxDownloads,proto3" json:"max_downloads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1881,7 +1881,7 @@ var File_holdfast_files_v1_files_proto protoreflect.FileDescriptor
 
 const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x86\x04\n" +
+	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x86\x04\n" +
 	"\tFileSpace\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12!\n" +
 	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01R\bmaxBytes\x12%\n" +
@@ -1935,13 +1935,13 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x03day\x18\x01 \x01(\tR\x03day\x12\x18\n" +
 	"\astarted\x18\x02 \x01(\x03R\astarted\x12\x1a\n" +
 	"\bfinished\x18\x03 \x01(\x03R\bfinished\x12\x14\n" +
-	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\"\x96\x01\n" +
+	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\"\x9e\x01\n" +
 	"\x11FileTicketRequest\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x1d\n" +
-	"\auser_id\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x06userId\x12#\n" +
+	"\auser_id\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x06userId\x12'\n" +
 	"\n" +
-	"expires_in\x18\x03 \x01(\x01B\x04\x88\xc3$\x01R\texpiresIn\x12!\n" +
-	"\tmax_bytes\x18\x04 \x01(\x03B\x04\x88\xc3$\x01R\bmaxBytes\"_\n" +
+	"expires_in\x18\x03 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresIn\x12%\n" +
+	"\tmax_bytes\x18\x04 \x01(\x03B\b\x88\xc3$\x01\xd0\xc3$\x01R\bmaxBytes\"_\n" +
 	"\n" +
 	"FileTicket\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
@@ -2015,12 +2015,12 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
-	"\x05_name\"\x87\x01\n" +
+	"\x05_name\"\x8f\x01\n" +
 	"\x16CreateFileShareRequest\x12\x1d\n" +
-	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\x12#\n" +
+	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\x12'\n" +
 	"\n" +
-	"expires_in\x18\x02 \x01(\x01B\x04\x88\xc3$\x01R\texpiresIn\x12)\n" +
-	"\rmax_downloads\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\fmaxDownloads\"L\n" +
+	"expires_in\x18\x02 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresIn\x12-\n" +
+	"\rmax_downloads\x18\x03 \x01(\rB\b\x88\xc3$\x01\xd0\xc3$\x01R\fmaxDownloads\"L\n" +
 	"\x10FileShareRequest\x12\x1d\n" +
 	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\x12\x19\n" +
 	"\bshare_id\x18\x02 \x01(\tR\ashareId\"\xb6\x01\n" +

@@ -1722,7 +1722,7 @@ var File_holdfast_v1_limit_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_limit_proto_rawDesc = "" +
 	"\n" +
-	"\x17holdfast/v1/limit.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xe8\x01\n" +
+	"\x17holdfast/v1/limit.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"\xe8\x01\n" +
 	"\fCheckRequest\x12!\n" +
 	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\bclientId\x12\x17\n" +
 	"\aapi_key\x18\x02 \x01(\tR\x06apiKey\x12\x1a\n" +
@@ -1791,19 +1791,19 @@ const file_holdfast_v1_limit_proto_rawDesc = "" +
 	"\x06client\x18\x01 \x01(\tR\x06client\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06denied\x18\x03 \x01(\x01R\x06denied\x12#\n" +
-	"\rshadow_denied\x18\x04 \x01(\x01R\fshadowDenied\"\xb6\x01\n" +
+	"\rshadow_denied\x18\x04 \x01(\x01R\fshadowDenied\"\xba\x01\n" +
 	"\x11LimitResetRequest\x12!\n" +
-	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\bclientId\x12!\n" +
-	"\tpolicy_id\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x17\n" +
+	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\bclientId\x12%\n" +
+	"\tpolicy_id\x18\x02 \x01(\tB\b\x88\xc3$\x06\xd0\xc3$\x01R\bpolicyId\x12\x17\n" +
 	"\aapi_key\x18\x03 \x01(\tR\x06apiKey\x12\x1a\n" +
 	"\bresource\x18\x04 \x01(\tR\bresource\x12\x0e\n" +
 	"\x02ip\x18\x05 \x01(\tR\x02ip\x12\x16\n" +
 	"\x06region\x18\x06 \x01(\tR\x06region\"*\n" +
 	"\x12LimitResetResponse\x12\x14\n" +
-	"\x05reset\x18\x01 \x01(\rR\x05reset\"b\n" +
+	"\x05reset\x18\x01 \x01(\rR\x05reset\"h\n" +
 	"\x0eReserveRequest\x12/\n" +
-	"\x05check\x18\x01 \x01(\v2\x19.holdfast.v1.CheckRequestR\x05check\x12\x1f\n" +
-	"\vttl_seconds\x18\x02 \x01(\rR\n" +
+	"\x05check\x18\x01 \x01(\v2\x19.holdfast.v1.CheckRequestR\x05check\x12%\n" +
+	"\vttl_seconds\x18\x02 \x01(\rB\x04\xd0\xc3$\x01R\n" +
 	"ttlSeconds\"\xa5\x01\n" +
 	"\x0fReserveResponse\x120\n" +
 	"\x05check\x18\x01 \x01(\v2\x1a.holdfast.v1.CheckResponseR\x05check\x12%\n" +

@@ -611,7 +611,7 @@ type UpdatePolicyRequest struct {
 	Calendar       *string                `protobuf:"bytes,13,opt,name=calendar,proto3,oneof" json:"calendar,omitempty"`
 	OnUnavailable  *string                `protobuf:"bytes,14,opt,name=on_unavailable,json=onUnavailable,proto3,oneof" json:"on_unavailable,omitempty"`
 	Description    *string                `protobuf:"bytes,15,opt,name=description,proto3,oneof" json:"description,omitempty"`
-	// Fail with CONFLICT if the policy has another revision. 0 accepts any revision.
+	// Fail with CONFLICT if the policy has another revision. By default, any revision is accepted.
 	ExpectedRevision uint32  `protobuf:"varint,16,opt,name=expected_revision,json=expectedRevision,proto3" json:"expected_revision,omitempty"`
 	TimeZone         *string `protobuf:"bytes,17,opt,name=time_zone,json=timeZone,proto3,oneof" json:"time_zone,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -863,7 +863,9 @@ type AssignClientsRequest struct {
 	// Deny every request of these clients to which the policy applies.
 	Blocked bool `protobuf:"varint,8,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	// The policy does not limit these clients.
-	Unlimited     bool `protobuf:"varint,9,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
+	Unlimited bool `protobuf:"varint,9,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
+	// Internal: the errors of the client_ids that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,10,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -961,9 +963,18 @@ func (x *AssignClientsRequest) GetUnlimited() bool {
 	return false
 }
 
+func (x *AssignClientsRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
+	}
+	return nil
+}
+
 type AssignClientsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Assigned      uint32                 `protobuf:"varint,1,opt,name=assigned,proto3" json:"assigned,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Assigned uint32                 `protobuf:"varint,1,opt,name=assigned,proto3" json:"assigned,omitempty"`
+	// The invalid client ids, which were skipped.
+	Rejected      []*RejectedClient `protobuf:"bytes,2,rep,name=rejected,proto3" json:"rejected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1005,18 +1016,80 @@ func (x *AssignClientsResponse) GetAssigned() uint32 {
 	return 0
 }
 
+func (x *AssignClientsResponse) GetRejected() []*RejectedClient {
+	if x != nil {
+		return x.Rejected
+	}
+	return nil
+}
+
+type RejectedClient struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The zero-based index of the id in the request.
+	Index         uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RejectedClient) Reset() {
+	*x = RejectedClient{}
+	mi := &file_holdfast_v1_policy_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RejectedClient) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RejectedClient) ProtoMessage() {}
+
+func (x *RejectedClient) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_policy_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RejectedClient.ProtoReflect.Descriptor instead.
+func (*RejectedClient) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *RejectedClient) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *RejectedClient) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 type UnassignClientsRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	PolicyId string                 `protobuf:"bytes,1,opt,name=policy_id,json=policyId,proto3" json:"policy_id,omitempty"`
 	// 1 to 1000 client ids.
-	ClientIds     []string `protobuf:"bytes,2,rep,name=client_ids,json=clientIds,proto3" json:"client_ids,omitempty"`
+	ClientIds []string `protobuf:"bytes,2,rep,name=client_ids,json=clientIds,proto3" json:"client_ids,omitempty"`
+	// Internal: the errors of the client_ids that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,3,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UnassignClientsRequest) Reset() {
 	*x = UnassignClientsRequest{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[10]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1028,7 +1101,7 @@ func (x *UnassignClientsRequest) String() string {
 func (*UnassignClientsRequest) ProtoMessage() {}
 
 func (x *UnassignClientsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[10]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1041,7 +1114,7 @@ func (x *UnassignClientsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnassignClientsRequest.ProtoReflect.Descriptor instead.
 func (*UnassignClientsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *UnassignClientsRequest) GetPolicyId() string {
@@ -1058,16 +1131,25 @@ func (x *UnassignClientsRequest) GetClientIds() []string {
 	return nil
 }
 
+func (x *UnassignClientsRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
+	}
+	return nil
+}
+
 type UnassignClientsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Unassigned    uint32                 `protobuf:"varint,1,opt,name=unassigned,proto3" json:"unassigned,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Unassigned uint32                 `protobuf:"varint,1,opt,name=unassigned,proto3" json:"unassigned,omitempty"`
+	// The invalid client ids, which were skipped.
+	Rejected      []*RejectedClient `protobuf:"bytes,2,rep,name=rejected,proto3" json:"rejected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UnassignClientsResponse) Reset() {
 	*x = UnassignClientsResponse{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[11]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1079,7 +1161,7 @@ func (x *UnassignClientsResponse) String() string {
 func (*UnassignClientsResponse) ProtoMessage() {}
 
 func (x *UnassignClientsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[11]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1092,7 +1174,7 @@ func (x *UnassignClientsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnassignClientsResponse.ProtoReflect.Descriptor instead.
 func (*UnassignClientsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *UnassignClientsResponse) GetUnassigned() uint32 {
@@ -1100,6 +1182,13 @@ func (x *UnassignClientsResponse) GetUnassigned() uint32 {
 		return x.Unassigned
 	}
 	return 0
+}
+
+func (x *UnassignClientsResponse) GetRejected() []*RejectedClient {
+	if x != nil {
+		return x.Rejected
+	}
+	return nil
 }
 
 // ListClientsRequest requests a page of assignments. Filters apply per page, so a page can be empty even if more follow.
@@ -1122,7 +1211,7 @@ type ListClientsRequest struct {
 
 func (x *ListClientsRequest) Reset() {
 	*x = ListClientsRequest{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[12]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +1223,7 @@ func (x *ListClientsRequest) String() string {
 func (*ListClientsRequest) ProtoMessage() {}
 
 func (x *ListClientsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[12]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,7 +1236,7 @@ func (x *ListClientsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListClientsRequest.ProtoReflect.Descriptor instead.
 func (*ListClientsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListClientsRequest) GetContains() string {
@@ -1209,7 +1298,7 @@ type Assignment struct {
 
 func (x *Assignment) Reset() {
 	*x = Assignment{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[13]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1221,7 +1310,7 @@ func (x *Assignment) String() string {
 func (*Assignment) ProtoMessage() {}
 
 func (x *Assignment) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[13]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1234,7 +1323,7 @@ func (x *Assignment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Assignment.ProtoReflect.Descriptor instead.
 func (*Assignment) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Assignment) GetClientId() string {
@@ -1306,7 +1395,7 @@ type ListClientsResponse struct {
 
 func (x *ListClientsResponse) Reset() {
 	*x = ListClientsResponse{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[14]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1318,7 +1407,7 @@ func (x *ListClientsResponse) String() string {
 func (*ListClientsResponse) ProtoMessage() {}
 
 func (x *ListClientsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[14]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1331,7 +1420,7 @@ func (x *ListClientsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListClientsResponse.ProtoReflect.Descriptor instead.
 func (*ListClientsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListClientsResponse) GetClients() []*Assignment {
@@ -1366,7 +1455,7 @@ type PolicyHistoryRequest struct {
 
 func (x *PolicyHistoryRequest) Reset() {
 	*x = PolicyHistoryRequest{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[15]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1378,7 +1467,7 @@ func (x *PolicyHistoryRequest) String() string {
 func (*PolicyHistoryRequest) ProtoMessage() {}
 
 func (x *PolicyHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[15]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1391,7 +1480,7 @@ func (x *PolicyHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyHistoryRequest.ProtoReflect.Descriptor instead.
 func (*PolicyHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PolicyHistoryRequest) GetPolicyId() string {
@@ -1419,7 +1508,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[16]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1431,7 +1520,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[16]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1444,7 +1533,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PolicyChange) GetAt() *timestamppb.Timestamp {
@@ -1498,7 +1587,7 @@ type PolicyHistoryResponse struct {
 
 func (x *PolicyHistoryResponse) Reset() {
 	*x = PolicyHistoryResponse{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[17]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1510,7 +1599,7 @@ func (x *PolicyHistoryResponse) String() string {
 func (*PolicyHistoryResponse) ProtoMessage() {}
 
 func (x *PolicyHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[17]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1523,7 +1612,7 @@ func (x *PolicyHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyHistoryResponse.ProtoReflect.Descriptor instead.
 func (*PolicyHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PolicyHistoryResponse) GetChanges() []*PolicyChange {
@@ -1546,7 +1635,7 @@ type ApplyPoliciesRequest struct {
 
 func (x *ApplyPoliciesRequest) Reset() {
 	*x = ApplyPoliciesRequest{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[18]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1558,7 +1647,7 @@ func (x *ApplyPoliciesRequest) String() string {
 func (*ApplyPoliciesRequest) ProtoMessage() {}
 
 func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[18]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1571,7 +1660,7 @@ func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ApplyPoliciesRequest) GetPolicies() []*PolicySpec {
@@ -1621,7 +1710,7 @@ type PolicySpec struct {
 
 func (x *PolicySpec) Reset() {
 	*x = PolicySpec{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[19]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1633,7 +1722,7 @@ func (x *PolicySpec) String() string {
 func (*PolicySpec) ProtoMessage() {}
 
 func (x *PolicySpec) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[19]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1646,7 +1735,7 @@ func (x *PolicySpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySpec.ProtoReflect.Descriptor instead.
 func (*PolicySpec) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PolicySpec) GetName() string {
@@ -1773,7 +1862,7 @@ type ApplyPoliciesResponse struct {
 
 func (x *ApplyPoliciesResponse) Reset() {
 	*x = ApplyPoliciesResponse{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[20]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1785,7 +1874,7 @@ func (x *ApplyPoliciesResponse) String() string {
 func (*ApplyPoliciesResponse) ProtoMessage() {}
 
 func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[20]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1798,7 +1887,7 @@ func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ApplyPoliciesResponse) GetChanges() []*AppliedChange {
@@ -1829,7 +1918,7 @@ type AppliedChange struct {
 
 func (x *AppliedChange) Reset() {
 	*x = AppliedChange{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[21]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1841,7 +1930,7 @@ func (x *AppliedChange) String() string {
 func (*AppliedChange) ProtoMessage() {}
 
 func (x *AppliedChange) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[21]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1854,7 +1943,7 @@ func (x *AppliedChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedChange.ProtoReflect.Descriptor instead.
 func (*AppliedChange) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *AppliedChange) GetAction() string {
@@ -1889,7 +1978,7 @@ type ImportEnvoyRequest struct {
 
 func (x *ImportEnvoyRequest) Reset() {
 	*x = ImportEnvoyRequest{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[22]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1901,7 +1990,7 @@ func (x *ImportEnvoyRequest) String() string {
 func (*ImportEnvoyRequest) ProtoMessage() {}
 
 func (x *ImportEnvoyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[22]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1914,7 +2003,7 @@ func (x *ImportEnvoyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEnvoyRequest.ProtoReflect.Descriptor instead.
 func (*ImportEnvoyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ImportEnvoyRequest) GetYaml() string {
@@ -1942,7 +2031,7 @@ type ImportEnvoyResponse struct {
 
 func (x *ImportEnvoyResponse) Reset() {
 	*x = ImportEnvoyResponse{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[23]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1954,7 +2043,7 @@ func (x *ImportEnvoyResponse) String() string {
 func (*ImportEnvoyResponse) ProtoMessage() {}
 
 func (x *ImportEnvoyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[23]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1967,7 +2056,7 @@ func (x *ImportEnvoyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEnvoyResponse.ProtoReflect.Descriptor instead.
 func (*ImportEnvoyResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ImportEnvoyResponse) GetDomain() string {
@@ -1994,7 +2083,7 @@ type ListEnvoyRequest struct {
 
 func (x *ListEnvoyRequest) Reset() {
 	*x = ListEnvoyRequest{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[24]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2006,7 +2095,7 @@ func (x *ListEnvoyRequest) String() string {
 func (*ListEnvoyRequest) ProtoMessage() {}
 
 func (x *ListEnvoyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[24]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2019,7 +2108,7 @@ func (x *ListEnvoyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEnvoyRequest.ProtoReflect.Descriptor instead.
 func (*ListEnvoyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListEnvoyRequest) GetPageToken() string {
@@ -2042,7 +2131,7 @@ type ListEnvoyResponse struct {
 
 func (x *ListEnvoyResponse) Reset() {
 	*x = ListEnvoyResponse{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[25]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2054,7 +2143,7 @@ func (x *ListEnvoyResponse) String() string {
 func (*ListEnvoyResponse) ProtoMessage() {}
 
 func (x *ListEnvoyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[25]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2067,7 +2156,7 @@ func (x *ListEnvoyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEnvoyResponse.ProtoReflect.Descriptor instead.
 func (*ListEnvoyResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListEnvoyResponse) GetDomains() []*EnvoyDomain {
@@ -2105,7 +2194,7 @@ type EnvoyDomain struct {
 
 func (x *EnvoyDomain) Reset() {
 	*x = EnvoyDomain{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[26]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2117,7 +2206,7 @@ func (x *EnvoyDomain) String() string {
 func (*EnvoyDomain) ProtoMessage() {}
 
 func (x *EnvoyDomain) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[26]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2130,7 +2219,7 @@ func (x *EnvoyDomain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnvoyDomain.ProtoReflect.Descriptor instead.
 func (*EnvoyDomain) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *EnvoyDomain) GetDomain() string {
@@ -2170,7 +2259,7 @@ type DeleteEnvoyRequest struct {
 
 func (x *DeleteEnvoyRequest) Reset() {
 	*x = DeleteEnvoyRequest{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[27]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2182,7 +2271,7 @@ func (x *DeleteEnvoyRequest) String() string {
 func (*DeleteEnvoyRequest) ProtoMessage() {}
 
 func (x *DeleteEnvoyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[27]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2195,7 +2284,7 @@ func (x *DeleteEnvoyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteEnvoyRequest.ProtoReflect.Descriptor instead.
 func (*DeleteEnvoyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteEnvoyRequest) GetDomain() string {
@@ -2213,7 +2302,7 @@ type DeleteEnvoyResponse struct {
 
 func (x *DeleteEnvoyResponse) Reset() {
 	*x = DeleteEnvoyResponse{}
-	mi := &file_holdfast_v1_policy_proto_msgTypes[28]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2225,7 +2314,7 @@ func (x *DeleteEnvoyResponse) String() string {
 func (*DeleteEnvoyResponse) ProtoMessage() {}
 
 func (x *DeleteEnvoyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_policy_proto_msgTypes[28]
+	mi := &file_holdfast_v1_policy_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2238,14 +2327,14 @@ func (x *DeleteEnvoyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteEnvoyResponse.ProtoReflect.Descriptor instead.
 func (*DeleteEnvoyResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{29}
 }
 
 var File_holdfast_v1_policy_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\n" +
-	"\x18holdfast/v1/policy.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xd3\x05\n" +
+	"\x18holdfast/v1/policy.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"\xd3\x05\n" +
 	"\x06Policy\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\bpolicyId\x12\x18\n" +
 	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\"\n" +
@@ -2305,7 +2394,7 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\bpolicies\x18\x01 \x03(\v2\x13.holdfast.v1.PolicyR\bpolicies\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\x8f\a\n" +
+	"\x06_total\"\x93\a\n" +
 	"\x13UpdatePolicyRequest\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x1d\n" +
 	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x02H\x00R\x04name\x88\x01\x01\x12'\n" +
@@ -2325,8 +2414,8 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"R\bresource\x88\x01\x01\x12%\n" +
 	"\bcalendar\x18\r \x01(\tB\x04\x88\xc3$\x01H\vR\bcalendar\x88\x01\x01\x120\n" +
 	"\x0eon_unavailable\x18\x0e \x01(\tB\x04\x88\xc3$\x01H\fR\ronUnavailable\x88\x01\x01\x12%\n" +
-	"\vdescription\x18\x0f \x01(\tH\rR\vdescription\x88\x01\x01\x121\n" +
-	"\x11expected_revision\x18\x10 \x01(\rB\x04\x88\xc3$\x01R\x10expectedRevision\x12&\n" +
+	"\vdescription\x18\x0f \x01(\tH\rR\vdescription\x88\x01\x01\x125\n" +
+	"\x11expected_revision\x18\x10 \x01(\rB\b\x88\xc3$\x01\xd0\xc3$\x01R\x10expectedRevision\x12&\n" +
 	"\ttime_zone\x18\x11 \x01(\tB\x04\x88\xc3$\x01H\x0eR\btimeZone\x88\x01\x01B\a\n" +
 	"\x05_nameB\f\n" +
 	"\n" +
@@ -2347,7 +2436,7 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"_time_zone\"8\n" +
 	"\x13DeletePolicyRequest\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\"\x16\n" +
-	"\x14DeletePolicyResponse\"\x8a\x04\n" +
+	"\x14DeletePolicyResponse\"\x9c\x05\n" +
 	"\x14AssignClientsRequest\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12#\n" +
 	"\n" +
@@ -2358,20 +2447,38 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\x0eeffective_from\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\reffectiveFrom\x12C\n" +
 	"\feffective_to\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\veffectiveTo\x12\x18\n" +
 	"\ablocked\x18\b \x01(\bR\ablocked\x12\x1c\n" +
-	"\tunlimited\x18\t \x01(\bR\tunlimitedB\x16\n" +
+	"\tunlimited\x18\t \x01(\bR\tunlimited\x12Q\n" +
+	"\n" +
+	"unreadable\x18\n" +
+	" \x03(\v21.holdfast.v1.AssignClientsRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
 	"\x14_override_rate_limitB\x1a\n" +
 	"\x18_override_burst_capacityB\v\n" +
-	"\t_priority\"3\n" +
+	"\t_priority\"l\n" +
 	"\x15AssignClientsResponse\x12\x1a\n" +
-	"\bassigned\x18\x01 \x01(\rR\bassigned\"`\n" +
+	"\bassigned\x18\x01 \x01(\rR\bassigned\x127\n" +
+	"\brejected\x18\x02 \x03(\v2\x1b.holdfast.v1.RejectedClientR\brejected\">\n" +
+	"\x0eRejectedClient\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xf4\x01\n" +
 	"\x16UnassignClientsRequest\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12#\n" +
 	"\n" +
-	"client_ids\x18\x02 \x03(\tB\x04\x88\xc3$\x03R\tclientIds\"9\n" +
+	"client_ids\x18\x02 \x03(\tB\x04\x88\xc3$\x03R\tclientIds\x12S\n" +
+	"\n" +
+	"unreadable\x18\x03 \x03(\v23.holdfast.v1.UnassignClientsRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"r\n" +
 	"\x17UnassignClientsResponse\x12\x1e\n" +
 	"\n" +
 	"unassigned\x18\x01 \x01(\rR\n" +
-	"unassigned\"\xc7\x01\n" +
+	"unassigned\x127\n" +
+	"\brejected\x18\x02 \x03(\v2\x1b.holdfast.v1.RejectedClientR\brejected\"\xc7\x01\n" +
 	"\x12ListClientsRequest\x12\x1a\n" +
 	"\bcontains\x18\x04 \x01(\tR\bcontains\x12\x18\n" +
 	"\ablocked\x18\x05 \x01(\bR\ablocked\x12\x1c\n" +
@@ -2495,7 +2602,7 @@ func file_holdfast_v1_policy_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_policy_proto_rawDescData
 }
 
-var file_holdfast_v1_policy_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_holdfast_v1_policy_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_holdfast_v1_policy_proto_goTypes = []any{
 	(*Policy)(nil),                  // 0: holdfast.v1.Policy
 	(*CreatePolicyRequest)(nil),     // 1: holdfast.v1.CreatePolicyRequest
@@ -2507,75 +2614,82 @@ var file_holdfast_v1_policy_proto_goTypes = []any{
 	(*DeletePolicyResponse)(nil),    // 7: holdfast.v1.DeletePolicyResponse
 	(*AssignClientsRequest)(nil),    // 8: holdfast.v1.AssignClientsRequest
 	(*AssignClientsResponse)(nil),   // 9: holdfast.v1.AssignClientsResponse
-	(*UnassignClientsRequest)(nil),  // 10: holdfast.v1.UnassignClientsRequest
-	(*UnassignClientsResponse)(nil), // 11: holdfast.v1.UnassignClientsResponse
-	(*ListClientsRequest)(nil),      // 12: holdfast.v1.ListClientsRequest
-	(*Assignment)(nil),              // 13: holdfast.v1.Assignment
-	(*ListClientsResponse)(nil),     // 14: holdfast.v1.ListClientsResponse
-	(*PolicyHistoryRequest)(nil),    // 15: holdfast.v1.PolicyHistoryRequest
-	(*PolicyChange)(nil),            // 16: holdfast.v1.PolicyChange
-	(*PolicyHistoryResponse)(nil),   // 17: holdfast.v1.PolicyHistoryResponse
-	(*ApplyPoliciesRequest)(nil),    // 18: holdfast.v1.ApplyPoliciesRequest
-	(*PolicySpec)(nil),              // 19: holdfast.v1.PolicySpec
-	(*ApplyPoliciesResponse)(nil),   // 20: holdfast.v1.ApplyPoliciesResponse
-	(*AppliedChange)(nil),           // 21: holdfast.v1.AppliedChange
-	(*ImportEnvoyRequest)(nil),      // 22: holdfast.v1.ImportEnvoyRequest
-	(*ImportEnvoyResponse)(nil),     // 23: holdfast.v1.ImportEnvoyResponse
-	(*ListEnvoyRequest)(nil),        // 24: holdfast.v1.ListEnvoyRequest
-	(*ListEnvoyResponse)(nil),       // 25: holdfast.v1.ListEnvoyResponse
-	(*EnvoyDomain)(nil),             // 26: holdfast.v1.EnvoyDomain
-	(*DeleteEnvoyRequest)(nil),      // 27: holdfast.v1.DeleteEnvoyRequest
-	(*DeleteEnvoyResponse)(nil),     // 28: holdfast.v1.DeleteEnvoyResponse
-	(*timestamppb.Timestamp)(nil),   // 29: google.protobuf.Timestamp
+	(*RejectedClient)(nil),          // 10: holdfast.v1.RejectedClient
+	(*UnassignClientsRequest)(nil),  // 11: holdfast.v1.UnassignClientsRequest
+	(*UnassignClientsResponse)(nil), // 12: holdfast.v1.UnassignClientsResponse
+	(*ListClientsRequest)(nil),      // 13: holdfast.v1.ListClientsRequest
+	(*Assignment)(nil),              // 14: holdfast.v1.Assignment
+	(*ListClientsResponse)(nil),     // 15: holdfast.v1.ListClientsResponse
+	(*PolicyHistoryRequest)(nil),    // 16: holdfast.v1.PolicyHistoryRequest
+	(*PolicyChange)(nil),            // 17: holdfast.v1.PolicyChange
+	(*PolicyHistoryResponse)(nil),   // 18: holdfast.v1.PolicyHistoryResponse
+	(*ApplyPoliciesRequest)(nil),    // 19: holdfast.v1.ApplyPoliciesRequest
+	(*PolicySpec)(nil),              // 20: holdfast.v1.PolicySpec
+	(*ApplyPoliciesResponse)(nil),   // 21: holdfast.v1.ApplyPoliciesResponse
+	(*AppliedChange)(nil),           // 22: holdfast.v1.AppliedChange
+	(*ImportEnvoyRequest)(nil),      // 23: holdfast.v1.ImportEnvoyRequest
+	(*ImportEnvoyResponse)(nil),     // 24: holdfast.v1.ImportEnvoyResponse
+	(*ListEnvoyRequest)(nil),        // 25: holdfast.v1.ListEnvoyRequest
+	(*ListEnvoyResponse)(nil),       // 26: holdfast.v1.ListEnvoyResponse
+	(*EnvoyDomain)(nil),             // 27: holdfast.v1.EnvoyDomain
+	(*DeleteEnvoyRequest)(nil),      // 28: holdfast.v1.DeleteEnvoyRequest
+	(*DeleteEnvoyResponse)(nil),     // 29: holdfast.v1.DeleteEnvoyResponse
+	nil,                             // 30: holdfast.v1.AssignClientsRequest.UnreadableEntry
+	nil,                             // 31: holdfast.v1.UnassignClientsRequest.UnreadableEntry
+	(*timestamppb.Timestamp)(nil),   // 32: google.protobuf.Timestamp
 }
 var file_holdfast_v1_policy_proto_depIdxs = []int32{
-	29, // 0: holdfast.v1.Policy.created_at:type_name -> google.protobuf.Timestamp
-	29, // 1: holdfast.v1.Policy.updated_at:type_name -> google.protobuf.Timestamp
+	32, // 0: holdfast.v1.Policy.created_at:type_name -> google.protobuf.Timestamp
+	32, // 1: holdfast.v1.Policy.updated_at:type_name -> google.protobuf.Timestamp
 	0,  // 2: holdfast.v1.ListPoliciesResponse.policies:type_name -> holdfast.v1.Policy
-	29, // 3: holdfast.v1.AssignClientsRequest.effective_from:type_name -> google.protobuf.Timestamp
-	29, // 4: holdfast.v1.AssignClientsRequest.effective_to:type_name -> google.protobuf.Timestamp
-	29, // 5: holdfast.v1.Assignment.effective_from:type_name -> google.protobuf.Timestamp
-	29, // 6: holdfast.v1.Assignment.effective_to:type_name -> google.protobuf.Timestamp
-	13, // 7: holdfast.v1.ListClientsResponse.clients:type_name -> holdfast.v1.Assignment
-	29, // 8: holdfast.v1.PolicyChange.at:type_name -> google.protobuf.Timestamp
-	0,  // 9: holdfast.v1.PolicyChange.policy:type_name -> holdfast.v1.Policy
-	16, // 10: holdfast.v1.PolicyHistoryResponse.changes:type_name -> holdfast.v1.PolicyChange
-	19, // 11: holdfast.v1.ApplyPoliciesRequest.policies:type_name -> holdfast.v1.PolicySpec
-	13, // 12: holdfast.v1.PolicySpec.clients:type_name -> holdfast.v1.Assignment
-	21, // 13: holdfast.v1.ApplyPoliciesResponse.changes:type_name -> holdfast.v1.AppliedChange
-	26, // 14: holdfast.v1.ListEnvoyResponse.domains:type_name -> holdfast.v1.EnvoyDomain
-	29, // 15: holdfast.v1.EnvoyDomain.updated_at:type_name -> google.protobuf.Timestamp
-	1,  // 16: holdfast.v1.Policies.CreatePolicy:input_type -> holdfast.v1.CreatePolicyRequest
-	2,  // 17: holdfast.v1.Policies.GetPolicy:input_type -> holdfast.v1.GetPolicyRequest
-	3,  // 18: holdfast.v1.Policies.ListPolicies:input_type -> holdfast.v1.ListPoliciesRequest
-	5,  // 19: holdfast.v1.Policies.UpdatePolicy:input_type -> holdfast.v1.UpdatePolicyRequest
-	6,  // 20: holdfast.v1.Policies.DeletePolicy:input_type -> holdfast.v1.DeletePolicyRequest
-	8,  // 21: holdfast.v1.Policies.AssignClients:input_type -> holdfast.v1.AssignClientsRequest
-	10, // 22: holdfast.v1.Policies.UnassignClients:input_type -> holdfast.v1.UnassignClientsRequest
-	12, // 23: holdfast.v1.Policies.ListClients:input_type -> holdfast.v1.ListClientsRequest
-	15, // 24: holdfast.v1.Policies.PolicyHistory:input_type -> holdfast.v1.PolicyHistoryRequest
-	18, // 25: holdfast.v1.Policies.ApplyPolicies:input_type -> holdfast.v1.ApplyPoliciesRequest
-	22, // 26: holdfast.v1.Policies.ImportEnvoy:input_type -> holdfast.v1.ImportEnvoyRequest
-	24, // 27: holdfast.v1.Policies.ListEnvoy:input_type -> holdfast.v1.ListEnvoyRequest
-	27, // 28: holdfast.v1.Policies.DeleteEnvoy:input_type -> holdfast.v1.DeleteEnvoyRequest
-	0,  // 29: holdfast.v1.Policies.CreatePolicy:output_type -> holdfast.v1.Policy
-	0,  // 30: holdfast.v1.Policies.GetPolicy:output_type -> holdfast.v1.Policy
-	4,  // 31: holdfast.v1.Policies.ListPolicies:output_type -> holdfast.v1.ListPoliciesResponse
-	0,  // 32: holdfast.v1.Policies.UpdatePolicy:output_type -> holdfast.v1.Policy
-	7,  // 33: holdfast.v1.Policies.DeletePolicy:output_type -> holdfast.v1.DeletePolicyResponse
-	9,  // 34: holdfast.v1.Policies.AssignClients:output_type -> holdfast.v1.AssignClientsResponse
-	11, // 35: holdfast.v1.Policies.UnassignClients:output_type -> holdfast.v1.UnassignClientsResponse
-	14, // 36: holdfast.v1.Policies.ListClients:output_type -> holdfast.v1.ListClientsResponse
-	17, // 37: holdfast.v1.Policies.PolicyHistory:output_type -> holdfast.v1.PolicyHistoryResponse
-	20, // 38: holdfast.v1.Policies.ApplyPolicies:output_type -> holdfast.v1.ApplyPoliciesResponse
-	23, // 39: holdfast.v1.Policies.ImportEnvoy:output_type -> holdfast.v1.ImportEnvoyResponse
-	25, // 40: holdfast.v1.Policies.ListEnvoy:output_type -> holdfast.v1.ListEnvoyResponse
-	28, // 41: holdfast.v1.Policies.DeleteEnvoy:output_type -> holdfast.v1.DeleteEnvoyResponse
-	29, // [29:42] is the sub-list for method output_type
-	16, // [16:29] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	32, // 3: holdfast.v1.AssignClientsRequest.effective_from:type_name -> google.protobuf.Timestamp
+	32, // 4: holdfast.v1.AssignClientsRequest.effective_to:type_name -> google.protobuf.Timestamp
+	30, // 5: holdfast.v1.AssignClientsRequest.unreadable:type_name -> holdfast.v1.AssignClientsRequest.UnreadableEntry
+	10, // 6: holdfast.v1.AssignClientsResponse.rejected:type_name -> holdfast.v1.RejectedClient
+	31, // 7: holdfast.v1.UnassignClientsRequest.unreadable:type_name -> holdfast.v1.UnassignClientsRequest.UnreadableEntry
+	10, // 8: holdfast.v1.UnassignClientsResponse.rejected:type_name -> holdfast.v1.RejectedClient
+	32, // 9: holdfast.v1.Assignment.effective_from:type_name -> google.protobuf.Timestamp
+	32, // 10: holdfast.v1.Assignment.effective_to:type_name -> google.protobuf.Timestamp
+	14, // 11: holdfast.v1.ListClientsResponse.clients:type_name -> holdfast.v1.Assignment
+	32, // 12: holdfast.v1.PolicyChange.at:type_name -> google.protobuf.Timestamp
+	0,  // 13: holdfast.v1.PolicyChange.policy:type_name -> holdfast.v1.Policy
+	17, // 14: holdfast.v1.PolicyHistoryResponse.changes:type_name -> holdfast.v1.PolicyChange
+	20, // 15: holdfast.v1.ApplyPoliciesRequest.policies:type_name -> holdfast.v1.PolicySpec
+	14, // 16: holdfast.v1.PolicySpec.clients:type_name -> holdfast.v1.Assignment
+	22, // 17: holdfast.v1.ApplyPoliciesResponse.changes:type_name -> holdfast.v1.AppliedChange
+	27, // 18: holdfast.v1.ListEnvoyResponse.domains:type_name -> holdfast.v1.EnvoyDomain
+	32, // 19: holdfast.v1.EnvoyDomain.updated_at:type_name -> google.protobuf.Timestamp
+	1,  // 20: holdfast.v1.Policies.CreatePolicy:input_type -> holdfast.v1.CreatePolicyRequest
+	2,  // 21: holdfast.v1.Policies.GetPolicy:input_type -> holdfast.v1.GetPolicyRequest
+	3,  // 22: holdfast.v1.Policies.ListPolicies:input_type -> holdfast.v1.ListPoliciesRequest
+	5,  // 23: holdfast.v1.Policies.UpdatePolicy:input_type -> holdfast.v1.UpdatePolicyRequest
+	6,  // 24: holdfast.v1.Policies.DeletePolicy:input_type -> holdfast.v1.DeletePolicyRequest
+	8,  // 25: holdfast.v1.Policies.AssignClients:input_type -> holdfast.v1.AssignClientsRequest
+	11, // 26: holdfast.v1.Policies.UnassignClients:input_type -> holdfast.v1.UnassignClientsRequest
+	13, // 27: holdfast.v1.Policies.ListClients:input_type -> holdfast.v1.ListClientsRequest
+	16, // 28: holdfast.v1.Policies.PolicyHistory:input_type -> holdfast.v1.PolicyHistoryRequest
+	19, // 29: holdfast.v1.Policies.ApplyPolicies:input_type -> holdfast.v1.ApplyPoliciesRequest
+	23, // 30: holdfast.v1.Policies.ImportEnvoy:input_type -> holdfast.v1.ImportEnvoyRequest
+	25, // 31: holdfast.v1.Policies.ListEnvoy:input_type -> holdfast.v1.ListEnvoyRequest
+	28, // 32: holdfast.v1.Policies.DeleteEnvoy:input_type -> holdfast.v1.DeleteEnvoyRequest
+	0,  // 33: holdfast.v1.Policies.CreatePolicy:output_type -> holdfast.v1.Policy
+	0,  // 34: holdfast.v1.Policies.GetPolicy:output_type -> holdfast.v1.Policy
+	4,  // 35: holdfast.v1.Policies.ListPolicies:output_type -> holdfast.v1.ListPoliciesResponse
+	0,  // 36: holdfast.v1.Policies.UpdatePolicy:output_type -> holdfast.v1.Policy
+	7,  // 37: holdfast.v1.Policies.DeletePolicy:output_type -> holdfast.v1.DeletePolicyResponse
+	9,  // 38: holdfast.v1.Policies.AssignClients:output_type -> holdfast.v1.AssignClientsResponse
+	12, // 39: holdfast.v1.Policies.UnassignClients:output_type -> holdfast.v1.UnassignClientsResponse
+	15, // 40: holdfast.v1.Policies.ListClients:output_type -> holdfast.v1.ListClientsResponse
+	18, // 41: holdfast.v1.Policies.PolicyHistory:output_type -> holdfast.v1.PolicyHistoryResponse
+	21, // 42: holdfast.v1.Policies.ApplyPolicies:output_type -> holdfast.v1.ApplyPoliciesResponse
+	24, // 43: holdfast.v1.Policies.ImportEnvoy:output_type -> holdfast.v1.ImportEnvoyResponse
+	26, // 44: holdfast.v1.Policies.ListEnvoy:output_type -> holdfast.v1.ListEnvoyResponse
+	29, // 45: holdfast.v1.Policies.DeleteEnvoy:output_type -> holdfast.v1.DeleteEnvoyResponse
+	33, // [33:46] is the sub-list for method output_type
+	20, // [20:33] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_policy_proto_init() }
@@ -2587,17 +2701,17 @@ func file_holdfast_v1_policy_proto_init() {
 	file_holdfast_v1_policy_proto_msgTypes[4].OneofWrappers = []any{}
 	file_holdfast_v1_policy_proto_msgTypes[5].OneofWrappers = []any{}
 	file_holdfast_v1_policy_proto_msgTypes[8].OneofWrappers = []any{}
-	file_holdfast_v1_policy_proto_msgTypes[13].OneofWrappers = []any{}
 	file_holdfast_v1_policy_proto_msgTypes[14].OneofWrappers = []any{}
-	file_holdfast_v1_policy_proto_msgTypes[19].OneofWrappers = []any{}
-	file_holdfast_v1_policy_proto_msgTypes[25].OneofWrappers = []any{}
+	file_holdfast_v1_policy_proto_msgTypes[15].OneofWrappers = []any{}
+	file_holdfast_v1_policy_proto_msgTypes[20].OneofWrappers = []any{}
+	file_holdfast_v1_policy_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_policy_proto_rawDesc), len(file_holdfast_v1_policy_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

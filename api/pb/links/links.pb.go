@@ -669,9 +669,7 @@ type CreateRequest struct {
 	// The length of a random code, 2 to 20. The default is a setting of the domain, usually 7.
 	CodeLength uint32 `protobuf:"varint,16,opt,name=code_length,json=codeLength,proto3" json:"code_length,omitempty"`
 	// Marks a link that comes from another service or cluster. Its alias may be any path of up to 255 bytes.
-	Imported *Imported `protobuf:"bytes,17,opt,name=imported,proto3" json:"imported,omitempty"`
-	// Set by nodes for an element of a batch whose JSON cannot be decoded. It becomes the error of this link.
-	Unreadable    string `protobuf:"bytes,18,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
+	Imported      *Imported `protobuf:"bytes,17,opt,name=imported,proto3" json:"imported,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -825,13 +823,6 @@ func (x *CreateRequest) GetImported() *Imported {
 	return nil
 }
 
-func (x *CreateRequest) GetUnreadable() string {
-	if x != nil {
-		return x.Unreadable
-	}
-	return ""
-}
-
 // Imported carries over the history of an imported link. All fields are optional.
 type Imported struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -903,8 +894,10 @@ func (x *Imported) GetTakedownReason() string {
 }
 
 type CreateBatchRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Links         []*CreateRequest       `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Links []*CreateRequest       `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
+	// Internal: the errors of the links that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,2,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -942,6 +935,13 @@ func (*CreateBatchRequest) Descriptor() ([]byte, []int) {
 func (x *CreateBatchRequest) GetLinks() []*CreateRequest {
 	if x != nil {
 		return x.Links
+	}
+	return nil
+}
+
+func (x *CreateBatchRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
 	}
 	return nil
 }
@@ -2205,7 +2205,7 @@ var File_holdfast_links_v1_links_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x92\a\n" +
+	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x92\a\n" +
 	"\x04Link\x12#\n" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1f\n" +
@@ -2268,7 +2268,7 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x02id\x18\x03 \x01(\x04R\x02id\"I\n" +
 	"\aPointer\x12(\n" +
 	"\x03ref\x18\x01 \x01(\v2\x16.holdfast.links.v1.RefR\x03ref\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\rR\x05epoch\"\x90\x05\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\"\xfc\x04\n" +
 	"\rCreateRequest\x12\x19\n" +
 	"\blong_url\x18\x01 \x01(\tR\alongUrl\x12\x14\n" +
 	"\x05alias\x18\x02 \x01(\tR\x05alias\x129\n" +
@@ -2280,9 +2280,9 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x04tags\x18\a \x03(\tR\x04tags\x12'\n" +
 	"\x0fredirect_status\x18\b \x01(\rR\x0eredirectStatus\x12\"\n" +
 	"\n" +
-	"max_clicks\x18\t \x01(\rH\x00R\tmaxClicks\x88\x01\x01\x12\x1a\n" +
+	"max_clicks\x18\t \x01(\rH\x00R\tmaxClicks\x88\x01\x01\x12 \n" +
 	"\bpassword\x18\n" +
-	" \x01(\tR\bpassword\x12\x1b\n" +
+	" \x01(\tB\x04\xd0\xc3$\x01R\bpassword\x12\x1b\n" +
 	"\x06active\x18\v \x01(\bH\x01R\x06active\x88\x01\x01\x12-\n" +
 	"\x05rules\x18\f \x03(\v2\x17.holdfast.links.v1.RuleR\x05rules\x12#\n" +
 	"\rforward_query\x18\r \x01(\bR\fforwardQuery\x12(\n" +
@@ -2290,20 +2290,23 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x05reuse\x18\x0f \x01(\bR\x05reuse\x12\x1f\n" +
 	"\vcode_length\x18\x10 \x01(\rR\n" +
 	"codeLength\x127\n" +
-	"\bimported\x18\x11 \x01(\v2\x1b.holdfast.links.v1.ImportedR\bimported\x12\x1e\n" +
-	"\n" +
-	"unreadable\x18\x12 \x01(\tR\n" +
-	"unreadableB\r\n" +
+	"\bimported\x18\x11 \x01(\v2\x1b.holdfast.links.v1.ImportedR\bimportedB\r\n" +
 	"\v_max_clicksB\t\n" +
-	"\a_active\"\xab\x01\n" +
+	"\a_activeJ\x04\b\x12\x10\x13\"\xab\x01\n" +
 	"\bImported\x129\n" +
 	"\n" +
 	"created_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12\x16\n" +
 	"\x06clicks\x18\x02 \x01(\rR\x06clicks\x12#\n" +
 	"\rpassword_hash\x18\x03 \x01(\tR\fpasswordHash\x12'\n" +
-	"\x0ftakedown_reason\x18\x04 \x01(\tR\x0etakedownReason\"L\n" +
+	"\x0ftakedown_reason\x18\x04 \x01(\tR\x0etakedownReason\"\xe2\x01\n" +
 	"\x12CreateBatchRequest\x126\n" +
-	"\x05links\x18\x01 \x03(\v2 .holdfast.links.v1.CreateRequestR\x05links\"\x86\x01\n" +
+	"\x05links\x18\x01 \x03(\v2 .holdfast.links.v1.CreateRequestR\x05links\x12U\n" +
+	"\n" +
+	"unreadable\x18\x02 \x03(\v25.holdfast.links.v1.CreateBatchRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x86\x01\n" +
 	"\x13CreateBatchResponse\x129\n" +
 	"\aresults\x18\x01 \x03(\v2\x1f.holdfast.links.v1.CreateResultR\aresults\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\rR\tsucceeded\x12\x16\n" +
@@ -2445,7 +2448,7 @@ func file_holdfast_links_v1_links_proto_rawDescGZIP() []byte {
 	return file_holdfast_links_v1_links_proto_rawDescData
 }
 
-var file_holdfast_links_v1_links_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_holdfast_links_v1_links_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_holdfast_links_v1_links_proto_goTypes = []any{
 	(*Link)(nil),                  // 0: holdfast.links.v1.Link
 	(*Rule)(nil),                  // 1: holdfast.links.v1.Rule
@@ -2474,66 +2477,68 @@ var file_holdfast_links_v1_links_proto_goTypes = []any{
 	(*ExportResponse)(nil),        // 24: holdfast.links.v1.ExportResponse
 	(*EraseUserRequest)(nil),      // 25: holdfast.links.v1.EraseUserRequest
 	(*EraseUserResponse)(nil),     // 26: holdfast.links.v1.EraseUserResponse
-	(*timestamppb.Timestamp)(nil), // 27: google.protobuf.Timestamp
+	nil,                           // 27: holdfast.links.v1.CreateBatchRequest.UnreadableEntry
+	(*timestamppb.Timestamp)(nil), // 28: google.protobuf.Timestamp
 }
 var file_holdfast_links_v1_links_proto_depIdxs = []int32{
-	27, // 0: holdfast.links.v1.Link.created_at:type_name -> google.protobuf.Timestamp
-	27, // 1: holdfast.links.v1.Link.updated_at:type_name -> google.protobuf.Timestamp
-	27, // 2: holdfast.links.v1.Link.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 0: holdfast.links.v1.Link.created_at:type_name -> google.protobuf.Timestamp
+	28, // 1: holdfast.links.v1.Link.updated_at:type_name -> google.protobuf.Timestamp
+	28, // 2: holdfast.links.v1.Link.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: holdfast.links.v1.Link.rules:type_name -> holdfast.links.v1.Rule
 	2,  // 4: holdfast.links.v1.Link.utm:type_name -> holdfast.links.v1.UTM
 	3,  // 5: holdfast.links.v1.Link.private:type_name -> holdfast.links.v1.Private
 	5,  // 6: holdfast.links.v1.Private.pointer:type_name -> holdfast.links.v1.Pointer
 	4,  // 7: holdfast.links.v1.Pointer.ref:type_name -> holdfast.links.v1.Ref
-	27, // 8: holdfast.links.v1.CreateRequest.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 8: holdfast.links.v1.CreateRequest.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 9: holdfast.links.v1.CreateRequest.rules:type_name -> holdfast.links.v1.Rule
 	2,  // 10: holdfast.links.v1.CreateRequest.utm:type_name -> holdfast.links.v1.UTM
 	7,  // 11: holdfast.links.v1.CreateRequest.imported:type_name -> holdfast.links.v1.Imported
-	27, // 12: holdfast.links.v1.Imported.created_at:type_name -> google.protobuf.Timestamp
+	28, // 12: holdfast.links.v1.Imported.created_at:type_name -> google.protobuf.Timestamp
 	6,  // 13: holdfast.links.v1.CreateBatchRequest.links:type_name -> holdfast.links.v1.CreateRequest
-	10, // 14: holdfast.links.v1.CreateBatchResponse.results:type_name -> holdfast.links.v1.CreateResult
-	11, // 15: holdfast.links.v1.CreateResult.error:type_name -> holdfast.links.v1.Problem
-	27, // 16: holdfast.links.v1.UpdateRequest.expires_at:type_name -> google.protobuf.Timestamp
-	1,  // 17: holdfast.links.v1.UpdateRequest.rules:type_name -> holdfast.links.v1.Rule
-	2,  // 18: holdfast.links.v1.UpdateRequest.utm:type_name -> holdfast.links.v1.UTM
-	27, // 19: holdfast.links.v1.SearchRequest.created_after:type_name -> google.protobuf.Timestamp
-	27, // 20: holdfast.links.v1.SearchRequest.created_before:type_name -> google.protobuf.Timestamp
-	0,  // 21: holdfast.links.v1.SearchResponse.links:type_name -> holdfast.links.v1.Link
-	22, // 22: holdfast.links.v1.Summary.most_visited:type_name -> holdfast.links.v1.VisitedLink
-	23, // 23: holdfast.links.v1.Summary.tags:type_name -> holdfast.links.v1.Sum
-	23, // 24: holdfast.links.v1.Summary.domains:type_name -> holdfast.links.v1.Sum
-	6,  // 25: holdfast.links.v1.ExportResponse.links:type_name -> holdfast.links.v1.CreateRequest
-	6,  // 26: holdfast.links.v1.Links.Create:input_type -> holdfast.links.v1.CreateRequest
-	8,  // 27: holdfast.links.v1.Links.CreateBatch:input_type -> holdfast.links.v1.CreateBatchRequest
-	8,  // 28: holdfast.links.v1.Links.CheckBatch:input_type -> holdfast.links.v1.CreateBatchRequest
-	12, // 29: holdfast.links.v1.Links.Resolve:input_type -> holdfast.links.v1.ResolveRequest
-	13, // 30: holdfast.links.v1.Links.QRCode:input_type -> holdfast.links.v1.QRCodeRequest
-	15, // 31: holdfast.links.v1.Links.Update:input_type -> holdfast.links.v1.UpdateRequest
-	16, // 32: holdfast.links.v1.Links.TakeDown:input_type -> holdfast.links.v1.TakeDownRequest
-	17, // 33: holdfast.links.v1.Links.Delete:input_type -> holdfast.links.v1.DeleteRequest
-	19, // 34: holdfast.links.v1.Links.Search:input_type -> holdfast.links.v1.SearchRequest
-	19, // 35: holdfast.links.v1.Links.ListUser:input_type -> holdfast.links.v1.SearchRequest
-	19, // 36: holdfast.links.v1.Links.Summarize:input_type -> holdfast.links.v1.SearchRequest
-	19, // 37: holdfast.links.v1.Links.Export:input_type -> holdfast.links.v1.SearchRequest
-	25, // 38: holdfast.links.v1.Links.EraseUser:input_type -> holdfast.links.v1.EraseUserRequest
-	0,  // 39: holdfast.links.v1.Links.Create:output_type -> holdfast.links.v1.Link
-	9,  // 40: holdfast.links.v1.Links.CreateBatch:output_type -> holdfast.links.v1.CreateBatchResponse
-	9,  // 41: holdfast.links.v1.Links.CheckBatch:output_type -> holdfast.links.v1.CreateBatchResponse
-	0,  // 42: holdfast.links.v1.Links.Resolve:output_type -> holdfast.links.v1.Link
-	14, // 43: holdfast.links.v1.Links.QRCode:output_type -> holdfast.links.v1.Image
-	0,  // 44: holdfast.links.v1.Links.Update:output_type -> holdfast.links.v1.Link
-	0,  // 45: holdfast.links.v1.Links.TakeDown:output_type -> holdfast.links.v1.Link
-	18, // 46: holdfast.links.v1.Links.Delete:output_type -> holdfast.links.v1.DeleteResponse
-	20, // 47: holdfast.links.v1.Links.Search:output_type -> holdfast.links.v1.SearchResponse
-	20, // 48: holdfast.links.v1.Links.ListUser:output_type -> holdfast.links.v1.SearchResponse
-	21, // 49: holdfast.links.v1.Links.Summarize:output_type -> holdfast.links.v1.Summary
-	24, // 50: holdfast.links.v1.Links.Export:output_type -> holdfast.links.v1.ExportResponse
-	26, // 51: holdfast.links.v1.Links.EraseUser:output_type -> holdfast.links.v1.EraseUserResponse
-	39, // [39:52] is the sub-list for method output_type
-	26, // [26:39] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	27, // 14: holdfast.links.v1.CreateBatchRequest.unreadable:type_name -> holdfast.links.v1.CreateBatchRequest.UnreadableEntry
+	10, // 15: holdfast.links.v1.CreateBatchResponse.results:type_name -> holdfast.links.v1.CreateResult
+	11, // 16: holdfast.links.v1.CreateResult.error:type_name -> holdfast.links.v1.Problem
+	28, // 17: holdfast.links.v1.UpdateRequest.expires_at:type_name -> google.protobuf.Timestamp
+	1,  // 18: holdfast.links.v1.UpdateRequest.rules:type_name -> holdfast.links.v1.Rule
+	2,  // 19: holdfast.links.v1.UpdateRequest.utm:type_name -> holdfast.links.v1.UTM
+	28, // 20: holdfast.links.v1.SearchRequest.created_after:type_name -> google.protobuf.Timestamp
+	28, // 21: holdfast.links.v1.SearchRequest.created_before:type_name -> google.protobuf.Timestamp
+	0,  // 22: holdfast.links.v1.SearchResponse.links:type_name -> holdfast.links.v1.Link
+	22, // 23: holdfast.links.v1.Summary.most_visited:type_name -> holdfast.links.v1.VisitedLink
+	23, // 24: holdfast.links.v1.Summary.tags:type_name -> holdfast.links.v1.Sum
+	23, // 25: holdfast.links.v1.Summary.domains:type_name -> holdfast.links.v1.Sum
+	6,  // 26: holdfast.links.v1.ExportResponse.links:type_name -> holdfast.links.v1.CreateRequest
+	6,  // 27: holdfast.links.v1.Links.Create:input_type -> holdfast.links.v1.CreateRequest
+	8,  // 28: holdfast.links.v1.Links.CreateBatch:input_type -> holdfast.links.v1.CreateBatchRequest
+	8,  // 29: holdfast.links.v1.Links.CheckBatch:input_type -> holdfast.links.v1.CreateBatchRequest
+	12, // 30: holdfast.links.v1.Links.Resolve:input_type -> holdfast.links.v1.ResolveRequest
+	13, // 31: holdfast.links.v1.Links.QRCode:input_type -> holdfast.links.v1.QRCodeRequest
+	15, // 32: holdfast.links.v1.Links.Update:input_type -> holdfast.links.v1.UpdateRequest
+	16, // 33: holdfast.links.v1.Links.TakeDown:input_type -> holdfast.links.v1.TakeDownRequest
+	17, // 34: holdfast.links.v1.Links.Delete:input_type -> holdfast.links.v1.DeleteRequest
+	19, // 35: holdfast.links.v1.Links.Search:input_type -> holdfast.links.v1.SearchRequest
+	19, // 36: holdfast.links.v1.Links.ListUser:input_type -> holdfast.links.v1.SearchRequest
+	19, // 37: holdfast.links.v1.Links.Summarize:input_type -> holdfast.links.v1.SearchRequest
+	19, // 38: holdfast.links.v1.Links.Export:input_type -> holdfast.links.v1.SearchRequest
+	25, // 39: holdfast.links.v1.Links.EraseUser:input_type -> holdfast.links.v1.EraseUserRequest
+	0,  // 40: holdfast.links.v1.Links.Create:output_type -> holdfast.links.v1.Link
+	9,  // 41: holdfast.links.v1.Links.CreateBatch:output_type -> holdfast.links.v1.CreateBatchResponse
+	9,  // 42: holdfast.links.v1.Links.CheckBatch:output_type -> holdfast.links.v1.CreateBatchResponse
+	0,  // 43: holdfast.links.v1.Links.Resolve:output_type -> holdfast.links.v1.Link
+	14, // 44: holdfast.links.v1.Links.QRCode:output_type -> holdfast.links.v1.Image
+	0,  // 45: holdfast.links.v1.Links.Update:output_type -> holdfast.links.v1.Link
+	0,  // 46: holdfast.links.v1.Links.TakeDown:output_type -> holdfast.links.v1.Link
+	18, // 47: holdfast.links.v1.Links.Delete:output_type -> holdfast.links.v1.DeleteResponse
+	20, // 48: holdfast.links.v1.Links.Search:output_type -> holdfast.links.v1.SearchResponse
+	20, // 49: holdfast.links.v1.Links.ListUser:output_type -> holdfast.links.v1.SearchResponse
+	21, // 50: holdfast.links.v1.Links.Summarize:output_type -> holdfast.links.v1.Summary
+	24, // 51: holdfast.links.v1.Links.Export:output_type -> holdfast.links.v1.ExportResponse
+	26, // 52: holdfast.links.v1.Links.EraseUser:output_type -> holdfast.links.v1.EraseUserResponse
+	40, // [40:53] is the sub-list for method output_type
+	27, // [27:40] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_links_v1_links_proto_init() }
@@ -2552,7 +2557,7 @@ func file_holdfast_links_v1_links_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_links_v1_links_proto_rawDesc), len(file_holdfast_links_v1_links_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

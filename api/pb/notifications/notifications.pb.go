@@ -81,7 +81,9 @@ type SendRequest struct {
 	// The time zone of cron, or of local_time for recipients without one. The default is UTC.
 	Zone string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
 	// The TTL in seconds, counted from the scheduled time. An expired notification is not sent. The default is a day.
-	ExpiresIn     float64 `protobuf:"fixed64,10,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
+	ExpiresIn float64 `protobuf:"fixed64,10,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
+	// Internal: the errors of the user_ids that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,11,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -184,6 +186,13 @@ func (x *SendRequest) GetExpiresIn() float64 {
 		return x.ExpiresIn
 	}
 	return 0
+}
+
+func (x *SendRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
+	}
+	return nil
 }
 
 type SendResponse struct {
@@ -442,7 +451,9 @@ type UserSegment struct {
 	FilterType string   `protobuf:"bytes,1,opt,name=filter_type,json=filterType,proto3" json:"filter_type,omitempty"`
 	UserList   []string `protobuf:"bytes,2,rep,name=user_list,json=userList,proto3" json:"user_list,omitempty"`
 	// Maps attribute names to lists of strings. A user matches if every named attribute has one of the listed values.
-	Criteria      map[string]*structpb.ListValue `protobuf:"bytes,3,rep,name=criteria,proto3" json:"criteria,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Criteria map[string]*structpb.ListValue `protobuf:"bytes,3,rep,name=criteria,proto3" json:"criteria,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Internal: the errors of the ids in user_list that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,4,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -494,6 +505,13 @@ func (x *UserSegment) GetUserList() []string {
 func (x *UserSegment) GetCriteria() map[string]*structpb.ListValue {
 	if x != nil {
 		return x.Criteria
+	}
+	return nil
+}
+
+func (x *UserSegment) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
 	}
 	return nil
 }
@@ -2709,9 +2727,11 @@ func (x *InboxItem) GetCreatedAt() *timestamppb.Timestamp {
 type MarkReadRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
-	// Either up to 1000 ids, or all.
-	Ids           []string `protobuf:"bytes,2,rep,name=ids,proto3" json:"ids,omitempty"`
-	All           bool     `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
+	// Either up to 1000 ids, or all. Malformed ids are skipped with a warning.
+	Ids []string `protobuf:"bytes,2,rep,name=ids,proto3" json:"ids,omitempty"`
+	All bool     `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
+	// Internal: the errors of the ids that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,4,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2765,6 +2785,13 @@ func (x *MarkReadRequest) GetAll() bool {
 		return x.All
 	}
 	return false
+}
+
+func (x *MarkReadRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
+	}
+	return nil
 }
 
 type MarkReadResponse struct {
@@ -3170,24 +3197,30 @@ var File_holdfast_notifications_v1_notifications_proto protoreflect.FileDescript
 
 const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\n" +
-	"-holdfast/notifications/v1/notifications.proto\x12\x19holdfast.notifications.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(holdfast/notifications/v1/template.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\n" +
+	"-holdfast/notifications/v1/notifications.proto\x12\x19holdfast.notifications.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(holdfast/notifications/v1/template.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\n" +
 	"\n" +
-	"\bAccepted\"\x8d\x03\n" +
+	"\bAccepted\"\xac\x04\n" +
 	"\vSendRequest\x12%\n" +
 	"\vtemplate_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\n" +
 	"templateId\x12\x19\n" +
 	"\buser_ids\x18\x02 \x03(\tR\auserIds\x125\n" +
 	"\tvariables\x18\x03 \x01(\v2\x17.google.protobuf.StructR\tvariables\x12 \n" +
-	"\bpriority\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\bpriority\x12 \n" +
-	"\bchannels\x18\x05 \x03(\tB\x04\x88\xc3$\x01R\bchannels\x12C\n" +
+	"\bpriority\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\bpriority\x12$\n" +
+	"\bchannels\x18\x05 \x03(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\bchannels\x12C\n" +
 	"\fscheduled_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\vscheduledAt\x12#\n" +
 	"\n" +
 	"local_time\x18\a \x01(\tB\x04\x88\xc3$\x01R\tlocalTime\x12\x18\n" +
 	"\x04cron\x18\b \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
-	"\x04zone\x18\t \x01(\tB\x04\x88\xc3$\x01R\x04zone\x12#\n" +
+	"\x04zone\x18\t \x01(\tB\x04\x88\xc3$\x01R\x04zone\x12'\n" +
 	"\n" +
 	"expires_in\x18\n" +
-	" \x01(\x01B\x04\x88\xc3$\x01R\texpiresIn\"\xcd\x01\n" +
+	" \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresIn\x12V\n" +
+	"\n" +
+	"unreadable\x18\v \x03(\v26.holdfast.notifications.v1.SendRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x01\n" +
 	"\fSendResponse\x12\x15\n" +
 	"\x06job_id\x18\x01 \x01(\tR\x05jobId\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\tR\x06status\x12I\n" +
@@ -3196,30 +3229,36 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\fRejectedUser\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x16\n" +
-	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xbd\x03\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xc5\x03\n" +
 	"\vBulkRequest\x12%\n" +
 	"\vtemplate_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\n" +
 	"templateId\x12I\n" +
 	"\fuser_segment\x18\x02 \x01(\v2&.holdfast.notifications.v1.UserSegmentR\vuserSegment\x125\n" +
 	"\tvariables\x18\x03 \x01(\v2\x17.google.protobuf.StructR\tvariables\x12 \n" +
-	"\bpriority\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\bpriority\x12 \n" +
-	"\bchannels\x18\x05 \x03(\tB\x04\x88\xc3$\x01R\bchannels\x12C\n" +
+	"\bpriority\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\bpriority\x12$\n" +
+	"\bchannels\x18\x05 \x03(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\bchannels\x12C\n" +
 	"\fscheduled_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\vscheduledAt\x12#\n" +
 	"\n" +
 	"local_time\x18\a \x01(\tB\x04\x88\xc3$\x01R\tlocalTime\x12\x18\n" +
 	"\x04cron\x18\b \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
-	"\x04zone\x18\t \x01(\tB\x04\x88\xc3$\x01R\x04zone\x12#\n" +
+	"\x04zone\x18\t \x01(\tB\x04\x88\xc3$\x01R\x04zone\x12'\n" +
 	"\n" +
 	"expires_in\x18\n" +
-	" \x01(\x01B\x04\x88\xc3$\x01R\texpiresIn\"\xfc\x01\n" +
+	" \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresIn\"\x93\x03\n" +
 	"\vUserSegment\x12%\n" +
 	"\vfilter_type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\n" +
 	"filterType\x12\x1b\n" +
 	"\tuser_list\x18\x02 \x03(\tR\buserList\x12P\n" +
-	"\bcriteria\x18\x03 \x03(\v24.holdfast.notifications.v1.UserSegment.CriteriaEntryR\bcriteria\x1aW\n" +
+	"\bcriteria\x18\x03 \x03(\v24.holdfast.notifications.v1.UserSegment.CriteriaEntryR\bcriteria\x12V\n" +
+	"\n" +
+	"unreadable\x18\x04 \x03(\v26.holdfast.notifications.v1.UserSegment.UnreadableEntryR\n" +
+	"unreadable\x1aW\n" +
 	"\rCriteriaEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x120\n" +
-	"\x05value\x18\x02 \x01(\v2\x1a.google.protobuf.ListValueR\x05value:\x028\x01\"\xab\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x1a.google.protobuf.ListValueR\x05value:\x028\x01\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xab\x01\n" +
 	"\fBulkResponse\x12\x15\n" +
 	"\x06job_id\x18\x01 \x01(\tR\x05jobId\x12'\n" +
 	"\x0festimated_users\x18\x02 \x01(\rR\x0eestimatedUsers\x12\x16\n" +
@@ -3406,11 +3445,17 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x04body\x18\x04 \x01(\tR\x04body\x12\x12\n" +
 	"\x04read\x18\x05 \x01(\bR\x04read\x129\n" +
 	"\n" +
-	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\"T\n" +
+	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\"\xef\x01\n" +
 	"\x0fMarkReadRequest\x12\x1d\n" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\tR\x03ids\x12\x10\n" +
-	"\x03all\x18\x03 \x01(\bR\x03all\"*\n" +
+	"\x03all\x18\x03 \x01(\bR\x03all\x12Z\n" +
+	"\n" +
+	"unreadable\x18\x04 \x03(\v2:.holdfast.notifications.v1.MarkReadRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"*\n" +
 	"\x10MarkReadResponse\x12\x16\n" +
 	"\x06unread\x18\x01 \x01(\rR\x06unread\"`\n" +
 	"\vInboxTicket\x12\x16\n" +
@@ -3480,7 +3525,7 @@ func file_holdfast_notifications_v1_notifications_proto_rawDescGZIP() []byte {
 	return file_holdfast_notifications_v1_notifications_proto_rawDescData
 }
 
-var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Accepted)(nil),                   // 0: holdfast.notifications.v1.Accepted
 	(*SendRequest)(nil),                // 1: holdfast.notifications.v1.SendRequest
@@ -3529,113 +3574,119 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*ListProvidersResponse)(nil),      // 44: holdfast.notifications.v1.ListProvidersResponse
 	(*ProviderRequest)(nil),            // 45: holdfast.notifications.v1.ProviderRequest
 	(*StoredProvider)(nil),             // 46: holdfast.notifications.v1.StoredProvider
-	nil,                                // 47: holdfast.notifications.v1.UserSegment.CriteriaEntry
-	nil,                                // 48: holdfast.notifications.v1.Recipient.AttributesEntry
-	(*structpb.Struct)(nil),            // 49: google.protobuf.Struct
-	(*timestamppb.Timestamp)(nil),      // 50: google.protobuf.Timestamp
-	(*Template)(nil),                   // 51: holdfast.notifications.v1.Template
-	(*Preference)(nil),                 // 52: holdfast.notifications.v1.Preference
-	(*PreferenceSettings)(nil),         // 53: holdfast.notifications.v1.PreferenceSettings
-	(*structpb.ListValue)(nil),         // 54: google.protobuf.ListValue
+	nil,                                // 47: holdfast.notifications.v1.SendRequest.UnreadableEntry
+	nil,                                // 48: holdfast.notifications.v1.UserSegment.CriteriaEntry
+	nil,                                // 49: holdfast.notifications.v1.UserSegment.UnreadableEntry
+	nil,                                // 50: holdfast.notifications.v1.Recipient.AttributesEntry
+	nil,                                // 51: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	(*structpb.Struct)(nil),            // 52: google.protobuf.Struct
+	(*timestamppb.Timestamp)(nil),      // 53: google.protobuf.Timestamp
+	(*Template)(nil),                   // 54: holdfast.notifications.v1.Template
+	(*Preference)(nil),                 // 55: holdfast.notifications.v1.Preference
+	(*PreferenceSettings)(nil),         // 56: holdfast.notifications.v1.PreferenceSettings
+	(*structpb.ListValue)(nil),         // 57: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
-	49, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
-	50, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	50, // 2: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
-	3,  // 3: holdfast.notifications.v1.SendResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
-	5,  // 4: holdfast.notifications.v1.BulkRequest.user_segment:type_name -> holdfast.notifications.v1.UserSegment
-	49, // 5: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
-	50, // 6: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	47, // 7: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
-	3,  // 8: holdfast.notifications.v1.BulkResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
-	49, // 9: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
-	50, // 10: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
-	9,  // 11: holdfast.notifications.v1.NotificationPreview.deliveries:type_name -> holdfast.notifications.v1.PreviewDelivery
-	50, // 12: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
-	12, // 13: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	50, // 14: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
-	50, // 15: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
-	11, // 16: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
-	51, // 17: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
-	21, // 18: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
-	22, // 19: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
-	12, // 20: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	48, // 21: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
-	25, // 22: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
-	26, // 23: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
-	27, // 24: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
-	52, // 25: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
-	31, // 26: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
-	32, // 27: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
-	53, // 28: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
-	35, // 29: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
-	36, // 30: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
-	50, // 31: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
-	50, // 32: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
-	50, // 33: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
-	38, // 34: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
-	50, // 35: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
-	50, // 36: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
-	42, // 37: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
-	42, // 38: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	54, // 39: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
-	1,  // 40: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
-	4,  // 41: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
-	7,  // 42: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
-	10, // 43: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	10, // 44: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	13, // 45: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
-	15, // 46: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	51, // 47: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
-	16, // 48: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	16, // 49: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	17, // 50: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
-	19, // 51: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
-	23, // 52: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
-	24, // 53: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
-	25, // 54: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
-	28, // 55: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
-	29, // 56: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
-	24, // 57: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 58: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	24, // 59: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 60: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	39, // 61: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
-	24, // 62: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.RecipientRequest
-	42, // 63: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
-	43, // 64: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
-	45, // 65: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
-	2,  // 66: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
-	6,  // 67: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
-	8,  // 68: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
-	11, // 69: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
-	11, // 70: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
-	14, // 71: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
-	0,  // 72: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	51, // 73: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	51, // 74: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
-	0,  // 75: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
-	18, // 76: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
-	20, // 77: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
-	23, // 78: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
-	23, // 79: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
-	0,  // 80: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
-	0,  // 81: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
-	30, // 82: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
-	30, // 83: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
-	34, // 84: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
-	0,  // 85: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
-	37, // 86: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
-	40, // 87: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
-	41, // 88: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
-	42, // 89: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
-	44, // 90: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
-	0,  // 91: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
-	66, // [66:92] is the sub-list for method output_type
-	40, // [40:66] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	52, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
+	53, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	47, // 2: holdfast.notifications.v1.SendRequest.unreadable:type_name -> holdfast.notifications.v1.SendRequest.UnreadableEntry
+	53, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
+	3,  // 4: holdfast.notifications.v1.SendResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
+	5,  // 5: holdfast.notifications.v1.BulkRequest.user_segment:type_name -> holdfast.notifications.v1.UserSegment
+	52, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
+	53, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	48, // 8: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
+	49, // 9: holdfast.notifications.v1.UserSegment.unreadable:type_name -> holdfast.notifications.v1.UserSegment.UnreadableEntry
+	3,  // 10: holdfast.notifications.v1.BulkResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
+	52, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
+	53, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
+	9,  // 13: holdfast.notifications.v1.NotificationPreview.deliveries:type_name -> holdfast.notifications.v1.PreviewDelivery
+	53, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
+	12, // 15: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
+	53, // 16: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
+	53, // 17: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
+	11, // 18: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
+	54, // 19: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
+	21, // 20: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
+	22, // 21: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
+	12, // 22: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
+	50, // 23: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
+	25, // 24: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
+	26, // 25: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
+	27, // 26: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
+	55, // 27: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
+	31, // 28: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
+	32, // 29: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
+	56, // 30: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
+	35, // 31: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
+	36, // 32: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
+	53, // 33: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
+	53, // 34: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
+	53, // 35: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
+	38, // 36: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
+	53, // 37: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
+	51, // 38: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	53, // 39: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
+	42, // 40: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
+	42, // 41: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
+	57, // 42: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	1,  // 43: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
+	4,  // 44: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
+	7,  // 45: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
+	10, // 46: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	10, // 47: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	13, // 48: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
+	15, // 49: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
+	54, // 50: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	16, // 51: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	16, // 52: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	17, // 53: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
+	19, // 54: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
+	23, // 55: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
+	24, // 56: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
+	25, // 57: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
+	28, // 58: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
+	29, // 59: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
+	24, // 60: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 61: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	24, // 62: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 63: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	39, // 64: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
+	24, // 65: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.RecipientRequest
+	42, // 66: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
+	43, // 67: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
+	45, // 68: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
+	2,  // 69: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
+	6,  // 70: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
+	8,  // 71: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
+	11, // 72: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
+	11, // 73: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
+	14, // 74: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
+	0,  // 75: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
+	54, // 76: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	54, // 77: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	0,  // 78: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
+	18, // 79: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
+	20, // 80: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
+	23, // 81: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
+	23, // 82: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
+	0,  // 83: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
+	0,  // 84: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
+	30, // 85: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
+	30, // 86: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
+	34, // 87: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
+	0,  // 88: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
+	37, // 89: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
+	40, // 90: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
+	41, // 91: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
+	42, // 92: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
+	44, // 93: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
+	0,  // 94: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
+	69, // [69:95] is the sub-list for method output_type
+	43, // [43:69] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notifications_v1_notifications_proto_init() }
@@ -3652,7 +3703,7 @@ func file_holdfast_notifications_v1_notifications_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notifications_v1_notifications_proto_rawDesc), len(file_holdfast_notifications_v1_notifications_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   49,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1161,7 +1161,7 @@ func (x *ListQueuesResponse) GetNextPageToken() string {
 type PauseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Empty means the whole queue.
+	// The default is the whole queue.
 	Type          string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1730,7 +1730,7 @@ var File_holdfast_queues_v1_queues_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"s\n" +
+	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"s\n" +
 	"\x05Quota\x12&\n" +
 	"\tmax_tasks\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\bmaxTasks\x88\x01\x01\x12&\n" +
 	"\tmax_bytes\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x01R\bmaxBytes\x88\x01\x01B\f\n" +
@@ -1858,10 +1858,10 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"o\n" +
 	"\x12ListQueuesResponse\x121\n" +
 	"\x06queues\x18\x01 \x03(\v2\x19.holdfast.queues.v1.QueueR\x06queues\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"D\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"H\n" +
 	"\fPauseRequest\x12\x1a\n" +
-	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
-	"\x04type\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04type\"\xb9\x03\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1c\n" +
+	"\x04type\x18\x02 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x04type\"\xb9\x03\n" +
 	"\x10ListTasksRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
 	"\x05state\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x05state\x12\x18\n" +
@@ -1880,17 +1880,17 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\x8a\x04\n" +
+	"\x06_total\"\xa2\x04\n" +
 	"\n" +
 	"JobRequest\x12\x1a\n" +
-	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
-	"\x05state\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x05state\x12\x18\n" +
-	"\x04type\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x14\n" +
-	"\x05group\x18\x04 \x01(\tR\x05group\x12%\n" +
-	"\x0eerror_contains\x18\x05 \x01(\tR\rerrorContains\x12E\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1e\n" +
+	"\x05state\x18\x02 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x05state\x12\x1c\n" +
+	"\x04type\x18\x03 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x04type\x12\x1a\n" +
+	"\x05group\x18\x04 \x01(\tB\x04\xd0\xc3$\x01R\x05group\x12+\n" +
+	"\x0eerror_contains\x18\x05 \x01(\tB\x04\xd0\xc3$\x01R\rerrorContains\x12E\n" +
 	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\fcreatedAfter\x12G\n" +
-	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12\x1f\n" +
-	"\btask_ids\x18\b \x03(\tB\x04\x88\xc3$\x01R\ataskIds\x12\x1c\n" +
+	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12#\n" +
+	"\btask_ids\x18\b \x03(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\ataskIds\x12\x1c\n" +
 	"\x06action\x18\t \x01(\tB\x04\x88\xc3$\x01R\x06action\x12\x1f\n" +
 	"\x05limit\x18\n" +
 	" \x01(\rB\x04\x88\xc3$\x01H\x00R\x05limit\x88\x01\x01\x12\x16\n" +

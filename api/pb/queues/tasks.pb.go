@@ -86,9 +86,11 @@ func (x *EnqueueResponse) GetReplaced() bool {
 }
 
 type EnqueueBatchRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	Tasks         []*NewTask             `protobuf:"bytes,2,rep,name=tasks,proto3" json:"tasks,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	Tasks []*NewTask             `protobuf:"bytes,2,rep,name=tasks,proto3" json:"tasks,omitempty"`
+	// Internal: the errors of the tasks that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,3,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -133,6 +135,13 @@ func (x *EnqueueBatchRequest) GetQueue() string {
 func (x *EnqueueBatchRequest) GetTasks() []*NewTask {
 	if x != nil {
 		return x.Tasks
+	}
+	return nil
+}
+
+func (x *EnqueueBatchRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
 	}
 	return nil
 }
@@ -284,7 +293,7 @@ type LeaseRequest struct {
 	Queues []string `protobuf:"bytes,1,rep,name=queues,proto3" json:"queues,omitempty"`
 	// A single queue, instead of queues.
 	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Only tasks of these types. Empty means all.
+	// Only tasks of these types. The default is all types.
 	Types    []string `protobuf:"bytes,3,rep,name=types,proto3" json:"types,omitempty"`
 	WorkerId string   `protobuf:"bytes,4,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
 	// The maximum number of tasks to lease, from 1 to 1,000. The default is 1. Fewer may be returned if payloads are large.
@@ -1219,14 +1228,20 @@ var File_holdfast_queues_v1_tasks_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\n" +
-	"\x1eholdfast/queues/v1/tasks.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"\\\n" +
+	"\x1eholdfast/queues/v1/tasks.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"\\\n" +
 	"\x0fEnqueueResponse\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x1a\n" +
-	"\breplaced\x18\x03 \x01(\bR\breplaced\"d\n" +
+	"\breplaced\x18\x03 \x01(\bR\breplaced\"\xfc\x01\n" +
 	"\x13EnqueueBatchRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x121\n" +
-	"\x05tasks\x18\x02 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\x05tasks\"\x87\x01\n" +
+	"\x05tasks\x18\x02 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\x05tasks\x12W\n" +
+	"\n" +
+	"unreadable\x18\x03 \x03(\v27.holdfast.queues.v1.EnqueueBatchRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x87\x01\n" +
 	"\x14EnqueueBatchResponse\x12;\n" +
 	"\aresults\x18\x01 \x03(\v2!.holdfast.queues.v1.EnqueueResultR\aresults\x12\x1a\n" +
 	"\benqueued\x18\x02 \x01(\rR\benqueued\x12\x16\n" +
@@ -1236,11 +1251,11 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x12!\n" +
 	"\fduplicate_of\x18\x04 \x01(\tR\vduplicateOf\x12\x1a\n" +
-	"\breplaced\x18\x05 \x01(\bR\breplaced\"\x97\x03\n" +
+	"\breplaced\x18\x05 \x01(\bR\breplaced\"\x9d\x03\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06queues\x18\x01 \x03(\tR\x06queues\x12\x1a\n" +
-	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x14\n" +
-	"\x05types\x18\x03 \x03(\tR\x05types\x12\x1b\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
+	"\x05types\x18\x03 \x03(\tB\x04\xd0\xc3$\x01R\x05types\x12\x1b\n" +
 	"\tworker_id\x18\x04 \x01(\tR\bworkerId\x12\x15\n" +
 	"\x03max\x18\x05 \x01(\rH\x00R\x03max\x88\x01\x01\x12(\n" +
 	"\rlease_seconds\x18\x06 \x01(\x01H\x01R\fleaseSeconds\x88\x01\x01\x12!\n" +
@@ -1354,7 +1369,7 @@ func file_holdfast_queues_v1_tasks_proto_rawDescGZIP() []byte {
 	return file_holdfast_queues_v1_tasks_proto_rawDescData
 }
 
-var file_holdfast_queues_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_holdfast_queues_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_holdfast_queues_v1_tasks_proto_goTypes = []any{
 	(*EnqueueResponse)(nil),       // 0: holdfast.queues.v1.EnqueueResponse
 	(*EnqueueBatchRequest)(nil),   // 1: holdfast.queues.v1.EnqueueBatchRequest
@@ -1373,55 +1388,57 @@ var file_holdfast_queues_v1_tasks_proto_goTypes = []any{
 	(*ExtendResponse)(nil),        // 14: holdfast.queues.v1.ExtendResponse
 	(*ReleaseRequest)(nil),        // 15: holdfast.queues.v1.ReleaseRequest
 	(*Outcome)(nil),               // 16: holdfast.queues.v1.Outcome
-	nil,                           // 17: holdfast.queues.v1.LeaseRequest.LabelsEntry
-	(*NewTask)(nil),               // 18: holdfast.queues.v1.NewTask
-	(*Task)(nil),                  // 19: holdfast.queues.v1.Task
-	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
+	nil,                           // 17: holdfast.queues.v1.EnqueueBatchRequest.UnreadableEntry
+	nil,                           // 18: holdfast.queues.v1.LeaseRequest.LabelsEntry
+	(*NewTask)(nil),               // 19: holdfast.queues.v1.NewTask
+	(*Task)(nil),                  // 20: holdfast.queues.v1.Task
+	(*timestamppb.Timestamp)(nil), // 21: google.protobuf.Timestamp
 }
 var file_holdfast_queues_v1_tasks_proto_depIdxs = []int32{
-	18, // 0: holdfast.queues.v1.EnqueueBatchRequest.tasks:type_name -> holdfast.queues.v1.NewTask
-	3,  // 1: holdfast.queues.v1.EnqueueBatchResponse.results:type_name -> holdfast.queues.v1.EnqueueResult
-	17, // 2: holdfast.queues.v1.LeaseRequest.labels:type_name -> holdfast.queues.v1.LeaseRequest.LabelsEntry
-	19, // 3: holdfast.queues.v1.LeaseResponse.tasks:type_name -> holdfast.queues.v1.Task
-	20, // 4: holdfast.queues.v1.UpdateTaskRequest.run_at:type_name -> google.protobuf.Timestamp
-	18, // 5: holdfast.queues.v1.CompleteRequest.follow_ups:type_name -> holdfast.queues.v1.NewTask
-	20, // 6: holdfast.queues.v1.ExtendResponse.lease_expires_at:type_name -> google.protobuf.Timestamp
-	20, // 7: holdfast.queues.v1.Outcome.run_at:type_name -> google.protobuf.Timestamp
-	18, // 8: holdfast.queues.v1.Tasks.Enqueue:input_type -> holdfast.queues.v1.NewTask
-	1,  // 9: holdfast.queues.v1.Tasks.EnqueueBatch:input_type -> holdfast.queues.v1.EnqueueBatchRequest
-	4,  // 10: holdfast.queues.v1.Tasks.Lease:input_type -> holdfast.queues.v1.LeaseRequest
-	4,  // 11: holdfast.queues.v1.Tasks.Wait:input_type -> holdfast.queues.v1.LeaseRequest
-	11, // 12: holdfast.queues.v1.Tasks.Complete:input_type -> holdfast.queues.v1.CompleteRequest
-	12, // 13: holdfast.queues.v1.Tasks.Fail:input_type -> holdfast.queues.v1.FailRequest
-	13, // 14: holdfast.queues.v1.Tasks.Extend:input_type -> holdfast.queues.v1.ExtendRequest
-	10, // 15: holdfast.queues.v1.Tasks.ReportProgress:input_type -> holdfast.queues.v1.ProgressRequest
-	15, // 16: holdfast.queues.v1.Tasks.Release:input_type -> holdfast.queues.v1.ReleaseRequest
-	7,  // 17: holdfast.queues.v1.Tasks.Cancel:input_type -> holdfast.queues.v1.TaskRequest
-	7,  // 18: holdfast.queues.v1.Tasks.Retry:input_type -> holdfast.queues.v1.TaskRequest
-	9,  // 19: holdfast.queues.v1.Tasks.UpdateTask:input_type -> holdfast.queues.v1.UpdateTaskRequest
-	7,  // 20: holdfast.queues.v1.Tasks.DeleteTask:input_type -> holdfast.queues.v1.TaskRequest
-	7,  // 21: holdfast.queues.v1.Tasks.GetTask:input_type -> holdfast.queues.v1.TaskRequest
-	8,  // 22: holdfast.queues.v1.Tasks.AwaitTask:input_type -> holdfast.queues.v1.AwaitTaskRequest
-	0,  // 23: holdfast.queues.v1.Tasks.Enqueue:output_type -> holdfast.queues.v1.EnqueueResponse
-	2,  // 24: holdfast.queues.v1.Tasks.EnqueueBatch:output_type -> holdfast.queues.v1.EnqueueBatchResponse
-	5,  // 25: holdfast.queues.v1.Tasks.Lease:output_type -> holdfast.queues.v1.LeaseResponse
-	6,  // 26: holdfast.queues.v1.Tasks.Wait:output_type -> holdfast.queues.v1.WaitResponse
-	16, // 27: holdfast.queues.v1.Tasks.Complete:output_type -> holdfast.queues.v1.Outcome
-	16, // 28: holdfast.queues.v1.Tasks.Fail:output_type -> holdfast.queues.v1.Outcome
-	14, // 29: holdfast.queues.v1.Tasks.Extend:output_type -> holdfast.queues.v1.ExtendResponse
-	16, // 30: holdfast.queues.v1.Tasks.ReportProgress:output_type -> holdfast.queues.v1.Outcome
-	16, // 31: holdfast.queues.v1.Tasks.Release:output_type -> holdfast.queues.v1.Outcome
-	16, // 32: holdfast.queues.v1.Tasks.Cancel:output_type -> holdfast.queues.v1.Outcome
-	16, // 33: holdfast.queues.v1.Tasks.Retry:output_type -> holdfast.queues.v1.Outcome
-	16, // 34: holdfast.queues.v1.Tasks.UpdateTask:output_type -> holdfast.queues.v1.Outcome
-	16, // 35: holdfast.queues.v1.Tasks.DeleteTask:output_type -> holdfast.queues.v1.Outcome
-	19, // 36: holdfast.queues.v1.Tasks.GetTask:output_type -> holdfast.queues.v1.Task
-	19, // 37: holdfast.queues.v1.Tasks.AwaitTask:output_type -> holdfast.queues.v1.Task
-	23, // [23:38] is the sub-list for method output_type
-	8,  // [8:23] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	19, // 0: holdfast.queues.v1.EnqueueBatchRequest.tasks:type_name -> holdfast.queues.v1.NewTask
+	17, // 1: holdfast.queues.v1.EnqueueBatchRequest.unreadable:type_name -> holdfast.queues.v1.EnqueueBatchRequest.UnreadableEntry
+	3,  // 2: holdfast.queues.v1.EnqueueBatchResponse.results:type_name -> holdfast.queues.v1.EnqueueResult
+	18, // 3: holdfast.queues.v1.LeaseRequest.labels:type_name -> holdfast.queues.v1.LeaseRequest.LabelsEntry
+	20, // 4: holdfast.queues.v1.LeaseResponse.tasks:type_name -> holdfast.queues.v1.Task
+	21, // 5: holdfast.queues.v1.UpdateTaskRequest.run_at:type_name -> google.protobuf.Timestamp
+	19, // 6: holdfast.queues.v1.CompleteRequest.follow_ups:type_name -> holdfast.queues.v1.NewTask
+	21, // 7: holdfast.queues.v1.ExtendResponse.lease_expires_at:type_name -> google.protobuf.Timestamp
+	21, // 8: holdfast.queues.v1.Outcome.run_at:type_name -> google.protobuf.Timestamp
+	19, // 9: holdfast.queues.v1.Tasks.Enqueue:input_type -> holdfast.queues.v1.NewTask
+	1,  // 10: holdfast.queues.v1.Tasks.EnqueueBatch:input_type -> holdfast.queues.v1.EnqueueBatchRequest
+	4,  // 11: holdfast.queues.v1.Tasks.Lease:input_type -> holdfast.queues.v1.LeaseRequest
+	4,  // 12: holdfast.queues.v1.Tasks.Wait:input_type -> holdfast.queues.v1.LeaseRequest
+	11, // 13: holdfast.queues.v1.Tasks.Complete:input_type -> holdfast.queues.v1.CompleteRequest
+	12, // 14: holdfast.queues.v1.Tasks.Fail:input_type -> holdfast.queues.v1.FailRequest
+	13, // 15: holdfast.queues.v1.Tasks.Extend:input_type -> holdfast.queues.v1.ExtendRequest
+	10, // 16: holdfast.queues.v1.Tasks.ReportProgress:input_type -> holdfast.queues.v1.ProgressRequest
+	15, // 17: holdfast.queues.v1.Tasks.Release:input_type -> holdfast.queues.v1.ReleaseRequest
+	7,  // 18: holdfast.queues.v1.Tasks.Cancel:input_type -> holdfast.queues.v1.TaskRequest
+	7,  // 19: holdfast.queues.v1.Tasks.Retry:input_type -> holdfast.queues.v1.TaskRequest
+	9,  // 20: holdfast.queues.v1.Tasks.UpdateTask:input_type -> holdfast.queues.v1.UpdateTaskRequest
+	7,  // 21: holdfast.queues.v1.Tasks.DeleteTask:input_type -> holdfast.queues.v1.TaskRequest
+	7,  // 22: holdfast.queues.v1.Tasks.GetTask:input_type -> holdfast.queues.v1.TaskRequest
+	8,  // 23: holdfast.queues.v1.Tasks.AwaitTask:input_type -> holdfast.queues.v1.AwaitTaskRequest
+	0,  // 24: holdfast.queues.v1.Tasks.Enqueue:output_type -> holdfast.queues.v1.EnqueueResponse
+	2,  // 25: holdfast.queues.v1.Tasks.EnqueueBatch:output_type -> holdfast.queues.v1.EnqueueBatchResponse
+	5,  // 26: holdfast.queues.v1.Tasks.Lease:output_type -> holdfast.queues.v1.LeaseResponse
+	6,  // 27: holdfast.queues.v1.Tasks.Wait:output_type -> holdfast.queues.v1.WaitResponse
+	16, // 28: holdfast.queues.v1.Tasks.Complete:output_type -> holdfast.queues.v1.Outcome
+	16, // 29: holdfast.queues.v1.Tasks.Fail:output_type -> holdfast.queues.v1.Outcome
+	14, // 30: holdfast.queues.v1.Tasks.Extend:output_type -> holdfast.queues.v1.ExtendResponse
+	16, // 31: holdfast.queues.v1.Tasks.ReportProgress:output_type -> holdfast.queues.v1.Outcome
+	16, // 32: holdfast.queues.v1.Tasks.Release:output_type -> holdfast.queues.v1.Outcome
+	16, // 33: holdfast.queues.v1.Tasks.Cancel:output_type -> holdfast.queues.v1.Outcome
+	16, // 34: holdfast.queues.v1.Tasks.Retry:output_type -> holdfast.queues.v1.Outcome
+	16, // 35: holdfast.queues.v1.Tasks.UpdateTask:output_type -> holdfast.queues.v1.Outcome
+	16, // 36: holdfast.queues.v1.Tasks.DeleteTask:output_type -> holdfast.queues.v1.Outcome
+	20, // 37: holdfast.queues.v1.Tasks.GetTask:output_type -> holdfast.queues.v1.Task
+	20, // 38: holdfast.queues.v1.Tasks.AwaitTask:output_type -> holdfast.queues.v1.Task
+	24, // [24:39] is the sub-list for method output_type
+	9,  // [9:24] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_tasks_proto_init() }
@@ -1442,7 +1459,7 @@ func file_holdfast_queues_v1_tasks_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queues_v1_tasks_proto_rawDesc), len(file_holdfast_queues_v1_tasks_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

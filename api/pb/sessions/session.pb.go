@@ -2157,7 +2157,7 @@ type PutSessionPolicyRequest struct {
 	OnDeviceChange  string                 `protobuf:"bytes,10,opt,name=on_device_change,json=onDeviceChange,proto3" json:"on_device_change,omitempty"`
 	OnBurst         string                 `protobuf:"bytes,11,opt,name=on_burst,json=onBurst,proto3" json:"on_burst,omitempty"`
 	Burst           *uint32                `protobuf:"varint,12,opt,name=burst,proto3,oneof" json:"burst,omitempty"`
-	// Fail with CONFLICT if the policy has another revision. 0 accepts any revision.
+	// Fail with CONFLICT if the policy has another revision. By default, any revision is accepted.
 	ExpectedRevision uint32   `protobuf:"varint,13,opt,name=expected_revision,json=expectedRevision,proto3" json:"expected_revision,omitempty"`
 	OnTwoNetworks    string   `protobuf:"bytes,14,opt,name=on_two_networks,json=onTwoNetworks,proto3" json:"on_two_networks,omitempty"`
 	RefreshGrace     *float64 `protobuf:"fixed64,15,opt,name=refresh_grace,json=refreshGrace,proto3,oneof" json:"refresh_grace,omitempty"`
@@ -2520,7 +2520,7 @@ var File_holdfast_v1_session_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x19holdfast/v1/session.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xc8\x05\n" +
+	"\x19holdfast/v1/session.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xc8\x05\n" +
 	"\x14CreateSessionRequest\x12\x1d\n" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12/\n" +
@@ -2678,12 +2678,12 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"unreadable\x18\x03 \x01(\rR\n" +
 	"unreadable\x12\x19\n" +
 	"\x05total\x18\x04 \x01(\x01H\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\xda\x01\n" +
-	"\x15RevokeMatchingRequest\x12\x18\n" +
-	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x16\n" +
-	"\x06device\x18\x02 \x01(\tR\x06device\x12G\n" +
-	"\x0ecreated_before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12\x19\n" +
-	"\bip_range\x18\x04 \x01(\tR\aipRange\x12\x12\n" +
+	"\x06_total\"\xea\x01\n" +
+	"\x15RevokeMatchingRequest\x12\x1c\n" +
+	"\x04type\x18\x01 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x04type\x12\x1c\n" +
+	"\x06device\x18\x02 \x01(\tB\x04\xd0\xc3$\x01R\x06device\x12G\n" +
+	"\x0ecreated_before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12\x1f\n" +
+	"\bip_range\x18\x04 \x01(\tB\x04\xd0\xc3$\x01R\aipRange\x12\x12\n" +
 	"\x04next\x18\x05 \x01(\tR\x04next\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\"\x9a\x01\n" +
 	"\x16RevokeMatchingResponse\x12\x18\n" +
@@ -2732,7 +2732,7 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\n" +
 	"updated_at\x18\x0e \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\tupdatedAt\x12,\n" +
 	"\x0fon_two_networks\x18\x0f \x01(\tB\x04\x88\xc3$\x01R\ronTwoNetworks\x12)\n" +
-	"\rrefresh_grace\x18\x10 \x01(\x01B\x04\x88\xc3$\x01R\frefreshGrace\"\x97\x06\n" +
+	"\rrefresh_grace\x18\x10 \x01(\x01B\x04\x88\xc3$\x01R\frefreshGrace\"\x9b\x06\n" +
 	"\x17PutSessionPolicyRequest\x12\x18\n" +
 	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12,\n" +
 	"\fidle_timeout\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x00R\vidleTimeout\x88\x01\x01\x124\n" +
@@ -2748,8 +2748,8 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x10on_device_change\x18\n" +
 	" \x01(\tB\x04\x88\xc3$\x01R\x0eonDeviceChange\x12\x1f\n" +
 	"\bon_burst\x18\v \x01(\tB\x04\x88\xc3$\x01R\aonBurst\x12\x1f\n" +
-	"\x05burst\x18\f \x01(\rB\x04\x88\xc3$\x01H\x05R\x05burst\x88\x01\x01\x121\n" +
-	"\x11expected_revision\x18\r \x01(\rB\x04\x88\xc3$\x01R\x10expectedRevision\x12,\n" +
+	"\x05burst\x18\f \x01(\rB\x04\x88\xc3$\x01H\x05R\x05burst\x88\x01\x01\x125\n" +
+	"\x11expected_revision\x18\r \x01(\rB\b\x88\xc3$\x01\xd0\xc3$\x01R\x10expectedRevision\x12,\n" +
 	"\x0fon_two_networks\x18\x0e \x01(\tB\x04\x88\xc3$\x01R\ronTwoNetworks\x12.\n" +
 	"\rrefresh_grace\x18\x0f \x01(\x01B\x04\x88\xc3$\x01H\x06R\frefreshGrace\x88\x01\x01B\x0f\n" +
 	"\r_idle_timeoutB\x13\n" +

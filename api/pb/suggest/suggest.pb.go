@@ -641,7 +641,9 @@ type SuggestPhrases struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
 	// At most 10,000 phrases. If several are equal after normalization, the one with the largest weight is kept.
-	Phrases       []*SuggestPhrase `protobuf:"bytes,2,rep,name=phrases,proto3" json:"phrases,omitempty"`
+	Phrases []*SuggestPhrase `protobuf:"bytes,2,rep,name=phrases,proto3" json:"phrases,omitempty"`
+	// Internal: the errors of the phrases that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,3,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -686,6 +688,13 @@ func (x *SuggestPhrases) GetIndex() string {
 func (x *SuggestPhrases) GetPhrases() []*SuggestPhrase {
 	if x != nil {
 		return x.Phrases
+	}
+	return nil
+}
+
+func (x *SuggestPhrases) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
 	}
 	return nil
 }
@@ -816,7 +825,7 @@ func (x *StoredSuggestPhrases) GetRejected() []*RejectedSuggestPhrase {
 
 type RejectedSuggestPhrase struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The phrase's position in the request, starting at 1.
+	// The position of the phrase or event in the request, starting at 1.
 	Number        uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -867,18 +876,65 @@ func (x *RejectedSuggestPhrase) GetReason() string {
 	return ""
 }
 
+type SuggestBatchResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The invalid texts or events, which were skipped.
+	Rejected      []*RejectedSuggestPhrase `protobuf:"bytes,1,rep,name=rejected,proto3" json:"rejected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SuggestBatchResult) Reset() {
+	*x = SuggestBatchResult{}
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SuggestBatchResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SuggestBatchResult) ProtoMessage() {}
+
+func (x *SuggestBatchResult) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SuggestBatchResult.ProtoReflect.Descriptor instead.
+func (*SuggestBatchResult) Descriptor() ([]byte, []int) {
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *SuggestBatchResult) GetRejected() []*RejectedSuggestPhrase {
+	if x != nil {
+		return x.Rejected
+	}
+	return nil
+}
+
 type DeleteSuggestPhrasesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
 	// 1 to 10,000 phrases. Unknown phrases are ignored.
-	Texts         []string `protobuf:"bytes,2,rep,name=texts,proto3" json:"texts,omitempty"`
+	Texts []string `protobuf:"bytes,2,rep,name=texts,proto3" json:"texts,omitempty"`
+	// Internal: the errors of the texts that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,3,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteSuggestPhrasesRequest) Reset() {
 	*x = DeleteSuggestPhrasesRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +946,7 @@ func (x *DeleteSuggestPhrasesRequest) String() string {
 func (*DeleteSuggestPhrasesRequest) ProtoMessage() {}
 
 func (x *DeleteSuggestPhrasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +959,7 @@ func (x *DeleteSuggestPhrasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSuggestPhrasesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSuggestPhrasesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteSuggestPhrasesRequest) GetIndex() string {
@@ -920,18 +976,27 @@ func (x *DeleteSuggestPhrasesRequest) GetTexts() []string {
 	return nil
 }
 
+func (x *DeleteSuggestPhrasesRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
+	}
+	return nil
+}
+
 type SuggestEvents struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
 	// At most 10,000, or 100 with a ticket.
-	Events        []*SuggestEvent `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
+	Events []*SuggestEvent `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
+	// Internal: the errors of the events that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,3,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SuggestEvents) Reset() {
 	*x = SuggestEvents{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1008,7 @@ func (x *SuggestEvents) String() string {
 func (*SuggestEvents) ProtoMessage() {}
 
 func (x *SuggestEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1021,7 @@ func (x *SuggestEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestEvents.ProtoReflect.Descriptor instead.
 func (*SuggestEvents) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SuggestEvents) GetIndex() string {
@@ -969,6 +1034,13 @@ func (x *SuggestEvents) GetIndex() string {
 func (x *SuggestEvents) GetEvents() []*SuggestEvent {
 	if x != nil {
 		return x.Events
+	}
+	return nil
+}
+
+func (x *SuggestEvents) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
 	}
 	return nil
 }
@@ -988,7 +1060,7 @@ type SuggestEvent struct {
 
 func (x *SuggestEvent) Reset() {
 	*x = SuggestEvent{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1000,7 +1072,7 @@ func (x *SuggestEvent) String() string {
 func (*SuggestEvent) ProtoMessage() {}
 
 func (x *SuggestEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1013,7 +1085,7 @@ func (x *SuggestEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestEvent.ProtoReflect.Descriptor instead.
 func (*SuggestEvent) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SuggestEvent) GetType() string {
@@ -1057,7 +1129,7 @@ type SuggestStatsRequest struct {
 
 func (x *SuggestStatsRequest) Reset() {
 	*x = SuggestStatsRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1069,7 +1141,7 @@ func (x *SuggestStatsRequest) String() string {
 func (*SuggestStatsRequest) ProtoMessage() {}
 
 func (x *SuggestStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1082,7 +1154,7 @@ func (x *SuggestStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestStatsRequest.ProtoReflect.Descriptor instead.
 func (*SuggestStatsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SuggestStatsRequest) GetIndex() string {
@@ -1135,7 +1207,7 @@ type SuggestStats struct {
 
 func (x *SuggestStats) Reset() {
 	*x = SuggestStats{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1147,7 +1219,7 @@ func (x *SuggestStats) String() string {
 func (*SuggestStats) ProtoMessage() {}
 
 func (x *SuggestStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1160,7 +1232,7 @@ func (x *SuggestStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestStats.ProtoReflect.Descriptor instead.
 func (*SuggestStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SuggestStats) GetSearched() float64 {
@@ -1264,7 +1336,7 @@ type SuggestTop struct {
 
 func (x *SuggestTop) Reset() {
 	*x = SuggestTop{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1276,7 +1348,7 @@ func (x *SuggestTop) String() string {
 func (*SuggestTop) ProtoMessage() {}
 
 func (x *SuggestTop) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1289,7 +1361,7 @@ func (x *SuggestTop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTop.ProtoReflect.Descriptor instead.
 func (*SuggestTop) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SuggestTop) GetText() string {
@@ -1322,7 +1394,7 @@ type SuggestProfileStats struct {
 
 func (x *SuggestProfileStats) Reset() {
 	*x = SuggestProfileStats{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1406,7 @@ func (x *SuggestProfileStats) String() string {
 func (*SuggestProfileStats) ProtoMessage() {}
 
 func (x *SuggestProfileStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1419,7 @@ func (x *SuggestProfileStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestProfileStats.ProtoReflect.Descriptor instead.
 func (*SuggestProfileStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SuggestProfileStats) GetName() string {
@@ -1402,7 +1474,7 @@ type SuggestRuleRequest struct {
 
 func (x *SuggestRuleRequest) Reset() {
 	*x = SuggestRuleRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1414,7 +1486,7 @@ func (x *SuggestRuleRequest) String() string {
 func (*SuggestRuleRequest) ProtoMessage() {}
 
 func (x *SuggestRuleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1427,7 +1499,7 @@ func (x *SuggestRuleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRuleRequest.ProtoReflect.Descriptor instead.
 func (*SuggestRuleRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SuggestRuleRequest) GetIndex() string {
@@ -1466,7 +1538,7 @@ type SuggestRule struct {
 
 func (x *SuggestRule) Reset() {
 	*x = SuggestRule{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1550,7 @@ func (x *SuggestRule) String() string {
 func (*SuggestRule) ProtoMessage() {}
 
 func (x *SuggestRule) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1563,7 @@ func (x *SuggestRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRule.ProtoReflect.Descriptor instead.
 func (*SuggestRule) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SuggestRule) GetIndex() string {
@@ -1566,7 +1638,7 @@ type SuggestRules struct {
 
 func (x *SuggestRules) Reset() {
 	*x = SuggestRules{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1578,7 +1650,7 @@ func (x *SuggestRules) String() string {
 func (*SuggestRules) ProtoMessage() {}
 
 func (x *SuggestRules) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1591,7 +1663,7 @@ func (x *SuggestRules) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRules.ProtoReflect.Descriptor instead.
 func (*SuggestRules) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SuggestRules) GetRules() []*SuggestRule {
@@ -1611,7 +1683,7 @@ type SuggestUserRequest struct {
 
 func (x *SuggestUserRequest) Reset() {
 	*x = SuggestUserRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1623,7 +1695,7 @@ func (x *SuggestUserRequest) String() string {
 func (*SuggestUserRequest) ProtoMessage() {}
 
 func (x *SuggestUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1636,7 +1708,7 @@ func (x *SuggestUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestUserRequest.ProtoReflect.Descriptor instead.
 func (*SuggestUserRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SuggestUserRequest) GetIndex() string {
@@ -1667,7 +1739,7 @@ type SuggestUser struct {
 
 func (x *SuggestUser) Reset() {
 	*x = SuggestUser{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1679,7 +1751,7 @@ func (x *SuggestUser) String() string {
 func (*SuggestUser) ProtoMessage() {}
 
 func (x *SuggestUser) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1692,7 +1764,7 @@ func (x *SuggestUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestUser.ProtoReflect.Descriptor instead.
 func (*SuggestUser) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SuggestUser) GetIndex() string {
@@ -1735,7 +1807,7 @@ type SuggestTicketRequest struct {
 
 func (x *SuggestTicketRequest) Reset() {
 	*x = SuggestTicketRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1747,7 +1819,7 @@ func (x *SuggestTicketRequest) String() string {
 func (*SuggestTicketRequest) ProtoMessage() {}
 
 func (x *SuggestTicketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1760,7 +1832,7 @@ func (x *SuggestTicketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTicketRequest.ProtoReflect.Descriptor instead.
 func (*SuggestTicketRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SuggestTicketRequest) GetIndex() string {
@@ -1794,7 +1866,7 @@ type SuggestTicket struct {
 
 func (x *SuggestTicket) Reset() {
 	*x = SuggestTicket{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1806,7 +1878,7 @@ func (x *SuggestTicket) String() string {
 func (*SuggestTicket) ProtoMessage() {}
 
 func (x *SuggestTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1819,7 +1891,7 @@ func (x *SuggestTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTicket.ProtoReflect.Descriptor instead.
 func (*SuggestTicket) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SuggestTicket) GetTicket() string {
@@ -1855,7 +1927,7 @@ type StoredSuggestIndex struct {
 
 func (x *StoredSuggestIndex) Reset() {
 	*x = StoredSuggestIndex{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1867,7 +1939,7 @@ func (x *StoredSuggestIndex) String() string {
 func (*StoredSuggestIndex) ProtoMessage() {}
 
 func (x *StoredSuggestIndex) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1880,7 +1952,7 @@ func (x *StoredSuggestIndex) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSuggestIndex.ProtoReflect.Descriptor instead.
 func (*StoredSuggestIndex) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StoredSuggestIndex) GetIndex() *SuggestIndex {
@@ -1929,7 +2001,7 @@ var File_holdfast_suggest_v1_suggest_proto protoreflect.FileDescriptor
 
 const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/suggest/v1/suggest.proto\x12\x13holdfast.suggest.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\r\n" +
+	"!holdfast/suggest/v1/suggest.proto\x12\x13holdfast.suggest.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\r\n" +
 	"\vSuggestDone\"\xaa\x01\n" +
 	"\fSuggestQuery\x12\x1a\n" +
 	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05index\x12\f\n" +
@@ -1979,10 +2051,16 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"u\n" +
 	"\x0eSuggestIndexes\x12;\n" +
 	"\aindexes\x18\x01 \x03(\v2!.holdfast.suggest.v1.SuggestIndexR\aindexes\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"j\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfe\x01\n" +
 	"\x0eSuggestPhrases\x12\x1a\n" +
 	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12<\n" +
-	"\aphrases\x18\x02 \x03(\v2\".holdfast.suggest.v1.SuggestPhraseR\aphrases\"q\n" +
+	"\aphrases\x18\x02 \x03(\v2\".holdfast.suggest.v1.SuggestPhraseR\aphrases\x12S\n" +
+	"\n" +
+	"unreadable\x18\x03 \x03(\v23.holdfast.suggest.v1.SuggestPhrases.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"q\n" +
 	"\rSuggestPhrase\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12\x1a\n" +
@@ -1993,13 +2071,27 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\brejected\x18\x02 \x03(\v2*.holdfast.suggest.v1.RejectedSuggestPhraseR\brejected\"G\n" +
 	"\x15RejectedSuggestPhrase\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"O\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\\\n" +
+	"\x12SuggestBatchResult\x12F\n" +
+	"\brejected\x18\x01 \x03(\v2*.holdfast.suggest.v1.RejectedSuggestPhraseR\brejected\"\xf0\x01\n" +
 	"\x1bDeleteSuggestPhrasesRequest\x12\x1a\n" +
 	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12\x14\n" +
-	"\x05texts\x18\x02 \x03(\tR\x05texts\"f\n" +
+	"\x05texts\x18\x02 \x03(\tR\x05texts\x12`\n" +
+	"\n" +
+	"unreadable\x18\x03 \x03(\v2@.holdfast.suggest.v1.DeleteSuggestPhrasesRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf9\x01\n" +
 	"\rSuggestEvents\x12\x1a\n" +
 	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x129\n" +
-	"\x06events\x18\x02 \x03(\v2!.holdfast.suggest.v1.SuggestEventR\x06events\"f\n" +
+	"\x06events\x18\x02 \x03(\v2!.holdfast.suggest.v1.SuggestEventR\x06events\x12R\n" +
+	"\n" +
+	"unreadable\x18\x03 \x03(\v22.holdfast.suggest.v1.SuggestEvents.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"f\n" +
 	"\fSuggestEvent\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x12\n" +
@@ -2061,11 +2153,11 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\n" +
 	"categories\x18\x03 \x03(\tR\n" +
 	"categories\x12\x16\n" +
-	"\x06recent\x18\x04 \x03(\tR\x06recent\"d\n" +
+	"\x06recent\x18\x04 \x03(\tR\x06recent\"h\n" +
 	"\x14SuggestTicketRequest\x12\x1a\n" +
 	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05index\x12\x18\n" +
-	"\x04user\x18\x02 \x01(\tB\x04\x88\xc3$\x04R\x04user\x12\x16\n" +
-	"\x03ttl\x18\x03 \x01(\x01B\x04\x88\xc3$\x01R\x03ttl\"b\n" +
+	"\x04user\x18\x02 \x01(\tB\x04\x88\xc3$\x04R\x04user\x12\x1a\n" +
+	"\x03ttl\x18\x03 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\x03ttl\"b\n" +
 	"\rSuggestTicket\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
@@ -2078,7 +2170,7 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"experiment\x18\x04 \x01(\rR\n" +
 	"experiment\x12\x1a\n" +
 	"\bdeleting\x18\x05 \x01(\bR\bdeleting\x12\x14\n" +
-	"\x05share\x18\x06 \x01(\tR\x05share2\xe2\x11\n" +
+	"\x05share\x18\x06 \x01(\tR\x05share2\xf1\x11\n" +
 	"\aSuggest\x12T\n" +
 	"\bComplete\x12!.holdfast.suggest.v1.SuggestQuery\x1a .holdfast.suggest.v1.Suggestions\"\x03\x90\x02\x01\x12}\n" +
 	"\bPutIndex\x12!.holdfast.suggest.v1.SuggestIndex\x1a!.holdfast.suggest.v1.SuggestIndex\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/suggest/{index}/settings\x12\x88\x01\n" +
@@ -2086,9 +2178,9 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\vDeleteIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a .holdfast.suggest.v1.SuggestDone\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"* /api/v1/suggest/{index}/settings\x12~\n" +
 	"\vListIndexes\x12..holdfast.suggest.v1.ListSuggestIndexesRequest\x1a#.holdfast.suggest.v1.SuggestIndexes\"\x1a\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/suggest\x90\x02\x01\x12\x88\x01\n" +
 	"\n" +
-	"PutPhrases\x12#.holdfast.suggest.v1.SuggestPhrases\x1a).holdfast.suggest.v1.StoredSuggestPhrases\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/suggest/{index}/phrases\x12\x96\x01\n" +
-	"\rDeletePhrases\x120.holdfast.suggest.v1.DeleteSuggestPhrasesRequest\x1a .holdfast.suggest.v1.SuggestDone\"1\x82\xd3\xe4\x93\x02+:\x01*\"&/api/v1/suggest/{index}/phrases:delete\x12y\n" +
-	"\x06Report\x12\".holdfast.suggest.v1.SuggestEvents\x1a .holdfast.suggest.v1.SuggestDone\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/suggest/{index}/events\x12\x85\x01\n" +
+	"PutPhrases\x12#.holdfast.suggest.v1.SuggestPhrases\x1a).holdfast.suggest.v1.StoredSuggestPhrases\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/suggest/{index}/phrases\x12\x9d\x01\n" +
+	"\rDeletePhrases\x120.holdfast.suggest.v1.DeleteSuggestPhrasesRequest\x1a'.holdfast.suggest.v1.SuggestBatchResult\"1\x82\xd3\xe4\x93\x02+:\x01*\"&/api/v1/suggest/{index}/phrases:delete\x12\x80\x01\n" +
+	"\x06Report\x12\".holdfast.suggest.v1.SuggestEvents\x1a'.holdfast.suggest.v1.SuggestBatchResult\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/suggest/{index}/events\x12\x85\x01\n" +
 	"\bGetStats\x12(.holdfast.suggest.v1.SuggestStatsRequest\x1a!.holdfast.suggest.v1.SuggestStats\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/suggest/{index}/stats\x90\x02\x01\x12~\n" +
 	"\aPutRule\x12 .holdfast.suggest.v1.SuggestRule\x1a .holdfast.suggest.v1.SuggestRule\"/\x82\xd3\xe4\x93\x02):\x01*\x1a$/api/v1/suggest/{index}/rules/{name}\x12\x85\x01\n" +
 	"\aGetRule\x12'.holdfast.suggest.v1.SuggestRuleRequest\x1a .holdfast.suggest.v1.SuggestRule\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/suggest/{index}/rules/{name}\x90\x02\x01\x12\x85\x01\n" +
@@ -2113,7 +2205,7 @@ func file_holdfast_suggest_v1_suggest_proto_rawDescGZIP() []byte {
 	return file_holdfast_suggest_v1_suggest_proto_rawDescData
 }
 
-var file_holdfast_suggest_v1_suggest_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_holdfast_suggest_v1_suggest_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_holdfast_suggest_v1_suggest_proto_goTypes = []any{
 	(*SuggestDone)(nil),                 // 0: holdfast.suggest.v1.SuggestDone
 	(*SuggestQuery)(nil),                // 1: holdfast.suggest.v1.SuggestQuery
@@ -2128,76 +2220,84 @@ var file_holdfast_suggest_v1_suggest_proto_goTypes = []any{
 	(*SuggestPhrase)(nil),               // 10: holdfast.suggest.v1.SuggestPhrase
 	(*StoredSuggestPhrases)(nil),        // 11: holdfast.suggest.v1.StoredSuggestPhrases
 	(*RejectedSuggestPhrase)(nil),       // 12: holdfast.suggest.v1.RejectedSuggestPhrase
-	(*DeleteSuggestPhrasesRequest)(nil), // 13: holdfast.suggest.v1.DeleteSuggestPhrasesRequest
-	(*SuggestEvents)(nil),               // 14: holdfast.suggest.v1.SuggestEvents
-	(*SuggestEvent)(nil),                // 15: holdfast.suggest.v1.SuggestEvent
-	(*SuggestStatsRequest)(nil),         // 16: holdfast.suggest.v1.SuggestStatsRequest
-	(*SuggestStats)(nil),                // 17: holdfast.suggest.v1.SuggestStats
-	(*SuggestTop)(nil),                  // 18: holdfast.suggest.v1.SuggestTop
-	(*SuggestProfileStats)(nil),         // 19: holdfast.suggest.v1.SuggestProfileStats
-	(*SuggestRuleRequest)(nil),          // 20: holdfast.suggest.v1.SuggestRuleRequest
-	(*SuggestRule)(nil),                 // 21: holdfast.suggest.v1.SuggestRule
-	(*SuggestRules)(nil),                // 22: holdfast.suggest.v1.SuggestRules
-	(*SuggestUserRequest)(nil),          // 23: holdfast.suggest.v1.SuggestUserRequest
-	(*SuggestUser)(nil),                 // 24: holdfast.suggest.v1.SuggestUser
-	(*SuggestTicketRequest)(nil),        // 25: holdfast.suggest.v1.SuggestTicketRequest
-	(*SuggestTicket)(nil),               // 26: holdfast.suggest.v1.SuggestTicket
-	(*StoredSuggestIndex)(nil),          // 27: holdfast.suggest.v1.StoredSuggestIndex
-	(*timestamppb.Timestamp)(nil),       // 28: google.protobuf.Timestamp
+	(*SuggestBatchResult)(nil),          // 13: holdfast.suggest.v1.SuggestBatchResult
+	(*DeleteSuggestPhrasesRequest)(nil), // 14: holdfast.suggest.v1.DeleteSuggestPhrasesRequest
+	(*SuggestEvents)(nil),               // 15: holdfast.suggest.v1.SuggestEvents
+	(*SuggestEvent)(nil),                // 16: holdfast.suggest.v1.SuggestEvent
+	(*SuggestStatsRequest)(nil),         // 17: holdfast.suggest.v1.SuggestStatsRequest
+	(*SuggestStats)(nil),                // 18: holdfast.suggest.v1.SuggestStats
+	(*SuggestTop)(nil),                  // 19: holdfast.suggest.v1.SuggestTop
+	(*SuggestProfileStats)(nil),         // 20: holdfast.suggest.v1.SuggestProfileStats
+	(*SuggestRuleRequest)(nil),          // 21: holdfast.suggest.v1.SuggestRuleRequest
+	(*SuggestRule)(nil),                 // 22: holdfast.suggest.v1.SuggestRule
+	(*SuggestRules)(nil),                // 23: holdfast.suggest.v1.SuggestRules
+	(*SuggestUserRequest)(nil),          // 24: holdfast.suggest.v1.SuggestUserRequest
+	(*SuggestUser)(nil),                 // 25: holdfast.suggest.v1.SuggestUser
+	(*SuggestTicketRequest)(nil),        // 26: holdfast.suggest.v1.SuggestTicketRequest
+	(*SuggestTicket)(nil),               // 27: holdfast.suggest.v1.SuggestTicket
+	(*StoredSuggestIndex)(nil),          // 28: holdfast.suggest.v1.StoredSuggestIndex
+	nil,                                 // 29: holdfast.suggest.v1.SuggestPhrases.UnreadableEntry
+	nil,                                 // 30: holdfast.suggest.v1.DeleteSuggestPhrasesRequest.UnreadableEntry
+	nil,                                 // 31: holdfast.suggest.v1.SuggestEvents.UnreadableEntry
+	(*timestamppb.Timestamp)(nil),       // 32: google.protobuf.Timestamp
 }
 var file_holdfast_suggest_v1_suggest_proto_depIdxs = []int32{
 	3,  // 0: holdfast.suggest.v1.Suggestions.suggestions:type_name -> holdfast.suggest.v1.Suggestion
 	6,  // 1: holdfast.suggest.v1.SuggestIndex.profiles:type_name -> holdfast.suggest.v1.SuggestProfile
 	5,  // 2: holdfast.suggest.v1.SuggestIndexes.indexes:type_name -> holdfast.suggest.v1.SuggestIndex
 	10, // 3: holdfast.suggest.v1.SuggestPhrases.phrases:type_name -> holdfast.suggest.v1.SuggestPhrase
-	12, // 4: holdfast.suggest.v1.StoredSuggestPhrases.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
-	15, // 5: holdfast.suggest.v1.SuggestEvents.events:type_name -> holdfast.suggest.v1.SuggestEvent
-	18, // 6: holdfast.suggest.v1.SuggestStats.top:type_name -> holdfast.suggest.v1.SuggestTop
-	19, // 7: holdfast.suggest.v1.SuggestStats.profiles:type_name -> holdfast.suggest.v1.SuggestProfileStats
-	28, // 8: holdfast.suggest.v1.SuggestRule.from:type_name -> google.protobuf.Timestamp
-	28, // 9: holdfast.suggest.v1.SuggestRule.until:type_name -> google.protobuf.Timestamp
-	21, // 10: holdfast.suggest.v1.SuggestRules.rules:type_name -> holdfast.suggest.v1.SuggestRule
-	28, // 11: holdfast.suggest.v1.SuggestTicket.expires_at:type_name -> google.protobuf.Timestamp
-	5,  // 12: holdfast.suggest.v1.StoredSuggestIndex.index:type_name -> holdfast.suggest.v1.SuggestIndex
-	1,  // 13: holdfast.suggest.v1.Suggest.Complete:input_type -> holdfast.suggest.v1.SuggestQuery
-	5,  // 14: holdfast.suggest.v1.Suggest.PutIndex:input_type -> holdfast.suggest.v1.SuggestIndex
-	4,  // 15: holdfast.suggest.v1.Suggest.GetIndex:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	4,  // 16: holdfast.suggest.v1.Suggest.DeleteIndex:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	7,  // 17: holdfast.suggest.v1.Suggest.ListIndexes:input_type -> holdfast.suggest.v1.ListSuggestIndexesRequest
-	9,  // 18: holdfast.suggest.v1.Suggest.PutPhrases:input_type -> holdfast.suggest.v1.SuggestPhrases
-	13, // 19: holdfast.suggest.v1.Suggest.DeletePhrases:input_type -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest
-	14, // 20: holdfast.suggest.v1.Suggest.Report:input_type -> holdfast.suggest.v1.SuggestEvents
-	16, // 21: holdfast.suggest.v1.Suggest.GetStats:input_type -> holdfast.suggest.v1.SuggestStatsRequest
-	21, // 22: holdfast.suggest.v1.Suggest.PutRule:input_type -> holdfast.suggest.v1.SuggestRule
-	20, // 23: holdfast.suggest.v1.Suggest.GetRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
-	20, // 24: holdfast.suggest.v1.Suggest.DeleteRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
-	4,  // 25: holdfast.suggest.v1.Suggest.ListRules:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	24, // 26: holdfast.suggest.v1.Suggest.PutUser:input_type -> holdfast.suggest.v1.SuggestUser
-	23, // 27: holdfast.suggest.v1.Suggest.GetUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
-	23, // 28: holdfast.suggest.v1.Suggest.DeleteUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
-	25, // 29: holdfast.suggest.v1.Suggest.CreateTicket:input_type -> holdfast.suggest.v1.SuggestTicketRequest
-	2,  // 30: holdfast.suggest.v1.Suggest.Complete:output_type -> holdfast.suggest.v1.Suggestions
-	5,  // 31: holdfast.suggest.v1.Suggest.PutIndex:output_type -> holdfast.suggest.v1.SuggestIndex
-	5,  // 32: holdfast.suggest.v1.Suggest.GetIndex:output_type -> holdfast.suggest.v1.SuggestIndex
-	0,  // 33: holdfast.suggest.v1.Suggest.DeleteIndex:output_type -> holdfast.suggest.v1.SuggestDone
-	8,  // 34: holdfast.suggest.v1.Suggest.ListIndexes:output_type -> holdfast.suggest.v1.SuggestIndexes
-	11, // 35: holdfast.suggest.v1.Suggest.PutPhrases:output_type -> holdfast.suggest.v1.StoredSuggestPhrases
-	0,  // 36: holdfast.suggest.v1.Suggest.DeletePhrases:output_type -> holdfast.suggest.v1.SuggestDone
-	0,  // 37: holdfast.suggest.v1.Suggest.Report:output_type -> holdfast.suggest.v1.SuggestDone
-	17, // 38: holdfast.suggest.v1.Suggest.GetStats:output_type -> holdfast.suggest.v1.SuggestStats
-	21, // 39: holdfast.suggest.v1.Suggest.PutRule:output_type -> holdfast.suggest.v1.SuggestRule
-	21, // 40: holdfast.suggest.v1.Suggest.GetRule:output_type -> holdfast.suggest.v1.SuggestRule
-	0,  // 41: holdfast.suggest.v1.Suggest.DeleteRule:output_type -> holdfast.suggest.v1.SuggestDone
-	22, // 42: holdfast.suggest.v1.Suggest.ListRules:output_type -> holdfast.suggest.v1.SuggestRules
-	24, // 43: holdfast.suggest.v1.Suggest.PutUser:output_type -> holdfast.suggest.v1.SuggestUser
-	24, // 44: holdfast.suggest.v1.Suggest.GetUser:output_type -> holdfast.suggest.v1.SuggestUser
-	0,  // 45: holdfast.suggest.v1.Suggest.DeleteUser:output_type -> holdfast.suggest.v1.SuggestDone
-	26, // 46: holdfast.suggest.v1.Suggest.CreateTicket:output_type -> holdfast.suggest.v1.SuggestTicket
-	30, // [30:47] is the sub-list for method output_type
-	13, // [13:30] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	29, // 4: holdfast.suggest.v1.SuggestPhrases.unreadable:type_name -> holdfast.suggest.v1.SuggestPhrases.UnreadableEntry
+	12, // 5: holdfast.suggest.v1.StoredSuggestPhrases.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
+	12, // 6: holdfast.suggest.v1.SuggestBatchResult.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
+	30, // 7: holdfast.suggest.v1.DeleteSuggestPhrasesRequest.unreadable:type_name -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest.UnreadableEntry
+	16, // 8: holdfast.suggest.v1.SuggestEvents.events:type_name -> holdfast.suggest.v1.SuggestEvent
+	31, // 9: holdfast.suggest.v1.SuggestEvents.unreadable:type_name -> holdfast.suggest.v1.SuggestEvents.UnreadableEntry
+	19, // 10: holdfast.suggest.v1.SuggestStats.top:type_name -> holdfast.suggest.v1.SuggestTop
+	20, // 11: holdfast.suggest.v1.SuggestStats.profiles:type_name -> holdfast.suggest.v1.SuggestProfileStats
+	32, // 12: holdfast.suggest.v1.SuggestRule.from:type_name -> google.protobuf.Timestamp
+	32, // 13: holdfast.suggest.v1.SuggestRule.until:type_name -> google.protobuf.Timestamp
+	22, // 14: holdfast.suggest.v1.SuggestRules.rules:type_name -> holdfast.suggest.v1.SuggestRule
+	32, // 15: holdfast.suggest.v1.SuggestTicket.expires_at:type_name -> google.protobuf.Timestamp
+	5,  // 16: holdfast.suggest.v1.StoredSuggestIndex.index:type_name -> holdfast.suggest.v1.SuggestIndex
+	1,  // 17: holdfast.suggest.v1.Suggest.Complete:input_type -> holdfast.suggest.v1.SuggestQuery
+	5,  // 18: holdfast.suggest.v1.Suggest.PutIndex:input_type -> holdfast.suggest.v1.SuggestIndex
+	4,  // 19: holdfast.suggest.v1.Suggest.GetIndex:input_type -> holdfast.suggest.v1.SuggestIndexRequest
+	4,  // 20: holdfast.suggest.v1.Suggest.DeleteIndex:input_type -> holdfast.suggest.v1.SuggestIndexRequest
+	7,  // 21: holdfast.suggest.v1.Suggest.ListIndexes:input_type -> holdfast.suggest.v1.ListSuggestIndexesRequest
+	9,  // 22: holdfast.suggest.v1.Suggest.PutPhrases:input_type -> holdfast.suggest.v1.SuggestPhrases
+	14, // 23: holdfast.suggest.v1.Suggest.DeletePhrases:input_type -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest
+	15, // 24: holdfast.suggest.v1.Suggest.Report:input_type -> holdfast.suggest.v1.SuggestEvents
+	17, // 25: holdfast.suggest.v1.Suggest.GetStats:input_type -> holdfast.suggest.v1.SuggestStatsRequest
+	22, // 26: holdfast.suggest.v1.Suggest.PutRule:input_type -> holdfast.suggest.v1.SuggestRule
+	21, // 27: holdfast.suggest.v1.Suggest.GetRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
+	21, // 28: holdfast.suggest.v1.Suggest.DeleteRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
+	4,  // 29: holdfast.suggest.v1.Suggest.ListRules:input_type -> holdfast.suggest.v1.SuggestIndexRequest
+	25, // 30: holdfast.suggest.v1.Suggest.PutUser:input_type -> holdfast.suggest.v1.SuggestUser
+	24, // 31: holdfast.suggest.v1.Suggest.GetUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
+	24, // 32: holdfast.suggest.v1.Suggest.DeleteUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
+	26, // 33: holdfast.suggest.v1.Suggest.CreateTicket:input_type -> holdfast.suggest.v1.SuggestTicketRequest
+	2,  // 34: holdfast.suggest.v1.Suggest.Complete:output_type -> holdfast.suggest.v1.Suggestions
+	5,  // 35: holdfast.suggest.v1.Suggest.PutIndex:output_type -> holdfast.suggest.v1.SuggestIndex
+	5,  // 36: holdfast.suggest.v1.Suggest.GetIndex:output_type -> holdfast.suggest.v1.SuggestIndex
+	0,  // 37: holdfast.suggest.v1.Suggest.DeleteIndex:output_type -> holdfast.suggest.v1.SuggestDone
+	8,  // 38: holdfast.suggest.v1.Suggest.ListIndexes:output_type -> holdfast.suggest.v1.SuggestIndexes
+	11, // 39: holdfast.suggest.v1.Suggest.PutPhrases:output_type -> holdfast.suggest.v1.StoredSuggestPhrases
+	13, // 40: holdfast.suggest.v1.Suggest.DeletePhrases:output_type -> holdfast.suggest.v1.SuggestBatchResult
+	13, // 41: holdfast.suggest.v1.Suggest.Report:output_type -> holdfast.suggest.v1.SuggestBatchResult
+	18, // 42: holdfast.suggest.v1.Suggest.GetStats:output_type -> holdfast.suggest.v1.SuggestStats
+	22, // 43: holdfast.suggest.v1.Suggest.PutRule:output_type -> holdfast.suggest.v1.SuggestRule
+	22, // 44: holdfast.suggest.v1.Suggest.GetRule:output_type -> holdfast.suggest.v1.SuggestRule
+	0,  // 45: holdfast.suggest.v1.Suggest.DeleteRule:output_type -> holdfast.suggest.v1.SuggestDone
+	23, // 46: holdfast.suggest.v1.Suggest.ListRules:output_type -> holdfast.suggest.v1.SuggestRules
+	25, // 47: holdfast.suggest.v1.Suggest.PutUser:output_type -> holdfast.suggest.v1.SuggestUser
+	25, // 48: holdfast.suggest.v1.Suggest.GetUser:output_type -> holdfast.suggest.v1.SuggestUser
+	0,  // 49: holdfast.suggest.v1.Suggest.DeleteUser:output_type -> holdfast.suggest.v1.SuggestDone
+	27, // 50: holdfast.suggest.v1.Suggest.CreateTicket:output_type -> holdfast.suggest.v1.SuggestTicket
+	34, // [34:51] is the sub-list for method output_type
+	17, // [17:34] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_suggest_v1_suggest_proto_init() }
@@ -2213,7 +2313,7 @@ func file_holdfast_suggest_v1_suggest_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_suggest_v1_suggest_proto_rawDesc), len(file_holdfast_suggest_v1_suggest_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -58,9 +58,9 @@ type SuggestClient interface {
 	// PutPhrases adds or replaces phrases, keeping their search counts. Invalid phrases are skipped and listed in rejected.
 	PutPhrases(ctx context.Context, in *SuggestPhrases, opts ...grpc.CallOption) (*StoredSuggestPhrases, error)
 	// DeletePhrases deletes phrases. It returns once no live node suggests them, or with a warning if a node does not respond.
-	DeletePhrases(ctx context.Context, in *DeleteSuggestPhrasesRequest, opts ...grpc.CallOption) (*SuggestDone, error)
+	DeletePhrases(ctx context.Context, in *DeleteSuggestPhrasesRequest, opts ...grpc.CallOption) (*SuggestBatchResult, error)
 	// Report records user events. A retry with the same idempotency key within an hour counts once.
-	Report(ctx context.Context, in *SuggestEvents, opts ...grpc.CallOption) (*SuggestDone, error)
+	Report(ctx context.Context, in *SuggestEvents, opts ...grpc.CallOption) (*SuggestBatchResult, error)
 	// GetStats returns the counts of an index or of one phrase.
 	GetStats(ctx context.Context, in *SuggestStatsRequest, opts ...grpc.CallOption) (*SuggestStats, error)
 	// PutRule creates or replaces a rule. It returns once all live nodes apply it, or with a warning if a node does not respond.
@@ -149,9 +149,9 @@ func (c *suggestClient) PutPhrases(ctx context.Context, in *SuggestPhrases, opts
 	return out, nil
 }
 
-func (c *suggestClient) DeletePhrases(ctx context.Context, in *DeleteSuggestPhrasesRequest, opts ...grpc.CallOption) (*SuggestDone, error) {
+func (c *suggestClient) DeletePhrases(ctx context.Context, in *DeleteSuggestPhrasesRequest, opts ...grpc.CallOption) (*SuggestBatchResult, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(SuggestDone)
+	out := new(SuggestBatchResult)
 	err := c.cc.Invoke(ctx, Suggest_DeletePhrases_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -159,9 +159,9 @@ func (c *suggestClient) DeletePhrases(ctx context.Context, in *DeleteSuggestPhra
 	return out, nil
 }
 
-func (c *suggestClient) Report(ctx context.Context, in *SuggestEvents, opts ...grpc.CallOption) (*SuggestDone, error) {
+func (c *suggestClient) Report(ctx context.Context, in *SuggestEvents, opts ...grpc.CallOption) (*SuggestBatchResult, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(SuggestDone)
+	out := new(SuggestBatchResult)
 	err := c.cc.Invoke(ctx, Suggest_Report_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -279,9 +279,9 @@ type SuggestServer interface {
 	// PutPhrases adds or replaces phrases, keeping their search counts. Invalid phrases are skipped and listed in rejected.
 	PutPhrases(context.Context, *SuggestPhrases) (*StoredSuggestPhrases, error)
 	// DeletePhrases deletes phrases. It returns once no live node suggests them, or with a warning if a node does not respond.
-	DeletePhrases(context.Context, *DeleteSuggestPhrasesRequest) (*SuggestDone, error)
+	DeletePhrases(context.Context, *DeleteSuggestPhrasesRequest) (*SuggestBatchResult, error)
 	// Report records user events. A retry with the same idempotency key within an hour counts once.
-	Report(context.Context, *SuggestEvents) (*SuggestDone, error)
+	Report(context.Context, *SuggestEvents) (*SuggestBatchResult, error)
 	// GetStats returns the counts of an index or of one phrase.
 	GetStats(context.Context, *SuggestStatsRequest) (*SuggestStats, error)
 	// PutRule creates or replaces a rule. It returns once all live nodes apply it, or with a warning if a node does not respond.
@@ -328,10 +328,10 @@ func (UnimplementedSuggestServer) ListIndexes(context.Context, *ListSuggestIndex
 func (UnimplementedSuggestServer) PutPhrases(context.Context, *SuggestPhrases) (*StoredSuggestPhrases, error) {
 	return nil, status.Error(codes.Unimplemented, "method PutPhrases not implemented")
 }
-func (UnimplementedSuggestServer) DeletePhrases(context.Context, *DeleteSuggestPhrasesRequest) (*SuggestDone, error) {
+func (UnimplementedSuggestServer) DeletePhrases(context.Context, *DeleteSuggestPhrasesRequest) (*SuggestBatchResult, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeletePhrases not implemented")
 }
-func (UnimplementedSuggestServer) Report(context.Context, *SuggestEvents) (*SuggestDone, error) {
+func (UnimplementedSuggestServer) Report(context.Context, *SuggestEvents) (*SuggestBatchResult, error) {
 	return nil, status.Error(codes.Unimplemented, "method Report not implemented")
 }
 func (UnimplementedSuggestServer) GetStats(context.Context, *SuggestStatsRequest) (*SuggestStats, error) {

@@ -1,8 +1,6 @@
 package activity
 
 import (
-	"bytes"
-
 	"github.com/tidwall/gjson"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -23,9 +21,6 @@ func (restJSON) Decoder(request proto.Message) func([]byte) error {
 	}
 
 	return func(body []byte) error {
-		if len(bytes.TrimSpace(body)) == 0 {
-			return nil
-		}
 		if err := protojson.Unmarshal(body, req); err != nil {
 			return jsonerror.Explain(err, body, req)
 		}

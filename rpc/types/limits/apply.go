@@ -191,7 +191,7 @@ func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, list
 			PolicyId: p.Name, ClientIds: []string{c.ClientId}, OverrideRateLimit: c.OverrideRateLimit, OverrideBurstCapacity: c.OverrideBurstCapacity,
 			Priority: c.Priority, EffectiveFrom: c.EffectiveFrom, EffectiveTo: c.EffectiveTo, Blocked: c.Blocked, Unlimited: c.Unlimited,
 		}
-		if err := checkClients(req.PolicyId, req.ClientIds); err != nil {
+		if err := checkClientID(c.ClientId); err != nil {
 			return err
 		}
 		if listed[c.ClientId] {
@@ -199,7 +199,7 @@ func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, list
 		}
 
 		listed[c.ClientId] = true
-		want, err := a.newAssign(p, req)
+		want, err := a.newAssign(p, req, req.ClientIds)
 		if err != nil {
 			return fmt.Errorf("client %q: %w", c.ClientId, err)
 		}

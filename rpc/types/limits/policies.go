@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	fieldcheck "github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/envoyrls"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
@@ -365,23 +366,36 @@ func (s *policies) DeletePolicy(ctx context.Context, req *pb.DeletePolicyRequest
 	return &pb.DeletePolicyResponse{}, nil
 }
 
-func checkClients(policyID string, clients []string) error {
+// validClients separates the valid client ids of a request from the rejected ones.
+func validClients(ctx context.Context, policyID string, ids []string, unreadable map[uint32]string) ([]string, []*pb.RejectedClient, error) {
 	if policyID == "" {
-		return serve.Invalidf("policy_id is missing")
+		return nil, nil, serve.Invalidf("policy_id is missing")
 	}
-	if len(clients) < 1 || len(clients) > catalog.MaxAssign {
-		return serve.Invalidf("client_ids must have 1 to %d entries", catalog.MaxAssign)
+	if len(ids) < 1 || len(ids) > catalog.MaxAssign {
+		return nil, nil, serve.Invalidf("client_ids must have 1 to %d entries", catalog.MaxAssign)
 	}
 
-	for _, c := range clients {
-		if c == "" {
-			return serve.Invalidf("client_ids contains an empty id")
+	var valid []string
+	rejections, err := fieldcheck.Batch(ctx, "client_ids", ids, unreadable, func(id string) error {
+		err := checkClientID(id)
+		if err == nil {
+			valid = append(valid, id)
 		}
-		if err := serve.CheckText("client_ids", c); err != nil {
-			return err
-		}
+		return err
+	})
+
+	var rejected []*pb.RejectedClient
+	for _, r := range rejections {
+		rejected = append(rejected, &pb.RejectedClient{Index: r.Index, Reason: r.Reason})
 	}
-	return nil
+	return valid, rejected, err
+}
+
+func checkClientID(id string) error {
+	if id == "" {
+		return serve.Invalidf("a client id is empty")
+	}
+	return serve.CheckText("a client id", id)
 }
 
 // fromTimestamp converts a Timestamp to a shard time, and nil to 0.
@@ -397,7 +411,8 @@ func fromTimestamp(name string, t *timestamppb.Timestamp) (fsm.Time, error) {
 
 // AssignClients implements the service.
 func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsRequest) (*pb.AssignClientsResponse, error) {
-	if err := checkClients(req.PolicyId, req.ClientIds); err != nil {
+	clients, rejected, err := validClients(ctx, req.PolicyId, req.ClientIds, req.Unreadable)
+	if err != nil {
 		return nil, err
 	}
 
@@ -406,7 +421,7 @@ func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsReque
 		return nil, err
 	}
 
-	a, err := s.newAssign(p, req)
+	a, err := s.newAssign(p, req, clients)
 	if err != nil {
 		return nil, err
 	}
@@ -424,7 +439,7 @@ func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsReque
 	if err != nil {
 		return nil, err
 	}
-	return &pb.AssignClientsResponse{Assigned: n}, nil
+	return &pb.AssignClientsResponse{Assigned: n, Rejected: rejected}, nil
 }
 
 // canonicalNames normalizes client names, such as IP networks, to the form that is stored in p's assignments.
@@ -468,8 +483,8 @@ func warnIfIneffective(ctx context.Context, p *catalog.Policy, a *catalog.Assign
 }
 
 // newAssign converts a request to a catalog command. It returns an error if the overrides are not valid for the policy.
-func (s *policies) newAssign(p catalog.Policy, req *pb.AssignClientsRequest) (a catalog.Assign, err error) {
-	a = catalog.Assign{Policy: req.PolicyId, Clients: canonicalNames(&p, req.ClientIds), Priority: req.Priority, Blocked: req.Blocked, Unlimited: req.Unlimited}
+func (s *policies) newAssign(p catalog.Policy, req *pb.AssignClientsRequest, clients []string) (a catalog.Assign, err error) {
+	a = catalog.Assign{Policy: req.PolicyId, Clients: canonicalNames(&p, clients), Priority: req.Priority, Blocked: req.Blocked, Unlimited: req.Unlimited}
 	override := req.OverrideRateLimit != nil || req.OverrideBurstCapacity != nil
 	if (a.Blocked && a.Unlimited) || (override && (a.Blocked || a.Unlimited)) {
 		return a, serve.Invalidf("use only one of blocked, unlimited, and an override of rate or burst")
@@ -510,7 +525,8 @@ func (s *policies) newAssign(p catalog.Policy, req *pb.AssignClientsRequest) (a 
 
 // UnassignClients implements the service.
 func (s *policies) UnassignClients(ctx context.Context, req *pb.UnassignClientsRequest) (*pb.UnassignClientsResponse, error) {
-	if err := checkClients(req.PolicyId, req.ClientIds); err != nil {
+	clients, rejected, err := validClients(ctx, req.PolicyId, req.ClientIds, req.Unreadable)
+	if err != nil {
 		return nil, err
 	}
 
@@ -524,11 +540,11 @@ func (s *policies) UnassignClients(ctx context.Context, req *pb.UnassignClientsR
 		return nil, err
 	}
 
-	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: canonicalNames(&p, req.ClientIds), Actor: serve.Actor(ctx)}))
+	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: canonicalNames(&p, clients), Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}
-	return &pb.UnassignClientsResponse{Unassigned: n}, nil
+	return &pb.UnassignClientsResponse{Unassigned: n, Rejected: rejected}, nil
 }
 
 // ListClients implements the service.

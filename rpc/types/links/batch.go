@@ -3,18 +3,15 @@ package links
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/protobuf/encoding/protojson"
-	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
-	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
@@ -104,7 +101,7 @@ func (s *service) checkEach(ctx context.Context, req *pb.CreateBatchRequest, res
 		err := errBatchTimeout
 		if time.Now().Before(deadline) {
 			d, err = s.checkCreate(item, o)
-			err = cmp.Or(allowImported(access.From(ctx), item), err)
+			err = cmp.Or(check.Readable(req.Unreadable, i), allowImported(access.From(ctx), item), err)
 		}
 
 		key := [2]string{d.GetName(), item.Alias}
@@ -191,39 +188,3 @@ func (s *service) result(l *pb.Link, err error, o origin) *pb.CreateResult {
 	}
 	return &pb.CreateResult{ShortCode: l.ShortCode, ShortUrl: s.shortURL(l.Domain, l.ShortCode, o)}
 }
-
-// batchJSON falls back to decoding each link of a batch separately, so that a malformed value fails only its own link.
-type batchJSON struct{}
-
-// Decoder implements serve.JSON.
-func (batchJSON) Decoder(request proto.Message) func(body []byte) error {
-	req, ok := request.(*pb.CreateBatchRequest)
-	if !ok {
-		return nil
-	}
-
-	return func(body []byte) error {
-		err := protojson.Unmarshal(body, req)
-		if err == nil {
-			return nil
-		}
-
-		var batch map[string][]json.RawMessage
-		if json.Unmarshal(body, &batch) != nil || len(batch) != 1 || checkBatchSize(len(batch["links"])) != nil {
-			return jsonerror.Explain(err, body, req)
-		}
-
-		req.Links = nil
-		for _, text := range batch["links"] {
-			item := new(pb.CreateRequest)
-			if err := protojson.Unmarshal(text, item); err != nil {
-				item = &pb.CreateRequest{Unreadable: jsonerror.Explain(err, text, item).Error()}
-			}
-			req.Links = append(req.Links, item)
-		}
-		return nil
-	}
-}
-
-// Rewrite implements serve.JSON.
-func (batchJSON) Rewrite(_ proto.Message, usual []byte) ([]byte, error) { return usual, nil }

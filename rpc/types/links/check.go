@@ -72,10 +72,6 @@ func (s *service) checkSettings(req settings, tags *[]string, maxClicks *uint32,
 
 // checkCreate validates a create request and returns the domain of the new link.
 func (s *service) checkCreate(req *pb.CreateRequest, o origin) (*pb.Domain, error) {
-	if req.Unreadable != "" {
-		return nil, serve.Invalidf("%.500s", strings.ToValidUTF8(req.Unreadable, ""))
-	}
-
 	d, err := s.domains.Lookup(req.Domain)
 	switch {
 	case err != nil:

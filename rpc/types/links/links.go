@@ -72,7 +72,6 @@ var Type = serve.Type{
 	Settings: []serve.AnySettingKind{domains.Settings, clicks.Settings},
 	Metrics:  []serve.MetricFamily{{Prefix: "holdfast_link_"}},
 	Options:  func() serve.Options { return NewOptions() },
-	JSON:     batchJSON{},
 	Open:     open,
 }
 

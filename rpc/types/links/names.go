@@ -36,8 +36,8 @@ func allowImported(p *access.Principal, req *pb.CreateRequest) error {
 }
 
 func (s *service) batchNames(req *pb.CreateBatchRequest) (names []string) {
-	for _, item := range req.Links {
-		if item.Unreadable == "" { // an unreadable link is rejected anyway
+	for i, item := range req.Links {
+		if _, isUnreadable := req.Unreadable[uint32(i)]; !isUnreadable { // an unreadable link is rejected anyway
 			names = append(names, s.createNames(item)...)
 		}
 	}

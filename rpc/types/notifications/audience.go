@@ -41,27 +41,30 @@ type audience struct {
 
 // listedAudience returns the audience for a list of user ids, sorted and deduplicated. Invalid ids are skipped, and the first
 // maxRejectedReported of them are listed in rejected. field names the list in errors.
-func listedAudience(field string, ids []string) (*audience, error) {
+func listedAudience(ctx context.Context, field string, ids []string, unreadable map[uint32]string) (*audience, error) {
 	var c check.Fields
 	if c.AtMost(field, len(ids), maxListedUsers, "users"); c.Err != nil {
 		return nil, c.Err
 	}
 
+	if len(ids) == 0 {
+		return nil, serve.Invalidf("%s is required", field)
+	}
+
 	a := &audience{}
-	for i, id := range ids {
+	rejected, err := check.Batch(ctx, field, ids, unreadable, func(id string) error {
 		err := checkName("the user id", id)
 		if err == nil {
 			a.users = append(a.users, id)
-		} else if len(a.rejected) < maxRejectedReported {
-			a.rejected = append(a.rejected, &pb.RejectedUser{Index: uint32(i), Reason: serve.Invalid.Reason, Detail: err.Error()})
 		}
+		return err
+	})
+	if err != nil {
+		return nil, err
 	}
 
-	switch {
-	case len(ids) == 0:
-		return nil, serve.Invalidf("%s is required", field)
-	case len(a.users) == 0:
-		return nil, serve.Invalidf("%s has no valid id: %s", field, a.rejected[0].Detail)
+	for _, r := range rejected[:min(len(rejected), maxRejectedReported)] {
+		a.rejected = append(a.rejected, &pb.RejectedUser{Index: r.Index, Reason: serve.Invalid.Reason, Detail: r.Reason})
 	}
 
 	slices.SortFunc(a.users, func(x, y string) int {
@@ -82,7 +85,7 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 		// Forgetting a field must not result in a send to all users.
 		return nil, serve.Invalidf("user_segment with the filter_type user_list or criteria needs that field, and must have no other")
 	case hasList:
-		return listedAudience("user_segment.user_list", segment.UserList)
+		return listedAudience(ctx, "user_segment.user_list", segment.UserList, segment.Unreadable)
 	}
 
 	var c check.Fields

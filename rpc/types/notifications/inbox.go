@@ -64,16 +64,16 @@ func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.Ma
 	}
 
 	command := &state.MarkRead{User: req.UserId}
-	for _, text := range req.Ids {
+	_, err := check.Batch(ctx, "ids", req.Ids, req.Unreadable, func(text string) error {
 		id, err := parseItemID(text)
 		if err != nil {
-			c.Failf("ids has %.64q, which is not the id of an item", text)
+			return serve.Invalidf("%.64q is not the id of an item", text)
 		}
 		command.Ids = append(command.Ids, id)
-	}
-
-	if c.Err != nil {
-		return nil, c.Err
+		return nil
+	})
+	if err := cmp.Or(c.Err, err); err != nil {
+		return nil, err
 	}
 
 	request := shards.Begin(ctx, s.node)

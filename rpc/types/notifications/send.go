@@ -74,7 +74,7 @@ func namesOf(template string, users []string) []string {
 }
 
 func (s *service) send(ctx context.Context, req *pb.SendRequest) (*pb.SendResponse, error) {
-	a, err := listedAudience("user_ids", req.UserIds)
+	a, err := listedAudience(ctx, "user_ids", req.UserIds, req.Unreadable)
 	if err != nil {
 		return nil, err
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
 const (
@@ -73,10 +74,12 @@ func (e *Engine) newBatch(req *pb.EnqueueBatchRequest, maxTasks int) (*batch, er
 	}
 
 	b := &batch{response: &pb.EnqueueBatchResponse{}}
-	for _, given := range req.Tasks {
+	for i, given := range req.Tasks {
 		r := &pb.EnqueueResult{}
 		b.response.Results = append(b.response.Results, r)
-		if t, err := taskFor(req.Queue, given); err != nil {
+
+		t, err := taskFor(req.Queue, given)
+		if err := cmp.Or(check.Readable(req.Unreadable, i), err); err != nil {
 			b.reject(err, r)
 		} else {
 			b.tasks, b.results = append(b.tasks, t), append(b.results, r)

@@ -15,6 +15,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 	"github.com/holdfastdb/holdfast/rpc/pages"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
@@ -38,7 +39,7 @@ type eventSummary struct {
 }
 
 // report implements Report. It aggregates the events and sends them to the partitions of their phrases and users.
-func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEvents) (*pb.SuggestDone, error) {
+func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEvents) (*pb.SuggestBatchResult, error) {
 	limit := pb.MaxBatch
 	holder := ticketUser(ctx)
 	if holder != "" {
@@ -48,16 +49,21 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 		return nil, err
 	}
 
-	// Validate all events before storing any.
 	sum := &eventSummary{Index: x, ticketUser: holder, byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
-	for i, e := range req.Events {
+	countByType := make(map[string]float64)
+	rejected, err := check.Batch(ctx, "events", req.Events, req.Unreadable, func(e *pb.SuggestEvent) error {
 		user, err := userFor(ctx, e.User)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		if err := sum.add(e, user); err != nil {
-			return nil, serve.Invalidf("event %d: %v; none was counted", i+1, err)
+			return err
 		}
+		countByType[e.Type]++
+		return nil
+	})
+	if err != nil {
+		return nil, err
 	}
 
 	done, err := s.reserve(ctx, x, sum.maxGrowth())
@@ -82,10 +88,10 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 		return nil, err
 	}
 
-	for _, e := range req.Events {
-		s.events.WithLabelValues(e.Type).Inc()
+	for eventType, count := range countByType {
+		s.events.WithLabelValues(eventType).Add(count)
 	}
-	return &pb.SuggestDone{}, nil
+	return &pb.SuggestBatchResult{Rejected: showRejected(rejected)}, nil
 }
 
 // requestID returns an id that is the same for all retries of a request, or "" if the request has no idempotency key.
@@ -94,7 +100,7 @@ func requestID(ctx context.Context, req *pb.SuggestEvents) string {
 	if key == "" {
 		return ""
 	}
-	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(req) // cannot fail: the strings were validated
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(req) // cannot fail: decoding has validated the strings
 	return fmt.Sprintf("%x %s", sha256.Sum256(encoded), key)
 }
 

@@ -54,6 +54,13 @@ func admit(ctx context.Context, req proto.Message, what string, count, limit int
 	return budget.FromContext(ctx).Reserve(ctx, int64(expansionFactor*proto.Size(req)))
 }
 
+func showRejected(rejected []check.Rejection) (shown []*pb.RejectedSuggestPhrase) {
+	for _, r := range rejected {
+		shown = append(shown, &pb.RejectedSuggestPhrase{Number: r.Index + 1, Reason: r.Reason})
+	}
+	return shown
+}
+
 // reserve counts the bytes that a request may add against the quota of an index; see quota.Tracker.Reserve.
 func (s *service) reserve(ctx context.Context, x index.Index, bytes int64) (done func(), _ error) {
 	measure := func(ctx context.Context) (quota.Usage, error) {
@@ -114,27 +121,21 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, req *pb.Suggest
 		return nil, err
 	}
 
-	resp := &pb.StoredSuggestPhrases{}
 	var lists [machine.Partitions][]*state.Import
 	var cost int64
-	for i, from := range req.Phrases {
+	rejected, err := check.Batch(ctx, "phrases", req.Phrases, req.Unreadable, func(from *pb.SuggestPhrase) error {
 		imp, err := importOf(from)
 		if err != nil {
-			resp.Rejected = append(resp.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(i + 1), Reason: err.Error()})
-			continue
+			return err
 		}
 
 		hash := x.Hash(index.ForPhrase, imp.Phrase.Normal)
 		imp.Hash, lists[hash.Partition()] = hash[:], append(lists[hash.Partition()], imp)
 		cost += int64(imp.Cost)
-		resp.Stored++
-	}
-
-	if resp.Stored == 0 {
-		return nil, serve.Invalidf("no phrase is valid; the first one: %s", resp.Rejected[0].Reason)
-	}
-	if len(resp.Rejected) > 0 {
-		serve.Warnf(ctx, "%d phrases were rejected, such as number %d: %s", len(resp.Rejected), resp.Rejected[0].Number, resp.Rejected[0].Reason)
+		return nil
+	})
+	if err != nil {
+		return nil, err
 	}
 
 	done, err := s.reserve(ctx, x, cost)
@@ -144,6 +145,7 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, req *pb.Suggest
 	defer done()
 
 	caller := serve.CallerOf(ctx, s.env.Node)
+	resp := &pb.StoredSuggestPhrases{Stored: uint32(len(req.Phrases) - len(rejected)), Rejected: showRejected(rejected)}
 	return resp, eachPartition(func(i int) error { return s.store(ctx, caller.ForItem(s.env.Node, i), x.Partition(i), lists[i]) })
 }
 
@@ -175,22 +177,25 @@ func refOf(x index.Index, text string) (_ *state.Ref, partition int, _ error) {
 	return &state.Ref{Normal: form, Hash: hash[:]}, hash.Partition(), err
 }
 
-func (s *service) deletePhrases(ctx context.Context, x index.Index, req *pb.DeleteSuggestPhrasesRequest) (*pb.SuggestDone, error) {
+func (s *service) deletePhrases(ctx context.Context, x index.Index, req *pb.DeleteSuggestPhrasesRequest) (*pb.SuggestBatchResult, error) {
 	if err := admit(ctx, req, "texts", len(req.Texts), pb.MaxBatch); err != nil {
 		return nil, err
 	}
 
 	var lists [machine.Partitions][]*state.Ref
-	for _, text := range req.Texts {
+	rejected, err := check.Batch(ctx, "texts", req.Texts, req.Unreadable, func(text string) error {
 		ref, i, err := refOf(x, text)
-		if err != nil {
-			return nil, err
+		if err == nil {
+			lists[i] = append(lists[i], ref)
 		}
-		lists[i] = append(lists[i], ref)
+		return err
+	})
+	if err != nil {
+		return nil, err
 	}
 
 	caller := serve.CallerOf(ctx, s.env.Node)
-	err := eachPartition(func(i int) error {
+	err = eachPartition(func(i int) error {
 		partCaller := caller.ForItem(s.env.Node, i)
 		for n, part := range splitIntoCommands(lists[i]) {
 			command := &state.Delete{Partition: x.Partition(i), Phrases: part}
@@ -204,5 +209,5 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, req *pb.Dele
 		s.copies.Invalidate(ctx, x)
 	}
 
-	return &pb.SuggestDone{}, err
+	return &pb.SuggestBatchResult{Rejected: showRejected(rejected)}, err
 }

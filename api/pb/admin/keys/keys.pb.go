@@ -1678,7 +1678,7 @@ var File_holdfast_keys_v1_keys_proto protoreflect.FileDescriptor
 
 const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\n" +
-	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xef\x06\n" +
+	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xef\x06\n" +
 	"\x03Key\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
 	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x1c\n" +
@@ -1759,9 +1759,9 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x16\n" +
 	"\x06paused\x18\x04 \x01(\bR\x06paused\x12\x1c\n" +
-	"\tcancelled\x18\x05 \x01(\bR\tcancelled\"e\n" +
-	"\x18RotateSigningKeysRequest\x12\x1a\n" +
-	"\x05types\x18\x01 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12-\n" +
+	"\tcancelled\x18\x05 \x01(\bR\tcancelled\"i\n" +
+	"\x18RotateSigningKeysRequest\x12\x1e\n" +
+	"\x05types\x18\x01 \x03(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x05types\x12-\n" +
 	"\x0frevoke_previous\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x0erevokePrevious\"1\n" +
 	"\x19RotateSigningKeysResponse\x12\x14\n" +
 	"\x05types\x18\x01 \x03(\tR\x05types\"?\n" +

@@ -1413,7 +1413,7 @@ var File_holdfast_restore_v1_restore_proto protoreflect.FileDescriptor
 
 const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/restore/v1/restore.proto\x12\x13holdfast.restore.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa1\x01\n" +
+	"!holdfast/restore/v1/restore.proto\x12\x13holdfast.restore.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"\xa1\x01\n" +
 	"\x13CheckObjectsRequest\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x129\n" +
 	"\x06source\x18\x02 \x01(\v2!.holdfast.restore.v1.ObjectSourceR\x06source\x12;\n" +
@@ -1476,9 +1476,9 @@ const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\fRestoredType\x12\x18\n" +
 	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
 	"\x04held\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x04held\x12;\n" +
-	"\asources\x18\x03 \x03(\v2!.holdfast.restore.v1.ObjectSourceR\asources\"\x7f\n" +
-	"\x17ResumeDeliveriesRequest\x12\x1a\n" +
-	"\x05types\x18\x01 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12H\n" +
+	"\asources\x18\x03 \x03(\v2!.holdfast.restore.v1.ObjectSourceR\asources\"\x83\x01\n" +
+	"\x17ResumeDeliveriesRequest\x12\x1e\n" +
+	"\x05types\x18\x01 \x03(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x05types\x12H\n" +
 	"\x0fdrop_due_before\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rdropDueBefore\"\x97\x01\n" +
 	"\bHeldType\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x121\n" +

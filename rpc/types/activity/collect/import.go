@@ -62,6 +62,10 @@ func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (
 	batch := store.NewBatch(p, a.Received)
 	resp := &pb.ActivityImportResponse{}
 	for i, line := range req.Lines {
+		if err := check.Readable(req.Unreadable, i); err != nil {
+			resp.Rejected = append(resp.Rejected, &pb.ActivityRejectedLine{Index: uint32(i), Reason: err.Error()})
+			continue
+		}
 		if line = strings.TrimSpace(line); line == "" {
 			continue
 		}

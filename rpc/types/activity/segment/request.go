@@ -8,7 +8,6 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/go-json-experiment/json/jsontext"
 	"github.com/tidwall/gjson"
 
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -32,10 +31,11 @@ type Request struct {
 	sentAt, context gjson.Result
 }
 
-// Parse parses the body of a batch or of a single event. Invalid UTF-8 is replaced with U+FFFD, so that one bad event does not
-// fail the whole batch.
+// Parse parses the body of a batch or of a single event. Invalid UTF-8 is replaced with U+FFFD, and NaN and Infinity with null, so
+// that one bad event does not fail the whole batch.
 func Parse(body []byte, isBatch bool) (*Request, error) {
-	if !jsontext.Value(body).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)) {
+	body, ok := serve.TolerantJSON(body)
+	if !ok {
 		return nil, ErrMalformed
 	}
 

@@ -12,7 +12,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -55,17 +54,11 @@ type outcome struct {
 
 // Serve handles a request for Pattern. The server limits the size of the body.
 func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
-	query, err := url.ParseQuery(r.URL.RawQuery)
-	if err != nil {
-		return serve.Invalidf("the query: %v", err)
+	if err := serve.CheckQuery(r, "env", "action"); err != nil { // a mistyped env would roll back another environment
+		return err
 	}
 
-	for name := range query {
-		if name != "env" && name != "action" { // a mistyped env would roll back another environment
-			return serve.Invalidf("unknown parameter %.64q: use env and action", name)
-		}
-	}
-
+	query := r.URL.Query()
 	wanted := cmp.Or(query.Get("action"), "revert")
 	if wanted != "revert" && wanted != "kill" {
 		return serve.Invalidf("action %.64q: use revert or kill", wanted)

@@ -47,10 +47,6 @@ type envelope struct {
 // decode fills the request from a REST body. The JSON content is either the value of e.field or, if e.allowInline is set and
 // that member is absent, all the top-level members that are not fields of the request.
 func (e envelope) decode(body []byte) error {
-	if len(bytes.TrimSpace(body)) == 0 {
-		body = []byte("{}")
-	}
-
 	all, err := parseMembers(body)
 	if err != nil {
 		return err

@@ -108,12 +108,6 @@ func (s *Service) prepare(req *pb.UsageReport) error {
 		return serve.Invalidf("the report has %d counts, the maximum is %d: split it", len(req.Served), pb.MaxServed)
 	}
 
-	for _, c := range req.Served {
-		if err := serve.CheckText("variant", c.GetVariant()); err != nil {
-			return err
-		}
-	}
-
 	req.Served = slices.DeleteFunc(req.Served, func(c *pb.Served) bool {
 		flag := set.Get(eval.Name{Kind: eval.Flag, Key: c.GetKey()})
 		return c.GetCount() == 0 || flag == nil || (c.Variant != "" && !slices.Contains(flag.Variants(), c.Variant))

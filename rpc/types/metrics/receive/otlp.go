@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 )
 
@@ -110,6 +111,9 @@ func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.Expor
 	err := unmarshal(body, req)
 	if err != nil && kind == typeProtobuf && repairUTF8Fields(body, req.ProtoReflect().Descriptor(), maxDepth) {
 		err = unmarshal(body, req)
+	}
+	if err != nil && kind == typeJSON {
+		err = unmarshal(serve.SanitizeJSON(body), req)
 	}
 	if err != nil {
 		return nil, malformed("the body is not a request of OTLP for metrics: %.200v", err)

@@ -68,24 +68,3 @@ func escapeAt(text []byte) (size int, lone bool) {
 	}
 	return 2 * unitSize, false
 }
-
-// repairText replaces invalid Unicode in a JSON text. Workers truncate their error messages at arbitrary positions, and rejecting the
-// failure report would make them repeat the work.
-func repairText(text []byte) (repaired []byte) {
-	for rest := bytes.ToValidUTF8(text, []byte("\uFFFD")); len(rest) > 0; {
-		size := 1
-		lone := false
-		if rest[0] == '\\' {
-			size, lone = escapeAt(rest)
-		}
-
-		if lone {
-			repaired = append(repaired, "\uFFFD"...)
-		} else {
-			repaired = append(repaired, rest[:size]...)
-		}
-		rest = rest[size:]
-	}
-
-	return repaired
-}

@@ -18,7 +18,6 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
 )
 
@@ -29,12 +28,6 @@ type Codec struct{}
 
 // Decoder implements serve.JSON.
 func (Codec) Decoder(request proto.Message) func([]byte) error {
-	if job, ok := request.(*pb.JobRequest); ok {
-		return func(body []byte) error { return unmarshalJob(body, job) }
-	}
-	if fail, ok := request.(*pb.FailRequest); ok {
-		return func(body []byte) error { return Unmarshal(repairText(body), fail) }
-	}
 	if request == nil || !hasBytes(request.ProtoReflect().Descriptor()) {
 		return nil
 	}

@@ -144,29 +144,20 @@ type changeEntry interface {
 	change() change
 }
 
-type changeBatchRequest[E changeEntry] struct {
-	queueRef
-	Entries []E
+func (c *call) deleteMessageBatch(ctx context.Context, to *queueRef, entries []deleteEntry) (*batchResult[entry], error) {
+	return changeBatch(ctx, c, to, entries)
 }
 
-func (c *call) deleteMessageBatch(ctx context.Context, req *changeBatchRequest[deleteEntry]) (*batchResult[entry], error) {
-	return changeBatch(ctx, c, req)
+func (c *call) changeVisibilityBatch(ctx context.Context, to *queueRef, entries []visibilityEntry) (*batchResult[entry], error) {
+	return changeBatch(ctx, c, to, entries)
 }
 
-func (c *call) changeVisibilityBatch(ctx context.Context, req *changeBatchRequest[visibilityEntry]) (*batchResult[entry], error) {
-	return changeBatch(ctx, c, req)
-}
-
-func changeBatch[E changeEntry](ctx context.Context, c *call, req *changeBatchRequest[E]) (*batchResult[entry], error) {
-	if err := checkBatch(req.Entries); err != nil {
-		return nil, err
-	}
-
-	changes := make([]change, len(req.Entries))
-	for i, e := range req.Entries {
+func changeBatch[E changeEntry](ctx context.Context, c *call, to *queueRef, entries []E) (*batchResult[entry], error) {
+	changes := make([]change, len(entries))
+	for i, e := range entries {
 		changes[i] = e.change()
 	}
 
-	errs, err := c.authorizeAndApply(ctx, &req.queueRef, changes...)
-	return batchResultOf(req.Entries, errs, func(i int) entry { return entry{req.Entries[i].id()} }), err
+	errs, err := c.authorizeAndApply(ctx, to, changes...)
+	return batchResultOf(entries, errs, func(i int) entry { return entry{entries[i].id()} }), err
 }

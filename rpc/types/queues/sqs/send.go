@@ -208,20 +208,11 @@ type sendEntry struct {
 	newMessage
 }
 
-type sendBatchRequest struct {
-	queueRef
-	Entries []sendEntry
-}
-
-func (c *call) sendMessageBatch(ctx context.Context, req *sendBatchRequest) (*batchResult[sendResult], error) {
-	if err := checkBatch(req.Entries); err != nil {
-		return nil, err
-	}
-
-	messages := make([]*newMessage, len(req.Entries))
+func (c *call) sendMessageBatch(ctx context.Context, to *queueRef, entries []sendEntry) (*batchResult[sendResult], error) {
+	messages := make([]*newMessage, len(entries))
 	size := 0
-	for i := range req.Entries {
-		messages[i] = &req.Entries[i].newMessage
+	for i := range entries {
+		messages[i] = &entries[i].newMessage
 		size += messages[i].size()
 	}
 
@@ -229,13 +220,13 @@ func (c *call) sendMessageBatch(ctx context.Context, req *sendBatchRequest) (*ba
 		return nil, fail(batchTooLong, "the messages of the batch have %d bytes, the maximum is %d", size, maxBatchBytes)
 	}
 
-	results, errs, err := c.send(ctx, &req.queueRef, messages)
+	results, errs, err := c.send(ctx, to, messages)
 	if err != nil {
 		return nil, err
 	}
 
-	return batchResultOf(req.Entries, errs, func(i int) sendResult {
-		results[i].entry = req.Entries[i].entry
+	return batchResultOf(entries, errs, func(i int) sendResult {
+		results[i].entry = entries[i].entry
 		return results[i]
 	}), nil
 }

@@ -15,6 +15,7 @@ import (
 	"strings"
 
 	jsonv2 "github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
 	"github.com/spf13/pflag"
 	"google.golang.org/protobuf/proto"
 
@@ -81,38 +82,48 @@ func (c *call) action(name string) action {
 	case "SendMessage":
 		return decoding(c.sendMessage)
 	case "SendMessageBatch":
-		return decoding(c.sendMessageBatch)
+		return decodingBatch(c.sendMessageBatch)
 	case "ReceiveMessage":
 		return decoding(c.receiveMessage)
 	case "DeleteMessage":
 		return decoding(c.deleteMessage)
 	case "DeleteMessageBatch":
-		return decoding(c.deleteMessageBatch)
+		return decodingBatch(c.deleteMessageBatch)
 	case "ChangeMessageVisibility":
 		return decoding(c.changeVisibility)
 	case "ChangeMessageVisibilityBatch":
-		return decoding(c.changeVisibilityBatch)
+		return decodingBatch(c.changeVisibilityBatch)
 	}
 
 	return nil
 }
 
-// decoding returns an action that decodes the request for f and rejects unknown fields.
+// decoding returns an action that decodes the request for f.
 func decoding[Q, R any](f func(context.Context, *Q) (R, error)) action {
 	return func(ctx context.Context, body []byte) (any, error) {
 		req := new(Q)
-		err := jsonv2.Unmarshal(body, req, jsonv2.RejectUnknownMembers(true))
-		semanticErr, isSemantic := errors.AsType[*jsonv2.SemanticError](err)
-		switch {
-		case isSemantic && errors.Is(err, jsonv2.ErrUnknownName):
-			return nil, fail(unsupportedOperation, "Holdfast does not support the parameter %.100s", semanticErr.JSONPointer.LastToken())
-		case isSemantic:
-			return nil, fail(invalidParameter, "the value of %.100q has the wrong type", semanticErr.JSONPointer)
-		case err != nil:
-			return nil, fail(invalidParameter, "the body is not valid JSON in UTF-8")
+		if err := decode(body, req); err != nil {
+			return nil, err
 		}
 		return f(ctx, req)
 	}
+}
+
+// decode decodes a request or an entry of a batch, and rejects unknown fields.
+func decode(text []byte, to any, options ...jsonv2.Options) error {
+	err := jsonv2.Unmarshal(text, to, append(options, jsonv2.RejectUnknownMembers(true))...)
+	semanticErr, isSemantic := errors.AsType[*jsonv2.SemanticError](err)
+	switch {
+	case err == nil:
+		return nil
+	case isSemantic && errors.Is(err, jsonv2.ErrUnknownName):
+		return fail(unsupportedOperation, "Holdfast does not support the parameter %.100s", semanticErr.JSONPointer.LastToken())
+	case isSemantic:
+		return fail(invalidParameter, "the value of %.100q has the wrong type", semanticErr.JSONPointer)
+	case jsontext.Value(text).IsValid(jsontext.AllowInvalidUTF8(true)):
+		return fail(invalidContents, "a string has invalid UTF-8 or an unpaired surrogate")
+	}
+	return fail(invalidParameter, "the body is not valid JSON")
 }
 
 // empty is the response of actions that return nothing.
