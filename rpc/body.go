@@ -170,12 +170,13 @@ func (d bodyDecoder) decodeRequest(text []byte, m proto.Message) error {
 	if err == nil {
 		return nil
 	}
-	if _, ok := serve.TolerantJSON(text); !ok {
+	if !json.Valid(serve.ReplaceNonFinite(text, "null")) {
 		return err
 	}
 
-	// gjson can delimit items that contain NaN or invalid Unicode.
-	repaired, changed := d.replaceBadItems(gjson.ParseBytes(text), m.ProtoReflect())
+	// gjson can delimit items that contain invalid Unicode or an invalid number, but it recognizes NaN as a number only by a sign.
+	object := gjson.ParseBytes(serve.ReplaceNonFinite(text, "-NaN"))
+	repaired, changed := d.replaceBadItems(object, m.ProtoReflect())
 	if !changed {
 		return err
 	}

@@ -1,6 +1,7 @@
 package serve
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"net/http"
@@ -36,7 +37,7 @@ func SanitizeJSON(text []byte) []byte {
 		return text
 	}
 
-	value := jsontext.Value(text).Clone()
+	value := jsontext.Value(bytes.ToValidUTF8(text, []byte("\uFFFD")))
 	if value.Format(jsontext.AllowInvalidUTF8(true), jsontext.AllowDuplicateNames(true)) != nil {
 		return text
 	}
@@ -46,36 +47,29 @@ func SanitizeJSON(text []byte) []byte {
 // surrogate matches an escaped UTF-16 surrogate, which may be unpaired.
 var surrogate = regexp.MustCompile(`(?i)\\ud[89a-f]`)
 
-// TolerantJSON returns text with null in place of NaN, Infinity and -Infinity, which Python's encoder writes by default. ok reports
-// whether the result is valid JSON, apart from invalid Unicode and duplicate names. These faults are confined to one item of a batch.
-func TolerantJSON(text []byte) (_ []byte, ok bool) {
-	isValid := func(v jsontext.Value) bool {
-		return v.IsValid(jsontext.AllowInvalidUTF8(true), jsontext.AllowDuplicateNames(true))
-	}
-	if isValid(text) {
-		return text, true
-	}
-
+// ReplaceNonFinite returns a copy of a JSON text with token in place of the numbers NaN, Infinity and -Infinity. They are not valid JSON,
+// but Python's encoder writes them by default.
+func ReplaceNonFinite(text []byte, token string) []byte {
 	replaced := make([]byte, 0, len(text))
 	inString := false
 	for len(text) > 0 {
 		if size := nonFiniteLength(text); size > 0 && !inString {
-			replaced = append(replaced, "null"...)
+			replaced = append(replaced, token...)
 			text = text[size:]
 			continue
 		}
 
-		token := text[:1]
+		next := text[:1]
 		switch text[0] {
 		case '"':
 			inString = !inString
 		case '\\':
-			token = text[:min(2, len(text))]
+			next = text[:min(2, len(text))]
 		}
-		replaced = append(replaced, token...)
-		text = text[len(token):]
+		replaced = append(replaced, next...)
+		text = text[len(next):]
 	}
-	return replaced, isValid(replaced)
+	return replaced
 }
 
 // nonFiniteLength returns the length of the NaN or infinity at the start of text, or 0.

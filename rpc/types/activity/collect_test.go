@@ -36,6 +36,14 @@ func TestBatchRetriedAfterLostResponseCountsOnce(t *testing.T) {
 	})
 }
 
+func TestNaNAndInfinityDoNotFailABatch(t *testing.T) {
+	withNode(t, func(n *node) {
+		nonFinite := `{"type":"track","event":"\"NaN","userId":"NaN1","properties":{"a":NaN,"b":[Infinity,-Infinity]}}`
+		n.send(n.event("A", "NaN1", ago(0)), nonFinite)
+		n.expectTotals(2, 1)
+	})
+}
+
 func TestDuplicatesOfFlushedAndUnflushedEventsAreDropped(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		a := n.event("A", "ann", ago(0))

@@ -393,7 +393,7 @@ func validClients(ctx context.Context, policyID string, ids []string, unreadable
 
 func checkClientID(id string) error {
 	if id == "" {
-		return serve.Invalidf("a client id is empty")
+		return serve.Invalidf("a client has an empty id")
 	}
 	return serve.CheckText("a client id", id)
 }

@@ -240,6 +240,13 @@ func TestInvalidTimestampsAreRejected(t *testing.T) {
 	}
 }
 
+func TestInvalidClientIDsAreReportedAndOthersKept(t *testing.T) {
+	valid, rejected, err := validClients(t.Context(), "api", []string{"ann", "", "bob", "placeholder"}, map[uint32]string{3: "not a string"})
+	if err != nil || strings.Join(valid, " ") != "ann bob" || len(rejected) != 2 || rejected[0].Index != 1 || rejected[1].Index != 3 {
+		t.Errorf("got %q, rejected %v, error %v; want ann and bob, and the indexes 1 and 3", valid, rejected, err)
+	}
+}
+
 // A limit with a low rate that has been charged far beyond its capacity may recover only after thousands of years, which a
 // Timestamp cannot represent.
 func TestResetTimeIsAtMostYear9999(t *testing.T) {

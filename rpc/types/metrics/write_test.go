@@ -404,6 +404,15 @@ func TestTextImportRejectsBinaryLinesAndTooManyLines(t *testing.T) {
 	})
 }
 
+func TestOTLPJSONToleratesUnpairedSurrogates(t *testing.T) {
+	withNode(t, func(n *node) {
+		body := fmt.Sprintf(`{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{"name":"a","gauge":{"dataPoints":[
+			{"timeUnixNano":"%d","asInt":"1","attributes":[{"key":"x","value":{"stringValue":"cut\ud83d"}}]}]}}]}]}]}`, n.baseTime.UnixNano())
+		n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/json").wantStatus(http.StatusOK)
+		n.expect(`a{x="cut\uFFFD"}`, 0, "1")
+	})
+}
+
 func TestOTLPProtobufToleratesInvalidUTF8AndReturnsProtobufErrors(t *testing.T) {
 	withNode(t, func(n *node) {
 		var req collector.ExportMetricsServiceRequest

@@ -21,7 +21,7 @@ func TestInvalidRequestsAreRejectedWithSpecificErrors(t *testing.T) {
 			`{"template_id": "note", "user_ids": ["ann"]}`:                                           `no variable "text"`,
 			`{"template_id": "note", "user_ids": ["ann"], "variables": {"text": null}}`:              `no variable "text"`,
 			`{"template_id": "note", "user_ids": ["ann"], "variables": {"text": 12345678901234567}}`: "would be rounded",
-			`{"template_id": "note", "user_ids": [""], "variables": {"text": "x"}}`:                  "no valid id",
+			`{"template_id": "note", "user_ids": [""], "variables": {"text": "x"}}`:                  "no valid entry",
 			send + `"cron": "@daily", "local_time": "2000-01-02T09:00"}`:                             "only one of",
 			send + `"local_time": "1999-01-02T09:00"}`:                                               "still in the future",
 			send + `"zone": "Europe/Berlin"}`:                                                        "only for cron",

@@ -108,6 +108,18 @@ func TestImportReplacesPhrasesKeepsCountsAndReportsInvalidOnes(t *testing.T) {
 	})
 }
 
+func TestInvalidEventsAndTextsAreReportedAndOthersTakeEffect(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.add("lamp", "lava")
+		n.call("POST", "/events", `{"events":[{"type":"searched","text":" "},{"type":"searched","text":"lamp"},{"text":"\ud83d"},null]}`).
+			wantJSON("rejected.#.number", "[1,3,4]", "warnings.#", "1")
+		n.call("GET", "/stats?text=lamp", "").wantJSON("searched", "1")
+
+		n.call("POST", "/phrases:delete", `{"texts":["","lava",7]}`).wantJSON("rejected.#.number", "[1,3]")
+		n.expect("la", "lamp")
+	})
+}
+
 func TestOpenSearchResponseFormat(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.index = "shop/en"

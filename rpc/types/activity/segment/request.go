@@ -8,6 +8,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/go-json-experiment/json/jsontext"
 	"github.com/tidwall/gjson"
 
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -34,9 +35,10 @@ type Request struct {
 // Parse parses the body of a batch or of a single event. Invalid UTF-8 is replaced with U+FFFD, and NaN and Infinity with null, so
 // that one bad event does not fail the whole batch.
 func Parse(body []byte, isBatch bool) (*Request, error) {
-	body, ok := serve.TolerantJSON(body)
-	if !ok {
-		return nil, ErrMalformed
+	if !isValidJSON(body) {
+		if body = serve.ReplaceNonFinite(body, "null"); !isValidJSON(body) {
+			return nil, ErrMalformed
+		}
 	}
 
 	text := string(body)
@@ -67,6 +69,10 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 		return nil, ErrMalformed
 	}
 	return r, nil
+}
+
+func isValidJSON(text jsontext.Value) bool {
+	return text.IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 }
 
 // IsTooLong reports whether a batch has more than MaxBatch events.

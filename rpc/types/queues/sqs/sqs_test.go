@@ -173,6 +173,19 @@ func TestSendMessageBatchRejectsOnlyInvalidEntries(t *testing.T) {
 	})
 }
 
+func TestUndecodableEntryFailsAlone(t *testing.T) {
+	withNode(t, func(n *node) {
+		resp := n.mustDo("SendMessageBatch", `"QueueUrl": "q", "Entries": [{"MessageBody": "cut \ud83d", "Id": "a"},
+			{"Id": "b", "MessageBody": 7}, {"Id": "c", "MessageBody": "fine"}]`)
+		n.want("results", []string{jsonPath(resp, "Failed.0.Id"), jsonPath(resp, "Failed.0.Code"), jsonPath(resp, "Failed.1.Id"), jsonPath(resp, "Successful.0.Id")},
+			"[a InvalidMessageContents b c]")
+		n.receive("q", "", "fine")
+
+		resp = n.mustDo("DeleteMessageBatch", `"QueueUrl": "q", "Entries": [{"Id": "a", "ReceiptHandle": 7}]`)
+		n.want("the failed entry", jsonPath(resp, "Failed.0.Id"), "a")
+	})
+}
+
 func TestUnsupportedOrInvalidRequestsReturnSpecificErrors(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.mustDo("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "true"}`)
