@@ -171,7 +171,7 @@ func (s *section) url() string {
 
 // listedFor reports whether the section appears in the navigation of p.
 func (s *section) listedFor(p *access.Principal) bool {
-	return p != nil && s.Title != "" && (s.Area == "" || p.MaySome(max(s.Role, access.Read), s.Area))
+	return p != nil && s.Title != "" && (s.Area == "" || p.MaySome(cmp.Or(s.Role, access.Read), s.Area))
 }
 
 // firstSection returns the first entry of the viewer's navigation, or nil.

@@ -28,10 +28,17 @@ var (
 // ErrCancelled means that a task was cancelled while it was running.
 var ErrCancelled = errors.New("holdfast: the task was cancelled")
 
-// DuplicateError is an ErrDuplicate with the id of the task that holds the unique key.
+// DuplicateError is an ErrDuplicate with the id of the task that holds the unique key. Holder is empty if the client may not
+// read the queue.
 type DuplicateError struct{ Holder string }
 
-func (e *DuplicateError) Error() string { return ErrDuplicate.Error() + " by task " + e.Holder }
+func (e *DuplicateError) Error() string {
+	if e.Holder == "" {
+		return ErrDuplicate.Error()
+	}
+	return ErrDuplicate.Error() + " by task " + e.Holder
+}
+
 func (e *DuplicateError) Unwrap() error { return ErrDuplicate }
 
 // Queues is the API of the task queues of a cluster. It is safe for concurrent use.

@@ -12,9 +12,10 @@ import (
 // Access is the role that an operation requires.
 type Access = access.Role
 
-// The roles. Each includes the previous one.
+// The roles; see access.Role.Includes.
 const (
 	Read  = access.Read
+	Send  = access.Send
 	Write = access.Write
 	Admin = access.Admin
 )
@@ -124,7 +125,7 @@ func (r *Rule) allowsAll(p *access.Principal) bool {
 	case r.Scope == AnyPrincipal:
 		return p != nil
 	case r.Scope == AnyArea:
-		return p != nil && slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Role >= r.Role })
+		return p != nil && slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Role.Includes(r.Role) })
 	}
 	return false
 }

@@ -27,6 +27,8 @@ type Type struct {
 	Area access.Area
 	// Title is the data type's name in help texts, such as "short links".
 	Title string
+	// HasSend is true if some of the type's operations need only the role Send. For other types, a grant of that role is invalid.
+	HasSend bool
 	// State is the type's state machine in shards. Catalog is its state machine in the catalog group, for data that
 	// every node needs. Either may be the zero value.
 	State, Catalog fsm.Type

@@ -81,13 +81,23 @@ func JoinWords[S ~string](words []S, conjunction string) string {
 	return b.String()
 }
 
-// ParseGrant is like access.ParseGrant, but also rejects unknown areas. Use it for user input.
+// ParseGrant is like access.ParseGrant, but also rejects unknown areas, and the role Send in an area where it allows nothing. Use it
+// for user input.
 func (all Types) ParseGrant(text string) (access.Grant, error) {
 	g, err := access.ParseGrant(text)
-	if areas := append(all.Areas(), access.Everything); err == nil && !slices.Contains(areas, g.Area) {
+	if err != nil || g.Area == access.Everything {
+		return g, err
+	}
+
+	if areas := append(all.Areas(), access.Everything); !slices.Contains(areas, g.Area) {
 		return access.Grant{}, fmt.Errorf("unknown area %.64q: use %s", g.Area, JoinWords(areas, "or"))
 	}
-	return g, err
+
+	sendAreas := slices.DeleteFunc(slices.Clone(all), func(t Type) bool { return !t.HasSend }).DataAreas()
+	if g.Role == Send && !slices.Contains(sendAreas, g.Area) {
+		return access.Grant{}, fmt.Errorf("the area %s has no role send: it exists for %s", g.Area, JoinWords(sendAreas, "and"))
+	}
+	return g, nil
 }
 
 // BackupPart is a section of a backup that can be restored independently.

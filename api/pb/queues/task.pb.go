@@ -47,6 +47,7 @@ type NewTask struct {
 	// or 24 hours.
 	Timeout *float64 `protobuf:"fixed64,9,opt,name=timeout,proto3,oneof" json:"timeout,omitempty"`
 	// Tasks of any queue that must finish first, at most 1,000: their ids, or in a workflow also their names.
+	// It requires the role read for their queues.
 	DependsOn []string `protobuf:"bytes,10,rep,name=depends_on,json=dependsOn,proto3" json:"depends_on,omitempty"`
 	// What happens if a dependency finishes without being completed: fail (the default), skip or continue.
 	OnFailure string `protobuf:"bytes,11,opt,name=on_failure,json=onFailure,proto3" json:"on_failure,omitempty"`
@@ -74,7 +75,7 @@ type NewTask struct {
 	FairnessKey string `protobuf:"bytes,21,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	// If true, this task replaces an unfinished task that holds its unique_key. If that task is not running, it keeps
 	// its id and gets this task's contents, settings and start time. If it is running, this task is added and takes over the key, and
-	// the running task is not retried. Combine replace with a delay to debounce a task.
+	// the running task is not retried. Combine replace with a delay to debounce a task. It requires the role write.
 	Replace bool `protobuf:"varint,22,opt,name=replace,proto3" json:"replace,omitempty"`
 	// Passed to the worker; they are the message attributes of SQS. At most 16, and they count towards the size of the payload.
 	Attributes    map[string]*Attribute `protobuf:"bytes,23,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`

@@ -205,7 +205,7 @@ type EnqueueResult struct {
 	// The reason and the message of an error.
 	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	Error  string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
-	// The task that holds the unique key.
+	// The task that holds the unique key, if the client may read the queue.
 	DuplicateOf string `protobuf:"bytes,4,opt,name=duplicate_of,json=duplicateOf,proto3" json:"duplicate_of,omitempty"`
 	// See EnqueueResponse.
 	Replaced      bool `protobuf:"varint,5,opt,name=replaced,proto3" json:"replaced,omitempty"`

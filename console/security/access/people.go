@@ -20,8 +20,8 @@ func endLogin(r *page.Request) (page.Done, error) {
 	}, err
 }
 
-// areaRoles is one row of the roles table. Patterns holds three lists: the name patterns that a principal may read, write and
-// administer in Area.
+// areaRoles is one row of the roles table. Patterns holds a list for each role from read to admin: the name patterns for which a
+// principal has that role in Area.
 type areaRoles struct {
 	Area     access.Area
 	Patterns [][]string
@@ -38,23 +38,29 @@ func rolesOf(types serve.Types, grants []string) (table []areaRoles, _ error) {
 	}
 
 	for _, area := range types.Areas() {
-		table = append(table, areaRoles{area, [][]string{patterns(p, access.Read, area), patterns(p, access.Write, area), patterns(p, access.Admin, area)}})
+		row := areaRoles{Area: area}
+		for _, role := range []access.Role{access.Read, access.Send, access.Write, access.Admin} {
+			row.Patterns = append(row.Patterns, patterns(types, p, role, area))
+		}
+		table = append(table, row)
 	}
 	return table, nil
 }
 
 // patterns returns the name patterns for which p has role in area.
-func patterns(p *access.Principal, role access.Role, area access.Area) (list []string) {
-	if p.MayAll(role, area, "") {
-		return []string{"*"}
-	}
-
+func patterns(types serve.Types, p *access.Principal, role access.Role, area access.Area) (list []string) {
 	for _, g := range p.Grants {
 		g.Role = role
 		g.Area = area
-		if _, err := access.ParseGrant(g.String()); err == nil && p.Covers(g) && !slices.Contains(list, g.Pattern) { // some areas reject name patterns
+
+		// Some areas have no names, or no role send.
+		if _, err := types.ParseGrant(g.String()); err == nil && p.Covers(g) && !slices.Contains(list, g.Pattern) {
 			list = append(list, g.Pattern)
 		}
+	}
+
+	if slices.Contains(list, "*") {
+		return []string{"*"}
 	}
 	return list
 }

@@ -20,7 +20,7 @@ type Section struct {
 	// Area, if set, hides the navigation entry from viewers who have no read access in that area. This is not access control: the
 	// services enforce permissions.
 	Area access.Area
-	// Role, if set, also hides the entry from viewers who have a lower role in Area.
+	// Role, if set, also hides the entry from viewers who lack that role in Area.
 	Role access.Role
 	// Templates contains the *.html files that define the templates of the views.
 	Templates fs.FS

@@ -37,6 +37,7 @@ func TestConformance(t *testing.T) {
 			t.Run("snapshot", func(t *testing.T) { sub.withCluster(t, checkSnapshot) })
 			t.Run("restore", func(t *testing.T) { sub.withCluster(t, checkRestore) })
 			t.Run("tenants", func(t *testing.T) { sub.withCluster(t, checkTenants) })
+			t.Run("sender", func(t *testing.T) { sub.withCluster(t, checkSender) })
 			t.Run("full disk", func(t *testing.T) { sub.withCluster(t, checkFullDisk) })
 			t.Run("older member", func(t *testing.T) { sub.withCluster(t, checkOlderMember) })
 			t.Run("shares", func(t *testing.T) { sub.withCluster(t, checkShares) })

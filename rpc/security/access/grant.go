@@ -10,21 +10,29 @@ import (
 	"unicode/utf8"
 )
 
-// Role is a level of permission. Each role includes the previous one.
+// Role is a set of permissions. Roles are only partially ordered, so compare them with Includes. They are stored by name.
 type Role uint8
 
 // The roles.
 const (
 	Read Role = iota + 1
+	Send      // adds tasks, samples, events or notifications, but cannot read, consume or change existing ones
 	Write
 	Admin
 )
+
+// Includes reports whether r allows everything that other does. Admin includes Write, and Write includes both Read and Send.
+func (r Role) Includes(other Role) bool {
+	return r == other || r == Admin || (r == Write && other != Admin)
+}
 
 // String returns the name of the role in grants.
 func (r Role) String() string {
 	switch r {
 	case Read:
 		return "read"
+	case Send:
+		return "send"
 	case Write:
 		return "write"
 	case Admin:
@@ -33,14 +41,14 @@ func (r Role) String() string {
 	return "none"
 }
 
-// ParseRole parses "read", "write" or "admin".
+// ParseRole parses "read", "send", "write" or "admin".
 func ParseRole(name string) (Role, error) {
 	for r := Read; r <= Admin; r++ {
 		if r.String() == name {
 			return r, nil
 		}
 	}
-	return 0, fmt.Errorf("unknown role %q: use read, write or admin", name)
+	return 0, fmt.Errorf("unknown role %q: use read, send, write or admin", name)
 }
 
 // Area is a data type, or a part of the cluster's administration.
@@ -101,7 +109,7 @@ func ParseGrant(text string) (Grant, error) {
 func (g Grant) String() string { return g.Role.String() + ":" + string(g.Area) + ":" + g.Pattern }
 
 func (g Grant) applies(role Role, area Area) bool {
-	return g.Role >= role && (g.Area == area || g.Area == Everything)
+	return g.Role.Includes(role) && (g.Area == area || g.Area == Everything)
 }
 
 func (g Grant) matches(name string) bool { return g.Pattern == name || g.includes(name) }

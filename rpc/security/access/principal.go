@@ -78,9 +78,9 @@ func (p *Principal) MaySome(role Role, area Area) bool {
 	return p.has(func(g Grant) bool { return g.applies(role, area) })
 }
 
-// ReadOnly reports whether p is a principal without any role above Read.
+// ReadOnly reports whether p is a principal whose only role is Read.
 func (p *Principal) ReadOnly() bool {
-	return p != nil && !p.has(func(g Grant) bool { return g.Role > Read })
+	return p != nil && !p.has(func(g Grant) bool { return g.Role != Read })
 }
 
 // Covers reports whether p may do everything that g allows.

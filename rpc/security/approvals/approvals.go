@@ -82,7 +82,11 @@ func checkGrants(ctx context.Context, a *pb.Approval, maxRole access.Role) error
 		if err != nil {
 			return err
 		}
-		if g.Role = min(g.Role, maxRole); !access.From(ctx).Covers(g) {
+
+		if g.Role.Includes(maxRole) {
+			g.Role = maxRole
+		}
+		if !access.From(ctx).Covers(g) {
 			return serve.Deny(access.From(ctx), g.Role, g.Area, g.Pattern)
 		}
 	}

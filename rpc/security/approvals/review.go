@@ -131,7 +131,9 @@ func storePending(ctx context.Context, n serve.Node, c *serve.Call, p *change.Pl
 	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: requiredGrants(c, p, displaced), Digest: digest(p)}
 	held := &pb.HeldChange{Request: packed}
 	for _, g := range caller.Grants {
-		held.Grants = append(held.Grants, g.String())
+		if g.Role != access.Send { // it allows no protected change, and nodes below feature level 15 cannot parse it
+			held.Grants = append(held.Grants, g.String())
+		}
 	}
 
 	held.Differences, a.Incomplete = differences(p, displaced)

@@ -62,7 +62,7 @@ func (s *service) CreateAccessKey(ctx context.Context, req *pb.CreateAccessKeyRe
 		return nil, err
 	}
 
-	if !holder.MaySome(access.Read, access.Queues) {
+	if !holder.MaySome(access.Read, access.Queues) && !holder.MaySome(access.Send, access.Queues) {
 		serve.Warnf(ctx, "the key %q has no grant for queues, and access keys work only for SQS", req.Name)
 	}
 

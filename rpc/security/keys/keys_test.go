@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
 func TestRevokedOrExpiredKeyIsRejected(t *testing.T) {
@@ -340,5 +341,25 @@ func TestCertificateUsesEmbeddedOrRegisteredGrants(t *testing.T) {
 		want(t, "use the name again", errOf(m.CreateKey(m.root(), &pb.CreateKeyRequest{Name: "own", Certificate: true, Grants: []string{"read"}})), serve.Conflict)
 		time.Sleep(time.Minute)
 		login("web", "Company", serve.Unauthenticated)
+	})
+}
+
+func TestRoleSendIsNotStoredUntilAllNodesCanParseIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := start(t, Options{})
+		m.InitialTopology.Nodes[0].Level = sendLevel - 1
+
+		direct := &pb.CreateKeyRequest{Name: "a", Grants: []string{"send"}}
+		want(t, "a key with the role", errOf(m.CreateKey(m.root(), direct)), serve.Unavailable)
+
+		// A tenant's own grants are stored with each key that it creates.
+		tenant := access.With(t.Context(), servetest.Principal(t, "shop", "read:*:shop/*", "send:*:shop/*"))
+		ofTenant := &pb.CreateKeyRequest{Name: "b", Grants: []string{"read:*:shop/*"}}
+		want(t, "a key of a tenant with the role", errOf(m.CreateKey(tenant, ofTenant)), serve.Unavailable)
+		equal(t, "commands", m.commands.Load(), 0)
+
+		m.InitialTopology.Nodes[0].Level = sendLevel
+		want(t, "a key with the role, after the upgrade", errOf(m.CreateKey(m.root(), direct)), ok)
+		want(t, "a key of the tenant, after the upgrade", errOf(m.CreateKey(tenant, ofTenant)), ok)
 	})
 }

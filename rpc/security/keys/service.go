@@ -31,6 +31,8 @@ const (
 	maxOverlap     = 90 * 24 * time.Hour
 	// quotaLevel is the feature level from which nodes apply quotas.
 	quotaLevel = 5
+	// sendLevel is the feature level from which nodes can parse the role send.
+	sendLevel = 15
 )
 
 var keyName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._@-]{0,127}$`)
@@ -64,8 +66,17 @@ func (s *service) CreateKey(ctx context.Context, req *pb.CreateKeyRequest) (*pb.
 	}
 
 	stored := &pb.StoredKey{Key: key}
+	var founderGrants []access.Grant
 	if isTenant(caller) {
-		key.Founder, stored.FounderGrants = caller.AccountName(), grantStrings(cmp.Or(caller.FounderGrants, caller).Grants)
+		founderGrants = cmp.Or(caller.FounderGrants, caller).Grants
+		key.Founder = caller.AccountName()
+		stored.FounderGrants = grantStrings(founderGrants)
+	}
+
+	// An older node stops loading all keys if it cannot parse one. A founder can have the role from a certificate or a token.
+	isSend := func(g access.Grant) bool { return g.Role == access.Send }
+	if slices.ContainsFunc(slices.Concat(grants, founderGrants), isSend) && !serve.AllHaveLevel(s.store.node, sendLevel) {
+		return nil, fmt.Errorf("%w: the role send", fsm.ErrTooNew)
 	}
 
 	var text string
@@ -295,11 +306,11 @@ func (s *service) ListKeys(ctx context.Context, req *pb.ListKeysRequest) (*pb.Li
 	return resp, nil
 }
 
-// unreadableBy returns a predicate that reports whether a grant covers data that caller cannot read.
+// unreadableBy returns a predicate that reports whether a grant covers data that caller cannot read. A grant that caller holds
+// itself is exempt, so that a client that can only send sees the keys that it can manage.
 func unreadableBy(caller *access.Principal) func(access.Grant) bool {
 	return func(g access.Grant) bool {
-		g.Role = access.Read
-		return !caller.Covers(g)
+		return !caller.Covers(g) && !caller.Covers(access.Grant{Role: access.Read, Area: g.Area, Pattern: g.Pattern})
 	}
 }
 

@@ -58,6 +58,31 @@ func TestSDKEnforcesTenantIsolation(t *testing.T) {
 	t.Run("queues", func(t *testing.T) { useQueues(t, shop.Queues(), bank.Queues()) })
 }
 
+func TestSDKWorksWithOnlyTheRoleSend(t *testing.T) {
+	cluster := holdfasttest.Start(t, 1)
+	key, err := cluster.Client().Keys().Create(t.Context(), &keys.CreateRequest{Name: "producer", Grants: []string{"send:queues:orders"}})
+	wantError(t, err, nil)
+	c, err := client.Dial(t.Context(), client.Config{Addrs: cluster.Addrs(), APIKey: key.Secret, AllowPlaintextKey: true})
+	wantError(t, err, nil)
+	defer c.Close()
+
+	task := queues.NewTask{Queue: "orders", UniqueKey: "k"}
+	id, err := c.Queues().Enqueue(t.Context(), task)
+	wantError(t, err, nil)
+	wantError(t, errOf(c.Queues().Task(t.Context(), id)), client.ErrPermission)
+	wantError(t, errOf(c.Queues().Cancel(t.Context(), id)), client.ErrPermission)
+
+	_, err = c.Queues().Enqueue(t.Context(), task)
+	if duplicate, ok := errors.AsType[*queues.DuplicateError](err); !ok || duplicate.Holder != "" {
+		t.Errorf("got %v, want a duplicate without the id of the existing task", err)
+	}
+
+	task.Replace = true
+	wantError(t, errOf(c.Queues().Enqueue(t.Context(), task)), client.ErrPermission)
+	wantError(t, errOf(c.Queues().EnqueueBatch(t.Context(), "orders", []queues.NewTask{task})), client.ErrPermission)
+	wantError(t, errOf(c.Queues().EnqueueBatch(t.Context(), "orders", []queues.NewTask{{}})), nil)
+}
+
 func useLimits(t *testing.T, shop, bank *client.Client) {
 	ctx := t.Context()
 	policies := limitspb.NewPoliciesClient(shop.Conn())

@@ -58,7 +58,7 @@ func (n Names) Patterns() (patterns []string) {
 	}
 
 	for _, g := range n.caller.Grants {
-		if g.Role >= n.role && (g.Area == n.area || g.Area == access.Everything) && !slices.Contains(patterns, g.Pattern) {
+		if g.Role.Includes(n.role) && (g.Area == n.area || g.Area == access.Everything) && !slices.Contains(patterns, g.Pattern) {
 			patterns = append(patterns, g.Pattern)
 		}
 	}

@@ -29,6 +29,7 @@ const Area = project.Area
 var Type = serve.Type{
 	Area:     Area,
 	Title:    "activity events",
+	HasSend:  true,
 	State:    machine.Type(),
 	Services: []protoreflect.FullName{"holdfast.activity.v1.Activity"},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterActivityHandlerClient, pb.NewActivityClient)},
@@ -99,7 +100,7 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, withProject(s, s.usage)), named).Since(fsm.IsolationLevel),
 		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).WithAuditDiff(getProject),
 		serve.Handled("ListProjects", 0, serve.Read, serve.Traffic, s.projects.List).Filtered(),
-		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
+		serve.On(serve.Handled("Import", 0, serve.Send, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
 		serve.On(serve.Handled("Query", 0, serve.Read, serve.DataRead, withProject(s, s.queries.Query)), (*pb.ActivityQuestion).GetProject),
 		serve.On(serve.Handled("GetPerson", 0, serve.Read, serve.DataRead, withProject(s, s.queries.Person)), (*pb.ActivityPersonRequest).GetProject),
 		serve.On(serve.Handled("ErasePerson", 0, serve.Write, serve.DataChange, withProject(s, s.erase)), (*pb.EraseActivityPersonRequest).GetProject),

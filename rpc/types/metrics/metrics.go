@@ -35,6 +35,7 @@ var ingestRoutes = []string{receive.WriteRoute, receive.OTLPRoute, receive.TextR
 var Type = serve.Type{
 	Area:            Area,
 	Title:           "metrics",
+	HasSend:         true,
 	State:           machine.Type(),
 	Services:        []protoreflect.FullName{"holdfast.metrics.v1.Metrics"},
 	REST:            []serve.Gateway{serve.REST(pb.RegisterMetricsHandlerClient, pb.NewMetricsClient)},
@@ -122,7 +123,7 @@ func (s *service) effects(_ context.Context, by func(author string) bool) ([]ser
 func (s *service) ops() []serve.Op {
 	const getClass, getRules, getReceiver = pb.Metrics_GetClass_FullMethodName, pb.Metrics_GetRules_FullMethodName, pb.Metrics_GetReceiver_FullMethodName
 	return []serve.Op{
-		inDatabase("Push", serve.Write, serve.Traffic, s.receiver.Push),
+		inDatabase("Push", serve.Send, serve.Traffic, s.receiver.Push),
 		inDatabase("Query", serve.Read, serve.Traffic, s.query),
 		inDatabase("ListAlerts", serve.Read, serve.Traffic, s.listAlerts),
 
@@ -155,9 +156,9 @@ func (s *service) ops() []serve.Op {
 
 func (s *service) httpOps() []serve.Op {
 	ops := []serve.Op{
-		serve.HTTP(receive.WriteRoute, serve.Write, serve.Traffic, s.receiver.Write),
-		serve.HTTP(receive.OTLPRoute, serve.Write, serve.Traffic, s.receiver.OTLP),
-		serve.HTTP(receive.TextRoute, serve.Write, serve.Traffic, s.receiver.Text),
+		serve.HTTP(receive.WriteRoute, serve.Send, serve.Traffic, s.receiver.Write),
+		serve.HTTP(receive.OTLPRoute, serve.Send, serve.Traffic, s.receiver.OTLP),
+		serve.HTTP(receive.TextRoute, serve.Send, serve.Traffic, s.receiver.Text),
 	}
 
 	api := &promapi.API{Databases: s.Databases, Engine: s.engine, Rules: s.runner}

@@ -323,6 +323,18 @@ func TestOTLPRejectsDeltasAndTranslatesRest(t *testing.T) {
 	})
 }
 
+func TestSenderDefaultsToItsDatabaseAndCannotQueryIt(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.principal = servetest.Principal(t, "agent", "send:metrics:prod")
+		n.write("a 1")
+		n.call("GET", "/query?query=a", "").wantStatus(http.StatusForbidden)
+		n.call("POST", "/import/prometheus", "a 3", pb.HeaderDatabase, "default").wantStatus(http.StatusForbidden)
+
+		n.principal = servetest.Principal(t, "reader", "read:metrics:prod")
+		n.expect("a", 0, "1")
+	})
+}
+
 func TestScopedKeyDefaultsToItsDatabaseAndCannotAccessOthers(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("a 1")

@@ -40,6 +40,7 @@ const (
 var Type = serve.Type{
 	Area:     Area,
 	Title:    "notifications",
+	HasSend:  true,
 	State:    machine.Type(),
 	Services: []protoreflect.FullName{"holdfast.notifications.v1.Notifications"},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterNotificationsHandlerClient, pb.NewNotificationsClient)},
@@ -101,7 +102,7 @@ func (s *service) ops() []serve.Op {
 	templateID := (*pb.TemplateRequest).GetTemplateId
 
 	return []serve.Op{
-		serve.OnAll(serve.Handled("Send", pb.FrameSend, serve.Write, serve.Traffic, s.send), sendNames),
+		serve.OnAll(serve.Handled("Send", pb.FrameSend, serve.Send, serve.Traffic, s.send), sendNames),
 		serve.OnAll(serve.Handled("Bulk", 0, serve.Write, serve.DataChange, s.bulk), bulkNames),
 		serve.OnAll(serve.Handled("Preview", 0, serve.Read, serve.DataRead, s.preview), previewNames),
 		serve.Handled("Status", 0, serve.Read, serve.Traffic, s.status).Filtered(),

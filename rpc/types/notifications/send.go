@@ -74,6 +74,16 @@ func namesOf(template string, users []string) []string {
 }
 
 func (s *service) send(ctx context.Context, req *pb.SendRequest) (*pb.SendResponse, error) {
+	// A recurring job runs until it is cancelled, so creating one takes the same role as cancelling it.
+	if req.Cron != "" {
+		writable := tenant.From(ctx, serve.Write, Area)
+		for _, name := range sendNames(req) {
+			if err := writable.Allow(name); err != nil {
+				return nil, err
+			}
+		}
+	}
+
 	a, err := listedAudience("user_ids", req.UserIds)
 	if err != nil {
 		return nil, err

@@ -40,7 +40,7 @@ func taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) {
 
 func (e *Engine) planEnqueue(req *pb.NewTask, w serve.RequestIdentity, by string) (serve.Step, error) {
 	t, err := taskFor(req.Queue, req)
-	if err = cmp.Or(CheckName("queue", req.Queue), err); err != nil {
+	if err = cmp.Or(CheckName("queue", req.Queue), allowEnqueue(w.Principal, req.Queue, req), err); err != nil {
 		return serve.Step{}, err
 	}
 
@@ -49,7 +49,15 @@ func (e *Engine) planEnqueue(req *pb.NewTask, w serve.RequestIdentity, by string
 	}
 
 	command := &state.Enqueue{Queue: req.Queue, Tasks: []*state.NewTask{t}, By: by}
-	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.StepResult) proto.Message { return enqueuedOf(r) })
+	s, err := step(routing.Slot(req.Queue), queues.OpEnqueue, command)
+	s.FastPath = func(d serve.StepResult) (proto.Message, error) {
+		r := new(state.Enqueued)
+		if err := decode(d, r); err != nil {
+			return nil, hideHolder(w.Principal, req.Queue, err)
+		}
+		return enqueuedOf(r), nil
+	}
+
 	return e.checkParentsFirst(s, w, req, command, command.Tasks), err
 }
 
@@ -59,20 +67,26 @@ func enqueuedOf(r *state.Enqueued) *pb.EnqueueResponse {
 
 // batch is the state of an EnqueueBatch call in progress.
 type batch struct {
+	client   *access.Principal
+	queue    string
 	response *pb.EnqueueBatchResponse
 	// The valid tasks that have no result yet, and their entries in the response.
 	tasks   []*state.NewTask
 	results []*pb.EnqueueResult
 }
 
-func (e *Engine) newBatch(req *pb.EnqueueBatchRequest, maxTasks int) (*batch, error) {
+func (e *Engine) newBatch(p *access.Principal, req *pb.EnqueueBatchRequest, maxTasks int) (*batch, error) {
 	var c checker
 	c.queue(req.Queue)
 	if c.AtMost("the batch", len(req.Tasks), maxTasks, "tasks"); c.Err != nil {
 		return nil, c.Err
 	}
 
-	b := &batch{response: &pb.EnqueueBatchResponse{}}
+	if err := allowEnqueue(p, req.Queue, req.Tasks...); err != nil {
+		return nil, err
+	}
+
+	b := &batch{client: p, queue: req.Queue, response: &pb.EnqueueBatchResponse{}}
 	for _, given := range req.Tasks {
 		r := &pb.EnqueueResult{}
 		b.response.Results = append(b.response.Results, r)
@@ -98,7 +112,8 @@ func (b *batch) record(results []*state.Enqueued) {
 	n := min(len(results), len(b.tasks))
 	for i, r := range results[:n] {
 		if r.Id == 0 {
-			b.reject(classify(&fsm.Error{Code: fsm.Code(r.Code), Message: r.Error}), b.results[i])
+			err := classify(&fsm.Error{Code: fsm.Code(r.Code), Message: r.Error})
+			b.reject(hideHolder(b.client, b.queue, err), b.results[i])
 			continue
 		}
 		b.results[i].TaskId = pb.ID(r.Id).String()
@@ -122,7 +137,7 @@ func (b *batch) chunk() []*state.NewTask {
 }
 
 func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.RequestIdentity) (serve.Step, error) {
-	b, err := e.newBatch(req, chunkTasks)
+	b, err := e.newBatch(w.Principal, req, chunkTasks)
 	if err != nil {
 		return serve.Step{}, err
 	}
@@ -136,7 +151,7 @@ func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.RequestIdentity)
 }
 
 func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) (*pb.EnqueueBatchResponse, error) {
-	b, err := e.newBatch(req, maxBatch)
+	b, err := e.newBatch(access.From(ctx), req, maxBatch)
 	if err != nil {
 		return nil, err
 	}
@@ -146,15 +161,15 @@ func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) 
 	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(req.Queue), b.tasks), c.IsRetry); err != nil {
 		return nil, err
 	}
-	return e.sendBatch(ctx, c, req.Queue, b)
+	return e.sendBatch(ctx, c, b)
 }
 
 // sendBatch enqueues the valid tasks of a batch, one chunk after the other.
-func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b *batch) (*pb.EnqueueBatchResponse, error) {
+func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, b *batch) (*pb.EnqueueBatchResponse, error) {
 	for i := 0; len(b.tasks) > 0; i++ {
-		command := &state.Enqueue{Queue: queue, Tasks: b.chunk(), By: actor(ctx)}
+		command := &state.Enqueue{Queue: b.queue, Tasks: b.chunk(), By: actor(ctx)}
 		resp := &state.EnqueueResults{}
-		if err := e.call(ctx, c.ForItem(e.node, i), 1, routing.Slot(queue), queues.OpEnqueueBatch, command, resp); err != nil {
+		if err := e.call(ctx, c.ForItem(e.node, i), 1, routing.Slot(b.queue), queues.OpEnqueueBatch, command, resp); err != nil {
 			if i == 0 {
 				return nil, err
 			}

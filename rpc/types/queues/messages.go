@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// This file provides what package sqs needs beyond the public API. Its exported methods do not check authorization.
+// This file provides what package sqs needs beyond the public API. Its exported methods rely on the caller to authorize the request.
 
 // IsFIFO reports whether a queue is a FIFO queue by the SQS naming convention.
 func IsFIFO(queue string) bool { return strings.HasSuffix(queue, ".fifo") }
@@ -50,7 +50,7 @@ func (v Envelope) addTo(t *state.NewTask) {
 
 // Send enqueues a batch of SQS messages in an existing queue. envelopes has one element for each task in req.
 func (e *Engine) Send(ctx context.Context, req *pb.EnqueueBatchRequest, envelopes []Envelope) (*pb.EnqueueBatchResponse, error) {
-	b, err := e.newBatch(req, maxBatch)
+	b, err := e.newBatch(access.From(ctx), req, maxBatch)
 	if err != nil {
 		return nil, err
 	}
@@ -62,7 +62,7 @@ func (e *Engine) Send(ctx context.Context, req *pb.EnqueueBatchRequest, envelope
 			valid = valid[1:]
 		}
 	}
-	return e.sendBatch(ctx, serve.NonIdempotentCaller(e.node), req.Queue, b)
+	return e.sendBatch(ctx, serve.NonIdempotentCaller(e.node), b)
 }
 
 // Receive leases tasks for an SQS consumer. Unlike with Lease, a task whose lease expires is visible again immediately, and is

@@ -36,21 +36,42 @@ func leaseNames(req *pb.LeaseRequest) []string {
 	return append(tenant.NonEmpty(req.Queue), req.Queues...)
 }
 
-func completeNames(req *pb.CompleteRequest) []string { return withQueues(req.Queue, req.FollowUps) }
-
-func submitNames(req *pb.SubmitRequest) []string { return withQueues(req.WorkflowId, req.Tasks) }
-
 func scheduleNames(req *pb.PutScheduleRequest) []string {
 	return []string{req.Name, cmp.Or(req.Task.GetQueue(), req.Queue, defaultQueue)}
 }
 
-// withQueues returns name and the queues of the tasks, without duplicates or empty names.
-func withQueues(name string, tasks []*pb.NewTask) []string {
-	names := []string{name}
-	for _, t := range tasks {
+// submitNames returns the id of a workflow and the queues of its tasks, without duplicates or empty names.
+func submitNames(req *pb.SubmitRequest) []string {
+	names := []string{req.WorkflowId}
+	for _, t := range req.Tasks {
 		names = append(names, t.GetQueue())
 	}
 	return distinct(tenant.NonEmpty(names...))
+}
+
+// allowEnqueue returns an error unless p may add the tasks to a queue. The role send is enough, except for fields that involve
+// existing tasks.
+func allowEnqueue(p *access.Principal, queue string, tasks ...*pb.NewTask) error {
+	role := access.Send
+	for _, t := range tasks {
+		if t.GetReplace() {
+			role = access.Write
+		}
+
+		// markUnknown hides the parents that p may not read. Without any read access, no dependency could ever be met.
+		if len(t.GetDependsOn()) > 0 && !p.MaySome(access.Read, access.Queues) {
+			return serve.Deny(p, access.Read, access.Queues, queue)
+		}
+	}
+	return tenant.Of(p, role, access.Queues).Allow(queue)
+}
+
+// hideHolder removes the id of the existing task from a duplicate-key error, unless p may read the queue.
+func hideHolder(p *access.Principal, queue string, err error) error {
+	if serve.HolderOf(err) == "" || p.May(access.Read, access.Queues, queue) {
+		return err
+	}
+	return serve.Errorf(serve.Duplicate, "the unique key is taken")
 }
 
 // allowPolicy returns an error unless the client may take tokens from a rate limit policy. The check happens at configuration time,

@@ -22,18 +22,18 @@ import (
 
 func (e *Engine) taskOps() []serve.Op {
 	return []serve.Op{
-		onQueue[pb.NewTask](opWithActor[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, serve.Traffic, e.planEnqueue)),
-		onQueue[pb.EnqueueBatchRequest](serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Write, serve.Traffic, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch)),
+		onQueue[pb.NewTask](opWithActor[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, serve.Send, serve.Traffic, e.planEnqueue)),
+		onQueue[pb.EnqueueBatchRequest](serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Send, serve.Traffic, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch)),
 		serve.OnAll(serve.InFrames(serve.Handled("Lease", 0, serve.Write, serve.Traffic, e.Lease), pb.FrameLease, e.planLease), leaseNames),
 		serve.OnAll(serve.Handled("Wait", 0, serve.Read, serve.Traffic, e.Wait), leaseNames),
-		serve.OnAll(serve.Planned("Complete", pb.FrameComplete, serve.Write, serve.Traffic, e.planComplete), completeNames).Filtered(),
+		onTask[pb.CompleteRequest](serve.Planned("Complete", pb.FrameComplete, serve.Write, serve.Traffic, e.planComplete)),
 		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Write, serve.Traffic, e.planFail)),
 		onTask[pb.ExtendRequest](serve.Planned("Extend", pb.FrameExtend, serve.Write, serve.Traffic, planExtend)),
 		onTask[pb.ReleaseRequest](serve.Planned("Release", pb.FrameRelease, serve.Write, serve.Traffic, e.planRelease)),
-		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Cancel", pb.FrameCancel, serve.DataChange, e.planAction(queues.OpCancel))),
-		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Retry", pb.FrameRetry, serve.DataChange, e.planAction(queues.OpRetry))),
-		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, serve.DataChange, e.planAction(queues.OpDeleteTask))),
-		onTask[pb.UpdateTaskRequest](opWithActor[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.DataChange, e.planUpdate)).Since(queues.FairnessLevel),
+		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Cancel", pb.FrameCancel, serve.Write, serve.DataChange, e.planAction(queues.OpCancel))),
+		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Retry", pb.FrameRetry, serve.Write, serve.DataChange, e.planAction(queues.OpRetry))),
+		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, serve.Write, serve.DataChange, e.planAction(queues.OpDeleteTask))),
+		onTask[pb.UpdateTaskRequest](opWithActor[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.Write, serve.DataChange, e.planUpdate)).Since(queues.FairnessLevel),
 		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Write, serve.Traffic, e.planProgress)).Since(queues.FairnessLevel),
 		onTask[pb.AwaitTaskRequest](serve.Handled("AwaitTask", 0, serve.Read, serve.DataRead, e.awaitTask)).Since(queues.FairnessLevel),
 		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // not allowed in frames: the response could be huge
@@ -57,9 +57,10 @@ type messageOf[T any] interface {
 // opWithActor returns the operation for a command that records its client in the task's timeline. plan receives the client's name,
 // or anonymousActor if the request arrives in a frame.
 func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
-	e *Engine, method string, number uint8, class serve.AuditClass, plan func(req PQ, w serve.RequestIdentity, by string) (serve.Step, error),
+	e *Engine, method string, number uint8, role serve.Access, class serve.AuditClass,
+	plan func(req PQ, w serve.RequestIdentity, by string) (serve.Step, error),
 ) serve.Op {
-	plain := serve.Handled(method, 0, serve.Write, class, func(ctx context.Context, req PQ) (PR, error) {
+	plain := serve.Handled(method, 0, role, class, func(ctx context.Context, req PQ) (PR, error) {
 		s, err := plan(req, serve.IdentityOf(ctx), actor(ctx))
 		if err != nil {
 			return nil, err
@@ -73,6 +74,15 @@ func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
 }
 
 func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.RequestIdentity) (serve.Step, error) {
+	for _, t := range req.FollowUps {
+		if t.GetQueue() == "" { // it goes to the queue of the completed task, for which the shard checks the role write
+			continue
+		}
+		if err := allowEnqueue(w.Principal, t.Queue, t); err != nil {
+			return serve.Step{}, err
+		}
+	}
+
 	var c checker
 	c.AtMost("result", len(req.Result), maxPayload, "bytes")
 	command := &state.Complete{Result: req.Result, FollowUps: c.followUps(req), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}

@@ -38,6 +38,7 @@ const (
 var Type = serve.Type{
 	Area:     Area,
 	Title:    "autocomplete",
+	HasSend:  true,
 	State:    machine.Type(),
 	Services: []protoreflect.FullName{"holdfast.suggest.v1.Suggest"},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterSuggestHandlerClient, pb.NewSuggestClient)},
@@ -153,7 +154,7 @@ func (s *service) ops() []serve.Op {
 
 		indexOp("PutPhrases", serve.Write, serve.Traffic, withIndex(s, s.putPhrases)),
 		indexOp("DeletePhrases", serve.Write, serve.DataChange, withIndex(s, s.deletePhrases)),
-		indexOp("Report", serve.Write, serve.Traffic, withIndex(s, s.report)),
+		indexOp("Report", serve.Send, serve.Traffic, withIndex(s, s.report)),
 		indexOp("GetStats", serve.Read, serve.Traffic, withIndex(s, s.stats)),
 
 		indexOp("PutRule", serve.Admin, serve.ConfigChange, withIndex(s, s.putRule)).WithAuditDiff(getRule),

@@ -187,7 +187,7 @@ func (s *Set) checkClassConflictsAndLimits(ctx context.Context, req *pb.MetricCl
 	if len(others) >= maxClasses {
 		return serve.Invalidf("a database has at most %d classes: delete one first", maxClasses)
 	}
-	return s.classes.CheckFairShare(OwnedBy[*pb.MetricClass](ctx))
+	return s.classes.CheckFairShare(OwnedBy[*pb.MetricClass](ctx, serve.Write))
 }
 
 // warnIfRetentionShrinks warns the client if the class shortens the current retention of its metrics at any resolution.

@@ -24,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
@@ -78,10 +79,10 @@ func SettingsOf[P any](all []serve.Setting[P], database string) []serve.Setting[
 	return all[search(database+" "):search(database+"!")]
 }
 
-// OwnedBy returns a predicate for serve.Settings.CheckFairShare that reports whether a setting belongs to one of the client's databases.
-// Setting names must be database names or come from Key. OwnedBy returns nil if the client can write to all databases.
-func OwnedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
-	own := tenant.From(ctx, serve.Write, Area)
+// OwnedBy returns a predicate for serve.Settings.CheckFairShare that reports whether a setting belongs to a database for which the
+// client has role. Setting names must be database names or come from Key. OwnedBy returns nil if the client has role for all databases.
+func OwnedBy[P any](ctx context.Context, role serve.Access) func(serve.Setting[P]) bool {
+	own := tenant.From(ctx, role, Area)
 	if own.All() {
 		return nil
 	}
@@ -112,11 +113,15 @@ func Resolve(ctx context.Context, given ...string) (string, error) {
 		return "", serve.Invalidf("the request names several databases: name one, for example in the header %s", pb.HeaderDatabase)
 	}
 
-	name := pb.DefaultDatabase
-
 	// A client with access to exactly one database uses it by default. Access is judged by the Read role, whatever the operation, so
-	// that all of the client's operations get the same default.
-	switch usable := slices.Compact(tenant.From(ctx, serve.Read, Area).Patterns()); {
+	// that all of the client's operations get the same default, and by Send only if the client can read no database.
+	role := serve.Read
+	if !access.From(ctx).MaySome(role, Area) {
+		role = serve.Send
+	}
+
+	name := pb.DefaultDatabase
+	switch usable := slices.Compact(tenant.From(ctx, role, Area).Patterns()); {
 	case len(names) == 1:
 		name = names[0]
 	case len(usable) == 1 && !strings.HasSuffix(usable[0], "*"):
@@ -204,7 +209,7 @@ func (s *Set) GetOrCreate(ctx context.Context, name string) (Database, error) {
 
 // newDatabase returns the setting for a new database, or an error if the client has used up its fair share of databases.
 func (s *Set) newDatabase(ctx context.Context) (*pb.StoredMetricDatabase, error) {
-	if err := s.databases.CheckFairShare(OwnedBy[*pb.StoredMetricDatabase](ctx)); err != nil {
+	if err := s.databases.CheckFairShare(OwnedBy[*pb.StoredMetricDatabase](ctx, serve.Send)); err != nil {
 		return nil, err
 	}
 

@@ -287,7 +287,7 @@ func (f *Files) Put(ctx context.Context, req *pb.MetricRuleFile) (*pb.MetricRule
 		if len(database.SettingsOf(f.settings.All(), req.Database)) >= maxFiles {
 			return nil, serve.Invalidf("a database has at most %d rule files: delete one first", maxFiles)
 		}
-		if err := f.settings.CheckFairShare(database.OwnedBy[*pb.StoredMetricRuleFile](ctx)); err != nil {
+		if err := f.settings.CheckFairShare(database.OwnedBy[*pb.StoredMetricRuleFile](ctx, serve.Write)); err != nil {
 			return nil, err
 		}
 		stored.Id = []byte(rand.Text())

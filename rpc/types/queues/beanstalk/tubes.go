@@ -105,7 +105,11 @@ func (t tubes) write(ctx context.Context, op uint8, req command, resp proto.Mess
 		}
 	}
 
-	if _, _, err := t.allowed(ctx, access.Write, tube); err != nil {
+	role := access.Write
+	if op == machine.OpBeanstalkPut {
+		role = access.Send
+	}
+	if _, _, err := t.allowed(ctx, role, tube); err != nil {
 		return err
 	}
 	return run()

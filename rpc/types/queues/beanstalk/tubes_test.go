@@ -34,6 +34,24 @@ func TestReadOnlyKeyCannotModifyJobs(t *testing.T) {
 	})
 }
 
+func TestSenderCanOnlyPut(t *testing.T) {
+	withServer(t, func(t *testing.T, fx *fixture) {
+		fx.caller.Store(servetest.Principal(t, "producer", "send:queues:mail"))
+		c := fx.dial()
+		c.do("put 0 0 1 1\r\nx", denied)
+		c.do("use mail", "USING mail")
+		c.do("watch mail", "WATCHING 2")
+		id := c.put(0, 0, 60)
+
+		for _, command := range []string{"peek ", "stats-job ", "delete ", "reserve-job ", "kick-job "} {
+			c.do(command+id, denied)
+		}
+		for _, command := range []string{"reserve", "peek-ready", "stats", "stats-tube mail", "list-tubes", "kick 1", "pause-tube mail 1"} {
+			c.do(command, denied)
+		}
+	})
+}
+
 func TestTenantSeesOnlyItsTubes(t *testing.T) {
 	withServer(t, func(t *testing.T, fx *fixture) {
 		c := fx.dial()

@@ -9,9 +9,12 @@ import (
 	"strconv"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
@@ -143,7 +146,19 @@ func (c *call) getQueueURL(ctx context.Context, req *getQueueURLRequest) (*queue
 	if err := queues.CheckName("QueueName", req.QueueName); err != nil {
 		return nil, err
 	}
-	_, err := c.settingsOf(ctx, req.QueueName)
+
+	// Producers look up the URL before they send. That reveals only whether the queue exists, as sending does.
+	var method string
+	var request proto.Message
+	if access.From(ctx).May(access.Send, access.Queues, req.QueueName) {
+		method = pb.Tasks_EnqueueBatch_FullMethodName
+		request = &pb.EnqueueBatchRequest{Queue: req.QueueName}
+	} else {
+		method = pb.Queues_GetQueue_FullMethodName
+		request = &pb.QueueRequest{Queue: req.QueueName}
+	}
+
+	err := c.withQueue(ctx, method, req.QueueName, request, func(*state.SQSSettings) error { return nil })
 	return &queueRef{c.urlOf(req.QueueName)}, err
 }
 

@@ -115,6 +115,27 @@ func TestTenantReachesOnlyItsQueues(t *testing.T) {
 	})
 }
 
+func TestSenderCanOnlyLookUpItsQueueAndSend(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.signAs("producer", "send:queues:q")
+		n.mustDo("GetQueueUrl", `"QueueName": "q"`)
+		n.send("q", "a", "")
+		n.mustDo("SendMessageBatch", `"QueueUrl": "q", "Entries": [{"Id": "1", "MessageBody": "b"}]`)
+
+		n.wantError("AccessDenied", "", "GetQueueUrl", `"QueueName": "other"`)
+		n.wantError("AccessDenied", "", "CreateQueue", `"QueueName": "q"`)
+		n.wantError("AccessDenied", "", "ListQueues", "")
+		for _, action := range []string{"ReceiveMessage", "GetQueueAttributes", "PurgeQueue", "DeleteQueue"} {
+			n.wantError("AccessDenied", "", action, `"QueueUrl": "q"`)
+		}
+
+		n.signAs("worker", "write:queues:q")
+		received := n.receive("q", "", "a", "b")
+		n.newAccessKey("producer")
+		n.wantError("AccessDenied", "", "DeleteMessage", "%s", receiptFields("q", received[0]))
+	})
+}
+
 func TestWriterCannotChangeQueuesAndItsQuotaApplies(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("worker", "write:queues")

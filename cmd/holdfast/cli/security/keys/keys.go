@@ -91,10 +91,11 @@ func newCreate(c *cli.CLI) *cobra.Command {
 		Long: `create prints the secret of a new API key. The cluster stores only its hash.
 
 A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
-  ROLE      read, write or admin
+  ROLE      read, send, write or admin; write includes read and send, and admin includes write
   AREA      ` + serve.JoinWords(append(all.Types.Areas(), "*"), "or") + `
   PATTERN   a name, or a prefix followed by *`,
 		Example: `  holdfast key create shop --grant 'write:queues:shop/*' --grant 'read:flags:shop/prod' > shop.key
+  holdfast key create agent --grant send:metrics:prod
   holdfast key create ann --role write --scope 'flags:shop/*' --owner ann@example.com --expires-in 90d
   holdfast key create billing.example.com --certificate --grant write:limits`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
@@ -132,7 +133,7 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 		"certificate":     "create no secret, and set the grants of client certificates with the common name NAME",
 	})
 
-	cmd.Flags().StringVar(&role, "role", "", "read, write or admin, for each --scope")
+	cmd.Flags().StringVar(&role, "role", "", "read, send, write or admin, for each --scope")
 	cmd.Flags().StringArrayVar(&scopes, "scope", nil, "`AREA:PATTERN` for --role; repeatable (default: everything)")
 	return cmd
 }
