@@ -162,6 +162,12 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 			return err
 		}
 
+		// URLs end up in logs and browser histories, so requests that write must keep their ticket out of them.
+		isRead := r.Method == http.MethodGet || r.Method == http.MethodHead || r.Method == http.MethodOptions
+		if !isRead && r.URL.Query().Get("ticket") != "" {
+			return serve.Errorf(serve.PermissionDenied, `a ticket in the URL can only read: send it as "Authorization: Bearer TICKET"`)
+		}
+
 		if err := s.trust(r.Context(), p); err != nil {
 			return err
 		}

@@ -95,6 +95,12 @@ func (f *Files) Ticket(ctx context.Context, space, user string, lifetime time.Du
 	return f.api.CreateTicket(ctx, req)
 }
 
+// ReadOnlyTicket is like Ticket, but the token can only list and download files. Use it in URLs, such as those of images.
+func (f *Files) ReadOnlyTicket(ctx context.Context, space, user string, lifetime time.Duration) (*Ticket, error) {
+	req := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), ReadOnly: true}
+	return conn.RequireReadOnly(f.api.CreateTicket(ctx, req))
+}
+
 // Get returns a file's metadata. Use Open to read its content.
 func (f *Files) Get(ctx context.Context, id string) (*File, error) {
 	return f.api.GetFile(ctx, &pb.FileRequest{FileId: id})

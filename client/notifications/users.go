@@ -72,5 +72,10 @@ func (n *Notifications) MarkAllRead(ctx context.Context, user string) error {
 
 // Ticket returns a signed token that lets a user's browser access the inbox and record events for an hour.
 func (n *Notifications) Ticket(ctx context.Context, user string) (*Ticket, error) {
-	return n.api.IssueTicket(ctx, &pb.RecipientRequest{UserId: user})
+	return n.api.IssueTicket(ctx, &pb.InboxTicketRequest{UserId: user})
+}
+
+// ReadOnlyTicket is like Ticket, but the token can only read the inbox. Use it in URLs, such as that of the inbox's event stream.
+func (n *Notifications) ReadOnlyTicket(ctx context.Context, user string) (*Ticket, error) {
+	return conn.RequireReadOnly(n.api.IssueTicket(ctx, &pb.InboxTicketRequest{UserId: user, ReadOnly: true}))
 }

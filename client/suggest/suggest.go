@@ -203,3 +203,9 @@ func (x *Index) DeleteUser(ctx context.Context, user string) error {
 func (x *Index) Ticket(ctx context.Context, user string, ttl time.Duration) (*Ticket, error) {
 	return x.api.CreateTicket(ctx, &pb.SuggestTicketRequest{Index: x.name, User: user, Ttl: ttl.Seconds()})
 }
+
+// ReadOnlyTicket is like Ticket, but the token cannot report events. Use it in URLs.
+func (x *Index) ReadOnlyTicket(ctx context.Context, user string, ttl time.Duration) (*Ticket, error) {
+	req := &pb.SuggestTicketRequest{Index: x.name, User: user, Ttl: ttl.Seconds(), ReadOnly: true}
+	return conn.RequireReadOnly(x.api.CreateTicket(ctx, req))
+}

@@ -107,6 +107,7 @@ func publicAttacks() []attack {
 	basic := func(p publicAccess) string {
 		return "Authorization: Basic " + base64.StdEncoding.EncodeToString([]byte(p.WriteKey+":")) + "\r\n"
 	}
+	bearer := func(ticket string) string { return "Authorization: Bearer " + ticket + "\r\n" }
 	withLength := func(body string) string { return fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body), body) }
 	events := strings.Repeat(`,{"type":"track","event":"e","userId":"u","properties":{"a":"`+noise(20_000)+`"}}`, 50)
 	batch := withLength(`{"batch":[` + events[1:] + `]}`)
@@ -132,7 +133,7 @@ func publicAttacks() []attack {
 			return "PATCH " + p.Upload, "Tus-Resumable: 1.0.0\r\nUpload-Offset: 0\r\nContent-Type: application/offset+octet-stream\r\n" + unfinished + spaces
 		}),
 		holdConnections("file tickets: uploads that never end", 8, func(p publicAccess, user int) (string, string) {
-			return "POST /api/v1/spaces/shop%2Fmedia/files?ticket=" + p.FileTickets[user], unfinished + spaces
+			return "POST /api/v1/spaces/shop%2Fmedia/files", bearer(p.FileTickets[user]) + unfinished + spaces
 		}),
 		holdConnections("file tickets: lists", 8, func(p publicAccess, user int) (string, string) {
 			return "GET /api/v1/spaces/shop%2Fmedia/files?ticket=" + p.FileTickets[user], "\r\n"
@@ -141,7 +142,7 @@ func publicAttacks() []attack {
 			return fmt.Sprintf("GET /api/v1/users/u%d/inbox/stream?ticket=%s", user, p.InboxTickets[user]), "\r\n"
 		}),
 		holdConnections("autocomplete tickets: searches", 8, func(p publicAccess, user int) (string, string) {
-			return "POST /api/v1/suggest/shop%2Fsearch/events?ticket=" + p.SuggestTickets[user], searches
+			return "POST /api/v1/suggest/shop%2Fsearch/events", bearer(p.SuggestTickets[user]) + searches
 		}),
 		toSQS(holdConnections("id of an access key: bodies that never end", 8, func(p publicAccess, _ int) (string, string) {
 			return "POST /", wrongSignature(p.AccessKeyID) + unfinished + spaces

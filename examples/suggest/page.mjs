@@ -4,18 +4,18 @@ import '@algolia/autocomplete-theme-classic';
 const given = new URLSearchParams(location.hash.slice(1));
 const index = `${given.get('base') ?? 'http://127.0.0.1:7480'}/api/v1/suggest/${encodeURIComponent(given.get('index') ?? 'shop')}`;
 // Without a ticket, the index must be public, and the page reports nothing.
-const ticket = given.has('ticket') ? { ticket: given.get('ticket') } : {};
+const auth = given.has('ticket') ? { Authorization: `Bearer ${given.get('ticket')}` } : {};
 
 async function suggest(q) {
-  const response = await fetch(`${index}?${new URLSearchParams({ q, ...ticket })}`);
+  const response = await fetch(`${index}?${new URLSearchParams({ q })}`, { headers: auth });
   return response.ok ? (await response.json()).suggestions.map((one, i) => ({ ...one, position: i + 1 })) : [];
 }
 
 async function search(event) {
   if (given.has('ticket')) {
-    await fetch(`${index}/events?${new URLSearchParams(ticket)}`, {
+    await fetch(`${index}/events`, {
       method: 'POST',
-      headers: { 'Content-Type': 'application/json' },
+      headers: { 'Content-Type': 'application/json', ...auth },
       body: JSON.stringify({ events: [event] }),
     });
   }

@@ -2,6 +2,7 @@ package conn
 
 import (
 	"errors"
+	"fmt"
 	"strings"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -91,4 +92,13 @@ func resultError(result *pb.OpResult) error {
 		return &RejectedError{Reason: result.Reason, Holder: result.Holder, kind: err, message: message}
 	}
 	return errors.New("holdfast: " + result.Message)
+}
+
+// RequireReadOnly checks the result of a request for a read-only ticket. A node below feature level 15 ignores that field of the
+// request, and returns a ticket that can write.
+func RequireReadOnly[T interface{ GetReadOnly() bool }](ticket T, err error) (none T, _ error) {
+	if err == nil && !ticket.GetReadOnly() {
+		return none, fmt.Errorf("%w: the node does not support read-only tickets: upgrade the cluster", ErrUnavailable)
+	}
+	return ticket, err
 }

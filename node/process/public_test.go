@@ -85,20 +85,21 @@ func TestLowDiskSpaceRejectsPublicWritesFirst(t *testing.T) {
 	}
 	event := fmt.Sprintf(`{"writeKey": %q, "event": "Paid", "userId": "ann"}`, project.WriteKey)
 	g.expect(http.StatusOK, "PUT /api/v1/spaces/s", "{}", key...)
-	ticket := "?ticket=hft_" + between(g.expect(http.StatusOK, "POST /api/v1/spaces/s/tickets", `{"user_id": "ann"}`, key...), `"hft_`, `"`)
-	file := between(strings.ReplaceAll(g.expect(http.StatusOK, "POST /api/v1/spaces/s/files"+ticket, "hello"), " ", ""), `"file_id":"`, `"`)
+	issued := g.expect(http.StatusOK, "POST /api/v1/spaces/s/tickets", `{"user_id": "ann"}`, key...)
+	ticket := []string{"Authorization", "Bearer hft_" + between(issued, `"hft_`, `"`)}
+	file := between(strings.ReplaceAll(g.expect(http.StatusOK, "POST /api/v1/spaces/s/files", "hello", ticket...), " ", ""), `"file_id":"`, `"`)
 	tus := []string{"Tus-Resumable", "1.0.0", "Upload-Offset", "0", "Content-Type", "application/offset+octet-stream"}
 	created := g.expect(http.StatusCreated, "POST /api/v1/spaces/s/uploads", "", append(key, "Tus-Resumable", "1.0.0", "Upload-Length", "5")...)
 	upload := "PATCH /api/v1/uploads/" + between(created, "/api/v1/uploads/", "?")
 
 	setFree(4<<30, true)
 	g.expect(http.StatusServiceUnavailable, "POST /v1/track", event)
-	g.expect(http.StatusTooManyRequests, "POST /api/v1/spaces/s/files"+ticket, "hello")
+	g.expect(http.StatusTooManyRequests, "POST /api/v1/spaces/s/files", "hello", ticket...)
 	g.expect(http.StatusInsufficientStorage, upload, "hello", tus...)
 
 	// Public clients can still read and delete, and clients with an API key can still write, even to an upload URL.
-	g.expect(http.StatusOK, "GET /api/v1/files/"+file+"/content"+ticket, "")
-	g.expect(http.StatusOK, "DELETE /api/v1/files/"+file+ticket, "")
+	g.expect(http.StatusOK, "GET /api/v1/files/"+file+"/content", "", ticket...)
+	g.expect(http.StatusOK, "DELETE /api/v1/files/"+file, "", ticket...)
 	g.expect(http.StatusOK, "POST /api/v1/queues/q/tasks", `{"type": "t"}`, key...)
 	g.expect(http.StatusNoContent, upload, "hello", append(tus, key...)...)
 

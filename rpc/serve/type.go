@@ -115,8 +115,8 @@ type Route struct {
 	// Pattern is an http.ServeMux pattern whose path starts with /api/ or /v1/.
 	Pattern string
 	// Ticket is true for an API operation that also accepts a ticket (a short-lived signed token, like a presigned URL)
-	// from web pages of any origin; see Service.Redeem. Otherwise the operation must be Public and verify its requests
-	// itself.
+	// from web pages of any origin; see Service.Redeem. A write accepts it only in the Authorization header. Without
+	// Ticket, the operation must be Public and verify its requests itself.
 	Ticket bool
 	// TicketOptional makes the ticket optional on a route that has Ticket set: a request without any credential also reaches the
 	// operation, which must be Public and decide for itself what such a client may access.

@@ -2811,18 +2811,73 @@ func (x *MarkReadResponse) GetUnread() uint32 {
 	return 0
 }
 
+type InboxTicketRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// If true, the ticket can read and stream the inbox, but cannot mark items or record events. Use such a ticket in URLs.
+	ReadOnly      bool `protobuf:"varint,2,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InboxTicketRequest) Reset() {
+	*x = InboxTicketRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InboxTicketRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InboxTicketRequest) ProtoMessage() {}
+
+func (x *InboxTicketRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InboxTicketRequest.ProtoReflect.Descriptor instead.
+func (*InboxTicketRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *InboxTicketRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *InboxTicketRequest) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
+}
+
 type InboxTicket struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Send it as ?ticket= or as "Authorization: Bearer".
-	Ticket        string                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// Send it as "Authorization: Bearer". Requests that only read also accept it as ?ticket=.
+	Ticket    string                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// Check this after requesting a read-only ticket over gRPC: a node below feature level 15 ignores the request's read_only.
+	ReadOnly      bool `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *InboxTicket) Reset() {
 	*x = InboxTicket{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2834,7 +2889,7 @@ func (x *InboxTicket) String() string {
 func (*InboxTicket) ProtoMessage() {}
 
 func (x *InboxTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2847,7 +2902,7 @@ func (x *InboxTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxTicket.ProtoReflect.Descriptor instead.
 func (*InboxTicket) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *InboxTicket) GetTicket() string {
@@ -2862,6 +2917,13 @@ func (x *InboxTicket) GetExpiresAt() *timestamppb.Timestamp {
 		return x.ExpiresAt
 	}
 	return nil
+}
+
+func (x *InboxTicket) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
 }
 
 // Provider is an external service that delivers messages. docs/types/notifications.md describes the fields for each kind.
@@ -2889,7 +2951,7 @@ type Provider struct {
 
 func (x *Provider) Reset() {
 	*x = Provider{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2901,7 +2963,7 @@ func (x *Provider) String() string {
 func (*Provider) ProtoMessage() {}
 
 func (x *Provider) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2914,7 +2976,7 @@ func (x *Provider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Provider.ProtoReflect.Descriptor instead.
 func (*Provider) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Provider) GetName() string {
@@ -2988,7 +3050,7 @@ type ListProvidersRequest struct {
 
 func (x *ListProvidersRequest) Reset() {
 	*x = ListProvidersRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3000,7 +3062,7 @@ func (x *ListProvidersRequest) String() string {
 func (*ListProvidersRequest) ProtoMessage() {}
 
 func (x *ListProvidersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3013,7 +3075,7 @@ func (x *ListProvidersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProvidersRequest.ProtoReflect.Descriptor instead.
 func (*ListProvidersRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{44}
 }
 
 type ListProvidersResponse struct {
@@ -3025,7 +3087,7 @@ type ListProvidersResponse struct {
 
 func (x *ListProvidersResponse) Reset() {
 	*x = ListProvidersResponse{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3037,7 +3099,7 @@ func (x *ListProvidersResponse) String() string {
 func (*ListProvidersResponse) ProtoMessage() {}
 
 func (x *ListProvidersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3050,7 +3112,7 @@ func (x *ListProvidersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProvidersResponse.ProtoReflect.Descriptor instead.
 func (*ListProvidersResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListProvidersResponse) GetProviders() []*Provider {
@@ -3069,7 +3131,7 @@ type ProviderRequest struct {
 
 func (x *ProviderRequest) Reset() {
 	*x = ProviderRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3081,7 +3143,7 @@ func (x *ProviderRequest) String() string {
 func (*ProviderRequest) ProtoMessage() {}
 
 func (x *ProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3094,7 +3156,7 @@ func (x *ProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProviderRequest.ProtoReflect.Descriptor instead.
 func (*ProviderRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{45}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ProviderRequest) GetName() string {
@@ -3117,7 +3179,7 @@ type StoredProvider struct {
 
 func (x *StoredProvider) Reset() {
 	*x = StoredProvider{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3129,7 +3191,7 @@ func (x *StoredProvider) String() string {
 func (*StoredProvider) ProtoMessage() {}
 
 func (x *StoredProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3142,7 +3204,7 @@ func (x *StoredProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredProvider.ProtoReflect.Descriptor instead.
 func (*StoredProvider) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{46}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *StoredProvider) GetProvider() *Provider {
@@ -3412,11 +3474,15 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x03ids\x18\x02 \x03(\tR\x03ids\x12\x10\n" +
 	"\x03all\x18\x03 \x01(\bR\x03all\"*\n" +
 	"\x10MarkReadResponse\x12\x16\n" +
-	"\x06unread\x18\x01 \x01(\rR\x06unread\"`\n" +
+	"\x06unread\x18\x01 \x01(\rR\x06unread\"V\n" +
+	"\x12InboxTicketRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12!\n" +
+	"\tread_only\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\breadOnly\"}\n" +
 	"\vInboxTicket\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
-	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x82\x02\n" +
+	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1b\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\x82\x02\n" +
 	"\bProvider\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04kind\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x16\n" +
@@ -3437,7 +3503,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x0eStoredProvider\x12?\n" +
 	"\bprovider\x18\x01 \x01(\v2#.holdfast.notifications.v1.ProviderR\bprovider\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
-	"\x06author\x18\x03 \x01(\tR\x06author2\xfe\x1d\n" +
+	"\x06author\x18\x03 \x01(\tR\x06author2\x80\x1e\n" +
 	"\rNotifications\x12~\n" +
 	"\x04Send\x12&.holdfast.notifications.v1.SendRequest\x1a'.holdfast.notifications.v1.SendResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/send\x12~\n" +
 	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\xa1\x01\n" +
@@ -3462,8 +3528,8 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x03Log\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a*.holdfast.notifications.v1.NotificationLog\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/users/{user_id}/notifications\x90\x02\x01\x12\x88\x01\n" +
 	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x87\x01\n" +
 	"\bGetInbox\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a .holdfast.notifications.v1.Inbox\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/inbox\x90\x02\x01\x12\x92\x01\n" +
-	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x96\x01\n" +
-	"\vIssueTicket\x12+.holdfast.notifications.v1.RecipientRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\x89\x01\n" +
+	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x98\x01\n" +
+	"\vIssueTicket\x12-.holdfast.notifications.v1.InboxTicketRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\x89\x01\n" +
 	"\vPutProvider\x12#.holdfast.notifications.v1.Provider\x1a#.holdfast.notifications.v1.Provider\"0\x82\xd3\xe4\x93\x02*:\x01*\x1a%/api/v1/notification-providers/{name}\x12\xa1\x01\n" +
 	"\rListProviders\x12/.holdfast.notifications.v1.ListProvidersRequest\x1a0.holdfast.notifications.v1.ListProvidersResponse\"-\x98\xc3$\x01\x82\xd3\xe4\x93\x02 \x12\x1e/api/v1/notification-providers\x90\x02\x01\x12\x90\x01\n" +
 	"\x0eDeleteProvider\x12*.holdfast.notifications.v1.ProviderRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/notification-providers/{name}BCZAgithub.com/holdfastdb/holdfast/api/pb/notifications;notificationsb\x06proto3"
@@ -3480,7 +3546,7 @@ func file_holdfast_notifications_v1_notifications_proto_rawDescGZIP() []byte {
 	return file_holdfast_notifications_v1_notifications_proto_rawDescData
 }
 
-var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Accepted)(nil),                   // 0: holdfast.notifications.v1.Accepted
 	(*SendRequest)(nil),                // 1: holdfast.notifications.v1.SendRequest
@@ -3523,62 +3589,63 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*InboxItem)(nil),                  // 38: holdfast.notifications.v1.InboxItem
 	(*MarkReadRequest)(nil),            // 39: holdfast.notifications.v1.MarkReadRequest
 	(*MarkReadResponse)(nil),           // 40: holdfast.notifications.v1.MarkReadResponse
-	(*InboxTicket)(nil),                // 41: holdfast.notifications.v1.InboxTicket
-	(*Provider)(nil),                   // 42: holdfast.notifications.v1.Provider
-	(*ListProvidersRequest)(nil),       // 43: holdfast.notifications.v1.ListProvidersRequest
-	(*ListProvidersResponse)(nil),      // 44: holdfast.notifications.v1.ListProvidersResponse
-	(*ProviderRequest)(nil),            // 45: holdfast.notifications.v1.ProviderRequest
-	(*StoredProvider)(nil),             // 46: holdfast.notifications.v1.StoredProvider
-	nil,                                // 47: holdfast.notifications.v1.UserSegment.CriteriaEntry
-	nil,                                // 48: holdfast.notifications.v1.Recipient.AttributesEntry
-	(*structpb.Struct)(nil),            // 49: google.protobuf.Struct
-	(*timestamppb.Timestamp)(nil),      // 50: google.protobuf.Timestamp
-	(*Template)(nil),                   // 51: holdfast.notifications.v1.Template
-	(*Preference)(nil),                 // 52: holdfast.notifications.v1.Preference
-	(*PreferenceSettings)(nil),         // 53: holdfast.notifications.v1.PreferenceSettings
-	(*structpb.ListValue)(nil),         // 54: google.protobuf.ListValue
+	(*InboxTicketRequest)(nil),         // 41: holdfast.notifications.v1.InboxTicketRequest
+	(*InboxTicket)(nil),                // 42: holdfast.notifications.v1.InboxTicket
+	(*Provider)(nil),                   // 43: holdfast.notifications.v1.Provider
+	(*ListProvidersRequest)(nil),       // 44: holdfast.notifications.v1.ListProvidersRequest
+	(*ListProvidersResponse)(nil),      // 45: holdfast.notifications.v1.ListProvidersResponse
+	(*ProviderRequest)(nil),            // 46: holdfast.notifications.v1.ProviderRequest
+	(*StoredProvider)(nil),             // 47: holdfast.notifications.v1.StoredProvider
+	nil,                                // 48: holdfast.notifications.v1.UserSegment.CriteriaEntry
+	nil,                                // 49: holdfast.notifications.v1.Recipient.AttributesEntry
+	(*structpb.Struct)(nil),            // 50: google.protobuf.Struct
+	(*timestamppb.Timestamp)(nil),      // 51: google.protobuf.Timestamp
+	(*Template)(nil),                   // 52: holdfast.notifications.v1.Template
+	(*Preference)(nil),                 // 53: holdfast.notifications.v1.Preference
+	(*PreferenceSettings)(nil),         // 54: holdfast.notifications.v1.PreferenceSettings
+	(*structpb.ListValue)(nil),         // 55: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
-	49, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
-	50, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	50, // 2: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
+	50, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
+	51, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	51, // 2: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
 	3,  // 3: holdfast.notifications.v1.SendResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
 	5,  // 4: holdfast.notifications.v1.BulkRequest.user_segment:type_name -> holdfast.notifications.v1.UserSegment
-	49, // 5: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
-	50, // 6: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	47, // 7: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
+	50, // 5: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
+	51, // 6: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	48, // 7: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
 	3,  // 8: holdfast.notifications.v1.BulkResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
-	49, // 9: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
-	50, // 10: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
+	50, // 9: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
+	51, // 10: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
 	9,  // 11: holdfast.notifications.v1.NotificationPreview.deliveries:type_name -> holdfast.notifications.v1.PreviewDelivery
-	50, // 12: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
+	51, // 12: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
 	12, // 13: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	50, // 14: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
-	50, // 15: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
+	51, // 14: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
+	51, // 15: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
 	11, // 16: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
-	51, // 17: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
+	52, // 17: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
 	21, // 18: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
 	22, // 19: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
 	12, // 20: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	48, // 21: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
+	49, // 21: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
 	25, // 22: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
 	26, // 23: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
 	27, // 24: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
-	52, // 25: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
+	53, // 25: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
 	31, // 26: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
 	32, // 27: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
-	53, // 28: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
+	54, // 28: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
 	35, // 29: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
 	36, // 30: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
-	50, // 31: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
-	50, // 32: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
-	50, // 33: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
+	51, // 31: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
+	51, // 32: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
+	51, // 33: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
 	38, // 34: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
-	50, // 35: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
-	50, // 36: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
-	42, // 37: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
-	42, // 38: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	54, // 39: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	51, // 35: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
+	51, // 36: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
+	43, // 37: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
+	43, // 38: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
+	55, // 39: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
 	1,  // 40: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
 	4,  // 41: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
 	7,  // 42: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
@@ -3586,7 +3653,7 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	10, // 44: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
 	13, // 45: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
 	15, // 46: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	51, // 47: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	52, // 47: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
 	16, // 48: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
 	16, // 49: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
 	17, // 50: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
@@ -3601,10 +3668,10 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	24, // 59: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
 	33, // 60: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
 	39, // 61: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
-	24, // 62: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.RecipientRequest
-	42, // 63: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
-	43, // 64: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
-	45, // 65: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
+	41, // 62: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
+	43, // 63: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
+	44, // 64: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
+	46, // 65: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
 	2,  // 66: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
 	6,  // 67: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
 	8,  // 68: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
@@ -3612,8 +3679,8 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	11, // 70: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
 	14, // 71: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
 	0,  // 72: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	51, // 73: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	51, // 74: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	52, // 73: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	52, // 74: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
 	0,  // 75: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
 	18, // 76: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
 	20, // 77: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
@@ -3627,9 +3694,9 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	0,  // 85: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
 	37, // 86: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
 	40, // 87: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
-	41, // 88: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
-	42, // 89: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
-	44, // 90: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
+	42, // 88: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
+	43, // 89: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
+	45, // 90: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
 	0,  // 91: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
 	66, // [66:92] is the sub-list for method output_type
 	40, // [40:66] is the sub-list for method input_type
@@ -3652,7 +3719,7 @@ func file_holdfast_notifications_v1_notifications_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notifications_v1_notifications_proto_rawDesc), len(file_holdfast_notifications_v1_notifications_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   49,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -967,7 +967,7 @@ func local_request_Notifications_MarkRead_0(ctx context.Context, marshaler runti
 
 func request_Notifications_IssueTicket_0(ctx context.Context, marshaler runtime.Marshaler, client NotificationsClient, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq RecipientRequest
+		protoReq InboxTicketRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -991,7 +991,7 @@ func request_Notifications_IssueTicket_0(ctx context.Context, marshaler runtime.
 
 func local_request_Notifications_IssueTicket_0(ctx context.Context, marshaler runtime.Marshaler, server NotificationsServer, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq RecipientRequest
+		protoReq InboxTicketRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)

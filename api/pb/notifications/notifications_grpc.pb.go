@@ -98,7 +98,7 @@ type NotificationsClient interface {
 	MarkRead(ctx context.Context, in *MarkReadRequest, opts ...grpc.CallOption) (*MarkReadResponse, error)
 	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
 	// and allows recording events.
-	IssueTicket(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*InboxTicket, error)
+	IssueTicket(ctx context.Context, in *InboxTicketRequest, opts ...grpc.CallOption) (*InboxTicket, error)
 	// PutProvider creates or replaces a provider. A channel's providers are tried in name order.
 	PutProvider(ctx context.Context, in *Provider, opts ...grpc.CallOption) (*Provider, error)
 	ListProviders(ctx context.Context, in *ListProvidersRequest, opts ...grpc.CallOption) (*ListProvidersResponse, error)
@@ -333,7 +333,7 @@ func (c *notificationsClient) MarkRead(ctx context.Context, in *MarkReadRequest,
 	return out, nil
 }
 
-func (c *notificationsClient) IssueTicket(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*InboxTicket, error) {
+func (c *notificationsClient) IssueTicket(ctx context.Context, in *InboxTicketRequest, opts ...grpc.CallOption) (*InboxTicket, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(InboxTicket)
 	err := c.cc.Invoke(ctx, Notifications_IssueTicket_FullMethodName, in, out, cOpts...)
@@ -424,7 +424,7 @@ type NotificationsServer interface {
 	MarkRead(context.Context, *MarkReadRequest) (*MarkReadResponse, error)
 	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
 	// and allows recording events.
-	IssueTicket(context.Context, *RecipientRequest) (*InboxTicket, error)
+	IssueTicket(context.Context, *InboxTicketRequest) (*InboxTicket, error)
 	// PutProvider creates or replaces a provider. A channel's providers are tried in name order.
 	PutProvider(context.Context, *Provider) (*Provider, error)
 	ListProviders(context.Context, *ListProvidersRequest) (*ListProvidersResponse, error)
@@ -505,7 +505,7 @@ func (UnimplementedNotificationsServer) GetInbox(context.Context, *RecipientPage
 func (UnimplementedNotificationsServer) MarkRead(context.Context, *MarkReadRequest) (*MarkReadResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MarkRead not implemented")
 }
-func (UnimplementedNotificationsServer) IssueTicket(context.Context, *RecipientRequest) (*InboxTicket, error) {
+func (UnimplementedNotificationsServer) IssueTicket(context.Context, *InboxTicketRequest) (*InboxTicket, error) {
 	return nil, status.Error(codes.Unimplemented, "method IssueTicket not implemented")
 }
 func (UnimplementedNotificationsServer) PutProvider(context.Context, *Provider) (*Provider, error) {
@@ -935,7 +935,7 @@ func _Notifications_MarkRead_Handler(srv interface{}, ctx context.Context, dec f
 }
 
 func _Notifications_IssueTicket_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RecipientRequest)
+	in := new(InboxTicketRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -947,7 +947,7 @@ func _Notifications_IssueTicket_Handler(srv interface{}, ctx context.Context, de
 		FullMethod: Notifications_IssueTicket_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(NotificationsServer).IssueTicket(ctx, req.(*RecipientRequest))
+		return srv.(NotificationsServer).IssueTicket(ctx, req.(*InboxTicketRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -19,6 +20,8 @@ const (
 	keySize     = 32
 	// maxKeys bounds the work of verifying a ticket, which tries each key.
 	maxKeys = 32
+	// readOnlyLevel is the feature level from which nodes accept read-only tickets.
+	readOnlyLevel = 15
 )
 
 // Kind is the setting kind under which a data type stores its signing keys.
@@ -51,6 +54,7 @@ func keysOf(stored *pb.StoredSigningKeys) [][]byte {
 // Keeper signs and verifies the tickets of one data type. Its keys are stored as a catalog setting, so that a backup restores them with
 // that type. It is safe for concurrent use.
 type Keeper struct {
+	node     serve.Node
 	settings *serve.Settings[pb.StoredSigningKeys, *pb.StoredSigningKeys]
 }
 
@@ -60,7 +64,7 @@ func NewKeeper(env serve.Env, kind Kind) (*Keeper, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Keeper{settings}, nil
+	return &Keeper{env.Node, settings}, nil
 }
 
 // Close stops watching the keys.
@@ -98,6 +102,18 @@ func (k *Keeper) HasRevoked() bool {
 
 // Sign signs a ticket with the current key.
 func (k *Keeper) Sign(t Ticket) string { return Sign(k.SigningKey(), t) }
+
+// Issue signs a ticket that a client has requested, and creates a signing key if there is none. For a read-only ticket, it returns
+// fsm.ErrTooNew until all nodes would accept it.
+func (k *Keeper) Issue(ctx context.Context, t Ticket) (string, error) {
+	if t.ReadOnly && !serve.AllHaveLevel(k.node, readOnlyLevel) {
+		return "", fmt.Errorf("%w: read-only tickets", fsm.ErrTooNew)
+	}
+	if err := k.EnsureKey(ctx); err != nil {
+		return "", err
+	}
+	return k.Sign(t), nil
+}
 
 // Verify decodes a token that any unrevoked key has signed for this area and action. It returns ErrInvalid or ErrExpired otherwise.
 func (k *Keeper) Verify(area access.Area, action, text string) (Ticket, error) {

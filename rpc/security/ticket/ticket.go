@@ -20,6 +20,10 @@ const Prefix = "hft_"
 
 const signatureSize = 16
 
+// readOnlySuffix extends the signed action of a read-only ticket. The flag is not part of the token, so a node that does not know it
+// rejects the ticket instead of ignoring the restriction.
+const readOnlySuffix = ":read-only"
+
 // Ticket holds the signed claims of a ticket.
 type Ticket struct {
 	Area access.Area
@@ -31,6 +35,17 @@ type Ticket struct {
 	Details []string
 	// Expires is rounded down to a second.
 	Expires time.Time
+	// ReadOnly limits the holder to the operations of the role access.Read.
+	ReadOnly bool
+}
+
+// Grants returns the grants of the ticket's holder.
+func (t Ticket) Grants() []access.Grant {
+	role := access.Write
+	if t.ReadOnly {
+		role = access.Read
+	}
+	return []access.Grant{{Role: role, Area: t.Area, Pattern: t.Name}}
 }
 
 // The errors of Verify.
@@ -45,6 +60,10 @@ func Sign(key []byte, t Ticket) string {
 	body = binary.AppendUvarint(body, uint64(1+len(t.Details)))
 	for _, text := range append([]string{t.Name}, t.Details...) {
 		body = append(binary.AppendUvarint(body, uint64(len(text))), text...)
+	}
+
+	if t.ReadOnly {
+		t.Action += readOnlySuffix
 	}
 	return Prefix + base64.RawURLEncoding.EncodeToString(append(signature(key, t.Area, t.Action, body), body...))
 }
@@ -67,7 +86,8 @@ func Verify(key []byte, area access.Area, action, text string) (Ticket, error) {
 	}
 
 	body := raw[signatureSize:]
-	if !hmac.Equal(raw[:signatureSize], signature(key, area, action, body)) {
+	readOnly := hmac.Equal(raw[:signatureSize], signature(key, area, action+readOnlySuffix, body))
+	if !readOnly && !hmac.Equal(raw[:signatureSize], signature(key, area, action, body)) {
 		return Ticket{}, ErrInvalid
 	}
 
@@ -85,5 +105,5 @@ func Verify(key []byte, area access.Area, action, text string) (Ticket, error) {
 	if !time.Now().Before(expires) {
 		return Ticket{}, ErrExpired
 	}
-	return Ticket{Area: area, Action: action, Name: texts[0], Details: texts[1:], Expires: expires}, nil
+	return Ticket{Area: area, Action: action, Name: texts[0], Details: texts[1:], Expires: expires, ReadOnly: readOnly}, nil
 }

@@ -1,8 +1,11 @@
 package ticket
 
 import (
+	"bytes"
+	"encoding/base64"
 	"errors"
 	"reflect"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -34,6 +37,25 @@ func TestVerifyChecksKeyAreaActionAndExpiry(t *testing.T) {
 			t.Errorf("after expiry: got %v, want ErrExpired", err)
 		}
 	})
+}
+
+func TestReadOnlyTicketGrantsOnlyReadAndIsInvalidForOlderNodes(t *testing.T) {
+	full := Ticket{Area: "files", Action: "user", Name: "s", Expires: time.Now().Add(time.Hour)}
+	readOnly := full
+	readOnly.ReadOnly = true
+
+	for want, issued := range map[string]Ticket{"write:files:s": full, "read:files:s": readOnly} {
+		got, err := Verify(key, "files", "user", Sign(key, issued))
+		if err != nil || got.Grants()[0].String() != want {
+			t.Errorf("got %v and %v, want %s", got.Grants(), err, want)
+		}
+	}
+
+	// An older node accepts only the signature for the plain action.
+	raw, _ := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(Sign(key, readOnly), Prefix))
+	if bytes.Equal(raw[:signatureSize], signature(key, "files", "user", raw[signatureSize:])) {
+		t.Error("a read-only ticket has the signature of a full one")
+	}
 }
 
 // goldenTicket pins the encoding of tickets. It must not change, because links in emails that were already sent must remain valid.

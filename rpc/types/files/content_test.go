@@ -149,6 +149,41 @@ func TestShareIsGoneAfterExpiryRevocationOrFileDeletion(t *testing.T) {
 	})
 }
 
+func TestReadOnlyTicketAndTicketInURLCannotWrite(t *testing.T) {
+	withNode(t, func(n *node) {
+		file := "/files/" + n.put("owner=ann", []byte("hello"))
+		n.doJSON("PUT", file+"/derived/thumbnail", "small").wantStatus(http.StatusOK)
+		share := n.doJSON("POST", file+"/shares", "{}").field("share_id")
+		full := n.doJSON("POST", "/spaces/s/tickets", `{"user_id": "ann"}`).field("ticket")
+		readOnly := n.doJSON("POST", "/spaces/s/tickets", `{"user_id": "ann", "read_only": true}`).wantFields("read_only", "true").field("ticket")
+
+		for _, path := range []string{file, file + "/content", file + "/derived/thumbnail", "/spaces/s/files"} {
+			n.doPublic("GET", path+"?ticket="+readOnly, nil).wantStatus(http.StatusOK)
+			n.doPublic("GET", path+"?ticket="+full, nil).wantStatus(http.StatusOK)
+		}
+		n.doPublic("GET", "/files/"+n.put("owner=bob", []byte("secret"))+"/content?ticket="+readOnly, nil).wantStatus(http.StatusNotFound)
+
+		for _, req := range [][3]string{
+			{"POST", "/spaces/s/files", "x"}, {"POST", "/spaces/s/uploads"}, {"PATCH", file, `{"name": "x"}`},
+			{"POST", file + "/shares", "{}"}, {"DELETE", file + "/shares/" + share}, {"DELETE", file},
+		} {
+			n.doPublic(req[0], req[1], strings.NewReader(req[2]), "Authorization", "Bearer "+readOnly).wantStatus(http.StatusForbidden)
+			n.doPublic(req[0], req[1]+"?ticket="+full, strings.NewReader(req[2])).wantStatus(http.StatusForbidden)
+		}
+	})
+}
+
+func TestShareOfTicketLastsAtMostAWeek(t *testing.T) {
+	withNode(t, func(n *node) {
+		shares := "/files/" + n.put("owner=ann", []byte("hello")) + "/shares"
+		auth := "Bearer " + n.doJSON("POST", "/spaces/s/tickets", `{"user_id": "ann"}`).field("ticket")
+
+		n.doPublic("POST", shares, strings.NewReader(`{"expires_in": 604800}`), "Authorization", auth).wantStatus(http.StatusOK)
+		n.doPublic("POST", shares, strings.NewReader(`{"expires_in": 604801}`), "Authorization", auth).wantStatus(http.StatusBadRequest)
+		n.doJSON("POST", shares, `{"expires_in": 604801}`).wantStatus(http.StatusOK)
+	})
+}
+
 func TestTicketGrantsAccessOnlyToOwnFiles(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.doJSON("PUT", "/spaces/other", "{}").wantStatus(http.StatusOK)

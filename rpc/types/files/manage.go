@@ -27,6 +27,8 @@ const (
 	maxTags, maxReaders     = 32, 100
 	maxLabel                = 64 // maximum bytes in a tag or a search word
 	hourSeconds, daySeconds = 3600, 24 * 3600
+	// maxTicketSeconds limits the lifetime of a ticket, and of a share that its holder creates.
+	maxTicketSeconds = 7 * daySeconds
 )
 
 // fileStep returns a serve.Step that executes op and responds with the resulting file's FileInfo. A serve.Step is a call to a shard,
@@ -120,9 +122,15 @@ func (s *service) planShare(req *pb.CreateFileShareRequest, who serve.RequestIde
 		return serve.Step{}, err
 	}
 
+	// A leaked ticket must not turn into permanent access.
+	maxSeconds := float64(check.MaxDurationSeconds)
+	if ref.User != "" {
+		maxSeconds = maxTicketSeconds
+	}
+
 	var c check.Fields
 	add := &state.AddShare{Ref: ref, Share: make([]byte, secret.ShareIDSize), MaxDownloads: req.MaxDownloads}
-	add.Lifetime = c.Millis("expires_in", cmp.Or(req.ExpiresIn, daySeconds), 1, check.MaxDurationSeconds)
+	add.Lifetime = c.Millis("expires_in", cmp.Or(req.ExpiresIn, daySeconds), 1, maxSeconds)
 	_, _ = rand.Read(add.Share) // never fails
 
 	return store.Step(machine.OpAddShare, add, func(share *state.Share) proto.Message {
@@ -181,7 +189,7 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.RequestIdentity) 
 func (s *service) createTicket(ctx context.Context, req *pb.FileTicketRequest) (*pb.FileTicket, error) {
 	var c check.Fields
 	c.Add(check.Name("user_id", req.UserId, store.MaxUser))
-	lifetime := c.Millis("expires_in", cmp.Or(req.ExpiresIn, hourSeconds), 1, 7*daySeconds)
+	lifetime := c.Millis("expires_in", cmp.Or(req.ExpiresIn, hourSeconds), 1, maxTicketSeconds)
 	c.Between("max_bytes", float64(req.MaxBytes), 0, 1<<60)
 
 	_, err := s.spaces.Find(ctx, req.Space)
@@ -191,6 +199,6 @@ func (s *service) createTicket(ctx context.Context, req *pb.FileTicketRequest) (
 
 	// Ticket expiry has a resolution of seconds. Round up, so that a ticket never expires early.
 	expires := time.Now().Add(time.Duration(lifetime)*time.Millisecond + time.Second - 1).Truncate(time.Second)
-	ticket := s.spaces.Ticket(req.Space, secret.Holder{User: req.UserId, MaxBytes: req.MaxBytes}, expires)
-	return &pb.FileTicket{Ticket: ticket, ExpiresAt: timestamppb.New(expires)}, nil
+	ticket, err := s.spaces.Ticket(ctx, req.Space, secret.Holder{User: req.UserId, MaxBytes: req.MaxBytes, ReadOnly: req.ReadOnly}, expires)
+	return &pb.FileTicket{Ticket: ticket, ExpiresAt: timestamppb.New(expires), ReadOnly: req.ReadOnly}, err
 }

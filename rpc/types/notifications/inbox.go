@@ -90,14 +90,11 @@ func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.Ma
 	return &pb.MarkReadResponse{Unread: head.GetUnread()}, err
 }
 
-func (s *service) issueTicket(ctx context.Context, req *pb.RecipientRequest) (*pb.InboxTicket, error) {
+func (s *service) issueTicket(ctx context.Context, req *pb.InboxTicketRequest) (*pb.InboxTicket, error) {
 	if err := checkName("user_id", req.UserId); err != nil {
 		return nil, err
 	}
-	if err := s.tickets.EnsureKey(ctx); err != nil {
-		return nil, err
-	}
 
-	text, expires := s.tickets.ForInbox(req.UserId)
-	return &pb.InboxTicket{Ticket: text, ExpiresAt: timestamppb.New(expires)}, nil
+	text, expires, err := s.tickets.ForInbox(ctx, req.UserId, req.ReadOnly)
+	return &pb.InboxTicket{Ticket: text, ExpiresAt: timestamppb.New(expires), ReadOnly: req.ReadOnly}, err
 }

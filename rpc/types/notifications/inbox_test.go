@@ -86,6 +86,18 @@ func TestTicketAllowsOnlyOwnInboxAndEventsUntilExpiry(t *testing.T) {
 	})
 }
 
+func TestReadOnlyTicketAndTicketInURLCannotMarkItems(t *testing.T) {
+	withInbox(t, func(n *node) {
+		const inbox = "/api/v1/users/ann/inbox"
+		full := n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
+		readOnly := n.call("POST", "/users/ann/inbox/ticket", `{"read_only": true}`)["ticket"].(string)
+
+		n.want("reading", n.publicRequest("GET", inbox+"?ticket="+readOnly, "").Code, 200)
+		n.want("a read-only ticket", n.publicRequest("POST", inbox+"/read", `{"all": true}`, "Authorization", "Bearer "+readOnly).Code, 403)
+		n.want("a ticket in the URL", n.publicRequest("POST", inbox+"/read?ticket="+full, `{"all": true}`).Code, 403)
+	})
+}
+
 func TestInboxStreamDeliversNewItemsAndResumes(t *testing.T) {
 	withInbox(t, func(n *node) {
 		server := &http.Server{Handler: n.Server.Routes}

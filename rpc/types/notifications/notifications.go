@@ -129,7 +129,7 @@ func (s *service) ops() []serve.Op {
 
 		serve.On(serve.Planned("GetInbox", 0, serve.Read, serve.Traffic, planGetInbox), pageUserID),
 		serve.On(serve.Handled("MarkRead", 0, serve.Write, serve.Traffic, s.markRead), (*pb.MarkReadRequest).GetUserId),
-		serve.On(serve.Handled("IssueTicket", 0, serve.Write, serve.Traffic, s.issueTicket), userID),
+		serve.On(serve.Handled("IssueTicket", 0, serve.Write, serve.Traffic, s.issueTicket), (*pb.InboxTicketRequest).GetUserId),
 		serve.On(serve.HTTP(streamRoute, serve.Read, serve.Traffic, s.streams.serve), func(r *http.Request) string { return r.PathValue("user_id") }),
 
 		serve.HTTP(unsubscribePageRoute, serve.Read, serve.Traffic, s.showUnsubscribe).Public(),

@@ -123,10 +123,10 @@ func (n *node) call(method, path, body string, header ...string) response {
 	return response{w, n.t, fmt.Sprintf("%s %.200s %.200s", method, path, body)}
 }
 
-func (n *node) post(path string, body any) response {
+func (n *node) post(path string, body any, header ...string) response {
 	text, err := json.Marshal(body)
 	n.must(err)
-	return n.call("POST", path, string(text))
+	return n.call("POST", path, string(text), header...)
 }
 
 type object = map[string]any

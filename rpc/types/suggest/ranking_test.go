@@ -217,11 +217,22 @@ func TestCrossOriginRequestRequiresPublicIndexOrTicket(t *testing.T) {
 			return n.call(method, path, body, "Origin", "https://shop.example")
 		}
 		fromPage("GET", "?q=la", "").wantStatus(http.StatusUnauthorized)
-		ticket := "?ticket=" + n.call("POST", "/users/ann/ticket", "{}").get("ticket")
-		fromPage("POST", "/events"+ticket, `{"events":[{"type":"searched","text":"lava"}]}`).wantStatus(http.StatusOK)
+
+		const searched = `{"events":[{"type":"searched","text":"lava"}]}`
+		report := func(ticket, body string) response {
+			return n.call("POST", "/events", body, "Origin", "https://shop.example", "Authorization", "Bearer "+ticket)
+		}
+		full := n.call("POST", "/users/ann/ticket", "{}").get("ticket")
+		readOnly := n.call("POST", "/users/ann/ticket", `{"read_only":true}`).get("ticket")
+		report(readOnly, searched).wantStatus(http.StatusForbidden)
+		fromPage("POST", "/events?ticket="+full, searched).wantStatus(http.StatusForbidden)
+		report(full, searched).wantStatus(http.StatusOK)
+
+		ticket := "?ticket=" + full
+		fromPage("GET", "?q=la&ticket="+readOnly, "").wantJSON("suggestions.#.text", `["lava","lamp"]`)
 		fromPage("GET", ticket+"&q=la", "").wantJSON("suggestions.#.text", `["lava","lamp"]`)
 		fromPage("GET", ticket+"&q=la&user=bob", "").wantStatus(http.StatusForbidden)
-		fromPage("POST", "/events"+ticket, `{"events":[{"type":"searched","text":"lava","user":"bob"}]}`).wantStatus(http.StatusForbidden)
+		report(full, `{"events":[{"type":"searched","text":"lava","user":"bob"}]}`).wantStatus(http.StatusForbidden)
 
 		n.index = "other"
 		n.call("PUT", "/settings", `{"public":true}`).wantStatus(http.StatusOK)
@@ -229,7 +240,7 @@ func TestCrossOriginRequestRequiresPublicIndexOrTicket(t *testing.T) {
 			t.Errorf("got the headers %v", resp.Header())
 		}
 		fromPage("GET", ticket+"&q=la", "").wantStatus(http.StatusForbidden)
-		fromPage("POST", "/events"+ticket, `{"events":[{"type":"searched","text":"lava"}]}`).wantStatus(http.StatusForbidden)
+		report(full, searched).wantStatus(http.StatusForbidden)
 
 		n.index = "shop"
 		n.call("DELETE", "/settings", "").wantStatus(http.StatusOK)
@@ -277,9 +288,9 @@ func TestLearnedPhraseIsStrippedOfBidiControlsAndExcessMarks(t *testing.T) {
 
 func TestTicketEventsAreIdempotentAndLearningRowsAreBounded(t *testing.T) {
 	withNode(t, func(n *node) {
-		path := "/events?ticket=" + n.call("POST", "/users/eve/ticket", "{}").get("ticket")
+		auth := "Bearer " + n.call("POST", "/users/eve/ticket", "{}").get("ticket")
 		for range 2 {
-			n.call("POST", path, `{"events":[{"type":"searched","text":"lava"}]}`, "Idempotency-Key", "k").wantStatus(http.StatusOK)
+			n.call("POST", "/events", `{"events":[{"type":"searched","text":"lava"}]}`, "Authorization", auth, "Idempotency-Key", "k").wantStatus(http.StatusOK)
 		}
 
 		n.call("GET", "/stats", "").wantJSON("searched", "1")
@@ -288,7 +299,7 @@ func TestTicketEventsAreIdempotentAndLearningRowsAreBounded(t *testing.T) {
 			for i := range 100 {
 				junk = append(junk, object{"type": "searched", "text": fmt.Sprint("junk ", round, "x", i)})
 			}
-			n.post(path, object{"events": junk}).wantStatus(http.StatusOK)
+			n.post("/events", object{"events": junk}, "Authorization", auth).wantStatus(http.StatusOK)
 		}
 
 		n.call("GET", "/stats", "").wantJSON("learning", "1024")

@@ -159,12 +159,11 @@ func (s *service) createTicket(ctx context.Context, x index.Index, req *pb.Sugge
 		return nil, c.Err
 	}
 
-	if err := s.tickets.EnsureKey(ctx); err != nil {
-		return nil, err
-	}
-
-	t := ticket.Ticket{Area: Area, Action: ticketAction, Name: req.Index, Details: []string{req.User, string(x.Id)}, Expires: time.Now().Add(ttl).Truncate(time.Second)}
-	return &pb.SuggestTicket{Ticket: s.tickets.Sign(t), ExpiresAt: timestamppb.New(t.Expires)}, nil
+	expires := time.Now().Add(ttl).Truncate(time.Second)
+	text, err := s.tickets.Issue(ctx, ticket.Ticket{
+		Area: Area, Action: ticketAction, Name: req.Index, Details: []string{req.User, string(x.Id)}, Expires: expires, ReadOnly: req.ReadOnly,
+	})
+	return &pb.SuggestTicket{Ticket: text, ExpiresAt: timestamppb.New(expires), ReadOnly: req.ReadOnly}, err
 }
 
 // redeem implements serve.Service.Redeem.
@@ -188,8 +187,7 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 
 	// The principal's name appears in the audit log, so it must not be the user's id.
 	hash := x.Hash(index.ForUser, t.Details[0])
-	grant := access.Grant{Role: access.Write, Area: Area, Pattern: t.Name}
-	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details, Public: true}, nil
+	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: t.Grants(), Details: t.Details, Public: true}, nil
 }
 
 // ticketUser returns the user of the client's ticket, or "".

@@ -124,13 +124,14 @@ type Holder struct {
 	User string
 	// MaxBytes is the maximum size of a file that the user may upload, or 0 to use the limit of the space.
 	MaxBytes int64
+	ReadOnly bool
 }
 
 // Ticket returns a signed ticket for a user in a space. epoch is the space's random id, which invalidates the ticket if the space is
 // deleted and recreated.
-func (s *Signer) Ticket(space, epoch string, h Holder, expires time.Time) string {
+func (s *Signer) Ticket(ctx context.Context, space, epoch string, h Holder, expires time.Time) (string, error) {
 	details := []string{h.User, strconv.FormatInt(h.MaxBytes, 10), epoch}
-	return s.Sign(ticket.Ticket{Area: Area, Action: userAction, Name: space, Details: details, Expires: expires})
+	return s.Issue(ctx, ticket.Ticket{Area: Area, Action: userAction, Name: space, Details: details, Expires: expires, ReadOnly: h.ReadOnly})
 }
 
 // Redeem verifies a ticket and returns its principal. The ticket's epoch must match that of its space. A transfer that has started
@@ -155,7 +156,7 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 
 	// The principal's name appears in the audit log, so use a keyed hash instead of the user's id.
 	name := "ticket:" + hex.EncodeToString(s.Derive("principal", t.Name, t.Details[0])[:8])
-	return &access.Principal{Name: name, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}}, Details: t.Details, Public: true}, nil
+	return &access.Principal{Name: name, Grants: t.Grants(), Details: t.Details, Public: true}, nil
 }
 
 func ticketError(reason error) error {
@@ -168,7 +169,7 @@ func HolderOf(p *access.Principal) Holder {
 		return Holder{}
 	}
 	maxBytes, _ := strconv.ParseInt(p.Details[1], 10, 64) // cannot fail: Signer.Ticket formatted the value
-	return Holder{p.Details[0], maxBytes}
+	return Holder{p.Details[0], maxBytes, p.ReadOnly()}
 }
 
 // UploadURLPrincipal returns the principal to pass to serve.Trust after an upload URL has been verified. All uploads with the same

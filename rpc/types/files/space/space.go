@@ -94,9 +94,9 @@ func (s *Set) QuotaOf(space *pb.FileSpace) int64 {
 }
 
 // Ticket returns a signed ticket for the named space. The caller must have checked that the space exists.
-func (s *Set) Ticket(name string, h secret.Holder, expires time.Time) string {
+func (s *Set) Ticket(ctx context.Context, name string, h secret.Holder, expires time.Time) (string, error) {
 	stored, _ := s.settings.Get(name)
-	return s.signer.Ticket(name, stored.Value.GetEpoch(), h, expires)
+	return s.signer.Ticket(ctx, name, stored.Value.GetEpoch(), h, expires)
 }
 
 // Redeem implements serve.Service.Redeem. A new space of the same name does not accept the tickets of a deleted one.

@@ -56,12 +56,9 @@ func Open(env serve.Env) (*Signer, error) {
 	return &Signer{keeper, env.Web.PublicURL}, err
 }
 
-func (s *Signer) sign(action, user string, expires time.Time, details ...string) string {
-	return s.Sign(ticket.Ticket{Area: Area, Action: action, Name: user, Details: details, Expires: expires})
-}
-
 func (s *Signer) link(path, user string, details ...string) string {
-	return s.publicURL + path + "?ticket=" + s.sign(path, user, time.Now().Add(linkTTL), details...)
+	t := ticket.Ticket{Area: Area, Action: path, Name: user, Details: details, Expires: time.Now().Add(linkTTL)}
+	return s.publicURL + path + "?ticket=" + s.Sign(t)
 }
 
 // verifyLink verifies and returns the ticket in the URL of r. details is the required length of the ticket's Details.
@@ -77,10 +74,11 @@ func (s *Signer) verifyLink(r *http.Request, path string, details int) (ticket.T
 	return t, nil
 }
 
-// ForInbox returns a ticket that lets a user's browser access the inbox and record events.
-func (s *Signer) ForInbox(user string) (text string, expires time.Time) {
+// ForInbox returns a ticket that lets a user's browser read the inbox and, unless readOnly is set, mark items and record events.
+func (s *Signer) ForInbox(ctx context.Context, user string, readOnly bool) (text string, expires time.Time, err error) {
 	expires = time.Now().Add(inboxTicketTTL).Truncate(time.Second)
-	return s.sign(inboxAction, user, expires), expires
+	text, err = s.Issue(ctx, ticket.Ticket{Area: Area, Action: inboxAction, Name: user, Expires: expires, ReadOnly: readOnly})
+	return text, expires, err
 }
 
 // Redeem implements serve.Service.Redeem.
@@ -101,7 +99,7 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 
 	return &access.Principal{
 		Name:   namePrefix + hex.EncodeToString(mac.Sum(nil)[:8]),
-		Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}},
+		Grants: t.Grants(),
 		Public: true,
 		// A stream ends when its ticket expires, or when the key that signed it is revoked.
 		Valid: func() bool {

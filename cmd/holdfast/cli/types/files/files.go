@@ -57,8 +57,11 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "ticket SPACE USER", Short: "Create a short-lived token for one user's browser", Example: "  holdfast file ticket photos ann --expires-in 10m",
-			Method: service + "CreateTicket", Args: []string{"space", "user_id"}, Columns: []string{"ticket", "expires_at"}, Vertical: true,
-			Flags: help{"expires_in in seconds": "validity period (default 1h)", "max_bytes": "maximum file size in bytes"},
+			Method: service + "CreateTicket", Args: []string{"space", "user_id"}, Columns: []string{"ticket", "expires_at", "read_only"}, Vertical: true,
+			Flags: help{
+				"expires_in in seconds": "validity period (default 1h)", "max_bytes": "maximum file size in bytes",
+				"read_only": "allow only listing and downloading, for use in URLs",
+			},
 		},
 	)
 

@@ -182,7 +182,8 @@ func newUser(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{Use: "delete INDEX USER", Short: "Delete a user's categories and searches", Example: "  holdfast suggest user delete shop ann", Method: service + "DeleteUser", Args: args},
 		cli.RPCCommand{
 			Use: "ticket INDEX USER", Short: "Let a browser act as one user", Example: "  holdfast suggest user ticket shop ann --ttl 30m",
-			Method: service + "CreateTicket", Args: args, Columns: []string{"ticket", "expires_at"}, Flags: flagHelp{"ttl in seconds": "how long it lasts, up to 24h (default 1h)"},
+			Method: service + "CreateTicket", Args: args, Columns: []string{"ticket", "expires_at", "read_only"},
+			Flags: flagHelp{"ttl in seconds": "how long it lasts, up to 24h (default 1h)", "read_only": "do not allow reporting events"},
 		},
 	)
 }
