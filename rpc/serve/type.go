@@ -27,6 +27,8 @@ type Type struct {
 	Area access.Area
 	// Title is the data type's name in help texts, such as "short links".
 	Title string
+	// HasSend is true if some of the type's operations need only the role Send. For other types, a grant of that role is invalid.
+	HasSend bool
 	// State is the type's state machine in shards. Catalog is its state machine in the catalog group, for data that
 	// every node needs. Either may be the zero value.
 	State, Catalog fsm.Type
@@ -113,8 +115,8 @@ type Route struct {
 	// Pattern is an http.ServeMux pattern whose path starts with /api/ or /v1/.
 	Pattern string
 	// Ticket is true for an API operation that also accepts a ticket (a short-lived signed token, like a presigned URL)
-	// from web pages of any origin; see Service.Redeem. Otherwise the operation must be Public and verify its requests
-	// itself.
+	// from web pages of any origin; see Service.Redeem. A write accepts it only in the Authorization header. Without
+	// Ticket, the operation must be Public and verify its requests itself.
 	Ticket bool
 	// TicketOptional makes the ticket optional on a route that has Ticket set: a request without any credential also reaches the
 	// operation, which must be Public and decide for itself what such a client may access.
