@@ -692,7 +692,9 @@ type FileTicketRequest struct {
 	// The lifetime in seconds, up to 7 days. The default is an hour. Uploads in progress can continue after the ticket expires.
 	ExpiresIn float64 `protobuf:"fixed64,3,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
 	// The maximum file size. It applies if it is lower than the limit of the space.
-	MaxBytes      int64 `protobuf:"varint,4,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	MaxBytes int64 `protobuf:"varint,4,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// If true, the ticket can only list, describe and download files and their derived files. Use such a ticket in URLs.
+	ReadOnly      bool `protobuf:"varint,5,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -755,10 +757,19 @@ func (x *FileTicketRequest) GetMaxBytes() int64 {
 	return 0
 }
 
+func (x *FileTicketRequest) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
+}
+
 type FileTicket struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ticket        string                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Ticket    string                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// Check this after requesting a read-only ticket over gRPC: a node below feature level 15 ignores the request's read_only.
+	ReadOnly      bool `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -805,6 +816,13 @@ func (x *FileTicket) GetExpiresAt() *timestamppb.Timestamp {
 		return x.ExpiresAt
 	}
 	return nil
+}
+
+func (x *FileTicket) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
 }
 
 type ListFilesRequest struct {
@@ -1512,7 +1530,7 @@ func (x *UpdateFileRequest) GetClear() []string {
 type CreateFileShareRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	FileId string                 `protobuf:"bytes,1,opt,name=file_id,json=fileId,proto3" json:"file_id,omitempty"`
-	// Seconds. The default is a day.
+	// Seconds. The default is a day. With a ticket, the maximum is 7 days.
 	ExpiresIn float64 `protobuf:"fixed64,2,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
 	// Every GET counts as a download, including range requests. By default, there is no limit.
 	MaxDownloads  uint32 `protobuf:"varint,3,opt,name=max_downloads,json=maxDownloads,proto3" json:"max_downloads,omitempty"`
@@ -1935,18 +1953,20 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x03day\x18\x01 \x01(\tR\x03day\x12\x18\n" +
 	"\astarted\x18\x02 \x01(\x03R\astarted\x12\x1a\n" +
 	"\bfinished\x18\x03 \x01(\x03R\bfinished\x12\x14\n" +
-	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\"\x9e\x01\n" +
+	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\"\xc1\x01\n" +
 	"\x11FileTicketRequest\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x1d\n" +
 	"\auser_id\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x06userId\x12'\n" +
 	"\n" +
 	"expires_in\x18\x03 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresIn\x12%\n" +
-	"\tmax_bytes\x18\x04 \x01(\x03B\b\x88\xc3$\x01\xd0\xc3$\x01R\bmaxBytes\"_\n" +
+	"\tmax_bytes\x18\x04 \x01(\x03B\b\x88\xc3$\x01\xd0\xc3$\x01R\bmaxBytes\x12!\n" +
+	"\tread_only\x18\x05 \x01(\bB\x04\x88\xc3$\x01R\breadOnly\"|\n" +
 	"\n" +
 	"FileTicket\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
-	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xe4\x01\n" +
+	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1b\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\xe4\x01\n" +
 	"\x10ListFilesRequest\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x1a\n" +
 	"\x05owner\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x05owner\x12\x10\n" +

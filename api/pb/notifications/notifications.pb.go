@@ -2838,18 +2838,73 @@ func (x *MarkReadResponse) GetUnread() uint32 {
 	return 0
 }
 
+type InboxTicketRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// If true, the ticket can read and stream the inbox, but cannot mark items or record events. Use such a ticket in URLs.
+	ReadOnly      bool `protobuf:"varint,2,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InboxTicketRequest) Reset() {
+	*x = InboxTicketRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InboxTicketRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InboxTicketRequest) ProtoMessage() {}
+
+func (x *InboxTicketRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InboxTicketRequest.ProtoReflect.Descriptor instead.
+func (*InboxTicketRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *InboxTicketRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *InboxTicketRequest) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
+}
+
 type InboxTicket struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Send it as ?ticket= or as "Authorization: Bearer".
-	Ticket        string                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// Send it as "Authorization: Bearer". Requests that only read also accept it as ?ticket=.
+	Ticket    string                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// Check this after requesting a read-only ticket over gRPC: a node below feature level 15 ignores the request's read_only.
+	ReadOnly      bool `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *InboxTicket) Reset() {
 	*x = InboxTicket{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2861,7 +2916,7 @@ func (x *InboxTicket) String() string {
 func (*InboxTicket) ProtoMessage() {}
 
 func (x *InboxTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2874,7 +2929,7 @@ func (x *InboxTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxTicket.ProtoReflect.Descriptor instead.
 func (*InboxTicket) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *InboxTicket) GetTicket() string {
@@ -2889,6 +2944,13 @@ func (x *InboxTicket) GetExpiresAt() *timestamppb.Timestamp {
 		return x.ExpiresAt
 	}
 	return nil
+}
+
+func (x *InboxTicket) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
 }
 
 // Provider is an external service that delivers messages. docs/types/notifications.md describes the fields for each kind.
@@ -2916,7 +2978,7 @@ type Provider struct {
 
 func (x *Provider) Reset() {
 	*x = Provider{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2928,7 +2990,7 @@ func (x *Provider) String() string {
 func (*Provider) ProtoMessage() {}
 
 func (x *Provider) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2941,7 +3003,7 @@ func (x *Provider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Provider.ProtoReflect.Descriptor instead.
 func (*Provider) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Provider) GetName() string {
@@ -3015,7 +3077,7 @@ type ListProvidersRequest struct {
 
 func (x *ListProvidersRequest) Reset() {
 	*x = ListProvidersRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3027,7 +3089,7 @@ func (x *ListProvidersRequest) String() string {
 func (*ListProvidersRequest) ProtoMessage() {}
 
 func (x *ListProvidersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3040,7 +3102,7 @@ func (x *ListProvidersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProvidersRequest.ProtoReflect.Descriptor instead.
 func (*ListProvidersRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{44}
 }
 
 type ListProvidersResponse struct {
@@ -3052,7 +3114,7 @@ type ListProvidersResponse struct {
 
 func (x *ListProvidersResponse) Reset() {
 	*x = ListProvidersResponse{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3064,7 +3126,7 @@ func (x *ListProvidersResponse) String() string {
 func (*ListProvidersResponse) ProtoMessage() {}
 
 func (x *ListProvidersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3077,7 +3139,7 @@ func (x *ListProvidersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProvidersResponse.ProtoReflect.Descriptor instead.
 func (*ListProvidersResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListProvidersResponse) GetProviders() []*Provider {
@@ -3096,7 +3158,7 @@ type ProviderRequest struct {
 
 func (x *ProviderRequest) Reset() {
 	*x = ProviderRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3108,7 +3170,7 @@ func (x *ProviderRequest) String() string {
 func (*ProviderRequest) ProtoMessage() {}
 
 func (x *ProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3121,7 +3183,7 @@ func (x *ProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProviderRequest.ProtoReflect.Descriptor instead.
 func (*ProviderRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{45}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ProviderRequest) GetName() string {
@@ -3144,7 +3206,7 @@ type StoredProvider struct {
 
 func (x *StoredProvider) Reset() {
 	*x = StoredProvider{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3156,7 +3218,7 @@ func (x *StoredProvider) String() string {
 func (*StoredProvider) ProtoMessage() {}
 
 func (x *StoredProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3169,7 +3231,7 @@ func (x *StoredProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredProvider.ProtoReflect.Descriptor instead.
 func (*StoredProvider) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{46}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *StoredProvider) GetProvider() *Provider {
@@ -3457,11 +3519,15 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"*\n" +
 	"\x10MarkReadResponse\x12\x16\n" +
-	"\x06unread\x18\x01 \x01(\rR\x06unread\"`\n" +
+	"\x06unread\x18\x01 \x01(\rR\x06unread\"V\n" +
+	"\x12InboxTicketRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12!\n" +
+	"\tread_only\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\breadOnly\"}\n" +
 	"\vInboxTicket\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
-	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x82\x02\n" +
+	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1b\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\x82\x02\n" +
 	"\bProvider\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04kind\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x16\n" +
@@ -3482,7 +3548,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x0eStoredProvider\x12?\n" +
 	"\bprovider\x18\x01 \x01(\v2#.holdfast.notifications.v1.ProviderR\bprovider\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
-	"\x06author\x18\x03 \x01(\tR\x06author2\xfe\x1d\n" +
+	"\x06author\x18\x03 \x01(\tR\x06author2\x80\x1e\n" +
 	"\rNotifications\x12~\n" +
 	"\x04Send\x12&.holdfast.notifications.v1.SendRequest\x1a'.holdfast.notifications.v1.SendResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/send\x12~\n" +
 	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\xa1\x01\n" +
@@ -3507,8 +3573,8 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x03Log\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a*.holdfast.notifications.v1.NotificationLog\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/users/{user_id}/notifications\x90\x02\x01\x12\x88\x01\n" +
 	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x87\x01\n" +
 	"\bGetInbox\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a .holdfast.notifications.v1.Inbox\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/inbox\x90\x02\x01\x12\x92\x01\n" +
-	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x96\x01\n" +
-	"\vIssueTicket\x12+.holdfast.notifications.v1.RecipientRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\x89\x01\n" +
+	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x98\x01\n" +
+	"\vIssueTicket\x12-.holdfast.notifications.v1.InboxTicketRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\x89\x01\n" +
 	"\vPutProvider\x12#.holdfast.notifications.v1.Provider\x1a#.holdfast.notifications.v1.Provider\"0\x82\xd3\xe4\x93\x02*:\x01*\x1a%/api/v1/notification-providers/{name}\x12\xa1\x01\n" +
 	"\rListProviders\x12/.holdfast.notifications.v1.ListProvidersRequest\x1a0.holdfast.notifications.v1.ListProvidersResponse\"-\x98\xc3$\x01\x82\xd3\xe4\x93\x02 \x12\x1e/api/v1/notification-providers\x90\x02\x01\x12\x90\x01\n" +
 	"\x0eDeleteProvider\x12*.holdfast.notifications.v1.ProviderRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/notification-providers/{name}BCZAgithub.com/holdfastdb/holdfast/api/pb/notifications;notificationsb\x06proto3"
@@ -3525,7 +3591,7 @@ func file_holdfast_notifications_v1_notifications_proto_rawDescGZIP() []byte {
 	return file_holdfast_notifications_v1_notifications_proto_rawDescData
 }
 
-var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Accepted)(nil),                   // 0: holdfast.notifications.v1.Accepted
 	(*SendRequest)(nil),                // 1: holdfast.notifications.v1.SendRequest
@@ -3568,68 +3634,69 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*InboxItem)(nil),                  // 38: holdfast.notifications.v1.InboxItem
 	(*MarkReadRequest)(nil),            // 39: holdfast.notifications.v1.MarkReadRequest
 	(*MarkReadResponse)(nil),           // 40: holdfast.notifications.v1.MarkReadResponse
-	(*InboxTicket)(nil),                // 41: holdfast.notifications.v1.InboxTicket
-	(*Provider)(nil),                   // 42: holdfast.notifications.v1.Provider
-	(*ListProvidersRequest)(nil),       // 43: holdfast.notifications.v1.ListProvidersRequest
-	(*ListProvidersResponse)(nil),      // 44: holdfast.notifications.v1.ListProvidersResponse
-	(*ProviderRequest)(nil),            // 45: holdfast.notifications.v1.ProviderRequest
-	(*StoredProvider)(nil),             // 46: holdfast.notifications.v1.StoredProvider
-	nil,                                // 47: holdfast.notifications.v1.SendRequest.UnreadableEntry
-	nil,                                // 48: holdfast.notifications.v1.UserSegment.CriteriaEntry
-	nil,                                // 49: holdfast.notifications.v1.UserSegment.UnreadableEntry
-	nil,                                // 50: holdfast.notifications.v1.Recipient.AttributesEntry
-	nil,                                // 51: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
-	(*structpb.Struct)(nil),            // 52: google.protobuf.Struct
-	(*timestamppb.Timestamp)(nil),      // 53: google.protobuf.Timestamp
-	(*Template)(nil),                   // 54: holdfast.notifications.v1.Template
-	(*Preference)(nil),                 // 55: holdfast.notifications.v1.Preference
-	(*PreferenceSettings)(nil),         // 56: holdfast.notifications.v1.PreferenceSettings
-	(*structpb.ListValue)(nil),         // 57: google.protobuf.ListValue
+	(*InboxTicketRequest)(nil),         // 41: holdfast.notifications.v1.InboxTicketRequest
+	(*InboxTicket)(nil),                // 42: holdfast.notifications.v1.InboxTicket
+	(*Provider)(nil),                   // 43: holdfast.notifications.v1.Provider
+	(*ListProvidersRequest)(nil),       // 44: holdfast.notifications.v1.ListProvidersRequest
+	(*ListProvidersResponse)(nil),      // 45: holdfast.notifications.v1.ListProvidersResponse
+	(*ProviderRequest)(nil),            // 46: holdfast.notifications.v1.ProviderRequest
+	(*StoredProvider)(nil),             // 47: holdfast.notifications.v1.StoredProvider
+	nil,                                // 48: holdfast.notifications.v1.SendRequest.UnreadableEntry
+	nil,                                // 49: holdfast.notifications.v1.UserSegment.CriteriaEntry
+	nil,                                // 50: holdfast.notifications.v1.UserSegment.UnreadableEntry
+	nil,                                // 51: holdfast.notifications.v1.Recipient.AttributesEntry
+	nil,                                // 52: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	(*structpb.Struct)(nil),            // 53: google.protobuf.Struct
+	(*timestamppb.Timestamp)(nil),      // 54: google.protobuf.Timestamp
+	(*Template)(nil),                   // 55: holdfast.notifications.v1.Template
+	(*Preference)(nil),                 // 56: holdfast.notifications.v1.Preference
+	(*PreferenceSettings)(nil),         // 57: holdfast.notifications.v1.PreferenceSettings
+	(*structpb.ListValue)(nil),         // 58: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
-	52, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
-	53, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	47, // 2: holdfast.notifications.v1.SendRequest.unreadable:type_name -> holdfast.notifications.v1.SendRequest.UnreadableEntry
-	53, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
+	53, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
+	54, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	48, // 2: holdfast.notifications.v1.SendRequest.unreadable:type_name -> holdfast.notifications.v1.SendRequest.UnreadableEntry
+	54, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
 	3,  // 4: holdfast.notifications.v1.SendResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
 	5,  // 5: holdfast.notifications.v1.BulkRequest.user_segment:type_name -> holdfast.notifications.v1.UserSegment
-	52, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
-	53, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	48, // 8: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
-	49, // 9: holdfast.notifications.v1.UserSegment.unreadable:type_name -> holdfast.notifications.v1.UserSegment.UnreadableEntry
+	53, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
+	54, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	49, // 8: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
+	50, // 9: holdfast.notifications.v1.UserSegment.unreadable:type_name -> holdfast.notifications.v1.UserSegment.UnreadableEntry
 	3,  // 10: holdfast.notifications.v1.BulkResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
-	52, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
-	53, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
+	53, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
+	54, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
 	9,  // 13: holdfast.notifications.v1.NotificationPreview.deliveries:type_name -> holdfast.notifications.v1.PreviewDelivery
-	53, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
+	54, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
 	12, // 15: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	53, // 16: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
-	53, // 17: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
+	54, // 16: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
+	54, // 17: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
 	11, // 18: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
-	54, // 19: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
+	55, // 19: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
 	21, // 20: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
 	22, // 21: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
 	12, // 22: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	50, // 23: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
+	51, // 23: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
 	25, // 24: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
 	26, // 25: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
 	27, // 26: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
-	55, // 27: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
+	56, // 27: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
 	31, // 28: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
 	32, // 29: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
-	56, // 30: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
+	57, // 30: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
 	35, // 31: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
 	36, // 32: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
-	53, // 33: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
-	53, // 34: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
-	53, // 35: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
+	54, // 33: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
+	54, // 34: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
+	54, // 35: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
 	38, // 36: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
-	53, // 37: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
-	51, // 38: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
-	53, // 39: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
-	42, // 40: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
-	42, // 41: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	57, // 42: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	54, // 37: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
+	52, // 38: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	54, // 39: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
+	43, // 40: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
+	43, // 41: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
+	58, // 42: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
 	1,  // 43: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
 	4,  // 44: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
 	7,  // 45: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
@@ -3637,7 +3704,7 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	10, // 47: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
 	13, // 48: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
 	15, // 49: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	54, // 50: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	55, // 50: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
 	16, // 51: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
 	16, // 52: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
 	17, // 53: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
@@ -3652,10 +3719,10 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	24, // 62: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
 	33, // 63: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
 	39, // 64: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
-	24, // 65: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.RecipientRequest
-	42, // 66: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
-	43, // 67: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
-	45, // 68: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
+	41, // 65: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
+	43, // 66: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
+	44, // 67: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
+	46, // 68: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
 	2,  // 69: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
 	6,  // 70: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
 	8,  // 71: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
@@ -3663,8 +3730,8 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	11, // 73: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
 	14, // 74: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
 	0,  // 75: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	54, // 76: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	54, // 77: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	55, // 76: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	55, // 77: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
 	0,  // 78: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
 	18, // 79: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
 	20, // 80: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
@@ -3678,9 +3745,9 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	0,  // 88: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
 	37, // 89: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
 	40, // 90: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
-	41, // 91: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
-	42, // 92: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
-	44, // 93: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
+	42, // 91: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
+	43, // 92: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
+	45, // 93: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
 	0,  // 94: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
 	69, // [69:95] is the sub-list for method output_type
 	43, // [43:69] is the sub-list for method input_type
@@ -3703,7 +3770,7 @@ func file_holdfast_notifications_v1_notifications_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notifications_v1_notifications_proto_rawDesc), len(file_holdfast_notifications_v1_notifications_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   52,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1800,7 +1800,9 @@ type SuggestTicketRequest struct {
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
 	User  string                 `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`
 	// In seconds, up to a day. The default is an hour.
-	Ttl           float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	Ttl float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// If true, the ticket can get suggestions, but cannot report events. Use such a ticket in URLs.
+	ReadOnly      bool `protobuf:"varint,4,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1856,10 +1858,19 @@ func (x *SuggestTicketRequest) GetTtl() float64 {
 	return 0
 }
 
+func (x *SuggestTicketRequest) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
+}
+
 type SuggestTicket struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ticket        string                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Ticket    string                 `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// Check this after requesting a read-only ticket over gRPC: a node below feature level 15 ignores the request's read_only.
+	ReadOnly      bool `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1906,6 +1917,13 @@ func (x *SuggestTicket) GetExpiresAt() *timestamppb.Timestamp {
 		return x.ExpiresAt
 	}
 	return nil
+}
+
+func (x *SuggestTicket) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
 }
 
 // StoredSuggestIndex is an index in the catalog. It is not a part of the API.
@@ -2153,15 +2171,17 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\n" +
 	"categories\x18\x03 \x03(\tR\n" +
 	"categories\x12\x16\n" +
-	"\x06recent\x18\x04 \x03(\tR\x06recent\"h\n" +
+	"\x06recent\x18\x04 \x03(\tR\x06recent\"\x8b\x01\n" +
 	"\x14SuggestTicketRequest\x12\x1a\n" +
 	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05index\x12\x18\n" +
 	"\x04user\x18\x02 \x01(\tB\x04\x88\xc3$\x04R\x04user\x12\x1a\n" +
-	"\x03ttl\x18\x03 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\x03ttl\"b\n" +
+	"\x03ttl\x18\x03 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\x03ttl\x12!\n" +
+	"\tread_only\x18\x04 \x01(\bB\x04\x88\xc3$\x01R\breadOnly\"\x7f\n" +
 	"\rSuggestTicket\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
-	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xc7\x01\n" +
+	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1b\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\xc7\x01\n" +
 	"\x12StoredSuggestIndex\x127\n" +
 	"\x05index\x18\x01 \x01(\v2!.holdfast.suggest.v1.SuggestIndexR\x05index\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x16\n" +
