@@ -1,9 +1,12 @@
 package leaderjob
 
 import (
+	"context"
 	"sync"
+	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -11,6 +14,22 @@ import (
 type Catalog interface {
 	CatalogView() kv.View
 	WatchCatalog(f func()) (stop func())
+}
+
+// Start runs the jobs for each shard that the node leads (see WhileLeading), from the first use of a kind of settings (see OnFirstUse)
+// until ctx is done or stop is called. interval is Options.Interval. stop waits for the jobs to return.
+func Start(ctx context.Context, n serve.Node, kind string, interval time.Duration, jobs ...Job) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	stopWatch := OnFirstUse(n, kind, func() {
+		running.Go(func() { WhileLeading(ctx, n, Options{Interval: interval}, jobs...) })
+	})
+
+	return func() {
+		stopWatch()
+		cancel()
+		running.Wait()
+	}
 }
 
 // OnFirstUse calls start once, when the first setting of the given kind is stored in the catalog, or immediately if one has been stored

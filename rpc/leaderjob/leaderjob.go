@@ -1,6 +1,6 @@
 // Package leaderjob runs background jobs on the leader of each Raft group.
 //
-// In the usual pattern, a command stores a row and emits an event. The leader processes events through a Queue, and scans the
+// In the usual pattern, a command stores a row and emits an event. The leader processes events in a Loop, and scans the
 // rows when the job starts or after missing events, for example after a split. A deposed leader may still be working when its
 // successor starts, so every step must be idempotent. Before it calls an external service, a job must call serve.AwaitDeliveries, because
 // deliveries are paused after a restore.

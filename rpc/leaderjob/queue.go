@@ -10,10 +10,8 @@ import (
 
 const (
 	// NoRequeue is the delay to return for a key that needs no more work until it is added again.
-	NoRequeue time.Duration = -1
-	// Failed work is retried with exponential backoff from minBackoff to maxBackoff.
-	minBackoff, maxBackoff = 10 * time.Millisecond, time.Second
-	maxWorkers             = 128
+	NoRequeue  time.Duration = -1
+	maxWorkers               = 128
 )
 
 // Queue is a keyed work queue. It never processes the same key concurrently, and runs no goroutines while idle.
@@ -23,6 +21,10 @@ type Queue struct {
 	work func(ctx context.Context, key string) (time.Duration, error)
 	wg   sync.WaitGroup
 
+	// Failed work is retried with exponential backoff from minBackoff to maxBackoff.
+	minBackoff, maxBackoff time.Duration
+	onFailure              func(err error, failures int) // may be nil; called with mu held
+
 	mu      sync.Mutex
 	items   map[string]*item
 	ready   []string
@@ -31,16 +33,17 @@ type Queue struct {
 
 // item is the state of a key that is ready, being processed, or waiting for its timer.
 type item struct {
-	active  bool          // the key is in Queue.ready or is being processed
-	dirty   bool          // Add was called after the current work began
-	backoff time.Duration // current retry delay; 0 after a success
-	timer   *time.Timer
+	active   bool          // the key is in Queue.ready or is being processed
+	dirty    bool          // Add was called after the current work began
+	backoff  time.Duration // current retry delay; 0 after a success
+	failures int           // consecutive failures
+	timer    *time.Timer
 }
 
 // NewQueue returns a queue that runs until ctx is done. Each call to work has a timeout of serve.RequestTimeout, and is
 // retried if it fails. The caller must call Wait.
 func NewQueue(ctx context.Context, work func(context.Context, string) (time.Duration, error)) *Queue {
-	return &Queue{ctx: ctx, work: work, items: make(map[string]*item)}
+	return &Queue{ctx: ctx, work: work, minBackoff: 10 * time.Millisecond, maxBackoff: time.Second, items: make(map[string]*item)}
 }
 
 // Add schedules the key for immediate processing. If the key is being processed, it is processed again afterwards. Add does
@@ -109,9 +112,14 @@ func (q *Queue) finish(key string, delay time.Duration, err error) {
 	it := q.items[key]
 	if err == nil {
 		it.backoff = 0
+		it.failures = 0
 	} else {
-		it.backoff = min(max(2*it.backoff, minBackoff), maxBackoff)
+		it.backoff = min(max(2*it.backoff, q.minBackoff), q.maxBackoff)
 		delay = it.backoff
+		it.failures++
+		if q.onFailure != nil {
+			q.onFailure(err, it.failures)
+		}
 	}
 
 	switch {

@@ -6,7 +6,6 @@ package leader
 import (
 	"context"
 	"log/slog"
-	"strings"
 	"sync"
 	"time"
 
@@ -48,8 +47,7 @@ type Leader struct {
 	written *prometheus.CounterVec
 	failed  prometheus.Counter
 
-	stopWatch, stop func()
-	work            sync.WaitGroup
+	stop func()
 }
 
 // Start returns a Leader. The caller must call Close.
@@ -61,14 +59,9 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 	l.failed = prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "holdfast_activity_file_failures_total", Help: "Attempts to flush or rewrite a partition that have failed.",
 	})
-	ctx, stop := context.WithCancel(context.Background())
-	l.stop = stop
 
-	l.stopWatch = leaderjob.OnFirstUse(env.Node, project.Settings.Name, func() {
-		l.work.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
-		})
-	})
+	l.stop = leaderjob.Start(context.Background(), env.Node, project.Settings.Name, leadershipCheckInterval,
+		l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
 	return l
 }
 
@@ -76,18 +69,13 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
 
 // Close stops all jobs and waits for them to exit.
-func (l *Leader) Close() {
-	l.stopWatch()
-	l.stop()
-	l.work.Wait()
-}
+func (l *Leader) Close() { l.stop() }
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {
 	*Leader
 	replica   serve.Replica
-	queue     *leaderjob.Queue // of the ids of partitions
-	schedules sync.Map         // partition id → *partitionSchedule
+	schedules sync.Map // partition id → *partitionSchedule
 }
 
 // partitionSchedule throttles the rewrites that erasures trigger in one partition, so that they use little of the node's time.
@@ -95,41 +83,26 @@ type partitionSchedule struct {
 	// due is when the next rewrite may start, or zero if no erasure is pending.
 	due          time.Time
 	lastDuration time.Duration
-	// backoff is the current backoff, or 0 if the last attempt succeeded.
-	backoff time.Duration
 }
 
-// rescanKey is a special key in term.queue that requests a listing of all partitions.
-const rescanKey = ""
-
+// lead is the leaderjob.Job for one shard. Its keys are partition ids.
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
-	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, id string) (time.Duration, error) {
-		if id == rescanKey {
-			return leaderjob.NoRequeue, t.scan(reqCtx)
-		}
-		return t.visit(ctx, id), nil // not reqCtx, whose timeout is too short for a rewrite
-	})
-
-	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 { // the watch missed events, so rescan
-			t.queue.Add(rescanKey)
-		}
-
-		for _, e := range events {
-			if id, isWork := strings.CutPrefix(string(e.Body), machine.EventPrefix); e.Type == pb.TypeID && isWork {
-				t.queue.Add(id)
-			}
-		}
-	})
-
-	defer stop()
-	t.queue.Add(rescanKey)
-	t.queue.Wait()
+	leaderjob.Loop{
+		TypeID: pb.TypeID, EventPrefix: machine.EventPrefix, Scan: t.scan, Visit: t.visit,
+		MinBackoff: minBackoff, MaxBackoff: maxBackoff, OnFailure: l.reportFailure,
+	}.Run(ctx, r)
 }
 
-// scan queues all partitions of the shard for a visit.
-func (t *term) scan(ctx context.Context) error {
+func (l *Leader) reportFailure(err error, failures int) {
+	l.failed.Inc()
+	if failures == 2 { // a single failure is normal when leaders change
+		l.log.Warn("cannot flush or rewrite activity events; will retry", "error", err)
+	}
+}
+
+// scan lists all partitions of the shard.
+func (t *term) scan(ctx context.Context, add func(id string)) error {
 	for after := new(state.Ids); ; {
 		page, err := calls.QueryReplica[state.Ids](ctx, t.replica, store.Call(machine.OpPartitions, after))
 		if err != nil {
@@ -137,7 +110,7 @@ func (t *term) scan(ctx context.Context) error {
 		}
 
 		for _, id := range page.Ids {
-			t.queue.Add(string(id))
+			add(string(id))
 		}
 
 		if len(page.Ids) < machine.PartitionsPerPage {
@@ -147,37 +120,23 @@ func (t *term) scan(ctx context.Context) error {
 	}
 }
 
-// visit does a partition's pending work, and returns the delay until the next visit.
-func (t *term) visit(ctx context.Context, id string) time.Duration {
-	stored, _ := t.schedules.LoadOrStore(id, &partitionSchedule{})
-	p := stored.(*partitionSchedule)
-	wait, err := t.maintain(ctx, []byte(id), p)
-	switch code := serve.CodeOf(err); {
-	case ctx.Err() != nil, code == fsm.Moved, code == fsm.NotFound && wait == leaderjob.NoRequeue:
-		t.schedules.Delete(id)
-		return leaderjob.NoRequeue
-	case err == nil:
-		p.backoff = 0
-		return wait
-	case p.backoff == minBackoff: // a single failure is normal when leaders change
-		t.log.Warn("cannot flush or rewrite activity events; will retry", "error", err)
-	}
-
-	p.backoff = min(max(2*p.backoff, minBackoff), maxBackoff)
-	t.failed.Inc()
-	return p.backoff
-}
-
-// maintain flushes or rewrites a partition if that is due. If the partition cannot be read, it returns leaderjob.NoRequeue and the
-// error.
-func (t *term) maintain(ctx context.Context, id []byte, p *partitionSchedule) (time.Duration, error) {
+// visit flushes or rewrites a partition if that is due, and returns the delay until the next visit.
+func (t *term) visit(ctx context.Context, key string) (time.Duration, error) {
 	reqCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
+	id := []byte(key)
 	status, err := calls.QueryReplica[state.Listed](reqCtx, t.replica, store.Call(machine.OpPartition, &state.Ref{Partition: id}))
-	if err != nil {
-		return leaderjob.NoRequeue, err
+	if code := serve.CodeOf(err); code == fsm.NotFound || code == fsm.Moved {
+		t.schedules.Delete(key)
+		return leaderjob.NoRequeue, nil
 	}
+	if err != nil {
+		return 0, err
+	}
+
+	stored, _ := t.schedules.LoadOrStore(key, &partitionSchedule{})
+	p := stored.(*partitionSchedule)
 
 	row := status.Partition
 	untilFlush := t.untilFlush(row)

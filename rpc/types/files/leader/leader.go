@@ -6,8 +6,6 @@ package leader
 import (
 	"context"
 	"log/slog"
-	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -41,8 +39,7 @@ type Leader struct {
 	webhooks        *webhook.Client
 	webhookOutcomes *prometheus.CounterVec
 
-	stopWatch, stop func()
-	wg              sync.WaitGroup
+	stop func()
 }
 
 // Start returns a Leader. The caller must call Close.
@@ -51,14 +48,9 @@ func Start(env serve.Env, blobStore *blobs.Store, spaces *space.Set, signer *sec
 	l.webhookOutcomes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_webhooks_total", Help: "Calls to the webhooks of spaces: sent, failed, or failed for the last time (dropped).",
 	}, []string{"outcome"})
-	ctx, stop := context.WithCancel(context.Background())
-	l.stop = stop
 
-	l.stopWatch = leaderjob.OnFirstUse(env.Node, secret.Settings.Name, func() {
-		l.wg.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLowOnSpace)
-		})
-	})
+	l.stop = leaderjob.Start(context.Background(), env.Node, secret.Settings.Name, leadershipCheckInterval,
+		l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLowOnSpace)
 	return l
 }
 
@@ -67,9 +59,7 @@ func (l *Leader) Metrics() prometheus.Collector { return l.webhookOutcomes }
 
 // Close stops all jobs and waits for them to exit.
 func (l *Leader) Close() {
-	l.stopWatch()
 	l.stop()
-	l.wg.Wait()
 	l.webhooks.Close()
 }
 
@@ -77,49 +67,31 @@ func (l *Leader) Close() {
 type term struct {
 	*Leader
 	replica serve.Replica
-	// Both queues hold file ids. Webhook deliveries have a separate queue, so that a slow webhook does not delay steps.
-	files, deliveries *leaderjob.Queue
+	// deliveries is a separate queue of file ids, so that a slow webhook does not delay steps.
+	deliveries *leaderjob.Queue
 	// catalogSynced is true once this node has applied all catalog changes made before it became the shard's leader.
 	catalogSynced atomic.Bool
 }
 
-// rescanKey is a sentinel key in term.files that triggers a scan for all files with pending work.
-const rescanKey = ""
-
 // lead is the leaderjob.Job for one shard. It processes the shard's outbox until this node loses leadership.
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
-	t.files = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
-		if id == rescanKey {
-			return leaderjob.NoRequeue, t.scan(ctx)
-		}
-		return leaderjob.NoRequeue, t.process(ctx, id, false)
-	})
-
 	t.deliveries = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
 		return leaderjob.NoRequeue, t.process(ctx, id, true)
 	})
+	defer t.deliveries.Wait()
 
-	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 { // events were lost, so rescan
-			t.files.Add(rescanKey)
-		}
-
-		for _, e := range events {
-			if id, isForFile := strings.CutPrefix(string(e.Body), machine.EventPrefix); isForFile && e.Type == pb.TypeID {
-				t.files.Add(id)
-			}
-		}
-	})
-	defer stop()
-
-	t.files.Add(rescanKey)
-	t.files.Wait()
-	t.deliveries.Wait()
+	leaderjob.Loop{TypeID: pb.TypeID, EventPrefix: machine.EventPrefix, Scan: t.scan, Visit: t.visit}.Run(ctx, r)
 }
 
-// scan queues every file in the shard's outbox.
-func (t *term) scan(ctx context.Context) error {
+func (t *term) visit(ctx context.Context, id string) (time.Duration, error) {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	return leaderjob.NoRequeue, t.process(ctx, id, false)
+}
+
+// scan lists the files in the shard's outbox.
+func (t *term) scan(ctx context.Context, add func(id string)) error {
 	for after := new(state.Ids); ; {
 		page, err := calls.QueryReplica[state.Ids](ctx, t.replica, store.Call(machine.OpTodo, after))
 		if err != nil {
@@ -127,7 +99,7 @@ func (t *term) scan(ctx context.Context) error {
 		}
 
 		for _, id := range page.Ids {
-			t.files.Add(string(id))
+			add(string(id))
 		}
 
 		if len(page.Ids) < machine.TodoPageSize {

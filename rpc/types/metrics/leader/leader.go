@@ -11,15 +11,12 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"strings"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/semaphore"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
-	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
@@ -52,8 +49,7 @@ type Leader struct {
 	written *prometheus.CounterVec
 	failed  prometheus.Counter
 
-	stopWatch, cancel func()
-	wg                sync.WaitGroup
+	stop func()
 }
 
 // Start returns a Leader. The caller must call Close.
@@ -65,14 +61,9 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 	l.failed = prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "holdfast_metrics_segment_failures_total", Help: "Attempts to compact, downsample, expire or move the samples of a metric that have failed.",
 	})
-	ctx, stop := context.WithCancel(context.Background())
-	l.cancel = stop
 
-	l.stopWatch = leaderjob.OnFirstUse(env.Node, database.Settings.Name, func() {
-		l.wg.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.runAsLeader, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
-		})
-	})
+	l.stop = leaderjob.Start(context.Background(), env.Node, database.Settings.Name, leadershipCheckInterval,
+		l.runAsLeader, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
 	return l
 }
 
@@ -80,52 +71,32 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
 
 // Close stops all background work and waits for it.
-func (l *Leader) Close() {
-	l.stopWatch()
-	l.cancel()
-	l.wg.Wait()
-}
+func (l *Leader) Close() { l.stop() }
 
-// term holds the work queue of one shard for as long as this node leads the shard.
+// term is the state of the job for one shard while this node leads it.
 type term struct {
 	*Leader
-	replica  serve.Replica
-	queue    *leaderjob.Queue // keyed by partition, which identifies a metric
-	backoffs sync.Map         // partition → current backoff (time.Duration)
+	replica serve.Replica
 }
 
-// scanAllKey is a special key in term.queue that triggers a scan for all metrics.
-const scanAllKey = ""
-
-// runAsLeader maintains the metrics of one shard until ctx is canceled.
+// runAsLeader is the leaderjob.Job for one shard. Its keys are partitions, which identify metrics.
 func (l *Leader) runAsLeader(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
-	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, partition string) (time.Duration, error) {
-		if partition == scanAllKey {
-			return leaderjob.NoRequeue, t.scan(reqCtx)
-		}
-		return t.visit(ctx, partition), nil // not reqCtx: downsampling can exceed the request timeout
-	})
-
-	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 { // an empty batch means that events were missed
-			t.queue.Add(scanAllKey)
-		}
-
-		for _, e := range events {
-			if partition, isWork := strings.CutPrefix(string(e.Body), machine.EventPrefix); e.Type == pb.TypeID && isWork {
-				t.queue.Add(partition)
-			}
-		}
-	})
-	defer stop()
-
-	t.queue.Add(scanAllKey)
-	t.queue.Wait()
+	leaderjob.Loop{
+		TypeID: pb.TypeID, EventPrefix: machine.EventPrefix, Scan: t.scan, Visit: t.visit,
+		MinBackoff: minBackoff, MaxBackoff: maxBackoff, OnFailure: l.reportFailure,
+	}.Run(ctx, r)
 }
 
-// scan adds every metric of the shard to the queue.
-func (t *term) scan(ctx context.Context) error {
+func (l *Leader) reportFailure(err error, failures int) {
+	l.failed.Inc()
+	if failures == 2 { // a single failure is normal when leaders change
+		l.log.Warn("cannot compact or downsample a metric; will retry", "error", err)
+	}
+}
+
+// scan lists all metrics of the shard.
+func (t *term) scan(ctx context.Context, add func(partition string)) error {
 	for req := new(state.ListNames); ; {
 		page, err := calls.QueryReplica[state.Names](ctx, t.replica, store.Call(machine.OpNames, req))
 		if err != nil {
@@ -133,7 +104,7 @@ func (t *term) scan(ctx context.Context) error {
 		}
 
 		for _, named := range page.Metrics {
-			t.queue.Add(string(named.Partition))
+			add(string(named.Partition))
 		}
 
 		if req.After = page.Next; len(req.After) == 0 {
@@ -143,26 +114,12 @@ func (t *term) scan(ctx context.Context) error {
 }
 
 // visit runs the work that is due for a metric, and returns the delay until the next visit.
-func (t *term) visit(ctx context.Context, partition string) time.Duration {
+func (t *term) visit(ctx context.Context, partition string) (time.Duration, error) {
 	wait, err := t.runDueWork(ctx, []byte(partition))
-	stored, _ := t.backoffs.LoadAndDelete(partition)
-	backoff, _ := stored.(time.Duration)
-
-	switch {
-	case ctx.Err() != nil, serve.CodeOf(err) == fsm.Moved:
-		return leaderjob.NoRequeue
-	case err == nil:
-		return wait
-	case errors.Is(err, errConcurrentChange):
-		return minBackoff
-	case backoff == minBackoff: // log only the second consecutive failure: a single one is normal after a leader change
-		t.log.Warn("cannot compact or downsample a metric; will retry", "error", err)
+	if errors.Is(err, errConcurrentChange) { // not a failure: the next visit sees the new version
+		return minBackoff, nil
 	}
-
-	backoff = min(max(2*backoff, minBackoff), maxBackoff)
-	t.backoffs.Store(partition, backoff)
-	t.failed.Inc()
-	return backoff
+	return wait, err
 }
 
 // runDueWork compacts or maintains a metric if either is due. It returns the delay until the metric should be checked again.

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"log/slog"
 	"net/url"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -46,8 +45,7 @@ type Runner struct {
 	evaluations, messages *prometheus.CounterVec
 	skipped               prometheus.Counter
 
-	stopWatch, cancel func()
-	wg                sync.WaitGroup
+	stop func()
 }
 
 // Start returns a Runner. The caller must call Close.
@@ -70,12 +68,8 @@ func Start(env serve.Env, parts Deps) *Runner {
 	r.skipped = prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "holdfast_metrics_skipped_ticks_total", Help: "Evaluations of groups that were left out, because they were more than ten minutes late.",
 	})
-	ctx, stop := context.WithCancel(context.Background())
-	r.cancel = stop
-	r.stopWatch = leaderjob.OnFirstUse(env.Node, FileSettings.Name, func() {
-		r.wg.Go(func() { leaderjob.WhileLeading(ctx, r.node, leaderjob.Options{Interval: time.Second}, r.runAsLeader) })
-	})
 
+	r.stop = leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader)
 	return r
 }
 
@@ -89,9 +83,7 @@ func (r *Runner) HealthIssues() []serve.HealthIssue { return r.engine.Limiter.He
 
 // Close stops all background work and waits for it.
 func (r *Runner) Close() {
-	r.stopWatch()
-	r.cancel()
-	r.wg.Wait()
+	r.stop()
 	r.client.Close()
 }
 

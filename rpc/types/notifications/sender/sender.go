@@ -45,8 +45,8 @@ type Config struct {
 // Sender sends notifications for the shards that its node leads. It starts no goroutines until notifications are first used.
 type Sender struct {
 	Config
-	metrics   metrics
-	stopWatch func()
+	metrics  metrics
+	stopJobs func()
 	// leadCtx is cancelled when the node starts to shut down. In-flight attempts continue until sendCtx is cancelled.
 	leadCtx, sendCtx       context.Context
 	cancelLead, cancelSend context.CancelFunc
@@ -62,11 +62,7 @@ func Start(c Config) *Sender {
 	s.sendCtx, s.cancelSend = context.WithCancel(context.Background())
 	s.leadCtx, s.cancelLead = context.WithCancel(s.sendCtx)
 
-	s.stopWatch = leaderjob.OnFirstUse(c.Node, tickets.Settings.Name, func() {
-		s.wg.Go(func() {
-			leaderjob.WhileLeading(s.leadCtx, s.Node, leaderjob.Options{Interval: leadershipCheckInterval}, s.lead)
-		})
-	})
+	s.stopJobs = leaderjob.Start(s.leadCtx, c.Node, tickets.Settings.Name, leadershipCheckInterval, s.lead)
 	return s
 }
 
@@ -85,8 +81,8 @@ func (s *Sender) Leave(ctx context.Context) {
 
 // Close cancels all work and waits for it to stop.
 func (s *Sender) Close() {
-	s.stopWatch()
 	s.cancelSend()
+	s.stopJobs()
 	s.wg.Wait()
 }
 
