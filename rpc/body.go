@@ -101,9 +101,11 @@ func (b *body) reserve() error {
 
 // clearNulls handles the fields that a PATCH sets to null, an empty list or an empty map. Decoding drops such values, which
 // would silently leave the fields unchanged, so clearNulls adds their names to the request's "clear" field. If the request
-// has no "clear" field, null is an error.
+// has no "clear" field, null is an error. A PUT with that field is treated alike, but never accepts null.
 func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
-	if !b.patch {
+	fields := m.Descriptor().Fields()
+	clearField := fields.ByName("clear")
+	if !b.patch && clearField == nil {
 		return nil
 	}
 
@@ -112,14 +114,12 @@ func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 		return err
 	}
 
-	fields := m.Descriptor().Fields()
-	clearField := fields.ByName("clear")
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		isNull := values[name] == nil
+		if isNull && (clearField == nil || !b.patch) {
+			return fmt.Errorf("%s is null, which changes nothing: leave it out", name)
+		}
 		if clearField == nil {
-			if isNull {
-				return fmt.Errorf("%s is null, which changes nothing: leave it out", name)
-			}
 			continue
 		}
 

@@ -96,7 +96,8 @@ func timestamp(t time.Time) *timestamppb.Timestamp {
 	return timestamppb.New(t)
 }
 
-// Put creates the project, or changes the settings that are given. settings may be nil.
+// Put creates the project, or changes the settings that are given. settings may be nil. To empty a list, name it in Clear. If
+// Revision is set, the project must have that revision, or the error is a client.ErrConflict.
 func (a *Activity) Put(ctx context.Context, settings *Project) (*Project, error) {
 	req := &Project{}
 	proto.Merge(req, settings)
@@ -117,7 +118,13 @@ func (a *Activity) Get(ctx context.Context) (*Project, error) {
 
 // Delete deletes the project with all its events.
 func (a *Activity) Delete(ctx context.Context) error {
-	_, err := a.api.DeleteProject(ctx, a.request())
+	_, err := a.api.DeleteProject(ctx, &pb.DeleteActivityProjectRequest{Project: a.project})
+	return err
+}
+
+// DeleteIfRevision is like Delete, but returns client.ErrConflict unless the project has the given revision.
+func (a *Activity) DeleteIfRevision(ctx context.Context, revision uint32) error {
+	_, err := a.api.DeleteProject(ctx, &pb.DeleteActivityProjectRequest{Project: a.project, Revision: &revision})
 	return err
 }
 

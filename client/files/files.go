@@ -59,7 +59,8 @@ type Files struct {
 // New is called by package client. Applications use client.Client.Files instead.
 func New(c *conn.Conn) *Files { return &Files{c, pb.NewFilesClient(c.Retrying())} }
 
-// PutSpace creates a space, or replaces all of its settings.
+// PutSpace creates a space, or changes the settings that are given. To empty a list, name it in Clear. If Revision is set, the
+// space must have that revision, or the error is an ErrConflict.
 func (f *Files) PutSpace(ctx context.Context, space *Space) (*Space, error) {
 	return f.api.PutSpace(ctx, space)
 }
@@ -79,7 +80,13 @@ func (f *Files) Spaces(ctx context.Context) iter.Seq2[*Space, error] {
 
 // DeleteSpace deletes a space. If it has files, the error is an ErrConflict.
 func (f *Files) DeleteSpace(ctx context.Context, name string) error {
-	_, err := f.api.DeleteSpace(ctx, &pb.FileSpaceRequest{Space: name})
+	_, err := f.api.DeleteSpace(ctx, &pb.DeleteFileSpaceRequest{Space: name})
+	return err
+}
+
+// DeleteSpaceIfRevision is like DeleteSpace, but returns an ErrConflict unless the space has the given revision.
+func (f *Files) DeleteSpaceIfRevision(ctx context.Context, name string, revision uint32) error {
+	_, err := f.api.DeleteSpace(ctx, &pb.DeleteFileSpaceRequest{Space: name, Revision: &revision})
 	return err
 }
 

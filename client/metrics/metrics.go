@@ -23,6 +23,8 @@ import (
 type (
 	// Usage holds the stored bytes of a database, and its quota.
 	Usage = pb.MetricUsage
+	// Database holds the settings of a database.
+	Database = pb.MetricDatabase
 	// Result holds the series that a query returned, and its warnings.
 	Result = pb.MetricAnswer
 	// Series holds the labels and samples of a time series. Timestamps are in Unix milliseconds.
@@ -181,6 +183,27 @@ func (m *Metrics) Compact(ctx context.Context, metric string) (*Sizes, error) {
 // that has reached its quota rejects samples with client.ErrExhausted.
 func (m *Metrics) SetQuota(ctx context.Context, bytes int64) error {
 	_, err := m.api.PutDatabase(ctx, &pb.MetricDatabase{Database: m.database, QuotaBytes: &bytes})
+	return err
+}
+
+// PutDatabase creates the database, or changes the settings that are given. If Revision is set, the database must have that revision,
+// or the error is a client.ErrConflict.
+func (m *Metrics) PutDatabase(ctx context.Context, settings *Database) (*Database, error) {
+	req := &Database{}
+	proto.Merge(req, settings)
+	req.Database = m.database
+	return m.api.PutDatabase(ctx, req)
+}
+
+// Database returns the settings of the database.
+func (m *Metrics) Database(ctx context.Context) (*Database, error) {
+	return m.api.GetDatabase(ctx, m.databaseRequest())
+}
+
+// DeleteDatabaseIfRevision deletes the database, which must have been selected with In, with its samples, rules and classes. It
+// returns client.ErrConflict unless the database has the given revision.
+func (m *Metrics) DeleteDatabaseIfRevision(ctx context.Context, revision uint32) error {
+	_, err := m.api.DeleteDatabase(ctx, &pb.DeleteMetricDatabaseRequest{Database: m.database, Revision: &revision})
 	return err
 }
 

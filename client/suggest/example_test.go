@@ -19,7 +19,7 @@ func Example() {
 	defer c.Close()
 
 	shop := c.Suggest("shop/en")
-	if _, err := shop.Put(ctx, &suggest.Settings{Language: "en"}); err != nil {
+	if _, err := shop.Put(ctx, &suggest.Settings{Language: new("en")}); err != nil {
 		log.Print(err)
 		return
 	}

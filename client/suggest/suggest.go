@@ -72,7 +72,8 @@ func New(c *conn.Conn, index string) *Index {
 
 func (x *Index) indexRequest() *pb.SuggestIndexRequest { return &pb.SuggestIndexRequest{Index: x.name} }
 
-// Put creates the index, or replaces its settings. If settings is nil, the defaults are used.
+// Put creates the index, or changes the settings that are given. settings may be nil. To empty a list, name it in Clear. If
+// Revision is set, the index must have that revision, or the error is a client.ErrConflict.
 func (x *Index) Put(ctx context.Context, settings *Settings) (*Settings, error) {
 	req := &Settings{}
 	proto.Merge(req, settings)
@@ -87,7 +88,13 @@ func (x *Index) Get(ctx context.Context) (*Settings, error) {
 
 // Delete deletes the index with its phrases, rules and users.
 func (x *Index) Delete(ctx context.Context) error {
-	_, err := x.api.DeleteIndex(ctx, x.indexRequest())
+	_, err := x.api.DeleteIndex(ctx, &pb.DeleteSuggestIndexRequest{Index: x.name})
+	return err
+}
+
+// DeleteIfRevision is like Delete, but returns client.ErrConflict unless the index has the given revision.
+func (x *Index) DeleteIfRevision(ctx context.Context, revision uint32) error {
+	_, err := x.api.DeleteIndex(ctx, &pb.DeleteSuggestIndexRequest{Index: x.name, Revision: &revision})
 	return err
 }
 

@@ -54,7 +54,7 @@ func setUp(ctx context.Context, c *client.Client) error {
 	_, spaceErr := c.Files().PutSpace(ctx, &files.Space{Space: name})
 	_, projectErr := c.Activity(name).Put(ctx, nil)
 
-	_, indexErr := c.Suggest(name).Put(ctx, &suggest.Settings{Language: "en"})
+	_, indexErr := c.Suggest(name).Put(ctx, &suggest.Settings{Language: new("en")})
 	if err := errors.Join(ignoreConflict(policyErr), ignoreConflict(flagErr), templateErr, spaceErr, projectErr, indexErr); err != nil {
 		return err
 	}

@@ -17,6 +17,8 @@ type Setting struct {
 	// Rewound accumulates the rewinds of shard time since Value was stored. Readers must convert the times in Value with the
 	// methods of fsm.Rewind, so that expired items stay expired.
 	Rewound fsm.Rewind `json:",omitzero"`
+	// Previous is the setting that an edit has replaced or deleted. It is only in the result of an edit with WantPrevious.
+	Previous *Setting `json:",omitempty"`
 }
 
 // SettingEdit stores or deletes a setting.
@@ -31,6 +33,8 @@ type SettingEdit struct {
 	// ExpectedKind, if not nil, must equal the current SettingsRevision of Kind. Use it for an edit that depends on other
 	// settings of the same kind.
 	ExpectedKind *uint64 `json:",omitempty"`
+	// WantPrevious requests Setting.Previous. It needs fsm.IdempotencyLevel.
+	WantPrevious bool `json:",omitempty"`
 }
 
 // MaxSettings is the maximum number of settings of one kind. Every node keeps all of them in memory.
@@ -89,6 +93,9 @@ func (owners SettingOwners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (no
 	}
 
 	set(tx, kindKey, kind)
+	if req.WantPrevious && found {
+		s.Previous = &old
+	}
 	return Body[Setting]{s}, nil
 }
 

@@ -20,6 +20,20 @@ func TestSettingEditChecksExpectedRevision(t *testing.T) {
 	equal(t, "revision after a deletion", mustApply[Setting](c, OpEditSetting, editAtRevision(0)).Revision, 4)
 }
 
+func TestSettingEditReturnsThePreviousSettingOnRequest(t *testing.T) {
+	c := setUp(t, 1)
+	edit := SettingEdit{Kind: "k", Name: "a", Value: []byte{1}, WantPrevious: true}
+	first := mustApply[Setting](c, OpEditSetting, edit)
+	equal(t, "previous of a new setting", first.Previous, nil)
+
+	second := mustApply[Setting](c, OpEditSetting, edit)
+	equal(t, "previous of a change", second.Previous, &first)
+
+	second.Previous = nil // it is not stored
+	edit.Delete = true
+	equal(t, "previous of a deletion", mustApply[Setting](c, OpEditSetting, edit).Previous, &second)
+}
+
 func TestKindsOfSettingsAreSeparate(t *testing.T) {
 	c := setUp(t, 1)
 	b := mustApply[Setting](c, OpEditSetting, SettingEdit{Kind: "k", Name: "b", Value: []byte{1}})

@@ -156,15 +156,27 @@ func (s *Settings[T, P]) refresh() error {
 
 	list := make([]Setting[P], len(stored))
 	for i, setting := range stored {
-		list[i] = Setting[P]{setting.Name, new(T), setting.Revision, setting.Updated}
-		if err := proto.Unmarshal(setting.Value, list[i].Value); err != nil {
-			return fmt.Errorf("decode a %s: %w", s.kind, err)
+		if list[i], err = s.decode(&setting); err != nil {
+			return err
 		}
 	}
 
 	s.revision = revision
 	s.list.Store(&list)
 	return nil
+}
+
+// decode decodes a stored setting. It returns the zero value for nil.
+func (s *Settings[T, P]) decode(stored *catalog.Setting) (Setting[P], error) {
+	if stored == nil {
+		return Setting[P]{}, nil
+	}
+
+	value := P(new(T))
+	if err := proto.Unmarshal(stored.Value, value); err != nil {
+		return Setting[P]{}, fmt.Errorf("decode a %s: %w", s.kind, err)
+	}
+	return Setting[P]{stored.Name, value, stored.Revision, stored.Updated}, nil
 }
 
 // All returns the settings, ordered by name. The caller must not change the slice.
@@ -232,15 +244,6 @@ func (s *Settings[T, P]) CatchUp(ctx context.Context) error {
 // Each write of a setting is a step of the request in ctx (see StepCaller). If an earlier attempt has taken the step, Put
 // stores nothing, and returns the setting as that attempt stored it.
 func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected uint64) (Setting[P], error) {
-	return s.put(ctx, s.step(ctx, name), name, value, expected)
-}
-
-// step returns the Caller for the request's next write of the named setting.
-func (s *Settings[T, P]) step(ctx context.Context, name string) Caller {
-	return StepCaller(ctx, s.node, s.kind+"\x00"+name)
-}
-
-func (s *Settings[T, P]) put(ctx context.Context, c Caller, name string, value P, expected uint64) (Setting[P], error) {
 	b, err := s.encode(value)
 	if err != nil {
 		return Setting[P]{}, err
@@ -250,13 +253,33 @@ func (s *Settings[T, P]) put(ctx context.Context, c Caller, name string, value P
 	if expected != AnyRevision {
 		edit.Expected = &expected
 	}
-	return s.edit(ctx, c, CallID{Number: 1}, edit)
+
+	_, stored, err := s.edit(ctx, s.step(ctx, name), CallID{Number: 1}, edit)
+	return stored, err
+}
+
+// step returns the Caller for the request's next write of the named setting.
+func (s *Settings[T, P]) step(ctx context.Context, name string) Caller {
+	return StepCaller(ctx, s.node, s.kind+"\x00"+name)
 }
 
 // Update performs an optimistic read-modify-write and returns the stored value. It passes the current value, or nil if
 // there is none, to next and stores the result. After a concurrent change it calls next again. next must not modify its
 // argument. If an earlier attempt of the request has made the update, Update returns that value without calling next.
 func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old P) (P, error)) (P, error) {
+	_, stored, err := s.swap(ctx, name, false, func(old Setting[P]) (P, error) { return next(old.Value) })
+	return stored.Value, err
+}
+
+// Swap is like Update, but also returns the setting that it has replaced, and deletes the setting if next returns nil. stored then has
+// the time of the deletion. old is the zero value if there was no setting or, before fsm.IdempotencyLevel, if an earlier attempt has
+// made the change. The idempotency record holds both values, so Swap is only for small settings.
+func (s *Settings[T, P]) Swap(ctx context.Context, name string, next func(old Setting[P]) (P, error)) (old, stored Setting[P], _ error) {
+	return s.swap(ctx, name, AllHaveLevel(s.node, fsm.IdempotencyLevel), next)
+}
+
+// swap implements Update and Swap. If recordOld is true, old comes from the command, and so is the same for every attempt.
+func (s *Settings[T, P]) swap(ctx context.Context, name string, recordOld bool, next func(Setting[P]) (P, error)) (old, stored Setting[P], _ error) {
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
 
@@ -264,27 +287,37 @@ func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old 
 		// Look for the result of an earlier attempt first, because next could reject the value which that attempt has stored.
 		c := s.step(ctx, name)
 		if c.IsRetry {
-			stored, err := s.edit(ctx, c, CallID{Number: 1, ReplayOnly: true}, catalog.SettingEdit{Name: name})
+			old, stored, err := s.edit(ctx, c, CallID{Number: 1, ReplayOnly: true}, catalog.SettingEdit{Name: name})
 			if CodeOf(err) == fsm.Conflict {
 				continue
 			}
 			if CodeOf(err) != fsm.Expired {
-				return stored.Value, err
+				return old, stored, err
 			}
 		}
 
 		if err := s.CatchUp(ctx); err != nil {
-			return nil, err
+			return old, stored, err
 		}
 
-		old, _ := s.Get(name)
-		value, err := next(old.Value)
+		current, _ := s.Get(name)
+		value, err := next(current)
 		if err != nil {
-			return nil, err
+			return old, stored, err
 		}
 
-		if stored, err := s.put(ctx, c, name, value, old.Revision); CodeOf(err) != fsm.Conflict {
-			return stored.Value, err
+		edit := catalog.SettingEdit{Name: name, Delete: value == nil, Expected: &current.Revision, WantPrevious: recordOld}
+		if value != nil {
+			if edit.Value, err = s.encode(value); err != nil {
+				return old, stored, err
+			}
+		}
+
+		if old, stored, err := s.edit(ctx, c, CallID{Number: 1}, edit); CodeOf(err) != fsm.Conflict {
+			if !recordOld {
+				old = current
+			}
+			return old, stored, err
 		}
 	}
 }
@@ -310,7 +343,7 @@ func (s *Settings[T, P]) Pause(ctx context.Context, name string, mark func(P)) e
 
 // Delete deletes a setting. It returns a NotFound error if there is none, unless an earlier attempt of the request has deleted it.
 func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
-	_, err := s.edit(ctx, s.step(ctx, name), CallID{Number: 1}, catalog.SettingEdit{Name: name, Delete: true})
+	_, _, err := s.edit(ctx, s.step(ctx, name), CallID{Number: 1}, catalog.SettingEdit{Name: name, Delete: true})
 	return err
 }
 
@@ -334,27 +367,27 @@ func (s *Settings[T, P]) encode(value P) ([]byte, error) {
 	return b, nil
 }
 
-// edit executes an edit through c, and returns the setting as it was stored.
-func (s *Settings[T, P]) edit(ctx context.Context, c Caller, id CallID, edit catalog.SettingEdit) (Setting[P], error) {
+// edit executes an edit through c, and returns the setting as it was stored. old is the zero value unless the edit has WantPrevious.
+func (s *Settings[T, P]) edit(ctx context.Context, c Caller, id CallID, edit catalog.SettingEdit) (old, stored Setting[P], _ error) {
 	if err := CheckText("the name of the "+s.kind, edit.Name); err != nil {
-		return Setting[P]{}, err
+		return old, stored, err
 	}
 
 	edit.Kind = s.kind
 	edit.Actor = Actor(ctx)
 	body, err := changeCatalog(ctx, s.node, c, id, catalog.Call(catalog.OpEditSetting, edit))
 	if err != nil {
-		return Setting[P]{}, err
+		return old, stored, err
 	}
 
-	stored, err := catalog.Decode[catalog.Setting](body)
+	result, err := catalog.Decode[catalog.Setting](body)
 	if err != nil {
-		return Setting[P]{}, err
+		return old, stored, err
 	}
 
-	value := P(new(T))
-	if err := proto.Unmarshal(stored.Value, value); err != nil {
-		return Setting[P]{}, fmt.Errorf("decode a %s: %w", s.kind, err)
+	if old, err = s.decode(result.Previous); err != nil {
+		return old, stored, err
 	}
-	return Setting[P]{edit.Name, value, stored.Revision, stored.Updated}, nil
+	stored, err = s.decode(&result)
+	return old, stored, err
 }

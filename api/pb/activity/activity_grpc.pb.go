@@ -50,7 +50,7 @@ type ActivityClient interface {
 	// GetUsage returns how much of its quota a project uses.
 	GetUsage(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityUsage, error)
 	// DeleteProject deletes a project and all its events. If it fails, the client must retry it.
-	DeleteProject(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*DeletedActivityProject, error)
+	DeleteProject(ctx context.Context, in *DeleteActivityProjectRequest, opts ...grpc.CallOption) (*DeletedActivityProject, error)
 	// ListProjects lists the projects that the client may read, sorted by name.
 	ListProjects(ctx context.Context, in *ListActivityProjectsRequest, opts ...grpc.CallOption) (*ListActivityProjectsResponse, error)
 	// Import stores events with their original timestamps. It is idempotent for events that have a timestamp.
@@ -113,7 +113,7 @@ func (c *activityClient) GetUsage(ctx context.Context, in *ActivityRequest, opts
 	return out, nil
 }
 
-func (c *activityClient) DeleteProject(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*DeletedActivityProject, error) {
+func (c *activityClient) DeleteProject(ctx context.Context, in *DeleteActivityProjectRequest, opts ...grpc.CallOption) (*DeletedActivityProject, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeletedActivityProject)
 	err := c.cc.Invoke(ctx, Activity_DeleteProject_FullMethodName, in, out, cOpts...)
@@ -238,7 +238,7 @@ type ActivityServer interface {
 	// GetUsage returns how much of its quota a project uses.
 	GetUsage(context.Context, *ActivityRequest) (*ActivityUsage, error)
 	// DeleteProject deletes a project and all its events. If it fails, the client must retry it.
-	DeleteProject(context.Context, *ActivityRequest) (*DeletedActivityProject, error)
+	DeleteProject(context.Context, *DeleteActivityProjectRequest) (*DeletedActivityProject, error)
 	// ListProjects lists the projects that the client may read, sorted by name.
 	ListProjects(context.Context, *ListActivityProjectsRequest) (*ListActivityProjectsResponse, error)
 	// Import stores events with their original timestamps. It is idempotent for events that have a timestamp.
@@ -280,7 +280,7 @@ func (UnimplementedActivityServer) GetProject(context.Context, *ActivityRequest)
 func (UnimplementedActivityServer) GetUsage(context.Context, *ActivityRequest) (*ActivityUsage, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetUsage not implemented")
 }
-func (UnimplementedActivityServer) DeleteProject(context.Context, *ActivityRequest) (*DeletedActivityProject, error) {
+func (UnimplementedActivityServer) DeleteProject(context.Context, *DeleteActivityProjectRequest) (*DeletedActivityProject, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteProject not implemented")
 }
 func (UnimplementedActivityServer) ListProjects(context.Context, *ListActivityProjectsRequest) (*ListActivityProjectsResponse, error) {
@@ -389,7 +389,7 @@ func _Activity_GetUsage_Handler(srv interface{}, ctx context.Context, dec func(i
 }
 
 func _Activity_DeleteProject_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ActivityRequest)
+	in := new(DeleteActivityProjectRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -401,7 +401,7 @@ func _Activity_DeleteProject_Handler(srv interface{}, ctx context.Context, dec f
 		FullMethod: Activity_DeleteProject_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(ActivityServer).DeleteProject(ctx, req.(*ActivityRequest))
+		return srv.(ActivityServer).DeleteProject(ctx, req.(*DeleteActivityProjectRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

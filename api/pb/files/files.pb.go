@@ -24,14 +24,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// FileSpace holds the settings of a space. PutSpace leaves omitted fields unchanged.
 type FileSpace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
 	// The maximum file size. The default is 10 GiB.
-	MaxBytes int64 `protobuf:"varint,2,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// The maximum total size of all files and of the declared lengths of unfinished uploads. The default is 20 GiB, or 1 TiB if the
-	// nodes have a bucket. With a bucket, a space created before feature level 14 has no default quota.
-	QuotaBytes int64 `protobuf:"varint,3,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
+	MaxBytes *int64 `protobuf:"varint,2,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
+	// The maximum total size of all files and of the declared lengths of unfinished uploads; 0 means no limit. The default is 20 GiB,
+	// or 1 TiB if the nodes have a bucket. With a bucket, a space created before feature level 14 has no default quota.
+	QuotaBytes *int64 `protobuf:"varint,3,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
 	// The allowed types, such as application/pdf or image/*. None means all.
 	Types []string `protobuf:"bytes,4,rep,name=types,proto3" json:"types,omitempty"`
 	// The processing steps for each new file: scan, image, video, text, or custom steps that your own workers run.
@@ -39,22 +40,26 @@ type FileSpace struct {
 	// The images that the image step generates in addition to thumbnail.jpg.
 	Images []*ImageSize `protobuf:"bytes,6,rep,name=images,proto3" json:"images,omitempty"`
 	// Serves files that the scanner could not check.
-	ServeUnscanned bool `protobuf:"varint,7,opt,name=serve_unscanned,json=serveUnscanned,proto3" json:"serve_unscanned,omitempty"`
+	ServeUnscanned *bool `protobuf:"varint,7,opt,name=serve_unscanned,json=serveUnscanned,proto3,oneof" json:"serve_unscanned,omitempty"`
 	// If true, file content is served without authentication and may be cached.
-	Public bool `protobuf:"varint,8,opt,name=public,proto3" json:"public,omitempty"`
+	Public *bool `protobuf:"varint,8,opt,name=public,proto3,oneof" json:"public,omitempty"`
 	// The base of the URLs of a public space's files.
-	CdnUrl string `protobuf:"bytes,9,opt,name=cdn_url,json=cdnUrl,proto3" json:"cdn_url,omitempty"`
+	CdnUrl *string `protobuf:"bytes,9,opt,name=cdn_url,json=cdnUrl,proto3,oneof" json:"cdn_url,omitempty"`
 	// The storage class of new objects in the bucket, such as STANDARD_IA.
-	StorageClass string `protobuf:"bytes,10,opt,name=storage_class,json=storageClass,proto3" json:"storage_class,omitempty"`
+	StorageClass *string `protobuf:"bytes,10,opt,name=storage_class,json=storageClass,proto3,oneof" json:"storage_class,omitempty"`
 	// New files expire after this many days. 0 means never.
-	ExpireDays uint32 `protobuf:"varint,11,opt,name=expire_days,json=expireDays,proto3" json:"expire_days,omitempty"`
+	ExpireDays *uint32 `protobuf:"varint,11,opt,name=expire_days,json=expireDays,proto3,oneof" json:"expire_days,omitempty"`
 	// The URL that receives file.ready and file.deleted events. Only an admin of all spaces may set or read it.
-	WebhookUrl string `protobuf:"bytes,12,opt,name=webhook_url,json=webhookUrl,proto3" json:"webhook_url,omitempty"`
-	// The secret that signs webhook events: whsec_ followed by 24 to 64 bytes in base64. It is never returned. If omitted, the stored
-	// secret is kept.
+	WebhookUrl *string `protobuf:"bytes,12,opt,name=webhook_url,json=webhookUrl,proto3,oneof" json:"webhook_url,omitempty"`
+	// The secret that signs webhook events: whsec_ followed by 24 to 64 bytes in base64. It is never returned. Without one, the stored
+	// secret is kept until webhook_url is removed.
 	WebhookSecret string `protobuf:"bytes,13,opt,name=webhook_secret,json=webhookSecret,proto3" json:"webhook_secret,omitempty"`
-	// Output only: true if `key revoke --pause` has paused the webhook. Events are queued until PutSpace is called again.
+	// Output only: true if `key revoke --pause` has paused the webhook. Events are queued until PutSpace sets webhook_url again.
 	WebhookPaused bool `protobuf:"varint,20,opt,name=webhook_paused,json=webhookPaused,proto3" json:"webhook_paused,omitempty"`
+	// Changes with every put. A put that sets it fails with CONFLICT unless the space has this revision; 0 means that it must not exist.
+	Revision *uint32 `protobuf:"varint,21,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	// Only in a put: the names of the lists to empty. In REST, an empty list has the same effect.
+	Clear         []string `protobuf:"bytes,22,rep,name=clear,proto3" json:"clear,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -97,15 +102,15 @@ func (x *FileSpace) GetSpace() string {
 }
 
 func (x *FileSpace) GetMaxBytes() int64 {
-	if x != nil {
-		return x.MaxBytes
+	if x != nil && x.MaxBytes != nil {
+		return *x.MaxBytes
 	}
 	return 0
 }
 
 func (x *FileSpace) GetQuotaBytes() int64 {
-	if x != nil {
-		return x.QuotaBytes
+	if x != nil && x.QuotaBytes != nil {
+		return *x.QuotaBytes
 	}
 	return 0
 }
@@ -132,43 +137,43 @@ func (x *FileSpace) GetImages() []*ImageSize {
 }
 
 func (x *FileSpace) GetServeUnscanned() bool {
-	if x != nil {
-		return x.ServeUnscanned
+	if x != nil && x.ServeUnscanned != nil {
+		return *x.ServeUnscanned
 	}
 	return false
 }
 
 func (x *FileSpace) GetPublic() bool {
-	if x != nil {
-		return x.Public
+	if x != nil && x.Public != nil {
+		return *x.Public
 	}
 	return false
 }
 
 func (x *FileSpace) GetCdnUrl() string {
-	if x != nil {
-		return x.CdnUrl
+	if x != nil && x.CdnUrl != nil {
+		return *x.CdnUrl
 	}
 	return ""
 }
 
 func (x *FileSpace) GetStorageClass() string {
-	if x != nil {
-		return x.StorageClass
+	if x != nil && x.StorageClass != nil {
+		return *x.StorageClass
 	}
 	return ""
 }
 
 func (x *FileSpace) GetExpireDays() uint32 {
-	if x != nil {
-		return x.ExpireDays
+	if x != nil && x.ExpireDays != nil {
+		return *x.ExpireDays
 	}
 	return 0
 }
 
 func (x *FileSpace) GetWebhookUrl() string {
-	if x != nil {
-		return x.WebhookUrl
+	if x != nil && x.WebhookUrl != nil {
+		return *x.WebhookUrl
 	}
 	return ""
 }
@@ -185,6 +190,20 @@ func (x *FileSpace) GetWebhookPaused() bool {
 		return x.WebhookPaused
 	}
 	return false
+}
+
+func (x *FileSpace) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
+func (x *FileSpace) GetClear() []string {
+	if x != nil {
+		return x.Clear
+	}
+	return nil
 }
 
 // ImageSize describes a derived image. The image is scaled to fit width and height, keeps its aspect ratio, and is never enlarged.
@@ -303,6 +322,59 @@ func (x *FileSpaceRequest) GetSpace() string {
 	return ""
 }
 
+type DeleteFileSpaceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
+	// If this is set, the call fails with CONFLICT unless the space has this revision.
+	Revision      *uint32 `protobuf:"varint,2,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteFileSpaceRequest) Reset() {
+	*x = DeleteFileSpaceRequest{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteFileSpaceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteFileSpaceRequest) ProtoMessage() {}
+
+func (x *DeleteFileSpaceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteFileSpaceRequest.ProtoReflect.Descriptor instead.
+func (*DeleteFileSpaceRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DeleteFileSpaceRequest) GetSpace() string {
+	if x != nil {
+		return x.Space
+	}
+	return ""
+}
+
+func (x *DeleteFileSpaceRequest) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
 type ListFileSpacesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The default is 100, the maximum 1000.
@@ -315,7 +387,7 @@ type ListFileSpacesRequest struct {
 
 func (x *ListFileSpacesRequest) Reset() {
 	*x = ListFileSpacesRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[3]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -327,7 +399,7 @@ func (x *ListFileSpacesRequest) String() string {
 func (*ListFileSpacesRequest) ProtoMessage() {}
 
 func (x *ListFileSpacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[3]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -340,7 +412,7 @@ func (x *ListFileSpacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFileSpacesRequest.ProtoReflect.Descriptor instead.
 func (*ListFileSpacesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ListFileSpacesRequest) GetPageSize() uint32 {
@@ -368,7 +440,7 @@ type ListFileSpacesResponse struct {
 
 func (x *ListFileSpacesResponse) Reset() {
 	*x = ListFileSpacesResponse{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[4]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -380,7 +452,7 @@ func (x *ListFileSpacesResponse) String() string {
 func (*ListFileSpacesResponse) ProtoMessage() {}
 
 func (x *ListFileSpacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[4]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -393,7 +465,7 @@ func (x *ListFileSpacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFileSpacesResponse.ProtoReflect.Descriptor instead.
 func (*ListFileSpacesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListFileSpacesResponse) GetSpaces() []*FileSpace {
@@ -418,7 +490,7 @@ type FileDeletion struct {
 
 func (x *FileDeletion) Reset() {
 	*x = FileDeletion{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[5]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -430,7 +502,7 @@ func (x *FileDeletion) String() string {
 func (*FileDeletion) ProtoMessage() {}
 
 func (x *FileDeletion) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[5]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -443,7 +515,7 @@ func (x *FileDeletion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileDeletion.ProtoReflect.Descriptor instead.
 func (*FileDeletion) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{6}
 }
 
 type FileUsage struct {
@@ -471,7 +543,7 @@ type FileUsage struct {
 
 func (x *FileUsage) Reset() {
 	*x = FileUsage{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[6]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -483,7 +555,7 @@ func (x *FileUsage) String() string {
 func (*FileUsage) ProtoMessage() {}
 
 func (x *FileUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[6]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -496,7 +568,7 @@ func (x *FileUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileUsage.ProtoReflect.Descriptor instead.
 func (*FileUsage) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *FileUsage) GetFiles() int64 {
@@ -566,7 +638,7 @@ type FileTypeUsage struct {
 
 func (x *FileTypeUsage) Reset() {
 	*x = FileTypeUsage{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[7]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -578,7 +650,7 @@ func (x *FileTypeUsage) String() string {
 func (*FileTypeUsage) ProtoMessage() {}
 
 func (x *FileTypeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[7]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -591,7 +663,7 @@ func (x *FileTypeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileTypeUsage.ProtoReflect.Descriptor instead.
 func (*FileTypeUsage) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *FileTypeUsage) GetType() string {
@@ -629,7 +701,7 @@ type FileDay struct {
 
 func (x *FileDay) Reset() {
 	*x = FileDay{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[8]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -641,7 +713,7 @@ func (x *FileDay) String() string {
 func (*FileDay) ProtoMessage() {}
 
 func (x *FileDay) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[8]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -654,7 +726,7 @@ func (x *FileDay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileDay.ProtoReflect.Descriptor instead.
 func (*FileDay) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *FileDay) GetDay() string {
@@ -699,7 +771,7 @@ type FileTicketRequest struct {
 
 func (x *FileTicketRequest) Reset() {
 	*x = FileTicketRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[9]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -711,7 +783,7 @@ func (x *FileTicketRequest) String() string {
 func (*FileTicketRequest) ProtoMessage() {}
 
 func (x *FileTicketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[9]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -724,7 +796,7 @@ func (x *FileTicketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileTicketRequest.ProtoReflect.Descriptor instead.
 func (*FileTicketRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FileTicketRequest) GetSpace() string {
@@ -765,7 +837,7 @@ type FileTicket struct {
 
 func (x *FileTicket) Reset() {
 	*x = FileTicket{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[10]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -777,7 +849,7 @@ func (x *FileTicket) String() string {
 func (*FileTicket) ProtoMessage() {}
 
 func (x *FileTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[10]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -790,7 +862,7 @@ func (x *FileTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileTicket.ProtoReflect.Descriptor instead.
 func (*FileTicket) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FileTicket) GetTicket() string {
@@ -827,7 +899,7 @@ type ListFilesRequest struct {
 
 func (x *ListFilesRequest) Reset() {
 	*x = ListFilesRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[11]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -839,7 +911,7 @@ func (x *ListFilesRequest) String() string {
 func (*ListFilesRequest) ProtoMessage() {}
 
 func (x *ListFilesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[11]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -852,7 +924,7 @@ func (x *ListFilesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFilesRequest.ProtoReflect.Descriptor instead.
 func (*ListFilesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListFilesRequest) GetSpace() string {
@@ -922,7 +994,7 @@ type ListFilesResponse struct {
 
 func (x *ListFilesResponse) Reset() {
 	*x = ListFilesResponse{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -934,7 +1006,7 @@ func (x *ListFilesResponse) String() string {
 func (*ListFilesResponse) ProtoMessage() {}
 
 func (x *ListFilesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -947,7 +1019,7 @@ func (x *ListFilesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFilesResponse.ProtoReflect.Descriptor instead.
 func (*ListFilesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListFilesResponse) GetFiles() []*FileInfo {
@@ -973,7 +1045,7 @@ type FileRequest struct {
 
 func (x *FileRequest) Reset() {
 	*x = FileRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -985,7 +1057,7 @@ func (x *FileRequest) String() string {
 func (*FileRequest) ProtoMessage() {}
 
 func (x *FileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -998,7 +1070,7 @@ func (x *FileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileRequest.ProtoReflect.Descriptor instead.
 func (*FileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FileRequest) GetFileId() string {
@@ -1049,7 +1121,7 @@ type FileInfo struct {
 
 func (x *FileInfo) Reset() {
 	*x = FileInfo{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1061,7 +1133,7 @@ func (x *FileInfo) String() string {
 func (*FileInfo) ProtoMessage() {}
 
 func (x *FileInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1074,7 +1146,7 @@ func (x *FileInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileInfo.ProtoReflect.Descriptor instead.
 func (*FileInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FileInfo) GetFileId() string {
@@ -1234,7 +1306,7 @@ type FileThumbnail struct {
 
 func (x *FileThumbnail) Reset() {
 	*x = FileThumbnail{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1246,7 +1318,7 @@ func (x *FileThumbnail) String() string {
 func (*FileThumbnail) ProtoMessage() {}
 
 func (x *FileThumbnail) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1259,7 +1331,7 @@ func (x *FileThumbnail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileThumbnail.ProtoReflect.Descriptor instead.
 func (*FileThumbnail) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FileThumbnail) GetJpeg() []byte {
@@ -1282,7 +1354,7 @@ type FileStep struct {
 
 func (x *FileStep) Reset() {
 	*x = FileStep{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1294,7 +1366,7 @@ func (x *FileStep) String() string {
 func (*FileStep) ProtoMessage() {}
 
 func (x *FileStep) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1307,7 +1379,7 @@ func (x *FileStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileStep.ProtoReflect.Descriptor instead.
 func (*FileStep) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FileStep) GetName() string {
@@ -1350,7 +1422,7 @@ type DerivedFile struct {
 
 func (x *DerivedFile) Reset() {
 	*x = DerivedFile{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1362,7 +1434,7 @@ func (x *DerivedFile) String() string {
 func (*DerivedFile) ProtoMessage() {}
 
 func (x *DerivedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1375,7 +1447,7 @@ func (x *DerivedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DerivedFile.ProtoReflect.Descriptor instead.
 func (*DerivedFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DerivedFile) GetName() string {
@@ -1425,7 +1497,7 @@ type UpdateFileRequest struct {
 
 func (x *UpdateFileRequest) Reset() {
 	*x = UpdateFileRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1437,7 +1509,7 @@ func (x *UpdateFileRequest) String() string {
 func (*UpdateFileRequest) ProtoMessage() {}
 
 func (x *UpdateFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1450,7 +1522,7 @@ func (x *UpdateFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateFileRequest.ProtoReflect.Descriptor instead.
 func (*UpdateFileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *UpdateFileRequest) GetFileId() string {
@@ -1522,7 +1594,7 @@ type CreateFileShareRequest struct {
 
 func (x *CreateFileShareRequest) Reset() {
 	*x = CreateFileShareRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1606,7 @@ func (x *CreateFileShareRequest) String() string {
 func (*CreateFileShareRequest) ProtoMessage() {}
 
 func (x *CreateFileShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1619,7 @@ func (x *CreateFileShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateFileShareRequest.ProtoReflect.Descriptor instead.
 func (*CreateFileShareRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CreateFileShareRequest) GetFileId() string {
@@ -1581,7 +1653,7 @@ type FileShareRequest struct {
 
 func (x *FileShareRequest) Reset() {
 	*x = FileShareRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1593,7 +1665,7 @@ func (x *FileShareRequest) String() string {
 func (*FileShareRequest) ProtoMessage() {}
 
 func (x *FileShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1606,7 +1678,7 @@ func (x *FileShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileShareRequest.ProtoReflect.Descriptor instead.
 func (*FileShareRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FileShareRequest) GetFileId() string {
@@ -1638,7 +1710,7 @@ type FileShare struct {
 
 func (x *FileShare) Reset() {
 	*x = FileShare{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1650,7 +1722,7 @@ func (x *FileShare) String() string {
 func (*FileShare) ProtoMessage() {}
 
 func (x *FileShare) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1663,7 +1735,7 @@ func (x *FileShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileShare.ProtoReflect.Descriptor instead.
 func (*FileShare) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FileShare) GetShareId() string {
@@ -1719,7 +1791,7 @@ type FileStepReport struct {
 
 func (x *FileStepReport) Reset() {
 	*x = FileStepReport{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1803,7 @@ func (x *FileStepReport) String() string {
 func (*FileStepReport) ProtoMessage() {}
 
 func (x *FileStepReport) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1816,7 @@ func (x *FileStepReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileStepReport.ProtoReflect.Descriptor instead.
 func (*FileStepReport) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FileStepReport) GetFileId() string {
@@ -1814,7 +1886,7 @@ type StoredFileSpace struct {
 
 func (x *StoredFileSpace) Reset() {
 	*x = StoredFileSpace{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +1898,7 @@ func (x *StoredFileSpace) String() string {
 func (*StoredFileSpace) ProtoMessage() {}
 
 func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +1911,7 @@ func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredFileSpace.ProtoReflect.Descriptor instead.
 func (*StoredFileSpace) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StoredFileSpace) GetSpace() *FileSpace {
@@ -1881,33 +1953,50 @@ var File_holdfast_files_v1_files_proto protoreflect.FileDescriptor
 
 const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x86\x04\n" +
+	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xf9\x05\n" +
 	"\tFileSpace\x12\x1a\n" +
-	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12!\n" +
-	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01R\bmaxBytes\x12%\n" +
-	"\vquota_bytes\x18\x03 \x01(\x03B\x04\x88\xc3$\x01R\n" +
-	"quotaBytes\x12\x1a\n" +
+	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12&\n" +
+	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\bmaxBytes\x88\x01\x01\x12*\n" +
+	"\vquota_bytes\x18\x03 \x01(\x03B\x04\x88\xc3$\x01H\x01R\n" +
+	"quotaBytes\x88\x01\x01\x12\x1a\n" +
 	"\x05types\x18\x04 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12\x1a\n" +
 	"\x05steps\x18\x05 \x03(\tB\x04\x88\xc3$\x01R\x05steps\x124\n" +
-	"\x06images\x18\x06 \x03(\v2\x1c.holdfast.files.v1.ImageSizeR\x06images\x12'\n" +
-	"\x0fserve_unscanned\x18\a \x01(\bR\x0eserveUnscanned\x12\x16\n" +
-	"\x06public\x18\b \x01(\bR\x06public\x12\x1d\n" +
-	"\acdn_url\x18\t \x01(\tB\x04\x88\xc3$\x05R\x06cdnUrl\x12)\n" +
+	"\x06images\x18\x06 \x03(\v2\x1c.holdfast.files.v1.ImageSizeR\x06images\x12,\n" +
+	"\x0fserve_unscanned\x18\a \x01(\bH\x02R\x0eserveUnscanned\x88\x01\x01\x12\x1b\n" +
+	"\x06public\x18\b \x01(\bH\x03R\x06public\x88\x01\x01\x12\"\n" +
+	"\acdn_url\x18\t \x01(\tB\x04\x88\xc3$\x05H\x04R\x06cdnUrl\x88\x01\x01\x12.\n" +
 	"\rstorage_class\x18\n" +
-	" \x01(\tB\x04\x88\xc3$\x01R\fstorageClass\x12%\n" +
-	"\vexpire_days\x18\v \x01(\rB\x04\x88\xc3$\x01R\n" +
-	"expireDays\x12%\n" +
-	"\vwebhook_url\x18\f \x01(\tB\x04\x88\xc3$\x05R\n" +
-	"webhookUrl\x12%\n" +
+	" \x01(\tB\x04\x88\xc3$\x01H\x05R\fstorageClass\x88\x01\x01\x12*\n" +
+	"\vexpire_days\x18\v \x01(\rB\x04\x88\xc3$\x01H\x06R\n" +
+	"expireDays\x88\x01\x01\x12*\n" +
+	"\vwebhook_url\x18\f \x01(\tB\x04\x88\xc3$\x05H\aR\n" +
+	"webhookUrl\x88\x01\x01\x12%\n" +
 	"\x0ewebhook_secret\x18\r \x01(\tR\rwebhookSecret\x12%\n" +
-	"\x0ewebhook_paused\x18\x14 \x01(\bR\rwebhookPaused\"}\n" +
+	"\x0ewebhook_paused\x18\x14 \x01(\bR\rwebhookPaused\x12%\n" +
+	"\brevision\x18\x15 \x01(\rB\x04\x88\xc3$\x01H\bR\brevision\x88\x01\x01\x12\x1a\n" +
+	"\x05clear\x18\x16 \x03(\tB\x04\x88\xc3$\x01R\x05clearB\f\n" +
+	"\n" +
+	"_max_bytesB\x0e\n" +
+	"\f_quota_bytesB\x12\n" +
+	"\x10_serve_unscannedB\t\n" +
+	"\a_publicB\n" +
+	"\n" +
+	"\b_cdn_urlB\x10\n" +
+	"\x0e_storage_classB\x0e\n" +
+	"\f_expire_daysB\x0e\n" +
+	"\f_webhook_urlB\v\n" +
+	"\t_revision\"}\n" +
 	"\tImageSize\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x1a\n" +
 	"\x05width\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\x05width\x12\x1c\n" +
 	"\x06height\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\x06height\x12\x1c\n" +
 	"\x06format\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\x06format\".\n" +
 	"\x10FileSpaceRequest\x12\x1a\n" +
-	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\"S\n" +
+	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\"h\n" +
+	"\x16DeleteFileSpaceRequest\x12\x1a\n" +
+	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12%\n" +
+	"\brevision\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\brevision\x88\x01\x01B\v\n" +
+	"\t_revision\"S\n" +
 	"\x15ListFileSpacesRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
@@ -2047,11 +2136,11 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\tR\x05epoch\x12*\n" +
-	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\x91\r\n" +
+	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\x97\r\n" +
 	"\x05Files\x12i\n" +
 	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12p\n" +
-	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12w\n" +
-	"\vDeleteSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1f.holdfast.files.v1.FileDeletion\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/spaces/{space}\x12|\n" +
+	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12}\n" +
+	"\vDeleteSpace\x12).holdfast.files.v1.DeleteFileSpaceRequest\x1a\x1f.holdfast.files.v1.FileDeletion\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/spaces/{space}\x12|\n" +
 	"\n" +
 	"ListSpaces\x12(.holdfast.files.v1.ListFileSpacesRequest\x1a).holdfast.files.v1.ListFileSpacesResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/spaces\x90\x02\x01\x12v\n" +
 	"\bGetUsage\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileUsage\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/usage\x90\x02\x01\x12\x81\x01\n" +
@@ -2080,85 +2169,86 @@ func file_holdfast_files_v1_files_proto_rawDescGZIP() []byte {
 	return file_holdfast_files_v1_files_proto_rawDescData
 }
 
-var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileSpace)(nil),              // 0: holdfast.files.v1.FileSpace
 	(*ImageSize)(nil),              // 1: holdfast.files.v1.ImageSize
 	(*FileSpaceRequest)(nil),       // 2: holdfast.files.v1.FileSpaceRequest
-	(*ListFileSpacesRequest)(nil),  // 3: holdfast.files.v1.ListFileSpacesRequest
-	(*ListFileSpacesResponse)(nil), // 4: holdfast.files.v1.ListFileSpacesResponse
-	(*FileDeletion)(nil),           // 5: holdfast.files.v1.FileDeletion
-	(*FileUsage)(nil),              // 6: holdfast.files.v1.FileUsage
-	(*FileTypeUsage)(nil),          // 7: holdfast.files.v1.FileTypeUsage
-	(*FileDay)(nil),                // 8: holdfast.files.v1.FileDay
-	(*FileTicketRequest)(nil),      // 9: holdfast.files.v1.FileTicketRequest
-	(*FileTicket)(nil),             // 10: holdfast.files.v1.FileTicket
-	(*ListFilesRequest)(nil),       // 11: holdfast.files.v1.ListFilesRequest
-	(*ListFilesResponse)(nil),      // 12: holdfast.files.v1.ListFilesResponse
-	(*FileRequest)(nil),            // 13: holdfast.files.v1.FileRequest
-	(*FileInfo)(nil),               // 14: holdfast.files.v1.FileInfo
-	(*FileThumbnail)(nil),          // 15: holdfast.files.v1.FileThumbnail
-	(*FileStep)(nil),               // 16: holdfast.files.v1.FileStep
-	(*DerivedFile)(nil),            // 17: holdfast.files.v1.DerivedFile
-	(*UpdateFileRequest)(nil),      // 18: holdfast.files.v1.UpdateFileRequest
-	(*CreateFileShareRequest)(nil), // 19: holdfast.files.v1.CreateFileShareRequest
-	(*FileShareRequest)(nil),       // 20: holdfast.files.v1.FileShareRequest
-	(*FileShare)(nil),              // 21: holdfast.files.v1.FileShare
-	(*FileStepReport)(nil),         // 22: holdfast.files.v1.FileStepReport
-	(*StoredFileSpace)(nil),        // 23: holdfast.files.v1.StoredFileSpace
-	nil,                            // 24: holdfast.files.v1.FileInfo.MetadataEntry
-	nil,                            // 25: holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	nil,                            // 26: holdfast.files.v1.FileStepReport.MetadataEntry
-	(*timestamppb.Timestamp)(nil),  // 27: google.protobuf.Timestamp
+	(*DeleteFileSpaceRequest)(nil), // 3: holdfast.files.v1.DeleteFileSpaceRequest
+	(*ListFileSpacesRequest)(nil),  // 4: holdfast.files.v1.ListFileSpacesRequest
+	(*ListFileSpacesResponse)(nil), // 5: holdfast.files.v1.ListFileSpacesResponse
+	(*FileDeletion)(nil),           // 6: holdfast.files.v1.FileDeletion
+	(*FileUsage)(nil),              // 7: holdfast.files.v1.FileUsage
+	(*FileTypeUsage)(nil),          // 8: holdfast.files.v1.FileTypeUsage
+	(*FileDay)(nil),                // 9: holdfast.files.v1.FileDay
+	(*FileTicketRequest)(nil),      // 10: holdfast.files.v1.FileTicketRequest
+	(*FileTicket)(nil),             // 11: holdfast.files.v1.FileTicket
+	(*ListFilesRequest)(nil),       // 12: holdfast.files.v1.ListFilesRequest
+	(*ListFilesResponse)(nil),      // 13: holdfast.files.v1.ListFilesResponse
+	(*FileRequest)(nil),            // 14: holdfast.files.v1.FileRequest
+	(*FileInfo)(nil),               // 15: holdfast.files.v1.FileInfo
+	(*FileThumbnail)(nil),          // 16: holdfast.files.v1.FileThumbnail
+	(*FileStep)(nil),               // 17: holdfast.files.v1.FileStep
+	(*DerivedFile)(nil),            // 18: holdfast.files.v1.DerivedFile
+	(*UpdateFileRequest)(nil),      // 19: holdfast.files.v1.UpdateFileRequest
+	(*CreateFileShareRequest)(nil), // 20: holdfast.files.v1.CreateFileShareRequest
+	(*FileShareRequest)(nil),       // 21: holdfast.files.v1.FileShareRequest
+	(*FileShare)(nil),              // 22: holdfast.files.v1.FileShare
+	(*FileStepReport)(nil),         // 23: holdfast.files.v1.FileStepReport
+	(*StoredFileSpace)(nil),        // 24: holdfast.files.v1.StoredFileSpace
+	nil,                            // 25: holdfast.files.v1.FileInfo.MetadataEntry
+	nil,                            // 26: holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	nil,                            // 27: holdfast.files.v1.FileStepReport.MetadataEntry
+	(*timestamppb.Timestamp)(nil),  // 28: google.protobuf.Timestamp
 }
 var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	1,  // 0: holdfast.files.v1.FileSpace.images:type_name -> holdfast.files.v1.ImageSize
 	0,  // 1: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
-	7,  // 2: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
-	8,  // 3: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
-	27, // 4: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
-	14, // 5: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
-	16, // 6: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
-	17, // 7: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
-	24, // 8: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
-	21, // 9: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
-	27, // 10: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
-	27, // 11: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
-	27, // 12: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
-	25, // 13: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	27, // 14: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
-	27, // 15: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
-	27, // 16: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
-	26, // 17: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
+	8,  // 2: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
+	9,  // 3: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
+	28, // 4: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 5: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
+	17, // 6: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
+	18, // 7: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
+	25, // 8: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
+	22, // 9: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
+	28, // 10: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
+	28, // 11: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 12: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
+	26, // 13: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	28, // 14: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 15: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
+	28, // 16: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 17: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
 	0,  // 18: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
 	0,  // 19: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
 	2,  // 20: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
-	2,  // 21: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.FileSpaceRequest
-	3,  // 22: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
+	3,  // 21: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.DeleteFileSpaceRequest
+	4,  // 22: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
 	2,  // 23: holdfast.files.v1.Files.GetUsage:input_type -> holdfast.files.v1.FileSpaceRequest
-	9,  // 24: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
-	11, // 25: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
-	13, // 26: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
-	13, // 27: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
-	18, // 28: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
-	13, // 29: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
-	19, // 30: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
-	20, // 31: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
-	22, // 32: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
+	10, // 24: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
+	12, // 25: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
+	14, // 26: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
+	14, // 27: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
+	19, // 28: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
+	14, // 29: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
+	20, // 30: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
+	21, // 31: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
+	23, // 32: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
 	0,  // 33: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
 	0,  // 34: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
-	5,  // 35: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
-	4,  // 36: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
-	6,  // 37: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
-	10, // 38: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
-	12, // 39: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
-	14, // 40: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
-	15, // 41: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
-	14, // 42: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
-	5,  // 43: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
-	21, // 44: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
-	5,  // 45: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
-	14, // 46: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
+	6,  // 35: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
+	5,  // 36: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
+	7,  // 37: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
+	11, // 38: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
+	13, // 39: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	15, // 40: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
+	16, // 41: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
+	15, // 42: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
+	6,  // 43: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
+	22, // 44: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
+	6,  // 45: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
+	15, // 46: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
 	33, // [33:47] is the sub-list for method output_type
 	19, // [19:33] is the sub-list for method input_type
 	19, // [19:19] is the sub-list for extension type_name
@@ -2171,14 +2261,16 @@ func file_holdfast_files_v1_files_proto_init() {
 	if File_holdfast_files_v1_files_proto != nil {
 		return
 	}
-	file_holdfast_files_v1_files_proto_msgTypes[18].OneofWrappers = []any{}
+	file_holdfast_files_v1_files_proto_msgTypes[0].OneofWrappers = []any{}
+	file_holdfast_files_v1_files_proto_msgTypes[3].OneofWrappers = []any{}
+	file_holdfast_files_v1_files_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_files_v1_files_proto_rawDesc), len(file_holdfast_files_v1_files_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -119,9 +119,11 @@ func local_request_Files_GetSpace_0(ctx context.Context, marshaler runtime.Marsh
 	return msg, metadata, err
 }
 
+var filter_Files_DeleteSpace_0 = &utilities.DoubleArray{Encoding: map[string]int{"space": 0}, Base: []int{1, 1, 0}, Check: []int{0, 1, 2}}
+
 func request_Files_DeleteSpace_0(ctx context.Context, marshaler runtime.Marshaler, client FilesClient, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq FileSpaceRequest
+		protoReq DeleteFileSpaceRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -132,6 +134,12 @@ func request_Files_DeleteSpace_0(ctx context.Context, marshaler runtime.Marshale
 	protoReq.Space, err = runtime.String(val)
 	if err != nil {
 		return nil, metadata, status.Errorf(codes.InvalidArgument, "type mismatch, parameter: %s, error: %v", "space", err)
+	}
+	if err := req.ParseForm(); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
+	}
+	if err := runtime.PopulateQueryParameters(&protoReq, req.Form, filter_Files_DeleteSpace_0); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
 	}
 	if req.Body != nil {
 		_, _ = io.Copy(io.Discard, req.Body)
@@ -142,7 +150,7 @@ func request_Files_DeleteSpace_0(ctx context.Context, marshaler runtime.Marshale
 
 func local_request_Files_DeleteSpace_0(ctx context.Context, marshaler runtime.Marshaler, server FilesServer, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq FileSpaceRequest
+		protoReq DeleteFileSpaceRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -153,6 +161,12 @@ func local_request_Files_DeleteSpace_0(ctx context.Context, marshaler runtime.Ma
 	protoReq.Space, err = runtime.String(val)
 	if err != nil {
 		return nil, metadata, status.Errorf(codes.InvalidArgument, "type mismatch, parameter: %s, error: %v", "space", err)
+	}
+	if err := req.ParseForm(); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
+	}
+	if err := runtime.PopulateQueryParameters(&protoReq, req.Form, filter_Files_DeleteSpace_0); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
 	}
 	msg, err := server.DeleteSpace(ctx, &protoReq)
 	return msg, metadata, err

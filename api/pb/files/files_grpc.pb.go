@@ -42,12 +42,12 @@ const (
 // Files manages spaces and the files in them. Grants refer to spaces by name. Content is uploaded and downloaded over HTTP only; see
 // docs/types/files.md for those routes. Sizes are in bytes, and JSON encodes them as strings.
 type FilesClient interface {
-	// PutSpace creates a space, or replaces all of its settings.
+	// PutSpace creates a space, or changes the given settings.
 	PutSpace(ctx context.Context, in *FileSpace, opts ...grpc.CallOption) (*FileSpace, error)
 	// GetSpace returns a space.
 	GetSpace(ctx context.Context, in *FileSpaceRequest, opts ...grpc.CallOption) (*FileSpace, error)
 	// DeleteSpace deletes a space that has no files.
-	DeleteSpace(ctx context.Context, in *FileSpaceRequest, opts ...grpc.CallOption) (*FileDeletion, error)
+	DeleteSpace(ctx context.Context, in *DeleteFileSpaceRequest, opts ...grpc.CallOption) (*FileDeletion, error)
 	// ListSpaces lists the spaces that the client may read, sorted by name.
 	ListSpaces(ctx context.Context, in *ListFileSpacesRequest, opts ...grpc.CallOption) (*ListFileSpacesResponse, error)
 	// GetUsage returns what a space stores, and its uploads of the last 30 days.
@@ -100,7 +100,7 @@ func (c *filesClient) GetSpace(ctx context.Context, in *FileSpaceRequest, opts .
 	return out, nil
 }
 
-func (c *filesClient) DeleteSpace(ctx context.Context, in *FileSpaceRequest, opts ...grpc.CallOption) (*FileDeletion, error) {
+func (c *filesClient) DeleteSpace(ctx context.Context, in *DeleteFileSpaceRequest, opts ...grpc.CallOption) (*FileDeletion, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FileDeletion)
 	err := c.cc.Invoke(ctx, Files_DeleteSpace_FullMethodName, in, out, cOpts...)
@@ -227,12 +227,12 @@ func (c *filesClient) ReportStep(ctx context.Context, in *FileStepReport, opts .
 // Files manages spaces and the files in them. Grants refer to spaces by name. Content is uploaded and downloaded over HTTP only; see
 // docs/types/files.md for those routes. Sizes are in bytes, and JSON encodes them as strings.
 type FilesServer interface {
-	// PutSpace creates a space, or replaces all of its settings.
+	// PutSpace creates a space, or changes the given settings.
 	PutSpace(context.Context, *FileSpace) (*FileSpace, error)
 	// GetSpace returns a space.
 	GetSpace(context.Context, *FileSpaceRequest) (*FileSpace, error)
 	// DeleteSpace deletes a space that has no files.
-	DeleteSpace(context.Context, *FileSpaceRequest) (*FileDeletion, error)
+	DeleteSpace(context.Context, *DeleteFileSpaceRequest) (*FileDeletion, error)
 	// ListSpaces lists the spaces that the client may read, sorted by name.
 	ListSpaces(context.Context, *ListFileSpacesRequest) (*ListFileSpacesResponse, error)
 	// GetUsage returns what a space stores, and its uploads of the last 30 days.
@@ -271,7 +271,7 @@ func (UnimplementedFilesServer) PutSpace(context.Context, *FileSpace) (*FileSpac
 func (UnimplementedFilesServer) GetSpace(context.Context, *FileSpaceRequest) (*FileSpace, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetSpace not implemented")
 }
-func (UnimplementedFilesServer) DeleteSpace(context.Context, *FileSpaceRequest) (*FileDeletion, error) {
+func (UnimplementedFilesServer) DeleteSpace(context.Context, *DeleteFileSpaceRequest) (*FileDeletion, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteSpace not implemented")
 }
 func (UnimplementedFilesServer) ListSpaces(context.Context, *ListFileSpacesRequest) (*ListFileSpacesResponse, error) {
@@ -365,7 +365,7 @@ func _Files_GetSpace_Handler(srv interface{}, ctx context.Context, dec func(inte
 }
 
 func _Files_DeleteSpace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(FileSpaceRequest)
+	in := new(DeleteFileSpaceRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -377,7 +377,7 @@ func _Files_DeleteSpace_Handler(srv interface{}, ctx context.Context, dec func(i
 		FullMethod: Files_DeleteSpace_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(FilesServer).DeleteSpace(ctx, req.(*FileSpaceRequest))
+		return srv.(FilesServer).DeleteSpace(ctx, req.(*DeleteFileSpaceRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -29,7 +29,9 @@ type MetricDatabase struct {
 	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
 	// The storage quota in bytes; 0 means no limit. A new database gets 20 GiB, or 1 TiB if the nodes have a bucket. If omitted in
 	// PutDatabase, the quota is unchanged.
-	QuotaBytes    *int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	QuotaBytes *int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	// Changes with every put. A put that sets it fails with CONFLICT unless the database has this revision; 0 means that it must not exist.
+	Revision      *uint32 `protobuf:"varint,3,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -74,6 +76,13 @@ func (x *MetricDatabase) GetDatabase() string {
 func (x *MetricDatabase) GetQuotaBytes() int64 {
 	if x != nil && x.QuotaBytes != nil {
 		return *x.QuotaBytes
+	}
+	return 0
+}
+
+func (x *MetricDatabase) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
 	}
 	return 0
 }
@@ -176,6 +185,59 @@ func (x *MetricDatabaseRequest) GetDatabase() string {
 	return ""
 }
 
+type DeleteMetricDatabaseRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
+	// If this is set, the call fails with CONFLICT unless the database has this revision.
+	Revision      *uint32 `protobuf:"varint,2,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteMetricDatabaseRequest) Reset() {
+	*x = DeleteMetricDatabaseRequest{}
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteMetricDatabaseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteMetricDatabaseRequest) ProtoMessage() {}
+
+func (x *DeleteMetricDatabaseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteMetricDatabaseRequest.ProtoReflect.Descriptor instead.
+func (*DeleteMetricDatabaseRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DeleteMetricDatabaseRequest) GetDatabase() string {
+	if x != nil {
+		return x.Database
+	}
+	return ""
+}
+
+func (x *DeleteMetricDatabaseRequest) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
 type MetricRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Database      string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
@@ -186,7 +248,7 @@ type MetricRequest struct {
 
 func (x *MetricRequest) Reset() {
 	*x = MetricRequest{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[3]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -198,7 +260,7 @@ func (x *MetricRequest) String() string {
 func (*MetricRequest) ProtoMessage() {}
 
 func (x *MetricRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[3]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -211,7 +273,7 @@ func (x *MetricRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricRequest.ProtoReflect.Descriptor instead.
 func (*MetricRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *MetricRequest) GetDatabase() string {
@@ -238,7 +300,7 @@ type MetricSettingRequest struct {
 
 func (x *MetricSettingRequest) Reset() {
 	*x = MetricSettingRequest{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[4]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -250,7 +312,7 @@ func (x *MetricSettingRequest) String() string {
 func (*MetricSettingRequest) ProtoMessage() {}
 
 func (x *MetricSettingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[4]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -263,7 +325,7 @@ func (x *MetricSettingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricSettingRequest.ProtoReflect.Descriptor instead.
 func (*MetricSettingRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *MetricSettingRequest) GetDatabase() string {
@@ -288,7 +350,7 @@ type DeletedMetricItem struct {
 
 func (x *DeletedMetricItem) Reset() {
 	*x = DeletedMetricItem{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[5]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -300,7 +362,7 @@ func (x *DeletedMetricItem) String() string {
 func (*DeletedMetricItem) ProtoMessage() {}
 
 func (x *DeletedMetricItem) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[5]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -313,7 +375,7 @@ func (x *DeletedMetricItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedMetricItem.ProtoReflect.Descriptor instead.
 func (*DeletedMetricItem) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{6}
 }
 
 type PushMetricsRequest struct {
@@ -329,7 +391,7 @@ type PushMetricsRequest struct {
 
 func (x *PushMetricsRequest) Reset() {
 	*x = PushMetricsRequest{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[6]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -341,7 +403,7 @@ func (x *PushMetricsRequest) String() string {
 func (*PushMetricsRequest) ProtoMessage() {}
 
 func (x *PushMetricsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[6]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -354,7 +416,7 @@ func (x *PushMetricsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PushMetricsRequest.ProtoReflect.Descriptor instead.
 func (*PushMetricsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PushMetricsRequest) GetDatabase() string {
@@ -387,7 +449,7 @@ type PushedMetrics struct {
 
 func (x *PushedMetrics) Reset() {
 	*x = PushedMetrics{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[7]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -399,7 +461,7 @@ func (x *PushedMetrics) String() string {
 func (*PushedMetrics) ProtoMessage() {}
 
 func (x *PushedMetrics) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[7]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -412,7 +474,7 @@ func (x *PushedMetrics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PushedMetrics.ProtoReflect.Descriptor instead.
 func (*PushedMetrics) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PushedMetrics) GetSamples() uint32 {
@@ -446,7 +508,7 @@ type MetricQuery struct {
 
 func (x *MetricQuery) Reset() {
 	*x = MetricQuery{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[8]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -458,7 +520,7 @@ func (x *MetricQuery) String() string {
 func (*MetricQuery) ProtoMessage() {}
 
 func (x *MetricQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[8]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -471,7 +533,7 @@ func (x *MetricQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricQuery.ProtoReflect.Descriptor instead.
 func (*MetricQuery) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *MetricQuery) GetDatabase() string {
@@ -553,7 +615,7 @@ type MetricAnswer struct {
 
 func (x *MetricAnswer) Reset() {
 	*x = MetricAnswer{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[9]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -565,7 +627,7 @@ func (x *MetricAnswer) String() string {
 func (*MetricAnswer) ProtoMessage() {}
 
 func (x *MetricAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[9]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -578,7 +640,7 @@ func (x *MetricAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricAnswer.ProtoReflect.Descriptor instead.
 func (*MetricAnswer) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *MetricAnswer) GetSeries() []*MetricSeries {
@@ -623,7 +685,7 @@ type MetricSeries struct {
 
 func (x *MetricSeries) Reset() {
 	*x = MetricSeries{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[10]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -635,7 +697,7 @@ func (x *MetricSeries) String() string {
 func (*MetricSeries) ProtoMessage() {}
 
 func (x *MetricSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[10]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -648,7 +710,7 @@ func (x *MetricSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricSeries.ProtoReflect.Descriptor instead.
 func (*MetricSeries) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *MetricSeries) GetLabels() map[string]string {
@@ -691,7 +753,7 @@ type ListMetricDatabasesRequest struct {
 
 func (x *ListMetricDatabasesRequest) Reset() {
 	*x = ListMetricDatabasesRequest{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[11]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -703,7 +765,7 @@ func (x *ListMetricDatabasesRequest) String() string {
 func (*ListMetricDatabasesRequest) ProtoMessage() {}
 
 func (x *ListMetricDatabasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[11]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -716,7 +778,7 @@ func (x *ListMetricDatabasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMetricDatabasesRequest.ProtoReflect.Descriptor instead.
 func (*ListMetricDatabasesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListMetricDatabasesRequest) GetPageSize() uint32 {
@@ -744,7 +806,7 @@ type MetricDatabases struct {
 
 func (x *MetricDatabases) Reset() {
 	*x = MetricDatabases{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[12]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -756,7 +818,7 @@ func (x *MetricDatabases) String() string {
 func (*MetricDatabases) ProtoMessage() {}
 
 func (x *MetricDatabases) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[12]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -769,7 +831,7 @@ func (x *MetricDatabases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricDatabases.ProtoReflect.Descriptor instead.
 func (*MetricDatabases) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *MetricDatabases) GetDatabases() []string {
@@ -800,7 +862,7 @@ type ListMetricsRequest struct {
 
 func (x *ListMetricsRequest) Reset() {
 	*x = ListMetricsRequest{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[13]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -812,7 +874,7 @@ func (x *ListMetricsRequest) String() string {
 func (*ListMetricsRequest) ProtoMessage() {}
 
 func (x *ListMetricsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[13]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -825,7 +887,7 @@ func (x *ListMetricsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMetricsRequest.ProtoReflect.Descriptor instead.
 func (*ListMetricsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListMetricsRequest) GetDatabase() string {
@@ -867,7 +929,7 @@ type MetricList struct {
 
 func (x *MetricList) Reset() {
 	*x = MetricList{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[14]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -879,7 +941,7 @@ func (x *MetricList) String() string {
 func (*MetricList) ProtoMessage() {}
 
 func (x *MetricList) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[14]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -892,7 +954,7 @@ func (x *MetricList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricList.ProtoReflect.Descriptor instead.
 func (*MetricList) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MetricList) GetMetrics() []*MetricSummary {
@@ -928,7 +990,7 @@ type MetricSummary struct {
 
 func (x *MetricSummary) Reset() {
 	*x = MetricSummary{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[15]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -940,7 +1002,7 @@ func (x *MetricSummary) String() string {
 func (*MetricSummary) ProtoMessage() {}
 
 func (x *MetricSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[15]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1015,7 @@ func (x *MetricSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricSummary.ProtoReflect.Descriptor instead.
 func (*MetricSummary) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MetricSummary) GetName() string {
@@ -1024,7 +1086,7 @@ type FoldedMetric struct {
 
 func (x *FoldedMetric) Reset() {
 	*x = FoldedMetric{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[16]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1036,7 +1098,7 @@ func (x *FoldedMetric) String() string {
 func (*FoldedMetric) ProtoMessage() {}
 
 func (x *FoldedMetric) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[16]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1049,7 +1111,7 @@ func (x *FoldedMetric) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedMetric.ProtoReflect.Descriptor instead.
 func (*FoldedMetric) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FoldedMetric) GetRawBytes() uint64 {
@@ -1080,7 +1142,7 @@ type MetricMetadata struct {
 
 func (x *MetricMetadata) Reset() {
 	*x = MetricMetadata{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[17]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1092,7 +1154,7 @@ func (x *MetricMetadata) String() string {
 func (*MetricMetadata) ProtoMessage() {}
 
 func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[17]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1105,7 +1167,7 @@ func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricMetadata.ProtoReflect.Descriptor instead.
 func (*MetricMetadata) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MetricMetadata) GetDatabase() string {
@@ -1162,7 +1224,7 @@ type MetricClass struct {
 
 func (x *MetricClass) Reset() {
 	*x = MetricClass{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[18]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1174,7 +1236,7 @@ func (x *MetricClass) String() string {
 func (*MetricClass) ProtoMessage() {}
 
 func (x *MetricClass) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[18]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1187,7 +1249,7 @@ func (x *MetricClass) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricClass.ProtoReflect.Descriptor instead.
 func (*MetricClass) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MetricClass) GetDatabase() string {
@@ -1252,7 +1314,7 @@ type MetricRetention struct {
 
 func (x *MetricRetention) Reset() {
 	*x = MetricRetention{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[19]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1264,7 +1326,7 @@ func (x *MetricRetention) String() string {
 func (*MetricRetention) ProtoMessage() {}
 
 func (x *MetricRetention) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[19]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1277,7 +1339,7 @@ func (x *MetricRetention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricRetention.ProtoReflect.Descriptor instead.
 func (*MetricRetention) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MetricRetention) GetRaw() uint32 {
@@ -1324,7 +1386,7 @@ type MetricClasses struct {
 
 func (x *MetricClasses) Reset() {
 	*x = MetricClasses{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[20]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1398,7 @@ func (x *MetricClasses) String() string {
 func (*MetricClasses) ProtoMessage() {}
 
 func (x *MetricClasses) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[20]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1411,7 @@ func (x *MetricClasses) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricClasses.ProtoReflect.Descriptor instead.
 func (*MetricClasses) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MetricClasses) GetClasses() []*MetricClass {
@@ -1373,7 +1435,7 @@ type MetricRuleFile struct {
 
 func (x *MetricRuleFile) Reset() {
 	*x = MetricRuleFile{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[21]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1385,7 +1447,7 @@ func (x *MetricRuleFile) String() string {
 func (*MetricRuleFile) ProtoMessage() {}
 
 func (x *MetricRuleFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[21]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1398,7 +1460,7 @@ func (x *MetricRuleFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricRuleFile.ProtoReflect.Descriptor instead.
 func (*MetricRuleFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MetricRuleFile) GetDatabase() string {
@@ -1438,7 +1500,7 @@ type MetricRuleFiles struct {
 
 func (x *MetricRuleFiles) Reset() {
 	*x = MetricRuleFiles{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[22]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1450,7 +1512,7 @@ func (x *MetricRuleFiles) String() string {
 func (*MetricRuleFiles) ProtoMessage() {}
 
 func (x *MetricRuleFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[22]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1463,7 +1525,7 @@ func (x *MetricRuleFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricRuleFiles.ProtoReflect.Descriptor instead.
 func (*MetricRuleFiles) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MetricRuleFiles) GetFiles() []*MetricRuleFile {
@@ -1482,7 +1544,7 @@ type MetricRuleStates struct {
 
 func (x *MetricRuleStates) Reset() {
 	*x = MetricRuleStates{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[23]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1494,7 +1556,7 @@ func (x *MetricRuleStates) String() string {
 func (*MetricRuleStates) ProtoMessage() {}
 
 func (x *MetricRuleStates) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[23]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1507,7 +1569,7 @@ func (x *MetricRuleStates) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricRuleStates.ProtoReflect.Descriptor instead.
 func (*MetricRuleStates) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MetricRuleStates) GetRules() []*MetricRuleState {
@@ -1537,7 +1599,7 @@ type MetricRuleState struct {
 
 func (x *MetricRuleState) Reset() {
 	*x = MetricRuleState{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[24]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1549,7 +1611,7 @@ func (x *MetricRuleState) String() string {
 func (*MetricRuleState) ProtoMessage() {}
 
 func (x *MetricRuleState) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[24]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1562,7 +1624,7 @@ func (x *MetricRuleState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricRuleState.ProtoReflect.Descriptor instead.
 func (*MetricRuleState) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *MetricRuleState) GetFile() string {
@@ -1642,7 +1704,7 @@ type MetricAlert struct {
 
 func (x *MetricAlert) Reset() {
 	*x = MetricAlert{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[25]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1716,7 @@ func (x *MetricAlert) String() string {
 func (*MetricAlert) ProtoMessage() {}
 
 func (x *MetricAlert) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[25]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1729,7 @@ func (x *MetricAlert) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricAlert.ProtoReflect.Descriptor instead.
 func (*MetricAlert) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *MetricAlert) GetLabels() map[string]string {
@@ -1726,7 +1788,7 @@ type MetricReceiver struct {
 
 func (x *MetricReceiver) Reset() {
 	*x = MetricReceiver{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[26]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1738,7 +1800,7 @@ func (x *MetricReceiver) String() string {
 func (*MetricReceiver) ProtoMessage() {}
 
 func (x *MetricReceiver) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[26]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1751,7 +1813,7 @@ func (x *MetricReceiver) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricReceiver.ProtoReflect.Descriptor instead.
 func (*MetricReceiver) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MetricReceiver) GetName() string {
@@ -1812,7 +1874,7 @@ type MetricReceiverRequest struct {
 
 func (x *MetricReceiverRequest) Reset() {
 	*x = MetricReceiverRequest{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[27]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1824,7 +1886,7 @@ func (x *MetricReceiverRequest) String() string {
 func (*MetricReceiverRequest) ProtoMessage() {}
 
 func (x *MetricReceiverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[27]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1837,7 +1899,7 @@ func (x *MetricReceiverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricReceiverRequest.ProtoReflect.Descriptor instead.
 func (*MetricReceiverRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetricReceiverRequest) GetName() string {
@@ -1855,7 +1917,7 @@ type ListMetricReceiversRequest struct {
 
 func (x *ListMetricReceiversRequest) Reset() {
 	*x = ListMetricReceiversRequest{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[28]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1867,7 +1929,7 @@ func (x *ListMetricReceiversRequest) String() string {
 func (*ListMetricReceiversRequest) ProtoMessage() {}
 
 func (x *ListMetricReceiversRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[28]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1880,7 +1942,7 @@ func (x *ListMetricReceiversRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMetricReceiversRequest.ProtoReflect.Descriptor instead.
 func (*ListMetricReceiversRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{29}
 }
 
 type MetricReceivers struct {
@@ -1892,7 +1954,7 @@ type MetricReceivers struct {
 
 func (x *MetricReceivers) Reset() {
 	*x = MetricReceivers{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[29]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1904,7 +1966,7 @@ func (x *MetricReceivers) String() string {
 func (*MetricReceivers) ProtoMessage() {}
 
 func (x *MetricReceivers) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[29]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1917,7 +1979,7 @@ func (x *MetricReceivers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricReceivers.ProtoReflect.Descriptor instead.
 func (*MetricReceivers) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MetricReceivers) GetReceivers() []*MetricReceiver {
@@ -1940,7 +2002,7 @@ type StoredMetricDatabase struct {
 
 func (x *StoredMetricDatabase) Reset() {
 	*x = StoredMetricDatabase{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[30]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1952,7 +2014,7 @@ func (x *StoredMetricDatabase) String() string {
 func (*StoredMetricDatabase) ProtoMessage() {}
 
 func (x *StoredMetricDatabase) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[30]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1965,7 +2027,7 @@ func (x *StoredMetricDatabase) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMetricDatabase.ProtoReflect.Descriptor instead.
 func (*StoredMetricDatabase) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StoredMetricDatabase) GetId() []byte {
@@ -1999,7 +2061,7 @@ type StoredMetricRuleFile struct {
 
 func (x *StoredMetricRuleFile) Reset() {
 	*x = StoredMetricRuleFile{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[31]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +2073,7 @@ func (x *StoredMetricRuleFile) String() string {
 func (*StoredMetricRuleFile) ProtoMessage() {}
 
 func (x *StoredMetricRuleFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[31]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +2086,7 @@ func (x *StoredMetricRuleFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMetricRuleFile.ProtoReflect.Descriptor instead.
 func (*StoredMetricRuleFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StoredMetricRuleFile) GetFile() *MetricRuleFile {
@@ -2066,19 +2128,25 @@ var File_holdfast_metrics_v1_metrics_proto protoreflect.FileDescriptor
 
 const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/metrics/v1/metrics.proto\x12\x13holdfast.metrics.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"n\n" +
+	"!holdfast/metrics/v1/metrics.proto\x12\x13holdfast.metrics.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xa2\x01\n" +
 	"\x0eMetricDatabase\x12 \n" +
 	"\bdatabase\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bdatabase\x12*\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\n" +
-	"quotaBytes\x88\x01\x01B\x0e\n" +
-	"\f_quota_bytes\"M\n" +
+	"quotaBytes\x88\x01\x01\x12%\n" +
+	"\brevision\x18\x03 \x01(\rB\x04\x88\xc3$\x01H\x01R\brevision\x88\x01\x01B\x0e\n" +
+	"\f_quota_bytesB\v\n" +
+	"\t_revision\"M\n" +
 	"\vMetricUsage\x12\x1d\n" +
 	"\n" +
 	"used_bytes\x18\x01 \x01(\x03R\tusedBytes\x12\x1f\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03R\n" +
 	"quotaBytes\"9\n" +
 	"\x15MetricDatabaseRequest\x12 \n" +
-	"\bdatabase\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bdatabase\"O\n" +
+	"\bdatabase\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bdatabase\"s\n" +
+	"\x1bDeleteMetricDatabaseRequest\x12 \n" +
+	"\bdatabase\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bdatabase\x12%\n" +
+	"\brevision\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\brevision\x88\x01\x01B\v\n" +
+	"\t_revision\"O\n" +
 	"\rMetricRequest\x12 \n" +
 	"\bdatabase\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bdatabase\x12\x1c\n" +
 	"\x06metric\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x06metric\"R\n" +
@@ -2233,7 +2301,7 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x12\x14\n" +
 	"\x05share\x18\x04 \x01(\tR\x05share\x12\x16\n" +
-	"\x06paused\x18\x05 \x01(\bR\x06paused2\xb9\x18\n" +
+	"\x06paused\x18\x05 \x01(\bR\x06paused2\xbf\x18\n" +
 	"\aMetrics\x12Y\n" +
 	"\x04Push\x12'.holdfast.metrics.v1.PushMetricsRequest\x1a\".holdfast.metrics.v1.PushedMetrics\"\x04\x98\xc3$\x01\x12U\n" +
 	"\x05Query\x12 .holdfast.metrics.v1.MetricQuery\x1a!.holdfast.metrics.v1.MetricAnswer\"\a\x98\xc3$\x01\x90\x02\x01\x12h\n" +
@@ -2242,8 +2310,8 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\rListDatabases\x12/.holdfast.metrics.v1.ListMetricDatabasesRequest\x1a$.holdfast.metrics.v1.MetricDatabases\"#\x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/metric-databases\x90\x02\x01\x12\x87\x01\n" +
 	"\vPutDatabase\x12#.holdfast.metrics.v1.MetricDatabase\x1a#.holdfast.metrics.v1.MetricDatabase\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/metric-databases/{database}\x12\x8e\x01\n" +
 	"\vGetDatabase\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a#.holdfast.metrics.v1.MetricDatabase\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/metric-databases/{database}\x90\x02\x01\x12\x8e\x01\n" +
-	"\bGetUsage\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a .holdfast.metrics.v1.MetricUsage\"4\x82\xd3\xe4\x93\x02+\x12)/api/v1/metric-databases/{database}/usage\x90\x02\x01\x12\x95\x01\n" +
-	"\x0eDeleteDatabase\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02%*#/api/v1/metric-databases/{database}\x12w\n" +
+	"\bGetUsage\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a .holdfast.metrics.v1.MetricUsage\"4\x82\xd3\xe4\x93\x02+\x12)/api/v1/metric-databases/{database}/usage\x90\x02\x01\x12\x9b\x01\n" +
+	"\x0eDeleteDatabase\x120.holdfast.metrics.v1.DeleteMetricDatabaseRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02%*#/api/v1/metric-databases/{database}\x12w\n" +
 	"\vListMetrics\x12'.holdfast.metrics.v1.ListMetricsRequest\x1a\x1f.holdfast.metrics.v1.MetricList\"\x1e\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/metrics\x90\x02\x01\x12|\n" +
 	"\fDeleteMetric\x12\".holdfast.metrics.v1.MetricRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\" \x82\xd3\xe4\x93\x02\x1a*\x18/api/v1/metrics/{metric}\x12{\n" +
 	"\x04Fold\x12\".holdfast.metrics.v1.MetricRequest\x1a!.holdfast.metrics.v1.FoldedMetric\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/metrics/{metric}/fold\x12\x84\x01\n" +
@@ -2273,115 +2341,116 @@ func file_holdfast_metrics_v1_metrics_proto_rawDescGZIP() []byte {
 	return file_holdfast_metrics_v1_metrics_proto_rawDescData
 }
 
-var file_holdfast_metrics_v1_metrics_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_holdfast_metrics_v1_metrics_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_holdfast_metrics_v1_metrics_proto_goTypes = []any{
-	(*MetricDatabase)(nil),             // 0: holdfast.metrics.v1.MetricDatabase
-	(*MetricUsage)(nil),                // 1: holdfast.metrics.v1.MetricUsage
-	(*MetricDatabaseRequest)(nil),      // 2: holdfast.metrics.v1.MetricDatabaseRequest
-	(*MetricRequest)(nil),              // 3: holdfast.metrics.v1.MetricRequest
-	(*MetricSettingRequest)(nil),       // 4: holdfast.metrics.v1.MetricSettingRequest
-	(*DeletedMetricItem)(nil),          // 5: holdfast.metrics.v1.DeletedMetricItem
-	(*PushMetricsRequest)(nil),         // 6: holdfast.metrics.v1.PushMetricsRequest
-	(*PushedMetrics)(nil),              // 7: holdfast.metrics.v1.PushedMetrics
-	(*MetricQuery)(nil),                // 8: holdfast.metrics.v1.MetricQuery
-	(*MetricAnswer)(nil),               // 9: holdfast.metrics.v1.MetricAnswer
-	(*MetricSeries)(nil),               // 10: holdfast.metrics.v1.MetricSeries
-	(*ListMetricDatabasesRequest)(nil), // 11: holdfast.metrics.v1.ListMetricDatabasesRequest
-	(*MetricDatabases)(nil),            // 12: holdfast.metrics.v1.MetricDatabases
-	(*ListMetricsRequest)(nil),         // 13: holdfast.metrics.v1.ListMetricsRequest
-	(*MetricList)(nil),                 // 14: holdfast.metrics.v1.MetricList
-	(*MetricSummary)(nil),              // 15: holdfast.metrics.v1.MetricSummary
-	(*FoldedMetric)(nil),               // 16: holdfast.metrics.v1.FoldedMetric
-	(*MetricMetadata)(nil),             // 17: holdfast.metrics.v1.MetricMetadata
-	(*MetricClass)(nil),                // 18: holdfast.metrics.v1.MetricClass
-	(*MetricRetention)(nil),            // 19: holdfast.metrics.v1.MetricRetention
-	(*MetricClasses)(nil),              // 20: holdfast.metrics.v1.MetricClasses
-	(*MetricRuleFile)(nil),             // 21: holdfast.metrics.v1.MetricRuleFile
-	(*MetricRuleFiles)(nil),            // 22: holdfast.metrics.v1.MetricRuleFiles
-	(*MetricRuleStates)(nil),           // 23: holdfast.metrics.v1.MetricRuleStates
-	(*MetricRuleState)(nil),            // 24: holdfast.metrics.v1.MetricRuleState
-	(*MetricAlert)(nil),                // 25: holdfast.metrics.v1.MetricAlert
-	(*MetricReceiver)(nil),             // 26: holdfast.metrics.v1.MetricReceiver
-	(*MetricReceiverRequest)(nil),      // 27: holdfast.metrics.v1.MetricReceiverRequest
-	(*ListMetricReceiversRequest)(nil), // 28: holdfast.metrics.v1.ListMetricReceiversRequest
-	(*MetricReceivers)(nil),            // 29: holdfast.metrics.v1.MetricReceivers
-	(*StoredMetricDatabase)(nil),       // 30: holdfast.metrics.v1.StoredMetricDatabase
-	(*StoredMetricRuleFile)(nil),       // 31: holdfast.metrics.v1.StoredMetricRuleFile
-	nil,                                // 32: holdfast.metrics.v1.MetricSeries.LabelsEntry
-	nil,                                // 33: holdfast.metrics.v1.MetricAlert.LabelsEntry
-	nil,                                // 34: holdfast.metrics.v1.MetricAlert.AnnotationsEntry
-	nil,                                // 35: holdfast.metrics.v1.MetricReceiver.LabelsEntry
-	(*timestamppb.Timestamp)(nil),      // 36: google.protobuf.Timestamp
+	(*MetricDatabase)(nil),              // 0: holdfast.metrics.v1.MetricDatabase
+	(*MetricUsage)(nil),                 // 1: holdfast.metrics.v1.MetricUsage
+	(*MetricDatabaseRequest)(nil),       // 2: holdfast.metrics.v1.MetricDatabaseRequest
+	(*DeleteMetricDatabaseRequest)(nil), // 3: holdfast.metrics.v1.DeleteMetricDatabaseRequest
+	(*MetricRequest)(nil),               // 4: holdfast.metrics.v1.MetricRequest
+	(*MetricSettingRequest)(nil),        // 5: holdfast.metrics.v1.MetricSettingRequest
+	(*DeletedMetricItem)(nil),           // 6: holdfast.metrics.v1.DeletedMetricItem
+	(*PushMetricsRequest)(nil),          // 7: holdfast.metrics.v1.PushMetricsRequest
+	(*PushedMetrics)(nil),               // 8: holdfast.metrics.v1.PushedMetrics
+	(*MetricQuery)(nil),                 // 9: holdfast.metrics.v1.MetricQuery
+	(*MetricAnswer)(nil),                // 10: holdfast.metrics.v1.MetricAnswer
+	(*MetricSeries)(nil),                // 11: holdfast.metrics.v1.MetricSeries
+	(*ListMetricDatabasesRequest)(nil),  // 12: holdfast.metrics.v1.ListMetricDatabasesRequest
+	(*MetricDatabases)(nil),             // 13: holdfast.metrics.v1.MetricDatabases
+	(*ListMetricsRequest)(nil),          // 14: holdfast.metrics.v1.ListMetricsRequest
+	(*MetricList)(nil),                  // 15: holdfast.metrics.v1.MetricList
+	(*MetricSummary)(nil),               // 16: holdfast.metrics.v1.MetricSummary
+	(*FoldedMetric)(nil),                // 17: holdfast.metrics.v1.FoldedMetric
+	(*MetricMetadata)(nil),              // 18: holdfast.metrics.v1.MetricMetadata
+	(*MetricClass)(nil),                 // 19: holdfast.metrics.v1.MetricClass
+	(*MetricRetention)(nil),             // 20: holdfast.metrics.v1.MetricRetention
+	(*MetricClasses)(nil),               // 21: holdfast.metrics.v1.MetricClasses
+	(*MetricRuleFile)(nil),              // 22: holdfast.metrics.v1.MetricRuleFile
+	(*MetricRuleFiles)(nil),             // 23: holdfast.metrics.v1.MetricRuleFiles
+	(*MetricRuleStates)(nil),            // 24: holdfast.metrics.v1.MetricRuleStates
+	(*MetricRuleState)(nil),             // 25: holdfast.metrics.v1.MetricRuleState
+	(*MetricAlert)(nil),                 // 26: holdfast.metrics.v1.MetricAlert
+	(*MetricReceiver)(nil),              // 27: holdfast.metrics.v1.MetricReceiver
+	(*MetricReceiverRequest)(nil),       // 28: holdfast.metrics.v1.MetricReceiverRequest
+	(*ListMetricReceiversRequest)(nil),  // 29: holdfast.metrics.v1.ListMetricReceiversRequest
+	(*MetricReceivers)(nil),             // 30: holdfast.metrics.v1.MetricReceivers
+	(*StoredMetricDatabase)(nil),        // 31: holdfast.metrics.v1.StoredMetricDatabase
+	(*StoredMetricRuleFile)(nil),        // 32: holdfast.metrics.v1.StoredMetricRuleFile
+	nil,                                 // 33: holdfast.metrics.v1.MetricSeries.LabelsEntry
+	nil,                                 // 34: holdfast.metrics.v1.MetricAlert.LabelsEntry
+	nil,                                 // 35: holdfast.metrics.v1.MetricAlert.AnnotationsEntry
+	nil,                                 // 36: holdfast.metrics.v1.MetricReceiver.LabelsEntry
+	(*timestamppb.Timestamp)(nil),       // 37: google.protobuf.Timestamp
 }
 var file_holdfast_metrics_v1_metrics_proto_depIdxs = []int32{
-	36, // 0: holdfast.metrics.v1.PushMetricsRequest.time:type_name -> google.protobuf.Timestamp
-	36, // 1: holdfast.metrics.v1.MetricQuery.start:type_name -> google.protobuf.Timestamp
-	36, // 2: holdfast.metrics.v1.MetricQuery.end:type_name -> google.protobuf.Timestamp
-	10, // 3: holdfast.metrics.v1.MetricAnswer.series:type_name -> holdfast.metrics.v1.MetricSeries
-	32, // 4: holdfast.metrics.v1.MetricSeries.labels:type_name -> holdfast.metrics.v1.MetricSeries.LabelsEntry
-	15, // 5: holdfast.metrics.v1.MetricList.metrics:type_name -> holdfast.metrics.v1.MetricSummary
-	36, // 6: holdfast.metrics.v1.MetricSummary.first_hour:type_name -> google.protobuf.Timestamp
-	36, // 7: holdfast.metrics.v1.MetricSummary.last_hour:type_name -> google.protobuf.Timestamp
-	19, // 8: holdfast.metrics.v1.MetricClass.keep_days:type_name -> holdfast.metrics.v1.MetricRetention
-	18, // 9: holdfast.metrics.v1.MetricClasses.classes:type_name -> holdfast.metrics.v1.MetricClass
-	21, // 10: holdfast.metrics.v1.MetricRuleFiles.files:type_name -> holdfast.metrics.v1.MetricRuleFile
-	24, // 11: holdfast.metrics.v1.MetricRuleStates.rules:type_name -> holdfast.metrics.v1.MetricRuleState
-	36, // 12: holdfast.metrics.v1.MetricRuleState.evaluated_at:type_name -> google.protobuf.Timestamp
-	25, // 13: holdfast.metrics.v1.MetricRuleState.alerts:type_name -> holdfast.metrics.v1.MetricAlert
-	33, // 14: holdfast.metrics.v1.MetricAlert.labels:type_name -> holdfast.metrics.v1.MetricAlert.LabelsEntry
-	34, // 15: holdfast.metrics.v1.MetricAlert.annotations:type_name -> holdfast.metrics.v1.MetricAlert.AnnotationsEntry
-	36, // 16: holdfast.metrics.v1.MetricAlert.active_at:type_name -> google.protobuf.Timestamp
-	35, // 17: holdfast.metrics.v1.MetricReceiver.labels:type_name -> holdfast.metrics.v1.MetricReceiver.LabelsEntry
-	26, // 18: holdfast.metrics.v1.MetricReceivers.receivers:type_name -> holdfast.metrics.v1.MetricReceiver
-	21, // 19: holdfast.metrics.v1.StoredMetricRuleFile.file:type_name -> holdfast.metrics.v1.MetricRuleFile
-	6,  // 20: holdfast.metrics.v1.Metrics.Push:input_type -> holdfast.metrics.v1.PushMetricsRequest
-	8,  // 21: holdfast.metrics.v1.Metrics.Query:input_type -> holdfast.metrics.v1.MetricQuery
+	37, // 0: holdfast.metrics.v1.PushMetricsRequest.time:type_name -> google.protobuf.Timestamp
+	37, // 1: holdfast.metrics.v1.MetricQuery.start:type_name -> google.protobuf.Timestamp
+	37, // 2: holdfast.metrics.v1.MetricQuery.end:type_name -> google.protobuf.Timestamp
+	11, // 3: holdfast.metrics.v1.MetricAnswer.series:type_name -> holdfast.metrics.v1.MetricSeries
+	33, // 4: holdfast.metrics.v1.MetricSeries.labels:type_name -> holdfast.metrics.v1.MetricSeries.LabelsEntry
+	16, // 5: holdfast.metrics.v1.MetricList.metrics:type_name -> holdfast.metrics.v1.MetricSummary
+	37, // 6: holdfast.metrics.v1.MetricSummary.first_hour:type_name -> google.protobuf.Timestamp
+	37, // 7: holdfast.metrics.v1.MetricSummary.last_hour:type_name -> google.protobuf.Timestamp
+	20, // 8: holdfast.metrics.v1.MetricClass.keep_days:type_name -> holdfast.metrics.v1.MetricRetention
+	19, // 9: holdfast.metrics.v1.MetricClasses.classes:type_name -> holdfast.metrics.v1.MetricClass
+	22, // 10: holdfast.metrics.v1.MetricRuleFiles.files:type_name -> holdfast.metrics.v1.MetricRuleFile
+	25, // 11: holdfast.metrics.v1.MetricRuleStates.rules:type_name -> holdfast.metrics.v1.MetricRuleState
+	37, // 12: holdfast.metrics.v1.MetricRuleState.evaluated_at:type_name -> google.protobuf.Timestamp
+	26, // 13: holdfast.metrics.v1.MetricRuleState.alerts:type_name -> holdfast.metrics.v1.MetricAlert
+	34, // 14: holdfast.metrics.v1.MetricAlert.labels:type_name -> holdfast.metrics.v1.MetricAlert.LabelsEntry
+	35, // 15: holdfast.metrics.v1.MetricAlert.annotations:type_name -> holdfast.metrics.v1.MetricAlert.AnnotationsEntry
+	37, // 16: holdfast.metrics.v1.MetricAlert.active_at:type_name -> google.protobuf.Timestamp
+	36, // 17: holdfast.metrics.v1.MetricReceiver.labels:type_name -> holdfast.metrics.v1.MetricReceiver.LabelsEntry
+	27, // 18: holdfast.metrics.v1.MetricReceivers.receivers:type_name -> holdfast.metrics.v1.MetricReceiver
+	22, // 19: holdfast.metrics.v1.StoredMetricRuleFile.file:type_name -> holdfast.metrics.v1.MetricRuleFile
+	7,  // 20: holdfast.metrics.v1.Metrics.Push:input_type -> holdfast.metrics.v1.PushMetricsRequest
+	9,  // 21: holdfast.metrics.v1.Metrics.Query:input_type -> holdfast.metrics.v1.MetricQuery
 	2,  // 22: holdfast.metrics.v1.Metrics.ListAlerts:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	11, // 23: holdfast.metrics.v1.Metrics.ListDatabases:input_type -> holdfast.metrics.v1.ListMetricDatabasesRequest
+	12, // 23: holdfast.metrics.v1.Metrics.ListDatabases:input_type -> holdfast.metrics.v1.ListMetricDatabasesRequest
 	0,  // 24: holdfast.metrics.v1.Metrics.PutDatabase:input_type -> holdfast.metrics.v1.MetricDatabase
 	2,  // 25: holdfast.metrics.v1.Metrics.GetDatabase:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
 	2,  // 26: holdfast.metrics.v1.Metrics.GetUsage:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	2,  // 27: holdfast.metrics.v1.Metrics.DeleteDatabase:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	13, // 28: holdfast.metrics.v1.Metrics.ListMetrics:input_type -> holdfast.metrics.v1.ListMetricsRequest
-	3,  // 29: holdfast.metrics.v1.Metrics.DeleteMetric:input_type -> holdfast.metrics.v1.MetricRequest
-	3,  // 30: holdfast.metrics.v1.Metrics.Fold:input_type -> holdfast.metrics.v1.MetricRequest
-	17, // 31: holdfast.metrics.v1.Metrics.PutMetadata:input_type -> holdfast.metrics.v1.MetricMetadata
-	18, // 32: holdfast.metrics.v1.Metrics.PutClass:input_type -> holdfast.metrics.v1.MetricClass
-	4,  // 33: holdfast.metrics.v1.Metrics.GetClass:input_type -> holdfast.metrics.v1.MetricSettingRequest
-	4,  // 34: holdfast.metrics.v1.Metrics.DeleteClass:input_type -> holdfast.metrics.v1.MetricSettingRequest
+	3,  // 27: holdfast.metrics.v1.Metrics.DeleteDatabase:input_type -> holdfast.metrics.v1.DeleteMetricDatabaseRequest
+	14, // 28: holdfast.metrics.v1.Metrics.ListMetrics:input_type -> holdfast.metrics.v1.ListMetricsRequest
+	4,  // 29: holdfast.metrics.v1.Metrics.DeleteMetric:input_type -> holdfast.metrics.v1.MetricRequest
+	4,  // 30: holdfast.metrics.v1.Metrics.Fold:input_type -> holdfast.metrics.v1.MetricRequest
+	18, // 31: holdfast.metrics.v1.Metrics.PutMetadata:input_type -> holdfast.metrics.v1.MetricMetadata
+	19, // 32: holdfast.metrics.v1.Metrics.PutClass:input_type -> holdfast.metrics.v1.MetricClass
+	5,  // 33: holdfast.metrics.v1.Metrics.GetClass:input_type -> holdfast.metrics.v1.MetricSettingRequest
+	5,  // 34: holdfast.metrics.v1.Metrics.DeleteClass:input_type -> holdfast.metrics.v1.MetricSettingRequest
 	2,  // 35: holdfast.metrics.v1.Metrics.ListClasses:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	21, // 36: holdfast.metrics.v1.Metrics.PutRules:input_type -> holdfast.metrics.v1.MetricRuleFile
-	4,  // 37: holdfast.metrics.v1.Metrics.GetRules:input_type -> holdfast.metrics.v1.MetricSettingRequest
-	4,  // 38: holdfast.metrics.v1.Metrics.DeleteRules:input_type -> holdfast.metrics.v1.MetricSettingRequest
+	22, // 36: holdfast.metrics.v1.Metrics.PutRules:input_type -> holdfast.metrics.v1.MetricRuleFile
+	5,  // 37: holdfast.metrics.v1.Metrics.GetRules:input_type -> holdfast.metrics.v1.MetricSettingRequest
+	5,  // 38: holdfast.metrics.v1.Metrics.DeleteRules:input_type -> holdfast.metrics.v1.MetricSettingRequest
 	2,  // 39: holdfast.metrics.v1.Metrics.ListRules:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	26, // 40: holdfast.metrics.v1.Metrics.PutReceiver:input_type -> holdfast.metrics.v1.MetricReceiver
-	27, // 41: holdfast.metrics.v1.Metrics.GetReceiver:input_type -> holdfast.metrics.v1.MetricReceiverRequest
-	27, // 42: holdfast.metrics.v1.Metrics.DeleteReceiver:input_type -> holdfast.metrics.v1.MetricReceiverRequest
-	28, // 43: holdfast.metrics.v1.Metrics.ListReceivers:input_type -> holdfast.metrics.v1.ListMetricReceiversRequest
-	7,  // 44: holdfast.metrics.v1.Metrics.Push:output_type -> holdfast.metrics.v1.PushedMetrics
-	9,  // 45: holdfast.metrics.v1.Metrics.Query:output_type -> holdfast.metrics.v1.MetricAnswer
-	23, // 46: holdfast.metrics.v1.Metrics.ListAlerts:output_type -> holdfast.metrics.v1.MetricRuleStates
-	12, // 47: holdfast.metrics.v1.Metrics.ListDatabases:output_type -> holdfast.metrics.v1.MetricDatabases
+	27, // 40: holdfast.metrics.v1.Metrics.PutReceiver:input_type -> holdfast.metrics.v1.MetricReceiver
+	28, // 41: holdfast.metrics.v1.Metrics.GetReceiver:input_type -> holdfast.metrics.v1.MetricReceiverRequest
+	28, // 42: holdfast.metrics.v1.Metrics.DeleteReceiver:input_type -> holdfast.metrics.v1.MetricReceiverRequest
+	29, // 43: holdfast.metrics.v1.Metrics.ListReceivers:input_type -> holdfast.metrics.v1.ListMetricReceiversRequest
+	8,  // 44: holdfast.metrics.v1.Metrics.Push:output_type -> holdfast.metrics.v1.PushedMetrics
+	10, // 45: holdfast.metrics.v1.Metrics.Query:output_type -> holdfast.metrics.v1.MetricAnswer
+	24, // 46: holdfast.metrics.v1.Metrics.ListAlerts:output_type -> holdfast.metrics.v1.MetricRuleStates
+	13, // 47: holdfast.metrics.v1.Metrics.ListDatabases:output_type -> holdfast.metrics.v1.MetricDatabases
 	0,  // 48: holdfast.metrics.v1.Metrics.PutDatabase:output_type -> holdfast.metrics.v1.MetricDatabase
 	0,  // 49: holdfast.metrics.v1.Metrics.GetDatabase:output_type -> holdfast.metrics.v1.MetricDatabase
 	1,  // 50: holdfast.metrics.v1.Metrics.GetUsage:output_type -> holdfast.metrics.v1.MetricUsage
-	5,  // 51: holdfast.metrics.v1.Metrics.DeleteDatabase:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	14, // 52: holdfast.metrics.v1.Metrics.ListMetrics:output_type -> holdfast.metrics.v1.MetricList
-	5,  // 53: holdfast.metrics.v1.Metrics.DeleteMetric:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	16, // 54: holdfast.metrics.v1.Metrics.Fold:output_type -> holdfast.metrics.v1.FoldedMetric
-	17, // 55: holdfast.metrics.v1.Metrics.PutMetadata:output_type -> holdfast.metrics.v1.MetricMetadata
-	18, // 56: holdfast.metrics.v1.Metrics.PutClass:output_type -> holdfast.metrics.v1.MetricClass
-	18, // 57: holdfast.metrics.v1.Metrics.GetClass:output_type -> holdfast.metrics.v1.MetricClass
-	5,  // 58: holdfast.metrics.v1.Metrics.DeleteClass:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	20, // 59: holdfast.metrics.v1.Metrics.ListClasses:output_type -> holdfast.metrics.v1.MetricClasses
-	21, // 60: holdfast.metrics.v1.Metrics.PutRules:output_type -> holdfast.metrics.v1.MetricRuleFile
-	21, // 61: holdfast.metrics.v1.Metrics.GetRules:output_type -> holdfast.metrics.v1.MetricRuleFile
-	5,  // 62: holdfast.metrics.v1.Metrics.DeleteRules:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	22, // 63: holdfast.metrics.v1.Metrics.ListRules:output_type -> holdfast.metrics.v1.MetricRuleFiles
-	26, // 64: holdfast.metrics.v1.Metrics.PutReceiver:output_type -> holdfast.metrics.v1.MetricReceiver
-	26, // 65: holdfast.metrics.v1.Metrics.GetReceiver:output_type -> holdfast.metrics.v1.MetricReceiver
-	5,  // 66: holdfast.metrics.v1.Metrics.DeleteReceiver:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	29, // 67: holdfast.metrics.v1.Metrics.ListReceivers:output_type -> holdfast.metrics.v1.MetricReceivers
+	6,  // 51: holdfast.metrics.v1.Metrics.DeleteDatabase:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	15, // 52: holdfast.metrics.v1.Metrics.ListMetrics:output_type -> holdfast.metrics.v1.MetricList
+	6,  // 53: holdfast.metrics.v1.Metrics.DeleteMetric:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	17, // 54: holdfast.metrics.v1.Metrics.Fold:output_type -> holdfast.metrics.v1.FoldedMetric
+	18, // 55: holdfast.metrics.v1.Metrics.PutMetadata:output_type -> holdfast.metrics.v1.MetricMetadata
+	19, // 56: holdfast.metrics.v1.Metrics.PutClass:output_type -> holdfast.metrics.v1.MetricClass
+	19, // 57: holdfast.metrics.v1.Metrics.GetClass:output_type -> holdfast.metrics.v1.MetricClass
+	6,  // 58: holdfast.metrics.v1.Metrics.DeleteClass:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	21, // 59: holdfast.metrics.v1.Metrics.ListClasses:output_type -> holdfast.metrics.v1.MetricClasses
+	22, // 60: holdfast.metrics.v1.Metrics.PutRules:output_type -> holdfast.metrics.v1.MetricRuleFile
+	22, // 61: holdfast.metrics.v1.Metrics.GetRules:output_type -> holdfast.metrics.v1.MetricRuleFile
+	6,  // 62: holdfast.metrics.v1.Metrics.DeleteRules:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	23, // 63: holdfast.metrics.v1.Metrics.ListRules:output_type -> holdfast.metrics.v1.MetricRuleFiles
+	27, // 64: holdfast.metrics.v1.Metrics.PutReceiver:output_type -> holdfast.metrics.v1.MetricReceiver
+	27, // 65: holdfast.metrics.v1.Metrics.GetReceiver:output_type -> holdfast.metrics.v1.MetricReceiver
+	6,  // 66: holdfast.metrics.v1.Metrics.DeleteReceiver:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	30, // 67: holdfast.metrics.v1.Metrics.ListReceivers:output_type -> holdfast.metrics.v1.MetricReceivers
 	44, // [44:68] is the sub-list for method output_type
 	20, // [20:44] is the sub-list for method input_type
 	20, // [20:20] is the sub-list for extension type_name
@@ -2395,15 +2464,16 @@ func file_holdfast_metrics_v1_metrics_proto_init() {
 		return
 	}
 	file_holdfast_metrics_v1_metrics_proto_msgTypes[0].OneofWrappers = []any{}
-	file_holdfast_metrics_v1_metrics_proto_msgTypes[19].OneofWrappers = []any{}
-	file_holdfast_metrics_v1_metrics_proto_msgTypes[30].OneofWrappers = []any{}
+	file_holdfast_metrics_v1_metrics_proto_msgTypes[3].OneofWrappers = []any{}
+	file_holdfast_metrics_v1_metrics_proto_msgTypes[20].OneofWrappers = []any{}
+	file_holdfast_metrics_v1_metrics_proto_msgTypes[31].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_metrics_v1_metrics_proto_rawDesc), len(file_holdfast_metrics_v1_metrics_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   36,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -193,9 +193,11 @@ func local_request_Metrics_GetUsage_0(ctx context.Context, marshaler runtime.Mar
 	return msg, metadata, err
 }
 
+var filter_Metrics_DeleteDatabase_0 = &utilities.DoubleArray{Encoding: map[string]int{"database": 0}, Base: []int{1, 1, 0}, Check: []int{0, 1, 2}}
+
 func request_Metrics_DeleteDatabase_0(ctx context.Context, marshaler runtime.Marshaler, client MetricsClient, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq MetricDatabaseRequest
+		protoReq DeleteMetricDatabaseRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -206,6 +208,12 @@ func request_Metrics_DeleteDatabase_0(ctx context.Context, marshaler runtime.Mar
 	protoReq.Database, err = runtime.String(val)
 	if err != nil {
 		return nil, metadata, status.Errorf(codes.InvalidArgument, "type mismatch, parameter: %s, error: %v", "database", err)
+	}
+	if err := req.ParseForm(); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
+	}
+	if err := runtime.PopulateQueryParameters(&protoReq, req.Form, filter_Metrics_DeleteDatabase_0); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
 	}
 	if req.Body != nil {
 		_, _ = io.Copy(io.Discard, req.Body)
@@ -216,7 +224,7 @@ func request_Metrics_DeleteDatabase_0(ctx context.Context, marshaler runtime.Mar
 
 func local_request_Metrics_DeleteDatabase_0(ctx context.Context, marshaler runtime.Marshaler, server MetricsServer, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq MetricDatabaseRequest
+		protoReq DeleteMetricDatabaseRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -227,6 +235,12 @@ func local_request_Metrics_DeleteDatabase_0(ctx context.Context, marshaler runti
 	protoReq.Database, err = runtime.String(val)
 	if err != nil {
 		return nil, metadata, status.Errorf(codes.InvalidArgument, "type mismatch, parameter: %s, error: %v", "database", err)
+	}
+	if err := req.ParseForm(); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
+	}
+	if err := runtime.PopulateQueryParameters(&protoReq, req.Form, filter_Metrics_DeleteDatabase_0); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
 	}
 	msg, err := server.DeleteDatabase(ctx, &protoReq)
 	return msg, metadata, err

@@ -68,7 +68,7 @@ type MetricsClient interface {
 	// GetUsage returns how much of its quota a database uses.
 	GetUsage(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricUsage, error)
 	// DeleteDatabase deletes a database with its samples, rules and classes. Retry it after an error.
-	DeleteDatabase(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error)
+	DeleteDatabase(ctx context.Context, in *DeleteMetricDatabaseRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error)
 	// ListMetrics lists the metrics of a database, by name.
 	ListMetrics(ctx context.Context, in *ListMetricsRequest, opts ...grpc.CallOption) (*MetricList, error)
 	// DeleteMetric deletes all samples that a metric has had so far.
@@ -182,7 +182,7 @@ func (c *metricsClient) GetUsage(ctx context.Context, in *MetricDatabaseRequest,
 	return out, nil
 }
 
-func (c *metricsClient) DeleteDatabase(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error) {
+func (c *metricsClient) DeleteDatabase(ctx context.Context, in *DeleteMetricDatabaseRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeletedMetricItem)
 	err := c.cc.Invoke(ctx, Metrics_DeleteDatabase_FullMethodName, in, out, cOpts...)
@@ -375,7 +375,7 @@ type MetricsServer interface {
 	// GetUsage returns how much of its quota a database uses.
 	GetUsage(context.Context, *MetricDatabaseRequest) (*MetricUsage, error)
 	// DeleteDatabase deletes a database with its samples, rules and classes. Retry it after an error.
-	DeleteDatabase(context.Context, *MetricDatabaseRequest) (*DeletedMetricItem, error)
+	DeleteDatabase(context.Context, *DeleteMetricDatabaseRequest) (*DeletedMetricItem, error)
 	// ListMetrics lists the metrics of a database, by name.
 	ListMetrics(context.Context, *ListMetricsRequest) (*MetricList, error)
 	// DeleteMetric deletes all samples that a metric has had so far.
@@ -440,7 +440,7 @@ func (UnimplementedMetricsServer) GetDatabase(context.Context, *MetricDatabaseRe
 func (UnimplementedMetricsServer) GetUsage(context.Context, *MetricDatabaseRequest) (*MetricUsage, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetUsage not implemented")
 }
-func (UnimplementedMetricsServer) DeleteDatabase(context.Context, *MetricDatabaseRequest) (*DeletedMetricItem, error) {
+func (UnimplementedMetricsServer) DeleteDatabase(context.Context, *DeleteMetricDatabaseRequest) (*DeletedMetricItem, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteDatabase not implemented")
 }
 func (UnimplementedMetricsServer) ListMetrics(context.Context, *ListMetricsRequest) (*MetricList, error) {
@@ -639,7 +639,7 @@ func _Metrics_GetUsage_Handler(srv interface{}, ctx context.Context, dec func(in
 }
 
 func _Metrics_DeleteDatabase_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(MetricDatabaseRequest)
+	in := new(DeleteMetricDatabaseRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -651,7 +651,7 @@ func _Metrics_DeleteDatabase_Handler(srv interface{}, ctx context.Context, dec f
 		FullMethod: Metrics_DeleteDatabase_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(MetricsServer).DeleteDatabase(ctx, req.(*MetricDatabaseRequest))
+		return srv.(MetricsServer).DeleteDatabase(ctx, req.(*DeleteMetricDatabaseRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -352,24 +352,28 @@ func (x *SuggestIndexRequest) GetIndex() string {
 	return ""
 }
 
+// SuggestIndex holds the settings of an index. PutIndex leaves omitted fields unchanged.
 type SuggestIndex struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
-	// A language tag such as de or de-AT. The default is the index's current language, or en for a new index.
-	Language string `protobuf:"bytes,2,opt,name=language,proto3" json:"language,omitempty"`
+	// A language tag such as de or de-AT. The default is en.
+	Language *string `protobuf:"bytes,2,opt,name=language,proto3,oneof" json:"language,omitempty"`
 	// Lets unauthenticated clients get suggestions, from any origin (CORS).
-	Public bool `protobuf:"varint,3,opt,name=public,proto3" json:"public,omitempty"`
+	Public *bool `protobuf:"varint,3,opt,name=public,proto3,oneof" json:"public,omitempty"`
 	// How many users must search for a phrase within 30 days before others see it. The default is 20, the maximum 1,000.
-	MinUsers uint32 `protobuf:"varint,4,opt,name=min_users,json=minUsers,proto3" json:"min_users,omitempty"`
+	MinUsers *uint32 `protobuf:"varint,4,opt,name=min_users,json=minUsers,proto3,oneof" json:"min_users,omitempty"`
 	// How many seconds a node may serve its copy without confirming that it is current: 1 to 86,400. The default is 10.
-	MaxStale float64 `protobuf:"fixed64,5,opt,name=max_stale,json=maxStale,proto3" json:"max_stale,omitempty"`
+	MaxStale *float64 `protobuf:"fixed64,5,opt,name=max_stale,json=maxStale,proto3,oneof" json:"max_stale,omitempty"`
 	// Up to eight ranking profiles. Changing them starts a new experiment. Requests without a user get the first profile.
 	Profiles []*SuggestProfile `protobuf:"bytes,6,rep,name=profiles,proto3" json:"profiles,omitempty"`
 	// The URL of your site's results page, with {searchTerms} in place of the query. The OpenSearch description requires it.
-	SearchUrl string `protobuf:"bytes,7,opt,name=search_url,json=searchUrl,proto3" json:"search_url,omitempty"`
-	// The storage quota for the index's phrases and users; 0 means no limit. The default is the current quota, or 20 GiB for a new
-	// index.
-	QuotaBytes    *int64 `protobuf:"varint,8,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	SearchUrl *string `protobuf:"bytes,7,opt,name=search_url,json=searchUrl,proto3,oneof" json:"search_url,omitempty"`
+	// The storage quota for the index's phrases and users; 0 means no limit. The default is 20 GiB.
+	QuotaBytes *int64 `protobuf:"varint,8,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	// Changes with every put. A put that sets it fails with CONFLICT unless the index has this revision; 0 means that it must not exist.
+	Revision *uint32 `protobuf:"varint,9,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	// Only in a put: the names of the lists to empty. In REST, an empty list has the same effect.
+	Clear         []string `protobuf:"bytes,10,rep,name=clear,proto3" json:"clear,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -412,29 +416,29 @@ func (x *SuggestIndex) GetIndex() string {
 }
 
 func (x *SuggestIndex) GetLanguage() string {
-	if x != nil {
-		return x.Language
+	if x != nil && x.Language != nil {
+		return *x.Language
 	}
 	return ""
 }
 
 func (x *SuggestIndex) GetPublic() bool {
-	if x != nil {
-		return x.Public
+	if x != nil && x.Public != nil {
+		return *x.Public
 	}
 	return false
 }
 
 func (x *SuggestIndex) GetMinUsers() uint32 {
-	if x != nil {
-		return x.MinUsers
+	if x != nil && x.MinUsers != nil {
+		return *x.MinUsers
 	}
 	return 0
 }
 
 func (x *SuggestIndex) GetMaxStale() float64 {
-	if x != nil {
-		return x.MaxStale
+	if x != nil && x.MaxStale != nil {
+		return *x.MaxStale
 	}
 	return 0
 }
@@ -447,8 +451,8 @@ func (x *SuggestIndex) GetProfiles() []*SuggestProfile {
 }
 
 func (x *SuggestIndex) GetSearchUrl() string {
-	if x != nil {
-		return x.SearchUrl
+	if x != nil && x.SearchUrl != nil {
+		return *x.SearchUrl
 	}
 	return ""
 }
@@ -458,6 +462,20 @@ func (x *SuggestIndex) GetQuotaBytes() int64 {
 		return *x.QuotaBytes
 	}
 	return 0
+}
+
+func (x *SuggestIndex) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
+func (x *SuggestIndex) GetClear() []string {
+	if x != nil {
+		return x.Clear
+	}
+	return nil
 }
 
 // SuggestProfile has the weights for ranking. They are 0 to 10, where 0 switches a signal off. The default is 1.
@@ -530,6 +548,59 @@ func (x *SuggestProfile) GetPersonal() float64 {
 	return 0
 }
 
+type DeleteSuggestIndexRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
+	// If this is set, the call fails with CONFLICT unless the index has this revision.
+	Revision      *uint32 `protobuf:"varint,2,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteSuggestIndexRequest) Reset() {
+	*x = DeleteSuggestIndexRequest{}
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteSuggestIndexRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteSuggestIndexRequest) ProtoMessage() {}
+
+func (x *DeleteSuggestIndexRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteSuggestIndexRequest.ProtoReflect.Descriptor instead.
+func (*DeleteSuggestIndexRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *DeleteSuggestIndexRequest) GetIndex() string {
+	if x != nil {
+		return x.Index
+	}
+	return ""
+}
+
+func (x *DeleteSuggestIndexRequest) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
 type ListSuggestIndexesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The default is 100, the maximum 1000.
@@ -542,7 +613,7 @@ type ListSuggestIndexesRequest struct {
 
 func (x *ListSuggestIndexesRequest) Reset() {
 	*x = ListSuggestIndexesRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[7]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -554,7 +625,7 @@ func (x *ListSuggestIndexesRequest) String() string {
 func (*ListSuggestIndexesRequest) ProtoMessage() {}
 
 func (x *ListSuggestIndexesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[7]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -567,7 +638,7 @@ func (x *ListSuggestIndexesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSuggestIndexesRequest.ProtoReflect.Descriptor instead.
 func (*ListSuggestIndexesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListSuggestIndexesRequest) GetPageSize() uint32 {
@@ -595,7 +666,7 @@ type SuggestIndexes struct {
 
 func (x *SuggestIndexes) Reset() {
 	*x = SuggestIndexes{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[8]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -607,7 +678,7 @@ func (x *SuggestIndexes) String() string {
 func (*SuggestIndexes) ProtoMessage() {}
 
 func (x *SuggestIndexes) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[8]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -620,7 +691,7 @@ func (x *SuggestIndexes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestIndexes.ProtoReflect.Descriptor instead.
 func (*SuggestIndexes) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SuggestIndexes) GetIndexes() []*SuggestIndex {
@@ -648,7 +719,7 @@ type SuggestPhrases struct {
 
 func (x *SuggestPhrases) Reset() {
 	*x = SuggestPhrases{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[9]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -660,7 +731,7 @@ func (x *SuggestPhrases) String() string {
 func (*SuggestPhrases) ProtoMessage() {}
 
 func (x *SuggestPhrases) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[9]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -673,7 +744,7 @@ func (x *SuggestPhrases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestPhrases.ProtoReflect.Descriptor instead.
 func (*SuggestPhrases) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SuggestPhrases) GetIndex() string {
@@ -706,7 +777,7 @@ type SuggestPhrase struct {
 
 func (x *SuggestPhrase) Reset() {
 	*x = SuggestPhrase{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[10]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -718,7 +789,7 @@ func (x *SuggestPhrase) String() string {
 func (*SuggestPhrase) ProtoMessage() {}
 
 func (x *SuggestPhrase) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[10]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -731,7 +802,7 @@ func (x *SuggestPhrase) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestPhrase.ProtoReflect.Descriptor instead.
 func (*SuggestPhrase) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SuggestPhrase) GetText() string {
@@ -772,7 +843,7 @@ type StoredSuggestPhrases struct {
 
 func (x *StoredSuggestPhrases) Reset() {
 	*x = StoredSuggestPhrases{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[11]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -784,7 +855,7 @@ func (x *StoredSuggestPhrases) String() string {
 func (*StoredSuggestPhrases) ProtoMessage() {}
 
 func (x *StoredSuggestPhrases) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[11]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -797,7 +868,7 @@ func (x *StoredSuggestPhrases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSuggestPhrases.ProtoReflect.Descriptor instead.
 func (*StoredSuggestPhrases) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StoredSuggestPhrases) GetStored() uint32 {
@@ -825,7 +896,7 @@ type RejectedSuggestPhrase struct {
 
 func (x *RejectedSuggestPhrase) Reset() {
 	*x = RejectedSuggestPhrase{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[12]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -837,7 +908,7 @@ func (x *RejectedSuggestPhrase) String() string {
 func (*RejectedSuggestPhrase) ProtoMessage() {}
 
 func (x *RejectedSuggestPhrase) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[12]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -850,7 +921,7 @@ func (x *RejectedSuggestPhrase) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejectedSuggestPhrase.ProtoReflect.Descriptor instead.
 func (*RejectedSuggestPhrase) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RejectedSuggestPhrase) GetNumber() uint32 {
@@ -878,7 +949,7 @@ type DeleteSuggestPhrasesRequest struct {
 
 func (x *DeleteSuggestPhrasesRequest) Reset() {
 	*x = DeleteSuggestPhrasesRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +961,7 @@ func (x *DeleteSuggestPhrasesRequest) String() string {
 func (*DeleteSuggestPhrasesRequest) ProtoMessage() {}
 
 func (x *DeleteSuggestPhrasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +974,7 @@ func (x *DeleteSuggestPhrasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSuggestPhrasesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSuggestPhrasesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteSuggestPhrasesRequest) GetIndex() string {
@@ -931,7 +1002,7 @@ type SuggestEvents struct {
 
 func (x *SuggestEvents) Reset() {
 	*x = SuggestEvents{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1014,7 @@ func (x *SuggestEvents) String() string {
 func (*SuggestEvents) ProtoMessage() {}
 
 func (x *SuggestEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1027,7 @@ func (x *SuggestEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestEvents.ProtoReflect.Descriptor instead.
 func (*SuggestEvents) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SuggestEvents) GetIndex() string {
@@ -988,7 +1059,7 @@ type SuggestEvent struct {
 
 func (x *SuggestEvent) Reset() {
 	*x = SuggestEvent{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1000,7 +1071,7 @@ func (x *SuggestEvent) String() string {
 func (*SuggestEvent) ProtoMessage() {}
 
 func (x *SuggestEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1013,7 +1084,7 @@ func (x *SuggestEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestEvent.ProtoReflect.Descriptor instead.
 func (*SuggestEvent) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SuggestEvent) GetType() string {
@@ -1057,7 +1128,7 @@ type SuggestStatsRequest struct {
 
 func (x *SuggestStatsRequest) Reset() {
 	*x = SuggestStatsRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1069,7 +1140,7 @@ func (x *SuggestStatsRequest) String() string {
 func (*SuggestStatsRequest) ProtoMessage() {}
 
 func (x *SuggestStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1082,7 +1153,7 @@ func (x *SuggestStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestStatsRequest.ProtoReflect.Descriptor instead.
 func (*SuggestStatsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SuggestStatsRequest) GetIndex() string {
@@ -1135,7 +1206,7 @@ type SuggestStats struct {
 
 func (x *SuggestStats) Reset() {
 	*x = SuggestStats{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1147,7 +1218,7 @@ func (x *SuggestStats) String() string {
 func (*SuggestStats) ProtoMessage() {}
 
 func (x *SuggestStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1160,7 +1231,7 @@ func (x *SuggestStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestStats.ProtoReflect.Descriptor instead.
 func (*SuggestStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SuggestStats) GetSearched() float64 {
@@ -1264,7 +1335,7 @@ type SuggestTop struct {
 
 func (x *SuggestTop) Reset() {
 	*x = SuggestTop{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1276,7 +1347,7 @@ func (x *SuggestTop) String() string {
 func (*SuggestTop) ProtoMessage() {}
 
 func (x *SuggestTop) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1289,7 +1360,7 @@ func (x *SuggestTop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTop.ProtoReflect.Descriptor instead.
 func (*SuggestTop) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SuggestTop) GetText() string {
@@ -1322,7 +1393,7 @@ type SuggestProfileStats struct {
 
 func (x *SuggestProfileStats) Reset() {
 	*x = SuggestProfileStats{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1405,7 @@ func (x *SuggestProfileStats) String() string {
 func (*SuggestProfileStats) ProtoMessage() {}
 
 func (x *SuggestProfileStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1418,7 @@ func (x *SuggestProfileStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestProfileStats.ProtoReflect.Descriptor instead.
 func (*SuggestProfileStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SuggestProfileStats) GetName() string {
@@ -1402,7 +1473,7 @@ type SuggestRuleRequest struct {
 
 func (x *SuggestRuleRequest) Reset() {
 	*x = SuggestRuleRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1414,7 +1485,7 @@ func (x *SuggestRuleRequest) String() string {
 func (*SuggestRuleRequest) ProtoMessage() {}
 
 func (x *SuggestRuleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1427,7 +1498,7 @@ func (x *SuggestRuleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRuleRequest.ProtoReflect.Descriptor instead.
 func (*SuggestRuleRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SuggestRuleRequest) GetIndex() string {
@@ -1466,7 +1537,7 @@ type SuggestRule struct {
 
 func (x *SuggestRule) Reset() {
 	*x = SuggestRule{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1549,7 @@ func (x *SuggestRule) String() string {
 func (*SuggestRule) ProtoMessage() {}
 
 func (x *SuggestRule) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1562,7 @@ func (x *SuggestRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRule.ProtoReflect.Descriptor instead.
 func (*SuggestRule) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SuggestRule) GetIndex() string {
@@ -1566,7 +1637,7 @@ type SuggestRules struct {
 
 func (x *SuggestRules) Reset() {
 	*x = SuggestRules{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1578,7 +1649,7 @@ func (x *SuggestRules) String() string {
 func (*SuggestRules) ProtoMessage() {}
 
 func (x *SuggestRules) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1591,7 +1662,7 @@ func (x *SuggestRules) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRules.ProtoReflect.Descriptor instead.
 func (*SuggestRules) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SuggestRules) GetRules() []*SuggestRule {
@@ -1611,7 +1682,7 @@ type SuggestUserRequest struct {
 
 func (x *SuggestUserRequest) Reset() {
 	*x = SuggestUserRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1623,7 +1694,7 @@ func (x *SuggestUserRequest) String() string {
 func (*SuggestUserRequest) ProtoMessage() {}
 
 func (x *SuggestUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1636,7 +1707,7 @@ func (x *SuggestUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestUserRequest.ProtoReflect.Descriptor instead.
 func (*SuggestUserRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SuggestUserRequest) GetIndex() string {
@@ -1667,7 +1738,7 @@ type SuggestUser struct {
 
 func (x *SuggestUser) Reset() {
 	*x = SuggestUser{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1679,7 +1750,7 @@ func (x *SuggestUser) String() string {
 func (*SuggestUser) ProtoMessage() {}
 
 func (x *SuggestUser) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1692,7 +1763,7 @@ func (x *SuggestUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestUser.ProtoReflect.Descriptor instead.
 func (*SuggestUser) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SuggestUser) GetIndex() string {
@@ -1735,7 +1806,7 @@ type SuggestTicketRequest struct {
 
 func (x *SuggestTicketRequest) Reset() {
 	*x = SuggestTicketRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1747,7 +1818,7 @@ func (x *SuggestTicketRequest) String() string {
 func (*SuggestTicketRequest) ProtoMessage() {}
 
 func (x *SuggestTicketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1760,7 +1831,7 @@ func (x *SuggestTicketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTicketRequest.ProtoReflect.Descriptor instead.
 func (*SuggestTicketRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SuggestTicketRequest) GetIndex() string {
@@ -1794,7 +1865,7 @@ type SuggestTicket struct {
 
 func (x *SuggestTicket) Reset() {
 	*x = SuggestTicket{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1806,7 +1877,7 @@ func (x *SuggestTicket) String() string {
 func (*SuggestTicket) ProtoMessage() {}
 
 func (x *SuggestTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1819,7 +1890,7 @@ func (x *SuggestTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTicket.ProtoReflect.Descriptor instead.
 func (*SuggestTicket) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SuggestTicket) GetTicket() string {
@@ -1855,7 +1926,7 @@ type StoredSuggestIndex struct {
 
 func (x *StoredSuggestIndex) Reset() {
 	*x = StoredSuggestIndex{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1867,7 +1938,7 @@ func (x *StoredSuggestIndex) String() string {
 func (*StoredSuggestIndex) ProtoMessage() {}
 
 func (x *StoredSuggestIndex) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1880,7 +1951,7 @@ func (x *StoredSuggestIndex) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSuggestIndex.ProtoReflect.Descriptor instead.
 func (*StoredSuggestIndex) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StoredSuggestIndex) GetIndex() *SuggestIndex {
@@ -1952,19 +2023,30 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\bcategory\x18\x04 \x01(\tR\bcategory\x12\x10\n" +
 	"\x03why\x18\x05 \x01(\tR\x03why\"1\n" +
 	"\x13SuggestIndexRequest\x12\x1a\n" +
-	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\"\xcc\x02\n" +
+	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\"\xf8\x03\n" +
 	"\fSuggestIndex\x12\x1a\n" +
-	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12 \n" +
-	"\blanguage\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\blanguage\x12\x16\n" +
-	"\x06public\x18\x03 \x01(\bR\x06public\x12!\n" +
-	"\tmin_users\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\bminUsers\x12!\n" +
-	"\tmax_stale\x18\x05 \x01(\x01B\x04\x88\xc3$\x01R\bmaxStale\x12?\n" +
-	"\bprofiles\x18\x06 \x03(\v2#.holdfast.suggest.v1.SuggestProfileR\bprofiles\x12#\n" +
+	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12%\n" +
+	"\blanguage\x18\x02 \x01(\tB\x04\x88\xc3$\x01H\x00R\blanguage\x88\x01\x01\x12\x1b\n" +
+	"\x06public\x18\x03 \x01(\bH\x01R\x06public\x88\x01\x01\x12&\n" +
+	"\tmin_users\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x02R\bminUsers\x88\x01\x01\x12&\n" +
+	"\tmax_stale\x18\x05 \x01(\x01B\x04\x88\xc3$\x01H\x03R\bmaxStale\x88\x01\x01\x12?\n" +
+	"\bprofiles\x18\x06 \x03(\v2#.holdfast.suggest.v1.SuggestProfileR\bprofiles\x12(\n" +
 	"\n" +
-	"search_url\x18\a \x01(\tB\x04\x88\xc3$\x05R\tsearchUrl\x12*\n" +
-	"\vquota_bytes\x18\b \x01(\x03B\x04\x88\xc3$\x01H\x00R\n" +
-	"quotaBytes\x88\x01\x01B\x0e\n" +
-	"\f_quota_bytes\"\xbd\x01\n" +
+	"search_url\x18\a \x01(\tB\x04\x88\xc3$\x05H\x04R\tsearchUrl\x88\x01\x01\x12*\n" +
+	"\vquota_bytes\x18\b \x01(\x03B\x04\x88\xc3$\x01H\x05R\n" +
+	"quotaBytes\x88\x01\x01\x12%\n" +
+	"\brevision\x18\t \x01(\rB\x04\x88\xc3$\x01H\x06R\brevision\x88\x01\x01\x12\x1a\n" +
+	"\x05clear\x18\n" +
+	" \x03(\tB\x04\x88\xc3$\x01R\x05clearB\v\n" +
+	"\t_languageB\t\n" +
+	"\a_publicB\f\n" +
+	"\n" +
+	"_min_usersB\f\n" +
+	"\n" +
+	"_max_staleB\r\n" +
+	"\v_search_urlB\x0e\n" +
+	"\f_quota_bytesB\v\n" +
+	"\t_revision\"\xbd\x01\n" +
 	"\x0eSuggestProfile\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x1f\n" +
 	"\x05share\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x00R\x05share\x88\x01\x01\x12%\n" +
@@ -1972,7 +2054,11 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\bpersonal\x18\x04 \x01(\x01B\x04\x88\xc3$\x01H\x02R\bpersonal\x88\x01\x01B\b\n" +
 	"\x06_shareB\v\n" +
 	"\t_trendingB\v\n" +
-	"\t_personal\"W\n" +
+	"\t_personal\"k\n" +
+	"\x19DeleteSuggestIndexRequest\x12\x1a\n" +
+	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12%\n" +
+	"\brevision\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\brevision\x88\x01\x01B\v\n" +
+	"\t_revision\"W\n" +
 	"\x19ListSuggestIndexesRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
@@ -2078,12 +2164,12 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"experiment\x18\x04 \x01(\rR\n" +
 	"experiment\x12\x1a\n" +
 	"\bdeleting\x18\x05 \x01(\bR\bdeleting\x12\x14\n" +
-	"\x05share\x18\x06 \x01(\tR\x05share2\xe2\x11\n" +
+	"\x05share\x18\x06 \x01(\tR\x05share2\xe8\x11\n" +
 	"\aSuggest\x12T\n" +
 	"\bComplete\x12!.holdfast.suggest.v1.SuggestQuery\x1a .holdfast.suggest.v1.Suggestions\"\x03\x90\x02\x01\x12}\n" +
 	"\bPutIndex\x12!.holdfast.suggest.v1.SuggestIndex\x1a!.holdfast.suggest.v1.SuggestIndex\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/suggest/{index}/settings\x12\x88\x01\n" +
-	"\bGetIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a!.holdfast.suggest.v1.SuggestIndex\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"\x12 /api/v1/suggest/{index}/settings\x90\x02\x01\x12\x87\x01\n" +
-	"\vDeleteIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a .holdfast.suggest.v1.SuggestDone\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"* /api/v1/suggest/{index}/settings\x12~\n" +
+	"\bGetIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a!.holdfast.suggest.v1.SuggestIndex\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"\x12 /api/v1/suggest/{index}/settings\x90\x02\x01\x12\x8d\x01\n" +
+	"\vDeleteIndex\x12..holdfast.suggest.v1.DeleteSuggestIndexRequest\x1a .holdfast.suggest.v1.SuggestDone\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"* /api/v1/suggest/{index}/settings\x12~\n" +
 	"\vListIndexes\x12..holdfast.suggest.v1.ListSuggestIndexesRequest\x1a#.holdfast.suggest.v1.SuggestIndexes\"\x1a\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/suggest\x90\x02\x01\x12\x88\x01\n" +
 	"\n" +
 	"PutPhrases\x12#.holdfast.suggest.v1.SuggestPhrases\x1a).holdfast.suggest.v1.StoredSuggestPhrases\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/suggest/{index}/phrases\x12\x96\x01\n" +
@@ -2113,7 +2199,7 @@ func file_holdfast_suggest_v1_suggest_proto_rawDescGZIP() []byte {
 	return file_holdfast_suggest_v1_suggest_proto_rawDescData
 }
 
-var file_holdfast_suggest_v1_suggest_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_holdfast_suggest_v1_suggest_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_holdfast_suggest_v1_suggest_proto_goTypes = []any{
 	(*SuggestDone)(nil),                 // 0: holdfast.suggest.v1.SuggestDone
 	(*SuggestQuery)(nil),                // 1: holdfast.suggest.v1.SuggestQuery
@@ -2122,77 +2208,78 @@ var file_holdfast_suggest_v1_suggest_proto_goTypes = []any{
 	(*SuggestIndexRequest)(nil),         // 4: holdfast.suggest.v1.SuggestIndexRequest
 	(*SuggestIndex)(nil),                // 5: holdfast.suggest.v1.SuggestIndex
 	(*SuggestProfile)(nil),              // 6: holdfast.suggest.v1.SuggestProfile
-	(*ListSuggestIndexesRequest)(nil),   // 7: holdfast.suggest.v1.ListSuggestIndexesRequest
-	(*SuggestIndexes)(nil),              // 8: holdfast.suggest.v1.SuggestIndexes
-	(*SuggestPhrases)(nil),              // 9: holdfast.suggest.v1.SuggestPhrases
-	(*SuggestPhrase)(nil),               // 10: holdfast.suggest.v1.SuggestPhrase
-	(*StoredSuggestPhrases)(nil),        // 11: holdfast.suggest.v1.StoredSuggestPhrases
-	(*RejectedSuggestPhrase)(nil),       // 12: holdfast.suggest.v1.RejectedSuggestPhrase
-	(*DeleteSuggestPhrasesRequest)(nil), // 13: holdfast.suggest.v1.DeleteSuggestPhrasesRequest
-	(*SuggestEvents)(nil),               // 14: holdfast.suggest.v1.SuggestEvents
-	(*SuggestEvent)(nil),                // 15: holdfast.suggest.v1.SuggestEvent
-	(*SuggestStatsRequest)(nil),         // 16: holdfast.suggest.v1.SuggestStatsRequest
-	(*SuggestStats)(nil),                // 17: holdfast.suggest.v1.SuggestStats
-	(*SuggestTop)(nil),                  // 18: holdfast.suggest.v1.SuggestTop
-	(*SuggestProfileStats)(nil),         // 19: holdfast.suggest.v1.SuggestProfileStats
-	(*SuggestRuleRequest)(nil),          // 20: holdfast.suggest.v1.SuggestRuleRequest
-	(*SuggestRule)(nil),                 // 21: holdfast.suggest.v1.SuggestRule
-	(*SuggestRules)(nil),                // 22: holdfast.suggest.v1.SuggestRules
-	(*SuggestUserRequest)(nil),          // 23: holdfast.suggest.v1.SuggestUserRequest
-	(*SuggestUser)(nil),                 // 24: holdfast.suggest.v1.SuggestUser
-	(*SuggestTicketRequest)(nil),        // 25: holdfast.suggest.v1.SuggestTicketRequest
-	(*SuggestTicket)(nil),               // 26: holdfast.suggest.v1.SuggestTicket
-	(*StoredSuggestIndex)(nil),          // 27: holdfast.suggest.v1.StoredSuggestIndex
-	(*timestamppb.Timestamp)(nil),       // 28: google.protobuf.Timestamp
+	(*DeleteSuggestIndexRequest)(nil),   // 7: holdfast.suggest.v1.DeleteSuggestIndexRequest
+	(*ListSuggestIndexesRequest)(nil),   // 8: holdfast.suggest.v1.ListSuggestIndexesRequest
+	(*SuggestIndexes)(nil),              // 9: holdfast.suggest.v1.SuggestIndexes
+	(*SuggestPhrases)(nil),              // 10: holdfast.suggest.v1.SuggestPhrases
+	(*SuggestPhrase)(nil),               // 11: holdfast.suggest.v1.SuggestPhrase
+	(*StoredSuggestPhrases)(nil),        // 12: holdfast.suggest.v1.StoredSuggestPhrases
+	(*RejectedSuggestPhrase)(nil),       // 13: holdfast.suggest.v1.RejectedSuggestPhrase
+	(*DeleteSuggestPhrasesRequest)(nil), // 14: holdfast.suggest.v1.DeleteSuggestPhrasesRequest
+	(*SuggestEvents)(nil),               // 15: holdfast.suggest.v1.SuggestEvents
+	(*SuggestEvent)(nil),                // 16: holdfast.suggest.v1.SuggestEvent
+	(*SuggestStatsRequest)(nil),         // 17: holdfast.suggest.v1.SuggestStatsRequest
+	(*SuggestStats)(nil),                // 18: holdfast.suggest.v1.SuggestStats
+	(*SuggestTop)(nil),                  // 19: holdfast.suggest.v1.SuggestTop
+	(*SuggestProfileStats)(nil),         // 20: holdfast.suggest.v1.SuggestProfileStats
+	(*SuggestRuleRequest)(nil),          // 21: holdfast.suggest.v1.SuggestRuleRequest
+	(*SuggestRule)(nil),                 // 22: holdfast.suggest.v1.SuggestRule
+	(*SuggestRules)(nil),                // 23: holdfast.suggest.v1.SuggestRules
+	(*SuggestUserRequest)(nil),          // 24: holdfast.suggest.v1.SuggestUserRequest
+	(*SuggestUser)(nil),                 // 25: holdfast.suggest.v1.SuggestUser
+	(*SuggestTicketRequest)(nil),        // 26: holdfast.suggest.v1.SuggestTicketRequest
+	(*SuggestTicket)(nil),               // 27: holdfast.suggest.v1.SuggestTicket
+	(*StoredSuggestIndex)(nil),          // 28: holdfast.suggest.v1.StoredSuggestIndex
+	(*timestamppb.Timestamp)(nil),       // 29: google.protobuf.Timestamp
 }
 var file_holdfast_suggest_v1_suggest_proto_depIdxs = []int32{
 	3,  // 0: holdfast.suggest.v1.Suggestions.suggestions:type_name -> holdfast.suggest.v1.Suggestion
 	6,  // 1: holdfast.suggest.v1.SuggestIndex.profiles:type_name -> holdfast.suggest.v1.SuggestProfile
 	5,  // 2: holdfast.suggest.v1.SuggestIndexes.indexes:type_name -> holdfast.suggest.v1.SuggestIndex
-	10, // 3: holdfast.suggest.v1.SuggestPhrases.phrases:type_name -> holdfast.suggest.v1.SuggestPhrase
-	12, // 4: holdfast.suggest.v1.StoredSuggestPhrases.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
-	15, // 5: holdfast.suggest.v1.SuggestEvents.events:type_name -> holdfast.suggest.v1.SuggestEvent
-	18, // 6: holdfast.suggest.v1.SuggestStats.top:type_name -> holdfast.suggest.v1.SuggestTop
-	19, // 7: holdfast.suggest.v1.SuggestStats.profiles:type_name -> holdfast.suggest.v1.SuggestProfileStats
-	28, // 8: holdfast.suggest.v1.SuggestRule.from:type_name -> google.protobuf.Timestamp
-	28, // 9: holdfast.suggest.v1.SuggestRule.until:type_name -> google.protobuf.Timestamp
-	21, // 10: holdfast.suggest.v1.SuggestRules.rules:type_name -> holdfast.suggest.v1.SuggestRule
-	28, // 11: holdfast.suggest.v1.SuggestTicket.expires_at:type_name -> google.protobuf.Timestamp
+	11, // 3: holdfast.suggest.v1.SuggestPhrases.phrases:type_name -> holdfast.suggest.v1.SuggestPhrase
+	13, // 4: holdfast.suggest.v1.StoredSuggestPhrases.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
+	16, // 5: holdfast.suggest.v1.SuggestEvents.events:type_name -> holdfast.suggest.v1.SuggestEvent
+	19, // 6: holdfast.suggest.v1.SuggestStats.top:type_name -> holdfast.suggest.v1.SuggestTop
+	20, // 7: holdfast.suggest.v1.SuggestStats.profiles:type_name -> holdfast.suggest.v1.SuggestProfileStats
+	29, // 8: holdfast.suggest.v1.SuggestRule.from:type_name -> google.protobuf.Timestamp
+	29, // 9: holdfast.suggest.v1.SuggestRule.until:type_name -> google.protobuf.Timestamp
+	22, // 10: holdfast.suggest.v1.SuggestRules.rules:type_name -> holdfast.suggest.v1.SuggestRule
+	29, // 11: holdfast.suggest.v1.SuggestTicket.expires_at:type_name -> google.protobuf.Timestamp
 	5,  // 12: holdfast.suggest.v1.StoredSuggestIndex.index:type_name -> holdfast.suggest.v1.SuggestIndex
 	1,  // 13: holdfast.suggest.v1.Suggest.Complete:input_type -> holdfast.suggest.v1.SuggestQuery
 	5,  // 14: holdfast.suggest.v1.Suggest.PutIndex:input_type -> holdfast.suggest.v1.SuggestIndex
 	4,  // 15: holdfast.suggest.v1.Suggest.GetIndex:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	4,  // 16: holdfast.suggest.v1.Suggest.DeleteIndex:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	7,  // 17: holdfast.suggest.v1.Suggest.ListIndexes:input_type -> holdfast.suggest.v1.ListSuggestIndexesRequest
-	9,  // 18: holdfast.suggest.v1.Suggest.PutPhrases:input_type -> holdfast.suggest.v1.SuggestPhrases
-	13, // 19: holdfast.suggest.v1.Suggest.DeletePhrases:input_type -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest
-	14, // 20: holdfast.suggest.v1.Suggest.Report:input_type -> holdfast.suggest.v1.SuggestEvents
-	16, // 21: holdfast.suggest.v1.Suggest.GetStats:input_type -> holdfast.suggest.v1.SuggestStatsRequest
-	21, // 22: holdfast.suggest.v1.Suggest.PutRule:input_type -> holdfast.suggest.v1.SuggestRule
-	20, // 23: holdfast.suggest.v1.Suggest.GetRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
-	20, // 24: holdfast.suggest.v1.Suggest.DeleteRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
+	7,  // 16: holdfast.suggest.v1.Suggest.DeleteIndex:input_type -> holdfast.suggest.v1.DeleteSuggestIndexRequest
+	8,  // 17: holdfast.suggest.v1.Suggest.ListIndexes:input_type -> holdfast.suggest.v1.ListSuggestIndexesRequest
+	10, // 18: holdfast.suggest.v1.Suggest.PutPhrases:input_type -> holdfast.suggest.v1.SuggestPhrases
+	14, // 19: holdfast.suggest.v1.Suggest.DeletePhrases:input_type -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest
+	15, // 20: holdfast.suggest.v1.Suggest.Report:input_type -> holdfast.suggest.v1.SuggestEvents
+	17, // 21: holdfast.suggest.v1.Suggest.GetStats:input_type -> holdfast.suggest.v1.SuggestStatsRequest
+	22, // 22: holdfast.suggest.v1.Suggest.PutRule:input_type -> holdfast.suggest.v1.SuggestRule
+	21, // 23: holdfast.suggest.v1.Suggest.GetRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
+	21, // 24: holdfast.suggest.v1.Suggest.DeleteRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
 	4,  // 25: holdfast.suggest.v1.Suggest.ListRules:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	24, // 26: holdfast.suggest.v1.Suggest.PutUser:input_type -> holdfast.suggest.v1.SuggestUser
-	23, // 27: holdfast.suggest.v1.Suggest.GetUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
-	23, // 28: holdfast.suggest.v1.Suggest.DeleteUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
-	25, // 29: holdfast.suggest.v1.Suggest.CreateTicket:input_type -> holdfast.suggest.v1.SuggestTicketRequest
+	25, // 26: holdfast.suggest.v1.Suggest.PutUser:input_type -> holdfast.suggest.v1.SuggestUser
+	24, // 27: holdfast.suggest.v1.Suggest.GetUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
+	24, // 28: holdfast.suggest.v1.Suggest.DeleteUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
+	26, // 29: holdfast.suggest.v1.Suggest.CreateTicket:input_type -> holdfast.suggest.v1.SuggestTicketRequest
 	2,  // 30: holdfast.suggest.v1.Suggest.Complete:output_type -> holdfast.suggest.v1.Suggestions
 	5,  // 31: holdfast.suggest.v1.Suggest.PutIndex:output_type -> holdfast.suggest.v1.SuggestIndex
 	5,  // 32: holdfast.suggest.v1.Suggest.GetIndex:output_type -> holdfast.suggest.v1.SuggestIndex
 	0,  // 33: holdfast.suggest.v1.Suggest.DeleteIndex:output_type -> holdfast.suggest.v1.SuggestDone
-	8,  // 34: holdfast.suggest.v1.Suggest.ListIndexes:output_type -> holdfast.suggest.v1.SuggestIndexes
-	11, // 35: holdfast.suggest.v1.Suggest.PutPhrases:output_type -> holdfast.suggest.v1.StoredSuggestPhrases
+	9,  // 34: holdfast.suggest.v1.Suggest.ListIndexes:output_type -> holdfast.suggest.v1.SuggestIndexes
+	12, // 35: holdfast.suggest.v1.Suggest.PutPhrases:output_type -> holdfast.suggest.v1.StoredSuggestPhrases
 	0,  // 36: holdfast.suggest.v1.Suggest.DeletePhrases:output_type -> holdfast.suggest.v1.SuggestDone
 	0,  // 37: holdfast.suggest.v1.Suggest.Report:output_type -> holdfast.suggest.v1.SuggestDone
-	17, // 38: holdfast.suggest.v1.Suggest.GetStats:output_type -> holdfast.suggest.v1.SuggestStats
-	21, // 39: holdfast.suggest.v1.Suggest.PutRule:output_type -> holdfast.suggest.v1.SuggestRule
-	21, // 40: holdfast.suggest.v1.Suggest.GetRule:output_type -> holdfast.suggest.v1.SuggestRule
+	18, // 38: holdfast.suggest.v1.Suggest.GetStats:output_type -> holdfast.suggest.v1.SuggestStats
+	22, // 39: holdfast.suggest.v1.Suggest.PutRule:output_type -> holdfast.suggest.v1.SuggestRule
+	22, // 40: holdfast.suggest.v1.Suggest.GetRule:output_type -> holdfast.suggest.v1.SuggestRule
 	0,  // 41: holdfast.suggest.v1.Suggest.DeleteRule:output_type -> holdfast.suggest.v1.SuggestDone
-	22, // 42: holdfast.suggest.v1.Suggest.ListRules:output_type -> holdfast.suggest.v1.SuggestRules
-	24, // 43: holdfast.suggest.v1.Suggest.PutUser:output_type -> holdfast.suggest.v1.SuggestUser
-	24, // 44: holdfast.suggest.v1.Suggest.GetUser:output_type -> holdfast.suggest.v1.SuggestUser
+	23, // 42: holdfast.suggest.v1.Suggest.ListRules:output_type -> holdfast.suggest.v1.SuggestRules
+	25, // 43: holdfast.suggest.v1.Suggest.PutUser:output_type -> holdfast.suggest.v1.SuggestUser
+	25, // 44: holdfast.suggest.v1.Suggest.GetUser:output_type -> holdfast.suggest.v1.SuggestUser
 	0,  // 45: holdfast.suggest.v1.Suggest.DeleteUser:output_type -> holdfast.suggest.v1.SuggestDone
-	26, // 46: holdfast.suggest.v1.Suggest.CreateTicket:output_type -> holdfast.suggest.v1.SuggestTicket
+	27, // 46: holdfast.suggest.v1.Suggest.CreateTicket:output_type -> holdfast.suggest.v1.SuggestTicket
 	30, // [30:47] is the sub-list for method output_type
 	13, // [13:30] is the sub-list for method input_type
 	13, // [13:13] is the sub-list for extension type_name
@@ -2207,13 +2294,14 @@ func file_holdfast_suggest_v1_suggest_proto_init() {
 	}
 	file_holdfast_suggest_v1_suggest_proto_msgTypes[5].OneofWrappers = []any{}
 	file_holdfast_suggest_v1_suggest_proto_msgTypes[6].OneofWrappers = []any{}
+	file_holdfast_suggest_v1_suggest_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_suggest_v1_suggest_proto_rawDesc), len(file_holdfast_suggest_v1_suggest_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

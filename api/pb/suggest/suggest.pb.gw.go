@@ -119,9 +119,11 @@ func local_request_Suggest_GetIndex_0(ctx context.Context, marshaler runtime.Mar
 	return msg, metadata, err
 }
 
+var filter_Suggest_DeleteIndex_0 = &utilities.DoubleArray{Encoding: map[string]int{"index": 0}, Base: []int{1, 1, 0}, Check: []int{0, 1, 2}}
+
 func request_Suggest_DeleteIndex_0(ctx context.Context, marshaler runtime.Marshaler, client SuggestClient, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq SuggestIndexRequest
+		protoReq DeleteSuggestIndexRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -132,6 +134,12 @@ func request_Suggest_DeleteIndex_0(ctx context.Context, marshaler runtime.Marsha
 	protoReq.Index, err = runtime.String(val)
 	if err != nil {
 		return nil, metadata, status.Errorf(codes.InvalidArgument, "type mismatch, parameter: %s, error: %v", "index", err)
+	}
+	if err := req.ParseForm(); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
+	}
+	if err := runtime.PopulateQueryParameters(&protoReq, req.Form, filter_Suggest_DeleteIndex_0); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
 	}
 	if req.Body != nil {
 		_, _ = io.Copy(io.Discard, req.Body)
@@ -142,7 +150,7 @@ func request_Suggest_DeleteIndex_0(ctx context.Context, marshaler runtime.Marsha
 
 func local_request_Suggest_DeleteIndex_0(ctx context.Context, marshaler runtime.Marshaler, server SuggestServer, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq SuggestIndexRequest
+		protoReq DeleteSuggestIndexRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -153,6 +161,12 @@ func local_request_Suggest_DeleteIndex_0(ctx context.Context, marshaler runtime.
 	protoReq.Index, err = runtime.String(val)
 	if err != nil {
 		return nil, metadata, status.Errorf(codes.InvalidArgument, "type mismatch, parameter: %s, error: %v", "index", err)
+	}
+	if err := req.ParseForm(); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
+	}
+	if err := runtime.PopulateQueryParameters(&protoReq, req.Form, filter_Suggest_DeleteIndex_0); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
 	}
 	msg, err := server.DeleteIndex(ctx, &protoReq)
 	return msg, metadata, err

@@ -47,12 +47,12 @@ const (
 type SuggestClient interface {
 	// Complete returns suggestions from the node's in-memory copy of the index. Over HTTP, it is GET /api/v1/suggest/{index}.
 	Complete(ctx context.Context, in *SuggestQuery, opts ...grpc.CallOption) (*Suggestions, error)
-	// PutIndex creates an index, or replaces its settings.
+	// PutIndex creates an index, or changes the given settings.
 	PutIndex(ctx context.Context, in *SuggestIndex, opts ...grpc.CallOption) (*SuggestIndex, error)
 	// GetIndex returns the settings of an index.
 	GetIndex(ctx context.Context, in *SuggestIndexRequest, opts ...grpc.CallOption) (*SuggestIndex, error)
 	// DeleteIndex deletes an index with its phrases, rules and users. If it fails, the client must retry it.
-	DeleteIndex(ctx context.Context, in *SuggestIndexRequest, opts ...grpc.CallOption) (*SuggestDone, error)
+	DeleteIndex(ctx context.Context, in *DeleteSuggestIndexRequest, opts ...grpc.CallOption) (*SuggestDone, error)
 	// ListIndexes lists the indexes that the client may read, sorted by name.
 	ListIndexes(ctx context.Context, in *ListSuggestIndexesRequest, opts ...grpc.CallOption) (*SuggestIndexes, error)
 	// PutPhrases adds or replaces phrases, keeping their search counts. Invalid phrases are skipped and listed in rejected.
@@ -119,7 +119,7 @@ func (c *suggestClient) GetIndex(ctx context.Context, in *SuggestIndexRequest, o
 	return out, nil
 }
 
-func (c *suggestClient) DeleteIndex(ctx context.Context, in *SuggestIndexRequest, opts ...grpc.CallOption) (*SuggestDone, error) {
+func (c *suggestClient) DeleteIndex(ctx context.Context, in *DeleteSuggestIndexRequest, opts ...grpc.CallOption) (*SuggestDone, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SuggestDone)
 	err := c.cc.Invoke(ctx, Suggest_DeleteIndex_FullMethodName, in, out, cOpts...)
@@ -268,12 +268,12 @@ func (c *suggestClient) CreateTicket(ctx context.Context, in *SuggestTicketReque
 type SuggestServer interface {
 	// Complete returns suggestions from the node's in-memory copy of the index. Over HTTP, it is GET /api/v1/suggest/{index}.
 	Complete(context.Context, *SuggestQuery) (*Suggestions, error)
-	// PutIndex creates an index, or replaces its settings.
+	// PutIndex creates an index, or changes the given settings.
 	PutIndex(context.Context, *SuggestIndex) (*SuggestIndex, error)
 	// GetIndex returns the settings of an index.
 	GetIndex(context.Context, *SuggestIndexRequest) (*SuggestIndex, error)
 	// DeleteIndex deletes an index with its phrases, rules and users. If it fails, the client must retry it.
-	DeleteIndex(context.Context, *SuggestIndexRequest) (*SuggestDone, error)
+	DeleteIndex(context.Context, *DeleteSuggestIndexRequest) (*SuggestDone, error)
 	// ListIndexes lists the indexes that the client may read, sorted by name.
 	ListIndexes(context.Context, *ListSuggestIndexesRequest) (*SuggestIndexes, error)
 	// PutPhrases adds or replaces phrases, keeping their search counts. Invalid phrases are skipped and listed in rejected.
@@ -319,7 +319,7 @@ func (UnimplementedSuggestServer) PutIndex(context.Context, *SuggestIndex) (*Sug
 func (UnimplementedSuggestServer) GetIndex(context.Context, *SuggestIndexRequest) (*SuggestIndex, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetIndex not implemented")
 }
-func (UnimplementedSuggestServer) DeleteIndex(context.Context, *SuggestIndexRequest) (*SuggestDone, error) {
+func (UnimplementedSuggestServer) DeleteIndex(context.Context, *DeleteSuggestIndexRequest) (*SuggestDone, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteIndex not implemented")
 }
 func (UnimplementedSuggestServer) ListIndexes(context.Context, *ListSuggestIndexesRequest) (*SuggestIndexes, error) {
@@ -437,7 +437,7 @@ func _Suggest_GetIndex_Handler(srv interface{}, ctx context.Context, dec func(in
 }
 
 func _Suggest_DeleteIndex_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(SuggestIndexRequest)
+	in := new(DeleteSuggestIndexRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -449,7 +449,7 @@ func _Suggest_DeleteIndex_Handler(srv interface{}, ctx context.Context, dec func
 		FullMethod: Suggest_DeleteIndex_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(SuggestServer).DeleteIndex(ctx, req.(*SuggestIndexRequest))
+		return srv.(SuggestServer).DeleteIndex(ctx, req.(*DeleteSuggestIndexRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

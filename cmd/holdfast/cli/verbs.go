@@ -53,6 +53,9 @@ type RPCCommand struct {
 	Wait time.Duration
 }
 
+// RevisionHelp is the help text of a flag that makes a change conditional.
+const RevisionHelp = "fail unless the settings have this revision"
+
 // CommandGroup returns a command with a subcommand for each RPCCommand.
 func (c *CLI) CommandGroup(use, short string, commands ...RPCCommand) *cobra.Command {
 	parent := &cobra.Command{Use: use, Short: short}

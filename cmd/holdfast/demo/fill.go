@@ -117,7 +117,7 @@ func (s *Shop) fillFiles(ctx context.Context) error {
 	f := s.Client.Files()
 	err := errors.Join(
 		errorOf(f.PutSpace(ctx, &files.Space{Space: "photos", Types: []string{"image/*"}, Steps: []string{"image"}})),
-		errorOf(f.PutSpace(ctx, &files.Space{Space: "invoices", ExpireDays: 1})),
+		errorOf(f.PutSpace(ctx, &files.Space{Space: "invoices", ExpireDays: new(uint32(1))})),
 	)
 
 	for i, p := range products()[:8] {
@@ -210,7 +210,7 @@ func metricSamples(at time.Time) string {
 
 func (s *Shop) fillSuggestions(ctx context.Context) error {
 	index := s.Client.Suggest(shopName)
-	if _, err := index.Put(ctx, &suggest.Settings{Language: "en"}); err != nil {
+	if _, err := index.Put(ctx, &suggest.Settings{Language: new("en")}); err != nil {
 		return err
 	}
 

@@ -97,7 +97,7 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Handled("PutProject", 0, serve.Admin, serve.ConfigChange, s.projects.Put), (*pb.ActivityProject).GetProject).WithAuditDiff(getProject),
 		serve.On(serve.Handled("GetProject", 0, serve.Read, serve.Traffic, s.projects.Get), named),
 		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, withProject(s, s.usage)), named).Since(fsm.IsolationLevel),
-		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).WithAuditDiff(getProject),
+		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), (*pb.DeleteActivityProjectRequest).GetProject).WithAuditDiff(getProject),
 		serve.Handled("ListProjects", 0, serve.Read, serve.Traffic, s.projects.List).Filtered(),
 		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
 		serve.On(serve.Handled("Query", 0, serve.Read, serve.DataRead, withProject(s, s.queries.Query)), (*pb.ActivityQuestion).GetProject),
@@ -126,8 +126,8 @@ func withProject[Q interface{ GetProject() string }, R any](s *service, f func(c
 	}
 }
 
-func (s *service) deleteProject(ctx context.Context, req *pb.ActivityRequest) (*pb.DeletedActivityProject, error) {
-	return &pb.DeletedActivityProject{}, s.projects.Delete(ctx, req.Project, s.store.Drop)
+func (s *service) deleteProject(ctx context.Context, req *pb.DeleteActivityProjectRequest) (*pb.DeletedActivityProject, error) {
+	return &pb.DeletedActivityProject{}, s.projects.Delete(ctx, req, s.store.Drop)
 }
 
 func (s *service) usage(ctx context.Context, p *project.Project, _ *pb.ActivityRequest) (*pb.ActivityUsage, error) {

@@ -1,40 +1,16 @@
 package activity
 
 import (
-	"bytes"
-
-	"github.com/tidwall/gjson"
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	protocol "github.com/holdfastdb/holdfast/internal/protocol/activity"
-	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
 )
 
 // restJSON implements serve.JSON.
 type restJSON struct{}
 
-// Decoder implements serve.JSON. It distinguishes an empty drop_properties list from an absent one, which protobuf cannot do.
-func (restJSON) Decoder(request proto.Message) func([]byte) error {
-	req, isProject := request.(*pb.ActivityProject)
-	if !isProject {
-		return nil
-	}
-
-	return func(body []byte) error {
-		if len(bytes.TrimSpace(body)) == 0 {
-			return nil
-		}
-		if err := protojson.Unmarshal(body, req); err != nil {
-			return jsonerror.Explain(err, body, req)
-		}
-
-		isGiven := gjson.GetBytes(body, "drop_properties").Exists() || gjson.GetBytes(body, "dropProperties").Exists()
-		req.DropNoProperties = req.DropNoProperties || (isGiven && len(req.DropProperties) == 0)
-		return nil
-	}
-}
+// Decoder implements serve.JSON.
+func (restJSON) Decoder(proto.Message) func([]byte) error { return nil }
 
 // Rewrite implements serve.JSON.
 func (restJSON) Rewrite(response proto.Message, encoded []byte) ([]byte, error) {

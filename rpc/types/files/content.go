@@ -47,7 +47,7 @@ func checkServable(f *state.File, settings *pb.FileSpace) error {
 		return forbidden("the file was rejected: " + f.Reason)
 	case scan == pb.Waiting, !machine.IsVerified(f):
 		return errVerificationPending
-	case isUnscanned && !settings.ServeUnscanned:
+	case isUnscanned && !settings.GetServeUnscanned():
 		return forbidden("the file was not scanned, and its space lacks serve_unscanned")
 	}
 
@@ -76,14 +76,14 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 
 	settings := s.spaces.Of(f.Space)
 	caching := cacheControlNoStore
-	if settings.Public {
+	if settings.GetPublic() {
 		w.Header().Set("Access-Control-Allow-Origin", "*")
 	}
 
 	switch err := checkServable(f, settings); {
 	case err != nil && !mayInspect(r, f):
 		return withRetryAfter(w, err)
-	case err == nil && settings.Public:
+	case err == nil && settings.GetPublic():
 		caching = cacheControl(machine.ExpiryOf(f))
 	}
 
@@ -127,7 +127,7 @@ func (s *service) findReadable(ctx context.Context, id string) (*state.File, err
 	if err == nil {
 		err = s.spaces.Await(ctx, f.Space)
 	}
-	if err == nil && !s.spaces.Of(f.Space).Public {
+	if err == nil && !s.spaces.Of(f.Space).GetPublic() {
 		err = machine.CheckReadable(f, ref)
 	}
 

@@ -135,7 +135,7 @@ func (s *service) ops() []serve.Op {
 	ops := []serve.Op{
 		serve.On(serve.Handled("PutSpace", 0, serve.Admin, serve.ConfigChange, s.spaces.Put), (*pb.FileSpace).GetSpace).WithAuditDiff(getSpace),
 		serve.On(serve.Handled("GetSpace", 0, serve.Read, serve.Traffic, s.spaces.Get), spaceOfRequest),
-		serve.On(serve.Handled("DeleteSpace", 0, serve.Admin, serve.ConfigChange, s.deleteSpace), spaceOfRequest).WithAuditDiff(getSpace),
+		serve.On(serve.Handled("DeleteSpace", 0, serve.Admin, serve.ConfigChange, s.deleteSpace), (*pb.DeleteFileSpaceRequest).GetSpace).WithAuditDiff(getSpace),
 		serve.Handled("ListSpaces", 0, serve.Read, serve.Traffic, s.spaces.List).Filtered(),
 		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, s.usage), spaceOfRequest),
 		serve.On(serve.Handled("CreateTicket", 0, serve.Write, serve.Traffic, s.createTicket), (*pb.FileTicketRequest).GetSpace),

@@ -303,7 +303,7 @@ func (resp response) wantBody(want []byte) {
 	}
 }
 
-// putSpace replaces the settings of the space "s". fields is a JSON object without its braces.
+// putSpace changes the settings of the space "s". fields is a JSON object without its braces.
 func (n *node) putSpace(fields string) {
 	n.t.Helper()
 	n.doJSON("PUT", "/spaces/s", "{%s}", fields).wantStatus(http.StatusOK)

@@ -135,7 +135,7 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 	if machine.DerivedOf(parent, name) == nil {
 		_, err := s.receive(r, &state.File{
 			Kind: state.Kind_DERIVED, Parent: parent.Id, Space: parent.Space, Name: name,
-			MaxSize: max(s.spaces.Of(parent.Space).MaxBytes, minDerivedLimit),
+			MaxSize: max(s.spaces.Of(parent.Space).GetMaxBytes(), minDerivedLimit),
 		})
 		if err != nil {
 			return err

@@ -136,21 +136,16 @@ func (s *service) usage(ctx context.Context, req *pb.FileSpaceRequest) (*pb.File
 	return resp, nil
 }
 
-func (s *service) deleteSpace(ctx context.Context, req *pb.FileSpaceRequest) (*pb.FileDeletion, error) {
-	settings, err := s.spaces.Find(ctx, req.Space)
-	if err != nil {
-		return nil, err
-	}
-
-	used, err := s.store.Usage(ctx, req.Space, 0)
-	switch {
-	case err != nil:
-		return nil, err
-	case len(used.Types) > 0 || used.Uploading > 0:
-		return nil, serve.Errorf(serve.Conflict, "the space has files or unfinished uploads: delete them first")
-	case used.Notices > 0 && settings.WebhookUrl != "":
-		return nil, serve.Errorf(serve.Conflict, "the webhook of the space has yet to get %d events: wait, or remove its webhook_url to drop them", used.Notices)
-	}
-
-	return &pb.FileDeletion{}, s.spaces.Delete(ctx, req.Space)
+func (s *service) deleteSpace(ctx context.Context, req *pb.DeleteFileSpaceRequest) (*pb.FileDeletion, error) {
+	return &pb.FileDeletion{}, s.spaces.Delete(ctx, req, func(settings *pb.FileSpace) error {
+		switch used, err := s.store.Usage(ctx, req.Space, 0); {
+		case err != nil:
+			return err
+		case len(used.Types) > 0 || used.Uploading > 0:
+			return serve.Errorf(serve.Conflict, "the space has files or unfinished uploads: delete them first")
+		case used.Notices > 0 && settings.GetWebhookUrl() != "":
+			return serve.Errorf(serve.Conflict, "the webhook of the space has yet to get %d events: wait, or empty its webhook_url to drop them", used.Notices)
+		}
+		return nil
+	})
 }

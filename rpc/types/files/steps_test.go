@@ -171,7 +171,7 @@ func TestDeleteSpaceFailsWhileWebhookEventsArePending(t *testing.T) {
 		n.do("DELETE", "/files/"+n.put("", nil), nil).wantStatus(http.StatusOK)
 		n.advance(time.Minute)
 		n.do("DELETE", "/spaces/s", nil).wantStatus(http.StatusConflict)
-		n.putSpace("")
+		n.putSpace(`"webhook_url": ""`)
 		n.do("DELETE", "/spaces/s", nil).wantStatus(http.StatusOK)
 	})
 }
@@ -179,9 +179,9 @@ func TestDeleteSpaceFailsWhileWebhookEventsArePending(t *testing.T) {
 func TestPutSpaceWarnsWhenScanOrTypesAreRemoved(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.putSpace(`"steps": ["scan"], "types": ["image/*"]`)
-		n.doJSON("PUT", "/spaces/s", `{}`).wantStatus(http.StatusOK).wantFields(
-			"warnings.0", "new files are no longer scanned: to keep the step scan, give it again",
-			"warnings.1", "the space now accepts files of any type: to keep its types, give them again",
+		n.doJSON("PUT", "/spaces/s", `{"clear": ["steps", "types"]}`).wantStatus(http.StatusOK).wantFields(
+			"warnings.0", "new files are no longer scanned",
+			"warnings.1", "the space now accepts files of any type",
 		)
 	})
 }

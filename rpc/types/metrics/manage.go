@@ -69,16 +69,9 @@ func (s *service) usage(ctx context.Context, req *pb.MetricDatabaseRequest) (*pb
 	return &pb.MetricUsage{UsedBytes: used, QuotaBytes: s.Databases.QuotaOf(d.Name)}, err
 }
 
-func (s *service) deleteDatabase(ctx context.Context, req *pb.MetricDatabaseRequest) (*pb.DeletedMetricItem, error) {
-	d, err := s.Databases.Find(ctx, req.Database)
+func (s *service) deleteDatabase(ctx context.Context, req *pb.DeleteMetricDatabaseRequest) (*pb.DeletedMetricItem, error) {
+	d, err := s.Databases.Delete(ctx, req, s.Files.DeleteAll)
 	if err != nil {
-		return nil, err
-	}
-
-	if err := s.Files.DeleteAll(ctx, req.Database); err != nil {
-		return nil, err
-	}
-	if err := s.Databases.Delete(ctx, req.Database); err != nil {
 		return nil, err
 	}
 

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/container/quota"
 )
 
 func TestDatabaseRejectsSamplesBeyondItsQuota(t *testing.T) {

@@ -168,6 +168,25 @@ func TestShorteningRetentionWarnsAndExtendingItReadsRemainingRollups(t *testing.
 	})
 }
 
+func TestClassChangeWarnsForEachPatternThatLosesRetention(t *testing.T) {
+	withNode(t, func(n *node) {
+		put := func(name, patterns string, days int) httpResponse {
+			return n.call("PUT", "/metric-classes/"+name, fmt.Sprintf(`{"match":[%s],"keep_days":{"raw":%d}}`, patterns, days))
+		}
+
+		put("wide", `"audit*"`, 400).wantStatus(http.StatusOK)
+		put("long", `"audit_*", "billing_*", "orders"`, 400).wantStatus(http.StatusOK)
+		put("long", `"audit_*", "orders"`, 400).wantJSON("warnings.#", "1").wantBody(http.StatusOK, "billing_*")
+
+		// The other class still covers the first pattern.
+		n.call("DELETE", "/metric-classes/long", "").wantJSON("warnings.#", "1").wantBody(http.StatusOK, "orders")
+
+		// A class for one name does not hide the other metrics with that prefix.
+		put("one", `"audit_"`, 20).wantBody(http.StatusOK, "raw: 20 days instead of 400")
+		put("rest", `"audit_*"`, 20).wantBody(http.StatusOK, "raw: 20 days instead of 400")
+	})
+}
+
 func TestExtendingRetentionDoesNotReadMissingRollups(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.setRetentionDays(15, 0, 0, 0, 0)

@@ -55,7 +55,7 @@ func (s *service) findReadable(ctx context.Context, name string, mayBePublic boo
 	}
 
 	// An unauthenticated client must not be able to trigger a request to the catalog's leader.
-	if x, exists := s.indexes.Cached(name); exists && x.Index.Public && mayBePublic {
+	if x, exists := s.indexes.Cached(name); exists && x.Index.GetPublic() && mayBePublic {
 		return x, nil
 	}
 	return index.Index{}, own.Allow(name)

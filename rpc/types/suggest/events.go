@@ -180,7 +180,7 @@ func (sum *eventSummary) vote(t *state.Tally, text, user string) {
 	}
 
 	voter := sum.Hash(index.ForVoter, string(t.Hash)+user).Uint64()
-	if len(t.Voters) < int(sum.Index.Index.MinUsers) && !slices.Contains(t.Voters, voter) {
+	if len(t.Voters) < int(sum.Index.Index.GetMinUsers()) && !slices.Contains(t.Voters, voter) {
 		t.Voters = append(t.Voters, voter)
 	}
 }
@@ -220,7 +220,7 @@ func (sum *eventSummary) items(id string, maxCost int64) (items []pages.Item[*st
 
 		var reports []*state.Report
 		for _, part := range tallies {
-			reports = append(reports, &state.Report{Tallies: part, MinUsers: sum.Index.Index.MinUsers, MaxCost: maxCost, Group: sum.group()})
+			reports = append(reports, &state.Report{Tallies: part, MinUsers: sum.Index.Index.GetMinUsers(), MaxCost: maxCost, Group: sum.group()})
 		}
 
 		for _, part := range visits {

@@ -120,9 +120,9 @@ func (s *service) serveDescription(w http.ResponseWriter, r *http.Request) error
 	}
 
 	name := []rune(x.Name())
-	d := description{ShortName: string(name[:min(len(name), maxShortName)]), Description: "Suggestions of " + x.Name(), Language: x.Index.Language, InputEncoding: "UTF-8"}
-	if x.Index.SearchUrl != "" {
-		d.URLs = append(d.URLs, template{"text/html", x.Index.SearchUrl})
+	d := description{ShortName: string(name[:min(len(name), maxShortName)]), Description: "Suggestions of " + x.Name(), Language: x.Index.GetLanguage(), InputEncoding: "UTF-8"}
+	if x.Index.GetSearchUrl() != "" {
+		d.URLs = append(d.URLs, template{"text/html", x.Index.GetSearchUrl()})
 	}
 
 	d.URLs = append(d.URLs, template{typeOpenSearch, s.env.Web.PublicURL + "/api/v1/suggest/" + url.PathEscape(x.Name()) + "/opensearch?q={searchTerms}"})

@@ -26,22 +26,21 @@ func eachPartition(f func(i int) error) error {
 }
 
 func (s *service) putIndex(ctx context.Context, req *pb.SuggestIndex) (*pb.SuggestIndex, error) {
-	old, existed := s.indexes.Cached(req.Index)
-	stored, err := s.indexes.Put(ctx, req)
-	if err != nil || !existed {
+	old, stored, err := s.indexes.Put(ctx, req)
+	if old.StoredSuggestIndex == nil {
 		return stored, err
 	}
 
 	// Stricter settings must take effect on all nodes at once.
-	becamePrivate := old.Index.Public && !stored.Public
-	if becamePrivate || stored.MaxStale < old.Index.MaxStale {
+	becamePrivate := old.Index.GetPublic() && !stored.GetPublic()
+	if becamePrivate || stored.GetMaxStale() < old.Index.GetMaxStale() {
 		s.copies.Invalidate(ctx, old)
 	}
 	return stored, nil
 }
 
-func (s *service) deleteIndex(ctx context.Context, req *pb.SuggestIndexRequest) (*pb.SuggestDone, error) {
-	return &pb.SuggestDone{}, s.indexes.Delete(ctx, req.Index, func(ctx context.Context, x index.Index) error {
+func (s *service) deleteIndex(ctx context.Context, req *pb.DeleteSuggestIndexRequest) (*pb.SuggestDone, error) {
+	return &pb.SuggestDone{}, s.indexes.Delete(ctx, req, func(x index.Index) error {
 		s.copies.Invalidate(ctx, x)
 		return eachPartition(func(i int) error {
 			_, err := index.Do[state.Empty](ctx, s.env.Node, machine.OpDrop, &state.Ref{Partition: x.Partition(i)})

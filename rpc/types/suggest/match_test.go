@@ -138,9 +138,9 @@ func TestConcurrentIdenticalSettingsUpdatesSucceed(t *testing.T) {
 	})
 }
 
-func TestOmittingMinUsersWarnsAboutReset(t *testing.T) {
+func TestOmittingMinUsersKeepsIt(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "/settings", `{"min_users":50}`).wantStatus(http.StatusOK)
-		n.call("PUT", "/settings", `{"max_stale":20}`).wantBody(http.StatusOK, "min_users is back at its default")
+		n.call("PUT", "/settings", `{"max_stale":20}`).wantJSON("min_users", "50")
 	})
 }

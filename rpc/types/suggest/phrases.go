@@ -14,7 +14,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 	"github.com/holdfastdb/holdfast/rpc/budget"
-	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/container/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/copies"

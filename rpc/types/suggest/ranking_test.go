@@ -84,7 +84,7 @@ func TestSearchSpikeTrendsUntilItDecays(t *testing.T) {
 		n.expect("sun", "sunday|sunflower|sunscreen").wantJSON("suggestions.#.kind", `["popular","trending","popular"]`)
 		n.call("PUT", "/settings", `{"profiles":[{"name":"calm","trending":0}]}`).wantStatus(http.StatusOK)
 		n.expect("sun", "sunday|sunscreen|sunflower").wantJSON("profile", "calm")
-		n.call("PUT", "/settings", `{}`).wantStatus(http.StatusOK)
+		n.call("PUT", "/settings", `{"profiles":[]}`).wantStatus(http.StatusOK)
 		n.advance(6 * time.Hour)
 		n.expect("sun", "sunday|sunscreen|sunflower")
 	})

@@ -96,7 +96,7 @@ func (c opInput) Describe() string { return fmt.Sprint(c.What, " of person ", c.
 
 // Prepare implements models.Preparer.
 func (*load) Prepare(ctx context.Context, proc *models.Process) error {
-	_, err := proc.Client.Activity(project).Put(ctx, &sdk.Project{Partitions: 3, RetentionDays: new(uint32(0))})
+	_, err := proc.Client.Activity(project).Put(ctx, &sdk.Project{Partitions: new(uint32(3)), RetentionDays: new(uint32(0))})
 	return err
 }
 

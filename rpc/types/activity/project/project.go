@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	"github.com/holdfastdb/holdfast/rpc/container"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -29,8 +30,7 @@ const secretSize = 32
 var Settings = serve.SettingKind[pb.StoredActivityProject, *pb.StoredActivityProject]{
 	Name: "activity project",
 	Validate: func(s *pb.StoredActivityProject) bool {
-		return s.Project != nil && len(s.Id) == pages.OwnerSize && len(s.Secret) == secretSize && s.Project.Partitions > 0 &&
-			s.Project.EventsPerSecond > 0 && checkSettings(s.Project) == nil
+		return s.Project != nil && len(s.Id) == pages.OwnerSize && len(s.Secret) == secretSize && checkSettings(s.Project) == nil
 	},
 }
 
@@ -49,7 +49,7 @@ type Project struct {
 }
 
 func newProject(stored *pb.StoredActivityProject) *Project {
-	p := &Project{Settings: stored.Project, stored: stored, Partitions: make([][]byte, stored.Project.Partitions)}
+	p := &Project{Settings: stored.Project, stored: stored, Partitions: make([][]byte, stored.Project.GetPartitions())}
 	for i := range p.Partitions {
 		p.Partitions[i] = pages.Partition(stored.Id, i, len(p.Partitions))
 	}
@@ -116,15 +116,16 @@ func (p *Project) RetryAfter() time.Duration {
 func (p *Project) Charge(events int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	debt := max(time.Until(p.paidUntil), 0) + time.Duration(events)*time.Second/time.Duration(p.Settings.EventsPerSecond)
+	debt := max(time.Until(p.paidUntil), 0) + time.Duration(events)*time.Second/time.Duration(p.Settings.GetEventsPerSecond())
 	p.paidUntil = time.Now().Add(min(debt, maxDebt))
 }
 
 // Set is this node's view of all projects. It is safe for concurrent use.
 type Set struct {
-	node      serve.Node
-	hasBucket bool
-	settings  *serve.Settings[pb.StoredActivityProject, *pb.StoredActivityProject]
+	node       serve.Node
+	hasBucket  bool
+	settings   *serve.Settings[pb.StoredActivityProject, *pb.StoredActivityProject]
+	containers container.Set[pb.StoredActivityProject, *pb.StoredActivityProject, *pb.ActivityProject]
 
 	mu    sync.Mutex
 	index *index
@@ -139,7 +140,13 @@ type index struct {
 // Open returns a Set that watches the projects in the catalog until Close is called.
 func Open(env serve.Env, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
-	return &Set{node: env.Node, hasBucket: hasBucket, settings: settings, index: &index{}}, err
+	s := &Set{node: env.Node, hasBucket: hasBucket, settings: settings, index: &index{}}
+	s.containers = container.Set[pb.StoredActivityProject, *pb.StoredActivityProject, *pb.ActivityProject]{
+		Settings: settings, Noun: "project", CreateCommand: "holdfast activity create",
+		Area: Area, CreateRole: serve.Admin, CheckName: checkName, Show: show,
+		Deleting: func(p *pb.StoredActivityProject) *bool { return &p.Deleting },
+	}
+	return s, err
 }
 
 // Close stops watching the projects in the catalog.
@@ -181,19 +188,13 @@ func (s *Set) current() *index {
 
 // Find returns a project, or a NotFound error.
 func (s *Set) Find(ctx context.Context, name string) (*Project, error) {
-	if err := checkName(name); err != nil {
-		return nil, err
-	}
-	if err := s.settings.Await(ctx, name); err != nil {
+	if _, err := s.containers.Find(ctx, name); err != nil {
 		return nil, err
 	}
 	if p := s.current().byName[name]; p != nil {
 		return p, nil
 	}
-	if _, isDeleting := s.settings.Get(name); isDeleting {
-		return nil, serve.Errorf(serve.NotFound, "the project %q is being deleted: if that has failed, delete it again", name)
-	}
-	return nil, serve.Errorf(serve.NotFound, "there is no project %q: create it with holdfast activity create", name)
+	return nil, s.containers.ErrNotFound(name) // deleted just now
 }
 
 var errWriteKey = serve.Errorf(serve.Unauthenticated, "the write key is missing or unknown: holdfast activity get shows the right one")

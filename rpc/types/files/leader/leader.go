@@ -133,10 +133,10 @@ func (t *term) process(ctx context.Context, id string, mayDeliver bool) error {
 		switch {
 		case err != nil:
 			return err
-		case settings.WebhookUrl != "" && !mayDeliver:
+		case settings.GetWebhookUrl() != "" && !mayDeliver:
 			t.deliveries.Add(id)
 			return nil
-		case settings.WebhookUrl == "" || t.deliverEvent(ctx, settings, f):
+		case settings.GetWebhookUrl() == "" || t.deliverEvent(ctx, settings, f):
 			outcome.Noticed = f.Notice
 		}
 	}

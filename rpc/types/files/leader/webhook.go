@@ -92,5 +92,5 @@ func (t *term) postEvent(ctx context.Context, settings *pb.FileSpace, f *state.F
 	if key != nil {
 		header = webhook.SignatureHeaders(key, id, body)
 	}
-	return t.webhooks.Post(ctx, settings.WebhookUrl, header, body)
+	return t.webhooks.Post(ctx, settings.GetWebhookUrl(), header, body)
 }

@@ -110,7 +110,7 @@ func (s *Signer) VerifyShareToken(token string) (file, share []byte, ok bool) {
 
 // ContentURL returns the URL of a file, or of one of its derived files if a name is given. Names need no escaping.
 func (s *Signer) ContentURL(space *pb.FileSpace, file []byte, derived string) string {
-	url := cmp.Or(space.CdnUrl, s.baseURL) + "/api/v1/files/" + hex.EncodeToString(file)
+	url := cmp.Or(space.GetCdnUrl(), s.baseURL) + "/api/v1/files/" + hex.EncodeToString(file)
 	if derived == "" {
 		return url + "/content"
 	}

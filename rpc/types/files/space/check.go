@@ -10,6 +10,7 @@ import (
 	"github.com/gabriel-vasile/mimetype"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/rpc/container/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
@@ -44,15 +45,12 @@ func CheckLabel(what, name string) error {
 	return nil
 }
 
-// normalize checks a space and fills in its defaults.
+// normalize checks a space and brings its fields into their canonical form.
 func normalize(s *pb.FileSpace) error {
 	var c check.Fields
-	s.ProtoReflect().SetUnknown(nil)
-	c.Add(CheckName(s.Space))
-	c.Between("max_bytes", float64(s.MaxBytes), 0, maxFileBytes)
-	s.MaxBytes = cmp.Or(s.MaxBytes, defaultMaxBytes)
-	c.Between("quota_bytes", float64(s.QuotaBytes), 0, 1<<60)
-	c.Between("expire_days", float64(s.ExpireDays), 0, maxDays)
+	c.Between("max_bytes", float64(s.GetMaxBytes()), 1, maxFileBytes)
+	c.Between("quota_bytes", float64(s.GetQuotaBytes()), 0, quota.MaxBytes)
+	c.Between("expire_days", float64(s.GetExpireDays()), 0, maxDays)
 	c.AtMost("types", len(s.Types), maxTypes, "entries")
 	c.AtMost("steps", len(s.Steps), maxSteps, "entries")
 	c.AtMost("images", len(s.Images), maxImages, "entries")
@@ -75,7 +73,7 @@ func normalize(s *pb.FileSpace) error {
 	}
 
 	normalizeImages(&c, s.Images)
-	checkStorageClass(&c, s.StorageClass)
+	checkStorageClass(&c, s.GetStorageClass())
 	checkURLs(&c, s)
 	return c.Err
 }
@@ -138,20 +136,21 @@ func checkStorageClass(c *check.Fields, class string) {
 }
 
 func checkURLs(c *check.Fields, s *pb.FileSpace) {
-	s.CdnUrl = strings.TrimRight(s.CdnUrl, "/")
-	if s.CdnUrl != "" {
-		c.Text("cdn_url", s.CdnUrl)
-		if webhook.CheckURL(s.CdnUrl) != nil || strings.ContainsAny(s.CdnUrl, "? ") {
+	if url := s.GetCdnUrl(); url != "" {
+		url = strings.TrimRight(url, "/")
+		s.CdnUrl = &url
+		c.Text("cdn_url", url)
+		if webhook.CheckURL(url) != nil || strings.ContainsAny(url, "? ") {
 			c.Failf("cdn_url must be an http or https URL without user, query and fragment")
 		}
-		if !s.Public {
-			c.Failf("cdn_url needs a public space")
+		if !s.GetPublic() {
+			c.Failf("cdn_url needs a public space: make the space public, or set cdn_url to an empty string")
 		}
 	}
 
-	if s.WebhookUrl != "" {
-		c.Add(serve.CheckLongText("webhook_url", s.WebhookUrl, 1024))
-		if err := webhook.CheckURL(s.WebhookUrl); err != nil {
+	if s.GetWebhookUrl() != "" {
+		c.Add(serve.CheckLongText("webhook_url", s.GetWebhookUrl(), 1024))
+		if err := webhook.CheckURL(s.GetWebhookUrl()); err != nil {
 			c.Failf("webhook_url: %v", err)
 		}
 	}
@@ -159,7 +158,7 @@ func checkURLs(c *check.Fields, s *pb.FileSpace) {
 	if s.WebhookSecret == "" {
 		return
 	}
-	if _, err := webhook.ParseSecret(s.WebhookSecret); err != nil || s.WebhookUrl == "" {
+	if _, err := webhook.ParseSecret(s.WebhookSecret); err != nil || s.GetWebhookUrl() == "" {
 		c.Failf("webhook_secret needs a webhook_url, and must be whsec_ followed by 24 to 64 bytes in base64")
 	}
 }

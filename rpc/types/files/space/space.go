@@ -15,7 +15,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/container"
+	"github.com/holdfastdb/holdfast/rpc/container/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -26,7 +27,7 @@ import (
 // Settings is the kind of catalog setting that stores the spaces, keyed by name.
 var Settings = serve.SettingKind[pb.StoredFileSpace, *pb.StoredFileSpace]{
 	Name: "space", Validate: func(s *pb.StoredFileSpace) bool { return s.Space != nil },
-	CallsExternal: func(s *pb.StoredFileSpace) bool { return s.Space.WebhookUrl != "" },
+	CallsExternal: func(s *pb.StoredFileSpace) bool { return s.Space.GetWebhookUrl() != "" },
 }
 
 // epochSize is the length of a space's epoch: a random string that distinguishes it from an earlier space of the same name.
@@ -34,16 +35,22 @@ const epochSize = 8
 
 // Set is this node's view of all spaces. It is safe for concurrent use.
 type Set struct {
-	env       serve.Env
-	settings  *serve.Settings[pb.StoredFileSpace, *pb.StoredFileSpace]
-	signer    *secret.Signer
-	hasBucket bool
+	env        serve.Env
+	settings   *serve.Settings[pb.StoredFileSpace, *pb.StoredFileSpace]
+	containers container.Set[pb.StoredFileSpace, *pb.StoredFileSpace, *pb.FileSpace]
+	signer     *secret.Signer
+	hasBucket  bool
 }
 
 // Open watches the spaces in the catalog until Close is called.
 func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
-	return &Set{env, settings, signer, hasBucket}, err
+	s := &Set{env: env, settings: settings, signer: signer, hasBucket: hasBucket}
+	s.containers = container.Set[pb.StoredFileSpace, *pb.StoredFileSpace, *pb.FileSpace]{
+		Settings: settings, Noun: "space", CreateCommand: "holdfast file space put",
+		Area: secret.Area, CreateRole: serve.Admin, CheckName: CheckName, Show: s.show,
+	}
+	return s, err
 }
 
 // Close stops watching the spaces.
@@ -57,18 +64,8 @@ func (s *Set) Await(ctx context.Context, name string) error { return s.settings.
 
 // Find returns a space, which the caller must not change, or a NotFound error.
 func (s *Set) Find(ctx context.Context, name string) (*pb.FileSpace, error) {
-	if err := CheckName(name); err != nil {
-		return nil, err
-	}
-	if err := s.Await(ctx, name); err != nil {
-		return nil, err
-	}
-
-	stored, found := s.settings.Get(name)
-	if !found {
-		return nil, serve.Errorf(serve.NotFound, "there is no space %q: create it with holdfast file space put", name)
-	}
-	return stored.Value.Space, nil
+	stored, err := s.containers.Find(ctx, name)
+	return stored.Value.GetSpace(), err
 }
 
 // Of returns the named space. If this node does not know the space, Of fails closed: it returns settings that serve only scanned
@@ -82,12 +79,21 @@ func (s *Set) Of(name string) *pb.FileSpace {
 
 // QuotaOf returns the quota of a space in bytes, or 0 if it has none.
 func (s *Set) QuotaOf(space *pb.FileSpace) int64 {
-	if space.QuotaBytes != 0 {
-		return space.QuotaBytes
-	}
+	stored, _ := s.settings.Get(space.Space)
+	return s.effectiveQuota(space.GetQuotaBytes(), stored.Value.GetHasDefaultQuota())
+}
 
-	// With a bucket, spaces created before default quotas existed remain unlimited, so that an upgrade does not impose a limit.
-	if stored, _ := s.settings.Get(space.Space); s.hasBucket && !stored.Value.GetHasDefaultQuota() {
+// noQuota is the stored form of the quota 0. A stored 0 selects the default.
+const noQuota = quota.MaxBytes
+
+// effectiveQuota converts a stored quota to bytes, or to 0 for no limit.
+func (s *Set) effectiveQuota(stored int64, hasDefault bool) int64 {
+	switch {
+	case stored == noQuota:
+		return 0
+	case stored != 0:
+		return stored
+	case s.hasBucket && !hasDefault: // the space predates default quotas, and an upgrade must not impose a limit
 		return 0
 	}
 	return quota.Default(s.hasBucket)
@@ -125,124 +131,91 @@ func (s *Set) WebhookKey(name string) ([]byte, error) {
 func secretAssociatedData(name string) []byte { return []byte("webhook of the space " + name) }
 
 // show returns a copy of a space with its effective quota, and without the fields that the client may not see.
-func (s *Set) show(ctx context.Context, space *pb.FileSpace) *pb.FileSpace {
-	shown := proto.CloneOf(space)
-	shown.QuotaBytes = s.QuotaOf(space)
+func (s *Set) show(ctx context.Context, stored serve.Setting[*pb.StoredFileSpace]) *pb.FileSpace {
+	shown := proto.CloneOf(stored.Value.Space)
+	shown.QuotaBytes = new(s.effectiveQuota(shown.GetQuotaBytes(), stored.Value.HasDefaultQuota))
 	if !tenant.From(ctx, serve.Admin, secret.Area).All() { // the URL may contain a token
-		shown.WebhookUrl = ""
+		shown.WebhookUrl = nil
 	}
 	return shown
 }
 
 // Get implements GetSpace.
 func (s *Set) Get(ctx context.Context, req *pb.FileSpaceRequest) (*pb.FileSpace, error) {
-	space, err := s.Find(ctx, req.Space)
-	if err != nil {
-		return nil, err
-	}
-	return s.show(ctx, space), nil
+	return s.containers.Get(ctx, req.Space)
 }
 
 // List implements ListSpaces.
 func (s *Set) List(ctx context.Context, req *pb.ListFileSpacesRequest) (*pb.ListFileSpacesResponse, error) {
-	size, err := serve.PageSize(req.PageSize)
-	if err != nil {
-		return nil, err
-	}
-
-	if err := serve.CheckText("page_token", req.PageToken); err != nil {
-		return nil, err
-	}
-
-	resp := &pb.ListFileSpacesResponse{}
-	bytes := 0
-	readable := tenant.From(ctx, serve.Read, secret.Area)
-	for _, stored := range s.settings.All() {
-		if stored.Name <= req.PageToken || !readable.Has(stored.Name) {
-			continue
-		}
-
-		if len(resp.Spaces) == size || bytes >= serve.MaxPageBytes {
-			resp.NextPageToken = resp.Spaces[len(resp.Spaces)-1].Space
-			break
-		}
-
-		resp.Spaces = append(resp.Spaces, s.show(ctx, stored.Value.Space))
-		bytes += proto.Size(stored.Value)
-	}
-
-	return resp, nil
+	page, next, err := s.containers.List(ctx, req.PageSize, req.PageToken)
+	return &pb.ListFileSpacesResponse{Spaces: page, NextPageToken: next}, err
 }
 
 // Put implements PutSpace.
-func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, error) {
-	if err := normalize(space); err != nil {
-		return nil, err
+func (s *Set) Put(ctx context.Context, req *pb.FileSpace) (*pb.FileSpace, error) {
+	// Only an admin of all spaces may set a webhook, which prevents server-side request forgery. A tenant sees an empty webhook_url,
+	// so sending that back is not a change.
+	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
+		if req.GetWebhookUrl() != "" || req.WebhookSecret != "" {
+			return nil, area.Allow("*")
+		}
+		req.WebhookUrl = nil
 	}
 
-	var replaced *pb.FileSpace
-
-	// Concurrent requests that create the same space must agree on its epoch, or one client's tickets would be invalid.
-	stored, err := s.settings.Update(ctx, space.Space, func(old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
-		replaced = old.GetSpace()
-		return s.buildStored(ctx, proto.CloneOf(space), old)
+	old, space, err := s.containers.Put(ctx, req.Space, req.Revision, func(old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
+		return s.applyRequest(ctx, req, old)
 	})
 	if err != nil {
 		return nil, err
 	}
 
-	s.warn(ctx, stored.Space, replaced)
-	return s.show(ctx, stored.Space), nil
+	if old != nil {
+		warnAboutChanges(ctx, old.Space, space)
+	}
+	if old.GetSpace().GetWebhookUrl() != "" && req.WebhookUrl != nil && *req.WebhookUrl == "" {
+		serve.Warnf(ctx, "the webhook is removed, and the events that it has not received yet are dropped")
+	}
+	s.warnAboutUnused(ctx, space)
+	return space, nil
 }
 
-// buildStored builds the setting to store for a PutSpace request. old is nil for a new space.
-func (s *Set) buildStored(ctx context.Context, space *pb.FileSpace, old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
-	stored := &pb.StoredFileSpace{Space: space, Epoch: cmp.Or(old.GetEpoch(), rand.Text()[:epochSize])}
-	stored.HasDefaultQuota = old.GetHasDefaultQuota() || (old == nil && serve.AllHaveLevel(s.env.Node, fsm.IsolationLevel))
-	if err := s.setWebhook(ctx, stored, old); err != nil {
-		return nil, err
+// applyRequest returns the space that results from applying a request to old, which is nil for a new space.
+func (s *Set) applyRequest(ctx context.Context, req *pb.FileSpace, old *pb.StoredFileSpace) (_ *pb.StoredFileSpace, err error) {
+	stored := proto.CloneOf(old)
+	if old == nil {
+		stored = &pb.StoredFileSpace{
+			Space: &pb.FileSpace{MaxBytes: new(int64(defaultMaxBytes))},
+			Epoch: rand.Text()[:epochSize], HasDefaultQuota: serve.AllHaveLevel(s.env.Node, fsm.IsolationLevel),
+		}
 	}
 
-	// A tenant may create only its fair share of the maximum number of spaces.
-	if own := tenant.From(ctx, serve.Admin, secret.Area); old == nil && !own.All() {
-		if err := s.settings.CheckFairShare(func(other serve.Setting[*pb.StoredFileSpace]) bool { return own.Owns(other.Name) }); err != nil {
+	if stored.Space, err = container.Merge(stored.Space, req); err != nil {
+		return nil, err
+	}
+	if err := cmp.Or(normalize(stored.Space), s.checkSteps(ctx, stored.Space, old.GetSpace())); err != nil {
+		return nil, err
+	}
+	if req.QuotaBytes != nil {
+		stored.Space.QuotaBytes = new(cmp.Or(*req.QuotaBytes, noQuota))
+	}
+
+	// Only a request that sets the URL resumes a paused webhook, and makes its client the author.
+	stored.Space.WebhookPaused = req.WebhookUrl == nil && old.GetSpace().GetWebhookPaused()
+	switch {
+	case stored.Space.GetWebhookUrl() == "":
+		stored.SealedSecret = nil
+		stored.Author = ""
+	case req.WebhookUrl != nil:
+		stored.Author = serve.Author(ctx, s.env.Node)
+	}
+
+	stored.Space.WebhookSecret = ""
+	if req.WebhookSecret != "" {
+		if stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(req.WebhookSecret), secretAssociatedData(req.Space)); err != nil {
 			return nil, err
 		}
 	}
-
-	if err := s.checkSteps(ctx, space, old.GetSpace()); err != nil {
-		return nil, err
-	}
 	return stored, s.signer.EnsureKey(ctx)
-}
-
-// setWebhook sets the webhook fields of stored, which replaces old. old may be nil. A tenant cannot change the webhook, so its
-// request keeps the existing one.
-func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (err error) {
-	space := stored.Space
-	newSecret := stored.Space.WebhookSecret
-	space.WebhookSecret = ""
-	space.WebhookPaused = false
-
-	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
-		if space.WebhookUrl != "" || newSecret != "" { // prevents server-side request forgery
-			return area.Allow("*")
-		}
-		space.WebhookUrl = old.GetSpace().GetWebhookUrl()
-		space.WebhookPaused = old.GetSpace().GetWebhookPaused()
-		stored.SealedSecret, stored.Author = old.GetSealedSecret(), old.GetAuthor()
-		return nil
-	}
-
-	if space.WebhookUrl == "" {
-		return nil
-	}
-
-	stored.SealedSecret, stored.Author = old.GetSealedSecret(), serve.Author(ctx, s.env.Node)
-	if newSecret != "" {
-		stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(newSecret), secretAssociatedData(space.Space))
-	}
-	return err
 }
 
 // checkSteps prevents a tenant from adding custom processing steps. Their tasks would pile up in the shared queue, which the
@@ -257,30 +230,47 @@ func (s *Set) checkSteps(ctx context.Context, space, old *pb.FileSpace) error {
 	return nil
 }
 
-// warn adds warnings to the response for settings that have no effect or a surprising one. old is nil for a new space.
-func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
-	hasScan := slices.Contains(space.Steps, pb.Scan)
-	if space.StorageClass != "" && !s.hasBucket {
+// warnAboutChanges warns about changes that lose files or protection.
+func warnAboutChanges(ctx context.Context, old, space *pb.FileSpace) {
+	switch {
+	case space.GetPublic() && !old.GetPublic():
+		serve.Warnf(ctx, "the space is public now: its files, including the existing ones, are served without a credential")
+	case old.GetPublic() && !space.GetPublic():
+		serve.Warnf(ctx, "caches may still serve the files from when the space was public: purge them")
+	}
+
+	switch days := space.GetExpireDays(); {
+	case days == 0 && old.GetExpireDays() != 0:
+		serve.Warnf(ctx, "new files no longer expire")
+	case days != 0 && days < cmp.Or(old.GetExpireDays(), maxDays+1):
+		serve.Warnf(ctx, "new files are now deleted after %d days", days)
+	}
+
+	hadScan := slices.Contains(old.Steps, pb.Scan)
+	switch hasScan := slices.Contains(space.Steps, pb.Scan); {
+	case hadScan && !hasScan:
+		serve.Warnf(ctx, "new files are no longer scanned")
+	case hadScan && space.GetServeUnscanned() && !old.GetServeUnscanned():
+		serve.Warnf(ctx, "files that the scanner could not check are served now, including the existing ones")
+	case !hadScan && hasScan && !space.GetServeUnscanned():
+		serve.Warnf(ctx, "files that the space has already are not scanned, and so are no longer served: set serve_unscanned to serve them")
+	}
+
+	if len(old.Types) > 0 && len(space.Types) == 0 {
+		serve.Warnf(ctx, "the space now accepts files of any type")
+	}
+}
+
+// warnAboutUnused warns about settings that have no effect yet.
+func (s *Set) warnAboutUnused(ctx context.Context, space *pb.FileSpace) {
+	if space.GetStorageClass() != "" && !s.hasBucket {
 		serve.Warnf(ctx, "storage_class has no effect until the nodes are started with --bucket")
 	}
 	if len(space.Images) > 0 && !slices.Contains(space.Steps, pb.Image) {
 		serve.Warnf(ctx, "images has no effect without the step image")
 	}
-	if space.ServeUnscanned && !hasScan {
+	if space.GetServeUnscanned() && !slices.Contains(space.Steps, pb.Scan) {
 		serve.Warnf(ctx, "serve_unscanned has no effect on new files without the step scan")
-	}
-	if old != nil && hasScan && !slices.Contains(old.Steps, pb.Scan) && !space.ServeUnscanned {
-		serve.Warnf(ctx, "files that the space has already are not scanned, and so are no longer served: set serve_unscanned to serve them")
-	}
-
-	if slices.Contains(old.GetSteps(), pb.Scan) && !hasScan {
-		serve.Warnf(ctx, "new files are no longer scanned: to keep the step scan, give it again")
-	}
-	if len(old.GetTypes()) > 0 && len(space.Types) == 0 {
-		serve.Warnf(ctx, "the space now accepts files of any type: to keep its types, give them again")
-	}
-	if old.GetPublic() && !space.Public {
-		serve.Warnf(ctx, "caches may still serve the files from when the space was public: purge them")
 	}
 
 	customSteps := slices.DeleteFunc(slices.Clone(space.Steps), func(step string) bool { return slices.Contains(builtInSteps(), step) })
@@ -289,13 +279,16 @@ func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
 	}
 }
 
-// Delete deletes a space.
-func (s *Set) Delete(ctx context.Context, name string) error { return s.settings.Delete(ctx, name) }
+// Delete deletes a space, unless checkEmpty returns an error.
+func (s *Set) Delete(ctx context.Context, req *pb.DeleteFileSpaceRequest, checkEmpty func(*pb.FileSpace) error) error {
+	_, _, err := s.containers.Delete(ctx, req.Space, req.Revision, func(old *pb.StoredFileSpace) error { return checkEmpty(old.Space) })
+	return err
+}
 
 // Effects implements serve.Service.Effects.
 func (s *Set) Effects(_ context.Context, matchesAuthor func(principal string) bool) (effects []serve.Effect, _ error) {
 	for _, stored := range s.settings.All() {
-		if stored.Value.Space.WebhookUrl != "" && matchesAuthor(stored.Value.Author) {
+		if stored.Value.Space.GetWebhookUrl() != "" && matchesAuthor(stored.Value.Author) {
 			effects = append(effects, serve.Effect{
 				Area: secret.Area, Kind: webhookKind, Name: stored.Name, CreatedBy: stored.Value.Author, Paused: stored.Value.Space.WebhookPaused,
 				Pause: func(ctx context.Context) error {
@@ -312,7 +305,7 @@ const webhookKind = "webhook of a space"
 // HeldWork implements serve.Service.PausedWork. It does not count pending webhook events, which would require reading all files.
 func (s *Set) HeldWork(context.Context) (held []serve.PausedWork, _ error) {
 	for _, stored := range s.settings.All() {
-		if stored.Value.Space.WebhookUrl != "" {
+		if stored.Value.Space.GetWebhookUrl() != "" {
 			held = append(held, serve.PausedWork{Kind: webhookKind, Name: stored.Name})
 		}
 	}

@@ -55,7 +55,7 @@ func NewFile(space *pb.FileSpace, holder secret.Holder, d Description) (*state.F
 
 // MaxSize returns the maximum file size that a client may upload, in bytes.
 func MaxSize(space *pb.FileSpace, holder secret.Holder) int64 {
-	return min(space.MaxBytes, cmp.Or(holder.MaxBytes, space.MaxBytes))
+	return min(space.GetMaxBytes(), cmp.Or(holder.MaxBytes, space.GetMaxBytes()))
 }
 
 // CheckName checks the name of a file, which may be empty.

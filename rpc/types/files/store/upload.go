@@ -88,7 +88,7 @@ func (s *Store) rejectionReason(f *state.File, contentType string, digest []byte
 // endingOf returns the processing steps, TTL and webhook flag for a completed file, from the space's current settings.
 func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *state.Ending {
 	settings := s.spaces.Of(f.Space)
-	end := &state.Ending{Sha256: digest, Lifetime: int64(settings.ExpireDays) * machine.Day, Announce: settings.WebhookUrl != ""}
+	end := &state.Ending{Sha256: digest, Lifetime: int64(settings.GetExpireDays()) * machine.Day, Announce: settings.GetWebhookUrl() != ""}
 	if f.Joined {
 		end.Steps = append(end.Steps, &state.Step{Name: pb.Digest, State: pb.Waiting})
 	}
@@ -159,7 +159,7 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 
 	if req.Length = length; len(data) > 0 {
 		req.Part = &state.Part{Size: int64(len(data))}
-		if req.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.StorageClass); err != nil {
+		if req.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.GetStorageClass()); err != nil {
 			return err
 		}
 	}

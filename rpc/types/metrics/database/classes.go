@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -11,6 +12,8 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/container"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
@@ -22,7 +25,7 @@ const (
 	maxClasses, maxMatches = 100, 64
 )
 
-// Classes is the catalog setting kind for metric classes. Settings are named by Key.
+// Classes is the catalog setting kind for metric classes. Settings are named by container.ChildKey.
 var Classes = serve.SettingKind[pb.MetricClass, *pb.MetricClass]{
 	Name:     "metric class",
 	Validate: func(c *pb.MetricClass) bool { return checkClass(c) == nil },
@@ -94,12 +97,37 @@ func checkClass(req *pb.MetricClass) error {
 	return c.Err
 }
 
+// classTable maps the match patterns of one database to their classes.
+type classTable map[string]*Class
+
+// add adds the patterns of a class, which may be nil.
+func (t classTable) add(stored *pb.MetricClass) {
+	class := newClass(stored)
+	for _, pattern := range stored.GetMatch() {
+		t[pattern] = class
+	}
+}
+
+// find returns the class of a metric, or nil. An exact match wins, then the longest matching prefix.
+func (t classTable) find(metric string) *Class {
+	if class := t[metric]; class != nil || len(t) == 0 {
+		return class
+	}
+
+	pattern := append(make([]byte, 0, MaxMetricName+1), metric...)
+	for n := len(metric); n >= 0; n-- {
+		if class := t[string(append(pattern[:n], '*'))]; class != nil {
+			return class
+		}
+	}
+	return nil
+}
+
 // classIndex is a lookup table built from one snapshot of the class settings.
 type classIndex struct {
-	snapshot []serve.Setting[*pb.MetricClass]
-	fallback *Class
-	// byDatabase maps a database name and a match pattern to the class.
-	byDatabase map[string]map[string]*Class
+	snapshot   []serve.Setting[*pb.MetricClass]
+	fallback   *Class
+	byDatabase map[string]classTable
 }
 
 // currentClasses returns the class index, rebuilding it if the settings have changed.
@@ -114,38 +142,22 @@ func (s *Set) currentClasses() *classIndex {
 		return old
 	}
 
-	s.index = &classIndex{all, newClass(nil), make(map[string]map[string]*Class)}
+	s.index = &classIndex{all, newClass(nil), make(map[string]classTable)}
 	for _, setting := range all {
-		byMatch, class := s.index.byDatabase[setting.Value.Database], newClass(setting.Value)
-		if byMatch == nil {
-			byMatch = make(map[string]*Class)
-			s.index.byDatabase[setting.Value.Database] = byMatch
+		database := setting.Value.Database
+		if s.index.byDatabase[database] == nil {
+			s.index.byDatabase[database] = make(classTable)
 		}
-
-		for _, pattern := range setting.Value.Match {
-			byMatch[pattern] = class
-		}
+		s.index.byDatabase[database].add(setting.Value)
 	}
 
 	return s.index
 }
 
-// ClassOf returns the class of a metric. An exact match wins, then the longest matching prefix, then the default class. The caller
-// must not modify the result.
+// ClassOf returns the class of a metric, or the default class if none matches. The caller must not modify the result.
 func (s *Set) ClassOf(database, metric string) *Class {
 	index := s.currentClasses()
-	byMatch := index.byDatabase[database]
-	if class := byMatch[metric]; class != nil || byMatch == nil {
-		return cmp.Or(class, index.fallback)
-	}
-
-	pattern := append(make([]byte, 0, MaxMetricName+1), metric...)
-	for n := len(metric); n >= 0; n-- {
-		if class := byMatch[string(append(pattern[:n], '*'))]; class != nil {
-			return class
-		}
-	}
-	return index.fallback
+	return cmp.Or(index.byDatabase[database].find(metric), index.fallback)
 }
 
 // PutClass implements the RPC for a request whose database is already resolved.
@@ -153,27 +165,25 @@ func (s *Set) PutClass(ctx context.Context, req *pb.MetricClass) (*pb.MetricClas
 	if err := checkClass(req); err != nil {
 		return nil, err
 	}
-	if err := s.classes.CatchUp(ctx); err != nil {
-		return nil, err
-	}
-	if err := s.checkClassConflictsAndLimits(ctx, req); err != nil {
-		return nil, err
-	}
 
-	d, err := s.GetOrCreate(ctx, req.Database)
+	old, stored, err := s.classes.Swap(ctx, container.ChildKey(req.Database, req.Name), func(serve.Setting[*pb.MetricClass]) (*pb.MetricClass, error) {
+		if err := s.checkClassConflictsAndLimits(ctx, req); err != nil {
+			return nil, err
+		}
+		_, err := s.GetOrCreate(ctx, req.Database)
+		return withDefaults(req), err
+	})
 	if err != nil {
 		return nil, err
 	}
 
-	s.warnIfRetentionShrinks(ctx, d, req)
-	req = withDefaults(req)
-	_, err = s.classes.Put(ctx, Key(req.Database, req.Name), req, serve.AnyRevision)
-	return req, err
+	s.warnIfRetentionShrinks(ctx, req.Database, req.Name, old.Value, stored.Value)
+	return stored.Value, nil
 }
 
 // checkClassConflictsAndLimits rejects a class that repeats a pattern of another class, or that would exceed a limit on the number of classes.
 func (s *Set) checkClassConflictsAndLimits(ctx context.Context, req *pb.MetricClass) error {
-	others := SettingsOf(s.classes.All(), req.Database)
+	others := container.Children(s.classes.All(), req.Database)
 	for _, other := range others {
 		i := slices.IndexFunc(req.Match, func(pattern string) bool { return slices.Contains(other.Value.Match, pattern) })
 		if i >= 0 && other.Value.Name != req.Name {
@@ -181,22 +191,33 @@ func (s *Set) checkClassConflictsAndLimits(ctx context.Context, req *pb.MetricCl
 		}
 	}
 
-	if _, exists := s.classes.Get(Key(req.Database, req.Name)); exists {
+	if _, exists := s.classes.Get(container.ChildKey(req.Database, req.Name)); exists {
 		return nil
 	}
 	if len(others) >= maxClasses {
 		return serve.Invalidf("a database has at most %d classes: delete one first", maxClasses)
 	}
-	return s.classes.CheckFairShare(OwnedBy[*pb.MetricClass](ctx))
+	return container.CheckChildFairShare(s.classes, tenant.From(ctx, serve.Write, Area))
 }
 
-// warnIfRetentionShrinks warns the client if the class shortens the current retention of its metrics at any resolution.
-func (s *Set) warnIfRetentionShrinks(ctx context.Context, d Database, req *pb.MetricClass) {
-	next := newClass(req)
-	for _, pattern := range req.Match {
-		if lost := shortenedLevels(s.ClassOf(d.Name, strings.TrimSuffix(pattern, "*")), next); lost != "" {
+// warnIfRetentionShrinks warns the client if replacing the named class shortens the retention of any metric. old is nil for a new
+// class, and next is nil for a deleted one.
+func (s *Set) warnIfRetentionShrinks(ctx context.Context, database, name string, old, next *pb.MetricClass) {
+	index := s.currentClasses()
+	tableWith := func(class *pb.MetricClass) classTable {
+		t := make(classTable)
+		maps.Copy(t, index.byDatabase[database])
+		maps.DeleteFunc(t, func(_ string, c *Class) bool { return c.Name == name })
+		t.add(class)
+		return t
+	}
+	before := tableWith(old)
+	after := tableWith(next)
+
+	// A pattern, taken as a metric name, stands for the metrics that match it and no more specific pattern.
+	for _, pattern := range slices.Concat(old.GetMatch(), next.GetMatch()) {
+		if lost := shortenedLevels(cmp.Or(before.find(pattern), index.fallback), cmp.Or(after.find(pattern), index.fallback)); lost != "" {
 			serve.Warnf(ctx, "the retention of %q becomes shorter: older samples are hidden now, and deleted within hours (%s)", pattern, lost)
-			return
 		}
 	}
 }
@@ -217,37 +238,45 @@ func (s *Set) GetClass(ctx context.Context, req *pb.MetricSettingRequest) (*pb.M
 	if err := CheckSettingName(req.Name); err != nil {
 		return nil, err
 	}
-	if err := s.classes.Await(ctx, Key(req.Database, req.Name)); err != nil {
+	if err := s.classes.Await(ctx, container.ChildKey(req.Database, req.Name)); err != nil {
 		return nil, err
 	}
 
-	stored, exists := s.classes.Get(Key(req.Database, req.Name))
+	stored, exists := s.classes.Get(container.ChildKey(req.Database, req.Name))
 	if !exists {
-		return nil, serve.Errorf(serve.NotFound, "the database %q has no class %q", req.Database, req.Name)
+		return nil, errNoClass(req)
 	}
 	return proto.CloneOf(stored.Value), nil
 }
 
+func errNoClass(req *pb.MetricSettingRequest) error {
+	return serve.Errorf(serve.NotFound, "the database %q has no class %q", req.Database, req.Name)
+}
+
 // DeleteClass implements the RPC for a request whose database is already resolved.
 func (s *Set) DeleteClass(ctx context.Context, req *pb.MetricSettingRequest) (*pb.DeletedMetricItem, error) {
-	old, err := s.GetClass(ctx, req)
+	if err := CheckSettingName(req.Name); err != nil {
+		return nil, err
+	}
+
+	old, _, err := s.classes.Swap(ctx, container.ChildKey(req.Database, req.Name), func(old serve.Setting[*pb.MetricClass]) (*pb.MetricClass, error) {
+		if old.Value == nil {
+			return nil, errNoClass(req)
+		}
+		return nil, nil
+	})
 	if err != nil {
 		return nil, err
 	}
 
-	if err := s.classes.Delete(ctx, Key(req.Database, req.Name)); err != nil {
-		return nil, err
-	}
-	if lost := shortenedLevels(newClass(old), s.ClassOf(req.Database, strings.TrimSuffix(old.Match[0], "*"))); lost != "" {
-		serve.Warnf(ctx, "the retention of its metrics becomes shorter: older samples are deleted within hours (%s)", lost)
-	}
+	s.warnIfRetentionShrinks(ctx, req.Database, req.Name, old.Value, nil)
 	return &pb.DeletedMetricItem{}, nil
 }
 
 // ListClasses implements the RPC for a request whose database is already resolved.
 func (s *Set) ListClasses(_ context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricClasses, error) {
 	resp := &pb.MetricClasses{}
-	for _, stored := range SettingsOf(s.classes.All(), req.Database) {
+	for _, stored := range container.Children(s.classes.All(), req.Database) {
 		resp.Classes = append(resp.Classes, proto.CloneOf(stored.Value))
 	}
 	return resp, nil

@@ -6,7 +6,6 @@ package database
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/binary"
 	"slices"
@@ -23,7 +22,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
-	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/container"
+	"github.com/holdfastdb/holdfast/rpc/container/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
@@ -65,33 +65,6 @@ func (d Database) SeriesID(labels []byte) uint64 {
 	return xxh3.HashSeed(labels, binary.LittleEndian.Uint64(d.ID))
 }
 
-// Key returns the catalog name of a setting that belongs to a database. The separator is a space, which database names cannot
-// contain.
-func Key(database, name string) string { return database + " " + name }
-
-// SettingsOf returns the settings that belong to a database. all must be sorted by name, and the names must come from Key.
-func SettingsOf[P any](all []serve.Setting[P], database string) []serve.Setting[P] {
-	search := func(name string) int {
-		i, _ := slices.BinarySearchFunc(all, name, func(s serve.Setting[P], name string) int { return strings.Compare(s.Name, name) })
-		return i
-	}
-	return all[search(database+" "):search(database+"!")]
-}
-
-// OwnedBy returns a predicate for serve.Settings.CheckFairShare that reports whether a setting belongs to one of the client's databases.
-// Setting names must be database names or come from Key. OwnedBy returns nil if the client can write to all databases.
-func OwnedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
-	own := tenant.From(ctx, serve.Write, Area)
-	if own.All() {
-		return nil
-	}
-
-	return func(s serve.Setting[P]) bool {
-		database, _, _ := strings.Cut(s.Name, " ")
-		return own.Owns(database)
-	}
-}
-
 // CheckName validates a database name.
 func CheckName(name string) error {
 	if strings.ContainsFunc(name, func(r rune) bool { return r == '*' || r == '|' || r <= ' ' || r > '~' }) {
@@ -131,10 +104,11 @@ func Resolve(ctx context.Context, given ...string) (string, error) {
 
 // Set holds all databases and classes. It is safe for concurrent use.
 type Set struct {
-	node      serve.Node
-	hasBucket bool
-	databases *serve.Settings[pb.StoredMetricDatabase, *pb.StoredMetricDatabase]
-	classes   *serve.Settings[pb.MetricClass, *pb.MetricClass]
+	node       serve.Node
+	hasBucket  bool
+	databases  *serve.Settings[pb.StoredMetricDatabase, *pb.StoredMetricDatabase]
+	classes    *serve.Settings[pb.MetricClass, *pb.MetricClass]
+	containers container.Set[pb.StoredMetricDatabase, *pb.StoredMetricDatabase, *pb.MetricDatabase]
 
 	mu    sync.Mutex
 	index *classIndex
@@ -151,7 +125,16 @@ func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 		s.databases.Close()
 		return nil, err
 	}
+
+	s.containers = container.Set[pb.StoredMetricDatabase, *pb.StoredMetricDatabase, *pb.MetricDatabase]{
+		Settings: s.databases, Noun: "database", CreateCommand: "holdfast metric database put",
+		Area: Area, CreateRole: serve.Write, CheckName: CheckName, Show: show,
+	}
 	return s, nil
+}
+
+func show(_ context.Context, stored serve.Setting[*pb.StoredMetricDatabase]) *pb.MetricDatabase {
+	return &pb.MetricDatabase{Database: stored.Name, QuotaBytes: new(stored.Value.GetQuotaBytes())}
 }
 
 // Close stops watching the settings.
@@ -185,14 +168,13 @@ func (s *Set) GetOrCreate(ctx context.Context, name string) (Database, error) {
 		return d, err
 	}
 
-	stored, err := s.newDatabase(ctx)
-	if err != nil {
+	if err := s.containers.CheckFairShare(ctx); err != nil {
 		return d, err
 	}
 
-	_, err = s.databases.Put(ctx, name, stored, 0)
+	stored, err := s.databases.Put(ctx, name, s.newDatabase(), 0)
 	if serve.CodeOf(err) != fsm.Conflict {
-		return Database{name, stored.Id}, err
+		return Database{name, stored.Value.GetId()}, err
 	}
 
 	// Another request has created it.
@@ -202,15 +184,8 @@ func (s *Set) GetOrCreate(ctx context.Context, name string) (Database, error) {
 	return d, err
 }
 
-// newDatabase returns the setting for a new database, or an error if the client has used up its fair share of databases.
-func (s *Set) newDatabase(ctx context.Context) (*pb.StoredMetricDatabase, error) {
-	if err := s.databases.CheckFairShare(OwnedBy[*pb.StoredMetricDatabase](ctx)); err != nil {
-		return nil, err
-	}
-
-	id := make([]byte, machine.DatabaseIDSize)
-	_, _ = rand.Read(id) // never fails
-	return &pb.StoredMetricDatabase{Id: id, QuotaBytes: quota.Initial(s.node, s.hasBucket)}, nil
+func (s *Set) newDatabase() *pb.StoredMetricDatabase {
+	return &pb.StoredMetricDatabase{Id: container.RandomBytes(machine.DatabaseIDSize), QuotaBytes: quota.Initial(s.node, s.hasBucket)}
 }
 
 // QuotaOf returns the quota of a database in bytes, or 0 if it has none.
@@ -225,34 +200,27 @@ func (s *Set) Put(ctx context.Context, req *pb.MetricDatabase) (*pb.MetricDataba
 		return nil, err
 	}
 
-	stored, err := s.databases.Update(ctx, req.Database, func(old *pb.StoredMetricDatabase) (next *pb.StoredMetricDatabase, err error) {
-		if old != nil {
-			next = proto.CloneOf(old)
-		} else if next, err = s.newDatabase(ctx); err != nil {
-			return nil, err
+	_, d, err := s.containers.Put(ctx, req.Database, req.Revision, func(old *pb.StoredMetricDatabase) (*pb.StoredMetricDatabase, error) {
+		next := proto.CloneOf(old)
+		if old == nil {
+			next = s.newDatabase()
 		}
 
 		next.QuotaBytes = cmp.Or(req.QuotaBytes, next.QuotaBytes)
 		return next, nil
 	})
-	return &pb.MetricDatabase{Database: req.Database, QuotaBytes: new(stored.GetQuotaBytes())}, err
+	return d, err
 }
 
 // Get implements GetDatabase.
 func (s *Set) Get(ctx context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricDatabase, error) {
-	if _, err := s.FindExisting(ctx, req.Database); err != nil {
-		return nil, err
-	}
-	return &pb.MetricDatabase{Database: req.Database, QuotaBytes: new(s.QuotaOf(req.Database))}, nil
+	return s.containers.Get(ctx, req.Database)
 }
 
 // FindExisting is like Find, but returns a NotFound error if the database does not exist.
 func (s *Set) FindExisting(ctx context.Context, name string) (Database, error) {
-	d, err := s.Find(ctx, name)
-	if err == nil && d.ID == nil {
-		err = serve.Errorf(serve.NotFound, "there is no database %q", name)
-	}
-	return d, err
+	stored, err := s.containers.Find(ctx, name)
+	return Database{name, stored.Value.GetId()}, err
 }
 
 // CheckExists returns an error if d has been deleted. isConfirmed is false if the node cannot catch up with the catalog in time.
@@ -281,47 +249,31 @@ func (s *Set) ByID(ctx context.Context, id []byte) (Database, error) {
 	return Database{}, nil
 }
 
-// Delete deletes a database and its classes from the catalog. Its metrics become unreachable, but their data is not deleted here.
-func (s *Set) Delete(ctx context.Context, name string) error {
-	if err := s.classes.CatchUp(ctx); err != nil {
-		return err
-	}
-
-	classes := SettingsOf(s.classes.All(), name)
-
+// Delete deletes a database and its classes from the catalog, calls deleteRules with the time of the deletion, and returns the
+// database. Its metrics become unreachable, but their data is not deleted here.
+func (s *Set) Delete(ctx context.Context, req *pb.DeleteMetricDatabaseRequest, deleteRules func(context.Context, string, fsm.Time) error) (Database, error) {
 	// Delete the database before its classes. Otherwise its metrics would briefly get the default retention.
-	err := s.databases.Delete(ctx, name)
-	if isRetry := serve.CodeOf(err) == fsm.NotFound && len(classes) > 0; err != nil && !isRetry {
-		return err
+	old, deletion, err := s.containers.Delete(ctx, req.Database, req.Revision, nil)
+	if err != nil && serve.CodeOf(err) != fsm.NotFound {
+		return Database{}, err
 	}
 
-	for _, class := range classes {
-		if err := s.classes.Delete(ctx, class.Name); err != nil {
-			return err
-		}
+	// Continue even if there is no database, because an interrupted request may have left classes and rules behind.
+	if err := deleteRules(ctx, req.Database, deletion.Updated); err != nil {
+		return Database{}, err
 	}
-	return nil
+	if err := container.DeleteChildren(ctx, s.classes, req.Database, deletion.Updated); err != nil {
+		return Database{}, err
+	}
+	return Database{req.Database, old.Value.GetId()}, err
 }
 
 // List implements ListDatabases.
 func (s *Set) List(ctx context.Context, req *pb.ListMetricDatabasesRequest) (*pb.MetricDatabases, error) {
-	size, err := serve.PageSize(req.PageSize)
-	if err := cmp.Or(err, serve.CheckText("page_token", req.PageToken)); err != nil {
-		return nil, err
+	page, next, err := s.containers.List(ctx, req.PageSize, req.PageToken)
+	resp := &pb.MetricDatabases{NextPageToken: next}
+	for _, d := range page {
+		resp.Databases = append(resp.Databases, d.Database)
 	}
-
-	resp, readable := &pb.MetricDatabases{}, tenant.From(ctx, serve.Read, Area)
-	for _, stored := range s.databases.All() {
-		if stored.Name <= req.PageToken || !readable.Has(stored.Name) {
-			continue
-		}
-
-		if len(resp.Databases) == size {
-			resp.NextPageToken = resp.Databases[size-1]
-			break
-		}
-		resp.Databases = append(resp.Databases, stored.Name)
-	}
-
-	return resp, nil
+	return resp, err
 }

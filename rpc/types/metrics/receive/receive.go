@@ -18,7 +18,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/rpc/budget"
-	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/container/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"

@@ -25,8 +25,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/container"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
@@ -45,7 +48,7 @@ const (
 	maxOffset = 12 * time.Hour
 )
 
-// FileSettings is the catalog setting kind for rule files. Settings are named by database.Key.
+// FileSettings is the catalog setting kind for rule files. Settings are named by container.ChildKey.
 var FileSettings = serve.SettingKind[pb.StoredMetricRuleFile, *pb.StoredMetricRuleFile]{
 	Name: "metric rule file",
 	Validate: func(s *pb.StoredMetricRuleFile) bool {
@@ -279,15 +282,15 @@ func (f *Files) Put(ctx context.Context, req *pb.MetricRuleFile) (*pb.MetricRule
 		file.Groups = append(file.Groups, g.Name)
 	}
 
-	key := database.Key(req.Database, req.Name)
+	key := container.ChildKey(req.Database, req.Name)
 	old, exists := f.settings.Get(key)
 	stored := &pb.StoredMetricRuleFile{File: file, Id: old.Value.GetId(), By: serve.Author(ctx, f.node), Share: access.From(ctx).AccountName()}
 
 	if !exists {
-		if len(database.SettingsOf(f.settings.All(), req.Database)) >= maxFiles {
+		if len(container.Children(f.settings.All(), req.Database)) >= maxFiles {
 			return nil, serve.Invalidf("a database has at most %d rule files: delete one first", maxFiles)
 		}
-		if err := f.settings.CheckFairShare(database.OwnedBy[*pb.StoredMetricRuleFile](ctx)); err != nil {
+		if err := container.CheckChildFairShare(f.settings, tenant.From(ctx, serve.Write, database.Area)); err != nil {
 			return nil, err
 		}
 		stored.Id = []byte(rand.Text())
@@ -303,7 +306,7 @@ func (f *Files) Put(ctx context.Context, req *pb.MetricRuleFile) (*pb.MetricRule
 
 // Get implements GetRules for a request whose database is already resolved.
 func (f *Files) Get(ctx context.Context, req *pb.MetricSettingRequest) (*pb.MetricRuleFile, error) {
-	key := database.Key(req.Database, req.Name)
+	key := container.ChildKey(req.Database, req.Name)
 	if err := cmp.Or(database.CheckSettingName(req.Name), f.settings.Await(ctx, key)); err != nil {
 		return nil, err
 	}
@@ -327,24 +330,18 @@ func (f *Files) Delete(ctx context.Context, req *pb.MetricSettingRequest) (*pb.D
 	if _, err := f.Get(ctx, req); err != nil {
 		return nil, err
 	}
-	return &pb.DeletedMetricItem{}, f.settings.Delete(ctx, database.Key(req.Database, req.Name))
+	return &pb.DeletedMetricItem{}, f.settings.Delete(ctx, container.ChildKey(req.Database, req.Name))
 }
 
 // DeleteAll deletes the files of a database.
-func (f *Files) DeleteAll(ctx context.Context, name string) error {
-	err := f.settings.CatchUp(ctx)
-	for _, stored := range database.SettingsOf(f.settings.All(), name) {
-		if err == nil {
-			err = f.settings.Delete(ctx, stored.Name)
-		}
-	}
-	return err
+func (f *Files) DeleteAll(ctx context.Context, name string, deletedAt fsm.Time) error {
+	return container.DeleteChildren(ctx, f.settings, name, deletedAt)
 }
 
 // List implements ListRules for a request whose database is already resolved.
 func (f *Files) List(_ context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricRuleFiles, error) {
 	resp := &pb.MetricRuleFiles{}
-	for _, stored := range database.SettingsOf(f.settings.All(), req.Database) {
+	for _, stored := range container.Children(f.settings.All(), req.Database) {
 		resp.Files = append(resp.Files, withoutYAML(stored.Value.File))
 	}
 	return resp, nil

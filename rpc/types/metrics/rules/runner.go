@@ -13,6 +13,7 @@ import (
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/container"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
@@ -109,7 +110,7 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 	}
 
 	const concurrency, copies = 8, 4
-	groups := r.Files.groupsIn(database.SettingsOf(r.Files.settings.All(), d.Name))
+	groups := r.Files.groupsIn(container.Children(r.Files.settings.All(), d.Name))
 	states := make([]*State, len(groups))
 	reads, ctx := errgroup.WithContext(ctx)
 	reads.SetLimit(concurrency)

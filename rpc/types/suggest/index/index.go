@@ -2,7 +2,6 @@
 package index
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -18,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	"github.com/holdfastdb/holdfast/rpc/container"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
@@ -46,12 +46,12 @@ func (x Index) Name() string { return x.Index.Index }
 
 // SupportsPhonetic reports whether the index supports phonetic matching, which exists only for English.
 func (x Index) SupportsPhonetic() bool {
-	return x.Index.Language == "en" || strings.HasPrefix(x.Index.Language, "en-")
+	return x.Index.GetLanguage() == "en" || strings.HasPrefix(x.Index.GetLanguage(), "en-")
 }
 
 // MaxStaleness returns how long a node may serve its in-memory copy after last confirming that the copy is current.
 func (x Index) MaxStaleness() time.Duration {
-	return time.Duration(x.Index.MaxStale * float64(time.Second))
+	return time.Duration(x.Index.GetMaxStale() * float64(time.Second))
 }
 
 // Partition returns the id of the index's partition i.
@@ -152,9 +152,10 @@ func CheckName(name string) error {
 
 // Set is this node's cache of all indexes' settings and rules. It is safe for concurrent use.
 type Set struct {
-	node    serve.Node
-	indexes *serve.Settings[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]
-	rules   *serve.Settings[pb.SuggestRule, *pb.SuggestRule]
+	node       serve.Node
+	indexes    *serve.Settings[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]
+	rules      *serve.Settings[pb.SuggestRule, *pb.SuggestRule]
+	containers container.Set[pb.StoredSuggestIndex, *pb.StoredSuggestIndex, *pb.SuggestIndex]
 }
 
 // Open returns a Set that tracks the catalog's settings until Close is called.
@@ -167,6 +168,12 @@ func Open(env serve.Env) (_ *Set, err error) {
 	if s.rules, err = RuleSettings.Open(env); err != nil {
 		s.indexes.Close()
 		return nil, err
+	}
+
+	s.containers = container.Set[pb.StoredSuggestIndex, *pb.StoredSuggestIndex, *pb.SuggestIndex]{
+		Settings: s.indexes, Noun: "index", CreateCommand: "holdfast suggest create",
+		Area: Area, CreateRole: serve.Admin, CheckName: CheckName, Show: show,
+		Deleting: func(x *pb.StoredSuggestIndex) *bool { return &x.Deleting },
 	}
 	return s, nil
 }
@@ -198,22 +205,9 @@ func (s *Set) Cached(name string) (_ Index, exists bool) {
 
 // Find returns an index, or an error of the kind serve.NotFound.
 func (s *Set) Find(ctx context.Context, name string) (Index, error) {
-	if x, exists := s.Cached(name); exists {
-		return x, nil
-	}
-	if err := CheckName(name); err != nil {
-		return Index{}, err
-	}
-
-	err := s.indexes.CatchUp(ctx)
-	x, exists := s.Cached(name)
-	if !exists {
-		return x, cmp.Or(err, ErrNotFound(name))
-	}
-	return x, nil
+	stored, err := s.containers.Find(ctx, name)
+	return Index{stored.Value}, err
 }
 
 // ErrNotFound returns the error for an index that does not exist.
-func ErrNotFound(name string) error {
-	return serve.Errorf(serve.NotFound, "there is no index %q: create it with holdfast suggest create", name)
-}
+func (s *Set) ErrNotFound(name string) error { return s.containers.ErrNotFound(name) }

@@ -3,7 +3,6 @@ package index
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"slices"
 	"strings"
 
@@ -12,16 +11,16 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/fsm/pages"
-	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/container"
+	"github.com/holdfastdb/holdfast/rpc/container/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
 // withDefaults returns a copy of req with defaults filled in.
 func withDefaults(req *pb.SuggestIndex) *pb.SuggestIndex {
-	x := &pb.SuggestIndex{Language: "en", MinUsers: 20, MaxStale: 10}
+	x := &pb.SuggestIndex{Language: new("en"), MinUsers: new(uint32(20)), MaxStale: new(10.0)}
 	if proto.Merge(x, req); len(x.Profiles) == 0 {
 		x.Profiles = []*pb.SuggestProfile{{Name: "default"}}
 	}
@@ -36,17 +35,17 @@ func checkSettings(x *pb.SuggestIndex) error {
 	const maxUsers, longestStale, maxProfiles, maxTag = 1000, 24 * 3600, 8, 35
 	var c check.Fields
 	c.Add(CheckName(x.Index))
-	if _, err := language.Parse(x.Language); err != nil || len(x.Language) > maxTag {
-		c.Failf("language %.64q: use a tag such as en or de-AT", x.Language)
+	if _, err := language.Parse(x.GetLanguage()); err != nil || len(x.GetLanguage()) > maxTag {
+		c.Failf("language %.64q: use a tag such as en or de-AT", x.GetLanguage())
 	}
 
-	isWeb := strings.HasPrefix(x.SearchUrl, "https://") || strings.HasPrefix(x.SearchUrl, "http://")
-	if isTemplate := isWeb && strings.Contains(x.SearchUrl, "{searchTerms}"); c.Text("search_url", x.SearchUrl) != "" && !isTemplate {
+	isWeb := strings.HasPrefix(x.GetSearchUrl(), "https://") || strings.HasPrefix(x.GetSearchUrl(), "http://")
+	if isTemplate := isWeb && strings.Contains(x.GetSearchUrl(), "{searchTerms}"); c.Text("search_url", x.GetSearchUrl()) != "" && !isTemplate {
 		c.Failf("search_url must be an http or https URL with {searchTerms}")
 	}
 
-	c.Between("min_users", float64(x.MinUsers), 1, maxUsers)
-	c.Between("max_stale", x.MaxStale, 1, longestStale)
+	c.Between("min_users", float64(x.GetMinUsers()), 1, maxUsers)
+	c.Between("max_stale", x.GetMaxStale(), 1, longestStale)
 	c.AtMost("profiles", len(x.Profiles), maxProfiles, "entries")
 
 	shares := 0.0
@@ -66,124 +65,80 @@ func checkSettings(x *pb.SuggestIndex) error {
 	return c.Err
 }
 
-// ownedBy returns a predicate for serve.Settings.CheckFairShare that reports whether the client owns a setting, or nil if the client
-// administers all indexes. A setting's name must begin with the name of its index.
-func ownedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
-	own := tenant.From(ctx, serve.Admin, Area)
-	if own.All() {
-		return nil
-	}
-
-	return func(s serve.Setting[P]) bool {
-		name, _, _ := strings.Cut(s.Name, " ")
-		return own.Owns(name)
-	}
+func show(_ context.Context, stored serve.Setting[*pb.StoredSuggestIndex]) *pb.SuggestIndex {
+	return proto.CloneOf(stored.Value.Index)
 }
 
-func randomBytes(size int) []byte {
-	b := make([]byte, size)
-	_, _ = rand.Read(b) // never fails
-	return b
-}
-
-// Put implements PutIndex.
-func (s *Set) Put(ctx context.Context, req *pb.SuggestIndex) (*pb.SuggestIndex, error) {
-	if err := cmp.Or(checkSettings(withDefaults(req)), quota.Check(s.node, req.QuotaBytes)); err != nil {
-		return nil, err
+// Put implements PutIndex. It also returns the previous index, which is the zero value for a new one.
+func (s *Set) Put(ctx context.Context, req *pb.SuggestIndex) (Index, *pb.SuggestIndex, error) {
+	if err := quota.Check(s.node, req.QuotaBytes); err != nil {
+		return Index{}, nil, err
 	}
-	stored, err := s.indexes.Update(ctx, req.Index, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) { return s.applyRequest(ctx, req, old) })
-	return stored.GetIndex(), err
+
+	old, x, err := s.containers.Put(ctx, req.Index, req.Revision, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
+		return s.applyRequest(ctx, req, old)
+	})
+	if err != nil {
+		return Index{}, nil, err
+	}
+
+	if old != nil && x.GetPublic() && !old.Index.GetPublic() {
+		serve.Warnf(ctx, "the index is public now: its phrases, including those learned from searches, are served without a credential")
+	}
+	if before := old.GetIndex().GetMinUsers(); x.GetMinUsers() < before {
+		serve.Warnf(ctx, "others now see a phrase once %d users have searched for it, instead of %d", x.GetMinUsers(), before)
+	}
+	if x.GetPublic() && x.GetMinUsers() < 3 {
+		serve.Warnf(ctx, "with min_users %d, anyone can see what a single user searches for: raise it", x.GetMinUsers())
+	}
+	return Index{old}, x, nil
 }
 
 // applyRequest returns the index that results from applying a request to old, which is nil for a new index.
 func (s *Set) applyRequest(ctx context.Context, req *pb.SuggestIndex, old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
-	x := withDefaults(req)
 	stored := proto.CloneOf(old)
-	switch {
-	case stored.GetDeleting():
-		return nil, serve.Errorf(serve.Conflict, "the index is being deleted: delete it again first")
-	case old == nil:
-		if err := s.indexes.CheckFairShare(ownedBy[*pb.StoredSuggestIndex](ctx)); err != nil {
-			return nil, err
+	if old == nil {
+		stored = &pb.StoredSuggestIndex{
+			Id: container.RandomBytes(pages.OwnerSize), Secret: container.RandomBytes(secretSize), Share: access.From(ctx).AccountName(),
+			Index: &pb.SuggestIndex{QuotaBytes: quota.Initial(s.node, false)},
 		}
-		stored = &pb.StoredSuggestIndex{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Share: access.From(ctx).AccountName()}
-		x.QuotaBytes = cmp.Or(x.QuotaBytes, quota.Initial(s.node, false))
-	default:
-		x.QuotaBytes = cmp.Or(x.QuotaBytes, stored.Index.QuotaBytes)
 	}
 
-	x.Language = language.Make(cmp.Or(req.Language, stored.Index.GetLanguage(), x.Language)).String()
-	if !slices.EqualFunc(x.Profiles, stored.Index.GetProfiles(), func(a, b *pb.SuggestProfile) bool { return proto.Equal(a, b) }) {
+	merged, err := container.Merge(stored.Index, req)
+	if err != nil {
+		return nil, err
+	}
+
+	x := withDefaults(merged)
+	if err := checkSettings(x); err != nil {
+		return nil, err
+	}
+
+	x.Language = new(language.Make(x.GetLanguage()).String())
+	if !slices.EqualFunc(x.Profiles, stored.Index.Profiles, func(a, b *pb.SuggestProfile) bool { return proto.Equal(a, b) }) {
 		stored.Experiment++
 	}
-	if x.Public && x.MinUsers < 3 {
-		serve.Warnf(ctx, "with min_users %d, anyone can see what a single user searches for: raise it", x.MinUsers)
-	}
-	if before := stored.Index.GetMinUsers(); req.MinUsers == 0 && before > x.MinUsers {
-		serve.Warnf(ctx, "min_users is back at its default of %d: to keep %d, give it again", x.MinUsers, before)
-	}
-
 	stored.Index = x
 	return stored, nil
 }
 
 // Get implements GetIndex.
 func (s *Set) Get(ctx context.Context, req *pb.SuggestIndexRequest) (*pb.SuggestIndex, error) {
-	x, err := s.Find(ctx, req.Index)
-	return proto.CloneOf(x.GetIndex()), err
+	return s.containers.Get(ctx, req.Index)
 }
 
 // List implements ListIndexes.
 func (s *Set) List(ctx context.Context, req *pb.ListSuggestIndexesRequest) (*pb.SuggestIndexes, error) {
-	size, err := serve.PageSize(req.PageSize)
-	if err := cmp.Or(err, serve.CheckText("page_token", req.PageToken)); err != nil {
-		return nil, err
-	}
-
-	resp, readable := &pb.SuggestIndexes{}, tenant.From(ctx, serve.Read, Area)
-	for _, stored := range s.indexes.All() {
-		if stored.Name <= req.PageToken || !readable.Has(stored.Name) {
-			continue
-		}
-
-		if len(resp.Indexes) == size {
-			resp.NextPageToken = resp.Indexes[size-1].Index
-			break
-		}
-		resp.Indexes = append(resp.Indexes, proto.CloneOf(stored.Value.Index))
-	}
-
-	return resp, nil
+	page, next, err := s.containers.List(ctx, req.PageSize, req.PageToken)
+	return &pb.SuggestIndexes{Indexes: page, NextPageToken: next}, err
 }
 
-// Delete marks an index as being deleted, calls drop to delete its data, and deletes its settings last. This order never leaves
-// orphaned data.
-func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context, Index) error) error {
-	if err := cmp.Or(CheckName(name), s.CatchUp(ctx)); err != nil {
-		return err
-	}
-
-	stored, err := s.indexes.Update(ctx, name, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
-		if old == nil {
-			return nil, ErrNotFound(name)
+// Delete deletes an index with its rules, and calls drop to delete its data.
+func (s *Set) Delete(ctx context.Context, req *pb.DeleteSuggestIndexRequest, drop func(Index) error) error {
+	return s.containers.DeleteWithData(ctx, req.Index, req.Revision, func(stored *pb.StoredSuggestIndex) error {
+		if err := drop(Index{stored}); err != nil {
+			return err
 		}
-		closed := proto.CloneOf(old)
-		closed.Deleting = true
-		return closed, nil
+		return container.DeleteChildren(ctx, s.rules, req.Index, 0)
 	})
-	if err != nil {
-		return err
-	}
-
-	err = drop(ctx, Index{stored})
-	for _, rule := range s.RulesOf(name) {
-		if err == nil {
-			err = s.rules.Delete(ctx, rule.Name)
-		}
-	}
-
-	if err != nil {
-		return serve.Errorf(serve.Unavailable, "the index is closed, but some of its data is left: delete it again (%v)", err)
-	}
-	return s.indexes.Delete(ctx, name)
 }

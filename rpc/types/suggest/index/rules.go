@@ -13,12 +13,14 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/container"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
 )
 
-// RuleSettings is the kind of catalog setting that stores the ban, pin and boost rules, keyed by "<index name> <rule name>".
+// RuleSettings is the kind of catalog setting that stores the ban, pin and boost rules, keyed by container.ChildKey.
 var RuleSettings = serve.SettingKind[pb.SuggestRule, *pb.SuggestRule]{
 	Name:     "suggest rule",
 	Validate: func(r *pb.SuggestRule) bool { return checkRule(r) == nil },
@@ -102,16 +104,7 @@ func checkRule(r *pb.SuggestRule) error {
 
 // RulesOf returns the rules of the named index, sorted by rule name. The caller must not modify them.
 func (s *Set) RulesOf(name string) []serve.Setting[*pb.SuggestRule] {
-	all := s.rules.All()
-	if len(all) == 0 {
-		return nil
-	}
-
-	search := func(key string) int {
-		i, _ := slices.BinarySearchFunc(all, key, func(one serve.Setting[*pb.SuggestRule], key string) int { return strings.Compare(one.Name, key) })
-		return i
-	}
-	return all[search(name+" "):search(name+"!")]
+	return container.Children(s.rules.All(), name)
 }
 
 // PutRule creates or replaces a rule. The rule's index must exist.
@@ -123,10 +116,11 @@ func (s *Set) PutRule(ctx context.Context, req *pb.SuggestRule) error {
 		return err
 	}
 	if _, exists := s.Cached(req.Index); !exists {
-		return ErrNotFound(req.Index)
+		return s.ErrNotFound(req.Index)
 	}
 
-	key, count, size := req.Index+" "+req.Name, 1, RuleMemoryBytes(req)
+	key := container.ChildKey(req.Index, req.Name)
+	count, size := 1, RuleMemoryBytes(req)
 	for _, other := range s.RulesOf(req.Index) {
 		if other.Name != key {
 			count, size = count+1, size+RuleMemoryBytes(other.Value)
@@ -138,7 +132,7 @@ func (s *Set) PutRule(ctx context.Context, req *pb.SuggestRule) error {
 	}
 
 	if _, exists := s.rules.Get(key); !exists {
-		if err := s.rules.CheckFairShare(ownedBy[*pb.SuggestRule](ctx)); err != nil {
+		if err := container.CheckChildFairShare(s.rules, tenant.From(ctx, serve.Admin, Area)); err != nil {
 			return err
 		}
 	}
@@ -156,7 +150,7 @@ func (s *Set) PutRule(ctx context.Context, req *pb.SuggestRule) error {
 
 // GetRule implements the method of the service.
 func (s *Set) GetRule(ctx context.Context, req *pb.SuggestRuleRequest) (*pb.SuggestRule, error) {
-	key := req.Index + " " + req.Name
+	key := container.ChildKey(req.Index, req.Name)
 	if err := cmp.Or(CheckName(req.Index), check.Name("name", req.Name, maxName), s.rules.Await(ctx, key)); err != nil {
 		return nil, err
 	}
@@ -178,7 +172,7 @@ func (s *Set) DeleteRule(ctx context.Context, req *pb.SuggestRuleRequest) error 
 		return err
 	}
 
-	err := s.rules.Delete(ctx, req.Index+" "+req.Name)
+	err := s.rules.Delete(ctx, container.ChildKey(req.Index, req.Name))
 	if serve.CodeOf(err) == fsm.NotFound {
 		return errNoRule(req)
 	}

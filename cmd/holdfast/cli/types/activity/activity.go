@@ -27,7 +27,7 @@ const service = "holdfast.activity.v1.Activity/"
 // New returns the "activity" command.
 func New(c *cli.CLI) *cobra.Command {
 	name := []string{"project"}
-	columns := []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second", "quota_bytes"}
+	columns := []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second", "quota_bytes", "revision"}
 	cmd := c.CommandGroup("activity", "Collect and query user activity events",
 		cli.RPCCommand{
 			Use: "create PROJECT", Short: "Create a project, or change the given settings", Example: "  holdfast activity create shop --drop-property email",
@@ -37,6 +37,7 @@ func New(c *cli.CLI) *cobra.Command {
 				"drop_properties as drop-property": "property to remove from new events; repeatable", "drop_no_properties": "remove no properties from now on",
 				"events_per_second": "rate limit of the write key, per node (default 200000)", "new_write_key": "replace the write key",
 				"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)",
+				"clear":       "list to empty: drop_properties", "revision": cli.RevisionHelp,
 			},
 		},
 		cli.RPCCommand{Use: "get PROJECT", Short: "Show a project with its write key", Example: "  holdfast activity get shop", Method: service + "GetProject", Args: name, Columns: columns, Vertical: true},
@@ -48,7 +49,10 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "usage PROJECT", Short: "Show how much of its quota a project uses", Example: "  holdfast activity usage shop",
 			Method: service + "GetUsage", Args: name, Columns: []string{"used_bytes", "quota_bytes"},
 		},
-		cli.RPCCommand{Use: "delete PROJECT", Short: "Delete a project with all its events", Example: "  holdfast activity delete shop", Method: service + "DeleteProject", Args: name},
+		cli.RPCCommand{
+			Use: "delete PROJECT", Short: "Delete a project with all its events", Example: "  holdfast activity delete shop",
+			Method: service + "DeleteProject", Args: name, Flags: flagHelp{"revision": cli.RevisionHelp},
+		},
 		cli.RPCCommand{
 			Use: "rejected PROJECT", Short: "List rejected events with their reasons", Example: "  holdfast activity rejected shop",
 			Method: service + "ListRejected", Args: name, Columns: []string{"received", "message_id", "reason"},

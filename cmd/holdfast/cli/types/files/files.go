@@ -75,19 +75,20 @@ func New(c *cli.CLI) *cobra.Command {
 
 func newSpace(c *cli.CLI) *cobra.Command {
 	name := []string{"space"}
-	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
+	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public", "revision"}
 	allColumns := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
 	return c.CommandGroup("space", "Manage spaces, which hold the settings for their files",
 		cli.RPCCommand{
-			Use: "put SPACE", Short: "Create a space, or replace all of its settings",
+			Use: "put SPACE", Short: "Create a space, or change the given settings",
 			Example: "  holdfast file space put photos --type 'image/*' --step scan --step image --image name=medium.jpg,width=1200",
 			Method:  service + "PutSpace", Args: name, Columns: columns, Vertical: true,
 			Flags: help{
-				"max_bytes": "maximum file size in bytes (default 10 GiB)", "quota_bytes": "maximum total size in bytes (default 20 GiB; 1 TiB with a bucket)",
+				"max_bytes": "maximum file size in bytes (default 10 GiB)", "quota_bytes": "maximum total size in bytes; 0 for no limit (default 20 GiB; 1 TiB with a bucket)",
 				"types as type": "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or the name of a custom step; repeatable",
 				"images as image": "derived image, as name=NAME,width=PIXELS,height=PIXELS; repeatable", "serve_unscanned": "serve files that the scanner could not check",
 				"public": "serve the files without a credential", "cdn_url": "base of the URLs of a public space", "storage_class": "storage class in the bucket",
 				"expire_days": "delete new files after this many days", "webhook_url": "URL that receives the events file.ready and file.deleted",
+				"clear": "list to empty: types, steps or images", "revision": cli.RevisionHelp,
 			},
 		},
 		cli.RPCCommand{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: allColumns, Vertical: true},
@@ -96,7 +97,10 @@ func newSpace(c *cli.CLI) *cobra.Command {
 			Flags: help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.RPCCommand{Use: "usage SPACE", Short: "Show what a space stores", Example: "  holdfast file space usage photos", Method: service + "GetUsage", Args: name, Table: usageTable},
-		cli.RPCCommand{Use: "delete SPACE", Short: "Delete a space that has no files", Example: "  holdfast file space delete photos", Method: service + "DeleteSpace", Args: name},
+		cli.RPCCommand{
+			Use: "delete SPACE", Short: "Delete a space that has no files", Example: "  holdfast file space delete photos",
+			Method: service + "DeleteSpace", Args: name, Flags: help{"revision": cli.RevisionHelp},
+		},
 	)
 }
 

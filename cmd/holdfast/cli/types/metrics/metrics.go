@@ -108,8 +108,12 @@ func (c *commands) newDatabase() *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "put NAME", Short: "Set the quota of a database", Example: "  holdfast metric database put staging --quota-bytes 5000000000",
-			Method: service + "PutDatabase", Args: []string{"database"}, Columns: []string{"database", "quota_bytes"},
-			Flags: flagHelp{"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)"},
+			Method: service + "PutDatabase", Args: []string{"database"}, Columns: []string{"database", "quota_bytes", "revision"},
+			Flags: flagHelp{"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)", "revision": cli.RevisionHelp},
+		},
+		cli.RPCCommand{
+			Use: "get NAME", Short: "Show the settings of a database", Example: "  holdfast metric database get staging",
+			Method: service + "GetDatabase", Args: []string{"database"}, Columns: []string{"database", "quota_bytes", "revision"},
 		},
 		cli.RPCCommand{
 			Use: "usage NAME", Short: "Show how much of its quota a database uses", Example: "  holdfast metric database usage staging",
@@ -117,7 +121,7 @@ func (c *commands) newDatabase() *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a database with its samples, rules and classes", Example: "  holdfast metric database delete staging",
-			Method: service + "DeleteDatabase", Args: []string{"database"},
+			Method: service + "DeleteDatabase", Args: []string{"database"}, Flags: flagHelp{"revision": cli.RevisionHelp},
 		},
 	)
 }

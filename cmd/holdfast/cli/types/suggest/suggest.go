@@ -24,10 +24,10 @@ const service = "holdfast.suggest.v1.Suggest/"
 // New returns the "suggest" command.
 func New(c *cli.CLI) *cobra.Command {
 	index := []string{"index"}
-	settings := []string{"index", "language", "public", "min_users", "max_stale", "quota_bytes"}
+	settings := []string{"index", "language", "public", "min_users", "max_stale", "quota_bytes", "revision"}
 	cmd := c.CommandGroup("suggest", "Complete what people type",
 		cli.RPCCommand{
-			Use: "create INDEX", Short: "Create an index, or replace its settings", Method: service + "PutIndex", Args: index, Columns: settings,
+			Use: "create INDEX", Short: "Create an index, or change the given settings", Method: service + "PutIndex", Args: index, Columns: settings,
 			Example: "  holdfast suggest create shop/de-AT --language de-AT --public\n  holdfast suggest create shop --profile name=usual --profile name=calm,trending=0",
 			Flags: flagHelp{
 				"language": "a tag such as de or de-AT (default en)", "public": "let anyone get suggestions, from pages of any origin",
@@ -35,7 +35,8 @@ func New(c *cli.CLI) *cobra.Command {
 				"max_stale in seconds": "how long a node serves from a cached copy that it cannot revalidate (default 10s)",
 				"profiles as profile":  "name=NAME,share=1,trending=1,personal=1; repeat it for an experiment",
 				"search_url":           "the page with your results, with {searchTerms}, for browsers' search fields",
-				"quota_bytes":          "storage quota in bytes for phrases and users; 0 for no limit (default: unchanged, or 20 GiB for a new index)",
+				"quota_bytes":          "storage quota in bytes for phrases and users; 0 for no limit (default 20 GiB)",
+				"clear":                "list to empty: profiles", "revision": cli.RevisionHelp,
 			},
 		},
 		cli.RPCCommand{Use: "get INDEX", Short: "Show the settings of an index", Example: "  holdfast suggest get shop -o yaml", Method: service + "GetIndex", Args: index, Columns: settings},
@@ -43,7 +44,10 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "list", Short: "List indexes", Example: "  holdfast suggest list", Method: service + "ListIndexes", Columns: settings,
 			Flags: flagHelp{"page_size": "indexes per page (default 100)", "page_token": "continue an earlier list"},
 		},
-		cli.RPCCommand{Use: "delete INDEX", Short: "Delete an index with its phrases, rules and users", Example: "  holdfast suggest delete shop", Method: service + "DeleteIndex", Args: index},
+		cli.RPCCommand{
+			Use: "delete INDEX", Short: "Delete an index with its phrases, rules and users", Example: "  holdfast suggest delete shop",
+			Method: service + "DeleteIndex", Args: index, Flags: flagHelp{"revision": cli.RevisionHelp},
+		},
 		cli.RPCCommand{
 			Use: "try INDEX TEXT", Short: "Show the suggestions for a text", Method: service + "Complete", Args: []string{"index", "q"}, Table: suggestionsTable,
 			Example: "  holdfast suggest try shop macbok --explain\n  holdfast suggest try shop nite --input voice --alt night",
