@@ -191,11 +191,14 @@ func TestInterruptedWriteOfAContainerHasTheSameResponse(t *testing.T) {
 					return resp
 				}
 
-				var retried map[string]any
-				fired := c.BeforeStep(step, func(uint32) { retried = send() })
+				// The step may be one of a leader job, on another goroutine.
+				retries := make(chan map[string]any, 1)
+				fired := c.BeforeStep(step, func(uint32) { retries <- send() })
 				first := send()
-				if interrupted = fired(); interrupted && !reflect.DeepEqual(first, retried) {
-					c.t.Errorf("%s, interrupted before step %d: got %v and %v, want equal responses", method, step, first, retried)
+				if interrupted = fired(); interrupted {
+					if retried := <-retries; !reflect.DeepEqual(first, retried) {
+						c.t.Errorf("%s, interrupted before step %d: got %v and %v, want equal responses", method, step, first, retried)
+					}
 				}
 				c.BeforeStep(0, nil)
 			}

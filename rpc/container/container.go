@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -235,7 +236,10 @@ func (s *Set[T, P, M]) DeleteWithData(ctx context.Context, name string, revision
 		return nil
 	}
 
-	if err := drop(marked.Value); err != nil {
+	switch err := drop(marked.Value); {
+	case serve.CodeOf(err) == fsm.Fenced: // the dispatcher then waits for the attempt that has taken over
+		return err
+	case err != nil:
 		return serve.Errorf(serve.Unavailable, "the %s is closed, but some of its data is left: delete it again (%v)", s.Noun, err)
 	}
 
