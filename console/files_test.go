@@ -37,7 +37,7 @@ func TestFilesAreShownWithPreviewsAndDeleted(t *testing.T) {
 		c.upload("PUT", "files/"+photo+"/derived/thumbnail.jpg", "\xff\xd8\xff a picture")
 		c.upload("PUT", "files/"+page+"/derived/thumbnail.jpg", "<html><script>alert(1)</script>")
 
-		c.get("files").has("file-space?space=photos", "20 GiB")
+		c.get("files").has("file-space?space=photos", "20 GiB").lacks(">public<")
 		c.get("file-space?space=photos").has("file-preview?id="+photo).lacks(imageTag, "file-preview?id="+page)
 		c.get("file-space?space=photos&owner=ann").has(page).lacks(photo)
 		c.get("file-preview?id=" + photo).status(200).has("a picture")
