@@ -225,21 +225,28 @@ func (d bodyDecoder) unmarshal(text []byte, m proto.Message) error {
 }
 
 // checkGivenFields compares a JSON object with m, into which it has been decoded, to find the values that decoding has turned into absent
-// fields. It rejects null, and a zero value in a field with the option nonzero. If m has a field "clear", as the requests of some PATCH
-// methods do, null and an empty list or map add their field's name to it instead.
+// fields. It rejects null, and a zero value in a field with the option nonzero. If m has a field "clear", an empty list or
+// map adds its field's name to it instead, and so does null in a PATCH.
 func (d bodyDecoder) checkGivenFields(object gjson.Result, m protoreflect.Message) error {
 	clearField := m.Descriptor().Fields().ByName("clear")
 	for name, value := range object.ForEach {
 		f := fieldNamed(m, name.Str)
+		if f == nil || f == clearField { // a member without a field belongs to a custom representation
+			continue
+		}
+
 		isNull := value.Type == gjson.Null
+		clears := f.IsList() || f.IsMap()
+		if isNull {
+			clears = d.method == http.MethodPatch
+		}
 
 		switch {
-		case f == nil || f == clearField: // a member without a field belongs to a custom representation
 		case m.Has(f):
 			if err := d.checkNested(value, f, m.Get(f)); err != nil {
 				return err
 			}
-		case clearField != nil && (isNull || f.IsList() || f.IsMap()):
+		case clearField != nil && clears:
 			m.Mutable(clearField).List().Append(protoreflect.ValueOfString(f.TextName()))
 		case isNull && !d.acceptsNull(m, f):
 			return fmt.Errorf("%s is null: give it a value, or leave it out", name.Str)

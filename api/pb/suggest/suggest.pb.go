@@ -352,24 +352,28 @@ func (x *SuggestIndexRequest) GetIndex() string {
 	return ""
 }
 
+// SuggestIndex holds the settings of an index. PutIndex leaves omitted fields unchanged.
 type SuggestIndex struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
-	// A language tag such as de or de-AT. The default is the index's current language, or en for a new index.
-	Language string `protobuf:"bytes,2,opt,name=language,proto3" json:"language,omitempty"`
+	// A language tag such as de or de-AT. The default is en.
+	Language *string `protobuf:"bytes,2,opt,name=language,proto3,oneof" json:"language,omitempty"`
 	// Lets unauthenticated clients get suggestions, from any origin (CORS).
-	Public bool `protobuf:"varint,3,opt,name=public,proto3" json:"public,omitempty"`
+	Public *bool `protobuf:"varint,3,opt,name=public,proto3,oneof" json:"public,omitempty"`
 	// How many users must search for a phrase within 30 days before others see it. The default is 20, the maximum 1,000.
-	MinUsers uint32 `protobuf:"varint,4,opt,name=min_users,json=minUsers,proto3" json:"min_users,omitempty"`
+	MinUsers *uint32 `protobuf:"varint,4,opt,name=min_users,json=minUsers,proto3,oneof" json:"min_users,omitempty"`
 	// How many seconds a node may serve its copy without confirming that it is current: 1 to 86,400. The default is 10.
-	MaxStale float64 `protobuf:"fixed64,5,opt,name=max_stale,json=maxStale,proto3" json:"max_stale,omitempty"`
+	MaxStale *float64 `protobuf:"fixed64,5,opt,name=max_stale,json=maxStale,proto3,oneof" json:"max_stale,omitempty"`
 	// Up to eight ranking profiles. Changing them starts a new experiment. Requests without a user get the first profile.
 	Profiles []*SuggestProfile `protobuf:"bytes,6,rep,name=profiles,proto3" json:"profiles,omitempty"`
 	// The URL of your site's results page, with {searchTerms} in place of the query. The OpenSearch description requires it.
-	SearchUrl string `protobuf:"bytes,7,opt,name=search_url,json=searchUrl,proto3" json:"search_url,omitempty"`
-	// The storage quota for the index's phrases and users; 0 means no limit. The default is the current quota, or 20 GiB for a new
-	// index.
-	QuotaBytes    *int64 `protobuf:"varint,8,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	SearchUrl *string `protobuf:"bytes,7,opt,name=search_url,json=searchUrl,proto3,oneof" json:"search_url,omitempty"`
+	// The storage quota for the index's phrases and users; 0 means no limit. The default is 20 GiB.
+	QuotaBytes *int64 `protobuf:"varint,8,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	// Changes with every put. A put that sets it fails with CONFLICT unless the index has this revision; 0 means that it must not exist.
+	Revision *uint32 `protobuf:"varint,9,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	// Only in a put: the names of the lists to empty. In REST, an empty list has the same effect.
+	Clear         []string `protobuf:"bytes,10,rep,name=clear,proto3" json:"clear,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -412,29 +416,29 @@ func (x *SuggestIndex) GetIndex() string {
 }
 
 func (x *SuggestIndex) GetLanguage() string {
-	if x != nil {
-		return x.Language
+	if x != nil && x.Language != nil {
+		return *x.Language
 	}
 	return ""
 }
 
 func (x *SuggestIndex) GetPublic() bool {
-	if x != nil {
-		return x.Public
+	if x != nil && x.Public != nil {
+		return *x.Public
 	}
 	return false
 }
 
 func (x *SuggestIndex) GetMinUsers() uint32 {
-	if x != nil {
-		return x.MinUsers
+	if x != nil && x.MinUsers != nil {
+		return *x.MinUsers
 	}
 	return 0
 }
 
 func (x *SuggestIndex) GetMaxStale() float64 {
-	if x != nil {
-		return x.MaxStale
+	if x != nil && x.MaxStale != nil {
+		return *x.MaxStale
 	}
 	return 0
 }
@@ -447,8 +451,8 @@ func (x *SuggestIndex) GetProfiles() []*SuggestProfile {
 }
 
 func (x *SuggestIndex) GetSearchUrl() string {
-	if x != nil {
-		return x.SearchUrl
+	if x != nil && x.SearchUrl != nil {
+		return *x.SearchUrl
 	}
 	return ""
 }
@@ -458,6 +462,20 @@ func (x *SuggestIndex) GetQuotaBytes() int64 {
 		return *x.QuotaBytes
 	}
 	return 0
+}
+
+func (x *SuggestIndex) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
+func (x *SuggestIndex) GetClear() []string {
+	if x != nil {
+		return x.Clear
+	}
+	return nil
 }
 
 // SuggestProfile has the weights for ranking. They are 0 to 10, where 0 switches a signal off. The default is 1.
@@ -530,6 +548,59 @@ func (x *SuggestProfile) GetPersonal() float64 {
 	return 0
 }
 
+type DeleteSuggestIndexRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
+	// If this is set, the call fails with CONFLICT unless the index has this revision.
+	Revision      *uint32 `protobuf:"varint,2,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteSuggestIndexRequest) Reset() {
+	*x = DeleteSuggestIndexRequest{}
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteSuggestIndexRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteSuggestIndexRequest) ProtoMessage() {}
+
+func (x *DeleteSuggestIndexRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteSuggestIndexRequest.ProtoReflect.Descriptor instead.
+func (*DeleteSuggestIndexRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *DeleteSuggestIndexRequest) GetIndex() string {
+	if x != nil {
+		return x.Index
+	}
+	return ""
+}
+
+func (x *DeleteSuggestIndexRequest) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
 type ListSuggestIndexesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The default is 100, the maximum 1000.
@@ -542,7 +613,7 @@ type ListSuggestIndexesRequest struct {
 
 func (x *ListSuggestIndexesRequest) Reset() {
 	*x = ListSuggestIndexesRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[7]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -554,7 +625,7 @@ func (x *ListSuggestIndexesRequest) String() string {
 func (*ListSuggestIndexesRequest) ProtoMessage() {}
 
 func (x *ListSuggestIndexesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[7]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -567,7 +638,7 @@ func (x *ListSuggestIndexesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSuggestIndexesRequest.ProtoReflect.Descriptor instead.
 func (*ListSuggestIndexesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListSuggestIndexesRequest) GetPageSize() uint32 {
@@ -595,7 +666,7 @@ type SuggestIndexes struct {
 
 func (x *SuggestIndexes) Reset() {
 	*x = SuggestIndexes{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[8]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -607,7 +678,7 @@ func (x *SuggestIndexes) String() string {
 func (*SuggestIndexes) ProtoMessage() {}
 
 func (x *SuggestIndexes) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[8]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -620,7 +691,7 @@ func (x *SuggestIndexes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestIndexes.ProtoReflect.Descriptor instead.
 func (*SuggestIndexes) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SuggestIndexes) GetIndexes() []*SuggestIndex {
@@ -650,7 +721,7 @@ type SuggestPhrases struct {
 
 func (x *SuggestPhrases) Reset() {
 	*x = SuggestPhrases{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[9]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -662,7 +733,7 @@ func (x *SuggestPhrases) String() string {
 func (*SuggestPhrases) ProtoMessage() {}
 
 func (x *SuggestPhrases) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[9]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -675,7 +746,7 @@ func (x *SuggestPhrases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestPhrases.ProtoReflect.Descriptor instead.
 func (*SuggestPhrases) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SuggestPhrases) GetIndex() string {
@@ -715,7 +786,7 @@ type SuggestPhrase struct {
 
 func (x *SuggestPhrase) Reset() {
 	*x = SuggestPhrase{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[10]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -727,7 +798,7 @@ func (x *SuggestPhrase) String() string {
 func (*SuggestPhrase) ProtoMessage() {}
 
 func (x *SuggestPhrase) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[10]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -740,7 +811,7 @@ func (x *SuggestPhrase) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestPhrase.ProtoReflect.Descriptor instead.
 func (*SuggestPhrase) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SuggestPhrase) GetText() string {
@@ -781,7 +852,7 @@ type StoredSuggestPhrases struct {
 
 func (x *StoredSuggestPhrases) Reset() {
 	*x = StoredSuggestPhrases{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[11]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -793,7 +864,7 @@ func (x *StoredSuggestPhrases) String() string {
 func (*StoredSuggestPhrases) ProtoMessage() {}
 
 func (x *StoredSuggestPhrases) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[11]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -806,7 +877,7 @@ func (x *StoredSuggestPhrases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSuggestPhrases.ProtoReflect.Descriptor instead.
 func (*StoredSuggestPhrases) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StoredSuggestPhrases) GetStored() uint32 {
@@ -834,7 +905,7 @@ type RejectedSuggestPhrase struct {
 
 func (x *RejectedSuggestPhrase) Reset() {
 	*x = RejectedSuggestPhrase{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[12]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -846,7 +917,7 @@ func (x *RejectedSuggestPhrase) String() string {
 func (*RejectedSuggestPhrase) ProtoMessage() {}
 
 func (x *RejectedSuggestPhrase) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[12]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -859,7 +930,7 @@ func (x *RejectedSuggestPhrase) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejectedSuggestPhrase.ProtoReflect.Descriptor instead.
 func (*RejectedSuggestPhrase) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RejectedSuggestPhrase) GetNumber() uint32 {
@@ -886,7 +957,7 @@ type SuggestBatchResult struct {
 
 func (x *SuggestBatchResult) Reset() {
 	*x = SuggestBatchResult{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -898,7 +969,7 @@ func (x *SuggestBatchResult) String() string {
 func (*SuggestBatchResult) ProtoMessage() {}
 
 func (x *SuggestBatchResult) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[13]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -911,7 +982,7 @@ func (x *SuggestBatchResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestBatchResult.ProtoReflect.Descriptor instead.
 func (*SuggestBatchResult) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SuggestBatchResult) GetRejected() []*RejectedSuggestPhrase {
@@ -934,7 +1005,7 @@ type DeleteSuggestPhrasesRequest struct {
 
 func (x *DeleteSuggestPhrasesRequest) Reset() {
 	*x = DeleteSuggestPhrasesRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -946,7 +1017,7 @@ func (x *DeleteSuggestPhrasesRequest) String() string {
 func (*DeleteSuggestPhrasesRequest) ProtoMessage() {}
 
 func (x *DeleteSuggestPhrasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[14]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -959,7 +1030,7 @@ func (x *DeleteSuggestPhrasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSuggestPhrasesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSuggestPhrasesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteSuggestPhrasesRequest) GetIndex() string {
@@ -996,7 +1067,7 @@ type SuggestEvents struct {
 
 func (x *SuggestEvents) Reset() {
 	*x = SuggestEvents{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1008,7 +1079,7 @@ func (x *SuggestEvents) String() string {
 func (*SuggestEvents) ProtoMessage() {}
 
 func (x *SuggestEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[15]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1021,7 +1092,7 @@ func (x *SuggestEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestEvents.ProtoReflect.Descriptor instead.
 func (*SuggestEvents) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SuggestEvents) GetIndex() string {
@@ -1060,7 +1131,7 @@ type SuggestEvent struct {
 
 func (x *SuggestEvent) Reset() {
 	*x = SuggestEvent{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1072,7 +1143,7 @@ func (x *SuggestEvent) String() string {
 func (*SuggestEvent) ProtoMessage() {}
 
 func (x *SuggestEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[16]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1085,7 +1156,7 @@ func (x *SuggestEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestEvent.ProtoReflect.Descriptor instead.
 func (*SuggestEvent) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SuggestEvent) GetType() string {
@@ -1129,7 +1200,7 @@ type SuggestStatsRequest struct {
 
 func (x *SuggestStatsRequest) Reset() {
 	*x = SuggestStatsRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1141,7 +1212,7 @@ func (x *SuggestStatsRequest) String() string {
 func (*SuggestStatsRequest) ProtoMessage() {}
 
 func (x *SuggestStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[17]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1154,7 +1225,7 @@ func (x *SuggestStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestStatsRequest.ProtoReflect.Descriptor instead.
 func (*SuggestStatsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SuggestStatsRequest) GetIndex() string {
@@ -1207,7 +1278,7 @@ type SuggestStats struct {
 
 func (x *SuggestStats) Reset() {
 	*x = SuggestStats{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1219,7 +1290,7 @@ func (x *SuggestStats) String() string {
 func (*SuggestStats) ProtoMessage() {}
 
 func (x *SuggestStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[18]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1232,7 +1303,7 @@ func (x *SuggestStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestStats.ProtoReflect.Descriptor instead.
 func (*SuggestStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SuggestStats) GetSearched() float64 {
@@ -1336,7 +1407,7 @@ type SuggestTop struct {
 
 func (x *SuggestTop) Reset() {
 	*x = SuggestTop{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1348,7 +1419,7 @@ func (x *SuggestTop) String() string {
 func (*SuggestTop) ProtoMessage() {}
 
 func (x *SuggestTop) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[19]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1361,7 +1432,7 @@ func (x *SuggestTop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTop.ProtoReflect.Descriptor instead.
 func (*SuggestTop) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SuggestTop) GetText() string {
@@ -1394,7 +1465,7 @@ type SuggestProfileStats struct {
 
 func (x *SuggestProfileStats) Reset() {
 	*x = SuggestProfileStats{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1406,7 +1477,7 @@ func (x *SuggestProfileStats) String() string {
 func (*SuggestProfileStats) ProtoMessage() {}
 
 func (x *SuggestProfileStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[20]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1419,7 +1490,7 @@ func (x *SuggestProfileStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestProfileStats.ProtoReflect.Descriptor instead.
 func (*SuggestProfileStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SuggestProfileStats) GetName() string {
@@ -1474,7 +1545,7 @@ type SuggestRuleRequest struct {
 
 func (x *SuggestRuleRequest) Reset() {
 	*x = SuggestRuleRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1486,7 +1557,7 @@ func (x *SuggestRuleRequest) String() string {
 func (*SuggestRuleRequest) ProtoMessage() {}
 
 func (x *SuggestRuleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[21]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1499,7 +1570,7 @@ func (x *SuggestRuleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRuleRequest.ProtoReflect.Descriptor instead.
 func (*SuggestRuleRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SuggestRuleRequest) GetIndex() string {
@@ -1538,7 +1609,7 @@ type SuggestRule struct {
 
 func (x *SuggestRule) Reset() {
 	*x = SuggestRule{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1550,7 +1621,7 @@ func (x *SuggestRule) String() string {
 func (*SuggestRule) ProtoMessage() {}
 
 func (x *SuggestRule) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[22]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1563,7 +1634,7 @@ func (x *SuggestRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRule.ProtoReflect.Descriptor instead.
 func (*SuggestRule) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SuggestRule) GetIndex() string {
@@ -1638,7 +1709,7 @@ type SuggestRules struct {
 
 func (x *SuggestRules) Reset() {
 	*x = SuggestRules{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1650,7 +1721,7 @@ func (x *SuggestRules) String() string {
 func (*SuggestRules) ProtoMessage() {}
 
 func (x *SuggestRules) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[23]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1663,7 +1734,7 @@ func (x *SuggestRules) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestRules.ProtoReflect.Descriptor instead.
 func (*SuggestRules) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SuggestRules) GetRules() []*SuggestRule {
@@ -1683,7 +1754,7 @@ type SuggestUserRequest struct {
 
 func (x *SuggestUserRequest) Reset() {
 	*x = SuggestUserRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1695,7 +1766,7 @@ func (x *SuggestUserRequest) String() string {
 func (*SuggestUserRequest) ProtoMessage() {}
 
 func (x *SuggestUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[24]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1708,7 +1779,7 @@ func (x *SuggestUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestUserRequest.ProtoReflect.Descriptor instead.
 func (*SuggestUserRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SuggestUserRequest) GetIndex() string {
@@ -1739,7 +1810,7 @@ type SuggestUser struct {
 
 func (x *SuggestUser) Reset() {
 	*x = SuggestUser{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1751,7 +1822,7 @@ func (x *SuggestUser) String() string {
 func (*SuggestUser) ProtoMessage() {}
 
 func (x *SuggestUser) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[25]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1764,7 +1835,7 @@ func (x *SuggestUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestUser.ProtoReflect.Descriptor instead.
 func (*SuggestUser) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SuggestUser) GetIndex() string {
@@ -1809,7 +1880,7 @@ type SuggestTicketRequest struct {
 
 func (x *SuggestTicketRequest) Reset() {
 	*x = SuggestTicketRequest{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1821,7 +1892,7 @@ func (x *SuggestTicketRequest) String() string {
 func (*SuggestTicketRequest) ProtoMessage() {}
 
 func (x *SuggestTicketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[26]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1834,7 +1905,7 @@ func (x *SuggestTicketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTicketRequest.ProtoReflect.Descriptor instead.
 func (*SuggestTicketRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SuggestTicketRequest) GetIndex() string {
@@ -1877,7 +1948,7 @@ type SuggestTicket struct {
 
 func (x *SuggestTicket) Reset() {
 	*x = SuggestTicket{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1889,7 +1960,7 @@ func (x *SuggestTicket) String() string {
 func (*SuggestTicket) ProtoMessage() {}
 
 func (x *SuggestTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[27]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1902,7 +1973,7 @@ func (x *SuggestTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuggestTicket.ProtoReflect.Descriptor instead.
 func (*SuggestTicket) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SuggestTicket) GetTicket() string {
@@ -1945,7 +2016,7 @@ type StoredSuggestIndex struct {
 
 func (x *StoredSuggestIndex) Reset() {
 	*x = StoredSuggestIndex{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1957,7 +2028,7 @@ func (x *StoredSuggestIndex) String() string {
 func (*StoredSuggestIndex) ProtoMessage() {}
 
 func (x *StoredSuggestIndex) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
+	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1970,7 +2041,7 @@ func (x *StoredSuggestIndex) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSuggestIndex.ProtoReflect.Descriptor instead.
 func (*StoredSuggestIndex) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *StoredSuggestIndex) GetIndex() *SuggestIndex {
@@ -2042,19 +2113,30 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\bcategory\x18\x04 \x01(\tR\bcategory\x12\x10\n" +
 	"\x03why\x18\x05 \x01(\tR\x03why\"1\n" +
 	"\x13SuggestIndexRequest\x12\x1a\n" +
-	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\"\xcc\x02\n" +
+	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\"\xf8\x03\n" +
 	"\fSuggestIndex\x12\x1a\n" +
-	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12 \n" +
-	"\blanguage\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\blanguage\x12\x16\n" +
-	"\x06public\x18\x03 \x01(\bR\x06public\x12!\n" +
-	"\tmin_users\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\bminUsers\x12!\n" +
-	"\tmax_stale\x18\x05 \x01(\x01B\x04\x88\xc3$\x01R\bmaxStale\x12?\n" +
-	"\bprofiles\x18\x06 \x03(\v2#.holdfast.suggest.v1.SuggestProfileR\bprofiles\x12#\n" +
+	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12%\n" +
+	"\blanguage\x18\x02 \x01(\tB\x04\x88\xc3$\x01H\x00R\blanguage\x88\x01\x01\x12\x1b\n" +
+	"\x06public\x18\x03 \x01(\bH\x01R\x06public\x88\x01\x01\x12&\n" +
+	"\tmin_users\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x02R\bminUsers\x88\x01\x01\x12&\n" +
+	"\tmax_stale\x18\x05 \x01(\x01B\x04\x88\xc3$\x01H\x03R\bmaxStale\x88\x01\x01\x12?\n" +
+	"\bprofiles\x18\x06 \x03(\v2#.holdfast.suggest.v1.SuggestProfileR\bprofiles\x12(\n" +
 	"\n" +
-	"search_url\x18\a \x01(\tB\x04\x88\xc3$\x05R\tsearchUrl\x12*\n" +
-	"\vquota_bytes\x18\b \x01(\x03B\x04\x88\xc3$\x01H\x00R\n" +
-	"quotaBytes\x88\x01\x01B\x0e\n" +
-	"\f_quota_bytes\"\xbd\x01\n" +
+	"search_url\x18\a \x01(\tB\x04\x88\xc3$\x05H\x04R\tsearchUrl\x88\x01\x01\x12*\n" +
+	"\vquota_bytes\x18\b \x01(\x03B\x04\x88\xc3$\x01H\x05R\n" +
+	"quotaBytes\x88\x01\x01\x12%\n" +
+	"\brevision\x18\t \x01(\rB\x04\x88\xc3$\x01H\x06R\brevision\x88\x01\x01\x12\x1a\n" +
+	"\x05clear\x18\n" +
+	" \x03(\tB\x04\x88\xc3$\x01R\x05clearB\v\n" +
+	"\t_languageB\t\n" +
+	"\a_publicB\f\n" +
+	"\n" +
+	"_min_usersB\f\n" +
+	"\n" +
+	"_max_staleB\r\n" +
+	"\v_search_urlB\x0e\n" +
+	"\f_quota_bytesB\v\n" +
+	"\t_revision\"\xbd\x01\n" +
 	"\x0eSuggestProfile\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x1f\n" +
 	"\x05share\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x00R\x05share\x88\x01\x01\x12%\n" +
@@ -2062,7 +2144,11 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\bpersonal\x18\x04 \x01(\x01B\x04\x88\xc3$\x01H\x02R\bpersonal\x88\x01\x01B\b\n" +
 	"\x06_shareB\v\n" +
 	"\t_trendingB\v\n" +
-	"\t_personal\"W\n" +
+	"\t_personal\"k\n" +
+	"\x19DeleteSuggestIndexRequest\x12\x1a\n" +
+	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12%\n" +
+	"\brevision\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\brevision\x88\x01\x01B\v\n" +
+	"\t_revision\"W\n" +
 	"\x19ListSuggestIndexesRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
@@ -2190,12 +2276,12 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"experiment\x18\x04 \x01(\rR\n" +
 	"experiment\x12\x1a\n" +
 	"\bdeleting\x18\x05 \x01(\bR\bdeleting\x12\x14\n" +
-	"\x05share\x18\x06 \x01(\tR\x05share2\xf1\x11\n" +
+	"\x05share\x18\x06 \x01(\tR\x05share2\xf7\x11\n" +
 	"\aSuggest\x12T\n" +
 	"\bComplete\x12!.holdfast.suggest.v1.SuggestQuery\x1a .holdfast.suggest.v1.Suggestions\"\x03\x90\x02\x01\x12}\n" +
 	"\bPutIndex\x12!.holdfast.suggest.v1.SuggestIndex\x1a!.holdfast.suggest.v1.SuggestIndex\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/suggest/{index}/settings\x12\x88\x01\n" +
-	"\bGetIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a!.holdfast.suggest.v1.SuggestIndex\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"\x12 /api/v1/suggest/{index}/settings\x90\x02\x01\x12\x87\x01\n" +
-	"\vDeleteIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a .holdfast.suggest.v1.SuggestDone\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"* /api/v1/suggest/{index}/settings\x12~\n" +
+	"\bGetIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a!.holdfast.suggest.v1.SuggestIndex\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"\x12 /api/v1/suggest/{index}/settings\x90\x02\x01\x12\x8d\x01\n" +
+	"\vDeleteIndex\x12..holdfast.suggest.v1.DeleteSuggestIndexRequest\x1a .holdfast.suggest.v1.SuggestDone\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"* /api/v1/suggest/{index}/settings\x12~\n" +
 	"\vListIndexes\x12..holdfast.suggest.v1.ListSuggestIndexesRequest\x1a#.holdfast.suggest.v1.SuggestIndexes\"\x1a\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/suggest\x90\x02\x01\x12\x88\x01\n" +
 	"\n" +
 	"PutPhrases\x12#.holdfast.suggest.v1.SuggestPhrases\x1a).holdfast.suggest.v1.StoredSuggestPhrases\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/suggest/{index}/phrases\x12\x9d\x01\n" +
@@ -2225,7 +2311,7 @@ func file_holdfast_suggest_v1_suggest_proto_rawDescGZIP() []byte {
 	return file_holdfast_suggest_v1_suggest_proto_rawDescData
 }
 
-var file_holdfast_suggest_v1_suggest_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_holdfast_suggest_v1_suggest_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_holdfast_suggest_v1_suggest_proto_goTypes = []any{
 	(*SuggestDone)(nil),                 // 0: holdfast.suggest.v1.SuggestDone
 	(*SuggestQuery)(nil),                // 1: holdfast.suggest.v1.SuggestQuery
@@ -2234,85 +2320,86 @@ var file_holdfast_suggest_v1_suggest_proto_goTypes = []any{
 	(*SuggestIndexRequest)(nil),         // 4: holdfast.suggest.v1.SuggestIndexRequest
 	(*SuggestIndex)(nil),                // 5: holdfast.suggest.v1.SuggestIndex
 	(*SuggestProfile)(nil),              // 6: holdfast.suggest.v1.SuggestProfile
-	(*ListSuggestIndexesRequest)(nil),   // 7: holdfast.suggest.v1.ListSuggestIndexesRequest
-	(*SuggestIndexes)(nil),              // 8: holdfast.suggest.v1.SuggestIndexes
-	(*SuggestPhrases)(nil),              // 9: holdfast.suggest.v1.SuggestPhrases
-	(*SuggestPhrase)(nil),               // 10: holdfast.suggest.v1.SuggestPhrase
-	(*StoredSuggestPhrases)(nil),        // 11: holdfast.suggest.v1.StoredSuggestPhrases
-	(*RejectedSuggestPhrase)(nil),       // 12: holdfast.suggest.v1.RejectedSuggestPhrase
-	(*SuggestBatchResult)(nil),          // 13: holdfast.suggest.v1.SuggestBatchResult
-	(*DeleteSuggestPhrasesRequest)(nil), // 14: holdfast.suggest.v1.DeleteSuggestPhrasesRequest
-	(*SuggestEvents)(nil),               // 15: holdfast.suggest.v1.SuggestEvents
-	(*SuggestEvent)(nil),                // 16: holdfast.suggest.v1.SuggestEvent
-	(*SuggestStatsRequest)(nil),         // 17: holdfast.suggest.v1.SuggestStatsRequest
-	(*SuggestStats)(nil),                // 18: holdfast.suggest.v1.SuggestStats
-	(*SuggestTop)(nil),                  // 19: holdfast.suggest.v1.SuggestTop
-	(*SuggestProfileStats)(nil),         // 20: holdfast.suggest.v1.SuggestProfileStats
-	(*SuggestRuleRequest)(nil),          // 21: holdfast.suggest.v1.SuggestRuleRequest
-	(*SuggestRule)(nil),                 // 22: holdfast.suggest.v1.SuggestRule
-	(*SuggestRules)(nil),                // 23: holdfast.suggest.v1.SuggestRules
-	(*SuggestUserRequest)(nil),          // 24: holdfast.suggest.v1.SuggestUserRequest
-	(*SuggestUser)(nil),                 // 25: holdfast.suggest.v1.SuggestUser
-	(*SuggestTicketRequest)(nil),        // 26: holdfast.suggest.v1.SuggestTicketRequest
-	(*SuggestTicket)(nil),               // 27: holdfast.suggest.v1.SuggestTicket
-	(*StoredSuggestIndex)(nil),          // 28: holdfast.suggest.v1.StoredSuggestIndex
-	nil,                                 // 29: holdfast.suggest.v1.SuggestPhrases.UnreadableEntry
-	nil,                                 // 30: holdfast.suggest.v1.DeleteSuggestPhrasesRequest.UnreadableEntry
-	nil,                                 // 31: holdfast.suggest.v1.SuggestEvents.UnreadableEntry
-	(*timestamppb.Timestamp)(nil),       // 32: google.protobuf.Timestamp
+	(*DeleteSuggestIndexRequest)(nil),   // 7: holdfast.suggest.v1.DeleteSuggestIndexRequest
+	(*ListSuggestIndexesRequest)(nil),   // 8: holdfast.suggest.v1.ListSuggestIndexesRequest
+	(*SuggestIndexes)(nil),              // 9: holdfast.suggest.v1.SuggestIndexes
+	(*SuggestPhrases)(nil),              // 10: holdfast.suggest.v1.SuggestPhrases
+	(*SuggestPhrase)(nil),               // 11: holdfast.suggest.v1.SuggestPhrase
+	(*StoredSuggestPhrases)(nil),        // 12: holdfast.suggest.v1.StoredSuggestPhrases
+	(*RejectedSuggestPhrase)(nil),       // 13: holdfast.suggest.v1.RejectedSuggestPhrase
+	(*SuggestBatchResult)(nil),          // 14: holdfast.suggest.v1.SuggestBatchResult
+	(*DeleteSuggestPhrasesRequest)(nil), // 15: holdfast.suggest.v1.DeleteSuggestPhrasesRequest
+	(*SuggestEvents)(nil),               // 16: holdfast.suggest.v1.SuggestEvents
+	(*SuggestEvent)(nil),                // 17: holdfast.suggest.v1.SuggestEvent
+	(*SuggestStatsRequest)(nil),         // 18: holdfast.suggest.v1.SuggestStatsRequest
+	(*SuggestStats)(nil),                // 19: holdfast.suggest.v1.SuggestStats
+	(*SuggestTop)(nil),                  // 20: holdfast.suggest.v1.SuggestTop
+	(*SuggestProfileStats)(nil),         // 21: holdfast.suggest.v1.SuggestProfileStats
+	(*SuggestRuleRequest)(nil),          // 22: holdfast.suggest.v1.SuggestRuleRequest
+	(*SuggestRule)(nil),                 // 23: holdfast.suggest.v1.SuggestRule
+	(*SuggestRules)(nil),                // 24: holdfast.suggest.v1.SuggestRules
+	(*SuggestUserRequest)(nil),          // 25: holdfast.suggest.v1.SuggestUserRequest
+	(*SuggestUser)(nil),                 // 26: holdfast.suggest.v1.SuggestUser
+	(*SuggestTicketRequest)(nil),        // 27: holdfast.suggest.v1.SuggestTicketRequest
+	(*SuggestTicket)(nil),               // 28: holdfast.suggest.v1.SuggestTicket
+	(*StoredSuggestIndex)(nil),          // 29: holdfast.suggest.v1.StoredSuggestIndex
+	nil,                                 // 30: holdfast.suggest.v1.SuggestPhrases.UnreadableEntry
+	nil,                                 // 31: holdfast.suggest.v1.DeleteSuggestPhrasesRequest.UnreadableEntry
+	nil,                                 // 32: holdfast.suggest.v1.SuggestEvents.UnreadableEntry
+	(*timestamppb.Timestamp)(nil),       // 33: google.protobuf.Timestamp
 }
 var file_holdfast_suggest_v1_suggest_proto_depIdxs = []int32{
 	3,  // 0: holdfast.suggest.v1.Suggestions.suggestions:type_name -> holdfast.suggest.v1.Suggestion
 	6,  // 1: holdfast.suggest.v1.SuggestIndex.profiles:type_name -> holdfast.suggest.v1.SuggestProfile
 	5,  // 2: holdfast.suggest.v1.SuggestIndexes.indexes:type_name -> holdfast.suggest.v1.SuggestIndex
-	10, // 3: holdfast.suggest.v1.SuggestPhrases.phrases:type_name -> holdfast.suggest.v1.SuggestPhrase
-	29, // 4: holdfast.suggest.v1.SuggestPhrases.unreadable:type_name -> holdfast.suggest.v1.SuggestPhrases.UnreadableEntry
-	12, // 5: holdfast.suggest.v1.StoredSuggestPhrases.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
-	12, // 6: holdfast.suggest.v1.SuggestBatchResult.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
-	30, // 7: holdfast.suggest.v1.DeleteSuggestPhrasesRequest.unreadable:type_name -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest.UnreadableEntry
-	16, // 8: holdfast.suggest.v1.SuggestEvents.events:type_name -> holdfast.suggest.v1.SuggestEvent
-	31, // 9: holdfast.suggest.v1.SuggestEvents.unreadable:type_name -> holdfast.suggest.v1.SuggestEvents.UnreadableEntry
-	19, // 10: holdfast.suggest.v1.SuggestStats.top:type_name -> holdfast.suggest.v1.SuggestTop
-	20, // 11: holdfast.suggest.v1.SuggestStats.profiles:type_name -> holdfast.suggest.v1.SuggestProfileStats
-	32, // 12: holdfast.suggest.v1.SuggestRule.from:type_name -> google.protobuf.Timestamp
-	32, // 13: holdfast.suggest.v1.SuggestRule.until:type_name -> google.protobuf.Timestamp
-	22, // 14: holdfast.suggest.v1.SuggestRules.rules:type_name -> holdfast.suggest.v1.SuggestRule
-	32, // 15: holdfast.suggest.v1.SuggestTicket.expires_at:type_name -> google.protobuf.Timestamp
+	11, // 3: holdfast.suggest.v1.SuggestPhrases.phrases:type_name -> holdfast.suggest.v1.SuggestPhrase
+	30, // 4: holdfast.suggest.v1.SuggestPhrases.unreadable:type_name -> holdfast.suggest.v1.SuggestPhrases.UnreadableEntry
+	13, // 5: holdfast.suggest.v1.StoredSuggestPhrases.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
+	13, // 6: holdfast.suggest.v1.SuggestBatchResult.rejected:type_name -> holdfast.suggest.v1.RejectedSuggestPhrase
+	31, // 7: holdfast.suggest.v1.DeleteSuggestPhrasesRequest.unreadable:type_name -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest.UnreadableEntry
+	17, // 8: holdfast.suggest.v1.SuggestEvents.events:type_name -> holdfast.suggest.v1.SuggestEvent
+	32, // 9: holdfast.suggest.v1.SuggestEvents.unreadable:type_name -> holdfast.suggest.v1.SuggestEvents.UnreadableEntry
+	20, // 10: holdfast.suggest.v1.SuggestStats.top:type_name -> holdfast.suggest.v1.SuggestTop
+	21, // 11: holdfast.suggest.v1.SuggestStats.profiles:type_name -> holdfast.suggest.v1.SuggestProfileStats
+	33, // 12: holdfast.suggest.v1.SuggestRule.from:type_name -> google.protobuf.Timestamp
+	33, // 13: holdfast.suggest.v1.SuggestRule.until:type_name -> google.protobuf.Timestamp
+	23, // 14: holdfast.suggest.v1.SuggestRules.rules:type_name -> holdfast.suggest.v1.SuggestRule
+	33, // 15: holdfast.suggest.v1.SuggestTicket.expires_at:type_name -> google.protobuf.Timestamp
 	5,  // 16: holdfast.suggest.v1.StoredSuggestIndex.index:type_name -> holdfast.suggest.v1.SuggestIndex
 	1,  // 17: holdfast.suggest.v1.Suggest.Complete:input_type -> holdfast.suggest.v1.SuggestQuery
 	5,  // 18: holdfast.suggest.v1.Suggest.PutIndex:input_type -> holdfast.suggest.v1.SuggestIndex
 	4,  // 19: holdfast.suggest.v1.Suggest.GetIndex:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	4,  // 20: holdfast.suggest.v1.Suggest.DeleteIndex:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	7,  // 21: holdfast.suggest.v1.Suggest.ListIndexes:input_type -> holdfast.suggest.v1.ListSuggestIndexesRequest
-	9,  // 22: holdfast.suggest.v1.Suggest.PutPhrases:input_type -> holdfast.suggest.v1.SuggestPhrases
-	14, // 23: holdfast.suggest.v1.Suggest.DeletePhrases:input_type -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest
-	15, // 24: holdfast.suggest.v1.Suggest.Report:input_type -> holdfast.suggest.v1.SuggestEvents
-	17, // 25: holdfast.suggest.v1.Suggest.GetStats:input_type -> holdfast.suggest.v1.SuggestStatsRequest
-	22, // 26: holdfast.suggest.v1.Suggest.PutRule:input_type -> holdfast.suggest.v1.SuggestRule
-	21, // 27: holdfast.suggest.v1.Suggest.GetRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
-	21, // 28: holdfast.suggest.v1.Suggest.DeleteRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
+	7,  // 20: holdfast.suggest.v1.Suggest.DeleteIndex:input_type -> holdfast.suggest.v1.DeleteSuggestIndexRequest
+	8,  // 21: holdfast.suggest.v1.Suggest.ListIndexes:input_type -> holdfast.suggest.v1.ListSuggestIndexesRequest
+	10, // 22: holdfast.suggest.v1.Suggest.PutPhrases:input_type -> holdfast.suggest.v1.SuggestPhrases
+	15, // 23: holdfast.suggest.v1.Suggest.DeletePhrases:input_type -> holdfast.suggest.v1.DeleteSuggestPhrasesRequest
+	16, // 24: holdfast.suggest.v1.Suggest.Report:input_type -> holdfast.suggest.v1.SuggestEvents
+	18, // 25: holdfast.suggest.v1.Suggest.GetStats:input_type -> holdfast.suggest.v1.SuggestStatsRequest
+	23, // 26: holdfast.suggest.v1.Suggest.PutRule:input_type -> holdfast.suggest.v1.SuggestRule
+	22, // 27: holdfast.suggest.v1.Suggest.GetRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
+	22, // 28: holdfast.suggest.v1.Suggest.DeleteRule:input_type -> holdfast.suggest.v1.SuggestRuleRequest
 	4,  // 29: holdfast.suggest.v1.Suggest.ListRules:input_type -> holdfast.suggest.v1.SuggestIndexRequest
-	25, // 30: holdfast.suggest.v1.Suggest.PutUser:input_type -> holdfast.suggest.v1.SuggestUser
-	24, // 31: holdfast.suggest.v1.Suggest.GetUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
-	24, // 32: holdfast.suggest.v1.Suggest.DeleteUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
-	26, // 33: holdfast.suggest.v1.Suggest.CreateTicket:input_type -> holdfast.suggest.v1.SuggestTicketRequest
+	26, // 30: holdfast.suggest.v1.Suggest.PutUser:input_type -> holdfast.suggest.v1.SuggestUser
+	25, // 31: holdfast.suggest.v1.Suggest.GetUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
+	25, // 32: holdfast.suggest.v1.Suggest.DeleteUser:input_type -> holdfast.suggest.v1.SuggestUserRequest
+	27, // 33: holdfast.suggest.v1.Suggest.CreateTicket:input_type -> holdfast.suggest.v1.SuggestTicketRequest
 	2,  // 34: holdfast.suggest.v1.Suggest.Complete:output_type -> holdfast.suggest.v1.Suggestions
 	5,  // 35: holdfast.suggest.v1.Suggest.PutIndex:output_type -> holdfast.suggest.v1.SuggestIndex
 	5,  // 36: holdfast.suggest.v1.Suggest.GetIndex:output_type -> holdfast.suggest.v1.SuggestIndex
 	0,  // 37: holdfast.suggest.v1.Suggest.DeleteIndex:output_type -> holdfast.suggest.v1.SuggestDone
-	8,  // 38: holdfast.suggest.v1.Suggest.ListIndexes:output_type -> holdfast.suggest.v1.SuggestIndexes
-	11, // 39: holdfast.suggest.v1.Suggest.PutPhrases:output_type -> holdfast.suggest.v1.StoredSuggestPhrases
-	13, // 40: holdfast.suggest.v1.Suggest.DeletePhrases:output_type -> holdfast.suggest.v1.SuggestBatchResult
-	13, // 41: holdfast.suggest.v1.Suggest.Report:output_type -> holdfast.suggest.v1.SuggestBatchResult
-	18, // 42: holdfast.suggest.v1.Suggest.GetStats:output_type -> holdfast.suggest.v1.SuggestStats
-	22, // 43: holdfast.suggest.v1.Suggest.PutRule:output_type -> holdfast.suggest.v1.SuggestRule
-	22, // 44: holdfast.suggest.v1.Suggest.GetRule:output_type -> holdfast.suggest.v1.SuggestRule
+	9,  // 38: holdfast.suggest.v1.Suggest.ListIndexes:output_type -> holdfast.suggest.v1.SuggestIndexes
+	12, // 39: holdfast.suggest.v1.Suggest.PutPhrases:output_type -> holdfast.suggest.v1.StoredSuggestPhrases
+	14, // 40: holdfast.suggest.v1.Suggest.DeletePhrases:output_type -> holdfast.suggest.v1.SuggestBatchResult
+	14, // 41: holdfast.suggest.v1.Suggest.Report:output_type -> holdfast.suggest.v1.SuggestBatchResult
+	19, // 42: holdfast.suggest.v1.Suggest.GetStats:output_type -> holdfast.suggest.v1.SuggestStats
+	23, // 43: holdfast.suggest.v1.Suggest.PutRule:output_type -> holdfast.suggest.v1.SuggestRule
+	23, // 44: holdfast.suggest.v1.Suggest.GetRule:output_type -> holdfast.suggest.v1.SuggestRule
 	0,  // 45: holdfast.suggest.v1.Suggest.DeleteRule:output_type -> holdfast.suggest.v1.SuggestDone
-	23, // 46: holdfast.suggest.v1.Suggest.ListRules:output_type -> holdfast.suggest.v1.SuggestRules
-	25, // 47: holdfast.suggest.v1.Suggest.PutUser:output_type -> holdfast.suggest.v1.SuggestUser
-	25, // 48: holdfast.suggest.v1.Suggest.GetUser:output_type -> holdfast.suggest.v1.SuggestUser
+	24, // 46: holdfast.suggest.v1.Suggest.ListRules:output_type -> holdfast.suggest.v1.SuggestRules
+	26, // 47: holdfast.suggest.v1.Suggest.PutUser:output_type -> holdfast.suggest.v1.SuggestUser
+	26, // 48: holdfast.suggest.v1.Suggest.GetUser:output_type -> holdfast.suggest.v1.SuggestUser
 	0,  // 49: holdfast.suggest.v1.Suggest.DeleteUser:output_type -> holdfast.suggest.v1.SuggestDone
-	27, // 50: holdfast.suggest.v1.Suggest.CreateTicket:output_type -> holdfast.suggest.v1.SuggestTicket
+	28, // 50: holdfast.suggest.v1.Suggest.CreateTicket:output_type -> holdfast.suggest.v1.SuggestTicket
 	34, // [34:51] is the sub-list for method output_type
 	17, // [17:34] is the sub-list for method input_type
 	17, // [17:17] is the sub-list for extension type_name
@@ -2327,13 +2414,14 @@ func file_holdfast_suggest_v1_suggest_proto_init() {
 	}
 	file_holdfast_suggest_v1_suggest_proto_msgTypes[5].OneofWrappers = []any{}
 	file_holdfast_suggest_v1_suggest_proto_msgTypes[6].OneofWrappers = []any{}
+	file_holdfast_suggest_v1_suggest_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_suggest_v1_suggest_proto_rawDesc), len(file_holdfast_suggest_v1_suggest_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
