@@ -9,7 +9,6 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // callLeader prefixes the method names of CallLeader's topics.
@@ -41,7 +40,7 @@ func (n *Node) CallLeader(ctx context.Context, group uint32, topic string, reque
 	// A slow response is normal for a long poll, so a long poll is hedged through another node only after other signs of a network
 	// partition.
 	relay := !longPoll || n.router.relays(n.router.presumedLeader(group))
-	for pause := retryMin; ; pause = min(2*pause, retryMax) {
+	for backoff := retryBackoff(); ; {
 		out, err := n.router.callLeaderOnce(ctx, group, callLeader+topic, request, relay)
 		switch {
 		case err == nil && len(out.Results) == 1:
@@ -53,7 +52,7 @@ func (n *Node) CallLeader(ctx context.Context, group uint32, topic string, reque
 		}
 
 		relay = !longPoll || errors.Is(err, errNoResponse)
-		if stop := sleep.Jittered(ctx, pause); stop != nil {
+		if stop := backoff.Sleep(ctx); stop != nil {
 			return nil, n.members.withCause(group, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop)))
 		}
 	}

@@ -72,6 +72,8 @@ const (
 	detourTimeout = relayAfter + leaderCheckInterval
 )
 
+func retryBackoff() sleep.Backoff { return sleep.Backoff{Min: retryMin, Max: retryMax, Jitter: 0.5} }
+
 // propose executes the frame on the group's leader, retrying until ctx ends. After an unknown outcome it retries only if the frame has
 // a client ID, which lets the state machine deduplicate it.
 func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
@@ -84,7 +86,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 	request := f.Append(binary.AppendUvarint(nil, uint64(group)))
 	unknown := false
 	begun := time.Now()
-	for pause := retryMin; ; pause = min(2*pause, retryMax) {
+	for backoff := retryBackoff(); ; {
 		out, err := r.proposeOnce(ctx, group, f, request)
 		if err == nil {
 			return out, nil
@@ -105,7 +107,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 
 		var stop error
 		if !final {
-			if stop = sleep.Jittered(ctx, pause); stop == nil {
+			if stop = backoff.Sleep(ctx); stop == nil {
 				continue
 			}
 		}
@@ -152,12 +154,12 @@ func (r *router) timeOf(group uint32) fsm.Time {
 
 // query executes read-only calls on the group's leader, retrying until ctx ends.
 func (r *router) query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
-	for pause := retryMin; ; pause = min(2*pause, retryMax) {
+	for backoff := retryBackoff(); ; {
 		results, applied, err := r.queryOnce(ctx, group, calls)
 		if err == nil {
 			return results, applied, nil
 		}
-		if stop := sleep.Jittered(ctx, pause); stop != nil {
+		if stop := backoff.Sleep(ctx); stop != nil {
 			return nil, fsm.Applied{}, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop))
 		}
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -151,14 +150,14 @@ func (c *topologyCache) observeSplit(h fsm.SplitState) {
 
 // await refreshes the topology until done returns true. It does not rely on the reconciler, which can be busy for seconds.
 func (c *topologyCache) await(ctx context.Context, done func() bool) error {
-	for pause := retryMin; !done(); pause = min(2*pause, retryMax) {
+	for backoff := retryBackoff(); !done(); {
 		if c.ctx.Err() != nil {
 			return fsm.ErrClosed
 		}
 
 		if c.refresh() {
 			c.changed()
-		} else if err := sleep.Jittered(ctx, pause); err != nil {
+		} else if err := backoff.Sleep(ctx); err != nil {
 			return err
 		}
 	}

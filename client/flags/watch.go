@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"time"
 
 	"google.golang.org/grpc"
@@ -21,10 +20,6 @@ const (
 	connectTimeout      = time.Second
 	firstMessageTimeout = 4 * time.Second // from opening the stream to its first message
 	idleTimeout         = 8 * time.Second // nodes send a message at least every five seconds
-
-	// minRetryDelay is the average delay before the next node is tried. Between rounds over all nodes, the delay backs off
-	// exponentially up to maxRetryDelay.
-	minRetryDelay, maxRetryDelay = 20 * time.Millisecond, time.Second
 )
 
 var (
@@ -35,7 +30,9 @@ var (
 
 // watch keeps the rules current until ctx is canceled. It streams from one node until the stream fails, and then tries the next node.
 func (f *Flags) watch(ctx context.Context, o Option) {
-	for delay := minRetryDelay; ; delay = min(2*delay, maxRetryDelay) {
+	// The delay grows between rounds over all nodes. Its jitter keeps the clients of a failed node from reconnecting all at once.
+	backoff := sleep.Backoff{Min: 30 * time.Millisecond, Max: 1500 * time.Millisecond, Jitter: 2.0 / 3}
+	for {
 		err := errNodeTimeout
 		anyHealthy := false
 		var authErr error // not fatal, because the credential or its grants may change
@@ -50,10 +47,10 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 
 			authErr = cmp.Or(conn.AsAuthError(err), authErr)
 			anyHealthy = anyHealthy || healthy
-			if healthy && time.Since(start) > maxRetryDelay {
-				delay = minRetryDelay
+			if healthy && time.Since(start) > time.Second {
+				backoff.Reset()
 			}
-			if sleep.For(ctx, jitter(minRetryDelay)) != nil {
+			if sleep.For(ctx, backoff.Delay(0)) != nil {
 				return
 			}
 		}
@@ -63,7 +60,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 			f.markStale(o, cmp.Or(authErr, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err)))
 		}
 
-		if sleep.For(ctx, jitter(delay)) != nil {
+		if backoff.Sleep(ctx) != nil {
 			return
 		}
 	}
@@ -159,6 +156,3 @@ func (f *Flags) markStale(o Option, err error) {
 		f.publish(&r, nil)
 	}
 }
-
-// jitter randomizes a delay, so that the clients of a failed node do not all reconnect at once.
-func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }

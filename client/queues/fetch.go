@@ -110,6 +110,5 @@ func isNonRetryable(err error) bool {
 
 // backoff returns a jittered delay that doubles with n, up to limit.
 func backoff(n int, limit time.Duration) time.Duration {
-	d := min(10*time.Millisecond<<min(n, 10), limit)
-	return d/2 + rand.N(d/2)
+	return sleep.Backoff{Min: 10 * time.Millisecond, Max: limit, Jitter: 0.5}.Delay(n)
 }

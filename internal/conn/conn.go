@@ -164,7 +164,7 @@ func (c *Conn) waitForCluster(ctx context.Context, limit time.Duration) error {
 
 	start := time.Now()
 	var lastErr error // error of the last attempt that ctx did not interrupt
-	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
+	for pause := retryBackoff(); ; {
 		err := c.refresh(ctx)
 		if err == nil {
 			return nil
@@ -182,12 +182,14 @@ func (c *Conn) waitForCluster(ctx context.Context, limit time.Duration) error {
 			lastErr = err
 		}
 
-		if sleep.For(ctx, pause) != nil {
+		if pause.Sleep(ctx) != nil {
 			return fmt.Errorf("%w: no node responded within %v: %w (check that a cluster is running and that these are its gRPC addresses; "+
 				"`holdfast dev` starts one at 127.0.0.1:7400)", ErrUnavailable, time.Since(start).Round(time.Millisecond), lastErr)
 		}
 	}
 }
+
+func retryBackoff() sleep.Backoff { return sleep.Backoff{Min: 10 * time.Millisecond, Max: time.Second} }
 
 // Close closes all connections, fails pending operations and waits for the Conn's goroutines. Closing twice is harmless.
 func (c *Conn) Close() error {

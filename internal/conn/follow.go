@@ -10,11 +10,6 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-const (
-	minFollowBackoff = 50 * time.Millisecond
-	maxFollowBackoff = time.Second
-)
-
 // Subscribe keeps a subscription to a shard's leader alive. It calls listen with a connection to the leader, and whenever listen
 // returns true, Subscribe backs off, refreshes the routes and calls listen again. Subscribe returns when listen returns false, ctx ends
 // or c is closed.
@@ -23,17 +18,18 @@ func (c *Conn) Subscribe(ctx context.Context, shard uint32, listen func(ctx cont
 	defer stop()
 	defer context.AfterFunc(c.ctx, stop)()
 
-	for backoff := minFollowBackoff; ; backoff = min(2*backoff, maxFollowBackoff) {
+	backoff := sleep.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
+	for {
 		start := time.Now()
 		if !listen(ctx, leaderConn{c, shard}) {
 			return
 		}
 
 		// A subscription that lasted for a while resets the backoff.
-		if time.Since(start) > maxFollowBackoff {
-			backoff = minFollowBackoff
+		if time.Since(start) > backoff.Max {
+			backoff.Reset()
 		}
-		if sleep.For(ctx, backoff) != nil {
+		if backoff.Sleep(ctx) != nil {
 			return
 		}
 		_ = c.refresh(ctx) // on an error, try the previous leader again

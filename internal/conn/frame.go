@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -231,14 +230,8 @@ func (f *frame) markMaybeReceived() {
 	f.mu.Unlock()
 }
 
-const (
-	// Bounds of the exponential backoff between attempts, before jitter.
-	retryMin = 10 * time.Millisecond
-	retryMax = 250 * time.Millisecond
-
-	// immediately, passed to retry, skips the backoff and the refresh because the new leader is already known.
-	immediately = -1
-)
+// immediately, passed to retry, skips the backoff and the refresh because the new leader is already known.
+const immediately = -1
 
 // retry resends the frame in the background after an attempt has failed with err, or gives up if time has run out. It first backs
 // off for at least minDelay and refreshes the routes, unless minDelay is the constant immediately.
@@ -258,9 +251,8 @@ func (f *frame) retry(err error, minDelay time.Duration) {
 
 	c.goroutines.Go(func() {
 		if minDelay != immediately {
-			backoff := min(retryMin<<min(f.retries-1, 10), retryMax)
-			jittered := backoff/2 + rand.N(backoff/2)
-			if sleep.For(c.ctx, max(jittered, minDelay)) != nil {
+			backoff := sleep.Backoff{Min: 10 * time.Millisecond, Max: 250 * time.Millisecond, Jitter: 0.5}
+			if sleep.For(c.ctx, max(backoff.Delay(f.retries-1), minDelay)) != nil {
 				f.giveUp()
 				return
 			}

@@ -24,13 +24,13 @@ const (
 // watchNodes watches the cluster's membership through a stream to one node, until ctx ends. When nodes are replaced, the client must
 // learn the new addresses while at least one known address still works.
 func (c *Conn) watchNodes(ctx context.Context) {
-	for pause := watchDelay; sleep.For(ctx, pause) == nil; {
+	// The backoff is for nodes that reject the stream or evict idle connections.
+	backoff := sleep.Backoff{Min: watchDelay, Max: maxMapAge}
+	for backoff.Sleep(ctx) == nil {
 		start := time.Now()
 		closedCleanly := errors.Is(c.watchAnyNode(ctx), io.EOF)
 		if closedCleanly || time.Since(start) > maxMapAge {
-			pause = minWatchBackoff
-		} else {
-			pause = min(2*pause, maxMapAge) // nodes may reject the stream or evict idle connections
+			backoff = sleep.Backoff{Min: minWatchBackoff, Max: maxMapAge}
 		}
 	}
 }

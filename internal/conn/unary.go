@@ -16,7 +16,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/api/pb/options"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // keyTTL is the TTL of the idempotency keys that the SDK generates, in seconds. It must exceed maxTimeout.
@@ -133,7 +132,7 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, policy options.Ret
 	}
 
 	maybeExecuted := false // an earlier attempt may have had an effect
-	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, time.Second) {
+	for backoff := retryBackoff(); ; {
 		err, message := unaryError(call(attemptCtx))
 
 		// The cluster does not record these rejections, so they do not rule out that an earlier attempt takes effect.
@@ -151,7 +150,7 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, policy options.Ret
 		}
 
 		maybeExecuted = maybeExecuted || outcomeUnknown
-		if sleep.For(ctx, backoff) == nil {
+		if backoff.Sleep(ctx) == nil {
 			_ = c.refresh(ctx) // to try another node if this one is down
 			continue
 		}

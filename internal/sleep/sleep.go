@@ -1,4 +1,4 @@
-// Package sleep provides sleeps that a context can cancel.
+// Package sleep provides sleeps that a context can cancel, and exponential backoff.
 package sleep
 
 import (
@@ -35,3 +35,37 @@ func UntilTick(period time.Duration) time.Duration {
 	now := time.Now()
 	return now.Truncate(period).Add(period).Sub(now)
 }
+
+// Backoff is an exponential backoff: the first delay is Min, and each further one is twice as long, up to Max. It is not safe for
+// concurrent use.
+type Backoff struct {
+	Min, Max time.Duration
+	// Jitter is the largest fraction of a delay that is subtracted at random, from 0 to 1.
+	Jitter float64
+
+	count int
+}
+
+// Delay returns the delay that follows n earlier ones, for callers that count the attempts themselves.
+func (b Backoff) Delay(n int) time.Duration {
+	d := b.Max
+	if n = max(n, 0); b.Min <= b.Max>>n { // shifting Min instead could overflow
+		d = b.Min << n
+	}
+	return d - time.Duration(b.Jitter*rand.Float64()*float64(d))
+}
+
+// Next returns the next delay.
+func (b *Backoff) Next() time.Duration {
+	b.count++
+	return b.Delay(b.count - 1)
+}
+
+// Sleep is like For with the next delay.
+func (b *Backoff) Sleep(ctx context.Context) error { return For(ctx, b.Next()) }
+
+// Count returns the number of delays since the last Reset.
+func (b Backoff) Count() int { return b.count }
+
+// Reset makes Min the next delay.
+func (b *Backoff) Reset() { b.count = 0 }

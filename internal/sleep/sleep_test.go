@@ -63,3 +63,35 @@ func TestUntilTickAlignsDifferentPeriods(t *testing.T) {
 		}
 	})
 }
+
+func TestBackoffDoublesUpToMaxUntilReset(t *testing.T) {
+	b := Backoff{Min: time.Second, Max: 5 * time.Second}
+	for i, want := range []time.Duration{1, 2, 4, 5, 5} {
+		if got := b.Next(); got != want*time.Second {
+			t.Errorf("delay %d: got %v, want %v", i, got, want*time.Second)
+		}
+	}
+	if got := b.Delay(1000); got != b.Max {
+		t.Errorf("after 1000 delays: got %v, want %v", got, b.Max)
+	}
+
+	b.Reset()
+	if got := b.Next(); got != b.Min {
+		t.Errorf("after Reset: got %v, want %v", got, b.Min)
+	}
+}
+
+func TestBackoffJitterShortensDelayByAtMostItsFraction(t *testing.T) {
+	b := Backoff{Min: time.Second, Max: time.Second, Jitter: 0.25}
+	seen := make(map[time.Duration]bool)
+	for range 100 {
+		d := b.Next()
+		if d < 750*time.Millisecond || d > time.Second {
+			t.Fatalf("got %v, want 750ms to 1s", d)
+		}
+		seen[d] = true
+	}
+	if len(seen) == 1 {
+		t.Error("all delays are equal, want random ones")
+	}
+}

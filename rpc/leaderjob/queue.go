@@ -5,15 +5,14 @@ import (
 	"sync"
 	"time"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 const (
 	// NoRequeue is the delay to return for a key that needs no more work until it is added again.
-	NoRequeue time.Duration = -1
-	// Failed work is retried with exponential backoff from minBackoff to maxBackoff.
-	minBackoff, maxBackoff = 10 * time.Millisecond, time.Second
-	maxWorkers             = 128
+	NoRequeue  time.Duration = -1
+	maxWorkers               = 128
 )
 
 // Queue is a keyed work queue. It never processes the same key concurrently, and runs no goroutines while idle.
@@ -33,7 +32,7 @@ type Queue struct {
 type item struct {
 	active  bool          // the key is in Queue.ready or is being processed
 	dirty   bool          // Add was called after the current work began
-	backoff time.Duration // current retry delay; 0 after a success
+	backoff sleep.Backoff // for retries of failed work
 	timer   *time.Timer
 }
 
@@ -51,7 +50,7 @@ func (q *Queue) Add(key string) {
 
 	it := q.items[key]
 	if it == nil {
-		it = &item{}
+		it = &item{backoff: sleep.Backoff{Min: 10 * time.Millisecond, Max: time.Second}}
 		q.items[key] = it
 	}
 
@@ -108,10 +107,9 @@ func (q *Queue) finish(key string, delay time.Duration, err error) {
 
 	it := q.items[key]
 	if err == nil {
-		it.backoff = 0
+		it.backoff.Reset()
 	} else {
-		it.backoff = min(max(2*it.backoff, minBackoff), maxBackoff)
-		delay = it.backoff
+		delay = it.backoff.Next()
 	}
 
 	switch {

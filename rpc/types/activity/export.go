@@ -121,7 +121,8 @@ func (s *service) awaitFlush(ctx context.Context, partition []byte, deadline tim
 		return err
 	}
 
-	for pause := 5 * time.Millisecond; time.Now().Before(deadline) && sleep.For(ctx, pause) == nil; pause = min(2*pause, pollInterval) {
+	backoff := sleep.Backoff{Min: 5 * time.Millisecond, Max: pollInterval}
+	for time.Now().Before(deadline) && backoff.Sleep(ctx) == nil {
 		status, err := s.store.Status(ctx, partition)
 		if err != nil || status.Partition.FlushesDone >= asked.FlushesWanted {
 			return err

@@ -97,7 +97,8 @@ func (e *Engine) awaitWorkflow(ctx context.Context, id string, reached func(*sta
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	for delay := 2 * time.Millisecond; sleep.For(ctx, delay) == nil; delay = min(delay*3/2, 250*time.Millisecond) {
+	backoff := sleep.Backoff{Min: 2 * time.Millisecond, Max: 250 * time.Millisecond}
+	for backoff.Sleep(ctx) == nil {
 		w, current, err := e.readWorkflow(ctx, id)
 		if err == nil && !slices.ContainsFunc(w.Members, func(m *state.Member) bool { return !reached(m, current[m.Id]) }) {
 			return workflowOf(w, current), nil

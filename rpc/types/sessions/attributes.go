@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"time"
 
 	"google.golang.org/protobuf/types/known/structpb"
@@ -21,15 +20,9 @@ import (
 // A session's attributes are encrypted as one blob, so the shard cannot update a single attribute. Instead, the node does a
 // read-modify-write with a compare-and-swap on the version.
 
-const (
-	// maxIdempotentAttempts is the maximum number of attempts for a request with an idempotency key, because the shard keeps idempotency
-	// records for only that many commands per request.
-	maxIdempotentAttempts = fsm.MaxWindow
-	// attributeBackoff is the maximum backoff after the first conflict with another node. It doubles with each conflict, up to
-	// maxAttributeBackoff.
-	attributeBackoff    = 2 * time.Millisecond
-	maxAttributeBackoff = 200 * time.Millisecond
-)
+// maxIdempotentAttempts is the maximum number of attempts for a request with an idempotency key, because the shard keeps idempotency
+// records for only that many commands per request.
+const maxIdempotentAttempts = fsm.MaxWindow
 
 // SetAttributes updates a session's attributes. If the request has no version, it retries on conflict. This node serializes its
 // own updates to a session, so conflicts can only come from other nodes.
@@ -58,7 +51,7 @@ func (s *service) SetAttributes(ctx context.Context, req *pb.SetAttributesReques
 	}
 	defer unlock()
 
-	backoff := attributeBackoff
+	backoff := sleep.Backoff{Min: 2 * time.Millisecond, Max: 200 * time.Millisecond, Jitter: 1}
 	for attempt := uint64(1); ; attempt++ {
 		resp, err := s.tryAttributes(ctx, k, req, caller, serve.CallID{Number: attempt})
 		if serve.CodeOf(err) != fsm.Conflict || req.Version != nil {
@@ -67,10 +60,9 @@ func (s *service) SetAttributes(ctx context.Context, req *pb.SetAttributesReques
 		if caller.Idempotent && attempt == maxIdempotentAttempts {
 			return nil, fsm.Errorf(fsm.Conflict, "the attributes were changed %d times by other requests: send this as a new request", attempt)
 		}
-		if err := sleep.For(ctx, rand.N(backoff)); err != nil {
+		if err := backoff.Sleep(ctx); err != nil {
 			return nil, err
 		}
-		backoff = min(2*backoff, maxAttributeBackoff)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
@@ -95,8 +96,7 @@ type partitionSchedule struct {
 	// due is when the next rewrite may start, or zero if no erasure is pending.
 	due          time.Time
 	lastDuration time.Duration
-	// backoff is the current backoff, or 0 if the last attempt succeeded.
-	backoff time.Duration
+	backoff      sleep.Backoff
 }
 
 // rescanKey is a special key in term.queue that requests a listing of all partitions.
@@ -149,7 +149,7 @@ func (t *term) scan(ctx context.Context) error {
 
 // visit does a partition's pending work, and returns the delay until the next visit.
 func (t *term) visit(ctx context.Context, id string) time.Duration {
-	stored, _ := t.schedules.LoadOrStore(id, &partitionSchedule{})
+	stored, _ := t.schedules.LoadOrStore(id, &partitionSchedule{backoff: sleep.Backoff{Min: minBackoff, Max: maxBackoff}})
 	p := stored.(*partitionSchedule)
 	wait, err := t.maintain(ctx, []byte(id), p)
 	switch code := serve.CodeOf(err); {
@@ -157,15 +157,14 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 		t.schedules.Delete(id)
 		return leaderjob.NoRequeue
 	case err == nil:
-		p.backoff = 0
+		p.backoff.Reset()
 		return wait
-	case p.backoff == minBackoff: // a single failure is normal when leaders change
+	case p.backoff.Count() == 1: // a single failure is normal when leaders change
 		t.log.Warn("cannot flush or rewrite activity events; will retry", "error", err)
 	}
 
-	p.backoff = min(max(2*p.backoff, minBackoff), maxBackoff)
 	t.failed.Inc()
-	return p.backoff
+	return p.backoff.Next()
 }
 
 // maintain flushes or rewrites a partition if that is due. If the partition cannot be read, it returns leaderjob.NoRequeue and the

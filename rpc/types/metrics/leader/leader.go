@@ -22,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
@@ -91,7 +92,7 @@ type term struct {
 	*Leader
 	replica  serve.Replica
 	queue    *leaderjob.Queue // keyed by partition, which identifies a metric
-	backoffs sync.Map         // partition → current backoff (time.Duration)
+	failures sync.Map         // partition → number of consecutive failures (int)
 }
 
 // scanAllKey is a special key in term.queue that triggers a scan for all metrics.
@@ -145,8 +146,8 @@ func (t *term) scan(ctx context.Context) error {
 // visit runs the work that is due for a metric, and returns the delay until the next visit.
 func (t *term) visit(ctx context.Context, partition string) time.Duration {
 	wait, err := t.runDueWork(ctx, []byte(partition))
-	stored, _ := t.backoffs.LoadAndDelete(partition)
-	backoff, _ := stored.(time.Duration)
+	stored, _ := t.failures.LoadAndDelete(partition)
+	failures, _ := stored.(int)
 
 	switch {
 	case ctx.Err() != nil, serve.CodeOf(err) == fsm.Moved:
@@ -155,14 +156,13 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 		return wait
 	case errors.Is(err, errConcurrentChange):
 		return minBackoff
-	case backoff == minBackoff: // log only the second consecutive failure: a single one is normal after a leader change
+	case failures == 1: // log only the second consecutive failure: a single one is normal after a leader change
 		t.log.Warn("cannot compact or downsample a metric; will retry", "error", err)
 	}
 
-	backoff = min(max(2*backoff, minBackoff), maxBackoff)
-	t.backoffs.Store(partition, backoff)
+	t.failures.Store(partition, failures+1)
 	t.failed.Inc()
-	return backoff
+	return sleep.Backoff{Min: minBackoff, Max: maxBackoff}.Delay(failures)
 }
 
 // runDueWork compacts or maintains a metric if either is due. It returns the delay until the metric should be checked again.

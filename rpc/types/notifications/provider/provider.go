@@ -52,7 +52,7 @@ type Provider struct {
 
 	mu          sync.Mutex
 	failures    int           // consecutive failed attempts
-	pause       time.Duration // the breaker's current backoff; doubled when it reopens, reset by a success
+	pause       sleep.Backoff // how long the breaker stays open
 	pausedUntil time.Time
 	cause       string    // why the breaker last opened: an outcome label, causeRetryAfter or causePolicy
 	probedAt    time.Time // when Probe last allowed a message
@@ -65,7 +65,7 @@ type slotPool struct {
 }
 
 func newProvider(config *pb.Provider, transport channel.Transport, log *slog.Logger, limits limitspb.LimitsClient) *Provider {
-	p := &Provider{Config: config, Transport: transport, log: log.With("provider", config.Name)}
+	p := &Provider{Config: config, Transport: transport, log: log.With("provider", config.Name), pause: sleep.Backoff{Min: minPause, Max: maxPause}}
 	size := int64(httpSlots)
 	if config.Kind == channel.SMTP {
 		size = mailSlots
@@ -129,7 +129,7 @@ func (p *Provider) Record(result channel.Result) {
 	switch {
 	case result.Outcome == channel.Sent:
 		p.failures = 0
-		p.pause = 0
+		p.pause.Reset()
 		if p.mayHaveRecovered() {
 			p.pausedUntil = time.Time{}
 		}
@@ -139,8 +139,7 @@ func (p *Provider) Record(result channel.Result) {
 
 		// Failures of attempts that were already in flight when the breaker opened do not double the pause again.
 		if (p.failures >= failureThreshold || result.Outcome == channel.Denied) && time.Now().After(p.pausedUntil) {
-			p.pause = min(max(2*p.pause, minPause), maxPause)
-			p.openBreaker(p.pause, result.Outcome.String())
+			p.openBreaker(p.pause.Next(), result.Outcome.String())
 		}
 		p.openBreaker(result.RetryAfter, causeRetryAfter)
 	}

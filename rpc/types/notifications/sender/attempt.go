@@ -237,7 +237,9 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, report *s
 }
 
 // backoff returns the exponential backoff after the given number of rounds through all options.
-func backoff(rounds int) time.Duration { return min(time.Second<<min(max(rounds, 0), 16), maxBackoff) }
+func backoff(rounds int) time.Duration {
+	return sleep.Backoff{Min: time.Second, Max: maxBackoff}.Delay(rounds)
+}
 
 // mayRetryUnknown reports whether the delivery is retried if its current attempt gets no response.
 func (d *delivery) mayRetryUnknown() bool {
