@@ -8,6 +8,7 @@ package files
 
 import (
 	_ "github.com/holdfastdb/holdfast/api/pb/options"
+	webhooks "github.com/holdfastdb/holdfast/api/pb/webhooks"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -55,8 +56,10 @@ type FileSpace struct {
 	WebhookSecret string `protobuf:"bytes,13,opt,name=webhook_secret,json=webhookSecret,proto3" json:"webhook_secret,omitempty"`
 	// Output only: true if `key revoke --pause` has paused the webhook. Events are queued until PutSpace is called again.
 	WebhookPaused bool `protobuf:"varint,20,opt,name=webhook_paused,json=webhookPaused,proto3" json:"webhook_paused,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Output only: the outcome of the most recent request to webhook_url.
+	WebhookDelivery *webhooks.DeliveryStatus `protobuf:"bytes,30,opt,name=webhook_delivery,json=webhookDelivery,proto3" json:"webhook_delivery,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *FileSpace) Reset() {
@@ -185,6 +188,13 @@ func (x *FileSpace) GetWebhookPaused() bool {
 		return x.WebhookPaused
 	}
 	return false
+}
+
+func (x *FileSpace) GetWebhookDelivery() *webhooks.DeliveryStatus {
+	if x != nil {
+		return x.WebhookDelivery
+	}
+	return nil
 }
 
 // ImageSize describes a derived image. The image is scaled to fit width and height, keeps its aspect ratio, and is never enlarged.
@@ -1881,7 +1891,7 @@ var File_holdfast_files_v1_files_proto protoreflect.FileDescriptor
 
 const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x86\x04\n" +
+	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\xdd\x04\n" +
 	"\tFileSpace\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12!\n" +
 	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01R\bmaxBytes\x12%\n" +
@@ -1900,7 +1910,8 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\vwebhook_url\x18\f \x01(\tB\x04\x88\xc3$\x05R\n" +
 	"webhookUrl\x12%\n" +
 	"\x0ewebhook_secret\x18\r \x01(\tR\rwebhookSecret\x12%\n" +
-	"\x0ewebhook_paused\x18\x14 \x01(\bR\rwebhookPaused\"}\n" +
+	"\x0ewebhook_paused\x18\x14 \x01(\bR\rwebhookPaused\x12U\n" +
+	"\x10webhook_delivery\x18\x1e \x01(\v2$.holdfast.webhooks.v1.DeliveryStatusB\x04\x88\xc3$\aR\x0fwebhookDelivery\"}\n" +
 	"\tImageSize\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x1a\n" +
 	"\x05width\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\x05width\x12\x1c\n" +
@@ -2082,88 +2093,90 @@ func file_holdfast_files_v1_files_proto_rawDescGZIP() []byte {
 
 var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_holdfast_files_v1_files_proto_goTypes = []any{
-	(*FileSpace)(nil),              // 0: holdfast.files.v1.FileSpace
-	(*ImageSize)(nil),              // 1: holdfast.files.v1.ImageSize
-	(*FileSpaceRequest)(nil),       // 2: holdfast.files.v1.FileSpaceRequest
-	(*ListFileSpacesRequest)(nil),  // 3: holdfast.files.v1.ListFileSpacesRequest
-	(*ListFileSpacesResponse)(nil), // 4: holdfast.files.v1.ListFileSpacesResponse
-	(*FileDeletion)(nil),           // 5: holdfast.files.v1.FileDeletion
-	(*FileUsage)(nil),              // 6: holdfast.files.v1.FileUsage
-	(*FileTypeUsage)(nil),          // 7: holdfast.files.v1.FileTypeUsage
-	(*FileDay)(nil),                // 8: holdfast.files.v1.FileDay
-	(*FileTicketRequest)(nil),      // 9: holdfast.files.v1.FileTicketRequest
-	(*FileTicket)(nil),             // 10: holdfast.files.v1.FileTicket
-	(*ListFilesRequest)(nil),       // 11: holdfast.files.v1.ListFilesRequest
-	(*ListFilesResponse)(nil),      // 12: holdfast.files.v1.ListFilesResponse
-	(*FileRequest)(nil),            // 13: holdfast.files.v1.FileRequest
-	(*FileInfo)(nil),               // 14: holdfast.files.v1.FileInfo
-	(*FileThumbnail)(nil),          // 15: holdfast.files.v1.FileThumbnail
-	(*FileStep)(nil),               // 16: holdfast.files.v1.FileStep
-	(*DerivedFile)(nil),            // 17: holdfast.files.v1.DerivedFile
-	(*UpdateFileRequest)(nil),      // 18: holdfast.files.v1.UpdateFileRequest
-	(*CreateFileShareRequest)(nil), // 19: holdfast.files.v1.CreateFileShareRequest
-	(*FileShareRequest)(nil),       // 20: holdfast.files.v1.FileShareRequest
-	(*FileShare)(nil),              // 21: holdfast.files.v1.FileShare
-	(*FileStepReport)(nil),         // 22: holdfast.files.v1.FileStepReport
-	(*StoredFileSpace)(nil),        // 23: holdfast.files.v1.StoredFileSpace
-	nil,                            // 24: holdfast.files.v1.FileInfo.MetadataEntry
-	nil,                            // 25: holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	nil,                            // 26: holdfast.files.v1.FileStepReport.MetadataEntry
-	(*timestamppb.Timestamp)(nil),  // 27: google.protobuf.Timestamp
+	(*FileSpace)(nil),               // 0: holdfast.files.v1.FileSpace
+	(*ImageSize)(nil),               // 1: holdfast.files.v1.ImageSize
+	(*FileSpaceRequest)(nil),        // 2: holdfast.files.v1.FileSpaceRequest
+	(*ListFileSpacesRequest)(nil),   // 3: holdfast.files.v1.ListFileSpacesRequest
+	(*ListFileSpacesResponse)(nil),  // 4: holdfast.files.v1.ListFileSpacesResponse
+	(*FileDeletion)(nil),            // 5: holdfast.files.v1.FileDeletion
+	(*FileUsage)(nil),               // 6: holdfast.files.v1.FileUsage
+	(*FileTypeUsage)(nil),           // 7: holdfast.files.v1.FileTypeUsage
+	(*FileDay)(nil),                 // 8: holdfast.files.v1.FileDay
+	(*FileTicketRequest)(nil),       // 9: holdfast.files.v1.FileTicketRequest
+	(*FileTicket)(nil),              // 10: holdfast.files.v1.FileTicket
+	(*ListFilesRequest)(nil),        // 11: holdfast.files.v1.ListFilesRequest
+	(*ListFilesResponse)(nil),       // 12: holdfast.files.v1.ListFilesResponse
+	(*FileRequest)(nil),             // 13: holdfast.files.v1.FileRequest
+	(*FileInfo)(nil),                // 14: holdfast.files.v1.FileInfo
+	(*FileThumbnail)(nil),           // 15: holdfast.files.v1.FileThumbnail
+	(*FileStep)(nil),                // 16: holdfast.files.v1.FileStep
+	(*DerivedFile)(nil),             // 17: holdfast.files.v1.DerivedFile
+	(*UpdateFileRequest)(nil),       // 18: holdfast.files.v1.UpdateFileRequest
+	(*CreateFileShareRequest)(nil),  // 19: holdfast.files.v1.CreateFileShareRequest
+	(*FileShareRequest)(nil),        // 20: holdfast.files.v1.FileShareRequest
+	(*FileShare)(nil),               // 21: holdfast.files.v1.FileShare
+	(*FileStepReport)(nil),          // 22: holdfast.files.v1.FileStepReport
+	(*StoredFileSpace)(nil),         // 23: holdfast.files.v1.StoredFileSpace
+	nil,                             // 24: holdfast.files.v1.FileInfo.MetadataEntry
+	nil,                             // 25: holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	nil,                             // 26: holdfast.files.v1.FileStepReport.MetadataEntry
+	(*webhooks.DeliveryStatus)(nil), // 27: holdfast.webhooks.v1.DeliveryStatus
+	(*timestamppb.Timestamp)(nil),   // 28: google.protobuf.Timestamp
 }
 var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	1,  // 0: holdfast.files.v1.FileSpace.images:type_name -> holdfast.files.v1.ImageSize
-	0,  // 1: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
-	7,  // 2: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
-	8,  // 3: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
-	27, // 4: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
-	14, // 5: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
-	16, // 6: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
-	17, // 7: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
-	24, // 8: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
-	21, // 9: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
-	27, // 10: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
-	27, // 11: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
-	27, // 12: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
-	25, // 13: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	27, // 14: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
-	27, // 15: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
-	27, // 16: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
-	26, // 17: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
-	0,  // 18: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
-	0,  // 19: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
-	2,  // 20: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
-	2,  // 21: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.FileSpaceRequest
-	3,  // 22: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
-	2,  // 23: holdfast.files.v1.Files.GetUsage:input_type -> holdfast.files.v1.FileSpaceRequest
-	9,  // 24: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
-	11, // 25: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
-	13, // 26: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
-	13, // 27: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
-	18, // 28: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
-	13, // 29: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
-	19, // 30: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
-	20, // 31: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
-	22, // 32: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
-	0,  // 33: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
-	0,  // 34: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
-	5,  // 35: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
-	4,  // 36: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
-	6,  // 37: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
-	10, // 38: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
-	12, // 39: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
-	14, // 40: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
-	15, // 41: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
-	14, // 42: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
-	5,  // 43: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
-	21, // 44: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
-	5,  // 45: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
-	14, // 46: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
-	33, // [33:47] is the sub-list for method output_type
-	19, // [19:33] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	27, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	0,  // 2: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
+	7,  // 3: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
+	8,  // 4: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
+	28, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
+	14, // 6: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
+	16, // 7: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
+	17, // 8: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
+	24, // 9: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
+	21, // 10: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
+	28, // 11: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
+	28, // 12: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 13: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
+	25, // 14: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	28, // 15: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 16: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
+	28, // 17: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
+	26, // 18: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
+	0,  // 19: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
+	0,  // 20: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
+	2,  // 21: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
+	2,  // 22: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.FileSpaceRequest
+	3,  // 23: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
+	2,  // 24: holdfast.files.v1.Files.GetUsage:input_type -> holdfast.files.v1.FileSpaceRequest
+	9,  // 25: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
+	11, // 26: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
+	13, // 27: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
+	13, // 28: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
+	18, // 29: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
+	13, // 30: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
+	19, // 31: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
+	20, // 32: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
+	22, // 33: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
+	0,  // 34: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
+	0,  // 35: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
+	5,  // 36: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
+	4,  // 37: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
+	6,  // 38: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
+	10, // 39: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
+	12, // 40: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	14, // 41: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
+	15, // 42: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
+	14, // 43: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
+	5,  // 44: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
+	21, // 45: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
+	5,  // 46: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
+	14, // 47: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
+	34, // [34:48] is the sub-list for method output_type
+	20, // [20:34] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_files_v1_files_proto_init() }

@@ -8,6 +8,7 @@ package flags
 
 import (
 	_ "github.com/holdfastdb/holdfast/api/pb/options"
+	webhooks "github.com/holdfastdb/holdfast/api/pb/webhooks"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -250,12 +251,14 @@ type Webhook struct {
 	Envs  []string               `protobuf:"bytes,3,rep,name=envs,proto3" json:"envs,omitempty"`
 	// The number of revisions that are not delivered yet.
 	Backlog uint32 `protobuf:"varint,4,opt,name=backlog,proto3" json:"backlog,omitempty"`
-	// Why deliveries began to fail. Empty after a success.
+	// The same as delivery.error.
 	Error string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	// The principal that last put the webhook, such as key:ops.
 	Author string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
 	// Delivery is paused because the author's key was revoked. Put the webhook again to resume.
-	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
+	Paused bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
+	// The outcome of the most recent request.
+	Delivery      *webhooks.DeliveryStatus `protobuf:"bytes,8,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -337,6 +340,13 @@ func (x *Webhook) GetPaused() bool {
 		return x.Paused
 	}
 	return false
+}
+
+func (x *Webhook) GetDelivery() *webhooks.DeliveryStatus {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
 }
 
 type DeleteWebhookRequest struct {
@@ -665,7 +675,7 @@ var File_holdfast_flags_v1_webhooks_proto protoreflect.FileDescriptor
 
 const file_holdfast_flags_v1_webhooks_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/flags/v1/webhooks.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/flags/v1/flags.proto\x1a\x1dholdfast/flags/v1/usage.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\x97\x01\n" +
+	" holdfast/flags/v1/webhooks.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/flags/v1/flags.proto\x1a\x1dholdfast/flags/v1/usage.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\x97\x01\n" +
 	"\x11PutWebhookRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x18\n" +
 	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
@@ -678,7 +688,7 @@ const file_holdfast_flags_v1_webhooks_proto_rawDesc = "" +
 	"\x13ListWebhooksRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\"N\n" +
 	"\x14ListWebhooksResponse\x126\n" +
-	"\bwebhooks\x18\x01 \x03(\v2\x1a.holdfast.flags.v1.WebhookR\bwebhooks\"\xcd\x01\n" +
+	"\bwebhooks\x18\x01 \x03(\v2\x1a.holdfast.flags.v1.WebhookR\bwebhooks\"\x95\x02\n" +
 	"\aWebhook\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
 	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12\x18\n" +
@@ -686,7 +696,8 @@ const file_holdfast_flags_v1_webhooks_proto_rawDesc = "" +
 	"\abacklog\x18\x04 \x01(\rB\x04\x88\xc3$\aR\abacklog\x12\x1a\n" +
 	"\x05error\x18\x05 \x01(\tB\x04\x88\xc3$\aR\x05error\x12\x1c\n" +
 	"\x06author\x18\x06 \x01(\tB\x04\x88\xc3$\x01R\x06author\x12\x1c\n" +
-	"\x06paused\x18\a \x01(\bB\x04\x88\xc3$\x01R\x06paused\"P\n" +
+	"\x06paused\x18\a \x01(\bB\x04\x88\xc3$\x01R\x06paused\x12F\n" +
+	"\bdelivery\x18\b \x01(\v2$.holdfast.webhooks.v1.DeliveryStatusB\x04\x88\xc3$\aR\bdelivery\"P\n" +
 	"\x14DeleteWebhookRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x18\n" +
 	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\x91\x01\n" +
@@ -729,38 +740,40 @@ func file_holdfast_flags_v1_webhooks_proto_rawDescGZIP() []byte {
 
 var file_holdfast_flags_v1_webhooks_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_holdfast_flags_v1_webhooks_proto_goTypes = []any{
-	(*PutWebhookRequest)(nil),     // 0: holdfast.flags.v1.PutWebhookRequest
-	(*PutWebhookResponse)(nil),    // 1: holdfast.flags.v1.PutWebhookResponse
-	(*ListWebhooksRequest)(nil),   // 2: holdfast.flags.v1.ListWebhooksRequest
-	(*ListWebhooksResponse)(nil),  // 3: holdfast.flags.v1.ListWebhooksResponse
-	(*Webhook)(nil),               // 4: holdfast.flags.v1.Webhook
-	(*DeleteWebhookRequest)(nil),  // 5: holdfast.flags.v1.DeleteWebhookRequest
-	(*WebhookEvent)(nil),          // 6: holdfast.flags.v1.WebhookEvent
-	(*ChangedFlags)(nil),          // 7: holdfast.flags.v1.ChangedFlags
-	(*StoredWebhook)(nil),         // 8: holdfast.flags.v1.StoredWebhook
-	(*WebhookPosition)(nil),       // 9: holdfast.flags.v1.WebhookPosition
-	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
-	(*Change)(nil),                // 11: holdfast.flags.v1.Change
-	(*Acknowledged)(nil),          // 12: holdfast.flags.v1.Acknowledged
+	(*PutWebhookRequest)(nil),       // 0: holdfast.flags.v1.PutWebhookRequest
+	(*PutWebhookResponse)(nil),      // 1: holdfast.flags.v1.PutWebhookResponse
+	(*ListWebhooksRequest)(nil),     // 2: holdfast.flags.v1.ListWebhooksRequest
+	(*ListWebhooksResponse)(nil),    // 3: holdfast.flags.v1.ListWebhooksResponse
+	(*Webhook)(nil),                 // 4: holdfast.flags.v1.Webhook
+	(*DeleteWebhookRequest)(nil),    // 5: holdfast.flags.v1.DeleteWebhookRequest
+	(*WebhookEvent)(nil),            // 6: holdfast.flags.v1.WebhookEvent
+	(*ChangedFlags)(nil),            // 7: holdfast.flags.v1.ChangedFlags
+	(*StoredWebhook)(nil),           // 8: holdfast.flags.v1.StoredWebhook
+	(*WebhookPosition)(nil),         // 9: holdfast.flags.v1.WebhookPosition
+	(*webhooks.DeliveryStatus)(nil), // 10: holdfast.webhooks.v1.DeliveryStatus
+	(*timestamppb.Timestamp)(nil),   // 11: google.protobuf.Timestamp
+	(*Change)(nil),                  // 12: holdfast.flags.v1.Change
+	(*Acknowledged)(nil),            // 13: holdfast.flags.v1.Acknowledged
 }
 var file_holdfast_flags_v1_webhooks_proto_depIdxs = []int32{
 	4,  // 0: holdfast.flags.v1.ListWebhooksResponse.webhooks:type_name -> holdfast.flags.v1.Webhook
-	10, // 1: holdfast.flags.v1.WebhookEvent.timestamp:type_name -> google.protobuf.Timestamp
-	7,  // 2: holdfast.flags.v1.WebhookEvent.data:type_name -> holdfast.flags.v1.ChangedFlags
-	11, // 3: holdfast.flags.v1.ChangedFlags.changes:type_name -> holdfast.flags.v1.Change
-	4,  // 4: holdfast.flags.v1.StoredWebhook.webhook:type_name -> holdfast.flags.v1.Webhook
-	9,  // 5: holdfast.flags.v1.StoredWebhook.positions:type_name -> holdfast.flags.v1.WebhookPosition
-	0,  // 6: holdfast.flags.v1.FlagWebhooks.PutWebhook:input_type -> holdfast.flags.v1.PutWebhookRequest
-	2,  // 7: holdfast.flags.v1.FlagWebhooks.ListWebhooks:input_type -> holdfast.flags.v1.ListWebhooksRequest
-	5,  // 8: holdfast.flags.v1.FlagWebhooks.DeleteWebhook:input_type -> holdfast.flags.v1.DeleteWebhookRequest
-	1,  // 9: holdfast.flags.v1.FlagWebhooks.PutWebhook:output_type -> holdfast.flags.v1.PutWebhookResponse
-	3,  // 10: holdfast.flags.v1.FlagWebhooks.ListWebhooks:output_type -> holdfast.flags.v1.ListWebhooksResponse
-	12, // 11: holdfast.flags.v1.FlagWebhooks.DeleteWebhook:output_type -> holdfast.flags.v1.Acknowledged
-	9,  // [9:12] is the sub-list for method output_type
-	6,  // [6:9] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	10, // 1: holdfast.flags.v1.Webhook.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	11, // 2: holdfast.flags.v1.WebhookEvent.timestamp:type_name -> google.protobuf.Timestamp
+	7,  // 3: holdfast.flags.v1.WebhookEvent.data:type_name -> holdfast.flags.v1.ChangedFlags
+	12, // 4: holdfast.flags.v1.ChangedFlags.changes:type_name -> holdfast.flags.v1.Change
+	4,  // 5: holdfast.flags.v1.StoredWebhook.webhook:type_name -> holdfast.flags.v1.Webhook
+	9,  // 6: holdfast.flags.v1.StoredWebhook.positions:type_name -> holdfast.flags.v1.WebhookPosition
+	0,  // 7: holdfast.flags.v1.FlagWebhooks.PutWebhook:input_type -> holdfast.flags.v1.PutWebhookRequest
+	2,  // 8: holdfast.flags.v1.FlagWebhooks.ListWebhooks:input_type -> holdfast.flags.v1.ListWebhooksRequest
+	5,  // 9: holdfast.flags.v1.FlagWebhooks.DeleteWebhook:input_type -> holdfast.flags.v1.DeleteWebhookRequest
+	1,  // 10: holdfast.flags.v1.FlagWebhooks.PutWebhook:output_type -> holdfast.flags.v1.PutWebhookResponse
+	3,  // 11: holdfast.flags.v1.FlagWebhooks.ListWebhooks:output_type -> holdfast.flags.v1.ListWebhooksResponse
+	13, // 12: holdfast.flags.v1.FlagWebhooks.DeleteWebhook:output_type -> holdfast.flags.v1.Acknowledged
+	10, // [10:13] is the sub-list for method output_type
+	7,  // [7:10] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_flags_v1_webhooks_proto_init() }

@@ -8,6 +8,7 @@ package metrics
 
 import (
 	_ "github.com/holdfastdb/holdfast/api/pb/options"
+	webhooks "github.com/holdfastdb/holdfast/api/pb/webhooks"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -1719,7 +1720,12 @@ type MetricReceiver struct {
 	// Output only: the principal that last stored the receiver.
 	Author string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
 	// Output only: true if `key revoke --pause` has paused the receiver. It gets no alerts until PutReceiver is called again.
-	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
+	Paused bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
+	// The secret that signs requests: whsec_ followed by 24 to 64 bytes in base64. It is never returned. If omitted, the stored secret is
+	// kept. Without one, requests are unsigned.
+	Secret string `protobuf:"bytes,8,opt,name=secret,proto3" json:"secret,omitempty"`
+	// Output only: the outcome of the most recent request.
+	Delivery      *webhooks.DeliveryStatus `protobuf:"bytes,9,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1801,6 +1807,20 @@ func (x *MetricReceiver) GetPaused() bool {
 		return x.Paused
 	}
 	return false
+}
+
+func (x *MetricReceiver) GetSecret() string {
+	if x != nil {
+		return x.Secret
+	}
+	return ""
+}
+
+func (x *MetricReceiver) GetDelivery() *webhooks.DeliveryStatus {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
 }
 
 type MetricReceiverRequest struct {
@@ -2066,7 +2086,7 @@ var File_holdfast_metrics_v1_metrics_proto protoreflect.FileDescriptor
 
 const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/metrics/v1/metrics.proto\x12\x13holdfast.metrics.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"n\n" +
+	"!holdfast/metrics/v1/metrics.proto\x12\x13holdfast.metrics.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"n\n" +
 	"\x0eMetricDatabase\x12 \n" +
 	"\bdatabase\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bdatabase\x12*\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\n" +
@@ -2206,7 +2226,7 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
 	"\x10AnnotationsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb2\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x92\x03\n" +
 	"\x0eMetricReceiver\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12 \n" +
 	"\bdatabase\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\bdatabase\x12\x18\n" +
@@ -2214,7 +2234,9 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\x03url\x18\x04 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12G\n" +
 	"\x06labels\x18\x05 \x03(\v2/.holdfast.metrics.v1.MetricReceiver.LabelsEntryR\x06labels\x12\x16\n" +
 	"\x06author\x18\x06 \x01(\tR\x06author\x12\x16\n" +
-	"\x06paused\x18\a \x01(\bR\x06paused\x1a9\n" +
+	"\x06paused\x18\a \x01(\bR\x06paused\x12\x16\n" +
+	"\x06secret\x18\b \x01(\tR\x06secret\x12F\n" +
+	"\bdelivery\x18\t \x01(\v2$.holdfast.webhooks.v1.DeliveryStatusB\x04\x88\xc3$\aR\bdelivery\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"1\n" +
@@ -2312,6 +2334,7 @@ var file_holdfast_metrics_v1_metrics_proto_goTypes = []any{
 	nil,                                // 34: holdfast.metrics.v1.MetricAlert.AnnotationsEntry
 	nil,                                // 35: holdfast.metrics.v1.MetricReceiver.LabelsEntry
 	(*timestamppb.Timestamp)(nil),      // 36: google.protobuf.Timestamp
+	(*webhooks.DeliveryStatus)(nil),    // 37: holdfast.webhooks.v1.DeliveryStatus
 }
 var file_holdfast_metrics_v1_metrics_proto_depIdxs = []int32{
 	36, // 0: holdfast.metrics.v1.PushMetricsRequest.time:type_name -> google.protobuf.Timestamp
@@ -2332,61 +2355,62 @@ var file_holdfast_metrics_v1_metrics_proto_depIdxs = []int32{
 	34, // 15: holdfast.metrics.v1.MetricAlert.annotations:type_name -> holdfast.metrics.v1.MetricAlert.AnnotationsEntry
 	36, // 16: holdfast.metrics.v1.MetricAlert.active_at:type_name -> google.protobuf.Timestamp
 	35, // 17: holdfast.metrics.v1.MetricReceiver.labels:type_name -> holdfast.metrics.v1.MetricReceiver.LabelsEntry
-	26, // 18: holdfast.metrics.v1.MetricReceivers.receivers:type_name -> holdfast.metrics.v1.MetricReceiver
-	21, // 19: holdfast.metrics.v1.StoredMetricRuleFile.file:type_name -> holdfast.metrics.v1.MetricRuleFile
-	6,  // 20: holdfast.metrics.v1.Metrics.Push:input_type -> holdfast.metrics.v1.PushMetricsRequest
-	8,  // 21: holdfast.metrics.v1.Metrics.Query:input_type -> holdfast.metrics.v1.MetricQuery
-	2,  // 22: holdfast.metrics.v1.Metrics.ListAlerts:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	11, // 23: holdfast.metrics.v1.Metrics.ListDatabases:input_type -> holdfast.metrics.v1.ListMetricDatabasesRequest
-	0,  // 24: holdfast.metrics.v1.Metrics.PutDatabase:input_type -> holdfast.metrics.v1.MetricDatabase
-	2,  // 25: holdfast.metrics.v1.Metrics.GetDatabase:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	2,  // 26: holdfast.metrics.v1.Metrics.GetUsage:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	2,  // 27: holdfast.metrics.v1.Metrics.DeleteDatabase:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	13, // 28: holdfast.metrics.v1.Metrics.ListMetrics:input_type -> holdfast.metrics.v1.ListMetricsRequest
-	3,  // 29: holdfast.metrics.v1.Metrics.DeleteMetric:input_type -> holdfast.metrics.v1.MetricRequest
-	3,  // 30: holdfast.metrics.v1.Metrics.Fold:input_type -> holdfast.metrics.v1.MetricRequest
-	17, // 31: holdfast.metrics.v1.Metrics.PutMetadata:input_type -> holdfast.metrics.v1.MetricMetadata
-	18, // 32: holdfast.metrics.v1.Metrics.PutClass:input_type -> holdfast.metrics.v1.MetricClass
-	4,  // 33: holdfast.metrics.v1.Metrics.GetClass:input_type -> holdfast.metrics.v1.MetricSettingRequest
-	4,  // 34: holdfast.metrics.v1.Metrics.DeleteClass:input_type -> holdfast.metrics.v1.MetricSettingRequest
-	2,  // 35: holdfast.metrics.v1.Metrics.ListClasses:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	21, // 36: holdfast.metrics.v1.Metrics.PutRules:input_type -> holdfast.metrics.v1.MetricRuleFile
-	4,  // 37: holdfast.metrics.v1.Metrics.GetRules:input_type -> holdfast.metrics.v1.MetricSettingRequest
-	4,  // 38: holdfast.metrics.v1.Metrics.DeleteRules:input_type -> holdfast.metrics.v1.MetricSettingRequest
-	2,  // 39: holdfast.metrics.v1.Metrics.ListRules:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
-	26, // 40: holdfast.metrics.v1.Metrics.PutReceiver:input_type -> holdfast.metrics.v1.MetricReceiver
-	27, // 41: holdfast.metrics.v1.Metrics.GetReceiver:input_type -> holdfast.metrics.v1.MetricReceiverRequest
-	27, // 42: holdfast.metrics.v1.Metrics.DeleteReceiver:input_type -> holdfast.metrics.v1.MetricReceiverRequest
-	28, // 43: holdfast.metrics.v1.Metrics.ListReceivers:input_type -> holdfast.metrics.v1.ListMetricReceiversRequest
-	7,  // 44: holdfast.metrics.v1.Metrics.Push:output_type -> holdfast.metrics.v1.PushedMetrics
-	9,  // 45: holdfast.metrics.v1.Metrics.Query:output_type -> holdfast.metrics.v1.MetricAnswer
-	23, // 46: holdfast.metrics.v1.Metrics.ListAlerts:output_type -> holdfast.metrics.v1.MetricRuleStates
-	12, // 47: holdfast.metrics.v1.Metrics.ListDatabases:output_type -> holdfast.metrics.v1.MetricDatabases
-	0,  // 48: holdfast.metrics.v1.Metrics.PutDatabase:output_type -> holdfast.metrics.v1.MetricDatabase
-	0,  // 49: holdfast.metrics.v1.Metrics.GetDatabase:output_type -> holdfast.metrics.v1.MetricDatabase
-	1,  // 50: holdfast.metrics.v1.Metrics.GetUsage:output_type -> holdfast.metrics.v1.MetricUsage
-	5,  // 51: holdfast.metrics.v1.Metrics.DeleteDatabase:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	14, // 52: holdfast.metrics.v1.Metrics.ListMetrics:output_type -> holdfast.metrics.v1.MetricList
-	5,  // 53: holdfast.metrics.v1.Metrics.DeleteMetric:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	16, // 54: holdfast.metrics.v1.Metrics.Fold:output_type -> holdfast.metrics.v1.FoldedMetric
-	17, // 55: holdfast.metrics.v1.Metrics.PutMetadata:output_type -> holdfast.metrics.v1.MetricMetadata
-	18, // 56: holdfast.metrics.v1.Metrics.PutClass:output_type -> holdfast.metrics.v1.MetricClass
-	18, // 57: holdfast.metrics.v1.Metrics.GetClass:output_type -> holdfast.metrics.v1.MetricClass
-	5,  // 58: holdfast.metrics.v1.Metrics.DeleteClass:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	20, // 59: holdfast.metrics.v1.Metrics.ListClasses:output_type -> holdfast.metrics.v1.MetricClasses
-	21, // 60: holdfast.metrics.v1.Metrics.PutRules:output_type -> holdfast.metrics.v1.MetricRuleFile
-	21, // 61: holdfast.metrics.v1.Metrics.GetRules:output_type -> holdfast.metrics.v1.MetricRuleFile
-	5,  // 62: holdfast.metrics.v1.Metrics.DeleteRules:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	22, // 63: holdfast.metrics.v1.Metrics.ListRules:output_type -> holdfast.metrics.v1.MetricRuleFiles
-	26, // 64: holdfast.metrics.v1.Metrics.PutReceiver:output_type -> holdfast.metrics.v1.MetricReceiver
-	26, // 65: holdfast.metrics.v1.Metrics.GetReceiver:output_type -> holdfast.metrics.v1.MetricReceiver
-	5,  // 66: holdfast.metrics.v1.Metrics.DeleteReceiver:output_type -> holdfast.metrics.v1.DeletedMetricItem
-	29, // 67: holdfast.metrics.v1.Metrics.ListReceivers:output_type -> holdfast.metrics.v1.MetricReceivers
-	44, // [44:68] is the sub-list for method output_type
-	20, // [20:44] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	37, // 18: holdfast.metrics.v1.MetricReceiver.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	26, // 19: holdfast.metrics.v1.MetricReceivers.receivers:type_name -> holdfast.metrics.v1.MetricReceiver
+	21, // 20: holdfast.metrics.v1.StoredMetricRuleFile.file:type_name -> holdfast.metrics.v1.MetricRuleFile
+	6,  // 21: holdfast.metrics.v1.Metrics.Push:input_type -> holdfast.metrics.v1.PushMetricsRequest
+	8,  // 22: holdfast.metrics.v1.Metrics.Query:input_type -> holdfast.metrics.v1.MetricQuery
+	2,  // 23: holdfast.metrics.v1.Metrics.ListAlerts:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
+	11, // 24: holdfast.metrics.v1.Metrics.ListDatabases:input_type -> holdfast.metrics.v1.ListMetricDatabasesRequest
+	0,  // 25: holdfast.metrics.v1.Metrics.PutDatabase:input_type -> holdfast.metrics.v1.MetricDatabase
+	2,  // 26: holdfast.metrics.v1.Metrics.GetDatabase:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
+	2,  // 27: holdfast.metrics.v1.Metrics.GetUsage:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
+	2,  // 28: holdfast.metrics.v1.Metrics.DeleteDatabase:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
+	13, // 29: holdfast.metrics.v1.Metrics.ListMetrics:input_type -> holdfast.metrics.v1.ListMetricsRequest
+	3,  // 30: holdfast.metrics.v1.Metrics.DeleteMetric:input_type -> holdfast.metrics.v1.MetricRequest
+	3,  // 31: holdfast.metrics.v1.Metrics.Fold:input_type -> holdfast.metrics.v1.MetricRequest
+	17, // 32: holdfast.metrics.v1.Metrics.PutMetadata:input_type -> holdfast.metrics.v1.MetricMetadata
+	18, // 33: holdfast.metrics.v1.Metrics.PutClass:input_type -> holdfast.metrics.v1.MetricClass
+	4,  // 34: holdfast.metrics.v1.Metrics.GetClass:input_type -> holdfast.metrics.v1.MetricSettingRequest
+	4,  // 35: holdfast.metrics.v1.Metrics.DeleteClass:input_type -> holdfast.metrics.v1.MetricSettingRequest
+	2,  // 36: holdfast.metrics.v1.Metrics.ListClasses:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
+	21, // 37: holdfast.metrics.v1.Metrics.PutRules:input_type -> holdfast.metrics.v1.MetricRuleFile
+	4,  // 38: holdfast.metrics.v1.Metrics.GetRules:input_type -> holdfast.metrics.v1.MetricSettingRequest
+	4,  // 39: holdfast.metrics.v1.Metrics.DeleteRules:input_type -> holdfast.metrics.v1.MetricSettingRequest
+	2,  // 40: holdfast.metrics.v1.Metrics.ListRules:input_type -> holdfast.metrics.v1.MetricDatabaseRequest
+	26, // 41: holdfast.metrics.v1.Metrics.PutReceiver:input_type -> holdfast.metrics.v1.MetricReceiver
+	27, // 42: holdfast.metrics.v1.Metrics.GetReceiver:input_type -> holdfast.metrics.v1.MetricReceiverRequest
+	27, // 43: holdfast.metrics.v1.Metrics.DeleteReceiver:input_type -> holdfast.metrics.v1.MetricReceiverRequest
+	28, // 44: holdfast.metrics.v1.Metrics.ListReceivers:input_type -> holdfast.metrics.v1.ListMetricReceiversRequest
+	7,  // 45: holdfast.metrics.v1.Metrics.Push:output_type -> holdfast.metrics.v1.PushedMetrics
+	9,  // 46: holdfast.metrics.v1.Metrics.Query:output_type -> holdfast.metrics.v1.MetricAnswer
+	23, // 47: holdfast.metrics.v1.Metrics.ListAlerts:output_type -> holdfast.metrics.v1.MetricRuleStates
+	12, // 48: holdfast.metrics.v1.Metrics.ListDatabases:output_type -> holdfast.metrics.v1.MetricDatabases
+	0,  // 49: holdfast.metrics.v1.Metrics.PutDatabase:output_type -> holdfast.metrics.v1.MetricDatabase
+	0,  // 50: holdfast.metrics.v1.Metrics.GetDatabase:output_type -> holdfast.metrics.v1.MetricDatabase
+	1,  // 51: holdfast.metrics.v1.Metrics.GetUsage:output_type -> holdfast.metrics.v1.MetricUsage
+	5,  // 52: holdfast.metrics.v1.Metrics.DeleteDatabase:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	14, // 53: holdfast.metrics.v1.Metrics.ListMetrics:output_type -> holdfast.metrics.v1.MetricList
+	5,  // 54: holdfast.metrics.v1.Metrics.DeleteMetric:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	16, // 55: holdfast.metrics.v1.Metrics.Fold:output_type -> holdfast.metrics.v1.FoldedMetric
+	17, // 56: holdfast.metrics.v1.Metrics.PutMetadata:output_type -> holdfast.metrics.v1.MetricMetadata
+	18, // 57: holdfast.metrics.v1.Metrics.PutClass:output_type -> holdfast.metrics.v1.MetricClass
+	18, // 58: holdfast.metrics.v1.Metrics.GetClass:output_type -> holdfast.metrics.v1.MetricClass
+	5,  // 59: holdfast.metrics.v1.Metrics.DeleteClass:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	20, // 60: holdfast.metrics.v1.Metrics.ListClasses:output_type -> holdfast.metrics.v1.MetricClasses
+	21, // 61: holdfast.metrics.v1.Metrics.PutRules:output_type -> holdfast.metrics.v1.MetricRuleFile
+	21, // 62: holdfast.metrics.v1.Metrics.GetRules:output_type -> holdfast.metrics.v1.MetricRuleFile
+	5,  // 63: holdfast.metrics.v1.Metrics.DeleteRules:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	22, // 64: holdfast.metrics.v1.Metrics.ListRules:output_type -> holdfast.metrics.v1.MetricRuleFiles
+	26, // 65: holdfast.metrics.v1.Metrics.PutReceiver:output_type -> holdfast.metrics.v1.MetricReceiver
+	26, // 66: holdfast.metrics.v1.Metrics.GetReceiver:output_type -> holdfast.metrics.v1.MetricReceiver
+	5,  // 67: holdfast.metrics.v1.Metrics.DeleteReceiver:output_type -> holdfast.metrics.v1.DeletedMetricItem
+	29, // 68: holdfast.metrics.v1.Metrics.ListReceivers:output_type -> holdfast.metrics.v1.MetricReceivers
+	45, // [45:69] is the sub-list for method output_type
+	21, // [21:45] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_metrics_v1_metrics_proto_init() }

@@ -8,6 +8,7 @@ package notifications
 
 import (
 	_ "github.com/holdfastdb/holdfast/api/pb/options"
+	webhooks "github.com/holdfastdb/holdfast/api/pb/webhooks"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -2882,7 +2883,9 @@ type Provider struct {
 	PublicKey string `protobuf:"bytes,8,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
 	// Output only: true if `key revoke --pause` has paused the provider. It gets no messages until it is stored again. This is
 	// separate from the circuit breaker.
-	Paused        bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
+	Paused bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
+	// Output only, for webhook: the outcome of the most recent request.
+	Delivery      *webhooks.DeliveryStatus `protobuf:"bytes,10,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2978,6 +2981,13 @@ func (x *Provider) GetPaused() bool {
 		return x.Paused
 	}
 	return false
+}
+
+func (x *Provider) GetDelivery() *webhooks.DeliveryStatus {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
 }
 
 type ListProvidersRequest struct {
@@ -3170,7 +3180,7 @@ var File_holdfast_notifications_v1_notifications_proto protoreflect.FileDescript
 
 const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\n" +
-	"-holdfast/notifications/v1/notifications.proto\x12\x19holdfast.notifications.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(holdfast/notifications/v1/template.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\n" +
+	"-holdfast/notifications/v1/notifications.proto\x12\x19holdfast.notifications.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(holdfast/notifications/v1/template.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\n" +
 	"\n" +
 	"\bAccepted\"\x8d\x03\n" +
 	"\vSendRequest\x12%\n" +
@@ -3416,7 +3426,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\vInboxTicket\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
-	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x82\x02\n" +
+	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xca\x02\n" +
 	"\bProvider\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04kind\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x16\n" +
@@ -3428,7 +3438,9 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x05hosts\x18\a \x03(\tB\x04\x88\xc3$\x01R\x05hosts\x12\x1d\n" +
 	"\n" +
 	"public_key\x18\b \x01(\tR\tpublicKey\x12\x16\n" +
-	"\x06paused\x18\t \x01(\bR\x06paused\"\x16\n" +
+	"\x06paused\x18\t \x01(\bR\x06paused\x12F\n" +
+	"\bdelivery\x18\n" +
+	" \x01(\v2$.holdfast.webhooks.v1.DeliveryStatusB\x04\x88\xc3$\aR\bdelivery\"\x16\n" +
 	"\x14ListProvidersRequest\"Z\n" +
 	"\x15ListProvidersResponse\x12A\n" +
 	"\tproviders\x18\x01 \x03(\v2#.holdfast.notifications.v1.ProviderR\tproviders\"+\n" +
@@ -3536,7 +3548,8 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Template)(nil),                   // 51: holdfast.notifications.v1.Template
 	(*Preference)(nil),                 // 52: holdfast.notifications.v1.Preference
 	(*PreferenceSettings)(nil),         // 53: holdfast.notifications.v1.PreferenceSettings
-	(*structpb.ListValue)(nil),         // 54: google.protobuf.ListValue
+	(*webhooks.DeliveryStatus)(nil),    // 54: holdfast.webhooks.v1.DeliveryStatus
+	(*structpb.ListValue)(nil),         // 55: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	49, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
@@ -3576,66 +3589,67 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	38, // 34: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
 	50, // 35: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
 	50, // 36: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
-	42, // 37: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
-	42, // 38: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	54, // 39: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
-	1,  // 40: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
-	4,  // 41: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
-	7,  // 42: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
-	10, // 43: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	10, // 44: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	13, // 45: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
-	15, // 46: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	51, // 47: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
-	16, // 48: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	16, // 49: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	17, // 50: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
-	19, // 51: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
-	23, // 52: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
-	24, // 53: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
-	25, // 54: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
-	28, // 55: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
-	29, // 56: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
-	24, // 57: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 58: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	24, // 59: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 60: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	39, // 61: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
-	24, // 62: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.RecipientRequest
-	42, // 63: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
-	43, // 64: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
-	45, // 65: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
-	2,  // 66: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
-	6,  // 67: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
-	8,  // 68: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
-	11, // 69: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
-	11, // 70: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
-	14, // 71: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
-	0,  // 72: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	51, // 73: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	51, // 74: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
-	0,  // 75: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
-	18, // 76: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
-	20, // 77: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
-	23, // 78: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
-	23, // 79: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
-	0,  // 80: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
-	0,  // 81: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
-	30, // 82: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
-	30, // 83: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
-	34, // 84: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
-	0,  // 85: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
-	37, // 86: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
-	40, // 87: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
-	41, // 88: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
-	42, // 89: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
-	44, // 90: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
-	0,  // 91: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
-	66, // [66:92] is the sub-list for method output_type
-	40, // [40:66] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	54, // 37: holdfast.notifications.v1.Provider.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	42, // 38: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
+	42, // 39: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
+	55, // 40: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	1,  // 41: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
+	4,  // 42: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
+	7,  // 43: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
+	10, // 44: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	10, // 45: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	13, // 46: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
+	15, // 47: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
+	51, // 48: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	16, // 49: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	16, // 50: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	17, // 51: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
+	19, // 52: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
+	23, // 53: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
+	24, // 54: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
+	25, // 55: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
+	28, // 56: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
+	29, // 57: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
+	24, // 58: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 59: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	24, // 60: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 61: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	39, // 62: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
+	24, // 63: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.RecipientRequest
+	42, // 64: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
+	43, // 65: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
+	45, // 66: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
+	2,  // 67: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
+	6,  // 68: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
+	8,  // 69: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
+	11, // 70: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
+	11, // 71: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
+	14, // 72: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
+	0,  // 73: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
+	51, // 74: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	51, // 75: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	0,  // 76: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
+	18, // 77: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
+	20, // 78: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
+	23, // 79: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
+	23, // 80: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
+	0,  // 81: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
+	0,  // 82: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
+	30, // 83: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
+	30, // 84: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
+	34, // 85: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
+	0,  // 86: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
+	37, // 87: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
+	40, // 88: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
+	41, // 89: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
+	42, // 90: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
+	44, // 91: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
+	0,  // 92: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
+	67, // [67:93] is the sub-list for method output_type
+	41, // [41:67] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notifications_v1_notifications_proto_init() }

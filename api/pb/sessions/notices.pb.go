@@ -8,6 +8,7 @@ package sessions
 
 import (
 	_ "github.com/holdfastdb/holdfast/api/pb/options"
+	webhooks "github.com/holdfastdb/holdfast/api/pb/webhooks"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -309,7 +310,9 @@ type Receiver struct {
 	// The principal that last created or replaced the receiver, such as key:ops.
 	Author string `protobuf:"bytes,15,opt,name=author,proto3" json:"author,omitempty"`
 	// Delivery is paused because the author's key was revoked. Call PutReceiver again to resume.
-	Paused        bool `protobuf:"varint,16,opt,name=paused,proto3" json:"paused,omitempty"`
+	Paused bool `protobuf:"varint,16,opt,name=paused,proto3" json:"paused,omitempty"`
+	// The outcome of the most recent request.
+	Delivery      *webhooks.DeliveryStatus `protobuf:"bytes,17,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -454,6 +457,13 @@ func (x *Receiver) GetPaused() bool {
 		return x.Paused
 	}
 	return false
+}
+
+func (x *Receiver) GetDelivery() *webhooks.DeliveryStatus {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
 }
 
 type DeleteReceiverRequest struct {
@@ -656,7 +666,7 @@ var File_holdfast_sessions_v1_notices_proto protoreflect.FileDescriptor
 
 const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/sessions/v1/notices.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xa7\x02\n" +
+	"\"holdfast/sessions/v1/notices.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\xa7\x02\n" +
 	"\x12PutReceiverRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
 	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12 \n" +
@@ -674,7 +684,7 @@ const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\x0emissing_shards\x18\x03 \x01(\rR\rmissingShards\"\x16\n" +
 	"\x14ListReceiversRequest\"U\n" +
 	"\x15ListReceiversResponse\x12<\n" +
-	"\treceivers\x18\x01 \x03(\v2\x1e.holdfast.sessions.v1.ReceiverR\treceivers\"\xbd\x04\n" +
+	"\treceivers\x18\x01 \x03(\v2\x1e.holdfast.sessions.v1.ReceiverR\treceivers\"\x85\x05\n" +
 	"\bReceiver\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
 	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12 \n" +
@@ -694,7 +704,8 @@ const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\rlast_error_at\x18\r \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\vlastErrorAt\x12+\n" +
 	"\x0emissing_shards\x18\x0e \x01(\rB\x04\x88\xc3$\aR\rmissingShards\x12\x1c\n" +
 	"\x06author\x18\x0f \x01(\tB\x04\x88\xc3$\x01R\x06author\x12\x1c\n" +
-	"\x06paused\x18\x10 \x01(\bB\x04\x88\xc3$\x01R\x06paused\"1\n" +
+	"\x06paused\x18\x10 \x01(\bB\x04\x88\xc3$\x01R\x06paused\x12F\n" +
+	"\bdelivery\x18\x11 \x01(\v2$.holdfast.webhooks.v1.DeliveryStatusB\x04\x88\xc3$\aR\bdelivery\"1\n" +
 	"\x15DeleteReceiverRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\x18\n" +
 	"\x16DeleteReceiverResponse\"o\n" +
@@ -726,33 +737,35 @@ func file_holdfast_sessions_v1_notices_proto_rawDescGZIP() []byte {
 
 var file_holdfast_sessions_v1_notices_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_holdfast_sessions_v1_notices_proto_goTypes = []any{
-	(*PutReceiverRequest)(nil),     // 0: holdfast.sessions.v1.PutReceiverRequest
-	(*PutReceiverResponse)(nil),    // 1: holdfast.sessions.v1.PutReceiverResponse
-	(*ListReceiversRequest)(nil),   // 2: holdfast.sessions.v1.ListReceiversRequest
-	(*ListReceiversResponse)(nil),  // 3: holdfast.sessions.v1.ListReceiversResponse
-	(*Receiver)(nil),               // 4: holdfast.sessions.v1.Receiver
-	(*DeleteReceiverRequest)(nil),  // 5: holdfast.sessions.v1.DeleteReceiverRequest
-	(*DeleteReceiverResponse)(nil), // 6: holdfast.sessions.v1.DeleteReceiverResponse
-	(*SetLogoutKeyRequest)(nil),    // 7: holdfast.sessions.v1.SetLogoutKeyRequest
-	(*LogoutKey)(nil),              // 8: holdfast.sessions.v1.LogoutKey
-	(*timestamppb.Timestamp)(nil),  // 9: google.protobuf.Timestamp
+	(*PutReceiverRequest)(nil),      // 0: holdfast.sessions.v1.PutReceiverRequest
+	(*PutReceiverResponse)(nil),     // 1: holdfast.sessions.v1.PutReceiverResponse
+	(*ListReceiversRequest)(nil),    // 2: holdfast.sessions.v1.ListReceiversRequest
+	(*ListReceiversResponse)(nil),   // 3: holdfast.sessions.v1.ListReceiversResponse
+	(*Receiver)(nil),                // 4: holdfast.sessions.v1.Receiver
+	(*DeleteReceiverRequest)(nil),   // 5: holdfast.sessions.v1.DeleteReceiverRequest
+	(*DeleteReceiverResponse)(nil),  // 6: holdfast.sessions.v1.DeleteReceiverResponse
+	(*SetLogoutKeyRequest)(nil),     // 7: holdfast.sessions.v1.SetLogoutKeyRequest
+	(*LogoutKey)(nil),               // 8: holdfast.sessions.v1.LogoutKey
+	(*timestamppb.Timestamp)(nil),   // 9: google.protobuf.Timestamp
+	(*webhooks.DeliveryStatus)(nil), // 10: holdfast.webhooks.v1.DeliveryStatus
 }
 var file_holdfast_sessions_v1_notices_proto_depIdxs = []int32{
-	4, // 0: holdfast.sessions.v1.ListReceiversResponse.receivers:type_name -> holdfast.sessions.v1.Receiver
-	9, // 1: holdfast.sessions.v1.Receiver.last_error_at:type_name -> google.protobuf.Timestamp
-	0, // 2: holdfast.sessions.v1.LogoutNotices.PutReceiver:input_type -> holdfast.sessions.v1.PutReceiverRequest
-	2, // 3: holdfast.sessions.v1.LogoutNotices.ListReceivers:input_type -> holdfast.sessions.v1.ListReceiversRequest
-	5, // 4: holdfast.sessions.v1.LogoutNotices.DeleteReceiver:input_type -> holdfast.sessions.v1.DeleteReceiverRequest
-	7, // 5: holdfast.sessions.v1.LogoutNotices.SetLogoutKey:input_type -> holdfast.sessions.v1.SetLogoutKeyRequest
-	1, // 6: holdfast.sessions.v1.LogoutNotices.PutReceiver:output_type -> holdfast.sessions.v1.PutReceiverResponse
-	3, // 7: holdfast.sessions.v1.LogoutNotices.ListReceivers:output_type -> holdfast.sessions.v1.ListReceiversResponse
-	6, // 8: holdfast.sessions.v1.LogoutNotices.DeleteReceiver:output_type -> holdfast.sessions.v1.DeleteReceiverResponse
-	8, // 9: holdfast.sessions.v1.LogoutNotices.SetLogoutKey:output_type -> holdfast.sessions.v1.LogoutKey
-	6, // [6:10] is the sub-list for method output_type
-	2, // [2:6] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	4,  // 0: holdfast.sessions.v1.ListReceiversResponse.receivers:type_name -> holdfast.sessions.v1.Receiver
+	9,  // 1: holdfast.sessions.v1.Receiver.last_error_at:type_name -> google.protobuf.Timestamp
+	10, // 2: holdfast.sessions.v1.Receiver.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	0,  // 3: holdfast.sessions.v1.LogoutNotices.PutReceiver:input_type -> holdfast.sessions.v1.PutReceiverRequest
+	2,  // 4: holdfast.sessions.v1.LogoutNotices.ListReceivers:input_type -> holdfast.sessions.v1.ListReceiversRequest
+	5,  // 5: holdfast.sessions.v1.LogoutNotices.DeleteReceiver:input_type -> holdfast.sessions.v1.DeleteReceiverRequest
+	7,  // 6: holdfast.sessions.v1.LogoutNotices.SetLogoutKey:input_type -> holdfast.sessions.v1.SetLogoutKeyRequest
+	1,  // 7: holdfast.sessions.v1.LogoutNotices.PutReceiver:output_type -> holdfast.sessions.v1.PutReceiverResponse
+	3,  // 8: holdfast.sessions.v1.LogoutNotices.ListReceivers:output_type -> holdfast.sessions.v1.ListReceiversResponse
+	6,  // 9: holdfast.sessions.v1.LogoutNotices.DeleteReceiver:output_type -> holdfast.sessions.v1.DeleteReceiverResponse
+	8,  // 10: holdfast.sessions.v1.LogoutNotices.SetLogoutKey:output_type -> holdfast.sessions.v1.LogoutKey
+	7,  // [7:11] is the sub-list for method output_type
+	3,  // [3:7] is the sub-list for method input_type
+	3,  // [3:3] is the sub-list for extension type_name
+	3,  // [3:3] is the sub-list for extension extendee
+	0,  // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_sessions_v1_notices_proto_init() }

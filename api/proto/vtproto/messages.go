@@ -69,6 +69,7 @@ var groups = []group{
 			"flags/v1/usage.proto":       {"UsageReport", "Acknowledged", "ExposeRequest", "ConvertRequest", "Recorded"},
 			"flags/v1/usage_state.proto": wholeFile,
 			"flags/v1/webhooks.proto":    {"StoredWebhook"},
+			"webhooks/v1/delivery.proto": wholeFile,
 
 			"notifications/v1/template.proto": wholeFile,
 			"notificationstate/v1/ops.proto":  wholeFile,

@@ -40,6 +40,7 @@ type RPCCommand struct {
 	Inherited map[string]*string
 	// Columns are the fields to print in the table. They are either fields of the response, or fields of the messages in one of its
 	// repeated fields, in which case each message becomes a row.
+	// A column such as "delivery.state" is a field of a nested message.
 	Columns []string
 	// Vertical prints each non-empty column on its own line, as a name and a value. Use it for a single message with many fields.
 	Vertical bool
@@ -191,7 +192,8 @@ func argCountValidator(args []*field) cobra.PositionalArgs {
 // itself has those fields, and panics if neither does.
 func findListWithColumns(response protoreflect.MessageDescriptor, columns []string) string {
 	has := func(m protoreflect.MessageDescriptor) bool {
-		for _, name := range columns {
+		for _, column := range columns {
+			name, _, _ := strings.Cut(column, ".")
 			if m.Fields().ByName(protoreflect.Name(name)) == nil {
 				return false
 			}
@@ -230,13 +232,18 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 
 	t := &Table{}
 	for _, name := range columns {
-		t.Header = append(t.Header, strings.ReplaceAll(strings.TrimSuffix(name, "_ms"), "_", " "))
+		t.Header = append(t.Header, strings.NewReplacer("_", " ", ".", " ").Replace(strings.TrimSuffix(name, "_ms")))
 	}
 
 	for _, row := range rows {
 		cells := make([]string, len(columns))
 		for i, name := range columns {
 			values := row.(map[string]any)
+			if parent, field, isNested := strings.Cut(name, "."); isNested {
+				values, _ = values[parent].(map[string]any) // nil if the message is absent
+				name = field
+			}
+
 			cells[i] = fieldText(name, values[name])
 			if encoded, _ := values[name+"_base64"].(string); encoded != "" { // bytes that RPCCommand.Rewrite cannot show as JSON
 				cells[i] = "base64:" + encoded

@@ -19,8 +19,8 @@ var (
 )
 
 const (
-	// maxNoticeAge is the age in milliseconds after which a failed notice is dropped instead of retried (3 days).
-	maxNoticeAge fsm.Time = 3 * 24 * 3600 * 1000
+	// MaxNoticeAge is the age in milliseconds after which a failed notice is dropped instead of retried (3 days).
+	MaxNoticeAge fsm.Time = 3 * 24 * 3600 * 1000
 	// noticeBatchSize is the maximum number of notices that nextNotices returns.
 	noticeBatchSize = 32
 	// A deleted receiver's notices are removed in batches of clearBatchSize, one batch every clearInterval milliseconds.
@@ -192,7 +192,7 @@ func recordAttempts(tx *fsm.Tx, attempts *pb.Attempts) (*pb.None, error) {
 		case pb.Attempts_FAILED:
 			o.Failures++
 			o.LastError, o.LastErrorAtMs = attempts.Error, int64(tx.Now())
-			if tx.Now() < fsm.Time(n.AtMs)+maxNoticeAge {
+			if tx.Now() < fsm.Time(n.AtMs)+MaxNoticeAge {
 				queueOf(o, true).push(tx, n)
 			} else {
 				o.Dropped++

@@ -1,9 +1,12 @@
-// Package webhook sends HTTP requests to other services, signed as https://www.standardwebhooks.com specifies. Retries
-// are up to the caller.
+// Package webhook sends HTTP requests to other services. A Sender signs them as https://www.standardwebhooks.com specifies, and has a
+// circuit breaker and a delivery status for each endpoint. Data types keep their messages in their own durable queues: they call
+// Sender.Admit and Sender.Send for each attempt, and retry with Backoff. Client is the HTTP client underneath, which enforces the rules
+// against server-side request forgery.
 package webhook
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/hmac"
 	"crypto/rand"
@@ -15,11 +18,13 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptrace"
-	"net/url"
 	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 const (
@@ -27,7 +32,7 @@ const (
 	requestTimeout   = 15 * time.Second
 	drainBodyTimeout = 250 * time.Millisecond // short, because only the status matters
 	readBodyTimeout  = 3 * time.Second        // used when the caller needs the response body
-	maxURLBytes      = 1024
+	maxRetryAfter    = time.Hour
 	maxResponseBytes = 64 << 10 // read limit in bytes, for the header and the body separately
 )
 
@@ -50,25 +55,23 @@ func ParseSecret(secret string) ([]byte, error) {
 	return key, nil
 }
 
-// CheckURL returns an error if target is not a valid URL for a receiver.
-func CheckURL(target string) error {
-	u, err := url.Parse(target)
-	switch {
-	case len(target) > maxURLBytes:
-		return fmt.Errorf("url has %d bytes, the maximum is %d", len(target), maxURLBytes)
-	case err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Hostname() == "":
-		return errors.New("url must be an http or https URL")
-	case u.User != nil || u.Fragment != "":
-		return errors.New("url must not have a user, a password or a fragment")
-	case strings.Contains(u.RawQuery, " "): // net/http would send it unescaped
-		return errors.New("url has a space in its query: write it as %20")
-	case u.Port() != "":
-		if port, err := strconv.ParseUint(u.Port(), 10, 16); err != nil || port == 0 {
-			return errors.New("the port of url must be 1 to 65535")
+// EncryptSecret encrypts the key of the given secret for storage. If given is empty, it returns the stored ciphertext, or generates
+// a secret if there is none.
+func EncryptSecret(c *fieldcrypt.Cipher, given string, stored, associatedData []byte) (encrypted []byte, generated string, _ error) {
+	if given == "" {
+		if len(stored) > 0 {
+			return stored, "", nil
 		}
+		generated = NewSecret()
 	}
 
-	return nil
+	key, err := ParseSecret(cmp.Or(given, generated))
+	if err != nil {
+		return nil, "", serve.Invalidf("%v", err)
+	}
+
+	encrypted, err = c.Encrypt(key, associatedData)
+	return encrypted, generated, err
 }
 
 // Client sends requests. It follows no redirects, and is safe for concurrent use.
@@ -86,8 +89,8 @@ func NewClient(dial Dialer) *Client {
 	}
 
 	if dial == nil {
-		t.DialContext = (&net.Dialer{Timeout: requestTimeout}).DialContext
-		t.Proxy = http.ProxyFromEnvironment
+		t.DialContext = (&net.Dialer{Timeout: requestTimeout, Control: checkDial}).DialContext
+		t.Proxy = checkedProxy
 	}
 	return &Client{t}
 }
@@ -102,26 +105,18 @@ func NewHTTP2Client(dial Dialer) *Client {
 }
 
 // RoundTrip implements http.RoundTripper, for libraries that send their own requests.
-func (c *Client) RoundTrip(r *http.Request) (*http.Response, error) { return c.transport.RoundTrip(r) }
+func (c *Client) RoundTrip(r *http.Request) (*http.Response, error) {
+	if err := checkHost(r.URL.Hostname()); err != nil {
+		if r.Body != nil {
+			_ = r.Body.Close() // as http.RoundTripper requires
+		}
+		return nil, err
+	}
+	return c.transport.RoundTrip(r)
+}
 
 // Close closes idle connections.
 func (c *Client) Close() { c.transport.CloseIdleConnections() }
-
-// Send signs a JSON body with a key from ParseSecret and posts it. All attempts of a message must have the same id.
-func (c *Client) Send(ctx context.Context, target string, key []byte, id string, body []byte) error {
-	return c.Post(ctx, target, SignatureHeaders(key, id, body), body)
-}
-
-// SignatureHeaders returns the Standard Webhooks headers for a JSON body: its id, the current time and the HMAC signature.
-func SignatureHeaders(key []byte, id string, body []byte) http.Header {
-	now := strconv.FormatInt(time.Now().Unix(), 10)
-	return http.Header{
-		"Content-Type":      {"application/json"},
-		"Webhook-Id":        {id},
-		"Webhook-Timestamp": {now},
-		"Webhook-Signature": {sign(key, id, now, body)},
-	}
-}
 
 func sign(key []byte, id, timestamp string, body []byte) string {
 	mac := hmac.New(sha256.New, key)
@@ -130,50 +125,59 @@ func sign(key []byte, id, timestamp string, body []byte) string {
 	return "v1," + base64.StdEncoding.EncodeToString(mac.Sum(nil))
 }
 
-// Post posts a body without signing it. It returns an error unless a status of 2xx arrives within 15 seconds. Errors
-// contain neither the path of the URL nor the body of the response.
-func (c *Client) Post(ctx context.Context, target string, header http.Header, body []byte) error {
-	resp, err := c.exchange(ctx, target, header, body, drainBodyTimeout)
-	if err == nil && resp.Status/100 != 2 {
-		return fmt.Errorf("the receiver responded with status %d", resp.Status)
-	}
-	return err
-}
-
 // Response is the response of a receiver.
 type Response struct {
+	// Sent reports whether the request may have reached the receiver. It is also set along with an error.
+	Sent bool
+	// Status is 0 if there was no response.
 	Status int
 	Header http.Header
 	// Body has at most 64 KiB. It is incomplete if the receiver was slow.
 	Body []byte
 }
 
-// Exchange is like Post, but returns the response regardless of its status. On error, sent reports whether the request may have
-// reached the receiver.
-func (c *Client) Exchange(ctx context.Context, target string, header http.Header, body []byte) (_ Response, sent bool, _ error) {
-	var wrote atomic.Bool
-	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: func() { wrote.Store(true) }})
-	resp, err := c.exchange(ctx, target, header, body, readBodyTimeout)
-	return resp, wrote.Load(), err
+// IsTemporary reports whether a status means that the receiver is unavailable, rather than that it rejects the message.
+func IsTemporary(status int) bool {
+	return status == http.StatusRequestTimeout || status == http.StatusTooManyRequests || status >= http.StatusInternalServerError
+}
+
+// RetryAfter returns the delay in the Retry-After header, which is a number of seconds or a date, or 0. It is at most an hour.
+func (r Response) RetryAfter() time.Duration {
+	text := r.Header.Get("Retry-After")
+	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil {
+		return min(time.Duration(seconds)*time.Second, maxRetryAfter)
+	}
+
+	if at, err := http.ParseTime(text); err == nil {
+		return min(max(time.Until(at), 0), maxRetryAfter)
+	}
+	return 0
+}
+
+// Exchange posts a body, and returns the response regardless of its status. It fails if none arrives within 15 seconds.
+func (c *Client) Exchange(ctx context.Context, target string, header http.Header, body []byte) (Response, error) {
+	return c.exchange(ctx, target, header, body, readBodyTimeout)
 }
 
 func (c *Client) exchange(ctx context.Context, target string, header http.Header, body []byte, bodyTimeout time.Duration) (Response, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, requestTimeout, errTimeout)
 	defer cancel()
 
+	var sent atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: func() { sent.Store(true) }})
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
 		return Response{}, errors.New("the URL is not valid")
 	}
 
 	req.Header = header
-	httpResp, err := c.transport.RoundTrip(req)
+	httpResp, err := c.RoundTrip(req)
 	if err != nil {
-		return Response{}, err
+		return Response{Sent: sent.Load()}, err
 	}
 	defer httpResp.Body.Close()
 
-	resp := Response{Status: httpResp.StatusCode, Header: httpResp.Header}
+	resp := Response{Sent: true, Status: httpResp.StatusCode, Header: httpResp.Header}
 
 	// Reading the body lets the connection be reused. Skip that after status 101: the body is then the raw connection, whose
 	// reads ignore ctx.

@@ -3,11 +3,11 @@ package webhook
 import (
 	"bufio"
 	"context"
+	"errors"
 	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -22,7 +22,7 @@ func TestSignatureMatchesTheStandard(t *testing.T) {
 	}
 }
 
-func TestARedirectIsAFailure(t *testing.T) {
+func TestARedirectIsNotFollowed(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/elsewhere" {
 			t.Error("the redirect was followed")
@@ -34,8 +34,8 @@ func TestARedirectIsAFailure(t *testing.T) {
 	c := NewClient(nil)
 	defer c.Close()
 
-	if err := c.Send(t.Context(), server.URL, []byte("key"), "id", nil); err == nil || !strings.Contains(err.Error(), "status 307") {
-		t.Errorf("got %v, want an error with status 307", err)
+	if resp, err := c.Exchange(t.Context(), server.URL, http.Header{}, nil); resp.Status != http.StatusTemporaryRedirect {
+		t.Errorf("got status %d and %v, want 307", resp.Status, err)
 	}
 }
 
@@ -54,11 +54,11 @@ func TestAStalledResponseDoesNotBlockTheSender(t *testing.T) {
 				_, _ = io.WriteString(far, "HTTP/1.1 "+response+"\r\n\r\n")
 			}()
 
-			c := NewClient(func(context.Context, string, string) (net.Conn, error) { return near, nil })
+			c := newSender(&fakeNode{}, func(context.Context, string, string) (net.Conn, error) { return near, nil })
 			defer c.Close()
 
 			start := time.Now()
-			err := c.Post(t.Context(), "http://a", http.Header{}, nil)
+			_, err := c.Send(t.Context(), Endpoint{URL: "http://a"}, Message{})
 			if took := time.Since(start); (err == nil) != accepted || took > time.Second {
 				t.Errorf("%q: got %v after %v, want accepted = %t within a second", response, err, took, accepted)
 			}
@@ -73,5 +73,35 @@ func TestURLsThatCannotWorkAreRejected(t *testing.T) {
 		if err := CheckURL(target); (err == nil) != valid {
 			t.Errorf("%s: got %v, want valid = %t", target, err, valid)
 		}
+	}
+}
+
+func TestMetadataServicesAreRejectedInEverySpelling(t *testing.T) {
+	for _, host := range []string{
+		"169.254.169.254", "169.254.169.254.", "[::ffff:a9fe:a9fe]", "[64:ff9b::a9fe:a9fe]", "[fe80::1%25eth0]", "[FD00:EC2:0::254]",
+		"100.100.100.200", "2852039166", "0xA9FEA9FE", "0251.0376.0251.0376", "169.254.43518", "Metadata.Google.Internal.",
+	} {
+		if CheckURL("http://"+host+"/") == nil {
+			t.Errorf("%s was accepted, want an error", host)
+		}
+	}
+
+	for _, host := range []string{"10.0.0.1", "127.0.0.1:9093", "[::1]", "alertmanager", "1.example", "0xide"} {
+		if err := CheckURL("http://" + host + "/"); err != nil {
+			t.Errorf("%s: got %v, want no error", host, err)
+		}
+	}
+}
+
+func TestForbiddenAddressIsNotDialed(t *testing.T) {
+	c := NewClient(nil)
+	defer c.Close()
+
+	// The dialer sees the address to which a name has resolved.
+	if _, err := c.transport.DialContext(t.Context(), "tcp", "169.254.169.254:80"); !errors.Is(err, errForbidden) {
+		t.Errorf("dial: got %v, want %v", err, errForbidden)
+	}
+	if _, err := c.Exchange(t.Context(), "http://metadata.google.internal/", http.Header{}, nil); !errors.Is(err, errForbidden) {
+		t.Errorf("a URL that was stored earlier: got %v, want %v", err, errForbidden)
 	}
 }

@@ -170,6 +170,7 @@ func TestDeleteSpaceFailsWhileWebhookEventsArePending(t *testing.T) {
 		n.putSpace(`"webhook_url": "http://down.example"`)
 		n.do("DELETE", "/files/"+n.put("", nil), nil).wantStatus(http.StatusOK)
 		n.advance(time.Minute)
+		n.do("GET", "/spaces/s", nil).wantFields("webhook_delivery.state", "circuit_open")
 		n.do("DELETE", "/spaces/s", nil).wantStatus(http.StatusConflict)
 		n.putSpace("")
 		n.do("DELETE", "/spaces/s", nil).wantStatus(http.StatusOK)

@@ -369,6 +369,28 @@ func TestReceiverThatHangsDoesNotDelayOthers(t *testing.T) {
 	})
 }
 
+func TestReceiverWithSecretGetsSignedAlertsAndShowsStatus(t *testing.T) {
+	withNode(t, func(n *node) {
+		var signature atomic.Value
+		n.externalHandler.Store(new(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			signature.Store(r.Header.Get("Webhook-Signature"))
+		})))
+
+		const path, fields = "/metric-receivers/pager", `"kind":"alertmanager","url":"http://pager.example/"`
+		n.call("PUT", path, `{"kind":"webhook","url":"http://169.254.169.254/"}`).wantStatus(http.StatusBadRequest)
+		n.call("PUT", path, `{`+fields+`,"secret":"whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA"}`).wantStatus(http.StatusOK).wantJSON("secret", "")
+		n.call("PUT", path, `{`+fields+`}`).wantStatus(http.StatusOK) // keeps the secret
+		n.putRules(`{alert: A, expr: vector(1)}`).wantStatus(http.StatusOK)
+
+		n.advance(time.Minute)
+		if got := fmt.Sprint(signature.Load()); !strings.HasPrefix(got, "v1,") {
+			t.Errorf("got the signature %q, want v1,...", got)
+		}
+		n.call("GET", path, "").wantJSON("secret", "", "delivery.state", "ok")
+		n.call("GET", "/metric-receivers", "").wantJSON("receivers.0.secret", "", "receivers.0.delivery.state", "ok")
+	})
+}
+
 func TestReceiverLabelsOverrideAlertLabels(t *testing.T) {
 	withNode(t, func(n *node) {
 		in := n.receiver("webhook", "/")

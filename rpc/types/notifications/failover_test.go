@@ -39,6 +39,7 @@ func TestNotificationExpiresDuringProviderOutage(t *testing.T) {
 		n.send("hook", "bob", "news")
 		n.advance(301 * time.Second)
 		n.wantStates("ann", "webhook failed expired")
+		n.want("the delivery status", at(n.call("GET", "/notification-providers", ""), "providers.0.delivery.error"), "the receiver responded with status 503")
 		n.advance(299 * time.Second)
 		hook.defaultReply.Store(nil)
 

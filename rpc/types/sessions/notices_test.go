@@ -16,6 +16,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -238,6 +239,42 @@ func TestRejectedDeliveriesDoNotDelayNewLogouts(t *testing.T) {
 	})
 }
 
+func TestCircuitBreakerLimitsRequestsAndKeepsNotices(t *testing.T) {
+	var isUp atomic.Bool
+	var failures atomic.Int32
+	status := func(_ string, e notices.Ended) int {
+		if isUp.Load() || e.Service != "" {
+			return http.StatusOK
+		}
+		failures.Add(1)
+		return http.StatusInternalServerError
+	}
+
+	withWebhooks(t, status, func(t *testing.T, h *hooks) {
+		h.put("chat", "")
+		var all []string
+		for range 70 {
+			h.logInAndOut("ann")
+			all = append(all, "chat ann logged_out")
+		}
+
+		h.expect(5 * time.Minute)
+		failures.Store(0)
+		h.expect(10 * time.Minute)
+		delivery := h.receivers()[0].(map[string]any)["delivery"].(map[string]any)
+		if n := failures.Load(); n == 0 || n > 13 || delivery["state"] != "circuit_open" {
+			t.Errorf("got %d requests in ten minutes and %v, want about one probe per minute and an open circuit", n, delivery)
+		}
+
+		// Notices that always fail do not lock new ones out.
+		h.logInAndOut("ann", func(req *pb.CreateSessionRequest) { req.Service = "wiki" })
+		h.expect(3*time.Second, "chat ann logged_out")
+
+		isUp.Store(true)
+		h.expect(2*time.Minute, all...)
+	})
+}
+
 func TestLogoutIsRedeliveredIfDeliveryWasNotRecorded(t *testing.T) {
 	var shard *servetest.Shard
 	lose := sync.OnceFunc(func() { shard.Fault = servetest.Lost })
@@ -289,7 +326,8 @@ func TestReceiverSecretsAreEncrypted(t *testing.T) {
 func TestInvalidReceiversAreRejected(t *testing.T) {
 	withWebhooks(t, acceptAll, func(t *testing.T, h *hooks) {
 		for _, body := range []string{
-			`{}`, `{"url":"file:///etc/passwd"}`, `{"url":"http://u:p@a"}`, `{"url":"http://a","protocol":"saml"}`,
+			`{}`, `{"url":"file:///etc/passwd"}`, `{"url":"http://169.254.169.254/"}`,
+			`{"url":"http://u:p@a"}`, `{"url":"http://a","protocol":"saml"}`,
 			`{"url":"http://a","protocol":"oidc"}`, `{"url":"http://a","issuer":"i"}`, `{"url":"http://a","secret":"whsec_AAAA"}`,
 			`{"url":"http://a","reasons":[""]}`, `{"url":"http://a","max_backlog":10000001}`,
 		} {

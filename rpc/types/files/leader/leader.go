@@ -22,7 +22,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
-	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
@@ -38,7 +37,6 @@ type Leader struct {
 	tasks           queuespb.TasksClient
 	spaces          *space.Set
 	signer          *secret.Signer
-	webhooks        *webhook.Client
 	webhookOutcomes *prometheus.CounterVec
 
 	stopWatch, stop func()
@@ -47,7 +45,7 @@ type Leader struct {
 
 // Start returns a Leader. The caller must call Close.
 func Start(env serve.Env, blobStore *blobs.Store, spaces *space.Set, signer *secret.Signer) *Leader {
-	l := &Leader{node: env.Node, log: env.Log, tasks: queuespb.NewTasksClient(env.API), spaces: spaces, signer: signer, webhooks: webhook.NewClient(env.Dial)}
+	l := &Leader{node: env.Node, log: env.Log, tasks: queuespb.NewTasksClient(env.API), spaces: spaces, signer: signer}
 	l.webhookOutcomes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_webhooks_total", Help: "Calls to the webhooks of spaces: sent, failed, or failed for the last time (dropped).",
 	}, []string{"outcome"})
@@ -70,15 +68,16 @@ func (l *Leader) Close() {
 	l.stopWatch()
 	l.stop()
 	l.wg.Wait()
-	l.webhooks.Close()
 }
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {
 	*Leader
+	ctx     context.Context
 	replica serve.Replica
-	// Both queues hold file ids. Webhook deliveries have a separate queue, so that a slow webhook does not delay steps.
-	files, deliveries *leaderjob.Queue
+	// All queues hold file ids. Each space has its own queue of deliveries, so that a slow webhook delays neither steps nor other webhooks.
+	files      *leaderjob.Queue
+	deliveries sync.Map // space name → *leaderjob.Queue
 	// catalogSynced is true once this node has applied all catalog changes made before it became the shard's leader.
 	catalogSynced atomic.Bool
 }
@@ -88,16 +87,12 @@ const rescanKey = ""
 
 // lead is the leaderjob.Job for one shard. It processes the shard's outbox until this node loses leadership.
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
-	t := &term{Leader: l, replica: r}
+	t := &term{Leader: l, ctx: ctx, replica: r}
 	t.files = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
 		if id == rescanKey {
 			return leaderjob.NoRequeue, t.scan(ctx)
 		}
 		return leaderjob.NoRequeue, t.process(ctx, id, false)
-	})
-
-	t.deliveries = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
-		return leaderjob.NoRequeue, t.process(ctx, id, true)
 	})
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
@@ -115,7 +110,17 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 
 	t.files.Add(rescanKey)
 	t.files.Wait()
-	t.deliveries.Wait()
+	for _, queue := range t.deliveries.Range { // complete, because only t.files adds queues
+		queue.(*leaderjob.Queue).Wait()
+	}
+}
+
+// queueDelivery adds a file to the deliveries of its space.
+func (t *term) queueDelivery(space, id string) {
+	queue, _ := t.deliveries.LoadOrStore(space, leaderjob.NewQueue(t.ctx, func(ctx context.Context, id string) (time.Duration, error) {
+		return leaderjob.NoRequeue, t.process(ctx, id, true)
+	}))
+	queue.(*leaderjob.Queue).Add(id)
 }
 
 // scan queues every file in the shard's outbox.
@@ -162,7 +167,7 @@ func (t *term) process(ctx context.Context, id string, mayDeliver bool) error {
 		case err != nil:
 			return err
 		case settings.WebhookUrl != "" && !mayDeliver:
-			t.deliveries.Add(id)
+			t.queueDelivery(f.Space, id)
 			return nil
 		case settings.WebhookUrl == "" || t.deliverEvent(ctx, settings, f):
 			outcome.Noticed = f.Notice

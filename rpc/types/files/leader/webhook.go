@@ -4,7 +4,7 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
-	"net/http"
+	"fmt"
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
@@ -18,7 +18,11 @@ const (
 	deliveryTimeout = 5 * time.Second
 	// maxRetryAge is how long an event is retried before it is dropped.
 	maxRetryAge = 3 * 24 * time.Hour
+	// urgentAge is the age up to which an event is urgent for the circuit breaker.
+	urgentAge = time.Minute
 )
+
+var errTimeout = fmt.Errorf("the receiver did not respond within %v", deliveryTimeout)
 
 // event is the JSON body of a webhook request.
 type event struct {
@@ -37,7 +41,7 @@ type eventData struct {
 // deliverEvent delivers the file's pending webhook event. It returns true if the event was delivered or dropped, and false if it must be
 // retried.
 func (t *term) deliverEvent(ctx context.Context, settings *pb.FileSpace, f *state.File) (done bool) {
-	ctx, cancel := context.WithTimeout(ctx, deliveryTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, deliveryTimeout, errTimeout)
 	defer cancel()
 
 	// After a restore, deliveries are held until an operator resumes them, and the operator may discard the older events.
@@ -51,17 +55,22 @@ func (t *term) deliverEvent(ctx context.Context, settings *pb.FileSpace, f *stat
 	}
 
 	// The space may have changed during the wait.
-	if t.spaces.Of(f.Space).WebhookPaused {
+	endpoint := t.spaces.Webhook(f.Space)
+	if endpoint.URL == "" || t.spaces.Of(f.Space).WebhookPaused {
 		return false
 	}
 
-	err = t.postEvent(ctx, settings, f)
-	switch age := time.Duration(int64(t.replica.Now())-f.NoticeSince) * time.Millisecond; {
+	// An event that is due to be dropped always gets its last attempt, so that the backlog of a dead webhook expires.
+	age := time.Duration(int64(t.replica.Now())-f.NoticeSince) * time.Millisecond
+	if age < maxRetryAge && t.spaces.Webhooks.Admit(endpoint, age < urgentAge) > 0 {
+		return false
+	}
+
+	switch _, err := t.spaces.Webhooks.Send(ctx, endpoint, t.message(settings, f)); {
 	case err == nil:
 		t.webhookOutcomes.WithLabelValues("sent").Inc()
 	case age < maxRetryAge:
 		t.webhookOutcomes.WithLabelValues("failed").Inc()
-		t.log.Debug("the webhook of a space has failed; will retry", "space", f.Space, "error", err)
 		return false
 	default:
 		t.webhookOutcomes.WithLabelValues("dropped").Inc()
@@ -70,27 +79,13 @@ func (t *term) deliverEvent(ctx context.Context, settings *pb.FileSpace, f *stat
 	return true
 }
 
-// postEvent sends the file's pending event to the space's webhook. The request is signed if the space has a webhook secret.
-func (t *term) postEvent(ctx context.Context, settings *pb.FileSpace, f *state.File) error {
+// message returns the file's pending event.
+func (t *term) message(settings *pb.FileSpace, f *state.File) webhook.Message {
 	data := eventData{FileID: hex.EncodeToString(f.Id), Space: f.Space, URLs: []string{t.signer.ContentURL(settings, f.Id, "")}}
 	for _, d := range f.Derived {
 		data.URLs = append(data.URLs, t.signer.ContentURL(settings, f.Id, d.Name))
 	}
 
-	body, err := json.Marshal(event{f.Notice, time.UnixMilli(f.NoticeSince).UTC(), data})
-	if err != nil {
-		return err
-	}
-
-	key, err := t.spaces.WebhookKey(f.Space)
-	if err != nil {
-		return err
-	}
-
-	id := data.FileID + "-" + f.Notice[len("file."):]
-	header := http.Header{"Content-Type": {"application/json"}, "Webhook-Id": {id}}
-	if key != nil {
-		header = webhook.SignatureHeaders(key, id, body)
-	}
-	return t.webhooks.Post(ctx, settings.WebhookUrl, header, body)
+	body, _ := json.Marshal(event{f.Notice, time.UnixMilli(f.NoticeSince).UTC(), data}) // cannot fail with these types
+	return webhook.Message{ID: data.FileID + "-" + f.Notice[len("file."):], Body: body}
 }

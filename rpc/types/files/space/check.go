@@ -141,7 +141,7 @@ func checkURLs(c *check.Fields, s *pb.FileSpace) {
 	s.CdnUrl = strings.TrimRight(s.CdnUrl, "/")
 	if s.CdnUrl != "" {
 		c.Text("cdn_url", s.CdnUrl)
-		if webhook.CheckURL(s.CdnUrl) != nil || strings.ContainsAny(s.CdnUrl, "? ") {
+		if _, err := webhook.ParseURL(s.CdnUrl); err != nil || strings.ContainsAny(s.CdnUrl, "? ") {
 			c.Failf("cdn_url must be an http or https URL without user, query and fragment")
 		}
 		if !s.Public {

@@ -34,6 +34,9 @@ const epochSize = 8
 
 // Set is this node's view of all spaces. It is safe for concurrent use.
 type Set struct {
+	// Webhooks sends the events of all spaces.
+	Webhooks *webhook.Sender
+
 	env       serve.Env
 	settings  *serve.Settings[pb.StoredFileSpace, *pb.StoredFileSpace]
 	signer    *secret.Signer
@@ -43,11 +46,14 @@ type Set struct {
 // Open watches the spaces in the catalog until Close is called.
 func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
-	return &Set{env, settings, signer, hasBucket}, err
+	return &Set{webhook.NewSender(env, "files"), env, settings, signer, hasBucket}, err
 }
 
 // Close stops watching the spaces.
-func (s *Set) Close() { s.settings.Close() }
+func (s *Set) Close() {
+	s.settings.Close()
+	s.Webhooks.Close()
+}
 
 // Cap returns the cap on the number of spaces.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("file_spaces", catalog.MaxSettings) }
@@ -108,18 +114,31 @@ func (s *Set) Redeem(ctx context.Context, text string) (*access.Principal, error
 	})
 }
 
-// WebhookKey returns the key that signs a space's webhook requests, or nil if the space has no webhook secret.
-func (s *Set) WebhookKey(name string) ([]byte, error) {
+// Webhook returns the endpoint of a space's webhook. Its URL is empty if the space has none.
+func (s *Set) Webhook(name string) webhook.Endpoint {
 	stored, _ := s.settings.Get(name)
-	if len(stored.Value.GetSealedSecret()) == 0 {
-		return nil, nil
-	}
+	key := func() ([]byte, error) {
+		if len(stored.Value.GetSealedSecret()) == 0 {
+			return nil, nil
+		}
 
-	text, err := s.env.Cipher.Decrypt(stored.Value.SealedSecret, secretAssociatedData(name))
-	if err != nil {
-		return nil, err
+		text, err := s.env.Cipher.Decrypt(stored.Value.SealedSecret, secretAssociatedData(name))
+		if err != nil {
+			return nil, err
+		}
+		return webhook.ParseSecret(string(text))
 	}
-	return webhook.ParseSecret(string(text))
+	return webhook.Endpoint{Name: name, URL: stored.Value.GetSpace().GetWebhookUrl(), Revision: stored.Revision, Key: key}
+}
+
+// addDeliveryStatus sets the status of the webhooks in results of show, if the client may see them.
+func (s *Set) addDeliveryStatus(ctx context.Context, shown ...*pb.FileSpace) {
+	statusOf := s.Webhooks.Statuses(ctx)
+	for _, space := range shown {
+		if space.WebhookUrl != "" {
+			space.WebhookDelivery = statusOf(space.Space, space.WebhookUrl)
+		}
+	}
 }
 
 func secretAssociatedData(name string) []byte { return []byte("webhook of the space " + name) }
@@ -140,7 +159,10 @@ func (s *Set) Get(ctx context.Context, req *pb.FileSpaceRequest) (*pb.FileSpace,
 	if err != nil {
 		return nil, err
 	}
-	return s.show(ctx, space), nil
+
+	shown := s.show(ctx, space)
+	s.addDeliveryStatus(ctx, shown)
+	return shown, nil
 }
 
 // List implements ListSpaces.
@@ -171,6 +193,7 @@ func (s *Set) List(ctx context.Context, req *pb.ListFileSpacesRequest) (*pb.List
 		bytes += proto.Size(stored.Value)
 	}
 
+	s.addDeliveryStatus(ctx, resp.Spaces...)
 	return resp, nil
 }
 
@@ -223,6 +246,7 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 	newSecret := stored.Space.WebhookSecret
 	space.WebhookSecret = ""
 	space.WebhookPaused = false
+	space.WebhookDelivery = nil
 
 	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
 		if space.WebhookUrl != "" || newSecret != "" { // prevents server-side request forgery

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
@@ -17,13 +16,13 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
 
 const (
-	// pollInterval is how often a node checks for changes to deliver. It is also the initial backoff after a failure.
+	// pollInterval is how often a node checks for changes to deliver.
 	pollInterval = time.Second
-	maxBackoff   = 5 * time.Minute
 	// batchSize is the approximate number of changes that are delivered between checkpoints.
 	batchSize = 64
 	// eventBytes is the approximate maximum encoded size of a webhook event. A larger revision is split into several events.
@@ -65,21 +64,23 @@ func (s *Service) runWorker(ctx context.Context, name string, id uint64) {
 		return
 	}
 
+	backoff := webhook.Backoff()
 	var retryAt time.Time
-	for backoff := pollInterval; ; {
+	var failedRevision uint64
+	for {
 		stored, found := s.settings.Get(name)
 		if !found || stored.Value.Id != id {
 			return
 		}
 
-		// Replacing a webhook clears its error, which ends the backoff.
-		due := stored.Value.Webhook.Error == "" || !time.Now().Before(retryAt)
-		if due && !stored.Value.Webhook.Paused {
-			if s.deliverRound(ctx, name, stored.Value, dropBefore) {
-				backoff = pollInterval
+		// Replacing a webhook ends the backoff.
+		isDue := stored.Revision != failedRevision || !time.Now().Before(retryAt)
+		if isDue && !stored.Value.Webhook.Paused {
+			if s.deliverRound(ctx, stored, dropBefore) == nil {
+				backoff.Reset()
 			} else {
-				retryAt = time.Now().Add(backoff)
-				backoff = min(2*backoff, maxBackoff)
+				retryAt = time.Now().Add(backoff.Next())
+				failedRevision = stored.Revision
 			}
 		}
 
@@ -89,35 +90,31 @@ func (s *Service) runWorker(ctx context.Context, name string, id uint64) {
 	}
 }
 
-// deliverRound delivers one batch per environment, and then checkpoints the delivered revisions and any error in the webhook's
-// record. It reports whether the deliveries and the checkpoint succeeded.
-func (s *Service) deliverRound(ctx context.Context, name string, w *pb.StoredWebhook, dropBefore fsm.Time) bool {
+// deliverRound delivers one batch per environment, and then checkpoints the delivered revisions in the webhook's record.
+func (s *Service) deliverRound(ctx context.Context, stored serve.Setting[*pb.StoredWebhook], dropBefore fsm.Time) (failure error) {
+	w := stored.Value
+	endpoint := webhook.Endpoint{
+		Name: stored.Name, URL: w.Webhook.Url, Revision: stored.Revision,
+		Key: func() ([]byte, error) { return s.env.Cipher.Decrypt(w.SealedSecret, secretContext(w)) },
+	}
+
 	var advanced []backlog
-	var failure string
 	for _, b := range s.backlogs(w) {
 		before := b.delivered
-		err := s.deliver(ctx, w, &b, dropBefore)
+		failure = s.deliver(ctx, endpoint, w.Id, &b, dropBefore)
 		if b.delivered > before {
 			advanced = append(advanced, b)
 		}
-
-		if err != nil {
-			failure = strings.ToValidUTF8(fmt.Sprintf("%.256s", err), "?")
+		if failure != nil {
 			break
 		}
 	}
 
-	// Write to the catalog only if something was delivered, or if deliveries began or stopped failing. An unreachable receiver thus
-	// causes a single write instead of one per retry.
-	unchanged := len(advanced) == 0 && (failure == "") == (w.Webhook.Error == "")
-	if ctx.Err() != nil || unchanged {
-		return failure == ""
-	}
-	if failure != "" {
-		s.env.Log.Warn("cannot deliver to a flag webhook; retrying", "webhook", name, "error", failure)
+	if len(advanced) == 0 {
+		return failure
 	}
 
-	err := s.updateRecord(ctx, name, func(current *pb.StoredWebhook) error {
+	err := s.updateRecord(ctx, stored.Name, func(current *pb.StoredWebhook) error {
 		if current.Id != w.Id {
 			return errDeleted
 		}
@@ -125,28 +122,19 @@ func (s *Service) deliverRound(ctx context.Context, name string, w *pb.StoredWeb
 		for _, b := range advanced {
 			advanceCheckpoint(current, b.id.Env, b.delivered)
 		}
-
-		// If the URL was replaced during this round, the result applies to the old URL and is not recorded.
-		if current.Webhook.Url == w.Webhook.Url {
-			current.Webhook.Error = failure
-		}
+		current.Webhook.Error = "" // older nodes store and show this field
 		return nil
 	})
-
-	return err == nil && failure == ""
+	return errors.Join(failure, err)
 }
 
 // deliver sends one batch of a backlog, and advances b.delivered past each revision that was delivered completely. It skips
-// the revisions that were written before dropBefore.
-func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, dropBefore fsm.Time) error {
-	key, err := s.env.Cipher.Decrypt(w.SealedSecret, secretContext(w))
-	if err != nil {
-		return fmt.Errorf("read the secret: %w", err)
-	}
-
+// the revisions that were written before dropBefore, and stops without an error if the circuit breaker is open.
+func (s *Service) deliver(ctx context.Context, endpoint webhook.Endpoint, webhookID uint64, b *backlog, dropBefore fsm.Time) error {
 	changes, err := s.flags.Changes(b.id, b.delivered, batchSize)
 	if err != nil {
-		return fmt.Errorf("read the history: %w", err)
+		s.env.Log.Warn("cannot read the history for a flag webhook; will retry", "webhook", endpoint.Name, "error", err)
+		return err
 	}
 
 	if len(changes) == 0 { // the undelivered revisions have been trimmed from the history
@@ -157,7 +145,7 @@ func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, 
 		changes = changes[1:]
 	}
 
-	for len(changes) > 0 {
+	for len(changes) > 0 && s.sender.Admit(endpoint, false) == 0 {
 		event := nextEvent(b.id, changes)
 		body, err := protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(event)
 		if err != nil {
@@ -166,8 +154,8 @@ func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, 
 
 		// The message ID is deterministic, so that receivers can deduplicate redeliveries.
 		first := changes[0]
-		id := sha256.Sum256(fmt.Appendln(nil, w.Id, b.id.Env, first.Revision, first.Kind, first.Key))
-		if err := s.client.Send(ctx, w.Webhook.Url, key, fmt.Sprintf("msg_%x", id[:16]), body); err != nil {
+		id := sha256.Sum256(fmt.Appendln(nil, webhookID, b.id.Env, first.Revision, first.Kind, first.Key))
+		if _, err := s.sender.Send(ctx, endpoint, webhook.Message{ID: fmt.Sprintf("msg_%x", id[:16]), Body: body}); err != nil {
 			return err
 		}
 		if !event.Data.More {

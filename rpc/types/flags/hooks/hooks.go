@@ -40,7 +40,7 @@ type Service struct {
 	env      serve.Env
 	flags    *store.Store
 	settings *serve.Settings[pb.StoredWebhook, *pb.StoredWebhook]
-	client   *webhook.Client
+	sender   *webhook.Sender
 	stop     context.CancelFunc
 	running  sync.WaitGroup
 }
@@ -53,7 +53,7 @@ func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	}
 
 	ctx, stop := context.WithCancel(context.Background())
-	s := &Service{env: env, flags: flags, settings: settings, client: webhook.NewClient(env.Dial), stop: stop}
+	s := &Service{env: env, flags: flags, settings: settings, sender: webhook.NewSender(env, "flags"), stop: stop}
 	s.running.Go(func() {
 		leaderjob.WhileLeading(ctx, env.Node, leaderjob.Options{Catalog: true, Interval: pollInterval}, s.supervise)
 	})
@@ -64,7 +64,7 @@ func Open(env serve.Env, flags *store.Store) (*Service, error) {
 func (s *Service) Close() {
 	s.stop()
 	s.running.Wait()
-	s.client.Close()
+	s.sender.Close()
 	s.settings.Close()
 }
 
@@ -118,9 +118,10 @@ func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWe
 	}
 
 	resp := &pb.PutWebhookResponse{Name: req.Name}
-	return resp, s.updateRecord(ctx, req.Project+"/"+req.Name, func(w *pb.StoredWebhook) error {
+	return resp, s.updateRecord(ctx, req.Project+"/"+req.Name, func(w *pb.StoredWebhook) (err error) {
 		old := w.Webhook
-		w.Project, w.Webhook, resp.Secret = req.Project, &pb.Webhook{Name: req.Name, Url: req.Url, Envs: req.Envs, Author: serve.Author(ctx, s.env.Node)}, ""
+		w.Project = req.Project
+		w.Webhook = &pb.Webhook{Name: req.Name, Url: req.Url, Envs: req.Envs, Author: serve.Author(ctx, s.env.Node)}
 
 		if old == nil {
 			if len(s.settings.All()) >= maxWebhooks {
@@ -136,36 +137,26 @@ func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWe
 			}
 		}
 
-		// Without a secret in the request, keep the existing secret or generate one.
-		if req.Secret == "" {
-			if old != nil {
-				return nil
-			}
-			resp.Secret = webhook.NewSecret()
-		}
-
-		key, err := webhook.ParseSecret(cmp.Or(req.Secret, resp.Secret))
-		if err != nil {
-			return serve.Invalidf("%v", err)
-		}
-
-		w.SealedSecret, err = s.env.Cipher.Encrypt(key, secretContext(w))
+		w.SealedSecret, resp.Secret, err = webhook.EncryptSecret(s.env.Cipher, req.Secret, w.SealedSecret, secretContext(w))
 		return err
 	})
 }
 
-func (s *Service) list(_ context.Context, req *pb.ListWebhooksRequest) (*pb.ListWebhooksResponse, error) {
+func (s *Service) list(ctx context.Context, req *pb.ListWebhooksRequest) (*pb.ListWebhooksResponse, error) {
 	if _, _, err := s.flags.Lookup(req.Project, ""); err != nil {
 		return nil, err
 	}
 
 	resp := &pb.ListWebhooksResponse{}
+	statusOf := s.sender.Statuses(ctx)
 	for _, stored := range s.settings.All() {
 		if stored.Value.Project != req.Project {
 			continue
 		}
 
 		w := proto.CloneOf(stored.Value.Webhook)
+		w.Delivery = statusOf(stored.Name, w.Url)
+		w.Error = w.Delivery.GetError()
 		for _, b := range s.backlogs(stored.Value) {
 			w.Backlog += b.latest - b.delivered
 		}

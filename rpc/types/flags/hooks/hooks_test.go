@@ -37,6 +37,21 @@ type fakeNode struct {
 	serve.Node
 	isLeader atomic.Bool
 	writes   atomic.Int32
+
+	cluster     *fixture
+	handleTopic func([]byte) ([]byte, error)
+}
+
+func (m *fakeNode) HandleGather(_ string, handler func([]byte) ([]byte, error)) {
+	m.handleTopic = handler
+}
+
+func (m *fakeNode) Gather(_ context.Context, _ string, request []byte) map[string][]byte {
+	all := make(map[string][]byte)
+	for i := range m.cluster.nodes {
+		all[fmt.Sprint(i)], _ = m.cluster.nodes[i].handleTopic(request)
+	}
+	return all
 }
 
 type replica struct {
@@ -101,6 +116,7 @@ func run(t *testing.T, test func(*fixture)) {
 		s := &fixture{t: t, events: make(map[string][]*pb.ChangedFlags), ids: make(map[string]bool)}
 		for i := range s.nodes {
 			s.nodes[i].Node, env.Node = c, &s.nodes[i]
+			s.nodes[i].cluster = s
 			env.Dial = s.dial
 			if s.Service, err = Open(env, sets); err != nil {
 				t.Fatal(err)
@@ -231,8 +247,8 @@ func TestFailingReceiverIsIsolatedAndCatchesUpAfterLeaderChange(t *testing.T) {
 		time.Sleep(time.Hour)
 
 		r, err := s.list(s.t.Context(), &pb.ListWebhooksRequest{Project: "p"})
-		if writes := s.nodes[0].writes.Load() - before; err != nil || r.Webhooks[0].Backlog != 2 || r.Webhooks[0].Error == "" || writes != 1 {
-			s.t.Errorf("got %v, %v and %d writes, want a backlog of 2, an error and one write", r, err, writes)
+		if writes := s.nodes[0].writes.Load() - before; err != nil || r.Webhooks[0].Backlog != 2 || r.Webhooks[0].Error == "" || writes != 0 {
+			s.t.Errorf("got %v, %v and %d writes, want a backlog of 2, an error and no write", r, err, writes)
 		}
 
 		s.nodes[0].isLeader.Store(false)
@@ -242,6 +258,10 @@ func TestFailingReceiverIsIsolatedAndCatchesUpAfterLeaderChange(t *testing.T) {
 		s.expectEvents("flaky", "a1", "a2", "a3")
 
 		s.expectEvents("good", "a1", "a2", "a3")
+		r, err = s.list(s.t.Context(), &pb.ListWebhooksRequest{Project: "p"})
+		if err != nil || r.Webhooks[0].Delivery.GetState() != "ok" || r.Webhooks[0].Error != "" {
+			s.t.Errorf("got %v and %v, want the new leader's success instead of the old leader's error", r, err)
+		}
 		if len(s.ids) != 6 {
 			s.t.Errorf("got %d ids, want one for each of the 6 events", len(s.ids))
 		}

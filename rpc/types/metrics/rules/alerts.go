@@ -89,7 +89,7 @@ func (s *State) addGroupErrors(g *Group, now int64) {
 		case isLate:
 			outcome.Error = "its group is more than a minute late: use cheaper rules or longer intervals"
 		case s.DeliveryFailing && slices.ContainsFunc(s.Alerts, func(a Alert) bool { return a.Rule == r.Key }):
-			outcome.Error = cmp.Or(outcome.Error, "a receiver does not take its alerts: see the log of the nodes")
+			outcome.Error = cmp.Or(outcome.Error, "a receiver does not take its alerts: see holdfast metric receiver list")
 		default:
 			continue
 		}

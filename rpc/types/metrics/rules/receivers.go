@@ -3,12 +3,17 @@ package rules
 import (
 	"cmp"
 	"context"
+	"encoding/base64"
+	"fmt"
 	"maps"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	webhookspb "github.com/holdfastdb/holdfast/api/pb/webhooks"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
@@ -18,7 +23,11 @@ import (
 // maxReceivers limits the receivers in the cluster, and maxReceiversPerDatabase those of one database.
 const maxReceivers, maxReceiversPerDatabase = 1000, 10
 
-// ReceiverSettings is the catalog setting kind for receivers, keyed by receiver name.
+// secretLevel is the feature level that added the secrets of receivers.
+const secretLevel = 15
+
+// ReceiverSettings is the catalog setting kind for receivers, keyed by receiver name. The secret field of a stored receiver holds
+// the encrypted key in base64.
 var ReceiverSettings = serve.SettingKind[pb.MetricReceiver, *pb.MetricReceiver]{
 	Name:          "metric receiver",
 	Validate:      func(r *pb.MetricReceiver) bool { return checkReceiver(r) == nil },
@@ -32,7 +41,7 @@ func checkReceiver(r *pb.MetricReceiver) error {
 	if r.Kind != pb.Alertmanager && r.Kind != pb.Webhook {
 		return serve.Invalidf("kind %.64q: use alertmanager or webhook", r.Kind)
 	}
-	if err := webhook.CheckURL(r.Url); err != nil {
+	if _, err := webhook.ParseURL(r.Url); err != nil {
 		return serve.Invalidf("%v", err)
 	}
 
@@ -50,17 +59,22 @@ func checkReceiver(r *pb.MetricReceiver) error {
 // Receivers holds the receivers of all databases. It is safe for concurrent use.
 type Receivers struct {
 	node     serve.Node
+	cipher   *fieldcrypt.Cipher
+	sender   *webhook.Sender
 	settings *serve.Settings[pb.MetricReceiver, *pb.MetricReceiver]
 }
 
 // OpenReceivers watches the receivers until Close is called.
 func OpenReceivers(env serve.Env) (*Receivers, error) {
 	settings, err := ReceiverSettings.Open(env)
-	return &Receivers{env.Node, settings}, err
+	return &Receivers{env.Node, env.Cipher, webhook.NewSender(env, "metrics"), settings}, err
 }
 
 // Close stops watching the receivers.
-func (r *Receivers) Close() { r.settings.Close() }
+func (r *Receivers) Close() {
+	r.settings.Close()
+	r.sender.Close()
+}
 
 // Cap returns the limit on the number of receivers.
 func (r *Receivers) Cap() serve.Cap { return r.settings.Cap("metric_receivers", maxReceivers) }
@@ -93,6 +107,9 @@ func (r *Receivers) Put(ctx context.Context, req *pb.MetricReceiver) (*pb.Metric
 	if err := cmp.Or(checkReceiver(req), r.settings.CatchUp(ctx)); err != nil {
 		return nil, err
 	}
+	if err := webhook.CheckURL(req.Url); err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
 
 	old, exists := r.settings.Get(req.Name)
 	isFull := !exists && len(r.settings.All()) >= maxReceivers
@@ -107,10 +124,54 @@ func (r *Receivers) Put(ctx context.Context, req *pb.MetricReceiver) (*pb.Metric
 		serve.Warnf(ctx, "another database sends to the same URL, so equal alerts of the two can resolve each other: give the receivers different labels")
 	}
 
-	req.Author = serve.Author(ctx, r.node)
-	req.Paused = false
-	_, err := r.settings.Put(ctx, req.Name, req, serve.AnyRevision)
-	return req, err
+	secret, err := r.encryptSecret(req, old.Value)
+	if err != nil {
+		return nil, err
+	}
+
+	next := &pb.MetricReceiver{
+		Name: req.Name, Database: req.Database, Kind: req.Kind, Url: req.Url, Labels: req.Labels, Secret: secret, Author: serve.Author(ctx, r.node),
+	}
+	if _, err := r.settings.Put(ctx, req.Name, next, serve.AnyRevision); err != nil {
+		return nil, err
+	}
+	return show(next, nil), nil
+}
+
+// secretContext returns the associated data to which a receiver's encrypted key is bound. It must not change.
+func secretContext(name string) []byte { return []byte("metric receiver " + name) }
+
+// encryptSecret returns the secret field to store for req, which replaces old. old may be nil.
+func (r *Receivers) encryptSecret(req, old *pb.MetricReceiver) (string, error) {
+	if req.Secret == "" {
+		return old.GetSecret(), nil
+	}
+	if !serve.AllHaveLevel(r.node, secretLevel) { // an older node would send unsigned requests
+		return "", fmt.Errorf("%w: the secret of a receiver", fsm.ErrTooNew)
+	}
+
+	encrypted, _, err := webhook.EncryptSecret(r.cipher, req.Secret, nil, secretContext(req.Name))
+	return base64.StdEncoding.EncodeToString(encrypted), err
+}
+
+func (r *Receivers) endpoint(stored serve.Setting[*pb.MetricReceiver]) webhook.Endpoint {
+	key := func() ([]byte, error) {
+		encrypted, err := base64.StdEncoding.DecodeString(stored.Value.Secret)
+		if err != nil || len(encrypted) == 0 {
+			return nil, err
+		}
+		return r.cipher.Decrypt(encrypted, secretContext(stored.Name))
+	}
+
+	return webhook.Endpoint{Name: stored.Name, URL: targetOf(stored.Value), Revision: stored.Revision, Key: key}
+}
+
+// show returns a copy of a stored receiver with a status, and without its secret.
+func show(stored *pb.MetricReceiver, status *webhookspb.DeliveryStatus) *pb.MetricReceiver {
+	shown := proto.CloneOf(stored)
+	shown.Secret = ""
+	shown.Delivery = status
+	return shown
 }
 
 // Effects returns a serve.Effect for each receiver whose author satisfies the predicate by.
@@ -149,22 +210,23 @@ func (r *Receivers) Get(ctx context.Context, req *pb.MetricReceiverRequest) (*pb
 	if !exists {
 		return nil, serve.Errorf(serve.NotFound, "there is no receiver %q", req.Name)
 	}
-	return proto.CloneOf(stored.Value), nil
+	return show(stored.Value, r.sender.Statuses(ctx)(stored.Name, targetOf(stored.Value))), nil
 }
 
 // Delete implements DeleteReceiver.
 func (r *Receivers) Delete(ctx context.Context, req *pb.MetricReceiverRequest) (*pb.DeletedMetricItem, error) {
-	if _, err := r.Get(ctx, req); err != nil {
+	if err := database.CheckSettingName(req.Name); err != nil {
 		return nil, err
 	}
 	return &pb.DeletedMetricItem{}, r.settings.Delete(ctx, req.Name)
 }
 
 // List implements ListReceivers.
-func (r *Receivers) List(context.Context, *pb.ListMetricReceiversRequest) (*pb.MetricReceivers, error) {
+func (r *Receivers) List(ctx context.Context, _ *pb.ListMetricReceiversRequest) (*pb.MetricReceivers, error) {
 	list := &pb.MetricReceivers{}
+	statusOf := r.sender.Statuses(ctx)
 	for _, stored := range r.settings.All() {
-		list.Receivers = append(list.Receivers, proto.CloneOf(stored.Value))
+		list.Receivers = append(list.Receivers, show(stored.Value, statusOf(stored.Name, targetOf(stored.Value))))
 	}
 	return list, nil
 }

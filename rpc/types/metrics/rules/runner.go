@@ -16,7 +16,6 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
@@ -40,7 +39,6 @@ type Runner struct {
 	log  *slog.Logger
 	// engine has its own concurrency slots, so that dashboards cannot delay alerts.
 	engine      *query.Engine
-	client      *webhook.Client
 	externalURL *url.URL
 
 	evaluations, messages *prometheus.CounterVec
@@ -53,7 +51,7 @@ type Runner struct {
 // Start returns a Runner. The caller must call Close.
 func Start(env serve.Env, parts Deps) *Runner {
 	const concurrency = 2
-	r := &Runner{Deps: parts, node: env.Node, log: env.Log, client: webhook.NewClient(env.Dial)}
+	r := &Runner{Deps: parts, node: env.Node, log: env.Log}
 	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", concurrency)
 	base, _ := url.Parse(env.Web.PublicURL) // validated at startup
 	r.externalURL = cmp.Or(base, new(url.URL))
@@ -92,7 +90,6 @@ func (r *Runner) Close() {
 	r.stopWatch()
 	r.cancel()
 	r.wg.Wait()
-	r.client.Close()
 }
 
 // read loads the stored state of a group. It returns an empty state if there is none.

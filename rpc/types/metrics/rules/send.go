@@ -3,8 +3,9 @@ package rules
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"encoding/json"
-	"net/http"
+	"fmt"
 	"net/url"
 	"slices"
 	"strings"
@@ -15,16 +16,14 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-const (
-	// resendInterval is how often a firing alert is resent to Alertmanager, which resolves it after alertTTL without an update.
-	resendInterval, alertTTL = time.Minute, 4 * time.Minute
-	// Retries use exponential backoff from minBackoff to resendInterval.
-	minBackoff = time.Second
-)
+// resendInterval is how often a firing alert is resent to Alertmanager, which resolves it after alertTTL without an update.
+const resendInterval, alertTTL = time.Minute, 4 * time.Minute
 
 // delivery tracks which alert state changes of a rule group have been delivered to one receiver.
 type delivery struct {
@@ -33,14 +32,20 @@ type delivery struct {
 	// attemptedTick is the tick of the last delivery attempt.
 	attemptedTick int64
 	sentAt        time.Time
-	// backoff is the current retry delay, counted from sentAt. It is 0 unless the last attempt failed.
-	backoff time.Duration
+	// retryDelay is counted from sentAt. It is 0 unless the last attempt failed.
+	retryDelay time.Duration
+	backoff    sleep.Backoff
+	// isHeld is set while the receiver's circuit breaker holds the alerts back.
+	isHeld bool
 }
+
+// isFailing reports whether the receiver has a problem beyond a single failed attempt.
+func (d *delivery) isFailing() bool { return d.isHeld || d.backoff.Count() > 1 }
 
 // delivery returns the delivery state of a receiver. The caller must hold term.mu.
 func (r *activeGroup) delivery(receiver string) *delivery {
 	if r.deliveries[receiver] == nil {
-		r.deliveries[receiver] = &delivery{}
+		r.deliveries[receiver] = &delivery{backoff: webhook.Backoff()}
 	}
 
 	d := r.deliveries[receiver]
@@ -50,8 +55,9 @@ func (r *activeGroup) delivery(receiver string) *delivery {
 	return d
 }
 
-// due returns the alerts to send to a receiver, and how long to wait before sending them.
-func (d *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duration) {
+// due returns the alerts to send to a receiver, how long to wait before sending them, and whether they include a change that
+// has not been attempted.
+func (d *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duration, isNew bool) {
 	lastChange := int64(0)
 	for _, a := range s.Alerts {
 		isChanged := max(a.FiredAt, a.ResolvedAt) > d.delivered
@@ -64,16 +70,18 @@ func (d *delivery) due(kind string, s *State) (alerts []Alert, wait time.Duratio
 	// Send older alerts first. An alert that fires again has the same labels as its resolved predecessor, and the predecessor must not
 	// overwrite it at the receiver.
 	slices.SortStableFunc(alerts, func(a, b Alert) int { return cmp.Compare(a.FiredAt, b.FiredAt) })
+
+	isNew = lastChange > max(d.attemptedTick, d.delivered)
 	switch {
-	case d.backoff > 0 && lastChange > d.attemptedTick: // retry soon: a receiver that rejected one alert may accept newer ones
-		wait = minBackoff
-	case d.backoff > 0:
-		wait = d.backoff
+	case d.retryDelay > 0 && isNew: // retry soon: a receiver that rejected one alert may accept newer ones
+		wait = d.backoff.Min
+	case d.retryDelay > 0:
+		wait = d.retryDelay
 	case lastChange <= d.delivered:
 		wait = resendInterval
 	}
 
-	return alerts, wait - min(time.Since(d.sentAt), wait)
+	return alerts, wait - min(time.Since(d.sentAt), wait), isNew
 }
 
 // send delivers a group's due alerts to a receiver, and returns the delay until the next check. key is the group's partition key
@@ -90,14 +98,21 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 
 	d := active.delivery(receiver.Name)
 	tick := active.state.Tick
-	alerts, wait := d.due(receiver.Value.Kind, active.state)
+	alerts, wait, isNew := d.due(receiver.Value.Kind, active.state)
+
+	endpoint := t.Receivers.endpoint(receiver)
+	d.isHeld = false
+	if len(alerts) > 0 && wait == 0 {
+		wait = t.Receivers.sender.Admit(endpoint, isNew)
+		d.isHeld = wait > 0
+	}
 	t.mu.Unlock()
 
 	switch {
 	case len(alerts) == 0:
 		return leaderjob.NoRequeue
 	case wait == 0:
-		t.deliver(ctx, receiver.Value, withLabels(alerts, receiver.Value.Labels), d, tick)
+		t.deliver(ctx, endpoint, receiver.Value.Kind, withLabels(alerts, receiver.Value.Labels), d, tick)
 	}
 	return wait
 }
@@ -115,44 +130,48 @@ func withLabels(alerts []Alert, added map[string]string) []Alert {
 }
 
 // deliver posts alerts to a receiver, and records the outcome in d.
-func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts []Alert, d *delivery, tick int64) {
+func (t *term) deliver(ctx context.Context, endpoint webhook.Endpoint, kind string, alerts []Alert, d *delivery, tick int64) {
 	if _, err := serve.AwaitDeliveries(ctx, t.node, pb.TypeID); err != nil {
 		return
 	}
 
 	var body any
-	target := receiver.Url
-
-	if receiver.Kind == pb.Webhook {
-		body = webhookBody(receiver.Name, t.externalURL.String(), alerts)
+	if kind == pb.Webhook {
+		body = webhookBody(endpoint.Name, t.externalURL.String(), alerts)
 	} else {
-		target, body = alertmanagerURL(target), alertmanagerBody(alerts)
+		body = alertmanagerBody(alerts)
 	}
 
+	// A retry may include further changes, and must then not look like a duplicate. So the ID is a hash of the content.
 	text, _ := json.Marshal(body) // cannot fail with these types
-	err := t.client.Post(ctx, target, http.Header{"Content-Type": {"application/json"}}, text)
+	id := sha256.Sum256(text)
+	_, err := t.Receivers.sender.Send(ctx, endpoint, webhook.Message{ID: fmt.Sprintf("msg_%x", id[:16]), Body: text})
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if d.sentAt, d.attemptedTick = time.Now(), tick; err == nil {
-		d.delivered = tick
-		d.backoff = 0
-		t.messages.WithLabelValues("ok").Inc()
+	d.sentAt = time.Now()
+	d.attemptedTick = tick
+	if err != nil {
+		d.retryDelay = d.backoff.Next()
+		t.messages.WithLabelValues("failed").Inc()
 		return
 	}
 
-	if d.backoff == 0 && ctx.Err() == nil {
-		t.log.Warn("cannot send alerts; will retry", "receiver", receiver.Name, "error", err)
-	}
-
-	d.backoff = min(max(2*d.backoff, minBackoff), resendInterval)
-	t.messages.WithLabelValues("failed").Inc()
+	d.delivered = tick
+	d.retryDelay = 0
+	d.backoff.Reset()
+	t.messages.WithLabelValues("ok").Inc()
 }
 
-func alertmanagerURL(given string) string {
+// targetOf returns the URL to which a receiver's alerts are posted.
+func targetOf(r *pb.MetricReceiver) string {
+	if r.Kind == pb.Webhook {
+		return r.Url
+	}
+
 	const path = "/api/v2/alerts"
-	u, _ := url.Parse(given) // validated before it was stored
+	u, _ := url.Parse(r.Url) // validated before it was stored
 	u.Path = strings.TrimSuffix(strings.TrimSuffix(u.Path, "/"), path) + path
 	return u.String()
 }

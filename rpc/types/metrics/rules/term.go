@@ -44,12 +44,14 @@ type term struct {
 	mu     sync.Mutex
 	groups map[string]*activeGroup // by partition
 	pools  map[string]*workerPool  // by Group.share
+	// sends has a queue per receiver, so that a slow receiver cannot delay others. The keys of a queue are those of term.send.
+	sends map[string]*leaderjob.Queue
 }
 
 // workerPool holds the workers for one tenant's groups, so that a tenant cannot delay others.
 type workerPool struct {
-	// ticks is keyed by group partition. sends is keyed by group partition followed by receiver name.
-	ticks, sends *leaderjob.Queue
+	// ticks is keyed by group partition.
+	ticks *leaderjob.Queue
 	// expanding is a semaphore that is held while a rule expands its templates.
 	expanding chan struct{}
 }
@@ -73,7 +75,10 @@ type activeGroup struct {
 
 // runAsLeader evaluates the rule groups of one shard until ctx is canceled.
 func (r *Runner) runAsLeader(ctx context.Context, shard uint32, replica serve.Replica) {
-	t := &term{Runner: r, ctx: ctx, shard: shard, replica: replica, began: time.Now(), groups: make(map[string]*activeGroup), pools: make(map[string]*workerPool)}
+	t := &term{
+		Runner: r, ctx: ctx, shard: shard, replica: replica, began: time.Now(),
+		groups: make(map[string]*activeGroup), pools: make(map[string]*workerPool), sends: make(map[string]*leaderjob.Queue),
+	}
 	discovery := leaderjob.NewQueue(ctx, func(reqCtx context.Context, _ string) (time.Duration, error) {
 		return leaderjob.NoRequeue, t.findGroups(reqCtx)
 	})
@@ -86,17 +91,18 @@ func (r *Runner) runAsLeader(ctx context.Context, shard uint32, replica serve.Re
 
 	for _, pool := range t.pools { // no lock needed: only discovery adds pools, and it has stopped
 		pool.ticks.Wait()
-		pool.sends.Wait()
+	}
+	for _, queue := range t.sends { // likewise, only discovery and the pools add queues
+		queue.Wait()
 	}
 }
 
 // poolOf returns the worker pool of a group's tenant. The caller must hold t.mu.
 func (t *term) poolOf(g *Group) *workerPool {
 	if t.pools[g.share()] == nil {
-		// Use t.ctx, because an evaluation or a delivery can exceed the queue's request timeout.
+		// Use t.ctx, because an evaluation can exceed the queue's request timeout.
 		t.pools[g.share()] = &workerPool{
 			ticks:     leaderjob.NewQueue(t.ctx, func(_ context.Context, partition string) (time.Duration, error) { return t.visit(t.ctx, partition) }),
-			sends:     leaderjob.NewQueue(t.ctx, func(_ context.Context, key string) (time.Duration, error) { return t.send(t.ctx, key), nil }),
 			expanding: make(chan struct{}, 1),
 		}
 	}
@@ -236,7 +242,11 @@ func (t *term) publish(partition string, active *activeGroup, s *State) {
 // wakeSends schedules a delivery to each receiver of the group. The caller must hold t.mu.
 func (t *term) wakeSends(partition string, active *activeGroup) {
 	for _, receiver := range t.Receivers.of(active.database.Name) {
-		active.pool.sends.Add(partition + receiver.Name)
+		if t.sends[receiver.Name] == nil {
+			// Use t.ctx, because a delivery can exceed the queue's request timeout.
+			t.sends[receiver.Name] = leaderjob.NewQueue(t.ctx, func(_ context.Context, key string) (time.Duration, error) { return t.send(t.ctx, key), nil })
+		}
+		t.sends[receiver.Name].Add(partition + receiver.Name)
 	}
 }
 
@@ -247,7 +257,8 @@ func (t *term) commit(ctx context.Context, partition string, active *activeGroup
 	next.Delivered = make(map[string]int64)
 	for _, receiver := range t.Receivers.of(active.database.Name) {
 		d := active.delivery(receiver.Name)
-		next.Delivered[receiver.Name], next.DeliveryFailing = d.delivered, next.DeliveryFailing || d.backoff > minBackoff
+		next.Delivered[receiver.Name] = d.delivered
+		next.DeliveryFailing = next.DeliveryFailing || d.isFailing()
 	}
 
 	interval := active.group.Interval.Milliseconds()

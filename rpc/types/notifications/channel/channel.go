@@ -117,8 +117,8 @@ type Transport interface {
 }
 
 // Open validates a provider's configuration, including its secret, and returns its transport. It does not connect. dial is nil
-// except in tests.
-func Open(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+// except in tests. Providers of the kind Webhook send through webhooks.
+func Open(p *pb.Provider, dial webhook.Dialer, webhooks *webhook.Sender) (Transport, error) {
 	if len(p.Hosts) > 0 && p.Kind != WebPush {
 		return nil, fmt.Errorf("hosts is only for the kind %s", WebPush)
 	}
@@ -135,7 +135,7 @@ func Open(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	case Twilio:
 		return openTwilio(p, dial)
 	case Webhook:
-		return openWebhook(p, dial)
+		return openWebhook(p, webhooks)
 	}
 
 	return nil, fmt.Errorf("kind %.64q: use smtp, webpush, fcm, apns, twilio or webhook", p.Kind)

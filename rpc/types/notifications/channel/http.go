@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
-	"strconv"
 	"strings"
 	"time"
 
@@ -26,18 +25,23 @@ func (p httpTransport) post(ctx context.Context, m *Message, target string, head
 		return expiredResult()
 	}
 
-	resp, sent, err := p.client.Exchange(ctx, target, header, body)
+	resp, err := p.client.Exchange(ctx, target, header, body)
+	return resultOf(resp, err, classify)
+}
+
+// resultOf converts the outcome of a request to a Result, as httpTransport.post describes.
+func resultOf(resp webhook.Response, err error, classify func(webhook.Response, *Result)) Result {
 	switch {
-	case err != nil && sent:
+	case resp.Status == 0 && resp.Sent:
 		return resultf(Unknown, "no response: %v", err)
-	case err != nil:
+	case resp.Status == 0:
 		return resultf(Retry, "cannot connect: %v", err)
 	case resp.Status/100 == 2:
 		return Result{Outcome: Sent}
 	}
 
 	result := resultf(0, "status %d", resp.Status)
-	result.RetryAfter = retryAfter(resp.Header.Get("Retry-After"))
+	result.RetryAfter = resp.RetryAfter()
 	classify(resp, &result)
 	return result
 }
@@ -50,23 +54,10 @@ func outcomeForStatus(status int) Outcome {
 	switch {
 	case status == http.StatusUnauthorized, status == http.StatusForbidden:
 		return Denied
-	case status == http.StatusRequestTimeout, status == http.StatusTooManyRequests, status >= http.StatusInternalServerError:
+	case webhook.IsTemporary(status):
 		return Retry
 	}
 	return Rejected
-}
-
-// retryAfter parses a Retry-After header, which is a number of seconds or a date. The result is capped at an hour.
-func retryAfter(text string) time.Duration {
-	const limit = time.Hour
-	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil {
-		return min(time.Duration(seconds)*time.Second, limit)
-	}
-
-	if at, err := http.ParseTime(text); err == nil {
-		return min(max(time.Until(at), 0), limit)
-	}
-	return 0
 }
 
 // baseURL returns a provider's URL without a trailing slash, or the default URL if none is configured.

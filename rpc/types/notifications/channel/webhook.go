@@ -5,18 +5,18 @@ import (
 	"encoding/hex"
 	"errors"
 	"net/http"
+	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
 type webhookTransport struct {
-	httpTransport
-	url string
-	key []byte
+	sender   *webhook.Sender
+	endpoint webhook.Endpoint
 }
 
-func openWebhook(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+func openWebhook(p *pb.Provider, sender *webhook.Sender) (Transport, error) {
 	if p.From != "" {
 		return nil, errors.New("a webhook has no from")
 	}
@@ -28,14 +28,21 @@ func openWebhook(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &webhookTransport{httpTransport{webhook.NewClient(dial)}, p.Url, key}, nil
+	return &webhookTransport{sender, webhook.Endpoint{Name: p.Name, URL: p.Url, Key: func() ([]byte, error) { return key, nil }}}, nil
 }
+
+// Close implements Transport. The connections belong to the sender.
+func (*webhookTransport) Close() {}
 
 // Fits implements Transport.
 func (*webhookTransport) Fits(*Message) bool { return true }
 
-// Send implements Transport.
+// Send implements Transport. It does not call Sender.Admit, because the provider's circuit breaker has admitted the message.
 func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
+	if !time.Now().Before(m.Expires) {
+		return expiredResult()
+	}
+
 	body := marshal(struct {
 		JobID  string `json:"job_id"`
 		UserID string `json:"user_id"`
@@ -43,8 +50,8 @@ func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
 		Body   string `json:"body"`
 	}{m.JobID, m.UserID, m.Title, m.Body})
 
-	header := webhook.SignatureHeaders(t.key, "msg_"+hex.EncodeToString(m.ID[:]), body)
-	return t.post(ctx, m, t.url, header, body, func(resp webhook.Response, result *Result) {
+	resp, err := t.sender.Send(ctx, t.endpoint, webhook.Message{ID: "msg_" + hex.EncodeToString(m.ID[:]), Body: body})
+	return resultOf(resp, err, func(resp webhook.Response, result *Result) {
 		result.Outcome = outcomeForStatus(resp.Status)
 		// The URL may be wrong, or the receiver may reject only this user. Neither should open the circuit breaker.
 		if resp.Status < http.StatusBadRequest || resp.Status == http.StatusForbidden || resp.Status == http.StatusNotFound {

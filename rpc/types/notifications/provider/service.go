@@ -51,7 +51,7 @@ func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
 		p.Secret = generated
 	}
 
-	transport, err := channel.Open(p, nil)
+	transport, err := channel.Open(p, nil, s.webhooks)
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
@@ -117,10 +117,15 @@ func (s *Set) store(ctx context.Context, p *pb.Provider) error {
 }
 
 // List implements ListProviders.
-func (s *Set) List(context.Context, *pb.ListProvidersRequest) (*pb.ListProvidersResponse, error) {
+func (s *Set) List(ctx context.Context, _ *pb.ListProvidersRequest) (*pb.ListProvidersResponse, error) {
 	resp := &pb.ListProvidersResponse{}
+	statusOf := s.webhooks.Statuses(ctx)
 	for _, setting := range s.settings.All() {
-		resp.Providers = append(resp.Providers, setting.Value.Provider)
+		p := proto.CloneOf(setting.Value.Provider)
+		if p.Kind == channel.Webhook {
+			p.Delivery = statusOf(setting.Name, p.Url)
+		}
+		resp.Providers = append(resp.Providers, p)
 	}
 	return resp, nil
 }

@@ -11,6 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 )
 
@@ -26,6 +27,7 @@ type Set struct {
 	env      serve.Env
 	settings *serve.Settings[pb.StoredProvider, *pb.StoredProvider]
 	limits   limitspb.LimitsClient
+	webhooks *webhook.Sender
 
 	mu   sync.Mutex
 	open []*Provider // sorted by name; copy-on-write
@@ -34,12 +36,14 @@ type Set struct {
 // Open returns a Set that watches the provider settings until Close is called.
 func Open(env serve.Env) (*Set, error) {
 	settings, err := Settings.Open(env)
-	return &Set{env: env, settings: settings, limits: limitspb.NewLimitsClient(env.API)}, err
+	return &Set{env: env, settings: settings, limits: limitspb.NewLimitsClient(env.API), webhooks: webhook.NewSender(env, "notifications")}, err
 }
 
 // Close closes the idle connections of all providers.
 func (s *Set) Close() {
 	s.settings.Close()
+	s.webhooks.Close()
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.replace(nil)
@@ -91,7 +95,7 @@ func (s *Set) openProvider(setting serve.Setting[*pb.StoredProvider]) *Provider 
 	secret, err := s.env.Cipher.Decrypt(setting.Value.SealedSecret, secretAAD(setting.Name))
 	if err == nil {
 		config.Secret = string(secret)
-		transport, err = channel.Open(config, s.env.Dial)
+		transport, err = channel.Open(config, s.env.Dial, s.webhooks)
 	}
 
 	if err != nil {

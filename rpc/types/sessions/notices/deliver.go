@@ -1,6 +1,7 @@
 package notices
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -19,14 +20,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
 const (
 	// checkInterval is how often a node checks for leadership and settings changes.
 	checkInterval = time.Second
-	// The retry backoff doubles from minBackoff to maxBackoff.
-	minBackoff = time.Second
-	maxBackoff = time.Minute
+	// idleInterval is how often an empty queue is read without a signal.
+	idleInterval = time.Minute
 	// maxInFlight is the maximum number of requests in flight for one queue of an outbox (first attempts or retries).
 	maxInFlight = 8
 )
@@ -38,6 +39,16 @@ func (s signal) notify() {
 	select {
 	case s <- struct{}{}:
 	default:
+	}
+}
+
+// wait blocks until s is notified or ctx is canceled. It also returns after idleInterval, because failures under a former leader are not
+// signaled.
+func (s signal) wait(ctx context.Context) {
+	select {
+	case <-s:
+	case <-time.After(idleInterval):
+	case <-ctx.Done():
 	}
 }
 
@@ -100,7 +111,7 @@ func (s *service) awaitSettings(ctx context.Context) {
 // deliverShard updates the shard's subscriptions, then delivers its notices until ctx is canceled.
 func (s *service) deliverShard(ctx context.Context, shard uint32, replica serve.Replica, all *pb.NoticeSettings) {
 	for s.subscribe(ctx, shard, all) != nil {
-		if sleep.For(ctx, minBackoff) != nil {
+		if sleep.For(ctx, checkInterval) != nil {
 			return
 		}
 	}
@@ -116,9 +127,14 @@ func (s *service) deliverShard(ctx context.Context, shard uint32, replica serve.
 			continue
 		}
 
-		c := &deliveryWorker{service: s, shard: shard, version: all.Version, receiver: r, failed: make(signal, 1), dropBefore: dropBefore}
-		if c.send = s.webhookSender(r); r.Receiver.Protocol == protocolOIDC {
-			c.send = s.tokenSender(r.Receiver, all.SealedKey)
+		c := &deliveryWorker{
+			service: s, shard: shard, receiver: r, encode: encodeEvent, failed: make(signal, 1), dropBefore: dropBefore,
+			endpoint: webhook.Endpoint{Name: r.Receiver.Name, URL: r.Receiver.Url, Revision: all.Version},
+		}
+		if r.Receiver.Protocol == protocolOIDC {
+			c.encode = s.tokenEncoder(r.Receiver, all.SealedKey)
+		} else {
+			c.endpoint.Key = func() ([]byte, error) { return s.Cipher.Decrypt(r.SealedSecret, secretContext(r.Receiver.Name)) }
 		}
 
 		running.Go(func() { c.deliverFresh(ctx, replica) })
@@ -127,31 +143,21 @@ func (s *service) deliverShard(ctx context.Context, shard uint32, replica serve.
 	running.Wait()
 }
 
-// sender sends a notice in the protocol of its receiver.
-type sender func(ctx context.Context, id string, at time.Time, e Ended) error
+// encoder encodes a notice in the protocol of its receiver. The message has no ID yet.
+type encoder func(at time.Time, e Ended) (webhook.Message, error)
 
-func (s *service) webhookSender(r *pb.StoredReceiver) sender {
-	return func(ctx context.Context, id string, at time.Time, e Ended) error {
-		key, err := s.Cipher.Decrypt(r.SealedSecret, secretContext(r.Receiver.Name))
-		if err != nil {
-			return fmt.Errorf("read the secret: %w", err)
-		}
-
-		body, err := json.Marshal(map[string]any{"type": "session.ended", "timestamp": at, "data": e})
-		if err != nil {
-			return err
-		}
-		return s.client.Send(ctx, r.Receiver.Url, key, id, body)
-	}
+func encodeEvent(at time.Time, e Ended) (webhook.Message, error) {
+	body, err := json.Marshal(map[string]any{"type": "session.ended", "timestamp": at, "data": e})
+	return webhook.Message{Body: body}, err
 }
 
 // deliveryWorker delivers the notices of one outbox, that is, from one shard to one receiver.
 type deliveryWorker struct {
 	*service
 	shard    uint32
-	version  uint64 // version of the settings that the worker was started with
+	endpoint webhook.Endpoint // its revision is the version of the settings that the worker was started with
 	receiver *pb.StoredReceiver
-	send     sender
+	encode   encoder
 	failed   signal // wakes deliverRetries after a failed first attempt
 
 	dropBefore fsm.Time // older notices are discarded; see serve.AwaitDeliveries
@@ -169,9 +175,9 @@ func (c *deliveryWorker) deliverFresh(ctx context.Context, replica serve.Replica
 	for ctx.Err() == nil {
 		switch attempts, err := c.attempt(ctx, false); {
 		case err != nil:
-			waitForSignal(ctx, nil, minBackoff)
+			_ = sleep.For(ctx, checkInterval) // the loop ends with ctx
 		case len(attempts.Outcomes) == 0:
-			waitForSignal(ctx, ended, maxBackoff)
+			ended.wait(ctx)
 		case attempts.Error != "":
 			c.failed.notify()
 		}
@@ -180,59 +186,77 @@ func (c *deliveryWorker) deliverFresh(ctx context.Context, replica serve.Replica
 
 // deliverRetries retries failed notices, with exponential backoff while none of them succeeds.
 func (c *deliveryWorker) deliverRetries(ctx context.Context) {
-	for backoff := minBackoff; sleep.For(ctx, backoff) == nil; {
+	backoff := webhook.Backoff()
+	for delay := backoff.Next(); sleep.For(ctx, delay) == nil; {
 		switch attempts, err := c.attempt(ctx, true); {
 		case err != nil:
-			backoff = max(backoff, minBackoff)
+			delay = checkInterval
 		case len(attempts.Outcomes) == 0:
-			waitForSignal(ctx, c.failed, maxBackoff) // also poll, because failures under a former leader are not signaled
-			backoff = minBackoff
+			c.failed.wait(ctx)
+			backoff.Reset()
+			delay = backoff.Next()
 		case attempts.Error == "" || slices.Contains(attempts.Outcomes, pb.Attempts_DELIVERED):
-			backoff = 0
+			backoff.Reset()
+			delay = 0
 		default:
-			if backoff < maxBackoff && 2*backoff >= maxBackoff { // log once per outage, when the backoff reaches its maximum
-				c.Log.Warn("cannot deliver back-channel logouts; see holdfast session receiver list", "receiver", c.receiver.Receiver.Name, "shard", c.shard)
-			}
-			backoff = min(max(2*backoff, minBackoff), maxBackoff)
+			delay = backoff.Next()
 		}
 	}
 }
 
-// waitForSignal blocks until wake fires, timeout passes or ctx is canceled. wake may be nil.
-func waitForSignal(ctx context.Context, wake signal, timeout time.Duration) {
-	select {
-	case <-wake:
-	case <-time.After(timeout):
-	case <-ctx.Done():
-	}
-}
-
-var errOutdated = errors.New("the receivers have changed")
+var (
+	errOutdated = errors.New("the receivers have changed")
+	errHeld     = errors.New("the circuit breaker is open")
+)
 
 // attempt sends one batch from the head of the fresh or retry queue, and records the outcomes in the shard. If recording fails, the
-// notices stay queued and are sent again.
+// notices stay queued and are sent again. The batch ends before the first notice that the circuit breaker holds back.
 func (c *deliveryWorker) attempt(ctx context.Context, retries bool) (*pb.Attempts, error) {
 	attempts := &pb.Attempts{Queue: &pb.QueueName{Receiver: c.receiver.Id, Retries: retries}}
 	batch := &pb.NoticeBatch{}
 	if err := c.call(ctx, c.shard, sessions.OpNotices, attempts.Queue, batch); err != nil || len(batch.Notices) == 0 {
 		return attempts, err
 	}
-	if c.current().GetVersion() != c.version {
+	if c.current().GetVersion() != c.endpoint.Revision {
 		return nil, errOutdated
 	}
 
 	attempts.First = batch.First
-	attempts.Outcomes = make([]pb.Attempts_Outcome, len(batch.Notices))
+	outcomes := make([]pb.Attempts_Outcome, len(batch.Notices))
 	var requests errgroup.Group
 	requests.SetLimit(maxInFlight)
 
 	for i, n := range batch.Notices {
-		requests.Go(func() (err error) {
-			attempts.Outcomes[i], err = c.deliver(ctx, n)
-			return err
+		e, err := c.describe(n)
+		if n.AtMs < int64(c.dropBefore) || (err == nil && !c.wants(e)) {
+			outcomes[i] = pb.Attempts_FILTERED
+			continue
+		}
+
+		if wait := c.admit(n, !retries); wait > 0 {
+			if i == 0 {
+				return nil, cmp.Or(sleep.For(ctx, wait), errHeld)
+			}
+			outcomes = outcomes[:i]
+			break
+		}
+
+		outcome := &outcomes[i]
+		*outcome = pb.Attempts_FAILED
+		requests.Go(func() error {
+			if err != nil {
+				return fmt.Errorf("read the session: %w", err)
+			}
+			if err := c.deliver(ctx, n, e); err != nil {
+				return err
+			}
+
+			*outcome = pb.Attempts_DELIVERED
+			return nil
 		})
 	}
 
+	attempts.Outcomes = outcomes
 	if err := requests.Wait(); err != nil {
 		attempts.Error = strings.ToValidUTF8(fmt.Sprintf("%.200s", err), "?")
 	}
@@ -242,21 +266,28 @@ func (c *deliveryWorker) attempt(ctx context.Context, retries bool) (*pb.Attempt
 	return attempts, c.call(ctx, c.shard, sessions.OpAttempts, attempts, &pb.None{})
 }
 
-func (c *deliveryWorker) deliver(ctx context.Context, n *pb.Notice) (pb.Attempts_Outcome, error) {
-	if n.AtMs < int64(c.dropBefore) {
-		return pb.Attempts_FILTERED, nil
+// wants reports whether the receiver subscribes to a notice. The shard cannot filter by service, because the name is encrypted there.
+func (c *deliveryWorker) wants(e Ended) bool {
+	service := c.receiver.Receiver.Service
+	return e.SessionID != "" && (service == "" || service == e.Service)
+}
+
+// admit is like webhook.Sender.Admit. A notice that is due to be dropped always gets its last attempt, so that the backlog of a dead
+// receiver expires.
+func (c *deliveryWorker) admit(n *pb.Notice, isFresh bool) time.Duration {
+	if c.Node.Now(c.shard) >= fsm.Time(n.AtMs)+sessions.MaxNoticeAge {
+		return 0
+	}
+	return c.sender.Admit(c.endpoint, isFresh)
+}
+
+func (c *deliveryWorker) deliver(ctx context.Context, n *pb.Notice, e Ended) error {
+	m, err := c.encode(time.UnixMilli(n.AtMs).UTC(), e)
+	if err != nil {
+		return err
 	}
 
-	e, err := c.describe(n)
-	if err != nil {
-		return pb.Attempts_FAILED, fmt.Errorf("read the session: %w", err)
-	}
-	if wantService := c.receiver.Receiver.Service; e.SessionID == "" || (wantService != "" && wantService != e.Service) { // filtered here, because the service name is encrypted in the shard
-		return pb.Attempts_FILTERED, nil
-	}
-	// A session ends only once, so its id identifies the notice.
-	if err := c.send(ctx, "end_"+e.SessionID, time.UnixMilli(n.AtMs).UTC(), e); err != nil {
-		return pb.Attempts_FAILED, err
-	}
-	return pb.Attempts_DELIVERED, nil
+	m.ID = "end_" + e.SessionID // a session ends only once
+	_, err = c.sender.Send(ctx, c.endpoint, m)
+	return err
 }

@@ -53,7 +53,7 @@ type Ended struct {
 type service struct {
 	serve.Env
 	settings *serve.Settings[pb.NoticeSettings, *pb.NoticeSettings]
-	client   *webhook.Client
+	sender   *webhook.Sender
 	describe func(*pb.Notice) (Ended, error)
 }
 
@@ -64,7 +64,7 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 		return nil, err
 	}
 
-	s := &service{Env: env, settings: settings, client: webhook.NewClient(env.Dial), describe: describe}
+	s := &service{Env: env, settings: settings, sender: webhook.NewSender(env, "sessions"), describe: describe}
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() { s.supervise(ctx) })
@@ -83,7 +83,7 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 		Close: func() {
 			stop()
 			running.Wait()
-			s.client.Close()
+			s.sender.Close()
 			settings.Close()
 		},
 	}, nil

@@ -23,6 +23,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
 const (
@@ -34,14 +35,14 @@ const (
 	maxPEMBytes = 8 << 10
 )
 
-// tokenSender returns a sender of logout tokens. Each attempt signs a new token, because tokens expire and receivers
+// tokenEncoder returns an encoder of logout tokens. Each attempt signs a new token, because tokens expire and receivers
 // may reject a jti that they have seen.
-func (s *service) tokenSender(r *pb.Receiver, encryptedKey []byte) sender {
+func (s *service) tokenEncoder(r *pb.Receiver, encryptedKey []byte) encoder {
 	load := sync.OnceValues(func() (jose.Signer, error) { return s.signer(encryptedKey) })
-	return func(ctx context.Context, _ string, _ time.Time, e Ended) error {
+	return func(_ time.Time, e Ended) (webhook.Message, error) {
 		signer, err := load()
 		if err != nil {
-			return fmt.Errorf("read the logout key: %w", err)
+			return webhook.Message{}, fmt.Errorf("read the logout key: %w", err)
 		}
 
 		now := time.Now()
@@ -50,11 +51,11 @@ func (s *service) tokenSender(r *pb.Receiver, encryptedKey []byte) sender {
 			"iat": now.Unix(), "exp": now.Add(tokenTTL).Unix(), "events": map[string]struct{}{logoutEvent: {}},
 		}).Serialize()
 		if err != nil {
-			return fmt.Errorf("sign the logout token: %w", err)
+			return webhook.Message{}, fmt.Errorf("sign the logout token: %w", err)
 		}
 
 		form := url.Values{"logout_token": {token}}.Encode()
-		return s.client.Post(ctx, r.Url, http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}, []byte(form))
+		return webhook.Message{ContentType: "application/x-www-form-urlencoded", Body: []byte(form)}, nil
 	}
 }
 

@@ -56,13 +56,14 @@ func (s *service) PutReceiver(ctx context.Context, req *pb.PutReceiverRequest) (
 			all.Receivers = slices.Insert(all.Receivers, i, &pb.StoredReceiver{Id: all.Version})
 		}
 
-		all.Receivers[i].Receiver = r
+		entry := all.Receivers[i]
+		entry.Receiver = r
 		if r.Protocol == protocolWebhook {
-			resp.Secret, err = s.setSecret(all.Receivers[i], req.Secret)
+			entry.SealedSecret, resp.Secret, err = webhook.EncryptSecret(s.Cipher, req.Secret, entry.SealedSecret, secretContext(r.Name))
 			return err
 		}
 
-		all.Receivers[i].SealedSecret = nil
+		entry.SealedSecret = nil
 		return s.ensureKey(all)
 	})
 	if err != nil {
@@ -99,25 +100,6 @@ func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint
 	}
 
 	return missing.Load()
-}
-
-// setSecret encrypts and stores the given webhook secret. If given is empty, it keeps the stored secret, or generates and returns
-// one if there is none.
-func (s *service) setSecret(r *pb.StoredReceiver, given string) (generated string, err error) {
-	if given == "" {
-		if len(r.SealedSecret) > 0 {
-			return "", nil
-		}
-		generated = webhook.NewSecret()
-	}
-
-	key, err := webhook.ParseSecret(cmp.Or(given, generated))
-	if err != nil {
-		return "", serve.Invalidf("%v", err)
-	}
-
-	r.SealedSecret, err = s.Cipher.Encrypt(key, secretContext(r.Receiver.Name))
-	return generated, err
 }
 
 func checkReceiver(r *pb.Receiver, secret string) error {

@@ -55,10 +55,12 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 func (s *service) ListReceivers(ctx context.Context, _ *pb.ListReceiversRequest) (*pb.ListReceiversResponse, error) {
 	stored := s.current().GetReceivers()
 	shards := s.shards()
+	statusOf := s.sender.Statuses(ctx)
 	list := make([]*pb.Receiver, len(stored))
 	for i, r := range stored {
 		list[i] = proto.CloneOf(r.Receiver)
 		list[i].MissingShards = uint32(len(shards))
+		list[i].Delivery = statusOf(r.Receiver.Name, r.Receiver.Url)
 	}
 
 	s.eachOutbox(ctx, stored, shards, func(i int, o *pb.Outbox) {

@@ -77,6 +77,7 @@ func newSpace(c *cli.CLI) *cobra.Command {
 	name := []string{"space"}
 	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
 	allColumns := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
+	allColumns = append(allColumns, "webhook_delivery.state", "webhook_delivery.error")
 	return c.CommandGroup("space", "Manage spaces, which hold the settings for their files",
 		cli.RPCCommand{
 			Use: "put SPACE", Short: "Create a space, or replace all of its settings",

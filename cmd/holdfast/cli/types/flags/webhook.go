@@ -18,7 +18,7 @@ func (s *scope) webhook() *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "list", Short: "List the webhooks with their backlog and error", Example: example + "list --project shop",
-			Method: service + "ListWebhooks", Inherited: project, Columns: []string{"name", "url", "envs", "backlog", "error"},
+			Method: service + "ListWebhooks", Inherited: project, Columns: []string{"name", "url", "envs", "backlog", "delivery.state", "error"},
 		},
 		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a webhook", Example: example + "delete audit --project shop",

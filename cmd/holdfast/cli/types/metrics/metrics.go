@@ -159,15 +159,21 @@ func (c *commands) newClass() *cobra.Command {
 func (c *commands) newReceiver() *cobra.Command {
 	name := []string{"name"}
 	columns := []string{"name", "database", "kind", "url", "paused"}
-	return c.newGroup("receiver", "Manage the receivers of alerts",
+	cmd := c.newGroup("receiver", "Manage the receivers of alerts",
 		cli.RPCCommand{
 			Use: "put NAME KIND URL", Short: "Create or replace a receiver; KIND is alertmanager or webhook", Method: "PutReceiver",
 			Example: "  holdfast metric receiver put pager alertmanager http://alertmanager:9093", Args: []string{"name", "kind", "url"}, Columns: columns,
-			Flags: flagHelp{"labels as label": "NAME=VALUE that each alert gets; repeatable"},
+			Flags: flagHelp{"labels as label": "NAME=VALUE that each alert gets; repeatable", "secret": "`file` with the secret that signs requests (default: keep it)"},
 		},
-		cli.RPCCommand{Use: "list", Short: "List the receivers of all databases", Example: "  holdfast metric receiver list", Method: service + "ListReceivers", Columns: columns},
+		cli.RPCCommand{
+			Use: "list", Short: "List the receivers of all databases", Example: "  holdfast metric receiver list", Method: service + "ListReceivers",
+			Columns: slices.Concat(columns, []string{"delivery.state", "delivery.error"}),
+		},
 		cli.RPCCommand{Use: "delete NAME", Short: "Delete a receiver", Example: "  holdfast metric receiver delete pager", Method: service + "DeleteReceiver", Args: name},
 	)
+
+	cli.SecretsFromFiles(cmd, "secret")
+	return cmd
 }
 
 func (c *commands) newRules() *cobra.Command {

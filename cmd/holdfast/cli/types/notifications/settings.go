@@ -134,7 +134,10 @@ func newProvider(c *cli.CLI) *cobra.Command {
 				"hosts as host": "for webpush: an allowed host for subscription endpoints; repeatable",
 			},
 		},
-		cli.RPCCommand{Use: "list", Short: "List providers", Example: "  holdfast notify provider list", Method: service + "ListProviders", Columns: columns},
+		cli.RPCCommand{
+			Use: "list", Short: "List providers", Example: "  holdfast notify provider list", Method: service + "ListProviders",
+			Columns: slices.Concat(columns, []string{"delivery.state", "delivery.error"}),
+		},
 		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a provider", Example: "  holdfast notify provider delete mail",
 			Method: service + "DeleteProvider", Args: []string{"name"},

@@ -28,7 +28,7 @@ func newReceiver(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "list", Short: "List the receivers with their backlog and last error",
 			Example: "  holdfast session receiver list\n  holdfast session receiver list -o json", Method: service + "ListReceivers",
-			Columns: []string{"name", "protocol", "url", "backlog", "delivered", "dropped", "missing_shards", "last_error"},
+			Columns: []string{"name", "protocol", "url", "backlog", "delivered", "dropped", "missing_shards", "delivery.state", "last_error"},
 		},
 		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a receiver and its backlog", Example: "  holdfast session receiver delete chat",
