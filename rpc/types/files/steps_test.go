@@ -169,7 +169,9 @@ func TestDeleteSpaceFailsWhileWebhookEventsArePending(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.putSpace(`"webhook_url": "http://down.example"`)
 		n.do("DELETE", "/files/"+n.put("", nil), nil).wantStatus(http.StatusOK)
-		n.advance(time.Minute)
+		for range 10 {
+			n.advance(time.Minute)
+		}
 		n.do("GET", "/spaces/s", nil).wantFields("webhook_delivery.state", "circuit_open")
 		n.do("DELETE", "/spaces/s", nil).wantStatus(http.StatusConflict)
 		n.putSpace("")

@@ -156,7 +156,7 @@ func (s *Service) list(ctx context.Context, req *pb.ListWebhooksRequest) (*pb.Li
 
 		w := proto.CloneOf(stored.Value.Webhook)
 		w.Delivery = statusOf(stored.Name, w.Url)
-		w.Error = w.Delivery.GetError()
+		w.Error = cmp.Or(w.Delivery.GetError(), w.Error) // an older leader stores its error in the record
 		for _, b := range s.backlogs(stored.Value) {
 			w.Backlog += b.latest - b.delivered
 		}
