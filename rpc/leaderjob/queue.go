@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -33,11 +34,10 @@ type Queue struct {
 
 // item is the state of a key that is ready, being processed, or waiting for its timer.
 type item struct {
-	active   bool          // the key is in Queue.ready or is being processed
-	dirty    bool          // Add was called after the current work began
-	backoff  time.Duration // current retry delay; 0 after a success
-	failures int           // consecutive failures
-	timer    *time.Timer
+	active  bool          // the key is in Queue.ready or is being processed
+	dirty   bool          // Add was called after the current work began
+	backoff sleep.Backoff // for retries of failed work
+	timer   *time.Timer
 }
 
 // NewQueue returns a queue that runs until ctx is done. Each call to work has a timeout of serve.RequestTimeout, and is
@@ -54,7 +54,7 @@ func (q *Queue) Add(key string) {
 
 	it := q.items[key]
 	if it == nil {
-		it = &item{}
+		it = &item{backoff: sleep.Backoff{Min: q.minBackoff, Max: q.maxBackoff}}
 		q.items[key] = it
 	}
 
@@ -111,14 +111,11 @@ func (q *Queue) finish(key string, delay time.Duration, err error) {
 
 	it := q.items[key]
 	if err == nil {
-		it.backoff = 0
-		it.failures = 0
+		it.backoff.Reset()
 	} else {
-		it.backoff = min(max(2*it.backoff, q.minBackoff), q.maxBackoff)
-		delay = it.backoff
-		it.failures++
+		delay = it.backoff.Next()
 		if q.onFailure != nil {
-			q.onFailure(err, it.failures)
+			q.onFailure(err, it.backoff.Count())
 		}
 	}
 

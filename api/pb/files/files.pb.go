@@ -8,6 +8,7 @@ package files
 
 import (
 	_ "github.com/holdfastdb/holdfast/api/pb/options"
+	webhooks "github.com/holdfastdb/holdfast/api/pb/webhooks"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -59,9 +60,11 @@ type FileSpace struct {
 	// Changes with every put. A put that sets it fails with CONFLICT unless the space has this revision; 0 means that it must not exist.
 	Revision *uint32 `protobuf:"varint,21,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	// Only in a put: the names of the lists to empty. In REST, an empty list has the same effect.
-	Clear         []string `protobuf:"bytes,22,rep,name=clear,proto3" json:"clear,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Clear []string `protobuf:"bytes,22,rep,name=clear,proto3" json:"clear,omitempty"`
+	// Output only: the outcome of the most recent request to webhook_url.
+	WebhookDelivery *webhooks.DeliveryStatus `protobuf:"bytes,30,opt,name=webhook_delivery,json=webhookDelivery,proto3" json:"webhook_delivery,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *FileSpace) Reset() {
@@ -202,6 +205,13 @@ func (x *FileSpace) GetRevision() uint32 {
 func (x *FileSpace) GetClear() []string {
 	if x != nil {
 		return x.Clear
+	}
+	return nil
+}
+
+func (x *FileSpace) GetWebhookDelivery() *webhooks.DeliveryStatus {
+	if x != nil {
+		return x.WebhookDelivery
 	}
 	return nil
 }
@@ -1971,7 +1981,7 @@ var File_holdfast_files_v1_files_proto protoreflect.FileDescriptor
 
 const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xf9\x05\n" +
+	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\xd0\x06\n" +
 	"\tFileSpace\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12&\n" +
 	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\bmaxBytes\x88\x01\x01\x12*\n" +
@@ -1992,7 +2002,8 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x0ewebhook_secret\x18\r \x01(\tR\rwebhookSecret\x12%\n" +
 	"\x0ewebhook_paused\x18\x14 \x01(\bR\rwebhookPaused\x12%\n" +
 	"\brevision\x18\x15 \x01(\rB\x04\x88\xc3$\x01H\bR\brevision\x88\x01\x01\x12\x1a\n" +
-	"\x05clear\x18\x16 \x03(\tB\x04\x88\xc3$\x01R\x05clearB\f\n" +
+	"\x05clear\x18\x16 \x03(\tB\x04\x88\xc3$\x01R\x05clear\x12U\n" +
+	"\x10webhook_delivery\x18\x1e \x01(\v2$.holdfast.webhooks.v1.DeliveryStatusB\x04\x88\xc3$\aR\x0fwebhookDeliveryB\f\n" +
 	"\n" +
 	"_max_bytesB\x0e\n" +
 	"\f_quota_bytesB\x12\n" +
@@ -2191,89 +2202,91 @@ func file_holdfast_files_v1_files_proto_rawDescGZIP() []byte {
 
 var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_holdfast_files_v1_files_proto_goTypes = []any{
-	(*FileSpace)(nil),              // 0: holdfast.files.v1.FileSpace
-	(*ImageSize)(nil),              // 1: holdfast.files.v1.ImageSize
-	(*FileSpaceRequest)(nil),       // 2: holdfast.files.v1.FileSpaceRequest
-	(*DeleteFileSpaceRequest)(nil), // 3: holdfast.files.v1.DeleteFileSpaceRequest
-	(*ListFileSpacesRequest)(nil),  // 4: holdfast.files.v1.ListFileSpacesRequest
-	(*ListFileSpacesResponse)(nil), // 5: holdfast.files.v1.ListFileSpacesResponse
-	(*FileDeletion)(nil),           // 6: holdfast.files.v1.FileDeletion
-	(*FileUsage)(nil),              // 7: holdfast.files.v1.FileUsage
-	(*FileTypeUsage)(nil),          // 8: holdfast.files.v1.FileTypeUsage
-	(*FileDay)(nil),                // 9: holdfast.files.v1.FileDay
-	(*FileTicketRequest)(nil),      // 10: holdfast.files.v1.FileTicketRequest
-	(*FileTicket)(nil),             // 11: holdfast.files.v1.FileTicket
-	(*ListFilesRequest)(nil),       // 12: holdfast.files.v1.ListFilesRequest
-	(*ListFilesResponse)(nil),      // 13: holdfast.files.v1.ListFilesResponse
-	(*FileRequest)(nil),            // 14: holdfast.files.v1.FileRequest
-	(*FileInfo)(nil),               // 15: holdfast.files.v1.FileInfo
-	(*FileThumbnail)(nil),          // 16: holdfast.files.v1.FileThumbnail
-	(*FileStep)(nil),               // 17: holdfast.files.v1.FileStep
-	(*DerivedFile)(nil),            // 18: holdfast.files.v1.DerivedFile
-	(*UpdateFileRequest)(nil),      // 19: holdfast.files.v1.UpdateFileRequest
-	(*CreateFileShareRequest)(nil), // 20: holdfast.files.v1.CreateFileShareRequest
-	(*FileShareRequest)(nil),       // 21: holdfast.files.v1.FileShareRequest
-	(*FileShare)(nil),              // 22: holdfast.files.v1.FileShare
-	(*FileStepReport)(nil),         // 23: holdfast.files.v1.FileStepReport
-	(*StoredFileSpace)(nil),        // 24: holdfast.files.v1.StoredFileSpace
-	nil,                            // 25: holdfast.files.v1.FileInfo.MetadataEntry
-	nil,                            // 26: holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	nil,                            // 27: holdfast.files.v1.FileStepReport.MetadataEntry
-	(*timestamppb.Timestamp)(nil),  // 28: google.protobuf.Timestamp
+	(*FileSpace)(nil),               // 0: holdfast.files.v1.FileSpace
+	(*ImageSize)(nil),               // 1: holdfast.files.v1.ImageSize
+	(*FileSpaceRequest)(nil),        // 2: holdfast.files.v1.FileSpaceRequest
+	(*DeleteFileSpaceRequest)(nil),  // 3: holdfast.files.v1.DeleteFileSpaceRequest
+	(*ListFileSpacesRequest)(nil),   // 4: holdfast.files.v1.ListFileSpacesRequest
+	(*ListFileSpacesResponse)(nil),  // 5: holdfast.files.v1.ListFileSpacesResponse
+	(*FileDeletion)(nil),            // 6: holdfast.files.v1.FileDeletion
+	(*FileUsage)(nil),               // 7: holdfast.files.v1.FileUsage
+	(*FileTypeUsage)(nil),           // 8: holdfast.files.v1.FileTypeUsage
+	(*FileDay)(nil),                 // 9: holdfast.files.v1.FileDay
+	(*FileTicketRequest)(nil),       // 10: holdfast.files.v1.FileTicketRequest
+	(*FileTicket)(nil),              // 11: holdfast.files.v1.FileTicket
+	(*ListFilesRequest)(nil),        // 12: holdfast.files.v1.ListFilesRequest
+	(*ListFilesResponse)(nil),       // 13: holdfast.files.v1.ListFilesResponse
+	(*FileRequest)(nil),             // 14: holdfast.files.v1.FileRequest
+	(*FileInfo)(nil),                // 15: holdfast.files.v1.FileInfo
+	(*FileThumbnail)(nil),           // 16: holdfast.files.v1.FileThumbnail
+	(*FileStep)(nil),                // 17: holdfast.files.v1.FileStep
+	(*DerivedFile)(nil),             // 18: holdfast.files.v1.DerivedFile
+	(*UpdateFileRequest)(nil),       // 19: holdfast.files.v1.UpdateFileRequest
+	(*CreateFileShareRequest)(nil),  // 20: holdfast.files.v1.CreateFileShareRequest
+	(*FileShareRequest)(nil),        // 21: holdfast.files.v1.FileShareRequest
+	(*FileShare)(nil),               // 22: holdfast.files.v1.FileShare
+	(*FileStepReport)(nil),          // 23: holdfast.files.v1.FileStepReport
+	(*StoredFileSpace)(nil),         // 24: holdfast.files.v1.StoredFileSpace
+	nil,                             // 25: holdfast.files.v1.FileInfo.MetadataEntry
+	nil,                             // 26: holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	nil,                             // 27: holdfast.files.v1.FileStepReport.MetadataEntry
+	(*webhooks.DeliveryStatus)(nil), // 28: holdfast.webhooks.v1.DeliveryStatus
+	(*timestamppb.Timestamp)(nil),   // 29: google.protobuf.Timestamp
 }
 var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	1,  // 0: holdfast.files.v1.FileSpace.images:type_name -> holdfast.files.v1.ImageSize
-	0,  // 1: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
-	8,  // 2: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
-	9,  // 3: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
-	28, // 4: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
-	15, // 5: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
-	17, // 6: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
-	18, // 7: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
-	25, // 8: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
-	22, // 9: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
-	28, // 10: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
-	28, // 11: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
-	28, // 12: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
-	26, // 13: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	28, // 14: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
-	28, // 15: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
-	28, // 16: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
-	27, // 17: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
-	0,  // 18: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
-	0,  // 19: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
-	2,  // 20: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
-	3,  // 21: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.DeleteFileSpaceRequest
-	4,  // 22: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
-	2,  // 23: holdfast.files.v1.Files.GetUsage:input_type -> holdfast.files.v1.FileSpaceRequest
-	10, // 24: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
-	12, // 25: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
-	14, // 26: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
-	14, // 27: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
-	19, // 28: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
-	14, // 29: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
-	20, // 30: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
-	21, // 31: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
-	23, // 32: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
-	0,  // 33: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
-	0,  // 34: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
-	6,  // 35: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
-	5,  // 36: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
-	7,  // 37: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
-	11, // 38: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
-	13, // 39: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
-	15, // 40: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
-	16, // 41: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
-	15, // 42: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
-	6,  // 43: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
-	22, // 44: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
-	6,  // 45: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
-	15, // 46: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
-	33, // [33:47] is the sub-list for method output_type
-	19, // [19:33] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	28, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	0,  // 2: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
+	8,  // 3: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
+	9,  // 4: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
+	29, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 6: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
+	17, // 7: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
+	18, // 8: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
+	25, // 9: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
+	22, // 10: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
+	29, // 11: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
+	29, // 12: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
+	29, // 13: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
+	26, // 14: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	29, // 15: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
+	29, // 16: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
+	29, // 17: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 18: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
+	0,  // 19: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
+	0,  // 20: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
+	2,  // 21: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
+	3,  // 22: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.DeleteFileSpaceRequest
+	4,  // 23: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
+	2,  // 24: holdfast.files.v1.Files.GetUsage:input_type -> holdfast.files.v1.FileSpaceRequest
+	10, // 25: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
+	12, // 26: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
+	14, // 27: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
+	14, // 28: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
+	19, // 29: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
+	14, // 30: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
+	20, // 31: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
+	21, // 32: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
+	23, // 33: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
+	0,  // 34: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
+	0,  // 35: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
+	6,  // 36: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
+	5,  // 37: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
+	7,  // 38: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
+	11, // 39: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
+	13, // 40: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	15, // 41: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
+	16, // 42: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
+	15, // 43: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
+	6,  // 44: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
+	22, // 45: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
+	6,  // 46: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
+	15, // 47: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
+	34, // [34:48] is the sub-list for method output_type
+	20, // [20:34] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_files_v1_files_proto_init() }

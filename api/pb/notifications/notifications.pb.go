@@ -8,6 +8,7 @@ package notifications
 
 import (
 	_ "github.com/holdfastdb/holdfast/api/pb/options"
+	webhooks "github.com/holdfastdb/holdfast/api/pb/webhooks"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -2971,7 +2972,9 @@ type Provider struct {
 	PublicKey string `protobuf:"bytes,8,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
 	// Output only: true if `key revoke --pause` has paused the provider. It gets no messages until it is stored again. This is
 	// separate from the circuit breaker.
-	Paused        bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
+	Paused bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
+	// Output only, for webhook: the outcome of the most recent request.
+	Delivery      *webhooks.DeliveryStatus `protobuf:"bytes,10,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3067,6 +3070,13 @@ func (x *Provider) GetPaused() bool {
 		return x.Paused
 	}
 	return false
+}
+
+func (x *Provider) GetDelivery() *webhooks.DeliveryStatus {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
 }
 
 type ListProvidersRequest struct {
@@ -3259,7 +3269,7 @@ var File_holdfast_notifications_v1_notifications_proto protoreflect.FileDescript
 
 const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\n" +
-	"-holdfast/notifications/v1/notifications.proto\x12\x19holdfast.notifications.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(holdfast/notifications/v1/template.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\n" +
+	"-holdfast/notifications/v1/notifications.proto\x12\x19holdfast.notifications.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a(holdfast/notifications/v1/template.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\n" +
 	"\n" +
 	"\bAccepted\"\xac\x04\n" +
 	"\vSendRequest\x12%\n" +
@@ -3527,7 +3537,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1b\n" +
-	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\x82\x02\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\xca\x02\n" +
 	"\bProvider\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04kind\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x16\n" +
@@ -3539,7 +3549,9 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x05hosts\x18\a \x03(\tB\x04\x88\xc3$\x01R\x05hosts\x12\x1d\n" +
 	"\n" +
 	"public_key\x18\b \x01(\tR\tpublicKey\x12\x16\n" +
-	"\x06paused\x18\t \x01(\bR\x06paused\"\x16\n" +
+	"\x06paused\x18\t \x01(\bR\x06paused\x12F\n" +
+	"\bdelivery\x18\n" +
+	" \x01(\v2$.holdfast.webhooks.v1.DeliveryStatusB\x04\x88\xc3$\aR\bdelivery\"\x16\n" +
 	"\x14ListProvidersRequest\"Z\n" +
 	"\x15ListProvidersResponse\x12A\n" +
 	"\tproviders\x18\x01 \x03(\v2#.holdfast.notifications.v1.ProviderR\tproviders\"+\n" +
@@ -3651,7 +3663,8 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Template)(nil),                   // 55: holdfast.notifications.v1.Template
 	(*Preference)(nil),                 // 56: holdfast.notifications.v1.Preference
 	(*PreferenceSettings)(nil),         // 57: holdfast.notifications.v1.PreferenceSettings
-	(*structpb.ListValue)(nil),         // 58: google.protobuf.ListValue
+	(*webhooks.DeliveryStatus)(nil),    // 58: holdfast.webhooks.v1.DeliveryStatus
+	(*structpb.ListValue)(nil),         // 59: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	53, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
@@ -3694,66 +3707,67 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	54, // 37: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
 	52, // 38: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
 	54, // 39: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
-	43, // 40: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
-	43, // 41: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	58, // 42: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
-	1,  // 43: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
-	4,  // 44: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
-	7,  // 45: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
-	10, // 46: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	10, // 47: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	13, // 48: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
-	15, // 49: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	55, // 50: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
-	16, // 51: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	16, // 52: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	17, // 53: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
-	19, // 54: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
-	23, // 55: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
-	24, // 56: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
-	25, // 57: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
-	28, // 58: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
-	29, // 59: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
-	24, // 60: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 61: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	24, // 62: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 63: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	39, // 64: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
-	41, // 65: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
-	43, // 66: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
-	44, // 67: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
-	46, // 68: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
-	2,  // 69: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
-	6,  // 70: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
-	8,  // 71: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
-	11, // 72: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
-	11, // 73: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
-	14, // 74: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
-	0,  // 75: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	55, // 76: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	55, // 77: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
-	0,  // 78: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
-	18, // 79: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
-	20, // 80: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
-	23, // 81: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
-	23, // 82: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
-	0,  // 83: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
-	0,  // 84: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
-	30, // 85: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
-	30, // 86: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
-	34, // 87: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
-	0,  // 88: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
-	37, // 89: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
-	40, // 90: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
-	42, // 91: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
-	43, // 92: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
-	45, // 93: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
-	0,  // 94: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
-	69, // [69:95] is the sub-list for method output_type
-	43, // [43:69] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	58, // 40: holdfast.notifications.v1.Provider.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	43, // 41: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
+	43, // 42: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
+	59, // 43: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	1,  // 44: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
+	4,  // 45: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
+	7,  // 46: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
+	10, // 47: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	10, // 48: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	13, // 49: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
+	15, // 50: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
+	55, // 51: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	16, // 52: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	16, // 53: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	17, // 54: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
+	19, // 55: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
+	23, // 56: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
+	24, // 57: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
+	25, // 58: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
+	28, // 59: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
+	29, // 60: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
+	24, // 61: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 62: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	24, // 63: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 64: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	39, // 65: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
+	41, // 66: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
+	43, // 67: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
+	44, // 68: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
+	46, // 69: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
+	2,  // 70: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
+	6,  // 71: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
+	8,  // 72: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
+	11, // 73: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
+	11, // 74: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
+	14, // 75: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
+	0,  // 76: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
+	55, // 77: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	55, // 78: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	0,  // 79: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
+	18, // 80: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
+	20, // 81: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
+	23, // 82: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
+	23, // 83: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
+	0,  // 84: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
+	0,  // 85: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
+	30, // 86: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
+	30, // 87: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
+	34, // 88: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
+	0,  // 89: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
+	37, // 90: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
+	40, // 91: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
+	42, // 92: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
+	43, // 93: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
+	45, // 94: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
+	0,  // 95: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
+	70, // [70:96] is the sub-list for method output_type
+	44, // [44:70] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notifications_v1_notifications_proto_init() }

@@ -6,6 +6,7 @@ package leader
 import (
 	"context"
 	"log/slog"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -20,7 +21,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
-	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
@@ -36,7 +36,6 @@ type Leader struct {
 	tasks           queuespb.TasksClient
 	spaces          *space.Set
 	signer          *secret.Signer
-	webhooks        *webhook.Client
 	webhookOutcomes *prometheus.CounterVec
 
 	stop func()
@@ -44,7 +43,7 @@ type Leader struct {
 
 // Start returns a Leader. The caller must call Close.
 func Start(env serve.Env, blobStore *blobs.Store, spaces *space.Set, signer *secret.Signer) *Leader {
-	l := &Leader{node: env.Node, log: env.Log, tasks: queuespb.NewTasksClient(env.API), spaces: spaces, signer: signer, webhooks: webhook.NewClient(env.Dial)}
+	l := &Leader{node: env.Node, log: env.Log, tasks: queuespb.NewTasksClient(env.API), spaces: spaces, signer: signer}
 	l.webhookOutcomes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_webhooks_total", Help: "Calls to the webhooks of spaces: sent, failed, or failed for the last time (dropped).",
 	}, []string{"outcome"})
@@ -60,28 +59,35 @@ func (l *Leader) Metrics() prometheus.Collector { return l.webhookOutcomes }
 // Close stops all jobs and waits for them to exit.
 func (l *Leader) Close() {
 	l.stop()
-	l.webhooks.Close()
 }
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {
 	*Leader
+	ctx     context.Context
 	replica serve.Replica
-	// deliveries is a separate queue of file ids, so that a slow webhook does not delay steps.
-	deliveries *leaderjob.Queue
+	// deliveries has a queue of file ids for each space, so that a slow webhook delays neither steps nor other webhooks.
+	deliveries sync.Map // space name → *leaderjob.Queue
 	// catalogSynced is true once this node has applied all catalog changes made before it became the shard's leader.
 	catalogSynced atomic.Bool
 }
 
 // lead is the leaderjob.Job for one shard. It processes the shard's outbox until this node loses leadership.
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
-	t := &term{Leader: l, replica: r}
-	t.deliveries = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
-		return leaderjob.NoRequeue, t.process(ctx, id, true)
-	})
-	defer t.deliveries.Wait()
-
+	t := &term{Leader: l, ctx: ctx, replica: r}
 	leaderjob.Loop{TypeID: pb.TypeID, EventPrefix: machine.EventPrefix, Scan: t.scan, Visit: t.visit}.Run(ctx, r)
+
+	for _, queue := range t.deliveries.Range { // complete, because only the loop adds queues
+		queue.(*leaderjob.Queue).Wait()
+	}
+}
+
+// queueDelivery adds a file to the deliveries of its space.
+func (t *term) queueDelivery(space, id string) {
+	queue, _ := t.deliveries.LoadOrStore(space, leaderjob.NewQueue(t.ctx, func(ctx context.Context, id string) (time.Duration, error) {
+		return leaderjob.NoRequeue, t.process(ctx, id, true)
+	}))
+	queue.(*leaderjob.Queue).Add(id)
 }
 
 func (t *term) visit(ctx context.Context, id string) (time.Duration, error) {
@@ -134,7 +140,7 @@ func (t *term) process(ctx context.Context, id string, mayDeliver bool) error {
 		case err != nil:
 			return err
 		case settings.GetWebhookUrl() != "" && !mayDeliver:
-			t.deliveries.Add(id)
+			t.queueDelivery(f.Space, id)
 			return nil
 		case settings.GetWebhookUrl() == "" || t.deliverEvent(ctx, settings, f):
 			outcome.Noticed = f.Notice

@@ -140,7 +140,7 @@ func checkURLs(c *check.Fields, s *pb.FileSpace) {
 		url = strings.TrimRight(url, "/")
 		s.CdnUrl = &url
 		c.Text("cdn_url", url)
-		if webhook.CheckURL(url) != nil || strings.ContainsAny(url, "? ") {
+		if _, err := webhook.ParseURL(url); err != nil || strings.ContainsAny(url, "? ") {
 			c.Failf("cdn_url must be an http or https URL without user, query and fragment")
 		}
 		if !s.GetPublic() {

@@ -35,6 +35,9 @@ const epochSize = 8
 
 // Set is this node's view of all spaces. It is safe for concurrent use.
 type Set struct {
+	// Webhooks sends the events of all spaces.
+	Webhooks *webhook.Sender
+
 	env        serve.Env
 	settings   *serve.Settings[pb.StoredFileSpace, *pb.StoredFileSpace]
 	containers container.Set[pb.StoredFileSpace, *pb.StoredFileSpace, *pb.FileSpace]
@@ -45,7 +48,7 @@ type Set struct {
 // Open watches the spaces in the catalog until Close is called.
 func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
-	s := &Set{env: env, settings: settings, signer: signer, hasBucket: hasBucket}
+	s := &Set{Webhooks: webhook.NewSender(env, "files"), env: env, settings: settings, signer: signer, hasBucket: hasBucket}
 	s.containers = container.Set[pb.StoredFileSpace, *pb.StoredFileSpace, *pb.FileSpace]{
 		Settings: settings, Noun: "space", CreateCommand: "holdfast file space put",
 		Area: secret.Area, CreateRole: serve.Admin, CheckName: CheckName, Show: s.show,
@@ -54,7 +57,10 @@ func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 }
 
 // Close stops watching the spaces.
-func (s *Set) Close() { s.settings.Close() }
+func (s *Set) Close() {
+	s.settings.Close()
+	s.Webhooks.Close()
+}
 
 // Cap returns the cap on the number of spaces.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("file_spaces", catalog.MaxSettings) }
@@ -114,18 +120,31 @@ func (s *Set) Redeem(ctx context.Context, text string) (*access.Principal, error
 	})
 }
 
-// WebhookKey returns the key that signs a space's webhook requests, or nil if the space has no webhook secret.
-func (s *Set) WebhookKey(name string) ([]byte, error) {
+// Webhook returns the endpoint of a space's webhook. Its URL is empty if the space has none.
+func (s *Set) Webhook(name string) webhook.Endpoint {
 	stored, _ := s.settings.Get(name)
-	if len(stored.Value.GetSealedSecret()) == 0 {
-		return nil, nil
-	}
+	key := func() ([]byte, error) {
+		if len(stored.Value.GetSealedSecret()) == 0 {
+			return nil, nil
+		}
 
-	text, err := s.env.Cipher.Decrypt(stored.Value.SealedSecret, secretAssociatedData(name))
-	if err != nil {
-		return nil, err
+		text, err := s.env.Cipher.Decrypt(stored.Value.SealedSecret, secretAssociatedData(name))
+		if err != nil {
+			return nil, err
+		}
+		return webhook.ParseSecret(string(text))
 	}
-	return webhook.ParseSecret(string(text))
+	return webhook.Endpoint{Name: name, URL: stored.Value.GetSpace().GetWebhookUrl(), Revision: stored.Revision, Key: key}
+}
+
+// addDeliveryStatus sets the status of the webhooks in results of show, if the client may see them.
+func (s *Set) addDeliveryStatus(ctx context.Context, shown ...*pb.FileSpace) {
+	statusOf := s.Webhooks.Statuses(ctx)
+	for _, space := range shown {
+		if space.GetWebhookUrl() != "" {
+			space.WebhookDelivery = statusOf(space.Space, space.GetWebhookUrl())
+		}
+	}
 }
 
 func secretAssociatedData(name string) []byte { return []byte("webhook of the space " + name) }
@@ -142,13 +161,24 @@ func (s *Set) show(ctx context.Context, stored serve.Setting[*pb.StoredFileSpace
 
 // Get implements GetSpace.
 func (s *Set) Get(ctx context.Context, req *pb.FileSpaceRequest) (*pb.FileSpace, error) {
-	return s.containers.Get(ctx, req.Space)
+	shown, err := s.containers.Get(ctx, req.Space)
+	if err != nil {
+		return nil, err
+	}
+
+	s.addDeliveryStatus(ctx, shown)
+	return shown, nil
 }
 
 // List implements ListSpaces.
 func (s *Set) List(ctx context.Context, req *pb.ListFileSpacesRequest) (*pb.ListFileSpacesResponse, error) {
 	page, next, err := s.containers.List(ctx, req.PageSize, req.PageToken)
-	return &pb.ListFileSpacesResponse{Spaces: page, NextPageToken: next}, err
+	if err != nil {
+		return nil, err
+	}
+
+	s.addDeliveryStatus(ctx, page...)
+	return &pb.ListFileSpacesResponse{Spaces: page, NextPageToken: next}, nil
 }
 
 // Put implements PutSpace.
@@ -209,6 +239,7 @@ func (s *Set) applyRequest(ctx context.Context, req *pb.FileSpace, old *pb.Store
 		stored.Author = serve.Author(ctx, s.env.Node)
 	}
 
+	stored.Space.WebhookDelivery = nil
 	stored.Space.WebhookSecret = ""
 	if req.WebhookSecret != "" {
 		if stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(req.WebhookSecret), secretAssociatedData(req.Space)); err != nil {
