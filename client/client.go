@@ -31,6 +31,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/admin/approvals"
 	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/client/admin/keys"
+	"github.com/holdfastdb/holdfast/client/admin/users"
 	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
@@ -179,6 +180,9 @@ func (c *Client) Metrics() *metrics.Metrics { return metrics.New(c.conn) }
 
 // Suggest returns the API for an autocomplete index.
 func (c *Client) Suggest(index string) *suggest.Index { return suggest.New(c.conn, index) }
+
+// Users returns the API that counts, exports and erases the data of a user in all data types.
+func (c *Client) Users() *users.Users { return users.New(c.conn) }
 
 // Keys returns the API that manages API keys.
 func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }

@@ -3,6 +3,7 @@ package console
 import (
 	"github.com/holdfastdb/holdfast/console/operations/cluster"
 	"github.com/holdfastdb/holdfast/console/operations/diagnostics"
+	"github.com/holdfastdb/holdfast/console/operations/users"
 	"github.com/holdfastdb/holdfast/console/security/access"
 	"github.com/holdfastdb/holdfast/console/types/activity"
 	"github.com/holdfastdb/holdfast/console/types/counters"
@@ -34,6 +35,7 @@ func Sections() []page.Section {
 		activity.Section(),
 		metrics.Section(),
 		suggest.Section(),
+		users.Section(),
 		access.Section(),
 		diagnostics.Section(),
 	}

@@ -57,6 +57,12 @@ const (
 	Schema     = pb.Schema
 )
 
+// The kinds of a person's id; see Activity.WithIDKind.
+const (
+	UserID      = pb.UserID
+	AnonymousID = pb.AnonymousID
+)
+
 // The formats of Import.
 const (
 	FormatSegment   = pb.FormatSegment
@@ -74,11 +80,12 @@ type Activity struct {
 	c       *conn.Conn
 	api     pb.ActivityClient
 	project string
+	idKind  string // see WithIDKind
 }
 
 // New is used by package client. Applications call client.Client.Activity instead.
 func New(c *conn.Conn, project string) *Activity {
-	return &Activity{c, pb.NewActivityClient(c.Retrying()), project}
+	return &Activity{c: c, api: pb.NewActivityClient(c.Retrying()), project: project}
 }
 
 // Where returns a filter. op is eq, ne, prefix, gt or lt. Pass a number or a boolean in its string form.
@@ -129,9 +136,17 @@ func (a *Activity) Query(ctx context.Context, query *Query) (*Result, error) {
 	return a.api.Query(ctx, req, conn.MayTake(maxQueryTime))
 }
 
+// WithIDKind returns a copy of a whose Person, Erase and Anonymize read their id only as a UserID, or only as an AnonymousID. By
+// default, they cover the user and the anonymous visitor with that id. An anonymous id never stands for the user that it is linked to.
+func (a *Activity) WithIDKind(kind string) *Activity {
+	changed := *a
+	changed.idKind = kind
+	return &changed
+}
+
 // Person returns all events of a person in a time range, oldest first. If from or to is zero, the range is unbounded on that side.
 func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*Person, error) {
-	req := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}
+	req := &pb.ActivityPersonRequest{Project: a.project, Id: id, Kind: a.idKind, From: timestamp(from), To: timestamp(to)}
 	all := &Person{}
 	for {
 		page, err := a.api.GetPerson(ctx, req, conn.MayTake(maxQueryTime))
@@ -139,7 +154,10 @@ func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*
 			return nil, err
 		}
 
-		all.Id, all.AnonymousIds, all.Events = page.Id, page.AnonymousIds, append(all.Events, page.Events...)
+		all.Id = page.Id
+		all.LinkedUserId = page.LinkedUserId
+		all.AnonymousIds = page.AnonymousIds
+		all.Events = append(all.Events, page.Events...)
 		if req.PageToken = page.NextPageToken; req.PageToken == "" {
 			return all, nil
 		}
@@ -156,7 +174,7 @@ func (a *Activity) Anonymize(ctx context.Context, id string) error {
 }
 
 func (a *Activity) erase(ctx context.Context, id, mode string) error {
-	_, err := a.api.ErasePerson(ctx, &pb.EraseActivityPersonRequest{Project: a.project, Id: id, Mode: mode})
+	_, err := a.api.ErasePerson(ctx, &pb.EraseActivityPersonRequest{Project: a.project, Id: id, Kind: a.idKind, Mode: mode})
 	return err
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/backup"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/users"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/audit"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/cert"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/keys"
@@ -50,6 +51,7 @@ Start here:
 			activity.New,
 			metrics.New,
 			suggest.New,
+			users.New,
 		),
 		inGroup("operate", newCluster, backup.New, newBench, newDebug),
 		inGroup("secure", keys.New, cert.New, newEncryption, audit.New, audit.NewApproval),

@@ -100,6 +100,9 @@ GET /api/v1/suggest/shop/users/canary
 DELETE /api/v1/suggest/shop/users/canary
 POST /api/v1/suggest/shop/phrases:delete {"texts":["canary"]}
 PUT /api/v1/suggest/shop/rules/rude {"action":"ban","words":["canary"]}
+GET /api/v1/users/canary
+GET /api/v1/users/canary/export
+DELETE /api/v1/users/canary?types=all
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the request fields that audit records and metrics may show, because they hold only names and settings.

@@ -5,6 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/operations/backup"
 	"github.com/holdfastdb/holdfast/rpc/operations/restore"
+	"github.com/holdfastdb/holdfast/rpc/operations/users"
 	"github.com/holdfastdb/holdfast/rpc/security/approvals"
 	"github.com/holdfastdb/holdfast/rpc/security/audit"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
@@ -42,7 +43,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		activity.Type,
 		metrics.Type,
 		suggest.Type,
-		approvals.Type, audit.Type, keys.Type(credentials),
+		users.Type, approvals.Type, audit.Type, keys.Type(credentials),
 	}
 
 	return append(types, backup.Type(backups, types), restore.Type)

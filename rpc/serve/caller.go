@@ -123,6 +123,15 @@ func StepCaller(ctx context.Context, n Node, name string) Caller {
 	return NonIdempotentCaller(n)
 }
 
+// WithStep returns the context for one step of the request in ctx, in which CallerOf returns what StepCaller would. It lets a
+// request run several handlers, whose CallIDs would otherwise collide.
+func WithStep(ctx context.Context, name string) context.Context {
+	if a := attemptOf(ctx); a != nil {
+		return context.WithValue(ctx, attemptKey{}, a.step(name))
+	}
+	return ctx
+}
+
 // OwnerOf returns the fsm.Frame.Owner for a principal's frames. A shard charges a frame's idempotency record to the fair share of its
 // owner. The result is 0 for a nil principal, for access.LocalName and access.NodeName, and until the cluster has reached
 // fsm.FairShareLevel.

@@ -170,6 +170,18 @@ func (s *Settings[T, P]) refresh() error {
 // All returns the settings, ordered by name. The caller must not change the slice.
 func (s *Settings[T, P]) All() []Setting[P] { return *s.list.Load() }
 
+// Names catches up with the catalog, and returns the names of all settings in sorted order.
+func (s *Settings[T, P]) Names(ctx context.Context) (names []string, _ error) {
+	if err := s.CatchUp(ctx); err != nil {
+		return nil, err
+	}
+
+	for _, setting := range s.All() {
+		names = append(names, setting.Name)
+	}
+	return names, nil
+}
+
 // CheckFairShare returns an fsm.Exhausted error if a tenant has used up its fair share and may not add a setting. That is
 // the case once the number of its settings reaches the remaining free capacity. owns reports whether a setting belongs to the
 // tenant. Pass a nil owns for a client with access to the whole area, which is exempt.

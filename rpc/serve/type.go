@@ -57,6 +57,8 @@ type Type struct {
 	// rows as paused, as it does for queues. Such a type does not need AwaitDeliveries to hold its calls to external
 	// services.
 	PausesOnRestore bool
+	// NoUserData says why a data type stores nothing under a user id. Every other data type must set Service.UserData.
+	NoUserData string
 	// Metrics lists Prometheus metrics that belong to the type, and so are visible to clients with access to its area. Metrics whose names
 	// start with holdfast_AREA_ belong to the type by default. List a family if it has another prefix, or if tenants may see
 	// the series of their own resources.
@@ -194,6 +196,8 @@ type Service struct {
 	// operator can review it before resuming. On error, it also returns the partial result. Types that call external services
 	// must set it.
 	PausedWork func(context.Context) ([]PausedWork, error)
+	// UserData gives access to what the type stores about a user. It is nil if Type.NoUserData is set.
+	UserData *UserData
 	// RotateSigningKey switches to a new key for signing tickets. Earlier keys remain valid for verification unless
 	// revokePrevious is true. rotated is false if the type has no key yet. Types that sign tickets implement it with
 	// ticket.Keeper.Rotate, and the others leave it nil.
@@ -205,6 +209,49 @@ type Service struct {
 	BeforeShutdown func(context.Context)
 	// Close is called once the service is no longer in use. It may be nil.
 	Close func()
+}
+
+// UserData declares how to count, export and erase what a data type stores about a user. Package rpc/operations/users authorizes
+// each call before it uses these functions, which are called concurrently.
+type UserData struct {
+	// Containers returns the sorted names of all of the type's containers, such as projects, including those that were created just
+	// before the call. It is nil if the type's grants match user ids instead.
+	Containers func(context.Context) ([]string, error)
+	// Kinds are the kinds of records that a user can have.
+	Kinds []UserRecords
+	// Erase erases all kinds of records of a user. It must be safe to repeat, and must return an error if anything remains: of the
+	// kind Conflict if a repetition would not help.
+	Erase func(context.Context, User) error
+	// StoresNUL is true if the type has ever accepted user ids with a NUL character. Other types are not asked about such ids.
+	StoresNUL bool
+}
+
+// UserRecords is one kind of records in UserData.
+type UserRecords struct {
+	// Kind is a stable name in snake_case, such as inbox.
+	Kind string
+	// Export returns the page of records at a cursor, which is empty for the first page and comes from the client. next is empty
+	// on the last page. The records must not contain secrets.
+	Export func(ctx context.Context, u User, cursor string) (records []proto.Message, next string, _ error)
+	// Count returns the number of records. If it is nil, the pages of Export are counted.
+	Count func(context.Context, User) (int, error)
+}
+
+// User identifies a user in one container.
+type User struct {
+	// ID has 1 to MaxFieldBytes bytes of UTF-8. It may be older than the rule for new ids, so it must not be validated again.
+	ID string
+	// Container is empty if the type has no containers. The container may have been deleted since it was listed.
+	Container string
+}
+
+// Records converts a list of messages to the result type of UserRecords.Export.
+func Records[M proto.Message](list []M) []proto.Message {
+	records := make([]proto.Message, len(list))
+	for i, m := range list {
+		records[i] = m
+	}
+	return records
 }
 
 // HealthIssue is a warning in the cluster's health report. Identical issues from several nodes are shown once.

@@ -38,6 +38,11 @@ func (all Types) DataTypes() Types {
 	return slices.DeleteFunc(slices.Clone(all), func(t Type) bool { return !t.isData() })
 }
 
+// WithUserData returns the data types that store data about users.
+func (all Types) WithUserData() Types {
+	return slices.DeleteFunc(all.DataTypes(), func(t Type) bool { return t.NoUserData != "" })
+}
+
 // AtLevel returns the types that are available at a feature level.
 func (all Types) AtLevel(level int) Types {
 	return slices.DeleteFunc(slices.Clone(all), func(t Type) bool { return t.level() > level })

@@ -1551,7 +1551,11 @@ type ActivityPersonRequest struct {
 	// The default and the maximum are 1000.
 	PageSize uint32 `protobuf:"varint,5,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The next_page_token of the previous page.
-	PageToken     string `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// What id is. "user" selects the events of that user and of the user's linked devices. "anonymous" selects the events that have
+	// that anonymous id and no user id. The default selects both. An anonymous id never stands for the user that it is linked to,
+	// because anyone with the write key can create such a link.
+	Kind          string `protobuf:"bytes,7,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1628,6 +1632,13 @@ func (x *ActivityPersonRequest) GetPageToken() string {
 	return ""
 }
 
+func (x *ActivityPersonRequest) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
 type ActivityPerson struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first 1,000 anonymous ids that belong to the user.
@@ -1635,8 +1646,10 @@ type ActivityPerson struct {
 	Events       []*ActivityEvent `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// The requested id or, for a linked anonymous id, the id of its user.
-	Id            string `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`
+	// The requested id.
+	Id string `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`
+	// The user to whom the requested id is linked as an anonymous id. Empty if the id is that of a user.
+	LinkedUserId  string `protobuf:"bytes,5,opt,name=linked_user_id,json=linkedUserId,proto3" json:"linked_user_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1699,20 +1712,83 @@ func (x *ActivityPerson) GetId() string {
 	return ""
 }
 
+func (x *ActivityPerson) GetLinkedUserId() string {
+	if x != nil {
+		return x.LinkedUserId
+	}
+	return ""
+}
+
+// ActivityDevice is the link of an anonymous id to a user, in the export of that user.
+type ActivityDevice struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AnonymousId   string                 `protobuf:"bytes,1,opt,name=anonymous_id,json=anonymousId,proto3" json:"anonymous_id,omitempty"`
+	LinkedAt      *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=linked_at,json=linkedAt,proto3" json:"linked_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ActivityDevice) Reset() {
+	*x = ActivityDevice{}
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ActivityDevice) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ActivityDevice) ProtoMessage() {}
+
+func (x *ActivityDevice) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ActivityDevice.ProtoReflect.Descriptor instead.
+func (*ActivityDevice) Descriptor() ([]byte, []int) {
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *ActivityDevice) GetAnonymousId() string {
+	if x != nil {
+		return x.AnonymousId
+	}
+	return ""
+}
+
+func (x *ActivityDevice) GetLinkedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LinkedAt
+	}
+	return nil
+}
+
 type EraseActivityPersonRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	// A user id, or an anonymous id.
 	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	// "erase" (the default) deletes the events. "anonymize" keeps them under a random id, without their properties.
-	Mode          string `protobuf:"bytes,3,opt,name=mode,proto3" json:"mode,omitempty"`
+	Mode string `protobuf:"bytes,3,opt,name=mode,proto3" json:"mode,omitempty"`
+	// What id is, as for GetPerson. The call erases the events that GetPerson returns. Without a kind, it fails with CONFLICT if
+	// GetPerson returns a linked_user_id.
+	Kind          string `protobuf:"bytes,4,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EraseActivityPersonRequest) Reset() {
 	*x = EraseActivityPersonRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[21]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1800,7 @@ func (x *EraseActivityPersonRequest) String() string {
 func (*EraseActivityPersonRequest) ProtoMessage() {}
 
 func (x *EraseActivityPersonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[21]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1813,7 @@ func (x *EraseActivityPersonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseActivityPersonRequest.ProtoReflect.Descriptor instead.
 func (*EraseActivityPersonRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *EraseActivityPersonRequest) GetProject() string {
@@ -1761,6 +1837,13 @@ func (x *EraseActivityPersonRequest) GetMode() string {
 	return ""
 }
 
+func (x *EraseActivityPersonRequest) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
 type ActivityDeletions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of erasures that have not been applied to the Parquet files yet.
@@ -1771,7 +1854,7 @@ type ActivityDeletions struct {
 
 func (x *ActivityDeletions) Reset() {
 	*x = ActivityDeletions{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[22]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1783,7 +1866,7 @@ func (x *ActivityDeletions) String() string {
 func (*ActivityDeletions) ProtoMessage() {}
 
 func (x *ActivityDeletions) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[22]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1796,7 +1879,7 @@ func (x *ActivityDeletions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityDeletions.ProtoReflect.Descriptor instead.
 func (*ActivityDeletions) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ActivityDeletions) GetPending() uint32 {
@@ -1820,7 +1903,7 @@ type ActivityStreamRequest struct {
 
 func (x *ActivityStreamRequest) Reset() {
 	*x = ActivityStreamRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[23]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1832,7 +1915,7 @@ func (x *ActivityStreamRequest) String() string {
 func (*ActivityStreamRequest) ProtoMessage() {}
 
 func (x *ActivityStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[23]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1845,7 +1928,7 @@ func (x *ActivityStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityStreamRequest.ProtoReflect.Descriptor instead.
 func (*ActivityStreamRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ActivityStreamRequest) GetProject() string {
@@ -1879,7 +1962,7 @@ type ActivityStreamResponse struct {
 
 func (x *ActivityStreamResponse) Reset() {
 	*x = ActivityStreamResponse{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[24]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1891,7 +1974,7 @@ func (x *ActivityStreamResponse) String() string {
 func (*ActivityStreamResponse) ProtoMessage() {}
 
 func (x *ActivityStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[24]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1904,7 +1987,7 @@ func (x *ActivityStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityStreamResponse.ProtoReflect.Descriptor instead.
 func (*ActivityStreamResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ActivityStreamResponse) GetEvents() []*ActivityEvent {
@@ -1930,7 +2013,7 @@ type ActivityRejections struct {
 
 func (x *ActivityRejections) Reset() {
 	*x = ActivityRejections{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[25]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1942,7 +2025,7 @@ func (x *ActivityRejections) String() string {
 func (*ActivityRejections) ProtoMessage() {}
 
 func (x *ActivityRejections) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[25]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1955,7 +2038,7 @@ func (x *ActivityRejections) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityRejections.ProtoReflect.Descriptor instead.
 func (*ActivityRejections) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ActivityRejections) GetEvents() []*ActivityRejection {
@@ -1976,7 +2059,7 @@ type ActivityRejection struct {
 
 func (x *ActivityRejection) Reset() {
 	*x = ActivityRejection{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[26]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1988,7 +2071,7 @@ func (x *ActivityRejection) String() string {
 func (*ActivityRejection) ProtoMessage() {}
 
 func (x *ActivityRejection) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[26]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2001,7 +2084,7 @@ func (x *ActivityRejection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityRejection.ProtoReflect.Descriptor instead.
 func (*ActivityRejection) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ActivityRejection) GetReceived() *timestamppb.Timestamp {
@@ -2036,7 +2119,7 @@ type ActivityExportRequest struct {
 
 func (x *ActivityExportRequest) Reset() {
 	*x = ActivityExportRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[27]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2048,7 +2131,7 @@ func (x *ActivityExportRequest) String() string {
 func (*ActivityExportRequest) ProtoMessage() {}
 
 func (x *ActivityExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[27]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2061,7 +2144,7 @@ func (x *ActivityExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityExportRequest.ProtoReflect.Descriptor instead.
 func (*ActivityExportRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ActivityExportRequest) GetProject() string {
@@ -2095,7 +2178,7 @@ type ActivityExport struct {
 
 func (x *ActivityExport) Reset() {
 	*x = ActivityExport{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2107,7 +2190,7 @@ func (x *ActivityExport) String() string {
 func (*ActivityExport) ProtoMessage() {}
 
 func (x *ActivityExport) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2120,7 +2203,7 @@ func (x *ActivityExport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityExport.ProtoReflect.Descriptor instead.
 func (*ActivityExport) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ActivityExport) GetFiles() []*ActivityFile {
@@ -2141,7 +2224,7 @@ type ActivityFileRequest struct {
 
 func (x *ActivityFileRequest) Reset() {
 	*x = ActivityFileRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2153,7 +2236,7 @@ func (x *ActivityFileRequest) String() string {
 func (*ActivityFileRequest) ProtoMessage() {}
 
 func (x *ActivityFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2166,7 +2249,7 @@ func (x *ActivityFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityFileRequest.ProtoReflect.Descriptor instead.
 func (*ActivityFileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ActivityFileRequest) GetProject() string {
@@ -2199,7 +2282,7 @@ type ActivityFile struct {
 
 func (x *ActivityFile) Reset() {
 	*x = ActivityFile{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2211,7 +2294,7 @@ func (x *ActivityFile) String() string {
 func (*ActivityFile) ProtoMessage() {}
 
 func (x *ActivityFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2224,7 +2307,7 @@ func (x *ActivityFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityFile.ProtoReflect.Descriptor instead.
 func (*ActivityFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ActivityFile) GetName() string {
@@ -2278,7 +2361,7 @@ type StoredActivityProject struct {
 
 func (x *StoredActivityProject) Reset() {
 	*x = StoredActivityProject{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[31]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2290,7 +2373,7 @@ func (x *StoredActivityProject) String() string {
 func (*StoredActivityProject) ProtoMessage() {}
 
 func (x *StoredActivityProject) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[31]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2303,7 +2386,7 @@ func (x *StoredActivityProject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredActivityProject.ProtoReflect.Descriptor instead.
 func (*StoredActivityProject) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StoredActivityProject) GetProject() *ActivityProject {
@@ -2477,7 +2560,7 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\n" +
 	"properties\x18\x0e \x01(\tR\n" +
 	"properties\x12\x18\n" +
-	"\asession\x18\x0f \x01(\rR\asession\"\xe5\x01\n" +
+	"\asession\x18\x0f \x01(\rR\asession\"\xff\x01\n" +
 	"\x15ActivityPersonRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12\x14\n" +
 	"\x02id\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x02id\x12.\n" +
@@ -2485,16 +2568,22 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\x02to\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02to\x12\x1b\n" +
 	"\tpage_size\x18\x05 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x06 \x01(\tR\tpageToken\"\xaa\x01\n" +
+	"page_token\x18\x06 \x01(\tR\tpageToken\x12\x18\n" +
+	"\x04kind\x18\a \x01(\tB\x04\x88\xc3$\x01R\x04kind\"\xd0\x01\n" +
 	"\x0eActivityPerson\x12#\n" +
 	"\ranonymous_ids\x18\x01 \x03(\tR\fanonymousIds\x12;\n" +
 	"\x06events\x18\x02 \x03(\v2#.holdfast.activity.v1.ActivityEventR\x06events\x12&\n" +
 	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x0e\n" +
-	"\x02id\x18\x04 \x01(\tR\x02id\"l\n" +
+	"\x02id\x18\x04 \x01(\tR\x02id\x12$\n" +
+	"\x0elinked_user_id\x18\x05 \x01(\tR\flinkedUserId\"l\n" +
+	"\x0eActivityDevice\x12!\n" +
+	"\fanonymous_id\x18\x01 \x01(\tR\vanonymousId\x127\n" +
+	"\tlinked_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\blinkedAt\"\x86\x01\n" +
 	"\x1aEraseActivityPersonRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12\x14\n" +
 	"\x02id\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x02id\x12\x18\n" +
-	"\x04mode\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04mode\"-\n" +
+	"\x04mode\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04mode\x12\x18\n" +
+	"\x04kind\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\x04kind\"-\n" +
 	"\x11ActivityDeletions\x12\x18\n" +
 	"\apending\x18\x01 \x01(\rR\apending\"r\n" +
 	"\x15ActivityStreamRequest\x12\x1e\n" +
@@ -2562,7 +2651,7 @@ func file_holdfast_activity_v1_activity_proto_rawDescGZIP() []byte {
 	return file_holdfast_activity_v1_activity_proto_rawDescData
 }
 
-var file_holdfast_activity_v1_activity_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_holdfast_activity_v1_activity_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_holdfast_activity_v1_activity_proto_goTypes = []any{
 	(*ActivityProject)(nil),              // 0: holdfast.activity.v1.ActivityProject
 	(*ActivityRequest)(nil),              // 1: holdfast.activity.v1.ActivityRequest
@@ -2585,88 +2674,90 @@ var file_holdfast_activity_v1_activity_proto_goTypes = []any{
 	(*ActivityEvent)(nil),                // 18: holdfast.activity.v1.ActivityEvent
 	(*ActivityPersonRequest)(nil),        // 19: holdfast.activity.v1.ActivityPersonRequest
 	(*ActivityPerson)(nil),               // 20: holdfast.activity.v1.ActivityPerson
-	(*EraseActivityPersonRequest)(nil),   // 21: holdfast.activity.v1.EraseActivityPersonRequest
-	(*ActivityDeletions)(nil),            // 22: holdfast.activity.v1.ActivityDeletions
-	(*ActivityStreamRequest)(nil),        // 23: holdfast.activity.v1.ActivityStreamRequest
-	(*ActivityStreamResponse)(nil),       // 24: holdfast.activity.v1.ActivityStreamResponse
-	(*ActivityRejections)(nil),           // 25: holdfast.activity.v1.ActivityRejections
-	(*ActivityRejection)(nil),            // 26: holdfast.activity.v1.ActivityRejection
-	(*ActivityExportRequest)(nil),        // 27: holdfast.activity.v1.ActivityExportRequest
-	(*ActivityExport)(nil),               // 28: holdfast.activity.v1.ActivityExport
-	(*ActivityFileRequest)(nil),          // 29: holdfast.activity.v1.ActivityFileRequest
-	(*ActivityFile)(nil),                 // 30: holdfast.activity.v1.ActivityFile
-	(*StoredActivityProject)(nil),        // 31: holdfast.activity.v1.StoredActivityProject
-	nil,                                  // 32: holdfast.activity.v1.ActivityQuestion.WeightsEntry
-	(*timestamppb.Timestamp)(nil),        // 33: google.protobuf.Timestamp
-	(*structpb.Value)(nil),               // 34: google.protobuf.Value
+	(*ActivityDevice)(nil),               // 21: holdfast.activity.v1.ActivityDevice
+	(*EraseActivityPersonRequest)(nil),   // 22: holdfast.activity.v1.EraseActivityPersonRequest
+	(*ActivityDeletions)(nil),            // 23: holdfast.activity.v1.ActivityDeletions
+	(*ActivityStreamRequest)(nil),        // 24: holdfast.activity.v1.ActivityStreamRequest
+	(*ActivityStreamResponse)(nil),       // 25: holdfast.activity.v1.ActivityStreamResponse
+	(*ActivityRejections)(nil),           // 26: holdfast.activity.v1.ActivityRejections
+	(*ActivityRejection)(nil),            // 27: holdfast.activity.v1.ActivityRejection
+	(*ActivityExportRequest)(nil),        // 28: holdfast.activity.v1.ActivityExportRequest
+	(*ActivityExport)(nil),               // 29: holdfast.activity.v1.ActivityExport
+	(*ActivityFileRequest)(nil),          // 30: holdfast.activity.v1.ActivityFileRequest
+	(*ActivityFile)(nil),                 // 31: holdfast.activity.v1.ActivityFile
+	(*StoredActivityProject)(nil),        // 32: holdfast.activity.v1.StoredActivityProject
+	nil,                                  // 33: holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	(*timestamppb.Timestamp)(nil),        // 34: google.protobuf.Timestamp
+	(*structpb.Value)(nil),               // 35: google.protobuf.Value
 }
 var file_holdfast_activity_v1_activity_proto_depIdxs = []int32{
 	0,  // 0: holdfast.activity.v1.ListActivityProjectsResponse.projects:type_name -> holdfast.activity.v1.ActivityProject
-	33, // 1: holdfast.activity.v1.ActivityImportRequest.time:type_name -> google.protobuf.Timestamp
+	34, // 1: holdfast.activity.v1.ActivityImportRequest.time:type_name -> google.protobuf.Timestamp
 	8,  // 2: holdfast.activity.v1.ActivityImportResponse.rejected:type_name -> holdfast.activity.v1.ActivityRejectedLine
-	34, // 3: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
+	35, // 3: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
 	9,  // 4: holdfast.activity.v1.ActivityStep.filters:type_name -> holdfast.activity.v1.ActivityFilter
-	33, // 5: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
-	33, // 6: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
+	34, // 5: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
+	34, // 6: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
 	9,  // 7: holdfast.activity.v1.ActivityQuestion.filters:type_name -> holdfast.activity.v1.ActivityFilter
 	10, // 8: holdfast.activity.v1.ActivityQuestion.steps:type_name -> holdfast.activity.v1.ActivityStep
 	10, // 9: holdfast.activity.v1.ActivityQuestion.start:type_name -> holdfast.activity.v1.ActivityStep
 	10, // 10: holdfast.activity.v1.ActivityQuestion.goal:type_name -> holdfast.activity.v1.ActivityStep
-	32, // 11: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	33, // 11: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
 	13, // 12: holdfast.activity.v1.ActivityAnswer.trend:type_name -> holdfast.activity.v1.ActivityTrendRow
 	14, // 13: holdfast.activity.v1.ActivityAnswer.funnel:type_name -> holdfast.activity.v1.ActivityFunnelRow
 	15, // 14: holdfast.activity.v1.ActivityAnswer.paths:type_name -> holdfast.activity.v1.ActivityPathRow
 	16, // 15: holdfast.activity.v1.ActivityAnswer.schema:type_name -> holdfast.activity.v1.ActivitySchemaRow
 	17, // 16: holdfast.activity.v1.ActivityAnswer.variants:type_name -> holdfast.activity.v1.ActivityVariant
-	33, // 17: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
-	33, // 18: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
-	33, // 19: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
-	33, // 20: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
-	33, // 21: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
-	33, // 22: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
-	33, // 23: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
-	33, // 24: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
+	34, // 17: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
+	34, // 18: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
+	34, // 19: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
+	34, // 20: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
+	34, // 21: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
+	34, // 22: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
+	34, // 23: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
+	34, // 24: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
 	18, // 25: holdfast.activity.v1.ActivityPerson.events:type_name -> holdfast.activity.v1.ActivityEvent
-	18, // 26: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
-	26, // 27: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
-	33, // 28: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
-	33, // 29: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
-	33, // 30: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
-	30, // 31: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
-	0,  // 32: holdfast.activity.v1.StoredActivityProject.project:type_name -> holdfast.activity.v1.ActivityProject
-	0,  // 33: holdfast.activity.v1.Activity.PutProject:input_type -> holdfast.activity.v1.ActivityProject
-	1,  // 34: holdfast.activity.v1.Activity.GetProject:input_type -> holdfast.activity.v1.ActivityRequest
-	1,  // 35: holdfast.activity.v1.Activity.GetUsage:input_type -> holdfast.activity.v1.ActivityRequest
-	1,  // 36: holdfast.activity.v1.Activity.DeleteProject:input_type -> holdfast.activity.v1.ActivityRequest
-	4,  // 37: holdfast.activity.v1.Activity.ListProjects:input_type -> holdfast.activity.v1.ListActivityProjectsRequest
-	6,  // 38: holdfast.activity.v1.Activity.Import:input_type -> holdfast.activity.v1.ActivityImportRequest
-	11, // 39: holdfast.activity.v1.Activity.Query:input_type -> holdfast.activity.v1.ActivityQuestion
-	19, // 40: holdfast.activity.v1.Activity.GetPerson:input_type -> holdfast.activity.v1.ActivityPersonRequest
-	21, // 41: holdfast.activity.v1.Activity.ErasePerson:input_type -> holdfast.activity.v1.EraseActivityPersonRequest
-	1,  // 42: holdfast.activity.v1.Activity.GetDeletions:input_type -> holdfast.activity.v1.ActivityRequest
-	23, // 43: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
-	1,  // 44: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
-	27, // 45: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
-	29, // 46: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
-	0,  // 47: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
-	0,  // 48: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
-	2,  // 49: holdfast.activity.v1.Activity.GetUsage:output_type -> holdfast.activity.v1.ActivityUsage
-	3,  // 50: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
-	5,  // 51: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
-	7,  // 52: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
-	12, // 53: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
-	20, // 54: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
-	22, // 55: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
-	22, // 56: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
-	24, // 57: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
-	25, // 58: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
-	28, // 59: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
-	30, // 60: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
-	47, // [47:61] is the sub-list for method output_type
-	33, // [33:47] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	34, // 26: holdfast.activity.v1.ActivityDevice.linked_at:type_name -> google.protobuf.Timestamp
+	18, // 27: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
+	27, // 28: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
+	34, // 29: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
+	34, // 30: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
+	34, // 31: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
+	31, // 32: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
+	0,  // 33: holdfast.activity.v1.StoredActivityProject.project:type_name -> holdfast.activity.v1.ActivityProject
+	0,  // 34: holdfast.activity.v1.Activity.PutProject:input_type -> holdfast.activity.v1.ActivityProject
+	1,  // 35: holdfast.activity.v1.Activity.GetProject:input_type -> holdfast.activity.v1.ActivityRequest
+	1,  // 36: holdfast.activity.v1.Activity.GetUsage:input_type -> holdfast.activity.v1.ActivityRequest
+	1,  // 37: holdfast.activity.v1.Activity.DeleteProject:input_type -> holdfast.activity.v1.ActivityRequest
+	4,  // 38: holdfast.activity.v1.Activity.ListProjects:input_type -> holdfast.activity.v1.ListActivityProjectsRequest
+	6,  // 39: holdfast.activity.v1.Activity.Import:input_type -> holdfast.activity.v1.ActivityImportRequest
+	11, // 40: holdfast.activity.v1.Activity.Query:input_type -> holdfast.activity.v1.ActivityQuestion
+	19, // 41: holdfast.activity.v1.Activity.GetPerson:input_type -> holdfast.activity.v1.ActivityPersonRequest
+	22, // 42: holdfast.activity.v1.Activity.ErasePerson:input_type -> holdfast.activity.v1.EraseActivityPersonRequest
+	1,  // 43: holdfast.activity.v1.Activity.GetDeletions:input_type -> holdfast.activity.v1.ActivityRequest
+	24, // 44: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
+	1,  // 45: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
+	28, // 46: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
+	30, // 47: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
+	0,  // 48: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
+	0,  // 49: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
+	2,  // 50: holdfast.activity.v1.Activity.GetUsage:output_type -> holdfast.activity.v1.ActivityUsage
+	3,  // 51: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
+	5,  // 52: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
+	7,  // 53: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
+	12, // 54: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
+	20, // 55: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
+	23, // 56: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
+	23, // 57: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
+	25, // 58: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
+	26, // 59: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
+	29, // 60: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
+	31, // 61: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
+	48, // [48:62] is the sub-list for method output_type
+	34, // [34:48] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_activity_v1_activity_proto_init() }
@@ -2682,7 +2773,7 @@ func file_holdfast_activity_v1_activity_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_activity_v1_activity_proto_rawDesc), len(file_holdfast_activity_v1_activity_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -18,6 +18,12 @@ const (
 	Anonymize = "anonymize"
 )
 
+// The kinds of a person's id.
+const (
+	UserID      = "user"
+	AnonymousID = "anonymous"
+)
+
 // The formats of an import.
 const (
 	FormatSegment   = "segment"

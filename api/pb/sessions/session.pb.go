@@ -2774,7 +2774,7 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12*\n" +
 	"\x02at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x17\n" +
-	"\auser_id\x18\x06 \x01(\tR\x06userId2\xb1\x11\n" +
+	"\auser_id\x18\x06 \x01(\tR\x06userId2\x92\x11\n" +
 	"\bSessions\x12d\n" +
 	"\x06Create\x12!.holdfast.v1.CreateSessionRequest\x1a\x1a.holdfast.v1.SessionTokens\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/api/v1/sessions\x12{\n" +
 	"\bValidate\x12#.holdfast.v1.ValidateSessionRequest\x1a$.holdfast.v1.ValidateSessionResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/sessions/validate\x12n\n" +
@@ -2788,8 +2788,8 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x04List\x12 .holdfast.v1.ListSessionsRequest\x1a!.holdfast.v1.ListSessionsResponse\"+\x82\xd3\xe4\x93\x02\"\x12 /api/v1/users/{user_id}/sessions\x90\x02\x01\x12\x83\x01\n" +
 	"\aHistory\x12 .holdfast.v1.ListSessionsRequest\x1a!.holdfast.v1.ListSessionsResponse\"3\x82\xd3\xe4\x93\x02*\x12(/api/v1/users/{user_id}/sessions/history\x90\x02\x01\x12t\n" +
 	"\n" +
-	"RevokeUser\x12\x1e.holdfast.v1.RevokeUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"(\x82\xd3\xe4\x93\x02\"* /api/v1/users/{user_id}/sessions\x12m\n" +
-	"\tEraseUser\x12\x1d.holdfast.v1.EraseUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"#\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x19*\x17/api/v1/users/{user_id}\x12n\n" +
+	"RevokeUser\x12\x1e.holdfast.v1.RevokeUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"(\x82\xd3\xe4\x93\x02\"* /api/v1/users/{user_id}/sessions\x12N\n" +
+	"\tEraseUser\x12\x1d.holdfast.v1.EraseUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"\x04\x98\xc3$\x01\x12n\n" +
 	"\x06Search\x12\".holdfast.v1.SearchSessionsRequest\x1a#.holdfast.v1.SearchSessionsResponse\"\x1b\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/sessions\x90\x02\x01\x12\x81\x01\n" +
 	"\x0eRevokeMatching\x12\".holdfast.v1.RevokeMatchingRequest\x1a#.holdfast.v1.RevokeMatchingResponse\"&\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/sessions:revoke\x12f\n" +
 	"\x05Stats\x12 .holdfast.v1.SessionStatsRequest\x1a\x19.holdfast.v1.SessionStats\" \x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/session-stats\x90\x02\x01\x12\x86\x01\n" +

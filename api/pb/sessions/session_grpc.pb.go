@@ -78,8 +78,8 @@ type SessionsClient interface {
 	History(ctx context.Context, in *ListSessionsRequest, opts ...grpc.CallOption) (*ListSessionsResponse, error)
 	// RevokeUser revokes all of a user's sessions, all but one, or those of one single sign-on.
 	RevokeUser(ctx context.Context, in *RevokeUserRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
-	// EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
-	// including the history.
+	// EraseUser revokes all of a user's sessions and deletes their data, including the history. Its REST equivalent is
+	// DELETE /api/v1/users/{user_id}?types=sessions; see holdfast.users.v1.Users.
 	EraseUser(ctx context.Context, in *EraseUserRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
 	// Search returns a page of the cluster's active sessions that match a filter, without their attributes.
 	Search(ctx context.Context, in *SearchSessionsRequest, opts ...grpc.CallOption) (*SearchSessionsResponse, error)
@@ -342,8 +342,8 @@ type SessionsServer interface {
 	History(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error)
 	// RevokeUser revokes all of a user's sessions, all but one, or those of one single sign-on.
 	RevokeUser(context.Context, *RevokeUserRequest) (*RevokedSessions, error)
-	// EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
-	// including the history.
+	// EraseUser revokes all of a user's sessions and deletes their data, including the history. Its REST equivalent is
+	// DELETE /api/v1/users/{user_id}?types=sessions; see holdfast.users.v1.Users.
 	EraseUser(context.Context, *EraseUserRequest) (*RevokedSessions, error)
 	// Search returns a page of the cluster's active sessions that match a filter, without their attributes.
 	Search(context.Context, *SearchSessionsRequest) (*SearchSessionsResponse, error)

@@ -17,7 +17,7 @@ const pb = "github.com/holdfastdb/holdfast/api/pb/"
 
 // skippedFolders lists the folders below api/proto/holdfast whose messages need no generated code. A folder that is neither here nor
 // in a group is assumed to belong to a new data type, and all its messages are generated with the features in stateMachineFeatures.
-var skippedFolders = []string{"activity", "backup", "files", "metrics", "monitor", "restore", "suggest"}
+var skippedFolders = []string{"activity", "backup", "files", "metrics", "monitor", "restore", "suggest", "users"}
 
 // stateMachineFeatures are the features that package fsm/message needs.
 var stateMachineFeatures = []string{"marshal", "size", "unmarshal"}

@@ -176,12 +176,25 @@ func update(tx *fsm.Tx, req *state.Update) (*state.File, error) {
 				f.Metadata = req.Changes.Metadata
 			case FieldReaders:
 				f.Readers = req.Changes.Readers
+				f.ReadersIndexed = tx.Level() >= ReadersLevel
 			case FieldExpiresAt:
 				f.ExpiresAt, f.ExpirySetAt = req.Changes.ExpiresAt, int64(tx.Now())
 			case FieldRetainUntil:
 				f.RetainUntil = req.Changes.RetainUntil
 			}
 		}
+	})
+}
+
+// dropReader removes ref.User from the readers of a file. Unlike an update, it cannot undo a concurrent change of the other readers.
+func dropReader(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
+	f, err := find(tx, ref)
+	if err != nil {
+		return nil, err
+	}
+
+	return &state.Empty{}, mutate(tx, f, func() {
+		f.Readers = slices.DeleteFunc(f.Readers, func(reader string) bool { return reader == ref.User })
 	})
 }
 

@@ -19,15 +19,16 @@ import (
 
 // Operation numbers in the log. Package blobs defines additional ones. Requests and results are in package filestate.
 const (
-	OpCreate    = 1 // Create → File
-	OpAppend    = 2 // Append → Appended
-	OpUpdate    = 3 // Update → File
-	OpDelete    = 4 // Ref → Empty
-	OpReport    = 5 // Report → File
-	OpAddShare  = 6 // AddShare → Share
-	OpDropShare = 7 // ShareRef → Empty
-	OpUseShare  = 8 // ShareRef → Empty
-	OpChecked   = 9 // Checked → Empty
+	OpCreate     = 1  // Create → File
+	OpAppend     = 2  // Append → Appended
+	OpUpdate     = 3  // Update → File
+	OpDelete     = 4  // Ref → Empty
+	OpReport     = 5  // Report → File
+	OpAddShare   = 6  // AddShare → Share
+	OpDropShare  = 7  // ShareRef → Empty
+	OpUseShare   = 8  // ShareRef → Empty
+	OpChecked    = 9  // Checked → Empty
+	OpDropReader = 10 // Ref, whose User field holds the reader → Empty
 
 	OpFile   = 64 // Ref → File
 	OpRow    = 65 // Ref → Appended, with a file of any kind and phase
@@ -41,6 +42,9 @@ const (
 
 // Level is the feature level in which files were added.
 const Level = 9
+
+// ReadersLevel is the feature level from which the readers of files are indexed, so that they can be erased.
+const ReadersLevel = 15
 
 // Day is the length of a day in milliseconds.
 const Day = 24 * 3600 * 1000
@@ -97,6 +101,7 @@ func Type() fsm.Type {
 			message.Command(OpDropShare, "drop_share", dropShare).Essential(),
 			message.Command(OpUseShare, "use_share", useShare).Essential(),
 			message.Command(OpChecked, "checked", recordLeaderWork).Essential(),
+			message.Command(OpDropReader, "drop_reader", dropReader).Essential().Since(ReadersLevel),
 
 			message.Query(OpFile, "file", readFile),
 			message.Query(OpRow, "row", readRow),

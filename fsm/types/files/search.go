@@ -18,6 +18,7 @@ const (
 	byType   = 'c'
 	byDigest = 'h'
 	byWord   = 'w'
+	byReader = 'r'
 )
 
 // CursorSize is the size of the result of CursorOf.
@@ -55,6 +56,10 @@ func indexKeys(f *state.File) (keys []string) {
 	add(byType, f.ContentType)
 	add(byDigest, string(f.Sha256))
 	add(byWord, f.Words...)
+	if f.ReadersIndexed {
+		add(byReader, f.Readers...)
+	}
+
 	slices.Sort(keys)
 	return slices.Compact(keys)
 }
@@ -81,6 +86,8 @@ func prefixFor(req *state.Search) string {
 		return indexPrefix(req.Space, byDigest, string(req.Sha256))
 	case req.Owner != "":
 		return indexPrefix(req.Space, byOwner, req.Owner)
+	case req.Reader != "":
+		return indexPrefix(req.Space, byReader, req.Reader)
 	case req.Word != "":
 		return indexPrefix(req.Space, byWord, req.Word)
 	case req.Tag != "":
@@ -95,7 +102,7 @@ func prefixFor(req *state.Search) string {
 func matches(f *state.File, req *state.Search) bool {
 	has := func(wanted string, values ...string) bool { return wanted == "" || slices.Contains(values, wanted) }
 	family, _, _ := strings.Cut(f.ContentType, "/")
-	return has(req.Owner, f.Owner) && has(req.Tag, f.Tags...) && has(req.Word, f.Words...) &&
+	return has(req.Owner, f.Owner) && has(req.Reader, f.Readers...) && has(req.Tag, f.Tags...) && has(req.Word, f.Words...) &&
 		has(string(req.Sha256), string(f.Sha256)) && has(req.Type, f.ContentType, family+"/")
 }
 

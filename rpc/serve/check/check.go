@@ -30,6 +30,18 @@ func Name(field, name string, maxBytes int) error {
 	return serve.CheckLongText(field, name, maxBytes)
 }
 
+// maxUserIDBytes is the maximum length of a new user id.
+const maxUserIDBytes = 256
+
+// UserID returns an error unless data may be stored under the user id. All data types share this rule. Requests that read or erase
+// must also accept the ids that their type stored before the rule existed.
+func UserID(field, id string) error {
+	if strings.Contains(id, "*") { // a ticket uses the user id as its grant pattern
+		return serve.Invalidf("%s must not contain *", field)
+	}
+	return Name(field, id, maxUserIDBytes)
+}
+
 // Fields validates a sequence of fields and keeps the first error. The zero value is ready to use.
 type Fields struct {
 	// Err is the first error.

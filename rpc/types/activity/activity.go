@@ -81,6 +81,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		Caps:             []serve.Cap{s.projects.Cap(), s.queries.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
 		HealthIssues:     func() []serve.HealthIssue { return append(s.store.Blobs.HealthIssues(), s.queries.HealthIssues()...) },
 		RotateSigningKey: s.rotateSigningKey,
+		UserData:         s.userData(),
 		Close: func() {
 			leaderJob.Close()
 			s.tickets.Close()

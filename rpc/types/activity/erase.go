@@ -23,7 +23,7 @@ import (
 
 // erase implements ErasePerson. It writes tombstones, which queries honor at once. The leader rewrites the files later.
 func (s *service) erase(ctx context.Context, p *project.Project, req *pb.EraseActivityPersonRequest) (*pb.ActivityDeletions, error) {
-	if err := query.CheckID(req.Id); err != nil {
+	if err := query.CheckID(req.Id, req.Kind); err != nil {
 		return nil, err
 	}
 
@@ -36,9 +36,23 @@ func (s *service) erase(ctx context.Context, p *project.Project, req *pb.EraseAc
 		return nil, serve.Invalidf("mode %.64q: use erase or anonymize", req.Mode)
 	}
 
-	caller := serve.CallerOf(ctx, s.env.Node)
+	// The client may expect a linked anonymous id to stand for its user, whose events would remain.
+	if req.Kind == "" {
+		user, err := s.queries.LinkedUser(ctx, p, req.Id)
+		if err != nil {
+			return nil, err
+		}
+		if user != "" {
+			return nil, serve.Errorf(serve.Conflict, "the id is an anonymous id of the user %q: erase that user, or set kind to user or anonymous", user)
+		}
+	}
 
-	d := &erasure{service: s, caller: caller, project: p, pending: make([]uint32, len(p.Partitions))}
+	d := &erasure{service: s, caller: serve.CallerOf(ctx, s.env.Node), project: p, kind: req.Kind, pending: make([]uint32, len(p.Partitions))}
+	if req.Kind == pb.AnonymousID { // all events of a device are in one partition
+		_, err := d.eraseInPartition(ctx, p.PartitionOf(req.Id), req.Id, alias)
+		return &pb.ActivityDeletions{Pending: slices.Max(d.pending)}, err
+	}
+
 	storedAlias, err := d.eraseInAllPartitions(ctx, req.Id, alias)
 	if err == nil && alias == "" && storedAlias != "" { // the person was anonymized before
 		d.rounds++
@@ -52,6 +66,7 @@ type erasure struct {
 	*service
 	caller  serve.Caller
 	project *project.Project
+	kind    string   // of the id: pb.UserID, pb.AnonymousID, or "" for both
 	pending []uint32 // number of erasures not yet applied to the Parquet files, by partition
 	// rounds is the number of ids erased so far: 0 while erasing the requested id, and 1 while erasing its earlier alias.
 	rounds int
@@ -86,8 +101,11 @@ func (d *erasure) eraseInPartition(ctx context.Context, i int, id, alias string)
 	asUser := d.project.Hash(project.ForUser, id)
 	asDevice := d.project.Hash(project.ForDevice, id)
 	req := &state.Forget{Partition: d.project.Partitions[i], Hash: asUser[:], Alias: alias}
-	if d.project.PartitionOf(id) == i {
+	if d.kind != pb.UserID && d.project.PartitionOf(id) == i {
 		req.AnonymousHash = asDevice[:]
+	}
+	if d.kind == pb.AnonymousID {
+		req.Hash = asDevice[:]
 	}
 
 	const maxRounds = 2

@@ -132,8 +132,42 @@ func TestForgedIdentifyCannotExtendErasureToOtherUsers(t *testing.T) {
 		n.send(n.event("identify", "mal/phone", ago(oneDay)), n.event("identify", "mal/bob", ago(oneDay)))
 		n.expectExported("m1", "m2", "m3")
 
-		n.call("DELETE", "/people/phone", "").wantStatus(http.StatusOK)
+		n.call("DELETE", "/people/phone?kind=anonymous", "").wantStatus(http.StatusOK)
 		n.call("GET", "/people/bob", "").wantJSON("events.#.message_id", `["m1","m3"]`, "anonymous_ids", "[]")
+	})
+}
+
+func TestForgedIdentifyCannotChangeWhatAUserIDMeans(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.send(n.event("Booked", "ann", ago(time.Hour)), n.event("Paid", "eve", ago(time.Hour)))
+		n.send(n.event("identify", "ann/eve", ago(time.Minute)), n.event("identify", "ann/new", ago(time.Minute)))
+		n.call("GET", "/people/eve", "").wantJSON("id", "eve", "linked_user_id", "", "events.#.event", `["Paid"]`)
+		n.call("GET", "/people/new", "").wantJSON("events", "[]")
+
+		for range 2 {
+			n.call("DELETE", "/people/eve", "").wantStatus(http.StatusOK)
+			n.send(n.event("identify", "ann/eve", ago(0)))
+		}
+		n.call("GET", "/people/eve", "").wantJSON("events", "[]")
+		n.call("GET", "/people/ann", "").wantJSON("events.0.event", "Booked")
+	})
+}
+
+func TestErasureCoversTheEventsThatAReadOfTheSameKindReturns(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.send(n.event("/", "/phone", ago(time.Hour)), n.event("identify", "ann/phone", ago(time.Minute)))
+		n.call("DELETE", "/people/phone", "").wantStatus(http.StatusConflict)
+		n.call("DELETE", "/people/phone?kind=device", "").wantStatus(http.StatusBadRequest)
+
+		n.call("GET", "/people/phone?kind=user", "").wantJSON("events", "[]")
+		n.call("DELETE", "/people/phone?kind=user", "").wantStatus(http.StatusOK)
+		n.call("GET", "/people/ann?kind=anonymous", "").wantJSON("events", "[]", "anonymous_ids", "[]")
+		n.call("DELETE", "/people/ann?kind=anonymous", "").wantStatus(http.StatusOK)
+		n.call("GET", "/people/ann", "").wantJSON("events.#.message_id", `["m1","m2"]`)
+
+		n.call("GET", "/people/phone?kind=anonymous", "").wantJSON("events.#.message_id", `["m1"]`)
+		n.call("DELETE", "/people/phone?kind=anonymous", "").wantStatus(http.StatusOK)
+		n.expectExported("m2")
 	})
 }
 

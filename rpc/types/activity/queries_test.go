@@ -80,7 +80,7 @@ func TestAnonymousEventsBelongToFirstUserInAnyOrderOfArrival(t *testing.T) {
 
 			n.beforeAndAfterFlush(func() {
 				n.call("GET", "/people/U1", "").wantJSON("events.#.path", `["/a","/b","/c",""]`, "anonymous_ids", `["d"]`)
-				n.call("GET", "/people/d", "").wantJSON("id", "U1", "events.#", "4")
+				n.call("GET", "/people/d", "").wantJSON("id", "d", "linked_user_id", "U1", "events.#.path", `["/a","/b","/c"]`)
 				n.call("GET", "/people/U2", "").wantJSON("events.#.path", `["","/d"]`, "anonymous_ids", `[]`)
 				n.runQuery("trend", `"event":"page"`).wantJSON("rows.0.events", "4", "rows.0.people", "2", "rows.0.sessions", "1")
 			})

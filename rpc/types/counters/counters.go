@@ -21,12 +21,13 @@ const maxKey = 512 // bytes
 
 // Type declares the data type.
 var Type = serve.Type{
-	Area:     Area,
-	Title:    "counters",
-	State:    counters.Type(),
-	Services: []protoreflect.FullName{"holdfast.counters.v1.Counters"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterCountersHandlerClient, pb.NewCountersClient)},
-	Open:     open,
+	Area:       Area,
+	Title:      "counters",
+	NoUserData: "the keys of counters are opaque",
+	State:      counters.Type(),
+	Services:   []protoreflect.FullName{"holdfast.counters.v1.Counters"},
+	REST:       []serve.Gateway{serve.REST(pb.RegisterCountersHandlerClient, pb.NewCountersClient)},
+	Open:       open,
 }
 
 type service struct{ node serve.Node }

@@ -124,7 +124,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), blobStore.Metrics(), jobs.Metrics()),
 		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues, Close: closeAll,
-		PausedWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate,
+		PausedWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate, UserData: s.userData(),
 	}, nil
 }
 

@@ -53,11 +53,13 @@ func planDelete(req *pb.FileRequest, who serve.RequestIdentity) (serve.Step, err
 	return store.Step(machine.OpDelete, ref, deletionResponse), nil
 }
 
-// checkNames validates a list of at most maxCount names of up to maxSize bytes, and returns it sorted and deduplicated.
-func checkNames(c *check.Fields, what string, list []string, maxCount, maxSize int) []string {
+func checkLabel(field, label string) error { return check.Name(field, label, maxLabel) }
+
+// checkNames validates a list of at most maxCount names with checkName, and returns it sorted and deduplicated.
+func checkNames(c *check.Fields, what string, list []string, maxCount int, checkName func(field, name string) error) []string {
 	c.AtMost(what, len(list), maxCount, "entries")
 	for _, name := range list {
-		c.Add(check.Name("an entry of "+what, name, maxSize))
+		c.Add(checkName("an entry of "+what, name))
 	}
 	return slices.Compact(slices.Sorted(slices.Values(list)))
 }
@@ -73,7 +75,7 @@ func (s *service) planUpdate(req *pb.UpdateFileRequest, who serve.RequestIdentit
 
 	update := &state.Update{Ref: ref, AdminOf: tenant.Of(who.Principal, serve.Admin, Area).Patterns(), Changes: &state.File{
 		Name: req.GetName(), Metadata: store.ParseMetadata(&c, req.Metadata),
-		Tags: checkNames(&c, "tags", req.Tags, maxTags, maxLabel), Readers: checkNames(&c, "readers", req.Readers, maxReaders, store.MaxUser),
+		Tags: checkNames(&c, "tags", req.Tags, maxTags, checkLabel), Readers: checkNames(&c, "readers", req.Readers, maxReaders, check.UserID),
 		ExpiresAt: c.TimeCeil("expires_at", req.ExpiresAt), RetainUntil: c.TimeCeil("retain_until", req.RetainUntil),
 	}}
 
@@ -156,7 +158,7 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.RequestIdentity) 
 	step := &state.Step{Name: req.Name, State: req.State, Reason: c.Text("reason", req.Reason), Metadata: store.ParseMetadata(&c, req.Metadata)}
 
 	report := &state.Report{Ref: ref, Step: step, Sha256: store.ParseDigest(&c, req.Sha256)}
-	for _, word := range checkNames(&c, "words", req.Words, pb.MaxWords, maxLabel) {
+	for _, word := range checkNames(&c, "words", req.Words, pb.MaxWords, checkLabel) {
 		report.Words = append(report.Words, strings.ToLower(word))
 	}
 
@@ -180,7 +182,7 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.RequestIdentity) 
 
 func (s *service) createTicket(ctx context.Context, req *pb.FileTicketRequest) (*pb.FileTicket, error) {
 	var c check.Fields
-	c.Add(check.Name("user_id", req.UserId, store.MaxUser))
+	c.Add(check.UserID("user_id", req.UserId))
 	lifetime := c.Millis("expires_in", cmp.Or(req.ExpiresIn, hourSeconds), 1, 7*daySeconds)
 	c.Between("max_bytes", float64(req.MaxBytes), 0, 1<<60)
 

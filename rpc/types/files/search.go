@@ -45,11 +45,17 @@ func (s *service) planSearch(ctx context.Context, req *pb.ListFilesRequest, user
 		search.Type = strings.TrimSuffix(normal, "*")
 	}
 
-	search.After, err = base64.RawURLEncoding.DecodeString(req.PageToken)
-	if req.PageToken != "" && (err != nil || len(search.After) != machine.CursorSize) {
-		c.Add(serve.ErrPageToken)
-	}
+	search.After, err = parsePageToken(req.PageToken)
+	c.Add(err)
 	return search, c.Err
+}
+
+func parsePageToken(token string) ([]byte, error) {
+	cursor, err := base64.RawURLEncoding.DecodeString(token)
+	if token != "" && (err != nil || len(cursor) != machine.CursorSize) {
+		return nil, serve.ErrPageToken
+	}
+	return cursor, nil
 }
 
 func (s *service) list(ctx context.Context, req *pb.ListFilesRequest) (*pb.ListFilesResponse, error) {
@@ -59,15 +65,7 @@ func (s *service) list(ctx context.Context, req *pb.ListFilesRequest) (*pb.ListF
 		return nil, err
 	}
 
-	page, query := &state.Found{}, store.Call(machine.OpSearch, search)
-	err = serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, result []byte) (fsm.Call, bool, error) {
-		var found state.Found
-		if err := found.UnmarshalVT(result); err != nil {
-			return query, false, err
-		}
-		merge(page, &found, int(search.Limit))
-		return query, false, nil
-	})
+	page, err := s.search(ctx, search)
 	if err != nil {
 		return nil, err
 	}
@@ -77,6 +75,20 @@ func (s *service) list(ctx context.Context, req *pb.ListFilesRequest) (*pb.ListF
 		resp.Files = append(resp.Files, s.show(f, user))
 	}
 	return resp, nil
+}
+
+// search returns one page of the matching files of all shards.
+func (s *service) search(ctx context.Context, search *state.Search) (*state.Found, error) {
+	page, query := &state.Found{}, store.Call(machine.OpSearch, search)
+	err := serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, result []byte) (fsm.Call, bool, error) {
+		var found state.Found
+		if err := found.UnmarshalVT(result); err != nil {
+			return query, false, err
+		}
+		merge(page, &found, int(search.Limit))
+		return query, false, nil
+	})
+	return page, err
 }
 
 // merge merges one shard's results into page. The page ends at the earliest cursor at which any shard stopped scanning, so that the

@@ -28,10 +28,11 @@ import (
 
 // Type declares the data type.
 var Type = serve.Type{
-	Area:    access.Flags,
-	Title:   "feature flags",
-	State:   state.Type(),
-	Catalog: flags.Definitions(),
+	Area:       access.Flags,
+	Title:      "feature flags",
+	NoUserData: "targeting keys are chosen by applications, and need not be user ids",
+	State:      state.Type(),
+	Catalog:    flags.Definitions(),
 	Services: []protoreflect.FullName{
 		"holdfast.flags.v1.Flags", "holdfast.flags.v1.FlagUsage", "holdfast.flags.v1.Experiments", "holdfast.flags.v1.FlagWebhooks",
 		flagd.EvaluationService, flagd.SyncService,

@@ -28,6 +28,7 @@ import (
 var Type = serve.Type{
 	Area:           access.Limits,
 	Title:          "rate limits",
+	NoUserData:     "its counters belong to client ids, and expire",
 	State:          limits.Type(),
 	Services:       []protoreflect.FullName{"holdfast.v1.Limits", "holdfast.v1.Policies", "envoy.service.ratelimit.v3.RateLimitService"},
 	REST:           []serve.Gateway{serve.REST(pb.RegisterLimitsHandlerClient, pb.NewLimitsClient), serve.REST(pb.RegisterPoliciesHandlerClient, pb.NewPoliciesClient)},

@@ -15,6 +15,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/types/links/password"
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
@@ -60,9 +61,14 @@ func (s *service) checkSettings(req settings, tags *[]string, maxClicks *uint32,
 		}
 	}
 
+	if owner := req.GetUserId(); owner != "" {
+		if err := check.UserID("user_id", owner); err != nil {
+			return err
+		}
+	}
+
 	return cmp.Or(
 		checkTime("expires_at", req.GetExpiresAt()),
-		serve.CheckText("user_id", req.GetUserId()),
 		serve.CheckText("title", req.GetTitle()),
 		serve.CheckLongText("password", req.GetPassword(), password.MaxBytes),
 		checkTags(tags),

@@ -151,9 +151,10 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.OnAll(serve.Handled("Export", 0, serve.Admin, serve.DataRead, s.export), searchNames).Filtered(),
 			serve.On(serve.Handled("EraseUser", 0, serve.Write, serve.DataChange, s.eraseUser), (*pb.EraseUserRequest).GetUserId),
 		),
-		Site:    s.site,
-		Metrics: append(s.site.Metrics(), s.clicks.Metrics()...),
-		Close:   s.close,
+		Site:     s.site,
+		UserData: s.userData(),
+		Metrics:  append(s.site.Metrics(), s.clicks.Metrics()...),
+		Close:    s.close,
 	}, nil
 }
 

@@ -35,6 +35,7 @@ var ingestRoutes = []string{receive.WriteRoute, receive.OTLPRoute, receive.TextR
 var Type = serve.Type{
 	Area:            Area,
 	Title:           "metrics",
+	NoUserData:      "the labels of series are opaque",
 	State:           machine.Type(),
 	Services:        []protoreflect.FullName{"holdfast.metrics.v1.Metrics"},
 	REST:            []serve.Gateway{serve.REST(pb.RegisterMetricsHandlerClient, pb.NewMetricsClient)},

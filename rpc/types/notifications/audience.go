@@ -49,7 +49,7 @@ func listedAudience(field string, ids []string) (*audience, error) {
 
 	a := &audience{}
 	for i, id := range ids {
-		err := checkName("the user id", id)
+		err := check.UserID("the user id", id)
 		if err == nil {
 			a.users = append(a.users, id)
 		} else if len(a.rejected) < maxRejectedReported {

@@ -78,7 +78,7 @@ func takeAddress(ctx context.Context, request *shards.Request, user string, devi
 // deviceOf validates a registration and returns the device in its stored form.
 func deviceOf(req *pb.PushDevice) (*state.Device, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", req.UserId))
+	c.Add(check.UserID("user_id", req.UserId))
 	c.Add(check.Name("device_id", req.DeviceId, maxNameBytes))
 	c.Add(serve.CheckLongText("provider", req.Provider, maxLabelBytes))
 
@@ -141,7 +141,7 @@ func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
 }
 
 func (s *service) deleteDevice(ctx context.Context, req *pb.PushDeviceRequest) (*pb.Accepted, error) {
-	if err := cmp.Or(checkName("user_id", req.UserId), check.Name("device_id", req.DeviceId, maxNameBytes)); err != nil {
+	if err := cmp.Or(check.UserID("user_id", req.UserId), check.Name("device_id", req.DeviceId, maxNameBytes)); err != nil {
 		return nil, err
 	}
 

@@ -22,7 +22,7 @@ const maxMarkedPerRequest = 1000
 
 func planGetInbox(req *pb.RecipientPageRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", req.UserId))
+	c.Add(check.UserID("user_id", req.UserId))
 	size, err := serve.PageSize(req.PageSize)
 	c.Add(err)
 
@@ -57,7 +57,7 @@ func showItem(item *state.InboxEntry) *pb.InboxItem {
 
 func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.MarkReadResponse, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", req.UserId))
+	c.Add(check.UserID("user_id", req.UserId))
 	c.AtMost("ids", len(req.Ids), maxMarkedPerRequest, "entries")
 	if req.All == (len(req.Ids) > 0) {
 		c.Failf("give either ids or all")
@@ -91,7 +91,7 @@ func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.Ma
 }
 
 func (s *service) issueTicket(ctx context.Context, req *pb.RecipientRequest) (*pb.InboxTicket, error) {
-	if err := checkName("user_id", req.UserId); err != nil {
+	if err := check.UserID("user_id", req.UserId); err != nil {
 		return nil, err
 	}
 	if err := s.tickets.EnsureKey(ctx); err != nil {

@@ -241,7 +241,7 @@ var receiptTypes = map[string]state.Receipt_Type{
 // planEvent validates a RecordEvent request and turns it into a command that records a delivery receipt.
 func planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", req.UserId))
+	c.Add(check.UserID("user_id", req.UserId))
 
 	kind, known := receiptTypes[req.Type]
 	if !known {

@@ -12,6 +12,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
@@ -19,7 +20,7 @@ func planLog(req *pb.RecipientPageRequest, _ serve.RequestIdentity) (serve.Step,
 	size, sizeErr := serve.PageSize(req.PageSize)
 	from, tokenErr := decodePageToken(req.PageToken)
 	step := shards.Step(machine.OpLog, &state.ReadLog{User: req.UserId, From: from, Limit: uint32(size)}, showLog)
-	return step, cmp.Or(checkName("user_id", req.UserId), sizeErr, tokenErr)
+	return step, cmp.Or(check.UserID("user_id", req.UserId), sizeErr, tokenErr)
 }
 
 func showLog(log *state.Log) proto.Message {

@@ -6,7 +6,6 @@ import (
 	"encoding/base64"
 	"net/http"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -85,7 +84,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	return &serve.Service{
 		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
 		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
-		PausedWork: s.pausedWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave,
+		PausedWork: s.pausedWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave, UserData: s.userData(),
 		Close: func() {
 			s.sender.Close()
 			providers.Close()
@@ -142,17 +141,12 @@ func (s *service) ops() []serve.Op {
 	}
 }
 
-// maxNameBytes is the maximum length of user, template and device ids, in bytes. maxLabelBytes is the maximum length of shorter names, such as those
+// maxNameBytes is the maximum length of device ids, in bytes. maxLabelBytes is the maximum length of shorter names, such as those
 // of categories and variants.
 const maxNameBytes, maxLabelBytes = 256, 64
 
-// checkName validates a user or template id. It rejects "*" because a ticket uses the user id as its grant pattern.
-func checkName(what, name string) error {
-	if strings.Contains(name, "*") {
-		return serve.Invalidf("%s must not contain *", what)
-	}
-	return check.Name(what, name, maxNameBytes)
-}
+// checkTemplateID validates a template id. It has the rule of a user id, because the same grants match both.
+func checkTemplateID(id string) error { return check.UserID("template_id", id) }
 
 func checkChannel(what, name string) error {
 	if !slices.Contains(pb.Channels(), name) {

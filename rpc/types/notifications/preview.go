@@ -25,7 +25,7 @@ func previewNames(req *pb.NotificationPreviewRequest) []string {
 // must not obtain links that can change state.
 func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewRequest) (*pb.NotificationPreview, error) {
 	var c check.Fields
-	c.Add(checkName("template_id", req.TemplateId))
+	c.Add(checkTemplateID(req.TemplateId))
 	variables := encodeVariables(&c, req.Variables)
 
 	at := cmp.Or(c.Time("at", req.At), time.Now().UnixMilli())

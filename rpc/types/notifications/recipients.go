@@ -36,7 +36,7 @@ func checkPhone(c *check.Fields, what, number string) {
 
 func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", req.UserId))
+	c.Add(check.UserID("user_id", req.UserId))
 
 	if c.Text("email", req.Email) != "" && c.Err == nil {
 		if _, err := channel.MailAddress(req.Email); err != nil {
@@ -104,7 +104,7 @@ func showProfile(u *state.User) *pb.Recipient {
 }
 
 func (s *service) user(ctx context.Context, id string) (*state.User, error) {
-	if err := checkName("user_id", id); err != nil {
+	if err := check.UserID("user_id", id); err != nil {
 		return nil, err
 	}
 	return shards.Do[state.User](ctx, s.node, machine.OpUser, &state.UserRef{User: id})
@@ -121,30 +121,11 @@ func (s *service) getProfile(ctx context.Context, req *pb.RecipientRequest) (*pb
 	return showProfile(u), nil
 }
 
-// erase deletes a user's data in batches, and releases the addresses of the user's devices.
-func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Accepted, error) {
-	if err := checkName("user_id", req.UserId); err != nil {
-		return nil, err
-	}
-
-	request := shards.Begin(ctx, s.node)
-
-	ref := &state.UserRef{User: req.UserId}
-	erased, err := shards.Next[state.Dropped](ctx, request, machine.OpErase, ref)
-	for err == nil {
-		if err = shards.ReleaseAddresses(ctx, s.node, erased.Devices); err != nil || !erased.More {
-			break
-		}
-		erased, err = shards.Do[state.Dropped](ctx, s.node, machine.OpErase, ref)
-	}
-	return &pb.Accepted{}, err
-}
-
 const maxFrequencyCap = 1000
 
 func planPutPreferences(req *pb.PutPreferencesRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
-	c.Add(checkName("user_id", req.UserId))
+	c.Add(check.UserID("user_id", req.UserId))
 	c.AtMost("preferences", len(req.Preferences), machine.MaxPreferences, "entries")
 	if len(req.Preferences) == 0 {
 		c.Failf("preferences is empty, which would change nothing: to remove a preference, send only its category and channel")
@@ -190,7 +171,7 @@ func checkPreference(c *check.Fields, path string, given *pb.Preference) *pb.Pre
 }
 
 func planGetPreferences(req *pb.RecipientRequest, _ serve.RequestIdentity) (serve.Step, error) {
-	return shards.Step(machine.OpUser, &state.UserRef{User: req.UserId}, showPreferences), checkName("user_id", req.UserId)
+	return shards.Step(machine.OpUser, &state.UserRef{User: req.UserId}, showPreferences), check.UserID("user_id", req.UserId)
 }
 
 func showPreferences(u *state.User) proto.Message {

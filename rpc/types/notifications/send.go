@@ -66,7 +66,7 @@ func bulkNames(req *pb.BulkRequest) []string {
 func namesOf(template string, users []string) []string {
 	names := []string{template}
 	for _, id := range users {
-		if checkName("user_id", id) == nil {
+		if check.UserID("user_id", id) == nil {
 			names = append(names, id)
 		}
 	}
@@ -171,7 +171,7 @@ func (s *service) existingJobOrError(ctx context.Context, j *state.Job, validati
 // planJob checks a request against its template, and sets j.Plan, the job's delivery settings.
 func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) error {
 	var c check.Fields
-	c.Add(checkName("template_id", req.GetTemplateId()))
+	c.Add(checkTemplateID(req.GetTemplateId()))
 	checkChannels(&c, req.GetChannels())
 	c.Between("priority", float64(req.GetPriority()), 0, pb.Critical)
 

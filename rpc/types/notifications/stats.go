@@ -21,7 +21,7 @@ const defaultDays, maxDays = 30, 366
 
 func (s *service) stats(ctx context.Context, req *pb.TemplateStatsRequest) (*pb.TemplateStats, error) {
 	var c check.Fields
-	c.Add(checkName("template_id", req.TemplateId))
+	c.Add(checkTemplateID(req.TemplateId))
 	if c.Between("days", float64(req.Days), 0, maxDays); c.Err != nil {
 		return nil, c.Err
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/serve/sse"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
@@ -187,7 +188,7 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 // initialQuery returns the query for a stream's first items: those after Last-Event-ID or, without that header, only new ones.
 func (s *streams) initialQuery(r *http.Request) (*state.ReadInbox, error) {
 	req := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPageSize}
-	if err := checkName("user_id", req.User); err != nil {
+	if err := check.UserID("user_id", req.User); err != nil {
 		return nil, err
 	}
 	if r.URL.RawQuery != "" {

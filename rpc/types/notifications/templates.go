@@ -60,7 +60,7 @@ func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template
 func checkTemplate(t *pb.Template) error {
 	var c check.Fields
 	c.AtMost("the template", t.SizeVT(), maxTemplateBytes, "bytes")
-	c.Add(checkName("template_id", t.TemplateId))
+	c.Add(checkTemplateID(t.TemplateId))
 	if t.Category != "" {
 		c.Add(checkLabel("category", t.Category))
 	}
@@ -174,11 +174,11 @@ func (s *service) warnAboutTemplate(ctx context.Context, t *pb.Template) {
 
 func planGetTemplate(req *pb.TemplateRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	identity := func(t *pb.Template) proto.Message { return t }
-	return shards.Step(machine.OpTemplate, &state.TemplateRef{Id: req.TemplateId}, identity), checkName("template_id", req.TemplateId)
+	return shards.Step(machine.OpTemplate, &state.TemplateRef{Id: req.TemplateId}, identity), checkTemplateID(req.TemplateId)
 }
 
 func planDeleteTemplate(req *pb.TemplateRequest, _ serve.RequestIdentity) (serve.Step, error) {
-	return shards.Step(machine.OpDeleteTemplate, &state.TemplateRef{Id: req.TemplateId}, accepted[*state.Empty]), checkName("template_id", req.TemplateId)
+	return shards.Step(machine.OpDeleteTemplate, &state.TemplateRef{Id: req.TemplateId}, accepted[*state.Empty]), checkTemplateID(req.TemplateId)
 }
 
 func (s *service) listTemplates(ctx context.Context, req *pb.ListTemplatesRequest) (_ *pb.ListTemplatesResponse, err error) {

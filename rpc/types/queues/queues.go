@@ -25,9 +25,10 @@ import (
 
 // Type declares the data type.
 var Type = serve.Type{
-	Area:  access.Queues,
-	Title: "task queues",
-	State: queues.Type(),
+	Area:       access.Queues,
+	Title:      "task queues",
+	NoUserData: "the payloads of tasks are opaque",
+	State:      queues.Type(),
 	Services: []protoreflect.FullName{
 		"holdfast.queues.v1.Tasks",
 		"holdfast.queues.v1.Queues",

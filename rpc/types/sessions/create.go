@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
 // sessionCallBytes is the initial buffer capacity for an encoded request. Larger requests grow the buffer.
@@ -53,7 +54,6 @@ func secret() (s sessiontoken.Secret) {
 
 // Limits on the fields of a create request.
 const (
-	maxUserBytes      = 512
 	maxDeviceBytes    = 2 << 10
 	maxAttributeBytes = 16 << 10
 	maxAttributeCount = 64 // attributes per session
@@ -69,7 +69,7 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.RequestIden
 	}
 
 	policy := s.policies.of(kind)
-	if err := checkUser(req.UserId); err != nil {
+	if err := check.UserID("user_id", req.UserId); err != nil {
 		return serve.Step{}, err
 	}
 
@@ -192,11 +192,12 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.RequestIden
 	}, nil
 }
 
+// checkUser validates the id of a user whose sessions are read or ended. It accepts more than check.UserID, for ids that predate that rule.
 func checkUser(user string) error {
 	if user == "" {
 		return serve.Invalidf("user_id is missing")
 	}
-	return serve.CheckLongText("user_id", user, maxUserBytes)
+	return serve.CheckText("user_id", user)
 }
 
 // timeoutMillis converts a timeout to milliseconds, or returns fallback if it is not set. If allowZero is true, 0 is accepted and

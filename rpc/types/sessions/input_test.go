@@ -66,7 +66,7 @@ func TestInvalidLoginsAreRejected(t *testing.T) {
 		wantText string
 	}{
 		"no user":            {func(req *login) { req.UserId = "" }, "user_id"},
-		"a long user":        {func(req *login) { req.UserId = strings.Repeat("x", maxUserBytes+1) }, "user_id"},
+		"a long user":        {func(req *login) { req.UserId = strings.Repeat("x", 257) }, "user_id"},
 		"NUL in the user":    {func(req *login) { req.UserId = "a\x00b" }, "user_id"},
 		"no UTF-8":           {func(req *login) { req.UserId = "\xff" }, "user_id"},
 		"another type":       {func(req *login) { req.Type = "desktop" }, "type"},

@@ -98,8 +98,9 @@ func (s *service) service() *serve.Service {
 			serve.Handled("PutPolicy", 0, serve.Admin, serve.ConfigChange, s.PutPolicy),
 			serve.Stream("Follow", serve.Read, serve.DataRead, s.Follow).Filtered(),
 		}, s.savedOps()...),
-		Engine:  s,
-		Metrics: []prometheus.Collector{newCollector(s.node), s.activity.signalsTotal},
+		Engine:   s,
+		UserData: s.userData(),
+		Metrics:  []prometheus.Collector{newCollector(s.node), s.activity.signalsTotal},
 		Close: func() {
 			s.streams.Wait()
 			s.activity.close()

@@ -76,8 +76,8 @@ func TestUserIDsInPathsCanHaveAnyCharacters(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	for _, user := range []string{"alice", "tenant/alice", "a b", "Ü%2F?&#", "..", "sessions", "/"} {
-		path := "/api/v1/users/" + strings.ReplaceAll(url.PathEscape(user), "..", "%2E%2E")
+	for _, user := range []string{"alice", "tenant/alice", "a b", "Ü%2F?&#", "a..b", "sessions", "/"} {
+		path := "/api/v1/users/" + url.PathEscape(user)
 		keep := c.login(user)
 		c.login(user)
 

@@ -366,8 +366,11 @@ func planErase(req *pb.EraseUserRequest, _ serve.RequestIdentity) (serve.Step, e
 	if err := checkUser(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
-	user := userKey(req.UserId)
-	return revokeStep(user.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: user})), nil
+	return eraseStep(userKey(req.UserId)), nil
+}
+
+func eraseStep(user sessions.UserKey) serve.Step {
+	return revokeStep(user.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: user}))
 }
 
 // planClearFlag plans the command that clears a session's "suspicious" flag.

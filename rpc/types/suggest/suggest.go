@@ -108,6 +108,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.redeem, Metrics: []prometheus.Collector{s.queries, s.events, s.copies.Metrics()},
 		HealthIssues: s.copies.HealthIssues, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
+		UserData: s.userData(),
 		Close: func() {
 			s.collector.Close()
 			s.copies.Close()

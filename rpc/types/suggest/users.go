@@ -22,18 +22,20 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
 )
 
-// maxUserBytes is the maximum length of a user id.
-const maxUserBytes = 256
+// checkStoredUser validates the id of a user who is read or deleted. It accepts more than check.UserID, for ids that predate that rule.
+func checkStoredUser(user string) error {
+	const maxBytes = 256
+	return check.Name("user", user, maxBytes)
+}
 
-func userRef(x index.Index, user string) (*state.Ref, error) {
+func userRef(x index.Index, user string) *state.Ref {
 	hash := x.Hash(index.ForUser, user)
-	return &state.Ref{Partition: x.Partition(hash.Partition()), Hash: hash[:]}, check.Name("user", user, maxUserBytes)
+	return &state.Ref{Partition: x.Partition(hash.Partition()), Hash: hash[:]}
 }
 
 func (s *service) putUser(ctx context.Context, x index.Index, req *pb.SuggestUser) (*pb.SuggestUser, error) {
 	const maxCategories = 32
-	ref, err := userRef(x, req.User)
-	c := check.Fields{Err: err}
+	c := check.Fields{Err: check.UserID("user", req.User)}
 	c.AtMost("categories", len(req.Categories), maxCategories, "entries")
 	for _, category := range req.Categories {
 		c.Add(check.Name("a category", category, maxCategoryBytes))
@@ -51,18 +53,18 @@ func (s *service) putUser(ctx context.Context, x index.Index, req *pb.SuggestUse
 	}
 	defer done()
 
+	ref := userRef(x, req.User)
 	defer s.users.invalidate(index.Hash(ref.Hash))
 	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: req.Categories})
 	return req, err
 }
 
 func (s *service) getUser(ctx context.Context, x index.Index, req *pb.SuggestUserRequest) (*pb.SuggestUser, error) {
-	ref, err := userRef(x, req.User)
-	if err != nil {
+	if err := checkStoredUser(req.User); err != nil {
 		return nil, err
 	}
 
-	row, err := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
+	row, err := index.Do[state.User](ctx, s.env.Node, machine.OpUser, userRef(x, req.User))
 	resp, rules := &pb.SuggestUser{Index: req.Index, User: req.User, Categories: row.GetCategories()}, s.rulesOf(x)
 	for _, search := range row.GetRecent() {
 		if !rules.IsBanned(search.Text, normal.Form(search.Text)) {
@@ -73,13 +75,48 @@ func (s *service) getUser(ctx context.Context, x index.Index, req *pb.SuggestUse
 }
 
 func (s *service) deleteUser(ctx context.Context, x index.Index, req *pb.SuggestUserRequest) (*pb.SuggestDone, error) {
-	ref, err := userRef(x, req.User)
-	if err != nil {
+	if err := checkStoredUser(req.User); err != nil {
 		return nil, err
 	}
+	return &pb.SuggestDone{}, s.eraseUser(ctx, serve.User{ID: req.User, Container: x.Name()})
+}
+
+func (s *service) userData() *serve.UserData {
+	return &serve.UserData{Containers: s.indexes.Names, Kinds: []serve.UserRecords{{Kind: "personalization", Export: s.exportUser}}, Erase: s.eraseUser}
+}
+
+// exportUser returns a user's row. Unlike getUser, it includes the searches that are banned.
+func (s *service) exportUser(ctx context.Context, u serve.User, _ string) ([]proto.Message, string, error) {
+	x, exists := s.indexes.Cached(u.Container)
+	if !exists {
+		return nil, "", nil
+	}
+
+	row, err := index.Do[state.User](ctx, s.env.Node, machine.OpUser, userRef(x, u.ID))
+	if err != nil {
+		return nil, "", err
+	}
+	if row.SizeVT() == 0 {
+		return nil, "", nil
+	}
+
+	record := &pb.SuggestUser{Index: u.Container, User: u.ID, Categories: row.Categories}
+	for _, search := range row.Recent {
+		record.Recent = append(record.Recent, search.Text)
+	}
+	return []proto.Message{record}, "", nil
+}
+
+func (s *service) eraseUser(ctx context.Context, u serve.User) error {
+	x, err := s.indexes.Find(ctx, u.Container)
+	if err != nil {
+		return err
+	}
+
+	ref := userRef(x, u.ID)
 	defer s.users.invalidate(index.Hash(ref.Hash))
 	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpDeleteUser, ref)
-	return &pb.SuggestDone{}, err
+	return err
 }
 
 // userCache caches users' personalization data, and is cleared every second. Its zero value is empty. It is safe for concurrent use.
@@ -127,7 +164,7 @@ func (c *userCache) invalidate(hash index.Hash) {
 // userOf returns a user's personalization data. If the read fails or times out, it returns empty data, as for an unknown user.
 func (s *service) userOf(ctx context.Context, x index.Index, user string) rank.User {
 	const readTimeout, memoryFactor = 100 * time.Millisecond, 12
-	ref, _ := userRef(x, user) // the caller has validated user
+	ref := userRef(x, user)
 	cached := s.users.entryFor(index.Hash(ref.Hash))
 	cached.once.Do(func() {
 		// Other requests share the result, so canceling this request must not cancel the read.
@@ -153,7 +190,7 @@ const ticketAction = "user"
 
 func (s *service) createTicket(ctx context.Context, x index.Index, req *pb.SuggestTicketRequest) (*pb.SuggestTicket, error) {
 	const maxTTL = 24 * 3600 // seconds
-	c := check.Fields{Err: check.Name("user", req.User, maxUserBytes)}
+	c := check.Fields{Err: check.UserID("user", req.User)}
 	ttl := cmp.Or(time.Duration(c.Millis("ttl", req.Ttl, 1, maxTTL))*time.Millisecond, time.Hour)
 	if c.Err != nil {
 		return nil, c.Err
@@ -210,5 +247,5 @@ func userFor(ctx context.Context, given string) (string, error) {
 	case holder != "" && given != holder:
 		return "", serve.Errorf(serve.PermissionDenied, "the ticket is for another user")
 	}
-	return given, check.Name("user", given, maxUserBytes)
+	return given, check.UserID("user", given)
 }

@@ -798,8 +798,10 @@ type Search struct {
 	Sha256 []byte `protobuf:"bytes,5,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	Word   string `protobuf:"bytes,6,opt,name=word,proto3" json:"word,omitempty"`
 	// The cursor of the last file of the previous page.
-	After         []byte `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
-	Limit         uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
+	After []byte `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
+	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
+	// A user in the file's readers. From feature level 15 on.
+	Reader        string `protobuf:"bytes,9,opt,name=reader,proto3" json:"reader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -888,6 +890,13 @@ func (x *Search) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *Search) GetReader() string {
+	if x != nil {
+		return x.Reader
+	}
+	return ""
 }
 
 type Found struct {
@@ -1162,7 +1171,7 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\anoticed\x18\x04 \x01(\tR\anoticed\"5\n" +
 	"\aPageRef\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\fR\x04file\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\rR\x06number\"\xb2\x01\n" +
+	"\x06number\x18\x02 \x01(\rR\x06number\"\xca\x01\n" +
 	"\x06Search\x12\x14\n" +
 	"\x05space\x18\x01 \x01(\tR\x05space\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x10\n" +
@@ -1171,7 +1180,8 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\x06sha256\x18\x05 \x01(\fR\x06sha256\x12\x12\n" +
 	"\x04word\x18\x06 \x01(\tR\x04word\x12\x14\n" +
 	"\x05after\x18\a \x01(\fR\x05after\x12\x14\n" +
-	"\x05limit\x18\b \x01(\rR\x05limit\"N\n" +
+	"\x05limit\x18\b \x01(\rR\x05limit\x12\x16\n" +
+	"\x06reader\x18\t \x01(\tR\x06reader\"N\n" +
 	"\x05Found\x121\n" +
 	"\x05files\x18\x01 \x03(\v2\x1b.holdfast.filestate.v1.FileR\x05files\x12\x12\n" +
 	"\x04last\x18\x02 \x01(\fR\x04last\"5\n" +

@@ -148,6 +148,9 @@ func (s *Set) Close() { s.settings.Close() }
 // Cap returns the cap on the number of projects.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("activity_projects", catalog.MaxSettings) }
 
+// Names returns the sorted names of all projects, including those that are being deleted.
+func (s *Set) Names(ctx context.Context) ([]string, error) { return s.settings.Names(ctx) }
+
 // IsEmpty reports whether this node knows no project.
 func (s *Set) IsEmpty() bool { return len(s.settings.All()) == 0 }
 
@@ -178,6 +181,9 @@ func (s *Set) current() *index {
 
 	return s.index
 }
+
+// Cached returns a project from this node's cached settings, or nil if it does not exist or is being deleted.
+func (s *Set) Cached(name string) *Project { return s.current().byName[name] }
 
 // Find returns a project, or a NotFound error.
 func (s *Set) Find(ctx context.Context, name string) (*Project, error) {

@@ -65,11 +65,14 @@ func (p *people) endPartition() { *p = people{all: p.all, owners: make(map[strin
 func (p *people) size() int { return p.all.bytes + p.devices.bytes + p.ownerBytes }
 
 // idOf returns the id of an event's person: its user id, or else the user linked to its anonymous id, or else the anonymous id.
-func (p *people) idOf(e *event.Event) string {
+func (p *people) idOf(e *event.Event) string { return cmp.Or(p.userOf(e), e.AnonymousID) }
+
+// userOf is like idOf, but returns "" for the event of an anonymous visitor.
+func (p *people) userOf(e *event.Event) string {
 	if e.UserID != "" {
 		return e.UserID
 	}
-	return cmp.Or(p.owners[e.AnonymousID], e.AnonymousID)
+	return p.owners[e.AnonymousID]
 }
 
 // deviceOf returns the number of the device of an event.

@@ -11,13 +11,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
-	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
-	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
-	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
 // maxListed is the maximum number of events, and of anonymous ids, in a response.
@@ -25,7 +22,10 @@ const maxListed = 1000
 
 // timeline is the consumer that collects the events of one person.
 type timeline struct {
-	id           string
+	id string
+	// asUser and asAnonymous say whether id is read as a user id, as an anonymous id, or as both.
+	asUser, asAnonymous bool
+
 	people       *people
 	events       []*pb.ActivityEvent
 	anonymousIDs []string
@@ -35,7 +35,7 @@ type timeline struct {
 // Person implements GetPerson.
 func (e *Engine) Person(ctx context.Context, p *project.Project, req *pb.ActivityPersonRequest) (*pb.ActivityPerson, error) {
 	var c check.Fields
-	c.Add(CheckID(req.Id))
+	c.Add(CheckID(req.Id, req.Kind))
 	size, err := serve.PageSize(cmp.Or(req.PageSize, maxListed))
 	c.Add(err)
 
@@ -46,30 +46,27 @@ func (e *Engine) Person(ctx context.Context, p *project.Project, req *pb.Activit
 		return nil, c.Err
 	}
 
-	id, err := e.personOf(ctx, p, req.Id)
-	if err != nil {
+	var linkedUser string
+	if req.Kind != pb.UserID {
+		if linkedUser, err = e.LinkedUser(ctx, p, req.Id); err != nil {
+			return nil, err
+		}
+	}
+
+	t := &timeline{id: req.Id, asUser: req.Kind != pb.AnonymousID, asAnonymous: req.Kind != pb.UserID, people: newPeople()}
+	if err := e.scanPerson(ctx, p, req.Id, wanted, t.people, t); err != nil {
 		return nil, err
 	}
 
-	t := &timeline{id: id, people: newPeople()}
-	s := &scan{Engine: e, Range: wanted, project: p, columns: event.All, includesBots: true, people: t.people, consumer: t, person: id}
-	if err := e.limiter.Run(ctx, queryTimeout, errTooSlow, s.run); err != nil {
-		return nil, err
-	}
-	return t.page(after, size), nil
+	resp := t.page(after, size)
+	resp.LinkedUserId = linkedUser
+	return resp, nil
 }
 
-// personOf returns the user who owns an anonymous id, or id itself if there is none.
-func (e *Engine) personOf(ctx context.Context, p *project.Project, id string) (string, error) {
-	asUser := p.Hash(project.ForUser, id)
-	asDevice := p.Hash(project.ForDevice, id)
-	req := &state.List{Partition: p.Partitions[p.PartitionOf(id)], Only: [][]byte{asUser[:], asDevice[:]}}
-
-	listed, err := store.Do[state.Listed](ctx, e.store, machine.OpLinks, req)
-	if links := listed.GetLinks(); len(links) > 0 && links[0].AnonymousId == id {
-		return links[0].UserId, nil
-	}
-	return id, err
+// scanPerson passes c at least the events in a range that have the given id, or an anonymous id that is linked to it.
+func (e *Engine) scanPerson(ctx context.Context, p *project.Project, id string, r Range, links *people, c consumer) error {
+	s := &scan{Engine: e, Range: r, project: p, columns: event.All, includesBots: true, people: links, consumer: c, person: id}
+	return e.limiter.Run(ctx, queryTimeout, errTooSlow, s.run)
 }
 
 // sortKey orders the events of a timeline. Unlike an offset, it remains a valid cursor when older events arrive.
@@ -86,6 +83,8 @@ func (p sortKey) compare(other sortKey) int {
 	return cmp.Or(cmp.Compare(p.time, other.time), strings.Compare(p.ids, other.ids))
 }
 
+func compareEvents(a, b *pb.ActivityEvent) int { return sortKeyOf(a).compare(sortKeyOf(b)) }
+
 func (p sortKey) token() string { return fmt.Sprintf("%d.%x", p.time, p.ids) }
 
 // parseSortKey parses a page token. An empty token sorts before all events.
@@ -99,8 +98,11 @@ func parseSortKey(token string) (p sortKey, _ error) {
 	return p, nil
 }
 
-// CheckID returns an error if id cannot be a person's id. Ids may contain any characters.
-func CheckID(id string) error {
+// CheckID validates a person's id and its kind, which may be empty. Ids may contain any characters.
+func CheckID(id, kind string) error {
+	if kind != "" && kind != pb.UserID && kind != pb.AnonymousID {
+		return serve.Invalidf("kind %.64q: use user or anonymous", kind)
+	}
 	if id == "" || len(id) > serve.MaxFieldBytes || !utf8.ValidString(id) {
 		return serve.Invalidf("id must have 1 to %d bytes of UTF-8", serve.MaxFieldBytes)
 	}
@@ -108,7 +110,9 @@ func CheckID(id string) error {
 }
 
 func (t *timeline) add(e *event.Event, _ bool) {
-	if t.people.idOf(e) == t.id {
+	isUsers := t.asUser && t.people.userOf(e) == t.id
+	isVisitors := t.asAnonymous && e.UserID == "" && e.AnonymousID == t.id
+	if isUsers || isVisitors {
 		own := e.Clone()
 		t.events = append(t.events, own.ToProto())
 		t.bytes += 512 + own.Size()
@@ -116,6 +120,10 @@ func (t *timeline) add(e *event.Event, _ bool) {
 }
 
 func (t *timeline) endPartition() {
+	if !t.asUser {
+		return
+	}
+
 	for id := range t.people.owners {
 		t.anonymousIDs = append(t.anonymousIDs, id)
 		t.bytes += len(id) + entryCost
@@ -126,12 +134,20 @@ func (t *timeline) size() (int, error) { return t.bytes, nil }
 
 func (t *timeline) page(after sortKey, size int) *pb.ActivityPerson {
 	slices.Sort(t.anonymousIDs)
-	slices.SortFunc(t.events, func(a, b *pb.ActivityEvent) int { return sortKeyOf(a).compare(sortKeyOf(b)) })
+	slices.SortFunc(t.events, compareEvents)
 	t.numberSessions()
 
-	resp := &pb.ActivityPerson{Id: t.id, AnonymousIds: t.anonymousIDs[:min(len(t.anonymousIDs), maxListed)]}
+	resp := pageOf(t.events, after, size)
+	resp.Id = t.id
+	resp.AnonymousIds = t.anonymousIDs[:min(len(t.anonymousIDs), maxListed)]
+	return resp
+}
+
+// pageOf returns up to size of the sorted events that follow a cursor.
+func pageOf(events []*pb.ActivityEvent, after sortKey, size int) *pb.ActivityPerson {
+	resp := &pb.ActivityPerson{}
 	bytes := 0
-	for _, e := range t.events {
+	for _, e := range events {
 		if sortKeyOf(e).compare(after) <= 0 {
 			continue
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/tidwall/gjson"
 
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
@@ -32,6 +33,7 @@ const (
 	reasonNoName     = "it has no name in the field event"
 	reasonNoID       = "it has neither a usable userId nor an anonymousId"
 	reasonLongID     = "its name or one of its ids has more than 256 bytes"
+	reasonUserID     = "its userId contains * or a control character, or is . or .."
 	reasonTimestamp  = "its timestamp is no time such as 2027-01-31T12:00:00Z"
 	reasonProperties = "its properties or traits are not an object"
 	reasonTooDeep    = "its properties are nested more than 32 levels deep"
@@ -196,6 +198,8 @@ func (m *message) setNames(e *event.Event, a *RequestInfo) (reason string) {
 		return reasonNoID
 	case max(len(e.Name), len(e.MessageID), len(e.UserID), len(e.AnonymousID)) > MaxIDLength:
 		return reasonLongID
+	case e.UserID != "" && check.UserID("userId", e.UserID) != nil:
+		return reasonUserID
 	}
 	return ""
 }

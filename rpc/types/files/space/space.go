@@ -52,6 +52,9 @@ func (s *Set) Close() { s.settings.Close() }
 // Cap returns the cap on the number of spaces.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("file_spaces", catalog.MaxSettings) }
 
+// Names returns the sorted names of all spaces.
+func (s *Set) Names(ctx context.Context) ([]string, error) { return s.settings.Names(ctx) }
+
 // Await ensures that this node's view includes the space, if it exists.
 func (s *Set) Await(ctx context.Context, name string) error { return s.settings.Await(ctx, name) }
 

@@ -19,7 +19,6 @@ import (
 
 // Size limits in bytes. maxMetadata limits the total metadata from one source: the uploader, or a single processing step.
 const (
-	MaxUser             = 256
 	maxName             = 1024
 	maxKey, maxMetadata = 64, 4096
 )
@@ -42,7 +41,7 @@ func NewFile(space *pb.FileSpace, holder secret.Holder, d Description) (*state.F
 	c.Add(CheckName(d.Name))
 
 	if d.Owner != "" {
-		c.Add(check.Name("owner", d.Owner, MaxUser))
+		c.Add(check.UserID("owner", d.Owner))
 	}
 	if holder.User != "" && f.Owner != holder.User {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only upload the files of its own user"))

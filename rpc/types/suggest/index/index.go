@@ -190,6 +190,9 @@ func (s *Set) CatchUp(ctx context.Context) error {
 	return s.rules.CatchUp(ctx)
 }
 
+// Names returns the sorted names of all indexes, including those that are being deleted.
+func (s *Set) Names(ctx context.Context) ([]string, error) { return s.indexes.Names(ctx) }
+
 // Cached returns an index from this node's cached settings, without contacting the catalog.
 func (s *Set) Cached(name string) (_ Index, exists bool) {
 	stored, exists := s.indexes.Get(name)

@@ -205,13 +205,19 @@ func printEvents(c *cli.CLI, events []*pb.ActivityEvent) error {
 	return c.PrintTable(t)
 }
 
+const idKindHelp = "what ID is: user or anonymous (default both)"
+
 func newPerson(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{Use: "person PROJECT ID", Short: "Show the events of a person", Args: cobra.ExactArgs(2), Example: "  holdfast activity person shop ann --from 7d"}
 	p := addTimeRangeFlags(cmd)
+	kind := cmd.Flags().String("kind", "", idKindHelp)
 	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
-		person, err := api.Person(ctx, args[0], p.from.Time, p.to.Time)
+		person, err := api.WithIDKind(*kind).Person(ctx, args[0], p.from.Time, p.to.Time)
 		if err != nil {
 			return err
+		}
+		if person.LinkedUserId != "" {
+			c.Warnf("this is an anonymous id of the user %q, whose other events are not shown", person.LinkedUserId)
 		}
 
 		t := &cli.Table{Header: []string{"session", "time", "event", "user", "anonymous id", "path", "properties"}}
@@ -226,10 +232,12 @@ func newPerson(c *cli.CLI) *cobra.Command {
 
 func newForget(c *cli.CLI) *cobra.Command {
 	var anonymize, wait bool
+	var kind string
 	cmd := &cobra.Command{
 		Use: "forget PROJECT ID", Aliases: []string{"erase"}, Short: "Erase or anonymize a person's past events (GDPR user erasure)", Args: cobra.ExactArgs(2),
 		Example: "  holdfast activity forget shop ann --wait",
 		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
+			api = api.WithIDKind(kind)
 			forget := api.Erase
 			if anonymize {
 				forget = api.Anonymize
@@ -258,6 +266,7 @@ func newForget(c *cli.CLI) *cobra.Command {
 		}),
 	}
 
+	cmd.Flags().StringVar(&kind, "kind", "", idKindHelp)
 	cmd.Flags().BoolVar(&anonymize, "anonymize", false, "keep the events under a random id, without their properties")
 	cmd.Flags().BoolVar(&wait, "wait", false, "wait until all erasures have been applied to the files")
 	return cmd

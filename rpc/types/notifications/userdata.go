@@ -1,0 +1,115 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+)
+
+// exportPageSize is the number of notifications or inbox items that an export reads at a time.
+const exportPageSize = 200
+
+func (s *service) userData() *serve.UserData {
+	return &serve.UserData{
+		Kinds: []serve.UserRecords{
+			{Kind: "profile", Export: s.exportProfile},
+			{Kind: "preferences", Export: s.exportPreferences},
+			{Kind: "notification", Export: s.exportLog},
+			{Kind: "inbox_item", Export: s.exportInbox},
+		},
+		Erase: s.eraseUser,
+	}
+}
+
+// exportProfile returns the profile with the devices, but without their tokens and keys.
+func (s *service) exportProfile(ctx context.Context, u serve.User, _ string) ([]proto.Message, string, error) {
+	row, err := shards.Do[state.User](ctx, s.node, machine.OpUser, &state.UserRef{User: u.ID})
+	if err != nil {
+		return nil, "", err
+	}
+	if row.Profile == nil && len(row.Devices) == 0 {
+		return nil, "", nil
+	}
+	return []proto.Message{showProfile(row)}, "", nil
+}
+
+func (s *service) exportPreferences(ctx context.Context, u serve.User, _ string) ([]proto.Message, string, error) {
+	row, err := shards.Do[state.User](ctx, s.node, machine.OpUser, &state.UserRef{User: u.ID})
+	if err != nil {
+		return nil, "", err
+	}
+	return serve.Records(showPreferences(row).(*pb.Preferences).Preferences), "", nil
+}
+
+func (s *service) exportLog(ctx context.Context, u serve.User, cursor string) ([]proto.Message, string, error) {
+	from, err := decodePageToken(cursor)
+	if err != nil {
+		return nil, "", err
+	}
+
+	stored, err := shards.Do[state.Log](ctx, s.node, machine.OpLog, &state.ReadLog{User: u.ID, From: from, Limit: exportPageSize})
+	if err != nil {
+		return nil, "", err
+	}
+
+	page := showLog(stored).(*pb.NotificationLog)
+	return serve.Records(page.Notifications), page.NextPageToken, nil
+}
+
+func (s *service) exportInbox(ctx context.Context, u serve.User, cursor string) ([]proto.Message, string, error) {
+	before, err := parseItemID(cmp.Or(cursor, "0"))
+	if err != nil {
+		return nil, "", serve.ErrPageToken
+	}
+
+	stored, err := shards.Do[state.InboxPage](ctx, s.node, machine.OpInbox, &state.ReadInbox{User: u.ID, Id: before, Limit: exportPageSize})
+	if err != nil {
+		return nil, "", err
+	}
+
+	page := showInbox(stored).(*pb.Inbox)
+	return serve.Records(page.Items), page.NextPageToken, nil
+}
+
+// erase implements Erase.
+func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Accepted, error) {
+	if err := check.UserID("user_id", req.UserId); err != nil {
+		return nil, err
+	}
+	return &pb.Accepted{}, s.eraseUser(ctx, serve.User{ID: req.UserId})
+}
+
+// eraseUser deletes a user's data in batches, and releases the addresses of the user's devices.
+func (s *service) eraseUser(ctx context.Context, u serve.User) error {
+	request := shards.Begin(ctx, s.node)
+	ref := &state.UserRef{User: u.ID}
+
+	// The rows that record the owner of an address contain the user id, and only the user's row leads to them. Release them first, so
+	// that an interruption cannot orphan them. A retry skips this, because it must not touch devices that were registered since.
+	if !request.Caller.IsRetry {
+		row, err := shards.Do[state.User](ctx, s.node, machine.OpUser, ref)
+		if err != nil {
+			return err
+		}
+		if err := shards.ReleaseAddresses(ctx, s.node, row.Devices); err != nil {
+			return err
+		}
+	}
+
+	erased, err := shards.Next[state.Dropped](ctx, request, machine.OpErase, ref)
+	for err == nil {
+		if err = shards.ReleaseAddresses(ctx, s.node, erased.Devices); err != nil || !erased.More {
+			break
+		}
+		erased, err = shards.Do[state.Dropped](ctx, s.node, machine.OpErase, ref)
+	}
+	return err
+}
