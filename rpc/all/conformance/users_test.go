@@ -18,10 +18,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// notUserIDs lists the request fields that have pseudonyms in the audit log although their type has no user data.
-// docs/users.md tells users that an erasure does not cover them.
+// notUserIDs lists the request fields of types without user data that have a pseudonym in the audit log, or a name like
+// that of a user id. docs/users.md says what an erasure does not cover.
 var notUserIDs = map[access.Area][]protoreflect.Name{
 	"limits":   {"client_id", "client_ids"},
+	"flags":    {"owner"}, // the team that maintains a flag
 	"queues":   {"workflow_id"},
 	"counters": {"key"},
 }
@@ -29,7 +30,7 @@ var notUserIDs = map[access.Area][]protoreflect.Name{
 // purgeDelays has the documented time for which rows of a type may still contain the id of an erased user.
 var purgeDelays = map[access.Area]time.Duration{
 	"notifications": 31 * 24 * time.Hour, // the recipient lists of jobs
-	"activity":      21 * time.Minute,    // the pages of the stream, and then the replaced files
+	"activity":      25 * time.Hour,      // the identities.parquet of an earlier export
 }
 
 var (
@@ -40,7 +41,7 @@ var (
 	// removesData matches the operations that would leave the erasure less to do.
 	removesData = regexp.MustCompile(`^(Delete|Drop|Erase)`)
 	// secretInExport matches tokens and keys, password hashes, and fields that are named like secrets.
-	secretInExport = regexp.MustCompile(`hf[a-z]_|\|\a\$|token-1|"\w*(token|secret|hash|password|private)":\s*["{]`)
+	secretInExport = regexp.MustCompile(`hf[a-z]_|\|\a\$|token-1|"\w*(token|secret|hash|password|private)":\s*("[^"]|\{)`)
 )
 
 // userMarker makes the ids of users so distinctive that no row contains them by accident.

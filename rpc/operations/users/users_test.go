@@ -60,7 +60,7 @@ func quote(v any) string {
 func writes(user string) [][3]string {
 	list := [][3]string{
 		{"POST", "sessions", `{"user_id": ` + quote(user) + `}`},
-		{"POST", "links", `{"long_url": "https://example.com", "password": "open sesame", "user_id": ` + quote(user) + `}`},
+		{"POST", "links", `{"long_url": "https://a.example", "password": "open sesame", "user_id": ` + quote(user) + `}`},
 		{"PUT", "users/" + url.PathEscape(user) + "/profile", `{"email": "someone@example.com"}`},
 	}
 
