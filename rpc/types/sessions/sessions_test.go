@@ -100,8 +100,8 @@ func TestUserIDsInPathsCanHaveAnyCharacters(t *testing.T) {
 		}
 
 		c.login(user)
-		if code, m := c.REST(http.MethodDelete, path, ""); code != http.StatusOK || m["revoked"] != 1.0 {
-			t.Errorf("erase %q: got %d %v, want 1 ended session", user, code, m)
+		if m, err := pb.NewSessionsClient(c.Conn).EraseUser(t.Context(), &pb.EraseUserRequest{UserId: user}); m.GetRevoked() != 1 {
+			t.Errorf("erase %q: got %v, %v, want 1 ended session", user, m, err)
 		}
 
 		if code, list := c.REST(http.MethodGet, path+"/sessions/history", ""); code != http.StatusOK || len(list["sessions"].([]any)) != 0 {
