@@ -36,6 +36,7 @@ var Type = serve.Type{
 	Area:            Area,
 	Title:           "metrics",
 	HasSend:         true,
+	NoUserData:      "the labels of series are opaque",
 	State:           machine.Type(),
 	Services:        []protoreflect.FullName{"holdfast.metrics.v1.Metrics"},
 	REST:            []serve.Gateway{serve.REST(pb.RegisterMetricsHandlerClient, pb.NewMetricsClient)},

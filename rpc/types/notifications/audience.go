@@ -53,7 +53,7 @@ func listedAudience(ctx context.Context, field string, ids []string, unreadable 
 
 	a := &audience{}
 	rejected, err := check.Batch(ctx, field, ids, unreadable, func(id string) error {
-		err := checkName("the user id", id)
+		err := check.UserID("the user id", id)
 		if err == nil {
 			a.users = append(a.users, id)
 		}
