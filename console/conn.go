@@ -68,7 +68,7 @@ func (c *conn) Invoke(ctx context.Context, method string, req, resp any, _ ...gr
 	callerMD, _ := metadata.FromOutgoingContext(ctx)
 	md := metadata.Join(callerMD, c.origin)
 
-	if c.idempotencyPrefix != "" {
+	if c.idempotencyPrefix != "" && options.RetryOf(method).UsesKey() {
 		c.mu.Lock()
 		c.calls[method]++
 		md.Append(options.HeaderKey, fmt.Sprint(c.idempotencyPrefix, method, c.calls[method]))

@@ -75,8 +75,7 @@ func (l *Links) Export(ctx context.Context, req *SearchRequest) iter.Seq2[*Creat
 	})
 }
 
-// EraseUser deletes all links of a user and their statistics. The returned number of deleted links can be too low if a response was
-// lost. EraseUser is idempotent, so call it again after an error.
+// EraseUser deletes all links of a user and their statistics, and returns their number. Call it again after an error.
 func (l *Links) EraseUser(ctx context.Context, userID string) (deleted int, err error) {
 	for {
 		resp, err := l.api().EraseUser(ctx, &pb.EraseUserRequest{UserId: userID})

@@ -15,13 +15,10 @@ type (
 )
 
 // Domains manages the domains of short links. It is safe for concurrent use.
-type Domains struct {
-	c   *conn.Conn
-	api pb.DomainsClient
-}
+type Domains struct{ api pb.DomainsClient }
 
 // Domains returns the client for managing domains.
-func (l *Links) Domains() *Domains { return &Domains{l.c, pb.NewDomainsClient(l.c.Retrying())} }
+func (l *Links) Domains() *Domains { return &Domains{pb.NewDomainsClient(l.c.Retrying())} }
 
 // Add adds a domain that is usable immediately.
 func (d *Domains) Add(ctx context.Context, req *DomainRequest) (*Domain, error) {

@@ -4,6 +4,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 const attempts = 5;
 const attemptTimeoutMs = 2000;
+// How long the cluster remembers an idempotency key. It must outlast all attempts of a call; the default of a day would waste records.
+const keyTTLSeconds = "30";
 
 export class HoldfastStore {
   // urls are the HTTP addresses of some nodes. Each limiter needs a store with a prefix of its own.
@@ -38,7 +40,7 @@ export class HoldfastStore {
   // #call tries one node after the other. A change needs an idempotency key for that, or it could take effect twice.
   async #call(method, key, suffix = "", body = undefined) {
     const path = `/api/v1/counters/${encodeURIComponent(this.prefix + key)}${suffix}`;
-    const headers = { ...this.headers, "Idempotency-Key": randomUUID() };
+    const headers = { ...this.headers, "Idempotency-Key": randomUUID(), "Idempotency-TTL": keyTTLSeconds };
     let failure;
     for (let attempt = 0; attempt < attempts; attempt++) {
       const url = this.urls[0];

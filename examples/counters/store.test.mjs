@@ -65,12 +65,15 @@ test("the count ends with its window", async (t) => {
 });
 
 test("a request whose response is lost counts once", async (t) => {
+  let ttl;
   const losing = await listen(t, async (request, response) => {
-    const headers = { "Idempotency-Key": request.headers["idempotency-key"] };
+    const headers = { "Idempotency-Key": request.headers["idempotency-key"], "Idempotency-TTL": request.headers["idempotency-ttl"] };
+    ttl = Number(headers["Idempotency-TTL"]);
     await fetch(urls[0] + request.url, { method: request.method, headers, body: Buffer.concat(await request.toArray()) });
     response.destroy();
   });
   const { url, limiter } = await serve(t, { prefix: randomUUID(), urls: [losing, ...urls] });
   assert.equal((await fetch(url)).status, 200);
   assert.equal((await limiter.getKey(key)).totalHits, 1);
+  assert.ok(ttl <= 60, `the key is kept for ${ttl} seconds`);
 });

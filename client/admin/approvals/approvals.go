@@ -16,13 +16,10 @@ type (
 
 // Approvals manages protections and approval requests. Changes to a protected flag or policy take effect only after a second person
 // approves them.
-type Approvals struct {
-	c   *conn.Conn
-	api pb.ApprovalsClient
-}
+type Approvals struct{ api pb.ApprovalsClient }
 
 // New returns the approvals API for a connection. Applications use client.Client.Approvals instead.
-func New(c *conn.Conn) *Approvals { return &Approvals{c, pb.NewApprovalsClient(c.Retrying())} }
+func New(c *conn.Conn) *Approvals { return &Approvals{pb.NewApprovalsClient(c.Retrying())} }
 
 // Protect requires approval for changes to the objects that match pattern, which is a name or a prefix followed by *. kind is flag,
 // policy, envoy or session-policy.

@@ -19,13 +19,10 @@ type (
 )
 
 // Log is the API of the audit log.
-type Log struct {
-	c   *conn.Conn
-	api pb.AuditClient
-}
+type Log struct{ api pb.AuditClient }
 
 // New returns the audit log API for a connection. Applications use client.Client.Audit instead.
-func New(c *conn.Conn) *Log { return &Log{c, pb.NewAuditClient(c.Retrying())} }
+func New(c *conn.Conn) *Log { return &Log{pb.NewAuditClient(c.Retrying())} }
 
 // Records yields the records that match a filter, newest first. The filter may be nil.
 func (l *Log) Records(ctx context.Context, f *Filter) iter.Seq2[*Record, error] {

@@ -221,7 +221,7 @@ func rotateKey(r *page.Request) (page.Done, error) {
 		return page.Done{}, err
 	}
 
-	// RotateKey ignores idempotency keys, so detect a resubmitted form by the version that it carries.
+	// RotateKey accepts no idempotency key, so detect a resubmitted form by the version that it carries.
 	if seen := r.Get("version"); seen != "" && seen != secretVersion(key) {
 		return page.Done{}, serve.Errorf(serve.Conflict, "the key was rotated in the meantime: if that secret is lost, rotate it again")
 	}

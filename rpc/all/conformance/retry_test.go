@@ -210,7 +210,8 @@ func checkDelayedAttempts(r *run, n int64) (reached bool) {
 			r.expect(s, retry, fmt.Sprintf("The first attempt is delayed before frame %d.", n))
 		}
 
-		if late := lateCall.Load(); late != nil {
+		// An attempt that finds its command executed cannot know that it is the delayed one, so it also reissues the secret.
+		if late := lateCall.Load(); late != nil && !s.has(reissues) {
 			r.t.Errorf("%s: a first attempt at %s that was delayed before frame %d has executed command %d after its retry completed. "+
 				"An operation that replays its commands must send all of them through a serve.Caller.", s.location, s.op, n, late.Op)
 		}

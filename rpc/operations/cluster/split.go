@@ -19,9 +19,9 @@ func (s *service) SplitShard(ctx context.Context, req *pb.SplitShardRequest) (*p
 		return nil, serve.ErrNoTopology
 	}
 
-	// Clients expect retries to be safe, but the request is idempotent only if it sets last_slot.
-	if !req.DryRun && req.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
-		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")
+	// The dispatcher runs a retry only if no response is stored. Without last_slot, it could split a shard that has already been split.
+	if !req.DryRun && req.LastSlot == nil && serve.CallerOf(ctx, s.node).IsRetry {
+		return nil, serve.Errorf(serve.OutcomeUnknown, "an earlier attempt may have split the shard: see holdfast cluster shards")
 	}
 
 	state := takeSurvey(ctx, s.node)

@@ -45,21 +45,10 @@ func TestRejectedSplitReportsReason(t *testing.T) {
 	}
 }
 
-func TestSplitWithIdempotencyKeyNeedsLastSlot(t *testing.T) {
+func TestSplitWithIdempotencyKeyNeedsNoLastSlot(t *testing.T) {
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(options.HeaderKey, "k"))
 	c := newFakeCluster(3, 3)
-
-	s := &service{c}
-	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1}); !strings.Contains(fmt.Sprint(err), "send last_slot") || len(c.changes) > 0 {
-		t.Fatalf("got %v, %v, want an error and no change", err, c.changes)
-	}
-
-	resp, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, DryRun: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, LastSlot: &resp.LastSlot}); err != nil || len(c.changes) != 1 {
+	if _, err := (&service{c}).SplitShard(ctx, &pb.SplitShardRequest{Shard: 1}); err != nil || len(c.changes) != 1 {
 		t.Errorf("got %v, %v, want one split", err, c.changes)
 	}
 }

@@ -161,9 +161,24 @@ func (s service) approve(ctx context.Context, req *pb.Decision) (*pb.Approval, e
 		return nil, err
 	}
 
+	// A retry can get the decision of an earlier attempt, which may have finished since.
+	isRetry := serve.CallerOf(ctx, s.Node).IsRetry
+	if isRetry {
+		switch current, err := s.find(ctx, req.Id); {
+		case err != nil:
+			return nil, fmt.Errorf("%w: read the request: %s", fsm.ErrOutcomeUnknown, err.Error())
+		case current.Approval.State == state.Applied:
+			return current.Approval, nil
+		case current.Approval.State == state.Unknown:
+			return nil, fmt.Errorf("%w: check whether request %d has changed its target", fsm.ErrOutcomeUnknown, req.Id)
+		case current.Approval.State != state.Applying:
+			return nil, fsm.Errorf(fsm.Conflict, "request %d could not be applied, and is now %s", req.Id, current.Approval.State)
+		}
+	}
+
 	a := &approvedCall{Approval: stored.Approval}
 	applyErr := s.apply(context.WithValue(ctx, approvedCallKey{}, a), stored)
-	if applyErr == nil && !a.matched { // there was nothing left to change
+	if applyErr == nil && !a.matched && !isRetry { // there was nothing left to change, and not because of an earlier attempt
 		applyErr = errTargetChanged
 	}
 

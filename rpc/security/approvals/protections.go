@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // maxTenantProtections keeps one tenant from exhausting the cluster's limit on protections, each of which takes two people to
@@ -99,23 +100,32 @@ func (s service) unprotect(ctx context.Context, req *pb.Protection) (*pb.Protect
 		return nil, err
 	}
 
-	list, err := protectionsOf(ctx, s.Node, req.Kind)
+	c, err := calls.BeginChange(ctx, s.Node, "unprotect")
+	if err == nil && !c.Executed {
+		err = s.announceUnprotect(ctx, req)
+	}
 	if err != nil {
 		return nil, err
 	}
+	return calls.Decode[pb.Protection](c.Commit(ctx, calls.New(state.TypeID, state.OpUnprotect, &pb.Protection{Kind: req.Kind, Pattern: req.Pattern})))
+}
+
+// announceUnprotect submits the removal of a protection for approval.
+func (s service) announceUnprotect(ctx context.Context, req *pb.Protection) error {
+	list, err := protectionsOf(ctx, s.Node, req.Kind)
+	if err != nil {
+		return err
+	}
 	if !slices.ContainsFunc(list, func(p *pb.Protection) bool { return p.Pattern == req.Pattern }) {
-		return nil, fsm.Errorf(fsm.NotFound, "no protection %s %q", req.Kind, req.Pattern)
+		return fsm.Errorf(fsm.NotFound, "no protection %s %q", req.Kind, req.Pattern)
 	}
 
-	if err := change.Announce(ctx, func() (*change.Plan, error) {
+	return change.Announce(ctx, func() (*change.Plan, error) {
 		return &change.Plan{
 			Kind: req.Kind, Edits: []change.Edit{{Noun: "protection", Name: req.Pattern, Before: change.JSON(req), Message: req}},
 			Affects: func() []string { return []string{req.Pattern} }, // a pattern matches itself
 		}, nil
-	}); err != nil {
-		return nil, err
-	}
-	return serve.ExecuteInCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpUnprotect, req)
+	})
 }
 
 func (s service) listProtections(ctx context.Context, req *pb.ListProtectionsRequest) (*pb.Protections, error) {

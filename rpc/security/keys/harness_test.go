@@ -85,16 +85,20 @@ func (m *testNode) CallLeader(ctx context.Context, _ uint32, _ string, _ []byte,
 	return binary.AppendUvarint(nil, revision), err
 }
 
-func (m *testNode) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
+func (m *testNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	if calls[0].Type != catalog.TypeID {
+		return m.Cluster.Do(ctx, group, calls)
+	}
+
 	time.Sleep(time.Millisecond) // lets concurrent changes be planned from the same snapshot
 	m.commands.Add(1)
-	m.lastCommand.Store(&call)
+	m.lastCommand.Store(&calls[0])
 
-	body, err := m.Cluster.Catalog(ctx, call)
+	out, err := m.Cluster.Do(ctx, group, calls)
 	if m.loseResponse.Swap(false) {
-		return nil, fsm.ErrOutcomeUnknown
+		return fsm.FrameOutcome{}, fsm.ErrOutcomeUnknown
 	}
-	return body, err
+	return out, err
 }
 
 // root returns a context with an unrestricted principal.

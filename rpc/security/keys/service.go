@@ -191,7 +191,8 @@ func (s *service) SetKeyQuota(ctx context.Context, req *pb.SetKeyQuotaRequest) (
 		return nil, err
 	}
 
-	var next *pb.StoredKey
+	// The initial value is the response if an earlier attempt has made the change.
+	next := &pb.StoredKey{Key: &pb.Key{Name: req.Name, RequestsPerSecond: req.RequestsPerSecond, RequestsInProgress: req.RequestsInProgress}}
 	err := s.store.change(ctx, func(v *keySnapshot) (edit, error) {
 		old := v.records[idOf(req.Name, false)]
 		if old == nil || old.Key.RevokedAt != nil {
@@ -217,7 +218,8 @@ func (s *service) RevokeKey(ctx context.Context, req *pb.RevokeKeyRequest) (*pb.
 		return nil, err
 	}
 
-	var key *pb.Key
+	// The initial value is the response if an earlier attempt has revoked the key, whose record may be gone.
+	key := &pb.Key{Name: req.Name, Certificate: req.Certificate, RevokedAt: timestamppb.New(s.store.now())}
 	err := s.store.change(ctx, func(v *keySnapshot) (edit, error) {
 		old := v.records[id]
 		if old == nil && !req.Certificate {

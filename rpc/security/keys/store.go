@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // kind is the catalog setting kind under which keys are stored. It must not change.
@@ -308,6 +309,7 @@ type edit struct {
 
 // change commits the edit that plan returns, with optimistic concurrency control: if any key has changed since the snapshot that
 // plan saw, it calls plan again. Invariants that span several keys therefore hold under concurrent changes on different nodes.
+// If an earlier attempt of the request has committed its edit, plan is not called.
 func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error)) error {
 	if s.node.Topology() == nil {
 		return serve.ErrNoTopology
@@ -324,6 +326,17 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 	}
 
 	for {
+		step, err := calls.BeginChange(ctx, s.node, kind)
+		if err != nil {
+			return err
+		}
+		if step.Executed {
+			if _, err := step.Commit(ctx, fsm.Call{}); serve.CodeOf(err) != fsm.Conflict {
+				return err
+			}
+			continue
+		}
+
 		v, err := s.freshSnapshot(ctx)
 		if err != nil {
 			return err
@@ -338,7 +351,7 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 			return err
 		}
 
-		if err := s.commitAudited(ctx, e, v); serve.CodeOf(err) != fsm.Conflict {
+		if err := s.commitAudited(ctx, step, e, v); serve.CodeOf(err) != fsm.Conflict {
 			return err
 		}
 
@@ -351,23 +364,23 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 
 // commitAudited commits an edit. If the node is installing a key on its own, without a client request, it also writes an audit
 // record.
-func (s *store) commitAudited(ctx context.Context, e edit, v *keySnapshot) error {
+func (s *store) commitAudited(ctx context.Context, step *calls.CatalogChange, e edit, v *keySnapshot) error {
 	if access.From(ctx) != nil || v.records[e.id] != nil || len(e.value.GetSecrets()) == 0 {
-		return s.commit(ctx, e, v.revision)
+		return s.commit(ctx, step, e, v.revision)
 	}
 	req := &pb.CreateKeyRequest{Name: e.value.Key.Name, Grants: e.value.Key.Grants, Owner: e.value.Key.Owner}
-	return s.table.ObserveInternal(ctx, access.Keys, "InstallKey", req, func() error { return s.commit(ctx, e, v.revision) })
+	return s.table.ObserveInternal(ctx, access.Keys, "InstallKey", req, func() error { return s.commit(ctx, step, e, v.revision) })
 }
 
 // commit writes an edit to the catalog. It fails with fsm.Conflict unless the keys are still at revision base.
-func (s *store) commit(ctx context.Context, e edit, base uint64) error {
+func (s *store) commit(ctx context.Context, step *calls.CatalogChange, e edit, base uint64) error {
 	value, err := proto.Marshal(e.value)
 	if err != nil {
 		return err
 	}
 
 	call := catalog.Call(catalog.OpEditSetting, catalog.SettingEdit{Kind: kind, Name: e.id, Value: value, Delete: e.value == nil, ExpectedKind: &base})
-	if _, err := s.node.Catalog(ctx, call); err != nil {
+	if _, err := step.Commit(ctx, call); err != nil {
 		return err
 	}
 

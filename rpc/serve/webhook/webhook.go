@@ -37,8 +37,11 @@ var errTimeout = fmt.Errorf("the receiver did not respond within %v", requestTim
 func NewSecret() string {
 	var key [32]byte
 	_, _ = rand.Read(key[:]) // never fails
-	return secretPrefix + base64.StdEncoding.EncodeToString(key[:])
+	return FormatSecret(key[:])
 }
+
+// FormatSecret is the inverse of ParseSecret.
+func FormatSecret(key []byte) string { return secretPrefix + base64.StdEncoding.EncodeToString(key) }
 
 // ParseSecret decodes a secret of the form whsec_BASE64 and returns the signing key.
 func ParseSecret(secret string) ([]byte, error) {

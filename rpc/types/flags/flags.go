@@ -70,7 +70,7 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	usageService := usage.Open(env.Node, s)
 	return &serve.Service{
-		Ops:            slices.Concat(definitionOps(s), usageService.Ops(), experimentService.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, usageService.Count)),
+		Ops:            slices.Concat(definitionOps(s), usageService.Ops(), experimentService.Ops(), webhooks.Ops(), guard.New(s, env.Table).Ops(), flagd.Ops(env, s, usageService.Count)),
 		Protocol:       ofrep.New(env.Node, s, usageService.Count),
 		Metrics:        append(s.Metrics(), usageService.Metrics()),
 		Caps:           append(s.Caps(), webhooks.Cap(), experimentService.Cap()),
@@ -101,7 +101,7 @@ func definitionOps(s *store.Store) []serve.Op {
 		return s.Promote(ctx, req)
 	}
 
-	return []serve.Op{
+	ops := []serve.Op{
 		store.On[pb.PutRequest](serve.Handled("Put", 0, serve.Write, serve.ConfigChange, bindLast(s.Put, eval.Flag))),
 		store.On[pb.GetRequest](serve.Handled("Get", 0, serve.Read, serve.Traffic, bindLast(s.Get, eval.Flag))),
 		store.On[pb.DeleteRequest](serve.Handled("Delete", 0, serve.Write, serve.ConfigChange, bindLast(s.Delete, eval.Flag))),
@@ -135,6 +135,12 @@ func definitionOps(s *store.Store) []serve.Op {
 			return s.Watch(stream.Context(), req, stream.Send)
 		})),
 	}
+
+	// A retry does not take over, which would involve every shard: a flag must be killable while shards are down.
+	for i := range ops {
+		ops[i] = ops[i].ReplaysCommands()
+	}
+	return ops
 }
 
 // bindLast returns f with its last argument fixed to last.

@@ -6,9 +6,14 @@ import (
 	"fmt"
 	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
 )
@@ -187,6 +192,70 @@ func TestIdempotentRetryReturnsOriginalResponse(t *testing.T) {
 
 	a.expect(409, "PUT flags/shop/g", booleanFlag("on"), "different request")
 	a.expect(200, "GET flags/shop", "", `"revision":5`, `"total":0`)
+}
+
+func TestKeyCanBeReusedAfterItsTTL(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newRESTAPI(t)
+		a.expect(200, "PUT flags/shop/f", booleanFlag("on"))
+		for revision := 2.0; revision <= 4; revision += 2 {
+			_, resp := a.REST("POST", "/api/v1/flags/shop/f/kill", "", "Idempotency-Key", "k", "Idempotency-TTL", "60")
+			if resp["revision"] != revision {
+				t.Errorf("got %v, want revision %v", resp, revision)
+			}
+
+			time.Sleep(2 * time.Minute)
+			a.expect(200, "POST flags/shop/f/kill", `{"lift":true}`)
+			a.Shard(serve.CatalogGroup).SweepUntil(servetest.Now())
+		}
+	})
+}
+
+// interruptAndRetry sends a request whose node crashes after its nth frame, and returns the response to a retry.
+func (a restAPI) interruptAndRetry(n int, method, path, body string) (status int, resp map[string]any) {
+	var frames atomic.Int64
+	ctx := servetest.Intercept(a.t.Context(), func(_ *fsm.Frame, propose func() (fsm.FrameOutcome, error)) (fsm.FrameOutcome, error) {
+		if frames.Add(1) > int64(n) {
+			return fsm.FrameOutcome{}, fsm.ErrOutcomeUnknown
+		}
+		return propose()
+	})
+
+	req := httptest.NewRequestWithContext(ctx, method, path, strings.NewReader(body))
+	req.Header.Set("Idempotency-Key", "k")
+	a.Server.HTTP.ServeHTTP(httptest.NewRecorder(), req)
+	return a.REST(method, path, body, "Idempotency-Key", "k")
+}
+
+func TestRetriedKillWorksWhileShardsAreDown(t *testing.T) {
+	for n := range 4 {
+		synctest.Test(t, func(t *testing.T) {
+			a := newRESTAPI(t)
+			a.expect(200, "PUT flags/shop/f", booleanFlag("on"))
+			for _, shard := range a.Topology().Shards {
+				a.Shard(shard.ID).Leaderless.Store(true)
+			}
+
+			if _, resp := a.interruptAndRetry(n, "POST", "/api/v1/flags/shop/f/kill", ""); resp["revision"] != 2.0 {
+				t.Errorf("crash after %d frames: got %v, want revision 2", n, resp)
+			}
+		})
+	}
+}
+
+func TestRetriedWebhookCreationReturnsSecret(t *testing.T) {
+	for n := range 5 {
+		synctest.Test(t, func(t *testing.T) {
+			const path, body = "/api/v1/flag-webhooks/shop/chat", `{"url":"http://192.0.2.1/in"}`
+			a := newRESTAPI(t)
+			if _, resp := a.interruptAndRetry(n, "PUT", path, body); !strings.HasPrefix(fmt.Sprint(resp["secret"]), "whsec_") {
+				t.Errorf("crash after %d frames: got %v, want a secret", n, resp)
+			}
+			if _, resp := a.REST("PUT", path, body, "Idempotency-Key", "other"); resp["secret"] != "" {
+				t.Errorf("another request: got %v, want no secret", resp)
+			}
+		})
+	}
 }
 
 func TestRetryOfRejectedRequestHasNoEffect(t *testing.T) {

@@ -13,18 +13,36 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// commit applies a catalog command that changes policies or Envoy domains. It first submits the command for auditing and approval
-// (see announce).
-func commit[R any](ctx context.Context, s *policies, call fsm.Call) (none R, _ error) {
-	steps := []step{{call: call}}
-	if err := s.announce(ctx, steps); err != nil {
+// commit applies the catalog command that plan returns, after submitting it for auditing and approval (see announce). If an earlier
+// attempt of the request has applied it, commit returns that result without calling plan. If plan returns the zero Call, nothing changes.
+func commit[R any](ctx context.Context, s *policies, plan func() (fsm.Call, error)) (none R, _ error) {
+	c, err := calls.BeginChange(ctx, s.node, "policy")
+	if err != nil {
 		return none, err
 	}
-	return serve.ChangeCatalog[R](ctx, s.node, steps[0].call)
+
+	steps := make([]step, 1)
+	if !c.Executed {
+		if steps[0].call, err = plan(); err != nil {
+			return none, err
+		}
+		if steps[0].call.Op == 0 {
+			return none, nil
+		}
+		if err := s.announce(ctx, steps); err != nil {
+			return none, err
+		}
+	}
+
+	body, err := c.Commit(ctx, steps[0].call)
+	if err != nil {
+		return none, err
+	}
+	return catalog.Decode[R](body)
 }
 
 // announce describes the catalog commands in steps for the audit log and for approvals. It returns an error if the change

@@ -37,16 +37,13 @@ func (s *policies) ImportEnvoy(ctx context.Context, req *pb.ImportEnvoyRequest) 
 		return nil, ctx.Err()
 	}
 
-	if err := s.checkCapacity(namesOf(ctx, access.Admin), d); err != nil {
-		return nil, err
-	}
-
-	if !req.DryRun {
-		if err := s.putDomain(ctx, catalog.Domain{Name: d.Name, YAML: req.Yaml, Actor: serve.Actor(ctx)}); err != nil {
-			return nil, err
+	_, err = commit[catalog.Empty](ctx, s, func() (call fsm.Call, _ error) {
+		if !req.DryRun {
+			call = catalog.Call(catalog.OpPutDomain, catalog.Domain{Name: d.Name, YAML: req.Yaml, Actor: serve.Actor(ctx)})
 		}
-	}
-	return &pb.ImportEnvoyResponse{Domain: d.Name, Rules: uint32(d.Rules)}, nil
+		return call, s.checkCapacity(namesOf(ctx, access.Admin), d)
+	})
+	return &pb.ImportEnvoyResponse{Domain: d.Name, Rules: uint32(d.Rules)}, err
 }
 
 // Limits on the number and the total memory, in bytes, of Envoy domains, because every node keeps all of them in memory.
@@ -69,11 +66,6 @@ func (s *policies) checkCapacity(names tenant.Names, d *envoyrls.Domain) error {
 		tenant.Cap{Max: maxDomains, Unit: "domains for Envoy", Advice: "delete one"}.Check(names, count),
 		tenant.Cap{Max: maxDomainMemory, Unit: "bytes of memory for Envoy's domains", Advice: "delete one, or make it smaller"}.Check(names, memory),
 	)
-}
-
-func (s *policies) putDomain(ctx context.Context, d catalog.Domain) error {
-	_, err := commit[catalog.Empty](ctx, s, catalog.Call(catalog.OpPutDomain, d))
-	return err
 }
 
 // envoyPageBytes is the total size of YAML at which ListEnvoy stops adding domains to a page of results. Including its last domain,
@@ -115,18 +107,20 @@ func (s *policies) ListEnvoy(ctx context.Context, req *pb.ListEnvoyRequest) (*pb
 
 // DeleteEnvoy implements the service.
 func (s *policies) DeleteEnvoy(ctx context.Context, req *pb.DeleteEnvoyRequest) (*pb.DeleteEnvoyResponse, error) {
-	view := s.node.CatalogView()
-	_, found, err := catalog.FindDomain(catalog.View(view), req.Domain)
-	if err := cmp.Or(err, view.Close()); err != nil {
-		return nil, err
-	}
-	if !found {
-		return nil, fsm.Errorf(fsm.NotFound, "no domain %q", req.Domain)
-	}
-	if err := s.putDomain(ctx, catalog.Domain{Name: req.Domain, Actor: serve.Actor(ctx)}); err != nil { // empty YAML deletes the domain
-		return nil, err
-	}
-	return &pb.DeleteEnvoyResponse{}, nil
+	_, err := commit[catalog.Empty](ctx, s, func() (none fsm.Call, _ error) {
+		view := s.node.CatalogView()
+		_, found, err := catalog.FindDomain(catalog.View(view), req.Domain)
+		if err := cmp.Or(err, view.Close()); err != nil {
+			return none, err
+		}
+		if !found {
+			return none, fsm.Errorf(fsm.NotFound, "no domain %q", req.Domain)
+		}
+
+		// Empty YAML deletes the domain.
+		return catalog.Call(catalog.OpPutDomain, catalog.Domain{Name: req.Domain, Actor: serve.Actor(ctx)}), nil
+	})
+	return &pb.DeleteEnvoyResponse{}, err
 }
 
 // caps returns the limits on Envoy domains and their current usage, for metrics.

@@ -75,7 +75,7 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	env.Node.HandleGather(topicTop, l.localTop)
 	p := &policies{node: env.Node, resolver: l.resolver, envoy: envoy, importing: make(chan struct{}, 1)}
-	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, serve.Traffic, envoy.ShouldRateLimit).WithPlainNames()
+	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, serve.Traffic, envoy.ShouldRateLimit).WithPlainNames().ReplaysCommands()
 	envoyCheck.Repair = envoyrls.Repair
 
 	return &serve.Service{
@@ -93,7 +93,7 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.Planned("Status", methodStatus, serve.Read, serve.Traffic, l.status).Filtered(),
 			serve.Handled("Top", 0, serve.Read, serve.Traffic, l.Top).Filtered(),
 			serve.On(envoyCheck, (*rls.RateLimitRequest).GetDomain),
-			serve.HTTP("POST /json", serve.Write, serve.Traffic, envoyJSON(env.Table)).Filtered(),
+			serve.HTTP("POST /json", serve.Write, serve.Traffic, envoyJSON(env.Table)).Filtered().HonorsKey(),
 
 			serve.On(serve.Handled("CreatePolicy", 0, serve.Admin, serve.ConfigChange, p.CreatePolicy), (*pb.CreatePolicyRequest).GetName),
 			onPolicy[pb.GetPolicyRequest](serve.Handled("GetPolicy", 0, serve.Read, serve.Traffic, p.GetPolicy)),
@@ -138,9 +138,7 @@ func (l *service) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckRes
 		}
 	}
 
-	c := serve.CallerOf(ctx, l.node)
-
-	d, err := decide(ctx, p, c)
+	d, err := decide(ctx, p, serve.CallerOf(ctx, l.node))
 	if err != nil {
 		return nil, err
 	}
@@ -213,7 +211,7 @@ func (l envoyCounters) Take(ctx context.Context, weights []uint32, matches []pol
 		return nil, err
 	}
 
-	d, err := decide(ctx, p, serve.NonIdempotentCaller(l.node))
+	d, err := decide(ctx, p, serve.StepCaller(ctx, l.node, "take"))
 	if err == nil && len(d.results) != len(matches) {
 		err = fmt.Errorf("%d results for %d limits", len(d.results), len(matches))
 	}
@@ -226,7 +224,7 @@ func (l envoyCounters) Credit(ctx context.Context, weights []uint32, matches []p
 	if err := l.groupByShard(p); err != nil {
 		return nil, err
 	}
-	d, err := record(ctx, p, -1, serve.NonIdempotentCaller(l.node))
+	d, err := record(ctx, p, -1, serve.StepCaller(ctx, l.node, "credit"))
 	return d.results, err
 }
 
@@ -336,9 +334,7 @@ func (l *service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Rese
 		return &pb.ReserveResponse{Check: l.finishCheck(new(responseBuf), p, p.localDecision())}, nil
 	}
 
-	c := serve.CallerOf(ctx, l.node)
-
-	d, err := coordinate(ctx, p, ttl, c)
+	d, err := coordinate(ctx, p, ttl, serve.CallerOf(ctx, l.node))
 	if err != nil {
 		return nil, err
 	}
@@ -375,7 +371,7 @@ func (l *service) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Commit
 		return nil, serve.Invalidf("actual must be at most %d", limits.MaxRate)
 	}
 
-	r, err := l.settle(ctx, req, reservation, req.ReservationId, *req.Actual)
+	r, err := l.settle(ctx, reservation, req.ReservationId, *req.Actual)
 	if err != nil {
 		return nil, err
 	}
@@ -384,7 +380,7 @@ func (l *service) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Commit
 
 // Refund implements the service.
 func (l *service) Refund(ctx context.Context, req *pb.RefundRequest) (*pb.RefundResponse, error) {
-	r, err := l.settle(ctx, req, reservation, req.ReservationId, 0)
+	r, err := l.settle(ctx, reservation, req.ReservationId, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -393,7 +389,7 @@ func (l *service) Refund(ctx context.Context, req *pb.RefundRequest) (*pb.Refund
 
 // Release implements the service.
 func (l *service) Release(ctx context.Context, req *pb.ReleaseRequest) (*pb.ReleaseResponse, error) {
-	if _, err := l.settle(ctx, req, slots, req.ReleaseToken, 0); err != nil {
+	if _, err := l.settle(ctx, slots, req.ReleaseToken, 0); err != nil {
 		return nil, err
 	}
 	return &pb.ReleaseResponse{Released: true}, nil

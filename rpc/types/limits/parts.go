@@ -27,6 +27,7 @@ type part struct {
 	weight       uint32 // for all limits of the part
 	limits       []limits.Limit
 	matchIndexes []int // indexes of the limits in plan.matches
+	ordinal      int   // how many earlier parts have the same group; only Envoy's requests can have several
 
 	result limits.TakeResult // result of the first step; Limits is empty until the group has responded
 	time   fsm.Time          // shard time of result
@@ -104,7 +105,7 @@ func (p *part) divide(t *catalog.Topology) ([]part, error) {
 		if at < 0 {
 			at = len(parts)
 			result := limits.TakeResult{Allowed: p.result.Allowed, Hold: p.result.Hold}
-			parts = append(parts, part{group: group, weight: p.weight, result: result, time: p.time})
+			parts = append(parts, part{group: group, weight: p.weight, ordinal: p.ordinal, result: result, time: p.time})
 		}
 
 		pt := &parts[at]
@@ -129,6 +130,11 @@ func (p *part) divisible() bool {
 // split that result may cover only some of the part's counters. It is therefore accepted only if the shard still has the
 // whole part. Otherwise the error is fsm.Moved.
 func (p *plan) propose(ctx context.Context, c serve.Caller, pt *part, id serve.CallID, call fsm.Call) (body []byte, out fsm.FrameOutcome, err error) {
+	// Parts with the same group need different identities, or the group would take one for a retry of the other.
+	if pt.ordinal > 0 {
+		c = c.ForItem(p.node, pt.ordinal)
+	}
+
 	if out, err = c.Propose(ctx, pt.group, id, call); err != nil {
 		return nil, out, err
 	}

@@ -203,11 +203,15 @@ func (l *service) groupByShard(p *plan) error {
 
 		// Add the limit to the first part that accepts it, or start a new one.
 		at := 0
+		ordinal := 0
 		for at < len(p.parts) && !p.parts[at].accepts(group, weight) {
+			if p.parts[at].group == group {
+				ordinal++
+			}
 			at++
 		}
 		if at == len(p.parts) {
-			p.parts = append(p.parts, part{group: group, weight: weight})
+			p.parts = append(p.parts, part{group: group, weight: weight, ordinal: ordinal})
 		}
 
 		p.parts[at].limits = append(p.parts[at].limits, m.Limit)

@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"regexp"
@@ -146,12 +147,10 @@ func newPolicy(req *pb.CreatePolicyRequest) (p catalog.Policy, err error) {
 
 // CreatePolicy implements the service.
 func (s *policies) CreatePolicy(ctx context.Context, req *pb.CreatePolicyRequest) (*pb.Policy, error) {
-	p, err := newPolicy(req)
-	if err != nil {
-		return nil, err
-	}
-
-	p, err = commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: serve.Actor(ctx)}))
+	p, err := commit[catalog.Policy](ctx, s, func() (fsm.Call, error) {
+		p, err := newPolicy(req)
+		return catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: serve.Actor(ctx)}), err
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -238,60 +237,61 @@ func (s *policies) ListPolicies(ctx context.Context, req *pb.ListPoliciesRequest
 // policy's revision has changed since it was read. UpdatePolicy then retries on the new revision, so that concurrent
 // changes to different fields are all kept. If the client set expected_revision, it gets the error instead.
 func (s *policies) UpdatePolicy(ctx context.Context, req *pb.UpdatePolicyRequest) (*pb.Policy, error) {
-	p, err := s.get(ctx, req.PolicyId)
-	for err == nil {
-		var updated catalog.Policy
-		if updated, err = s.update(ctx, p, req); err == nil {
-			return policyMessage(&updated), nil
-		}
-		if serve.CodeOf(err) != fsm.Conflict || req.ExpectedRevision != 0 {
-			break
+	for ref := req.PolicyId; ; {
+		var p catalog.Policy
+		updated, err := commit[catalog.Policy](ctx, s, func() (none fsm.Call, err error) {
+			if p, err = s.get(ctx, ref); err != nil {
+				return none, err
+			}
+			return s.planUpdate(ctx, &p, req)
+		})
+
+		switch {
+		case err == nil:
+			return policyMessage(new(cmp.Or(updated, p))), nil
+		case serve.CodeOf(err) != fsm.Conflict || req.ExpectedRevision != 0:
+			return nil, err
+		case p.Number == 0: // an earlier attempt had this conflict, and may have succeeded afterwards
+			continue
 		}
 
-		newer, getErr := s.get(ctx, p.ID())
-		if getErr != nil || newer.Revision == p.Revision {
-			break // the conflict has another cause
+		ref = p.ID()
+		if newer, getErr := s.get(ctx, ref); getErr != nil || newer.Revision == p.Revision {
+			return nil, err // the conflict has another cause
 		}
-
-		p = newer
-		err = nil
 	}
-
-	return nil, err
 }
 
-// update makes one attempt to apply req to p, the policy as it was last read.
-func (s *policies) update(ctx context.Context, p catalog.Policy, req *pb.UpdatePolicyRequest) (catalog.Policy, error) {
-	if err := s.authorizePolicyAndClients(namesOf(ctx, access.Admin), &p); err != nil {
-		return p, err
+// planUpdate applies req to p, the policy as it was last read, and returns the command that stores p. That is the zero Call if
+// nothing changes.
+func (s *policies) planUpdate(ctx context.Context, p *catalog.Policy, req *pb.UpdatePolicyRequest) (none fsm.Call, _ error) {
+	if err := s.authorizePolicyAndClients(namesOf(ctx, access.Admin), p); err != nil {
+		return none, err
 	}
 
-	old := p
-	expectedRevision := p.Revision
-	if req.ExpectedRevision != 0 {
-		expectedRevision = req.ExpectedRevision
+	old := *p
+	if err := merge(p, req); err != nil {
+		return none, err
+	}
+	if err := checkPolicy(p); err != nil {
+		return none, err
 	}
 
-	if err := merge(&p, req); err != nil {
-		return p, err
+	expected := cmp.Or(req.ExpectedRevision, old.Revision)
+	if *p == old && expected == old.Revision {
+		return none, nil
 	}
-	if err := checkPolicy(&p); err != nil {
-		return p, err
-	}
-	if p == old && expectedRevision == old.Revision {
-		return p, nil // nothing changes
-	}
-	if err := s.checkCrowdingOfUpdate(&old, &p); err != nil {
-		return p, err
+	if err := s.checkCrowdingOfUpdate(&old, p); err != nil {
+		return none, err
 	}
 
-	if policy.CountsByIP(&old) && !policy.CountsByIP(&p) {
+	if policy.CountsByIP(&old) && !policy.CountsByIP(p) {
 		serve.Warnf(ctx, "policy %s no longer counts by ip, so its assignments to addresses and networks no longer apply", p.Name)
 	}
 	if inject.On(inject.DropPolicyChange) {
-		return p, nil
+		return none, nil
 	}
-	return commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: expectedRevision, Actor: serve.Actor(ctx)}))
+	return catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: *p, Expected: expected, Actor: serve.Actor(ctx)}), nil
 }
 
 // merge copies the fields that are present in req into p.
@@ -353,16 +353,11 @@ func (s *policies) DeletePolicy(ctx context.Context, req *pb.DeletePolicyRequest
 		return nil, serve.Invalidf("policy_id is missing")
 	}
 
-	ref, err := s.authorizePolicy(ctx, access.Admin, req.PolicyId)
-	if err != nil {
-		return nil, err
-	}
-
-	_, err = commit[catalog.Empty](ctx, s, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}))
-	if err != nil {
-		return nil, err
-	}
-	return &pb.DeletePolicyResponse{}, nil
+	_, err := commit[catalog.Empty](ctx, s, func() (fsm.Call, error) {
+		ref, err := s.authorizePolicy(ctx, access.Admin, req.PolicyId)
+		return catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}), err
+	})
+	return &pb.DeletePolicyResponse{}, err
 }
 
 func checkClients(policyID string, clients []string) error {
@@ -401,30 +396,29 @@ func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsReque
 		return nil, err
 	}
 
-	p, err := s.get(ctx, req.PolicyId)
-	if err != nil {
-		return nil, err
-	}
+	n, err := commit[uint32](ctx, s, func() (none fsm.Call, _ error) {
+		p, err := s.get(ctx, req.PolicyId)
+		if err != nil {
+			return none, err
+		}
 
-	a, err := s.newAssign(p, req)
-	if err != nil {
-		return nil, err
-	}
+		a, err := s.newAssign(p, req)
+		if err != nil {
+			return none, err
+		}
 
-	if a.Policy, err = s.authorizePolicy(ctx, access.Admin, req.PolicyId); err != nil {
-		return nil, err
-	}
-	if err := s.checkCrowding(&p, &a); err != nil {
-		return nil, err
-	}
+		if a.Policy, err = s.authorizePolicy(ctx, access.Admin, req.PolicyId); err != nil {
+			return none, err
+		}
+		if err := s.checkCrowding(&p, &a); err != nil {
+			return none, err
+		}
 
-	warnIfIneffective(ctx, &p, &a)
-	a.Actor = serve.Actor(ctx)
-	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpAssign, a))
-	if err != nil {
-		return nil, err
-	}
-	return &pb.AssignClientsResponse{Assigned: n}, nil
+		warnIfIneffective(ctx, &p, &a)
+		a.Actor = serve.Actor(ctx)
+		return catalog.Call(catalog.OpAssign, a), nil
+	})
+	return &pb.AssignClientsResponse{Assigned: n}, err
 }
 
 // canonicalNames normalizes client names, such as IP networks, to the form that is stored in p's assignments.
@@ -514,21 +508,17 @@ func (s *policies) UnassignClients(ctx context.Context, req *pb.UnassignClientsR
 		return nil, err
 	}
 
-	ref, err := s.authorizePolicy(ctx, access.Admin, req.PolicyId)
-	if err != nil {
-		return nil, err
-	}
+	n, err := commit[uint32](ctx, s, func() (none fsm.Call, _ error) {
+		ref, err := s.authorizePolicy(ctx, access.Admin, req.PolicyId)
+		if err != nil {
+			return none, err
+		}
 
-	p, err := s.get(ctx, req.PolicyId)
-	if err != nil {
-		return nil, err
-	}
-
-	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: canonicalNames(&p, req.ClientIds), Actor: serve.Actor(ctx)}))
-	if err != nil {
-		return nil, err
-	}
-	return &pb.UnassignClientsResponse{Unassigned: n}, nil
+		p, err := s.get(ctx, req.PolicyId)
+		a := catalog.Assign{Policy: ref, Clients: canonicalNames(&p, req.ClientIds), Actor: serve.Actor(ctx)}
+		return catalog.Call(catalog.OpUnassign, a), err
+	})
+	return &pb.UnassignClientsResponse{Unassigned: n}, err
 }
 
 // ListClients implements the service.

@@ -49,6 +49,13 @@ func (n *catalogNode) Catalog(_ context.Context, call fsm.Call) ([]byte, error) 
 	return resp.Body, resp.Err()
 }
 
+func (n *catalogNode) Do(_ context.Context, _ uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	n.beforeCommand()
+	return fsm.FrameOutcome{Results: []fsm.Result{n.shard.Do(calls[0])}}, nil
+}
+
+func (n *catalogNode) AwaitCatalogPropagation(context.Context, uint64) {}
+
 func (n *catalogNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return []fsm.Result{n.shard.Query(calls[0])}, fsm.Applied{}, nil
 }

@@ -30,9 +30,7 @@ func (l *service) Record(ctx context.Context, req *pb.RecordRequest) (*pb.Record
 		return nil, err
 	}
 
-	c := serve.CallerOf(ctx, l.node)
-
-	d, err := record(ctx, p, sign, c)
+	d, err := record(ctx, p, sign, serve.CallerOf(ctx, l.node))
 	if err != nil {
 		return nil, err
 	}

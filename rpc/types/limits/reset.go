@@ -20,14 +20,12 @@ func (l *service) Reset(ctx context.Context, req *pb.LimitResetRequest) (*pb.Lim
 		return nil, err
 	}
 
-	c := serve.CallerOf(ctx, l.node)
-
 	reset := resetMatches
 	if req.ApiKey+req.Resource+req.Ip+req.Region+req.PolicyId == "" && serve.AllHaveLevel(l.node, fsm.RulesLevel) {
 		reset = l.resetClient
 	}
 
-	n, err := reset(ctx, p, c)
+	n, err := reset(ctx, p, serve.CallerOf(ctx, l.node))
 	if err != nil {
 		return nil, err
 	}

@@ -54,7 +54,7 @@ func timeUntilQuota(l *pb.LimitState) time.Duration {
 func duration(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
 
 // envoyJSON returns the HTTP handler for Envoy's rate limit service. As in envoyproxy/ratelimit, the status is 429 if
-// the request is over the limit.
+// the request is over the limit. Table.Call honors the idempotency key.
 func envoyJSON(table *serve.Table) serve.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
 		var req rls.RateLimitRequest

@@ -5,8 +5,6 @@ import (
 	"errors"
 	"sync"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -15,7 +13,7 @@ import (
 
 // settle commits or refunds the reservation, or releases the concurrency slots, identified by token, on every shard involved. An
 // error on one shard does not stop the others, and a retry settles the remaining shards.
-func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind, token string, actual uint32) (result limits.SettleResult, err error) {
+func (l *service) settle(ctx context.Context, kind tokenKind, token string, actual uint32) (result limits.SettleResult, err error) {
 	holds, err := l.holdsOf(namesOf(ctx, access.Write), kind, token)
 	if err != nil {
 		return result, err
@@ -29,7 +27,6 @@ func (l *service) settle(ctx context.Context, req proto.Message, kind tokenKind,
 	}
 
 	c := serve.CallerOf(ctx, l.node)
-
 	var s settlement
 	for i, p := range plans {
 		send := func(pt *part) error {

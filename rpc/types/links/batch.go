@@ -77,10 +77,12 @@ func (s *service) createBatch(ctx context.Context, req *pb.CreateBatchRequest) (
 	}
 	_ = group.Wait() // errors are in the results
 
-	// An earlier attempt may have created a link that failed here, so only a retry of the whole batch is safe.
+	// An earlier attempt may have created a link that failed here, so only a retry of the whole batch is safe. That retry must run again,
+	// even if this attempt has sent no command.
 	for _, item := range resp.Results {
 		if caller.Idempotent && item.Error.GetRetryable() {
 			item.Error.Detail += "; repeat the whole batch with the same idempotency key"
+			serve.MarkDeduplicated(ctx)
 		}
 	}
 	return withCounts(resp), nil

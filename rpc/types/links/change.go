@@ -3,6 +3,7 @@ package links
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"sync"
 	"time"
 
@@ -193,7 +194,8 @@ func (s *service) eraseInShard(ctx context.Context, shard uint32, user string, s
 	cmd := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(access.From(ctx))}
 	for again := true; again; again = more && time.Since(start) < eraseTimeLimit {
 		var erased pb.Erased
-		if err := shards.OneShot(s.node).Do(ctx, shard, links.OpErase, cmd, &erased); err != nil {
+		step := shards.Begin(s.node, serve.StepCaller(ctx, s.node, fmt.Sprint("erase in shard ", shard)))
+		if err := step.Do(ctx, shard, links.OpErase, cmd, &erased); err != nil {
 			return 0, false, err
 		}
 

@@ -69,9 +69,7 @@ func (s *service) create(ctx context.Context, req *pb.CreateRequest) (*pb.Link, 
 		return nil, err
 	}
 
-	seq := s.begin(ctx)
-
-	l, err := s.insert(ctx, seq, req, d, s.singleFinder())
+	l, err := s.insert(ctx, s.begin(ctx), req, d, s.singleFinder())
 	if err != nil {
 		return nil, err
 	}

@@ -141,7 +141,7 @@ func open(env serve.Env) (*serve.Service, error) {
 				WithRedactedFingerprint(withoutPasswords),
 			serve.Planned("Delete", frameDelete, serve.Write, serve.DataChange, s.planDelete).Filtered(),
 			serve.Handled("TakeDown", frameTakeDown, serve.Admin, serve.ConfigChange, s.takeDown).WithAuditDiff(pb.Links_Resolve_FullMethodName),
-			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, serve.Traffic, s.createBatch), s.batchNames).ReplaysCommands().
+			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, serve.Traffic, s.createBatch), s.batchNames).WithoutStoredResponse().
 				WithRedactedFingerprint(withoutPasswords),
 			serve.OnAll(serve.Handled("CheckBatch", 0, serve.Write, serve.Traffic, s.checkBatch), s.batchNames),
 			serve.OnAll(serve.Handled("Summarize", 0, serve.Read, serve.DataRead, s.summarize), searchNames).Filtered(),

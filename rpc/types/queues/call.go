@@ -64,21 +64,19 @@ func classify(err error) error {
 
 // Do executes a command or query of the state machine on the shard that owns slot, and decodes the result into resp.
 func (e *Engine) Do(ctx context.Context, slot uint16, op uint8, req, resp proto.Message) error {
-	return e.call(ctx, serve.NonIdempotentCaller(e.node), 1, slot, op, req, resp)
+	return e.call(ctx, serve.NonIdempotentCaller(e.node), slot, op, req, resp)
 }
 
-// call executes an operation on behalf of c. number is the command's position within the client's request, which identifies the
-// command when the request is retried.
-func (e *Engine) call(ctx context.Context, c serve.Caller, number uint64, slot uint16, op uint8, req, resp proto.Message) error {
-	_, err := e.execute(ctx, c, serve.CallID{Number: number}, slot, op, req, resp)
+// call executes a query, or the only command of c.
+func (e *Engine) call(ctx context.Context, c serve.Caller, slot uint16, op uint8, req, resp proto.Message) error {
+	_, err := e.execute(ctx, c, serve.CallID{Number: 1}, slot, op, req, resp)
 	return err
 }
 
-// doForClient executes a client request that consists of a single command, on the shard that owns queue. If the client sent an idempotency
-// key, a retry returns the original result.
-func (e *Engine) doForClient(ctx context.Context, request proto.Message, queue string, op uint8, req, resp proto.Message) error {
-	c := serve.CallerOf(ctx, e.node)
-	return e.call(ctx, c, 1, routing.Slot(queue), op, req, resp)
+// doForClient is like Do, for the shard that owns queue and a client request that has no other command. If the client sent an
+// idempotency key, a retry returns the original result.
+func (e *Engine) doForClient(ctx context.Context, queue string, op uint8, req, resp proto.Message) error {
+	return e.call(ctx, serve.CallerOf(ctx, e.node), routing.Slot(queue), op, req, resp)
 }
 
 func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, slot uint16, op uint8, req, resp proto.Message) (out fsm.FrameOutcome, err error) {

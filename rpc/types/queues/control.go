@@ -165,7 +165,7 @@ func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) 
 
 // changeQueue executes a command that modifies a queue, and then reads and returns the updated queue.
 func (e *Engine) changeQueue(ctx context.Context, queue string, op uint8, command proto.Message) (*pb.Queue, error) {
-	if err := e.doForClient(ctx, command, queue, op, command, &state.Empty{}); err != nil {
+	if err := e.doForClient(ctx, queue, op, command, &state.Empty{}); err != nil {
 		return nil, err
 	}
 
@@ -181,20 +181,20 @@ func (e *Engine) deleteQueue(ctx context.Context, req *pb.DeleteQueueRequest) (*
 		return nil, err
 	}
 
-	// A missing queue is only a warning, because this may be a retry of a request whose first attempt deleted it.
+	// A missing queue is only a warning, so that a client without an idempotency key can repeat the request.
 	info := &state.QueueInfo{}
 	if e.read(ctx, req.Queue, queues.OpGetQueue, &state.QueueRef{Queue: req.Queue}, info) == nil && !info.Exists {
 		serve.Warnf(ctx, "there is no queue %q: check the name", req.Queue)
 	}
 	if !req.Force {
-		return &pb.Deleted{}, e.doForClient(ctx, req, req.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: req.Queue}, &state.Empty{})
+		return &pb.Deleted{}, e.doForClient(ctx, req.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: req.Queue}, &state.Empty{})
 	}
 	if err := e.requireFairnessLevel("force"); err != nil {
 		return nil, err
 	}
 
 	job := &state.Job{}
-	if err := e.doForClient(ctx, req, req.Queue, queues.OpDropQueue, &state.StartJob{Queue: req.Queue, By: actor(ctx)}, job); err != nil {
+	if err := e.doForClient(ctx, req.Queue, queues.OpDropQueue, &state.StartJob{Queue: req.Queue, By: actor(ctx)}, job); err != nil {
 		return nil, err
 	}
 	if job.Id != 0 && job.FinishedAt == 0 {
@@ -295,9 +295,9 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 			return nil, c.Err
 		}
 
-		request, job := proto.Clone(command), &state.Job{} // cloned before By is set: a retry may come from another address
+		job := &state.Job{}
 		command.By = actor(ctx)
-		if err := e.doForClient(ctx, request, req.Queue, queues.OpStartJob, command, job); err != nil {
+		if err := e.doForClient(ctx, req.Queue, queues.OpStartJob, command, job); err != nil {
 			return nil, err
 		}
 		if job.Total == 0 {

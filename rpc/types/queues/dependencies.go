@@ -129,7 +129,7 @@ func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repea
 // checkParentsFirst adapts the step of a command that creates tasks with dependencies. If any parents must be looked up, the command is
 // taken out of the client's frame and executed separately, after markUnknown. That decision depends on the client's grants, which can
 // change between attempts, so a retry follows whichever path the first attempt took.
-func (e *Engine) checkParentsFirst(s serve.Step, w serve.RequestIdentity, request, command proto.Message, tasks []*state.NewTask) serve.Step {
+func (e *Engine) checkParentsFirst(s serve.Step, w serve.RequestIdentity, command proto.Message, tasks []*state.NewTask) serve.Step {
 	if !slices.ContainsFunc(tasks, func(t *state.NewTask) bool { return len(t.Dependencies.GetParents()) > 0 }) {
 		return s
 	}

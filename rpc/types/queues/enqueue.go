@@ -50,7 +50,7 @@ func (e *Engine) planEnqueue(req *pb.NewTask, w serve.RequestIdentity, by string
 
 	command := &state.Enqueue{Queue: req.Queue, Tasks: []*state.NewTask{t}, By: by}
 	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.StepResult) proto.Message { return enqueuedOf(r) })
-	return e.checkParentsFirst(s, w, req, command, command.Tasks), err
+	return e.checkParentsFirst(s, w, command, command.Tasks), err
 }
 
 func enqueuedOf(r *state.Enqueued) *pb.EnqueueResponse {
@@ -132,7 +132,7 @@ func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.RequestIdentity)
 		b.record(r.Results)
 		return b.response
 	})
-	return e.checkParentsFirst(s, w, req, command, command.Tasks), err
+	return e.checkParentsFirst(s, w, command, command.Tasks), err
 }
 
 func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) (*pb.EnqueueBatchResponse, error) {
@@ -142,7 +142,6 @@ func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) 
 	}
 
 	c := serve.CallerOf(ctx, e.node)
-
 	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(req.Queue), b.tasks), c.IsRetry); err != nil {
 		return nil, err
 	}
@@ -154,7 +153,7 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b 
 	for i := 0; len(b.tasks) > 0; i++ {
 		command := &state.Enqueue{Queue: queue, Tasks: b.chunk(), By: actor(ctx)}
 		resp := &state.EnqueueResults{}
-		if err := e.call(ctx, c.ForItem(e.node, i), 1, routing.Slot(queue), queues.OpEnqueueBatch, command, resp); err != nil {
+		if err := e.call(ctx, c.ForItem(e.node, i), routing.Slot(queue), queues.OpEnqueueBatch, command, resp); err != nil {
 			if i == 0 {
 				return nil, err
 			}

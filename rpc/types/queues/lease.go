@@ -96,18 +96,15 @@ func (e *Engine) Lease(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseResp
 	if err != nil {
 		return nil, err
 	}
-	return e.lease(ctx, req, params)
-}
 
-func (e *Engine) lease(ctx context.Context, req *pb.LeaseRequest, params *leaseParams) (*pb.LeaseResponse, error) {
-	caller := serve.CallerOf(ctx, e.node)
-	return e.leaseAs(ctx, caller, params)
+	serve.MarkDeduplicated(ctx) // a poll that finds no tasks may send no command, and its retry must poll again
+	return e.leaseAs(ctx, serve.CallerOf(ctx, e.node), params)
 }
 
 func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, params *leaseParams) (*pb.LeaseResponse, error) {
 	l := &leaseCall{Engine: e, leaseParams: params, sources: make(map[string]*source, len(params.queues))}
 	for i, queue := range params.queues {
-		l.sources[queue] = &source{Engine: e, command: params.command(queue), caller: caller.ForItem(e.node, i), keepOnDisconnect: caller.Idempotent}
+		l.sources[queue] = &source{Engine: e, command: params.command(queue), request: caller, position: i, keepOnDisconnect: caller.Idempotent}
 	}
 
 	if caller.IsRetry {
@@ -155,8 +152,10 @@ func (l *leaseCall) run(ctx context.Context) (err error) {
 	const pause = 5 * time.Millisecond // delay after losing a race to other workers
 	deadline := time.Now().Add(l.wait)
 
+	// A short poll of one queue leases without asking first, unless it repeats an empty poll: each command leaves a result that all later
+	// attempts must read.
 	ready := slices.Clone(l.queues)
-	if len(ready) > 1 || l.wait > 0 {
+	if len(ready) > 1 || l.wait > 0 || l.sources[ready[0]].number > 0 {
 		ready, err = l.ready(ctx, l.leaseParams, deadline)
 	}
 
@@ -185,11 +184,6 @@ func (l *leaseCall) leaseFromReady(ctx context.Context, ready []string) {
 		}
 
 		s := l.sources[queue]
-		if s.windowExhausted() {
-			l.drop(queue)
-			continue
-		}
-
 		s.command.Max = l.max - uint32(len(l.tasks))
 		s.command.MaxBytes = uint32(queues.MaxBytes - l.bytes)
 		tasks, err := s.takeWithBudget(ctx, !s.keepOnDisconnect && (len(l.tasks) > 0 || i < len(ready)-1))

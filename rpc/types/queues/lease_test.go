@@ -204,6 +204,50 @@ func TestIdempotentLeaseRetryReturnsSameTasks(t *testing.T) {
 	})
 }
 
+func TestRepeatedEmptyLeasePollsAgainWithoutMoreCommands(t *testing.T) {
+	for _, wait := range []float64{0, 1} {
+		withNode(t, func(t *testing.T, n testNode) {
+			req := &pb.LeaseRequest{Queue: "q", WaitSeconds: wait}
+			for range 2 * fsm.MaxWindow {
+				wantEqual(t, "tasks of an empty queue", len(n.lease(req, options.HeaderKey, "a")), 0)
+			}
+
+			n.mustEnqueue("q", "")
+			wantEqual(t, "tasks", len(n.lease(req, options.HeaderKey, "a")), 1)
+			wantEqual(t, "at most two lease commands", n.ShardForKey("q").CommandCount(queues.OpLease) <= 2, true)
+		})
+	}
+}
+
+func TestLeaseKeepsItsKeyAfterLosingManyRaces(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		e := EngineOf(n.Conn)
+		req := &pb.LeaseRequest{Queue: "q"}
+		params, err := parseLeaseRequest(req)
+		wantEqual(t, "error", err, nil)
+
+		ctx, err := serve.WithProtocolKey(t.Context(), e.Table, "a", req)
+		wantEqual(t, "error", err, nil)
+		newSource := func() *source {
+			return &source{Engine: e, command: params.command("q"), request: serve.CallerOf(ctx, e.node)}
+		}
+
+		// Each command that finds no task stands for a lost race.
+		first := newSource()
+		for range fsm.MaxWindow + 1 {
+			wantEqual(t, "error", first.propose(ctx, false), nil)
+		}
+
+		n.mustEnqueue("q", "")
+		wantEqual(t, "error", first.propose(ctx, false), nil)
+		wantEqual(t, "tasks", len(first.leased.Grants), 1)
+
+		retry := newSource()
+		wantEqual(t, "error", retry.replay(ctx), nil)
+		wantEqual(t, "result of the retry", retry.leased.String(), first.leased.String())
+	})
+}
+
 func TestLeasesShareFrameByteBudgetAndSkipLinearizableRead(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for range 3 {

@@ -73,7 +73,7 @@ func (e *Engine) Receive(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseRe
 		return nil, err
 	}
 	params.sqs = true
-	return e.lease(ctx, req, params)
+	return e.leaseAs(ctx, serve.CallerOf(ctx, e.node), params)
 }
 
 // sqsSettings validates and converts a queue's SQS settings. It returns nil if s is nil.

@@ -42,21 +42,18 @@ func (e *Engine) scheduleOps() []serve.Op {
 
 // doNamed validates the name of a schedule or workflow, and executes an operation on the shard that owns that name. If the operation is a
 // command, it must be the only command of the client's request.
-func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name string, op uint8, req, resp proto.Message) error {
+func (e *Engine) doNamed(ctx context.Context, field, name string, op uint8, req, resp proto.Message) error {
 	if err := CheckName(field, name); err != nil {
 		return err
 	}
-	if op >= serve.FirstQuery {
-		return e.Do(ctx, routing.Slot(name), op, req, resp)
-	}
-	return e.doForClient(ctx, request, name, op, req, resp)
+	return e.doForClient(ctx, name, op, req, resp)
 }
 
 // onSchedule executes a state machine operation on the named schedule, and converts the resulting schedule to its API form.
-func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name string, op uint8, req proto.Message) (*pb.Schedule, error) {
+func (e *Engine) onSchedule(ctx context.Context, name string, op uint8, req proto.Message) (*pb.Schedule, error) {
 	s := &state.Schedule{}
 	task := &pb.NewTask{}
-	if err := e.doNamed(ctx, request, "name", name, op, req, s); err != nil {
+	if err := e.doNamed(ctx, "name", name, op, req, s); err != nil {
 		return nil, err
 	}
 
@@ -156,19 +153,19 @@ func (e *Engine) putSchedule(ctx context.Context, req *pb.PutScheduleRequest) (*
 	if old, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: req.Name}); err == nil && old.Task.Queue != t.Queue {
 		serve.Warnf(ctx, "schedule %q has moved here from the queue %q, which gets no more runs: names are shared by all services", req.Name, old.Task.Queue)
 	}
-	return e.onSchedule(ctx, req, req.Name, schedules.OpPut, s)
+	return e.onSchedule(ctx, req.Name, schedules.OpPut, s)
 }
 
 func (e *Engine) getSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.Schedule, error) {
-	return e.onSchedule(ctx, req, req.Name, schedules.OpGet, scheduleRef(req.Name))
+	return e.onSchedule(ctx, req.Name, schedules.OpGet, scheduleRef(req.Name))
 }
 
 func (e *Engine) deleteSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.Deleted, error) {
-	return &pb.Deleted{}, e.doNamed(ctx, req, "name", req.Name, schedules.OpDelete, scheduleRef(req.Name), &state.ScheduleRef{})
+	return &pb.Deleted{}, e.doNamed(ctx, "name", req.Name, schedules.OpDelete, scheduleRef(req.Name), &state.ScheduleRef{})
 }
 
 func (e *Engine) pauseSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.Schedule, error) {
-	return e.onSchedule(ctx, req, req.Name, schedules.OpPause, scheduleRef(req.Name))
+	return e.onSchedule(ctx, req.Name, schedules.OpPause, scheduleRef(req.Name))
 }
 
 func (e *Engine) resumeSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.Schedule, error) {
@@ -181,14 +178,14 @@ func (e *Engine) resumeSchedule(ctx context.Context, req *pb.ScheduleRequest) (*
 	if move.Next, err = e.nextOccurrence(s.Name, s.Cron, s.Zone); err != nil {
 		return nil, err
 	}
-	return e.onSchedule(ctx, req, req.Name, schedules.OpResume, move)
+	return e.onSchedule(ctx, req.Name, schedules.OpResume, move)
 }
 
 // runSchedule runs a schedule once, immediately. It enqueues the task directly instead of through the outbox, so that the client gets the
 // task's id or the reason for a rejection.
 func (e *Engine) runSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.EnqueueResponse, error) {
 	s := &state.Schedule{}
-	if err := e.doNamed(ctx, req, "name", req.Name, schedules.OpGet, scheduleRef(req.Name), s); err != nil {
+	if err := e.doNamed(ctx, "name", req.Name, schedules.OpGet, scheduleRef(req.Name), s); err != nil {
 		return nil, err
 	}
 
@@ -199,7 +196,7 @@ func (e *Engine) runSchedule(ctx context.Context, req *pb.ScheduleRequest) (*pb.
 
 	s.Task.Origin = &state.Origin{Schedule: s.Name}
 	resp := &state.Enqueued{}
-	if err := e.doForClient(ctx, req, queue, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{s.Task}, By: actor(ctx)}, resp); err != nil {
+	if err := e.doForClient(ctx, queue, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{s.Task}, By: actor(ctx)}, resp); err != nil {
 		return nil, err
 	}
 	return enqueuedOf(resp), nil

@@ -18,9 +18,10 @@ import (
 // source leases tasks from one queue for one request.
 type source struct {
 	*Engine
-	command *state.LeaseTasks
-	caller  serve.Caller
-	number  uint64 // the latest command's sequence number within the request
+	command  *state.LeaseTasks
+	request  serve.Caller
+	position int    // of the queue in the request, or inFrame
+	number   uint64 // how many commands the request has sent to the queue
 	// keepOnDisconnect means that the client can fetch its tasks again with an idempotency key, so they stay leased if it disconnects.
 	keepOnDisconnect bool
 
@@ -28,6 +29,9 @@ type source struct {
 	leased   *state.Leased
 	replayed bool
 }
+
+// inFrame is the source.position of a lease in a frame.
+const inFrame = -1
 
 // frameLeaseBytes is the byte budget that the leases in one frame share. Each lease can still get at least one task.
 const frameLeaseBytes = 16 << 20
@@ -41,7 +45,7 @@ func (e *Engine) planLease(req *pb.LeaseRequest, who serve.RequestIdentity) (ser
 		return serve.Step{}, serve.Invalidf("a lease in a frame must have one queue and no wait_seconds")
 	}
 
-	s := &source{Engine: e, command: d.command(d.queues[0]), leased: &state.Leased{}}
+	s := &source{Engine: e, command: d.command(d.queues[0]), position: inFrame, leased: &state.Leased{}}
 	s.command.MaxBytes = uint32(frameLeaseBytes / len(who.Frame.Ops))
 	plan, err := step(s.slot(), queues.OpLease, s.command)
 	plan.NeedsSlowPath = func(d serve.StepResult) bool {
@@ -50,7 +54,7 @@ func (e *Engine) planLease(req *pb.LeaseRequest, who serve.RequestIdentity) (ser
 
 	plan.FastPath = func(d serve.StepResult) (proto.Message, error) { return &pb.LeaseResponse{}, d.Err() }
 	plan.SlowPath = func(ctx context.Context, d serve.StepResult) (proto.Message, error) {
-		s.caller = serve.FrameCaller(e.node, who)
+		s.request = serve.FrameCaller(e.node, who)
 		s.replayed = d.Replayed
 
 		if d.Replayed && s.needsTokens() {
@@ -68,9 +72,9 @@ func (e *Engine) planLease(req *pb.LeaseRequest, who serve.RequestIdentity) (ser
 
 func (s *source) slot() uint16 { return routing.Slot(s.command.Selector.Queue) }
 
-// windowExhausted reports whether an idempotent request has issued fsm.MaxWindow commands, the most for which the shard keeps
+// windowExhausted reports whether a lease in a frame has issued fsm.MaxWindow commands, the most for which the shard keeps
 // idempotency records.
-func (s *source) windowExhausted() bool { return s.caller.Idempotent && s.number == fsm.MaxWindow }
+func (s *source) windowExhausted() bool { return s.position == inFrame && s.number == fsm.MaxWindow }
 
 // needsTokens reports whether the latest command leased nothing only because the queue's rate policy requires tokens.
 func (s *source) needsTokens() bool {
@@ -81,8 +85,15 @@ func (s *source) needsTokens() bool {
 // propose issues the request's next lease command. If replayOnly is set, it only fetches the stored result of that command from an earlier
 // attempt.
 func (s *source) propose(ctx context.Context, replayOnly bool) error {
+	// A client can poll with one idempotency key any number of times, so each full window of results is followed by a new one.
+	caller := s.request
+	if s.position != inFrame {
+		caller = caller.ForItem(s.node, s.position+maxQueues*int(s.number/fsm.MaxWindow))
+	}
+
 	resp := &state.Leased{}
-	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, ReplayOnly: replayOnly}, s.slot(), queues.OpLease, s.command, resp)
+	id := serve.CallID{Number: s.number%fsm.MaxWindow + 1, ReplayOnly: replayOnly}
+	out, err := s.execute(ctx, caller, id, s.slot(), queues.OpLease, s.command, resp)
 	if err == nil {
 		s.number++
 		s.leased = resp

@@ -21,10 +21,14 @@ import (
 )
 
 func (e *Engine) taskOps() []serve.Op {
+	// A retry of a batch sends the chunks that have failed, and a retry of a lease omits the tasks that are no longer leased.
+	enqueueBatch := serve.Handled("EnqueueBatch", 0, serve.Write, serve.Traffic, e.enqueueBatch).WithoutStoredResponse()
+	lease := serve.Handled("Lease", 0, serve.Write, serve.Traffic, e.Lease).WithoutStoredResponse()
+
 	return []serve.Op{
 		onQueue[pb.NewTask](opWithActor[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, serve.Traffic, e.planEnqueue)),
-		onQueue[pb.EnqueueBatchRequest](serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Write, serve.Traffic, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch)),
-		serve.OnAll(serve.InFrames(serve.Handled("Lease", 0, serve.Write, serve.Traffic, e.Lease), pb.FrameLease, e.planLease), leaseNames),
+		onQueue[pb.EnqueueBatchRequest](serve.InFrames(enqueueBatch, pb.FrameEnqueueBatch, e.planBatch)),
+		serve.OnAll(serve.InFrames(lease, pb.FrameLease, e.planLease), leaseNames),
 		serve.OnAll(serve.Handled("Wait", 0, serve.Read, serve.Traffic, e.Wait), leaseNames),
 		serve.OnAll(serve.Planned("Complete", pb.FrameComplete, serve.Write, serve.Traffic, e.planComplete), completeNames).Filtered(),
 		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Write, serve.Traffic, e.planFail)),
@@ -86,7 +90,7 @@ func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.RequestIdentity) 
 
 	command.FullQueue = e.usage.fullQueues(command.FollowUps)
 	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
-	return e.checkParentsFirst(s, w, req, command, command.FollowUps), err
+	return e.checkParentsFirst(s, w, command, command.FollowUps), err
 }
 
 func (e *Engine) planFail(req *pb.FailRequest, w serve.RequestIdentity) (serve.Step, error) {

@@ -23,7 +23,7 @@ import (
 
 func (e *Engine) workflowOps() []serve.Op {
 	return []serve.Op{
-		serve.OnAll(serve.Handled("Submit", 0, serve.Write, serve.Traffic, e.submit), submitNames),
+		serve.OnAll(serve.Handled("Submit", 0, serve.Write, serve.Traffic, e.submit).ReplaysCommands(), submitNames),
 		serve.On(serve.Handled("GetWorkflow", 0, serve.Read, serve.Traffic, e.getWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
 		serve.Handled("ListWorkflows", 0, serve.Read, serve.Traffic, e.listWorkflows).Filtered().Since(workflows.ListLevel),
 		serve.On(serve.Handled("CancelWorkflow", 0, serve.Write, serve.DataChange, e.cancelWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
@@ -63,7 +63,7 @@ func (e *Engine) submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Workflo
 	}
 
 	submitted := &state.Submitted{}
-	if err := e.doNamed(ctx, req, "workflow_id", req.WorkflowId, workflows.OpSubmit, w, submitted); err != nil {
+	if err := e.doNamed(ctx, "workflow_id", req.WorkflowId, workflows.OpSubmit, w, submitted); err != nil {
 		return nil, err
 	}
 
@@ -78,7 +78,7 @@ func (e *Engine) submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Workflo
 
 func (e *Engine) cancelWorkflow(ctx context.Context, req *pb.WorkflowRequest) (*pb.Workflow, error) {
 	canWithdraw := serve.AllHaveLevel(e.node, fsm.RulesLevel)
-	if err := e.doNamed(ctx, req, "workflow_id", req.WorkflowId, workflows.OpCancel, workflowRef(req.WorkflowId), &state.Empty{}); err != nil {
+	if err := e.doNamed(ctx, "workflow_id", req.WorkflowId, workflows.OpCancel, workflowRef(req.WorkflowId), &state.Empty{}); err != nil {
 		return nil, err
 	}
 
@@ -117,7 +117,7 @@ func (e *Engine) getWorkflow(ctx context.Context, req *pb.WorkflowRequest) (*pb.
 // readWorkflow returns a workflow, and the current states of those of its tasks that have not completed.
 func (e *Engine) readWorkflow(ctx context.Context, id string) (*state.Workflow, taskStates, error) {
 	w := &state.Workflow{}
-	if err := e.doNamed(ctx, nil, "workflow_id", id, workflows.OpGet, workflowRef(id), w); err != nil {
+	if err := e.doNamed(ctx, "workflow_id", id, workflows.OpGet, workflowRef(id), w); err != nil {
 		return nil, nil, err
 	}
 

@@ -46,7 +46,6 @@ func (s *service) SetAttributes(ctx context.Context, req *pb.SetAttributesReques
 	}
 
 	caller := serve.CallerOf(ctx, s.node)
-
 	k, err := s.authorizeWrite(ctx, keyOf(id), caller.Idempotent)
 	if err != nil {
 		return nil, err

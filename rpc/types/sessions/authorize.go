@@ -60,7 +60,7 @@ func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, mayBeRetry
 
 // planWrite authorizes and plans a command on one session. For a tenant, the command runs outside its frame and is planned only
 // after authorizeWrite has checked ownership. A retry follows the same path as its first attempt, which may have had different grants.
-func (s *service) planWrite(req proto.Message, who serve.RequestIdentity, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
+func (s *service) planWrite(who serve.RequestIdentity, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
 	var step serve.Step
 	if tenant.Of(who.Principal, access.Write, access.Sessions).All() {
 		step = plan(k)

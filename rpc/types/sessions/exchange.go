@@ -55,10 +55,14 @@ func (t *tokens) reissue(k sessions.Key, at fsm.Time) fsm.Call {
 // reissueTokens executes a command that reissues tokens after a lost response. If the session has since ended, the new tokens are
 // invalid, just as the lost ones would be. That is not an error, because the original command succeeded.
 func (s *service) reissueTokens(ctx context.Context, k sessions.Key, call fsm.Call) error {
-	if _, err := s.do(ctx, k.User.Slot(), call); err != nil {
-		return fmt.Errorf("%w: the response was lost, and new tokens could not be issued: %w", fsm.ErrOutcomeUnknown, err)
+	_, err := s.do(ctx, k.User.Slot(), call)
+	switch {
+	case err == nil:
+		return nil
+	case serve.KindOf(err) == serve.Conflict, serve.KindOf(err) == serve.Exhausted: // no later retry can succeed
+		return fsm.Errorf(fsm.Conflict, "the request was executed before, and its tokens cannot be issued again: %v", err)
 	}
-	return nil
+	return fmt.Errorf("%w: the response was lost, and new tokens could not be issued: %w", fsm.ErrOutcomeUnknown, err)
 }
 
 // tokenReasons maps the errors of package sessiontoken to API reasons.
@@ -101,7 +105,7 @@ func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.RequestId
 	}
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Family.Hash(), Family: true}
-	return s.planExchange(req, who, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
+	return s.planExchange(who, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, hasRefresh: true}
 		cmd := sessions.RefreshRequest{
 			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), NextRefresh: t.refresh.Hash(),
@@ -129,7 +133,7 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.RequestIden
 	}
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash()}
-	return s.planExchange(req, who, token, p, req.StepUpDone, func(k sessions.Key, newProfile []byte) serve.Step {
+	return s.planExchange(who, token, p, req.StepUpDone, func(k sessions.Key, newProfile []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret()}
 		cmd := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), StepUpDone: req.StepUpDone}
 		if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
@@ -148,11 +152,11 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.RequestIden
 // planExchange plans a token exchange. It first checks the client's address and device p against the session's bindings and risk
 // policy; if p is empty, it just calls planWrite. If stepUpDone is set, the user has reauthenticated, and plan receives the
 // encrypted profile updated with p.
-func (s *service) planExchange(req proto.Message, who serve.RequestIdentity, token sessions.ValidateRequest, p *presentation, stepUpDone bool,
+func (s *service) planExchange(who serve.RequestIdentity, token sessions.ValidateRequest, p *presentation, stepUpDone bool,
 	plan func(k sessions.Key, newProfile []byte) serve.Step,
 ) serve.Step {
 	if !p.ip.IsValid() && p.hash == 0 {
-		return s.planWrite(req, who, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
+		return s.planWrite(who, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
 	}
 
 	return serve.Step{Slot: token.Session.User.Slot(), SlowPath: func(ctx context.Context, _ serve.StepResult) (_ proto.Message, err error) {

@@ -41,7 +41,7 @@ func (s *service) CreateOwn(ctx context.Context, profile []byte, idle, life time
 
 // ListOwn returns the internal sessions. A profile is empty if this node cannot decrypt it.
 func (s *service) ListOwn(ctx context.Context) ([]*pb.HeldSession, error) {
-	list, err := run[*pb.HeldSessions](ctx, s, new(pb.ListSessionsRequest), s.listStep(internalUser, sessions.OpList), nil)
+	list, err := run[*pb.HeldSessions](ctx, s, s.listStep(internalUser, sessions.OpList), nil)
 	return list.GetSessions(), err
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // kind is a session type's name and default policy. The timeouts comply with NIST SP 800-63B-4. Web and api sessions meet assurance
@@ -153,42 +154,55 @@ func (s *service) ListPolicies(context.Context, *pb.ListSessionPoliciesRequest) 
 // PutPolicy implements the service.
 func (s *service) PutPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
 	for {
-		resp, baseRevision, err := s.putPolicy(ctx, req)
-		if serve.CodeOf(err) != fsm.Conflict || req.ExpectedRevision != 0 {
-			return resp, err
+		c, err := calls.BeginChange(ctx, s.node, "session policy")
+		if err != nil {
+			return nil, err
 		}
-		if refreshErr := s.policies.refresh(); refreshErr != nil || s.policies.of(kindNamed(req.Type)).Revision == baseRevision {
+
+		var p catalog.SessionPolicy
+		if !c.Executed {
+			if p, err = s.planPolicy(ctx, req); err != nil {
+				return nil, err
+			}
+		}
+
+		body, err := c.Commit(ctx, catalog.Call(catalog.OpPutSessionPolicy, p))
+		switch {
+		case err == nil:
+			stored, err := catalog.Decode[catalog.SessionPolicy](body)
+			return policyMessage(&stored), err
+		case serve.CodeOf(err) != fsm.Conflict || req.ExpectedRevision != 0:
+			return nil, err
+		case c.Executed: // an earlier attempt had this conflict, and may have succeeded afterwards
+			continue
+		}
+
+		if refreshErr := s.policies.refresh(); refreshErr != nil || s.policies.of(kindNamed(req.Type)).Revision == p.Revision {
 			return nil, err // this node does not know the new revision yet
 		}
 	}
 }
 
-// putPolicy makes one compare-and-swap attempt to update a policy. baseRevision is the revision that the attempt was based on: the
-// latest one known to this node.
-func (s *service) putPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (resp *pb.SessionPolicy, baseRevision uint32, err error) {
+// planPolicy returns the policy to store, after submitting it for auditing and approval. It still has the latest revision known to this
+// node, so the catalog detects concurrent changes.
+func (s *service) planPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (catalog.SessionPolicy, error) {
 	p, err := s.changedPolicy(req)
-	if err == nil && req.ExpectedRevision != 0 && req.ExpectedRevision != p.Revision {
-		err = fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", req.Type, p.Revision, req.ExpectedRevision)
-	}
 	if err != nil {
-		return nil, 0, err
+		return p, err
+	}
+	if req.ExpectedRevision != 0 && req.ExpectedRevision != p.Revision {
+		return p, fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", req.Type, p.Revision, req.ExpectedRevision)
 	}
 
-	if err := change.Announce(ctx, func() (*change.Plan, error) {
+	err = change.Announce(ctx, func() (*change.Plan, error) {
 		old := s.policies.of(kindNamed(req.Type)).SessionPolicy
 		after := policyMessage(&p)
 		e := change.Edit{Noun: change.SessionPolicy, Name: p.Type, Before: change.JSON(policyMessage(&old)), After: change.JSON(after), Message: after}
 		return &change.Plan{Kind: change.SessionPolicy, Edits: []change.Edit{e}, Affects: func() []string { return []string{p.Type} }}, nil
-	}); err != nil {
-		return nil, p.Revision, err
-	}
+	})
 
-	p.Actor = serve.Actor(ctx) // p still has the old revision, so the catalog detects concurrent changes
-	stored, err := serve.ChangeCatalog[catalog.SessionPolicy](ctx, s.node, catalog.Call(catalog.OpPutSessionPolicy, p))
-	if err != nil {
-		return nil, p.Revision, err
-	}
-	return policyMessage(&stored), p.Revision, nil
+	p.Actor = serve.Actor(ctx)
+	return p, err
 }
 
 // changedPolicy validates req and returns the current policy with the requested changes applied.

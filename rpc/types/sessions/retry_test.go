@@ -64,8 +64,34 @@ func TestRetriedLoginReturnsSameSession(t *testing.T) {
 
 		time.Sleep(time.Millisecond)
 		mustRefresh(t, c, *created[2].RefreshToken)
-		if r := c.frame(s.ID, 1, methodCreateSession, login, &other); codes.Code(r.Code) != serve.OutcomeUnknown.Code {
-			t.Errorf("retry after the refresh token was exchanged: got %v, want OUTCOME_UNKNOWN", r)
+		if r := c.frame(s.ID, 1, methodCreateSession, login, &other); codes.Code(r.Code) != serve.Conflict.Code {
+			t.Errorf("retry after the refresh token was exchanged: got %v, want CONFLICT", r)
+		}
+	})
+}
+
+// Tokens are never stored, so a repeated login gets new ones. After a rotation that is impossible, but the outcome is still known.
+func TestRepeatedLoginAfterRotationIsConflict(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTestCluster(t, nil)
+		defer c.Close()
+
+		login := func() (int, map[string]any) {
+			return c.REST("POST", "/api/v1/sessions", `{"user_id":"alice"}`, options.HeaderKey, "k")
+		}
+
+		_, first := login()
+		_, again := login()
+		if again["session_id"] != first["session_id"] || again["token"] == first["token"] {
+			t.Fatalf("got %v and %v, want one session with two tokens", first, again)
+		}
+
+		time.Sleep(time.Millisecond)
+		if status, resp := c.REST("POST", "/api/v1/sessions/rotate", `{"token":"`+first["token"].(string)+`"}`); status != 200 {
+			t.Fatal(resp)
+		}
+		if status, resp := login(); status != 409 {
+			t.Errorf("got %d %v, want 409", status, resp)
 		}
 	})
 }
@@ -155,8 +181,8 @@ func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 		if c.invalidReason(first.Token) != "" || c.invalidReason(last.Token) != "" || c.invalidReason(token) != "rotated" {
 			t.Errorf("after the rotation: got reasons %q and %q, and %q for the old token", c.invalidReason(first.Token), c.invalidReason(last.Token), c.invalidReason(token))
 		}
-		if r := c.frame(s.ID, 1, methodRefreshSession, &pb.RefreshSessionRequest{RefreshToken: *login.RefreshToken}, &last); codes.Code(r.Code) != serve.OutcomeUnknown.Code {
-			t.Errorf("retry after the new refresh tokens were exchanged: got %v, want OUTCOME_UNKNOWN", r)
+		if r := c.frame(s.ID, 1, methodRefreshSession, &pb.RefreshSessionRequest{RefreshToken: *login.RefreshToken}, &last); codes.Code(r.Code) != serve.Conflict.Code {
+			t.Errorf("retry after the new refresh tokens were exchanged: got %v, want CONFLICT", r)
 		}
 	})
 }

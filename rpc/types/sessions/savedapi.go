@@ -40,10 +40,10 @@ func onNamespace[Q any, P interface {
 
 func (s *service) savedOps() []serve.Op {
 	return []serve.Op{
-		onNamespace[pb.SaveSessionRequest](serve.Planned("SaveSession", 0, serve.Write, serve.Traffic, s.planSaveSession)),
+		onNamespace[pb.SaveSessionRequest](serve.Planned("SaveSession", 0, serve.Write, serve.Traffic, s.planSaveSession)).ReplaysCommands(),
 		onNamespace[pb.SavedSessionRequest](serve.Planned("FindSession", 0, serve.Read, serve.Traffic, s.planFindSession)),
-		onNamespace[pb.TouchSessionRequest](serve.Planned("TouchSession", 0, serve.Write, serve.Traffic, s.planTouchSession)),
-		onNamespace[pb.SavedSessionRequest](serve.Planned("DropSession", 0, serve.Write, serve.Traffic, planDropSession)),
+		onNamespace[pb.TouchSessionRequest](serve.Planned("TouchSession", 0, serve.Write, serve.Traffic, s.planTouchSession)).ReplaysCommands(),
+		onNamespace[pb.SavedSessionRequest](serve.Planned("DropSession", 0, serve.Write, serve.Traffic, planDropSession)).ReplaysCommands(),
 	}
 }
 

@@ -68,12 +68,13 @@ func open(env serve.Env) (*service, error) {
 }
 
 // service returns the service's operations. The numbers are their frame opcodes, which differ from the opcodes in the Raft log.
+// Only the hashes of tokens may be stored, so a retry of an operation that returns tokens issues new ones.
 func (s *service) service() *serve.Service {
 	return &serve.Service{
 		Ops: append([]serve.Op{
-			serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate), (*pb.CreateSessionRequest).GetUserId),
-			serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered(),
-			serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered(),
+			serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate).WithoutStoredResponse(), (*pb.CreateSessionRequest).GetUserId),
+			serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered().WithoutStoredResponse(),
+			serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered().WithoutStoredResponse(),
 			serve.Planned("Logout", 4, serve.Write, serve.Traffic, s.planLogout).Filtered(),
 			serve.Planned("Revoke", 5, serve.Write, serve.DataChange, s.planRevoke).Filtered(),
 			serve.Handled("SetAttributes", 6, serve.Write, serve.Traffic, s.SetAttributes).Filtered(),
@@ -88,8 +89,8 @@ func (s *service) service() *serve.Service {
 			serve.Planned("FindSaved", 68, serve.Read, serve.Traffic, s.planFindSaved),
 			serve.Planned("ScanSaved", 69, serve.Read, serve.DataRead, s.planScanSaved),
 
-			serve.Planned("ClearFlag", 0, serve.Write, serve.DataChange, s.planClearFlag).Filtered(),
-			serve.Planned("RequireStepUp", 0, serve.Write, serve.DataChange, s.planRequireStepUp).Filtered(),
+			serve.Planned("ClearFlag", 0, serve.Write, serve.DataChange, s.planClearFlag).Filtered().ReplaysCommands(),
+			serve.Planned("RequireStepUp", 0, serve.Write, serve.DataChange, s.planRequireStepUp).Filtered().ReplaysCommands(),
 			serve.Handled("ListSigns", 0, serve.Read, serve.Traffic, s.ListSigns),
 			serve.OnAll(serve.Handled("Search", 0, serve.Admin, serve.DataRead, s.Search), searchNames),
 			serve.Handled("RevokeMatching", 0, serve.Admin, serve.ConfigChange, s.RevokeMatching),
@@ -155,7 +156,7 @@ func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, e
 
 // run executes a planned step for a gRPC or REST call. err is the error from planning; if it is not nil, run just returns it. The
 // response is in the form that frames use, and the caller converts it to the API form.
-func run[M proto.Message](ctx context.Context, s *service, req proto.Message, step serve.Step, err error) (M, error) {
+func run[M proto.Message](ctx context.Context, s *service, step serve.Step, err error) (M, error) {
 	var none M
 	if err != nil {
 		return none, err
@@ -176,7 +177,7 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 	}
 
 	step, err := s.planValidate(&pb.PresentedToken{Token: req.Token, Ip: req.Ip, Device: device, WithoutAttributes: req.WithoutAttributes}, serve.IdentityOf(ctx))
-	framed, err := run[*pb.HeldValidation](ctx, s, req, step, err)
+	framed, err := run[*pb.HeldValidation](ctx, s, step, err)
 	if err != nil {
 		return nil, err
 	}
@@ -188,7 +189,7 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 // Get implements the service.
 func (s *service) Get(ctx context.Context, req *pb.GetSessionRequest) (*pb.Session, error) {
 	step, err := s.planGet(req, serve.IdentityOf(ctx))
-	framed, err := run[*pb.HeldSession](ctx, s, req, step, err)
+	framed, err := run[*pb.HeldSession](ctx, s, step, err)
 	if err != nil {
 		return nil, err
 	}
@@ -198,17 +199,17 @@ func (s *service) Get(ctx context.Context, req *pb.GetSessionRequest) (*pb.Sessi
 // List implements the service.
 func (s *service) List(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
 	step, err := s.planList(req, serve.IdentityOf(ctx))
-	return s.runList(ctx, req, step, err)
+	return s.runList(ctx, step, err)
 }
 
 // History implements the service.
 func (s *service) History(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
 	step, err := s.planHistory(req, serve.IdentityOf(ctx))
-	return s.runList(ctx, req, step, err)
+	return s.runList(ctx, step, err)
 }
 
-func (s *service) runList(ctx context.Context, req proto.Message, step serve.Step, err error) (*pb.ListSessionsResponse, error) {
-	framed, err := run[*pb.HeldSessions](ctx, s, req, step, err)
+func (s *service) runList(ctx context.Context, step serve.Step, err error) (*pb.ListSessionsResponse, error) {
+	framed, err := run[*pb.HeldSessions](ctx, s, step, err)
 	if err != nil {
 		return nil, err
 	}

@@ -96,7 +96,7 @@ func (s *service) ListSigns(ctx context.Context, _ *pb.ListSignsRequest) (*pb.Li
 
 // planRequireStepUp plans the command that makes a session invalid until the user reauthenticates (a step-up).
 func (s *service) planRequireStepUp(req *pb.RequireStepUpRequest, w serve.RequestIdentity) (serve.Step, error) {
-	return s.planWriteLive(req, w, req.SessionId, &pb.RequireStepUpResponse{}, func(k sessions.Key) fsm.Call {
+	return s.planWriteLive(w, req.SessionId, &pb.RequireStepUpResponse{}, func(k sessions.Key) fsm.Call {
 		return call(sessions.OpRequireStepUp, &sessions.GetRequest{Session: k})
 	})
 }

@@ -334,7 +334,7 @@ func (s *service) planRevoke(req *pb.RevokeSessionRequest, w serve.RequestIdenti
 		return serve.Step{}, errSessionID
 	}
 
-	return s.planWrite(req, w, keyOf(id), func(k sessions.Key) serve.Step {
+	return s.planWrite(w, keyOf(id), func(k sessions.Key) serve.Step {
 		cmd := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{k}}
 		return revokeStep(id.Slot(), call(sessions.OpRevoke, &cmd))
 	}), nil
@@ -372,19 +372,19 @@ func planErase(req *pb.EraseUserRequest, _ serve.RequestIdentity) (serve.Step, e
 
 // planClearFlag plans the command that clears a session's "suspicious" flag.
 func (s *service) planClearFlag(req *pb.ClearSessionFlagRequest, w serve.RequestIdentity) (serve.Step, error) {
-	return s.planWriteLive(req, w, req.SessionId, &pb.ClearSessionFlagResponse{}, func(k sessions.Key) fsm.Call {
+	return s.planWriteLive(w, req.SessionId, &pb.ClearSessionFlagResponse{}, func(k sessions.Key) fsm.Call {
 		return call(sessions.OpAmend, &sessions.AmendRequest{Session: k, Unflag: true})
 	})
 }
 
 // planWriteLive plans a command on one session. The step returns resp on success, and errNoSession if the session has ended.
-func (s *service) planWriteLive(req proto.Message, w serve.RequestIdentity, sessionID string, resp proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
+func (s *service) planWriteLive(w serve.RequestIdentity, sessionID string, resp proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(sessionID)
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
 
-	return s.planWrite(req, w, keyOf(id), func(k sessions.Key) serve.Step {
+	return s.planWrite(w, keyOf(id), func(k sessions.Key) serve.Step {
 		return serve.Step{Slot: id.Slot(), Call: command(k), FastPath: func(r serve.StepResult) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
@@ -416,7 +416,7 @@ func (s *service) planLogout(req *pb.LogoutRequest, w serve.RequestIdentity) (se
 		}
 	}
 
-	return s.planWrite(req, w, keyOf(token.Session), func(k sessions.Key) serve.Step {
+	return s.planWrite(w, keyOf(token.Session), func(k sessions.Key) serve.Step {
 		cmd := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash()}
 		if token.Kind == sessiontoken.Refresh {
 			cmd.Token = token.Family.Hash()

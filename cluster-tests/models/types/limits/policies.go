@@ -68,15 +68,15 @@ func comparePolicyChanges(ops []history.Op, changes []*pb.PolicyChange) (violati
 		}
 	}
 
-	requested := 0
+	possible := 0 // the updates that were acknowledged or have an unknown outcome
 	acknowledged := 0
 	for _, op := range ops {
 		in, ok := op.Input.(PolicyOp)
-		if !ok {
+		if !ok || op.Outcome == history.Failed {
 			continue
 		}
 
-		requested++
+		possible++
 		if op.Outcome != history.Definite {
 			continue
 		}
@@ -89,8 +89,9 @@ func comparePolicyChanges(ops []history.Op, changes []*pb.PolicyChange) (violati
 		}
 	}
 
-	if updates < acknowledged || updates > requested {
-		violations = append(violations, models.Violationf(models.KindPolicy, "the catalog has %d changes of the policy, but %d were acknowledged and %d requested", updates, acknowledged, requested))
+	if updates < acknowledged || updates > possible {
+		violations = append(violations, models.Violationf(models.KindPolicy, "the catalog has %d changes of the policy, but %d were acknowledged and at most %d applied",
+			updates, acknowledged, possible))
 	}
 	return violations
 }

@@ -19,6 +19,7 @@ func TestComparePolicyChangesDetectsLostUpdates(t *testing.T) {
 	}
 
 	unknown := history.Op{Outcome: history.Unknown, Input: PolicyOp{Rate: 9}, Error: "timeout"}
+	failed := history.Op{Outcome: history.Failed, Input: PolicyOp{Rate: 9}, Error: "unavailable"}
 	for _, test := range []struct {
 		name          string
 		ops           []history.Op
@@ -30,6 +31,7 @@ func TestComparePolicyChangesDetectsLostUpdates(t *testing.T) {
 		{"one has another rate", []history.Op{update(5, 2, 5)}, []*pb.PolicyChange{stored(2, 7)}, true},
 		{"another rate was acknowledged", []history.Op{update(5, 2, 7)}, []*pb.PolicyChange{stored(2, 5)}, true},
 		{"one of unknown outcome", []history.Op{update(5, 2, 5), unknown}, []*pb.PolicyChange{stored(3, 9), stored(2, 5)}, false},
+		{"one that failed", []history.Op{update(5, 2, 5), failed}, []*pb.PolicyChange{stored(3, 9), stored(2, 5)}, true},
 		{"one that was not requested", []history.Op{update(5, 2, 5)}, []*pb.PolicyChange{stored(3, 9), stored(2, 5)}, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {

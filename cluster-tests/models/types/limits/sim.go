@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Each resource has one policy with a per-client limit.
@@ -149,9 +150,9 @@ func (l *simLoad) step(proc *models.Process) (err error) {
 		n := l.changes.Add(1)
 		rate, text := 5+n%10, fmt.Sprint("change ", n) // a unique description, because a no-op update creates no revision
 		err = proc.Do(PolicyOp{l.changingPolicyID, rate}, func(ctx context.Context) (any, error) {
-			ctx, cancel := context.WithTimeout(ctx, rawCallTimeout)
-			defer cancel()
-			return pb.NewPoliciesClient(l.admin.Conn()).UpdatePolicy(ctx, &pb.UpdatePolicyRequest{PolicyId: l.changingPolicyID, RateLimit: &rate, Description: &text})
+			// The SDK has no method for this, and only its retrying connection tells a failure from an unknown outcome.
+			api := pb.NewPoliciesClient(l.admin.Conn().(*conn.Conn).Retrying())
+			return api.UpdatePolicy(ctx, &pb.UpdatePolicyRequest{PolicyId: l.changingPolicyID, RateLimit: &rate, Description: &text})
 		})
 	}
 
@@ -203,10 +204,6 @@ func (l *simLoad) acquireAndRelease(proc *models.Process, req sdklimits.Request)
 func (l *simLoad) HitHotKey(ctx context.Context, cl *client.Client, _ uint32) {
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: "all", Resource: resourceSum})
 }
-
-// rawCallTimeout equals the SDK's default timeout, which does not apply to raw gRPC calls on its connection. Without a
-// timeout, a request to an unreachable node would block until the injected fault ends.
-const rawCallTimeout = 10 * time.Second
 
 // MayFail implements models.FailureAllower. The SDK waits only two seconds for a lease, and has no fallback until it has
 // received its first lease. A policy update is a raw gRPC call to one node, so it fails if that node crashes or is partitioned.

@@ -226,6 +226,11 @@ func (c *clientGroup) doWithResponse(proc *models.Process, in Op, call func(ctx 
 	err = proc.Do(in, func(ctx context.Context) (any, error) {
 		var err error
 		out, err = rejectionToResponse(call(ctx, proc.Client.Sessions()))
+
+		// The operation took effect, but its response is lost, which the history records as an unknown outcome.
+		if errors.Is(err, client.ErrConflict) && strings.Contains(err.Error(), "was executed before") {
+			err = fmt.Errorf("%w: %s", client.ErrOutcomeUnknown, err.Error())
+		}
 		return out, err
 	})
 	if err == nil {

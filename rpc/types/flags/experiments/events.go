@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // expose validates an exposure and returns the serve.Step (a command for one shard) that records it. Exposures are not counted
@@ -75,6 +76,6 @@ func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *p
 	event.Run = e.Run
 	event.Unit = hash[:16]
 	event.Slot = new(uint32(step.Slot))
-	step.Call, err = newCall(op, event)
-	return step, err
+	step.Call = calls.New(state.TypeID, op, event)
+	return step, nil
 }

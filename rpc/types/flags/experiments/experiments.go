@@ -27,6 +27,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
 
@@ -75,6 +76,10 @@ func (s *Service) Ops() []serve.Op {
 
 func settingName(id store.ID, key string) string { return id.String() + "/" + key }
 
+func errNoExperiment(id store.ID, key string) error {
+	return fsm.Errorf(fsm.NotFound, "no experiment for the flag %.256q in %s: start one first", key, id)
+}
+
 // find returns an experiment and its flag set.
 func (s *Service) find(project, env, key string) (setting, *eval.Set, error) {
 	id, set, err := s.flags.Lookup(project, env)
@@ -84,7 +89,7 @@ func (s *Service) find(project, env, key string) (setting, *eval.Set, error) {
 
 	e, found := s.settings.Get(settingName(id, key))
 	if !found {
-		return e, nil, fsm.Errorf(fsm.NotFound, "no experiment for the flag %.256q in %s: start one first", key, id)
+		return e, nil, errNoExperiment(id, key)
 	}
 	return e, set, nil
 }
@@ -120,41 +125,68 @@ func (s *Service) start(ctx context.Context, req *pb.StartExperimentRequest) (*p
 		return nil, err
 	}
 
-	if err := cmp.Or(checkVariant(set, req.Key, "control", req.Control), checkMetrics(req.Metrics)); err != nil {
+	name := settingName(id, req.Key)
+	e := &pb.Experiment{Key: req.Key, Control: req.Control, Metrics: slices.Compact(slices.Sorted(slices.Values(req.Metrics))), StartedAt: timestamppb.New(s.flags.Now())}
+	newRun := func() (*pb.StoredExperiment, error) {
+		if err := cmp.Or(checkVariant(set, req.Key, "control", req.Control), checkMetrics(req.Metrics)); err != nil {
+			return nil, err
+		}
+		weights := weightList(set.Get(eval.Name{Kind: eval.Flag, Key: req.Key}), e)
+		return &pb.StoredExperiment{Experiment: proto.CloneOf(e), Run: rand.Uint64(), FirstWeights: weights}, nil
+	}
+
+	first, err := s.settings.Update(ctx, name, func(old *pb.StoredExperiment) (*pb.StoredExperiment, error) {
+		next, err := newRun()
+		switch {
+		case err != nil:
+			return nil, err
+		case old == nil:
+			return next, s.settings.CheckFairShare(ownedBy(tenant.From(ctx, access.Write, access.Flags)))
+		case req.Restart || old.Discarded:
+			return s.discarded(old), nil
+		case !slices.Equal(old.Experiment.Metrics, e.Metrics):
+			return nil, fsm.Errorf(fsm.Conflict, "the experiment has the metrics %s: restart it to change them", strings.Join(old.Experiment.Metrics, ", "))
+		}
+
+		// Resume the current run.
+		next.Run = old.Run
+		next.Experiment.StartedAt = old.Experiment.StartedAt
+		next.FirstWeights = old.FirstWeights
+		return next, nil
+	})
+	if err != nil {
 		return nil, err
 	}
 
-	e := &pb.Experiment{Key: req.Key, Control: req.Control, Metrics: slices.Compact(slices.Sorted(slices.Values(req.Metrics))), StartedAt: timestamppb.New(s.flags.Now())}
-	run := rand.Uint64()
-	weights := weightList(set.Get(eval.Name{Kind: eval.Flag, Key: req.Key}), e)
-
-	old, found := s.settings.Get(settingName(id, req.Key))
-	switch {
-	case !found:
-		if err := s.settings.CheckFairShare(ownedBy(tenant.From(ctx, access.Write, access.Flags))); err != nil {
-			return nil, err
-		}
-	case req.Restart || old.Value.Discarded:
-		if old, err = s.discard(ctx, old); err != nil {
-			return nil, err
-		}
-	case !slices.Equal(old.Value.Experiment.Metrics, e.Metrics):
-		return nil, fsm.Errorf(fsm.Conflict, "the experiment has the metrics %s: restart it to change them", strings.Join(old.Value.Experiment.Metrics, ", "))
-	default:
-		// Resume the current run.
-		run = old.Value.Run
-		e.StartedAt = old.Value.Experiment.StartedAt
-		weights = old.Value.FirstWeights
+	// The stored value decides how to continue, so that a retry takes the same path as the first attempt.
+	if !first.Discarded {
+		return first.Experiment, nil
+	}
+	if err := s.dropRun(ctx, first.Run); err != nil {
+		return nil, err
 	}
 
-	_, err = s.settings.Put(ctx, settingName(id, req.Key), &pb.StoredExperiment{Experiment: e, Run: run, FirstWeights: weights}, old.Revision)
-	return e, err
+	restarted, err := s.settings.Update(ctx, name, func(old *pb.StoredExperiment) (*pb.StoredExperiment, error) {
+		if old.GetRun() != first.Run {
+			return nil, fsm.Errorf(fsm.Conflict, "another request has restarted or deleted the experiment: read it again")
+		}
+		return newRun()
+	})
+	return restarted.GetExperiment(), err
 }
 
 // stopped returns a stopped copy of an experiment.
-func (s *Service) stopped(e setting) *pb.StoredExperiment {
-	next := proto.CloneOf(e.Value)
+func (s *Service) stopped(e *pb.StoredExperiment) *pb.StoredExperiment {
+	next := proto.CloneOf(e)
 	next.Experiment.StoppedAt = cmp.Or(next.Experiment.StoppedAt, timestamppb.New(s.flags.Now()))
+	return next
+}
+
+// discarded returns a stopped copy of an experiment whose run is about to be dropped. Storing it first ensures that a failure partway
+// exposes no partial results and leaves no orphaned rows.
+func (s *Service) discarded(e *pb.StoredExperiment) *pb.StoredExperiment {
+	next := s.stopped(e)
+	next.Discarded = true
 	return next
 }
 
@@ -164,7 +196,7 @@ func (s *Service) stop(ctx context.Context, req *pb.ExperimentRequest) (*pb.Expe
 		return nil, err
 	}
 
-	next := s.stopped(e)
+	next := s.stopped(e.Value)
 	if e.Value.Experiment.StoppedAt == nil {
 		next.LastWeights = weightList(set.Get(eval.Name{Kind: eval.Flag, Key: req.Key}), next.Experiment)
 	}
@@ -174,52 +206,39 @@ func (s *Service) stop(ctx context.Context, req *pb.ExperimentRequest) (*pb.Expe
 }
 
 func (s *Service) delete(ctx context.Context, req *pb.ExperimentRequest) (*pb.Acknowledged, error) {
-	e, _, err := s.find(req.Project, req.Env, req.Key)
+	id, _, err := s.flags.Lookup(req.Project, req.Env)
 	if err != nil {
 		return nil, err
 	}
 
-	if _, err := s.discard(ctx, e); err != nil {
+	name := settingName(id, req.Key)
+	e, err := s.settings.Update(ctx, name, func(old *pb.StoredExperiment) (*pb.StoredExperiment, error) {
+		if old == nil {
+			return nil, errNoExperiment(id, req.Key)
+		}
+		return s.discarded(old), nil
+	})
+	if err != nil {
 		return nil, err
 	}
-	return &pb.Acknowledged{}, s.settings.Delete(ctx, e.Name)
+
+	if err := s.dropRun(ctx, e.Run); err != nil {
+		return nil, err
+	}
+	return &pb.Acknowledged{}, s.settings.Delete(ctx, name)
 }
 
-// discard deletes the data of the current run from all shards. It first marks the experiment as discarded in the catalog, so that a
-// failure partway exposes no partial results and leaves no orphaned rows.
-func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
-	if s.node.Topology() == nil {
-		return e, serve.ErrNoTopology
-	}
-
-	next := s.stopped(e)
-	next.Discarded = true
-	drop, err := newCall(state.OpDrop, &pb.ExperimentRun{Run: next.Run})
-	if err != nil {
-		return e, err
-	}
-
-	if e, err = s.settings.Put(ctx, e.Name, next, e.Revision); err != nil {
-		return e, err
-	}
-
-	err = serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
-		out, err := s.node.Do(ctx, shard, []fsm.Call{drop})
-		if err == nil {
-			_, err = serve.SingleResult(out)
-		}
+// dropRun deletes the data of a discarded run from all shards.
+func (s *Service) dropRun(ctx context.Context, run uint64) error {
+	drop := calls.New(state.TypeID, state.OpDrop, &pb.ExperimentRun{Run: run})
+	err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
+		_, err := calls.DoInShard[pb.Acknowledged](ctx, s.node, shard, drop)
 		return err
 	})
 	if err != nil {
-		return e, serve.Errorf(serve.OutcomeUnknown, "the experiment is stopped, but not all shards have discarded it (%v): repeat the request", err)
+		return serve.Errorf(serve.OutcomeUnknown, "the experiment is stopped, but not all shards have discarded it (%v): repeat the request", err)
 	}
-
-	return e, nil
-}
-
-func newCall(op uint8, req proto.Message) (fsm.Call, error) {
-	body, err := proto.Marshal(req)
-	return fsm.Call{Type: state.TypeID, Op: op, Body: body}, err
+	return nil
 }
 
 func (s *Service) list(_ context.Context, req *pb.ListExperimentsRequest) (*pb.ListExperimentsResponse, error) {

@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // arm holds the exposures and conversions of one variant, summed over all shards.
@@ -66,11 +67,7 @@ func (s *Service) results(ctx context.Context, req *pb.ResultsRequest) (*pb.Expe
 // totals sums the exposures and conversions of each variant over all shards. crossovers is the number of units that were exposed to
 // more than one variant.
 func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[string]*arm, crossovers uint32, err error) {
-	query, err := newCall(state.OpTotals, &pb.ExperimentRun{Run: e.Run})
-	if err != nil {
-		return nil, 0, err
-	}
-
+	query := calls.New(state.TypeID, state.OpTotals, &pb.ExperimentRun{Run: e.Run})
 	arms = make(map[string]*arm)
 	err = serve.EachShard(ctx, s.node, query, func(_ uint32, body []byte) error {
 		var row pb.RunRow

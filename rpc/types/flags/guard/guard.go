@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -18,6 +19,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -34,14 +36,17 @@ const Pattern = "POST /api/v1/flags/{project}/{key}/guard"
 const guardAction = "guard"
 
 // Guard handles alerts.
-type Guard struct{ flags *store.Store }
+type Guard struct {
+	flags *store.Store
+	table *serve.Table
+}
 
 // New returns a guard for the flags of a store.
-func New(flags *store.Store) Guard { return Guard{flags} }
+func New(flags *store.Store, table *serve.Table) Guard { return Guard{flags, table} }
 
 // Ops returns the guard's operation.
 func (g Guard) Ops() []serve.Op {
-	return []serve.Op{serve.On(serve.HTTP(Pattern, serve.Write, serve.ConfigChange, g.Serve).WithPlainNames(), func(r *http.Request) string {
+	return []serve.Op{serve.On(serve.HTTP(Pattern, serve.Write, serve.ConfigChange, g.Serve).WithPlainNames().HonorsKey(), func(r *http.Request) string {
 		return r.PathValue("project") + "/" + cmp.Or(r.URL.Query().Get("env"), "default")
 	})}
 }
@@ -82,23 +87,32 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 
 	host, _, _ := net.SplitHostPort(r.RemoteAddr)
 	actor := metadata.Pairs("holdfast-actor", cmp.Or(r.Header.Get("Holdfast-Actor"), r.UserAgent()), "x-forwarded-for", host)
-	ctx, cancel := context.WithTimeout(metadata.NewIncomingContext(r.Context(), actor), serve.RequestTimeout)
-	defer cancel()
+	req := &pb.GetRequest{Project: r.PathValue("project"), Env: query.Get("env"), Key: r.PathValue("key")}
 
-	req, a := &pb.GetRequest{Project: r.PathValue("project"), Env: query.Get("env"), Key: r.PathValue("key")}, parseAlert(body)
+	whole := wrapperspb.Bytes(fmt.Appendf(nil, "%q %s", r.URL.RequestURI(), body))
+	resp, err := serve.Once(r.Context(), g.table, whole, func(ctx context.Context) (*wrapperspb.BytesValue, error) {
+		ctx, cancel := context.WithTimeout(metadata.NewIncomingContext(ctx, actor), serve.RequestTimeout)
+		defer cancel()
 
-	// Retry if the flag changes between reading it and rolling it back.
-	for {
-		o, err := g.handle(ctx, req, a, wanted == "kill")
-		if err == nil {
-			w.Header().Set("Content-Type", "application/json")
-			_ = json.NewEncoder(w).Encode(o)
+		// Retry if the flag changes between reading it and rolling it back.
+		for a := parseAlert(body); ; {
+			o, err := g.handle(ctx, req, a, wanted == "kill")
+			if err == nil {
+				text, err := json.Marshal(o)
+				return wrapperspb.Bytes(append(text, '\n')), err
+			}
+			if serve.CodeOf(err) != fsm.Conflict || sleep.For(ctx, 20*time.Millisecond) != nil {
+				return nil, err
+			}
 		}
-
-		if serve.CodeOf(err) != fsm.Conflict || sleep.For(ctx, 20*time.Millisecond) != nil {
-			return err
-		}
+	})
+	if err != nil {
+		return err
 	}
+
+	w.Header().Set("Content-Type", "application/json")
+	_, _ = w.Write(resp.Value)
+	return nil
 }
 
 // handle acts on an alert. It returns a Conflict error if the flag changes concurrently, so that simultaneous alerts cause only one

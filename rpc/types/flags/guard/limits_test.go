@@ -45,7 +45,7 @@ func TestGuardBoundsHistoryReadsAndKillsIfClusterIsFull(t *testing.T) {
 			}
 		}
 
-		g := New(s)
+		g := New(s, nil)
 		req := &pb.GetRequest{Project: "p", Key: "f"}
 		if changes, err := g.history(t.Context(), req, time.Time{}); len(changes) != 1 {
 			t.Errorf("got %v, %v, want the last change", changes, err)

@@ -5,7 +5,6 @@ package hooks
 import (
 	"cmp"
 	"context"
-	"math/rand/v2"
 	"regexp"
 	"slices"
 	"sync"
@@ -117,16 +116,20 @@ func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWe
 		return nil, err
 	}
 
+	requestID := serve.CallerOf(ctx, s.env.Node).ID
+	isReplay := true
 	resp := &pb.PutWebhookResponse{Name: req.Name}
-	return resp, s.updateRecord(ctx, req.Project+"/"+req.Name, func(w *pb.StoredWebhook) error {
+	stored, err := s.settings.Update(ctx, req.Project+"/"+req.Name, func(current *pb.StoredWebhook) (*pb.StoredWebhook, error) {
+		isReplay = false
+		w := cmp.Or(proto.CloneOf(current), &pb.StoredWebhook{})
 		old := w.Webhook
 		w.Project, w.Webhook, resp.Secret = req.Project, &pb.Webhook{Name: req.Name, Url: req.Url, Envs: req.Envs, Author: serve.Author(ctx, s.env.Node)}, ""
 
 		if old == nil {
 			if len(s.settings.All()) >= maxWebhooks {
-				return fsm.Errorf(fsm.Exhausted, "cannot add a webhook: the maximum is %d; delete one first", maxWebhooks)
+				return nil, fsm.Errorf(fsm.Exhausted, "cannot add a webhook: the maximum is %d; delete one first", maxWebhooks)
 			}
-			w.Id = rand.Uint64()
+			w.Id = requestID
 		}
 
 		for _, b := range s.backlogs(w) {
@@ -139,19 +142,27 @@ func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWe
 		// Without a secret in the request, keep the existing secret or generate one.
 		if req.Secret == "" {
 			if old != nil {
-				return nil
+				return w, nil
 			}
 			resp.Secret = webhook.NewSecret()
 		}
 
 		key, err := webhook.ParseSecret(cmp.Or(req.Secret, resp.Secret))
 		if err != nil {
-			return serve.Invalidf("%v", err)
+			return nil, serve.Invalidf("%v", err)
 		}
 
 		w.SealedSecret, err = s.env.Cipher.Encrypt(key, secretContext(w))
-		return err
+		return w, err
 	})
+
+	// If an earlier attempt has created the webhook, the secret that it generated is only in the stored record.
+	if isReplay && stored.GetId() == requestID && req.Secret == "" {
+		var key []byte
+		key, err = s.env.Cipher.Decrypt(stored.SealedSecret, secretContext(stored))
+		resp.Secret = webhook.FormatSecret(key)
+	}
+	return resp, err
 }
 
 func (s *Service) list(_ context.Context, req *pb.ListWebhooksRequest) (*pb.ListWebhooksResponse, error) {

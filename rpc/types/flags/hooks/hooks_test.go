@@ -53,9 +53,9 @@ func (m *fakeNode) Replica(uint32) (serve.Replica, bool) {
 	return replica{leads: m.isLeader.Load()}, true
 }
 
-func (m *fakeNode) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
+func (m *fakeNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	m.writes.Add(1)
-	return m.Node.Catalog(ctx, call)
+	return m.Node.Do(ctx, group, calls)
 }
 
 // base64Cipher is a fake cipher that applies base64 instead of encrypting.

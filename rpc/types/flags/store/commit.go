@@ -19,12 +19,12 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
-	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 const (
@@ -92,13 +92,9 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 		return nil, err
 	}
 
-	// The state machine keeps a receipt for each request ID, which serves as the idempotency record.
-	caller := serve.CallerOf(ctx, s.node)
-	serve.MarkDeduplicated(ctx)
-
 	a := &writeAttempts{Store: s, write: w}
-	if caller.Idempotent {
-		a.requestID = fmt.Sprintf("%x/%s", caller.ID, w.name.Kind)
+	if serve.IdempotencyKey(ctx) != "" {
+		a.receiptID = fmt.Sprintf("%x/%s", serve.CallerOf(ctx, s.node).ID, w.name.Kind)
 	}
 
 	receipt, err := a.run(ctx)
@@ -144,7 +140,7 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 type writeAttempts struct {
 	*Store
 	write
-	requestID          string // key of the idempotency record; empty if the request has no idempotency key
+	receiptID          string // under which older nodes store the result (see commit); empty if the request has no idempotency key
 	writer             uint64 // random ID under which the write asks to reserve the set; 0 until it asks
 	isKill             bool   // the write kills a flag or lifts a kill
 	mayHoldReservation bool   // the set may be reserved for this write
@@ -155,7 +151,7 @@ func (a *writeAttempts) run(ctx context.Context) (*pb.Receipt, error) {
 	defer func() {
 		// A commit without edits releases the reservation. If that fails, the reservation expires.
 		if a.mayHoldReservation {
-			_, _ = a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Writer: a.writer})
+			_, _ = a.command(ctx, serve.NonIdempotentCaller(a.node), flags.OpCommit, &pb.Commit{Set: a.id.String(), Writer: a.writer})
 		}
 	}()
 
@@ -203,18 +199,29 @@ func (a *writeAttempts) requestReservation() { a.writer = cmp.Or(a.writer, rand.
 
 // try makes one attempt: it brings the node's copy up to date, validates the write against it, and proposes the commit.
 func (a *writeAttempts) try(ctx context.Context) (*pb.Receipt, error) {
-	head := &pb.HeadQuery{Set: a.id.String(), Request: a.requestID}
-	original, err := a.catchUp(ctx, head)
+	// Each attempt is a step of the request, so a retry gets the same stale results and then the same final one.
+	step := serve.StepCaller(ctx, a.node, fmt.Sprint(proto.MessageName(a.request), " ", a.id))
+	if step.IsRetry {
+		out, err := step.Propose(ctx, serve.CatalogGroup, serve.CallID{Number: 1, ReplayOnly: true}, fsm.Noop())
+		if err != nil {
+			return nil, err
+		}
+		if out.Code != fsm.Expired {
+			return calls.Decode[pb.Receipt](serve.SingleResult(out))
+		}
+	}
+
+	original, err := a.catchUp(ctx, &pb.HeadQuery{Set: a.id.String(), Request: a.receiptID})
 	if err != nil {
 		return original, err
 	}
-	if original != nil { // the request is a retry, and has already been executed
+	if original != nil { // an older node has executed the request
 		return original, nil
 	}
 
 	d, err := a.prepare(ctx, a.write)
 	if err != nil {
-		return a.reject(ctx, err)
+		return a.reject(ctx, step, err)
 	}
 
 	if err := change.Announce(ctx, d.describe); err != nil {
@@ -223,7 +230,7 @@ func (a *writeAttempts) try(ctx context.Context) (*pb.Receipt, error) {
 
 	// A write that changes nothing needs a log entry only to store its idempotency record.
 	c := d.commit
-	if len(c.Edits) == 0 && a.requestID == "" {
+	if len(c.Edits) == 0 && !step.Idempotent {
 		return &pb.Receipt{Revision: c.Base}, nil
 	}
 
@@ -239,9 +246,8 @@ func (a *writeAttempts) try(ctx context.Context) (*pb.Receipt, error) {
 		}
 	}
 
-	c.Request = a.requestID
 	c.Writer = a.writer
-	receipt, err := a.command(ctx, flags.OpCommit, c)
+	receipt, err := a.commit(ctx, step, c)
 	if err == nil {
 		a.mayHoldReservation = receipt.Stale && a.writer != 0
 	}
@@ -250,14 +256,23 @@ func (a *writeAttempts) try(ctx context.Context) (*pb.Receipt, error) {
 
 // reject stores a permanent error in the request's idempotency record, so that a delayed duplicate of the request cannot take
 // effect after the client has seen the error. If a duplicate was executed first, its record is returned instead.
-func (a *writeAttempts) reject(ctx context.Context, cause error) (*pb.Receipt, error) {
+func (a *writeAttempts) reject(ctx context.Context, step serve.Caller, cause error) (*pb.Receipt, error) {
 	code := serve.CodeOf(cause)
-	if a.requestID == "" || code == fsm.OK || serve.KindOf(cause).Retryable {
+	if !step.Idempotent || code == fsm.OK || serve.KindOf(cause).Retryable {
 		return nil, cause
 	}
 
 	refusal := &pb.Refusal{Code: uint32(code), Message: fmt.Appendf(nil, "%.4096s", cause)}
-	return a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Request: a.requestID, Refusal: refusal})
+	return a.commit(ctx, step, &pb.Commit{Set: a.id.String(), Refusal: refusal})
+}
+
+// commit proposes c as the command of a step. While older nodes can receive a retry, the state machine also stores the receipt for
+// them. A receipt lasts a day whatever the key's TTL, so it would hide a later request with the same key.
+func (a *writeAttempts) commit(ctx context.Context, step serve.Caller, c *pb.Commit) (*pb.Receipt, error) {
+	if !serve.AllHaveLevel(a.node, fsm.IdempotencyLevel) {
+		c.Request = a.receiptID
+	}
+	return a.command(ctx, step, flags.OpCommit, c)
 }
 
 // stage handles a commit that is too large for one frame: it uploads the edits in chunks, and replaces them in c with a reference
@@ -282,7 +297,7 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 			if err := ctx.Err(); err != nil {
 				return err
 			}
-			_, err := s.command(ctx, flags.OpStage, chunk)
+			_, err := s.command(ctx, serve.NonIdempotentCaller(s.node), flags.OpStage, chunk)
 			return err
 		})
 	}
@@ -295,21 +310,10 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 }
 
 // command proposes one command to the catalog's Raft group and returns its result.
-func (s *Store) command(ctx context.Context, op uint8, req proto.Message) (*pb.Receipt, error) {
-	body, err := codec.Marshal(req)
+func (s *Store) command(ctx context.Context, c serve.Caller, op uint8, req proto.Message) (*pb.Receipt, error) {
+	out, err := c.Propose(ctx, serve.CatalogGroup, serve.CallID{Number: 1}, calls.New(flags.TypeID, op, req))
 	if err != nil {
 		return nil, err
 	}
-
-	out, err := s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{{Type: flags.TypeID, Op: op, Body: body}})
-	if err != nil {
-		return nil, err
-	}
-
-	if body, err = serve.SingleResult(out); err != nil {
-		return nil, err
-	}
-
-	receipt := new(pb.Receipt)
-	return receipt, receipt.UnmarshalVT(body)
+	return calls.Decode[pb.Receipt](serve.SingleResult(out))
 }

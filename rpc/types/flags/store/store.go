@@ -12,8 +12,7 @@
 // conflicting one came first, and the node then starts again. A writer that loses repeatedly reserves the set for a short
 // time, so that faster writers cannot starve it.
 //
-// A request with an idempotency key takes effect once. The state machine stores an idempotency record (pb.Receipt)
-// atomically with the commit, and returns that record to any retry.
+// Each commit is a step of its request (see serve.StepCaller), so a request with an idempotency key takes effect once.
 //
 // # Reads
 //

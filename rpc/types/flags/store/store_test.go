@@ -299,7 +299,7 @@ func TestNowIgnoresJitterButFollowsClockCorrection(t *testing.T) {
 func TestUncompilableFlagCanBeKilled(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		s.put("f", 1)
-		s.noError(s.command(t.Context(), flags.OpCommit, &pb.Commit{
+		s.noError(s.command(t.Context(), serve.NonIdempotentCaller(s.node), flags.OpCommit, &pb.Commit{
 			Set: shop.String(), Base: 1,
 			Edits: []*pb.Edit{{Item: storedName(eval.Name{Kind: eval.Flag, Key: "f"}), Definition: `{"new":1}`}},
 		}))

@@ -369,6 +369,8 @@ func (s *Store) executeOrPreview(ctx context.Context, dryRun bool, w write) (*pb
 	if !dryRun {
 		return execute(ctx, s, w, changesResponse)
 	}
+
+	serve.MarkDeduplicated(ctx) // a dry run has no effect, so a retry can just run it again
 	if _, err := s.Current(ctx, w.id); err != nil {
 		return nil, err
 	}

@@ -36,29 +36,31 @@ func (ds *Domains) Ops(onNewBaseURL func(context.Context, *pb.Domain)) []serve.O
 	}
 }
 
-// find returns a copy of the named domain and the revision of its catalog setting.
-func (ds *Domains) find(ctx context.Context, name string) (*pb.Domain, uint64, error) {
+func errNoDomain(name string) error { return fsm.Errorf(fsm.NotFound, "no domain %s", name) }
+
+// find returns the named domain, which must not be modified.
+func (ds *Domains) find(ctx context.Context, name string) (*pb.Domain, error) {
 	name, err := hostName(name)
 	if err != nil {
-		return nil, 0, err
+		return nil, err
 	}
 
 	if err := ds.settings.Await(ctx, name); err != nil {
-		return nil, 0, err
+		return nil, err
 	}
 
 	s, found := ds.settings.Get(name)
 	if !found {
-		return nil, 0, fsm.Errorf(fsm.NotFound, "no domain %s", name)
+		return nil, errNoDomain(name)
 	}
-	return proto.CloneOf(s.Value), s.Revision, nil
+	return s.Value, nil
 }
 
-// put stores a domain if its revision is unchanged. If a verified domain gets a new base URL, put warns the client about
+// put stores the domain that next returns; see serve.Settings.Update. If a verified domain gets a new base URL, put warns the client about
 // links and fallback URLs that now lead back to this service.
-func (ds *Domains) put(ctx context.Context, d *pb.Domain, revision uint64) (*pb.Domain, error) {
-	before := ds.Verified(d.Name)
-	s, err := ds.settings.Put(ctx, d.Name, d, revision)
+func (ds *Domains) put(ctx context.Context, name string, next func(old *pb.Domain) (*pb.Domain, error)) (*pb.Domain, error) {
+	before := ds.Verified(name)
+	d, err := ds.settings.Update(ctx, name, next)
 	if err == nil && d.Verified && d.BaseUrl != before.GetBaseUrl() {
 		ds.onNewBaseURL(ctx, d)
 		readable := tenant.From(ctx, access.Read, access.Links)
@@ -68,7 +70,7 @@ func (ds *Domains) put(ctx context.Context, d *pb.Domain, revision uint64) (*pb.
 			}
 		}
 	}
-	return s.Value, err
+	return d, err
 }
 
 func (ds *Domains) add(ctx context.Context, req *pb.DomainRequest) (*pb.Domain, error) {
@@ -77,34 +79,36 @@ func (ds *Domains) add(ctx context.Context, req *pb.DomainRequest) (*pb.Domain, 
 		return nil, err
 	}
 
-	old, _ := ds.settings.Get(name)
-	if old.Value.GetVerified() {
-		return nil, fsm.Errorf(fsm.Conflict, "the domain %s already exists: update it instead", name)
-	}
+	return ds.put(ctx, name, func(old *pb.Domain) (*pb.Domain, error) {
+		if old.GetVerified() {
+			return nil, fsm.Errorf(fsm.Conflict, "the domain %s already exists: update it instead", name)
+		}
+		if other := ds.Default().Name; req.Default && other != "" {
+			return nil, fsm.Errorf(fsm.Conflict, "the default domain is %s: delete that name first; its links are kept", other)
+		}
 
-	if other := ds.Default().Name; req.Default && other != "" {
-		return nil, fsm.Errorf(fsm.Conflict, "the default domain is %s: delete that name first; its links are kept", other)
-	}
-
-	d := &pb.Domain{Name: name, Default: req.Default, Verified: true}
-	if err := ds.configure(d, req); err != nil {
-		return nil, err
-	}
-	return ds.put(ctx, d, old.Revision)
+		d := &pb.Domain{Name: name, Default: req.Default, Verified: true}
+		return d, ds.configure(d, req)
+	})
 }
 
 func (ds *Domains) update(ctx context.Context, req *pb.DomainRequest) (*pb.Domain, error) {
-	d, revision, err := ds.find(ctx, req.Name)
+	name, err := hostName(req.Name)
 	if err != nil {
 		return nil, err
 	}
-	if req.Default && !d.Default {
-		return nil, serve.Invalidf("%s has its own codes and cannot become the default domain: delete it and add it again", d.Name)
-	}
-	if err := ds.configure(d, req); err != nil {
-		return nil, err
-	}
-	return ds.put(ctx, d, revision)
+
+	return ds.put(ctx, name, func(old *pb.Domain) (*pb.Domain, error) {
+		if old == nil {
+			return nil, errNoDomain(name)
+		}
+		if req.Default && !old.Default {
+			return nil, serve.Invalidf("%s has its own codes and cannot become the default domain: delete it and add it again", name)
+		}
+
+		d := proto.CloneOf(old)
+		return d, ds.configure(d, req)
+	})
 }
 
 // maxPageBytes limits the size of a domain's not_found_page.
@@ -183,12 +187,13 @@ func (ds *Domains) claim(ctx context.Context, req *pb.DomainName) (*pb.Domain, e
 
 	d := &pb.Domain{Name: name, TxtName: "_holdfast." + name, TxtValue: "holdfast-verification=" + rand.Text()}
 	setDefaults(d)
-	return ds.put(ctx, d, 0)
+	stored, err := ds.settings.Put(ctx, name, d, 0)
+	return stored.Value, err
 }
 
 // verify marks a claimed domain as verified if DNS has its TXT record.
 func (ds *Domains) verify(ctx context.Context, req *pb.DomainName) (*pb.Domain, error) {
-	d, revision, err := ds.find(ctx, req.Name)
+	d, err := ds.find(ctx, req.Name)
 	if err != nil || d.Verified {
 		return d, err
 	}
@@ -201,15 +206,21 @@ func (ds *Domains) verify(ctx context.Context, req *pb.DomainName) (*pb.Domain, 
 		return nil, fsm.Errorf(fsm.Conflict, "%s has no TXT record %q: add it, wait until the DNS has it, and verify again", d.TxtName, d.TxtValue)
 	}
 
-	d.Verified = true
-	d.TxtName = ""
-	d.TxtValue = ""
-	return ds.put(ctx, d, revision)
+	return ds.put(ctx, d.Name, func(old *pb.Domain) (*pb.Domain, error) {
+		if old.GetTxtValue() != d.TxtValue {
+			return nil, fsm.Errorf(fsm.Conflict, "the domain %s has changed during its verification: verify it again", d.Name)
+		}
+
+		verified := proto.CloneOf(old)
+		verified.Verified = true
+		verified.TxtName = ""
+		verified.TxtValue = ""
+		return verified, nil
+	})
 }
 
 func (ds *Domains) get(ctx context.Context, req *pb.DomainName) (*pb.Domain, error) {
-	d, _, err := ds.find(ctx, req.Name)
-	return d, err
+	return ds.find(ctx, req.Name)
 }
 
 func (ds *Domains) list(ctx context.Context, req *pb.ListDomainsRequest) (*pb.ListDomainsResponse, error) {
@@ -243,12 +254,18 @@ func (ds *Domains) list(ctx context.Context, req *pb.ListDomainsRequest) (*pb.Li
 }
 
 func (ds *Domains) remove(ctx context.Context, req *pb.DomainName) (*pb.DeleteDomainResponse, error) {
-	d, _, err := ds.find(ctx, req.Name)
+	name, err := hostName(req.Name)
 	if err != nil {
 		return nil, err
 	}
 
-	if !d.Default {
+	// Only Settings.Delete can report a missing domain, because an earlier attempt may have deleted it.
+	d, err := ds.find(ctx, name)
+	if err != nil && serve.CodeOf(err) != fsm.NotFound {
+		return nil, err
+	}
+
+	if d != nil && !d.Default {
 		_, total, err := shards.ScanAll(ctx, ds.node, &pb.Scan{Domain: &d.Name, Limit: 1})
 		if err != nil {
 			return nil, err
@@ -258,7 +275,7 @@ func (ds *Domains) remove(ctx context.Context, req *pb.DomainName) (*pb.DeleteDo
 		}
 	}
 
-	return &pb.DeleteDomainResponse{}, ds.settings.Delete(ctx, d.Name)
+	return &pb.DeleteDomainResponse{}, ds.settings.Delete(ctx, name)
 }
 
 // Cap returns the limit on the number of domains, for metrics.

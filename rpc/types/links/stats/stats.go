@@ -103,10 +103,8 @@ func (s *service) deleteStats(ctx context.Context, req *pb.DeleteStatsRequest) (
 		return nil, err
 	}
 
-	caller := serve.CallerOf(ctx, s.node)
-
 	a := &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: links.RefOf(l)}
 	a.Owners = shards.OwnerPatterns(access.From(ctx), access.Write)
-	_, err = shards.Begin(s.node, caller).DoAtAddress(ctx, a, links.OpDeleteStats, a)
+	_, err = shards.Begin(s.node, serve.CallerOf(ctx, s.node)).DoAtAddress(ctx, a, links.OpDeleteStats, a)
 	return &pb.DeleteStatsResponse{}, err
 }

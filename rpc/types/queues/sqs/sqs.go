@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/pflag"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -132,6 +133,10 @@ func serveHTTP(local serve.Local, w http.ResponseWriter, r *http.Request) error 
 	act := c.action(name)
 	if act == nil {
 		return fail(unsupportedOperation, "Holdfast does not support the action %.100s", name)
+	}
+
+	if r.Header.Get(options.HeaderKey) != "" {
+		return fail(invalidParameter, "SQS has no Idempotency-Key header: use MessageDeduplicationId or ReceiveRequestAttemptId")
 	}
 
 	body, err := io.ReadAll(r.Body)

@@ -2,9 +2,12 @@ package sqs
 
 import (
 	"fmt"
+	"net/http"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
 func TestMessagesAndTasksAreInterchangeable(t *testing.T) {
@@ -280,6 +283,32 @@ func TestReceiveAttemptIDIsReusableAfterVisibilityTimeout(t *testing.T) {
 			n.receive("f.fifo", more, "a")
 			advance(time.Minute)
 		}
+	})
+}
+
+func TestReceiveAttemptIDOutlastsEmptyPollsAndExpiresInMinutes(t *testing.T) {
+	withNode(t, func(n *node) {
+		const attempt = `, "ReceiveRequestAttemptId": "1"`
+		n.mustDo("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "True", "ContentBasedDeduplication": "True"}`)
+		for range 40 {
+			n.receive("f.fifo", attempt)
+		}
+
+		n.send("f.fifo", "a", `, "MessageGroupId": "g"`)
+		n.receive("f.fifo", attempt, "a")
+
+		shard := n.ShardForKey("f.fifo")
+		n.want("has idempotency records", shard.Machine.Applied().OneShots > 0, true)
+		advance(6 * time.Minute)
+		shard.SweepUntil(servetest.Now())
+		n.want("idempotency records after 6 minutes", shard.Machine.Applied().OneShots, 0)
+	})
+}
+
+func TestIdempotencyKeyIsRejected(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.tamper = func(r *http.Request) { r.Header.Set("Idempotency-Key", "k") }
+		n.wantError("InvalidParameterValue", "Idempotency-Key", "SendMessage", `"QueueUrl": "q", "MessageBody": "a"`)
 	})
 }
 

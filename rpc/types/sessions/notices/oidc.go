@@ -89,7 +89,13 @@ func (s *service) SetLogoutKey(ctx context.Context, req *pb.SetLogoutKeyRequest)
 		return nil, err
 	}
 
-	_, err = s.updateSettings(ctx, func(all *pb.NoticeSettings) error { return s.setKey(all, key) })
+	stored, err := s.updateSettings(ctx, func(all *pb.NoticeSettings) error { return s.setKey(all, key) })
+	if err != nil {
+		return nil, err
+	}
+
+	// An earlier attempt may have generated and stored another key.
+	err = key.UnmarshalJSON(stored.PublicKeys[0])
 	return &pb.LogoutKey{KeyId: key.KeyID, Algorithm: key.Algorithm}, err
 }
 

@@ -69,6 +69,16 @@ func (s *service) PutReceiver(ctx context.Context, req *pb.PutReceiverRequest) (
 		return nil, err
 	}
 
+	// If an earlier attempt has created the receiver, the secret that it generated is only in the stored record.
+	i, _ := findReceiver(stored, req.Name)
+	if created := stored.Receivers[i]; created.Id == stored.Version && r.Protocol == protocolWebhook && req.Secret == "" {
+		key, err := s.Cipher.Decrypt(created.SealedSecret, secretContext(req.Name))
+		if err != nil {
+			return nil, err
+		}
+		resp.Secret = webhook.FormatSecret(key)
+	}
+
 	resp.MissingShards = s.subscribeAll(ctx, stored)
 	if resp.MissingShards > 0 && resp.Secret == "" { // if a secret was generated, succeed anyway: only this response has it
 		return nil, fmt.Errorf("%w: the receiver is stored, but not all shards have confirmed it: repeat the request", fsm.ErrOutcomeUnknown)
