@@ -66,7 +66,9 @@ func checkSamples(r *run) {
 		if changed && s.expectsError() {
 			r.t.Errorf("%s: %s was rejected, but has changed rows: a command must check everything before it writes", s.location, s.op)
 		}
-		if changed && r.operation(s).Retry.ReadOnly {
+
+		// After a wait, a read advances the shard time, which sweeps expired rows.
+		if changed && r.operation(s).Retry.ReadOnly && s.wait == 0 {
 			r.t.Errorf("%s: %s is declared to have no side effects, but has changed rows", s.location, s.op)
 		}
 	})

@@ -13,7 +13,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
 )
@@ -206,7 +205,6 @@ func TestKeyCanBeReusedAfterItsTTL(t *testing.T) {
 
 			time.Sleep(2 * time.Minute)
 			a.expect(200, "POST flags/shop/f/kill", `{"lift":true}`)
-			a.Shard(serve.CatalogGroup).SweepUntil(servetest.Now())
 		}
 	})
 }

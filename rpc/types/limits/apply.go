@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -53,7 +54,7 @@ func (s *policies) ApplyPolicies(ctx context.Context, req *pb.ApplyPoliciesReque
 			if resp.Incomplete = time.Since(begin) > applyTimeBudget; resp.Incomplete {
 				break
 			}
-			if _, err := s.node.Catalog(ctx, step.call); err != nil {
+			if err := s.execute(ctx, step); err != nil {
 				return nil, fmt.Errorf("%s %s, after %d other changes: %w", step.change.Action, step.change.Policy, len(resp.Changes), err)
 			}
 		}
@@ -61,6 +62,20 @@ func (s *policies) ApplyPolicies(ctx context.Context, req *pb.ApplyPoliciesReque
 	}
 
 	return resp, nil
+}
+
+// execute makes one change of ApplyPolicies. A retry computes its own list of steps, so a step is identified by what it changes.
+func (s *policies) execute(ctx context.Context, st step) error {
+	name := st.change.Action + " " + st.change.Policy
+	if st.call.Op != catalog.OpUpdatePolicy { // the detail of an update has the old values, which can differ between attempts
+		name += " " + st.change.Detail
+	}
+
+	c, err := calls.BeginChange(ctx, s.node, name)
+	if err == nil {
+		_, err = c.Commit(ctx, st.call)
+	}
+	return err
 }
 
 // applier computes the steps of an ApplyPolicies request.

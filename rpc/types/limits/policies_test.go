@@ -43,12 +43,6 @@ func newPolicies(t *testing.T) (*policies, *catalogNode) {
 	return &policies{node: n, resolver: resolver}, n
 }
 
-func (n *catalogNode) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
-	n.beforeCommand()
-	resp := n.shard.Do(call)
-	return resp.Body, resp.Err()
-}
-
 func (n *catalogNode) Do(_ context.Context, _ uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	n.beforeCommand()
 	return fsm.FrameOutcome{Results: []fsm.Result{n.shard.Do(calls[0])}}, nil

@@ -149,7 +149,9 @@ func (r *Request) TakeCode(ctx context.Context, code string, op uint8, req Messa
 // Reclaim deletes a stale pointer. If the rename that stored the pointer is still pending, Reclaim aborts that rename first. If the
 // link currently has the pointer's code, Reclaim keeps the pointer and returns the link.
 func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (occupant *pb.Link, err error) {
-	out, err := OneShot(n).DoByCode(ctx, c.Pointer.Ref.FirstCode, links.OpFence, c)
+	// The pointer can come from a query, so the step is named after it.
+	step := Begin(n, serve.StepCaller(ctx, n, "reclaim "+string(Call(links.OpFence, c).Body)))
+	out, err := step.DoByCode(ctx, c.Pointer.Ref.FirstCode, links.OpFence, c)
 	if err != nil {
 		return nil, err
 	}
@@ -157,7 +159,7 @@ func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (occupant *pb.Link,
 		return out.Link, nil
 	}
 
-	_, err = OneShot(n).DoByCode(ctx, c.Code, links.OpRelease, c)
+	_, err = step.DoByCode(ctx, c.Code, links.OpRelease, c)
 	return nil, err
 }
 
