@@ -297,7 +297,7 @@ func (r *keyRecord) runAlone(ctx context.Context, mode replayMode, handle handle
 
 	// A handler that has consulted no record may be rejecting the request because of an earlier attempt's own effect, as in "not
 	// found" after a deletion. The error would falsely promise that nothing was done.
-	if err != nil && KindOf(err) != Invalid && !a.deduplicated.Load() {
+	if err != nil && !a.deduplicated.Load() {
 		return nil, fmt.Errorf("%w: an earlier attempt was interrupted, and this one was rejected: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 	return r.store(attemptCtx, slotLaterResponse, resp, err)

@@ -110,7 +110,8 @@ func (o Op) HonorsKey() Op {
 	return o
 }
 
-// ReadOnly returns a copy of the HTTP operation o that has no side effects, although its method is not GET, HEAD or OPTIONS.
+// ReadOnly returns a copy of o that has no side effects. It is for methods of third-party gRPC services, and for HTTP operations whose
+// method is not GET, HEAD or OPTIONS.
 func (o Op) ReadOnly() Op {
 	o.retry = options.Retry{ReadOnly: true}
 	return o

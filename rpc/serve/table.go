@@ -189,7 +189,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 
 			o.returnsPage = isList(o.Audit, m.Output())
 			o.fullName = "/" + string(name) + "/" + string(m.Name())
-			o.retry = options.RetryOf(o.fullName)
+			o.retry = cmp.Or(o.retry, options.RetryOf(o.fullName))
 			if o.stream != nil && o.retry.UsesKey() {
 				o.retry.RejectsKey = "it is a stream"
 			}

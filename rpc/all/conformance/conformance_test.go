@@ -63,6 +63,7 @@ func checkSamples(r *run) {
 	}
 
 	r.each(r.samples, func(s *sample) {
+		r.sweep()
 		changed := r.changes(func() { r.sendAndExpect(s) })
 		if changed && s.expectsError() {
 			r.t.Errorf("%s: %s was rejected, but has changed rows: a command must check everything before it writes", s.location, s.op)

@@ -59,7 +59,7 @@ func (e *Engine) planEnqueue(req *pb.NewTask, w serve.RequestIdentity, by string
 		return enqueuedOf(r), nil
 	}
 
-	return e.checkParentsFirst(s, w, req, command, command.Tasks), err
+	return e.checkParentsFirst(s, w, command, command.Tasks), err
 }
 
 func enqueuedOf(r *state.Enqueued) *pb.EnqueueResponse {
@@ -150,7 +150,7 @@ func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.RequestIdentity)
 		b.record(r.Results)
 		return b.response
 	})
-	return e.checkParentsFirst(s, w, req, command, command.Tasks), err
+	return e.checkParentsFirst(s, w, command, command.Tasks), err
 }
 
 func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) (*pb.EnqueueBatchResponse, error) {
@@ -160,7 +160,6 @@ func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) 
 	}
 
 	c := serve.CallerOf(ctx, e.node)
-
 	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(req.Queue), b.tasks), c.IsRetry); err != nil {
 		return nil, err
 	}
@@ -172,7 +171,7 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, b *batch) (*pb.E
 	for i := 0; len(b.tasks) > 0; i++ {
 		command := &state.Enqueue{Queue: b.queue, Tasks: b.chunk(), By: actor(ctx)}
 		resp := &state.EnqueueResults{}
-		if err := e.call(ctx, c.ForItem(e.node, i), 1, routing.Slot(b.queue), queues.OpEnqueueBatch, command, resp); err != nil {
+		if err := e.call(ctx, c.ForItem(e.node, i), routing.Slot(b.queue), queues.OpEnqueueBatch, command, resp); err != nil {
 			if i == 0 {
 				return nil, err
 			}
