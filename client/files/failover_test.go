@@ -19,11 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 )
 
-// Sentinel values for clientWithDelays: instead of waiting, the server responds immediately with an error status.
-const (
-	respond503 = -1 // 503
-	respond412 = -2 // 412, without headers
-)
+// respond503 is a sentinel value for clientWithDelays: instead of waiting, the server responds immediately with 503.
+const respond503 = -1
 
 // clientWithDelays returns a client whose nth HTTP request gets its response after delays[n], regardless of the URL.
 func clientWithDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
@@ -36,8 +33,6 @@ func clientWithDelays(t *testing.T, urls []string, delays []time.Duration) *file
 		switch {
 		case delay == respond503:
 			w.WriteHeader(http.StatusServiceUnavailable)
-		case delay == respond412:
-			w.WriteHeader(http.StatusPreconditionFailed)
 		case sleep.For(r.Context(), delay) == nil:
 			_, _ = io.WriteString(w, "content")
 		}
@@ -60,16 +55,6 @@ func clientWithDelays(t *testing.T, urls []string, delays []time.Duration) *file
 	}
 	t.Cleanup(func() { _ = c.Close() })
 	return c.Files()
-}
-
-func TestUploadDoesNotRetryAfter412FromProxy(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		api := clientWithDelays(t, []string{"http://web1"}, []time.Duration{respond412})
-		_, err := api.Upload(t.Context(), "s", strings.NewReader("content"), 7, files.UploadOptions{})
-		if err == nil || !strings.Contains(err.Error(), "412") {
-			t.Errorf("Upload() = %v, want the proxy's 412 error", err)
-		}
-	})
 }
 
 func TestTransferFailsOverEarlyFromUnresponsiveNode(t *testing.T) {

@@ -1,7 +1,6 @@
 package files
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/base64"
@@ -16,6 +15,7 @@ import (
 	"sync/atomic"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
@@ -29,7 +29,8 @@ type UploadOptions struct {
 	// SHA256 is the expected digest of the content in hex. The file is rejected if its digest differs.
 	SHA256 string
 	// Key is an idempotency key that lets a later call, even from another process, resume the upload. Calls with the same
-	// credential, space, owner and key refer to the same file, and must have the same content.
+	// credential and key must have the same arguments and content. If the file was deleted, they fail with ErrNotFound until the
+	// key expires after a day.
 	Key string
 	// Progress is called with the total number of bytes sent, possibly from another goroutine. The total can decrease when the upload
 	// resumes after a failure.
@@ -69,6 +70,9 @@ func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, s
 	return f.Get(ctx, u.id)
 }
 
+// generatedKeyTTL is the TTL of the idempotency key of an upload without UploadOptions.Key, in seconds.
+const generatedKeyTTL = "300"
+
 // creationHeader builds the header of the tus request that creates an upload.
 func creationHeader(size int64, o UploadOptions) (http.Header, error) {
 	metadata := make(map[string]string)
@@ -88,11 +92,12 @@ func creationHeader(size int64, o UploadOptions) (http.Header, error) {
 		entries = append(entries, key+" "+base64.StdEncoding.EncodeToString([]byte(value)))
 	}
 
-	return tusHeader(
-		"Upload-Length", strconv.FormatInt(size, 10), "Upload-Metadata", strings.Join(entries, ","), "Idempotency-Key", cmp.Or(o.Key, rand.Text()),
-		// An attempt that is delayed in the network must not bring the file back after the caller has deleted it.
-		pb.HeaderReplaces, pb.ReplacesNone,
-	), nil
+	header := tusHeader("Upload-Length", strconv.FormatInt(size, 10), "Upload-Metadata", strings.Join(entries, ","), options.HeaderKey, o.Key)
+	if o.Key == "" {
+		header.Set(options.HeaderKey, rand.Text())
+		header.Set(options.HeaderTTL, generatedKeyTTL)
+	}
+	return header, nil
 }
 
 // tusHeader builds the header of a tus request from alternating names and values.
@@ -115,17 +120,9 @@ type upload struct {
 	offset   int64 // last offset acknowledged by a node
 }
 
-// create makes one attempt to create the upload, and sets u.id and u.path. If the idempotency key belongs to a deleted file, create
-// adds that file's id to header and returns a retryable error.
+// create makes one attempt to create the upload, and sets u.id and u.path.
 func (u *upload) create(ctx context.Context, path string, header http.Header) error {
 	resp, err := u.transfer.Send(ctx, http.MethodPost, path, header, nil, 0)
-	if statusErr, ok := errors.AsType[*conn.StatusError](err); ok && statusErr.Status == http.StatusPreconditionFailed {
-		if deleted := statusErr.Header.Get(pb.HeaderFileID); deleted != "" { // a 412 from a proxy has no file id
-			header.Set(pb.HeaderReplaces, deleted) // for the next attempt
-			return fmt.Errorf("%w: %s", conn.ErrUnavailable, statusErr.Detail)
-		}
-	}
-
 	if err != nil {
 		return err
 	}

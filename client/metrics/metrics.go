@@ -54,16 +54,15 @@ const maxQueryTime = 90 * time.Second
 
 // Metrics is the API for one database. It is safe for concurrent use.
 type Metrics struct {
-	c        *conn.Conn
 	api      pb.MetricsClient
 	database string
 }
 
 // New is for package client. Applications call client.Client.Metrics.
-func New(c *conn.Conn) *Metrics { return &Metrics{c: c, api: pb.NewMetricsClient(c.Retrying())} }
+func New(c *conn.Conn) *Metrics { return &Metrics{api: pb.NewMetricsClient(c.Retrying())} }
 
 // In returns the API for another database.
-func (m *Metrics) In(database string) *Metrics { return &Metrics{m.c, m.api, database} }
+func (m *Metrics) In(database string) *Metrics { return &Metrics{m.api, database} }
 
 // Push stores up to 3 MiB of lines in the Prometheus text format and returns the number of samples. Lines without a timestamp get
 // the time of the call. If it returns ErrInvalid, the valid lines have still been stored.

@@ -1,7 +1,5 @@
 // Package notifications sends messages to users by push, e-mail, SMS, voice, an inbox and webhooks. To use it, call
 // client.Client.Notifications. docs/types/notifications.md describes the behavior.
-//
-// The SDK retries every call for as long as that is safe. A send takes effect exactly once.
 package notifications
 
 import (
@@ -72,6 +70,7 @@ type Message struct {
 	// ExpiresIn is the message's TTL: after this time, it is no longer sent. The default is a day.
 	ExpiresIn time.Duration
 	// Key is an optional idempotency key. For 30 days, a call with the same credential, key and arguments returns the same job.
+	// For a day, a call with the same key and other arguments or users fails with ErrConflict.
 	Key string
 }
 
@@ -233,7 +232,7 @@ func (n *Notifications) Stats(ctx context.Context, template string, days uint32)
 
 // PutProvider stores a provider. The result includes the secret only if the server generated one for a webhook.
 func (n *Notifications) PutProvider(ctx context.Context, p *Provider) (*Provider, error) {
-	return n.api.PutProvider(ctx, p) // a retry would lose a generated secret
+	return n.api.PutProvider(ctx, p)
 }
 
 // Providers returns all providers, without their secrets.

@@ -10,7 +10,6 @@ import (
 
 // PutProfile replaces the addresses, time zone, language and attributes of a user.
 func (n *Notifications) PutProfile(ctx context.Context, p *Profile) error {
-	// No idempotency key is used: keys are stored for a day, and importing many users would fill that storage.
 	return dropResponse(n.api.PutProfile(ctx, p))
 }
 
@@ -32,7 +31,6 @@ func (n *Notifications) DeleteDevice(ctx context.Context, user, device string) e
 // PutPreferences replaces the preferences with the given categories and channels, and keeps all others. Every delivery that starts
 // after PutPreferences returns respects the new preferences.
 func (n *Notifications) PutPreferences(ctx context.Context, user string, preferences ...*Preference) error {
-	// The idempotency key keeps a delayed retry from undoing a later opt-out.
 	return dropResponse(n.api.PutPreferences(ctx, &pb.PutPreferencesRequest{UserId: user, Preferences: preferences}))
 }
 

@@ -60,14 +60,13 @@ const Voice = pb.Voice
 
 // Index is the API for one index. It is safe for concurrent use.
 type Index struct {
-	c    *conn.Conn
 	api  pb.SuggestClient
 	name string
 }
 
 // New is used by package client. Applications call client.Client.Suggest instead.
 func New(c *conn.Conn, index string) *Index {
-	return &Index{c, pb.NewSuggestClient(c.Retrying()), index}
+	return &Index{pb.NewSuggestClient(c.Retrying()), index}
 }
 
 func (x *Index) indexRequest() *pb.SuggestIndexRequest { return &pb.SuggestIndexRequest{Index: x.name} }
@@ -144,7 +143,7 @@ func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	return nil
 }
 
-// Report records up to 10,000 events. Its retries are idempotent.
+// Report records up to 10,000 events.
 func (x *Index) Report(ctx context.Context, events ...*Event) error {
 	_, err := x.api.Report(ctx, &pb.SuggestEvents{Index: x.name, Events: events})
 	return err

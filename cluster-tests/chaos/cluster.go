@@ -25,6 +25,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
@@ -237,7 +238,7 @@ func (c *Cluster) Dial(timeout time.Duration) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 
-	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs(), Timeout: timeout})
+	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs(), Timeout: timeout, OnWarning: models.OnWarning})
 	if err != nil {
 		return nil, err
 	}

@@ -301,8 +301,7 @@ func (c *Cluster) grow(ctx context.Context, n *nemesis, at []time.Duration) {
 
 // Dial connects an SDK that runs on a machine of its own.
 func (c *Cluster) Dial(ctx context.Context, ip string) (*client.Client, error) {
-	// The workloads provoke warnings on purpose, and logging them would bury the test's failures.
-	cfg := client.Config{Dial: c.net.Host(ip).Dial, OnWarning: func(context.Context, string) {}}
+	cfg := client.Config{Dial: c.net.Host(ip).Dial, OnWarning: models.OnWarning}
 	for _, s := range c.list() {
 		cfg.Addrs = append(cfg.Addrs, fmt.Sprintf("%s:%d", s.ip, grpcPort))
 	}

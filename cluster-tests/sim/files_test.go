@@ -148,12 +148,9 @@ func TestDelayedUploadDoesNotResurrectDeletedFile(t *testing.T) {
 		sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprint(node, ":", grpcPort)}, Dial: dial})
 		b.must(err)
 		defer sdk.Close()
-		uploadAndDelete := func() {
-			f, err := sdk.Files().Upload(ctx, "s", strings.NewReader("hello"), 5, files.UploadOptions{Key: "k"})
-			b.must(err)
-			b.must(sdk.Files().Delete(ctx, f.FileId))
-		}
-		uploadAndDelete()
+		f, err := sdk.Files().Upload(ctx, "s", strings.NewReader("hello"), 5, files.UploadOptions{Key: "k"})
+		b.must(err)
+		b.must(sdk.Files().Delete(ctx, f.FileId))
 		reading.Wait()
 
 		lateConn, err := host.Dial(ctx, fmt.Sprint(node, ":", httpPort))
@@ -164,10 +161,15 @@ func TestDelayedUploadDoesNotResurrectDeletedFile(t *testing.T) {
 		resp, err := http.ReadResponse(bufio.NewReader(lateConn), nil)
 		b.must(err)
 		defer resp.Body.Close()
-		if resp.StatusCode != http.StatusPreconditionFailed {
-			b.t.Errorf("the late request got the status %d, want 412", resp.StatusCode)
+		if resp.StatusCode != http.StatusNotFound {
+			b.t.Errorf("the late request got the status %d, want 404", resp.StatusCode)
 		}
-		uploadAndDelete() // a new upload can reuse the key immediately
+
+		usage, err := sdk.Files().Usage(ctx, "s")
+		b.must(err)
+		if usage.Files != 0 || usage.Uploading != 0 {
+			b.t.Errorf("the space has %d files and %d uploads, want none", usage.Files, usage.Uploading)
+		}
 	})
 }
 

@@ -262,7 +262,7 @@ func (s *Store) writeBlock(ctx context.Context, req *state.Write) error {
 		switch kind := serve.KindOf(err); {
 		case serve.CodeOf(err) == fsm.Moved:
 			_ = s.node.CatchUp(ctx, shard) // if this fails, the next attempt is rejected again
-		case kind != serve.OutcomeUnknown && kind != serve.Overloaded && kind != serve.Expired:
+		case serve.CodeOf(err) == fsm.Fenced, kind != serve.OutcomeUnknown && kind != serve.Overloaded && kind != serve.Expired:
 			return err
 		}
 

@@ -55,14 +55,6 @@ const (
 // HeaderFileID is the header that carries the file id in tus responses.
 const HeaderFileID = "Holdfast-File-Id"
 
-// HeaderReplaces makes a create request with an idempotency key conditional. Its value is the id of the deleted file that was created
-// with the same key, or ReplacesNone if the client knows of no such file. If a different file with the key was deleted recently, the
-// response is 412 with that file's id in HeaderFileID.
-const (
-	HeaderReplaces = "Holdfast-Replaces"
-	ReplacesNone   = "none"
-)
-
 // MaxWords is the maximum number of words that one processing step can report for a file.
 const MaxWords = 200
 

@@ -321,7 +321,7 @@ type PushMetricsRequest struct {
 	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
 	// Lines such as `name{label="value"} 1.5`, each with an optional time in milliseconds since 1970.
 	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
-	// The timestamp for lines without one. The default is now. Setting it makes retries idempotent.
+	// The timestamp for lines without one. The default is the arrival time of the request's first attempt.
 	Time          *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1982,6 +1982,77 @@ func (x *StoredMetricDatabase) GetQuotaBytes() int64 {
 	return 0
 }
 
+// MetricWriteResult is the result of a remote write, OTLP or text request in its idempotency record. It is not part of the API.
+type MetricWriteResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The numbers of float and histogram samples that were stored.
+	Values     int64 `protobuf:"varint,1,opt,name=values,proto3" json:"values,omitempty"`
+	Histograms int64 `protobuf:"varint,2,opt,name=histograms,proto3" json:"histograms,omitempty"`
+	// The number of samples that were rejected, and why. The text is empty if nothing was rejected.
+	Rejected      int64  `protobuf:"varint,3,opt,name=rejected,proto3" json:"rejected,omitempty"`
+	Rejection     string `protobuf:"bytes,4,opt,name=rejection,proto3" json:"rejection,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetricWriteResult) Reset() {
+	*x = MetricWriteResult{}
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetricWriteResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetricWriteResult) ProtoMessage() {}
+
+func (x *MetricWriteResult) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetricWriteResult.ProtoReflect.Descriptor instead.
+func (*MetricWriteResult) Descriptor() ([]byte, []int) {
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *MetricWriteResult) GetValues() int64 {
+	if x != nil {
+		return x.Values
+	}
+	return 0
+}
+
+func (x *MetricWriteResult) GetHistograms() int64 {
+	if x != nil {
+		return x.Histograms
+	}
+	return 0
+}
+
+func (x *MetricWriteResult) GetRejected() int64 {
+	if x != nil {
+		return x.Rejected
+	}
+	return 0
+}
+
+func (x *MetricWriteResult) GetRejection() string {
+	if x != nil {
+		return x.Rejection
+	}
+	return ""
+}
+
 // StoredMetricRuleFile is a rule file in the catalog. It is not part of the API.
 type StoredMetricRuleFile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1999,7 +2070,7 @@ type StoredMetricRuleFile struct {
 
 func (x *StoredMetricRuleFile) Reset() {
 	*x = StoredMetricRuleFile{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[31]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +2082,7 @@ func (x *StoredMetricRuleFile) String() string {
 func (*StoredMetricRuleFile) ProtoMessage() {}
 
 func (x *StoredMetricRuleFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[31]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +2095,7 @@ func (x *StoredMetricRuleFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMetricRuleFile.ProtoReflect.Descriptor instead.
 func (*StoredMetricRuleFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StoredMetricRuleFile) GetFile() *MetricRuleFile {
@@ -2227,7 +2298,14 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12$\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03H\x00R\n" +
 	"quotaBytes\x88\x01\x01B\x0e\n" +
-	"\f_quota_bytes\"\x9d\x01\n" +
+	"\f_quota_bytes\"\x85\x01\n" +
+	"\x11MetricWriteResult\x12\x16\n" +
+	"\x06values\x18\x01 \x01(\x03R\x06values\x12\x1e\n" +
+	"\n" +
+	"histograms\x18\x02 \x01(\x03R\n" +
+	"histograms\x12\x1a\n" +
+	"\brejected\x18\x03 \x01(\x03R\brejected\x12\x1c\n" +
+	"\trejection\x18\x04 \x01(\tR\trejection\"\x9d\x01\n" +
 	"\x14StoredMetricRuleFile\x127\n" +
 	"\x04file\x18\x01 \x01(\v2#.holdfast.metrics.v1.MetricRuleFileR\x04file\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x0e\n" +
@@ -2273,7 +2351,7 @@ func file_holdfast_metrics_v1_metrics_proto_rawDescGZIP() []byte {
 	return file_holdfast_metrics_v1_metrics_proto_rawDescData
 }
 
-var file_holdfast_metrics_v1_metrics_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_holdfast_metrics_v1_metrics_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_holdfast_metrics_v1_metrics_proto_goTypes = []any{
 	(*MetricDatabase)(nil),             // 0: holdfast.metrics.v1.MetricDatabase
 	(*MetricUsage)(nil),                // 1: holdfast.metrics.v1.MetricUsage
@@ -2306,32 +2384,33 @@ var file_holdfast_metrics_v1_metrics_proto_goTypes = []any{
 	(*ListMetricReceiversRequest)(nil), // 28: holdfast.metrics.v1.ListMetricReceiversRequest
 	(*MetricReceivers)(nil),            // 29: holdfast.metrics.v1.MetricReceivers
 	(*StoredMetricDatabase)(nil),       // 30: holdfast.metrics.v1.StoredMetricDatabase
-	(*StoredMetricRuleFile)(nil),       // 31: holdfast.metrics.v1.StoredMetricRuleFile
-	nil,                                // 32: holdfast.metrics.v1.MetricSeries.LabelsEntry
-	nil,                                // 33: holdfast.metrics.v1.MetricAlert.LabelsEntry
-	nil,                                // 34: holdfast.metrics.v1.MetricAlert.AnnotationsEntry
-	nil,                                // 35: holdfast.metrics.v1.MetricReceiver.LabelsEntry
-	(*timestamppb.Timestamp)(nil),      // 36: google.protobuf.Timestamp
+	(*MetricWriteResult)(nil),          // 31: holdfast.metrics.v1.MetricWriteResult
+	(*StoredMetricRuleFile)(nil),       // 32: holdfast.metrics.v1.StoredMetricRuleFile
+	nil,                                // 33: holdfast.metrics.v1.MetricSeries.LabelsEntry
+	nil,                                // 34: holdfast.metrics.v1.MetricAlert.LabelsEntry
+	nil,                                // 35: holdfast.metrics.v1.MetricAlert.AnnotationsEntry
+	nil,                                // 36: holdfast.metrics.v1.MetricReceiver.LabelsEntry
+	(*timestamppb.Timestamp)(nil),      // 37: google.protobuf.Timestamp
 }
 var file_holdfast_metrics_v1_metrics_proto_depIdxs = []int32{
-	36, // 0: holdfast.metrics.v1.PushMetricsRequest.time:type_name -> google.protobuf.Timestamp
-	36, // 1: holdfast.metrics.v1.MetricQuery.start:type_name -> google.protobuf.Timestamp
-	36, // 2: holdfast.metrics.v1.MetricQuery.end:type_name -> google.protobuf.Timestamp
+	37, // 0: holdfast.metrics.v1.PushMetricsRequest.time:type_name -> google.protobuf.Timestamp
+	37, // 1: holdfast.metrics.v1.MetricQuery.start:type_name -> google.protobuf.Timestamp
+	37, // 2: holdfast.metrics.v1.MetricQuery.end:type_name -> google.protobuf.Timestamp
 	10, // 3: holdfast.metrics.v1.MetricAnswer.series:type_name -> holdfast.metrics.v1.MetricSeries
-	32, // 4: holdfast.metrics.v1.MetricSeries.labels:type_name -> holdfast.metrics.v1.MetricSeries.LabelsEntry
+	33, // 4: holdfast.metrics.v1.MetricSeries.labels:type_name -> holdfast.metrics.v1.MetricSeries.LabelsEntry
 	15, // 5: holdfast.metrics.v1.MetricList.metrics:type_name -> holdfast.metrics.v1.MetricSummary
-	36, // 6: holdfast.metrics.v1.MetricSummary.first_hour:type_name -> google.protobuf.Timestamp
-	36, // 7: holdfast.metrics.v1.MetricSummary.last_hour:type_name -> google.protobuf.Timestamp
+	37, // 6: holdfast.metrics.v1.MetricSummary.first_hour:type_name -> google.protobuf.Timestamp
+	37, // 7: holdfast.metrics.v1.MetricSummary.last_hour:type_name -> google.protobuf.Timestamp
 	19, // 8: holdfast.metrics.v1.MetricClass.keep_days:type_name -> holdfast.metrics.v1.MetricRetention
 	18, // 9: holdfast.metrics.v1.MetricClasses.classes:type_name -> holdfast.metrics.v1.MetricClass
 	21, // 10: holdfast.metrics.v1.MetricRuleFiles.files:type_name -> holdfast.metrics.v1.MetricRuleFile
 	24, // 11: holdfast.metrics.v1.MetricRuleStates.rules:type_name -> holdfast.metrics.v1.MetricRuleState
-	36, // 12: holdfast.metrics.v1.MetricRuleState.evaluated_at:type_name -> google.protobuf.Timestamp
+	37, // 12: holdfast.metrics.v1.MetricRuleState.evaluated_at:type_name -> google.protobuf.Timestamp
 	25, // 13: holdfast.metrics.v1.MetricRuleState.alerts:type_name -> holdfast.metrics.v1.MetricAlert
-	33, // 14: holdfast.metrics.v1.MetricAlert.labels:type_name -> holdfast.metrics.v1.MetricAlert.LabelsEntry
-	34, // 15: holdfast.metrics.v1.MetricAlert.annotations:type_name -> holdfast.metrics.v1.MetricAlert.AnnotationsEntry
-	36, // 16: holdfast.metrics.v1.MetricAlert.active_at:type_name -> google.protobuf.Timestamp
-	35, // 17: holdfast.metrics.v1.MetricReceiver.labels:type_name -> holdfast.metrics.v1.MetricReceiver.LabelsEntry
+	34, // 14: holdfast.metrics.v1.MetricAlert.labels:type_name -> holdfast.metrics.v1.MetricAlert.LabelsEntry
+	35, // 15: holdfast.metrics.v1.MetricAlert.annotations:type_name -> holdfast.metrics.v1.MetricAlert.AnnotationsEntry
+	37, // 16: holdfast.metrics.v1.MetricAlert.active_at:type_name -> google.protobuf.Timestamp
+	36, // 17: holdfast.metrics.v1.MetricReceiver.labels:type_name -> holdfast.metrics.v1.MetricReceiver.LabelsEntry
 	26, // 18: holdfast.metrics.v1.MetricReceivers.receivers:type_name -> holdfast.metrics.v1.MetricReceiver
 	21, // 19: holdfast.metrics.v1.StoredMetricRuleFile.file:type_name -> holdfast.metrics.v1.MetricRuleFile
 	6,  // 20: holdfast.metrics.v1.Metrics.Push:input_type -> holdfast.metrics.v1.PushMetricsRequest
@@ -2403,7 +2482,7 @@ func file_holdfast_metrics_v1_metrics_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_metrics_v1_metrics_proto_rawDesc), len(file_holdfast_metrics_v1_metrics_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   36,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

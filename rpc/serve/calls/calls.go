@@ -5,8 +5,10 @@ package calls
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
@@ -58,6 +60,63 @@ func DoInShard[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, s
 		return nil, err
 	}
 	return Decode[R, P](serve.SingleResult(out))
+}
+
+// DoOnce executes a command on the shard that owns slot, and decodes the result. If an earlier attempt of the request has sent
+// c's call with this number (see serve.CallID), DoOnce returns that result instead. It gives up after serve.RequestTimeout.
+func DoOnce[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, c serve.Caller, number uint64, slot uint16, call fsm.Call) (P, error) {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+
+	shard, err := serve.ShardAt(n, slot)
+	if err != nil {
+		return nil, err
+	}
+
+	out, err := c.Propose(ctx, shard, serve.CallID{Number: number}, call)
+	if err != nil {
+		return nil, err
+	}
+	return Decode[R, P](serve.SingleResult(out))
+}
+
+// Remember overwrites m with the value that it had in the first attempt of the request, so that all attempts act on the same
+// input. It is a step of the request (see serve.StepCaller) whose record is in group. Without an idempotency key, it does nothing.
+func Remember(ctx context.Context, n serve.Node, group uint32, name string, m proto.Message) error {
+	c := serve.StepCaller(ctx, n, name)
+	if !c.Idempotent || !serve.AllHaveLevel(n, fsm.IdempotencyLevel) {
+		return nil
+	}
+
+	value, err := proto.Marshal(m)
+	if err != nil {
+		return err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+
+	out, err := c.Propose(ctx, group, serve.CallID{Number: 1}, fsm.Echo(value))
+	if err != nil {
+		return err
+	}
+	if value, err = serve.SingleResult(out); err != nil {
+		return err
+	}
+	return proto.Unmarshal(value, m)
+}
+
+// RequestTime returns the current time in Unix milliseconds. In a retry with an idempotency key, it returns the first attempt's
+// result instead.
+func RequestTime(ctx context.Context, n serve.Node) (int64, error) {
+	shard, err := serve.ShardAt(n, uint16(serve.CallerOf(ctx, n).ID))
+	if err != nil {
+		return 0, err
+	}
+
+	now := wrapperspb.Int64(time.Now().UnixMilli())
+	err = Remember(ctx, n, shard, "time", now)
+	return now.Value, err
 }
 
 // QueryReplica runs a linearizable query on a local replica, and decodes the result. It fails unless the replica is the leader.

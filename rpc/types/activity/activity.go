@@ -99,17 +99,19 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, withProject(s, s.usage)), named).Since(fsm.IsolationLevel),
 		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).WithAuditDiff(getProject),
 		serve.Handled("ListProjects", 0, serve.Read, serve.Traffic, s.projects.List).Filtered(),
-		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
+		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject).
+			ReplaysCommands(),
 		serve.On(serve.Handled("Query", 0, serve.Read, serve.DataRead, withProject(s, s.queries.Query)), (*pb.ActivityQuestion).GetProject),
 		serve.On(serve.Handled("GetPerson", 0, serve.Read, serve.DataRead, withProject(s, s.queries.Person)), (*pb.ActivityPersonRequest).GetProject),
-		serve.On(serve.Handled("ErasePerson", 0, serve.Write, serve.DataChange, withProject(s, s.erase)), (*pb.EraseActivityPersonRequest).GetProject),
+		serve.On(serve.Handled("ErasePerson", 0, serve.Write, serve.DataChange, withProject(s, s.erase)), (*pb.EraseActivityPersonRequest).GetProject).
+			ReplaysCommands(),
 		serve.On(serve.Handled("GetDeletions", 0, serve.Read, serve.Traffic, withProject(s, s.deletions)), named),
 		serve.On(serve.Handled("Stream", 0, serve.Read, serve.Traffic, withProject(s, s.stream)), (*pb.ActivityStreamRequest).GetProject),
 		serve.On(serve.Handled("ListRejected", 0, serve.Read, serve.Traffic, withProject(s, s.rejected)), named),
 		serve.On(serve.Handled("Export", 0, serve.Write, serve.DataChange, withProject(s, s.export)), (*pb.ActivityExportRequest).GetProject),
 		serve.On(serve.Handled("DropFile", 0, serve.Admin, serve.DataChange, withProject(s, s.dropFile)), (*pb.ActivityFileRequest).GetProject),
 
-		serve.HTTP(collect.SendRoute, serve.Write, serve.Traffic, s.collector.Send).Public(),
+		serve.HTTP(collect.SendRoute, serve.Write, serve.Traffic, s.collector.Send).Public().HonorsKey(),
 		serve.HTTP(collect.SettingsRoute, serve.Read, serve.Traffic, s.collector.Settings).Public(),
 		serve.HTTP(fileRoute, serve.Read, serve.Traffic, s.download).Public(),
 	}

@@ -36,6 +36,26 @@ func TestBatchRetriedAfterLostResponseCountsOnce(t *testing.T) {
 	})
 }
 
+func TestKeyedBatchWithoutIDsOrTimestampsCountsOnce(t *testing.T) {
+	for step := 1; step <= 4; step++ {
+		withNode(t, func(n *node) {
+			const page = `{"type":"page","userId":"ann"}`
+			post := func(events ...string) response { return n.post("batch", batchOf(events...), "Idempotency-Key", "k") }
+
+			n.BeforeStep(step, func(shard uint32) { n.Shard(shard).FailNext(servetest.ResponseLost) })
+			post(page, page, "0").wantStatus(http.StatusServiceUnavailable)
+
+			for range 2 {
+				n.advance(time.Second)
+				post(page, page, "0").wantStatus(http.StatusOK, "Holdfast-Rejected", "1")
+			}
+
+			post(page).wantStatus(http.StatusConflict)
+			n.beforeAndAfterFlush(func() { n.expectTotals(2, 1) })
+		})
+	}
+}
+
 func TestDuplicatesOfFlushedAndUnflushedEventsAreDropped(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		a := n.event("A", "ann", ago(0))

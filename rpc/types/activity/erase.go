@@ -92,18 +92,8 @@ func (d *erasure) eraseInPartition(ctx context.Context, i int, id, alias string)
 
 	const maxRounds = 2
 	for step := i; ; step += len(d.pending) {
-		shard, err := serve.ShardAt(d.env.Node, pages.SlotOf(req.Partition))
-		if err != nil {
-			return "", err
-		}
-
-		partCaller := d.caller.ForItem(d.env.Node, step*maxRounds+d.rounds)
-		out, err := partCaller.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, req))
-		if err != nil {
-			return "", err
-		}
-
-		result, err := calls.Decode[state.Forgotten](serve.SingleResult(out))
+		caller := d.caller.ForItem(d.env.Node, step*maxRounds+d.rounds)
+		result, err := calls.DoOnce[state.Forgotten](ctx, d.env.Node, caller, 1, pages.SlotOf(req.Partition), store.Call(machine.OpForget, req))
 		if d.pending[i] = pendingErasures(result.GetPartition()); err != nil || !result.More {
 			return result.GetAlias(), err
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/columnar"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
@@ -222,12 +223,20 @@ func (s *service) dropFile(ctx context.Context, p *project.Project, req *pb.Acti
 
 	for {
 		listed, err := store.Do[state.Listed](ctx, s.store, machine.OpFiles, &state.List{Partition: p.Partitions[i], Only: [][]byte{blob}})
-		if err != nil || len(listed.Files) == 0 {
-			return nil, cmp.Or(err, errNoFile)
+		if err != nil {
+			return nil, err
+		}
+
+		// A retry no longer finds the file that an earlier attempt has dropped, so it follows that attempt's reads.
+		if err := calls.Remember(ctx, s.env.Node, serve.CatalogGroup, "list", listed); err != nil {
+			return nil, err
+		}
+		if len(listed.Files) == 0 {
+			return nil, errNoFile
 		}
 
 		drop := &state.Replace{Partition: p.Partitions[i], Version: listed.Partition.Version, Drop: [][]byte{blob}}
-		done, err := store.Do[state.Replaced](ctx, s.store, machine.OpReplace, drop)
+		done, err := store.DoOnce[state.Replaced](ctx, s.store, "drop", machine.OpReplace, drop)
 		if f := listed.Files[0]; err != nil || done.Accepted {
 			return &pb.ActivityFile{Name: nameOf(f), Events: f.Events, Bytes: f.Bytes}, err
 		}

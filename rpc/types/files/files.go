@@ -76,6 +76,7 @@ func routes() []serve.Route {
 
 type service struct {
 	node   serve.Node
+	table  *serve.Table
 	signer *secret.Signer
 	spaces *space.Set
 	store  *store.Store
@@ -102,7 +103,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	}
 	closers = append(closers, blobStore.Close)
 
-	s := &service{node: env.Node}
+	s := &service{node: env.Node, table: env.Table}
 	if s.signer, err = secret.Open(env); err != nil {
 		return nil, err
 	}
@@ -145,23 +146,25 @@ func (s *service) ops() []serve.Op {
 		// which hides whether the file exists.
 		serve.Planned("GetFile", 0, serve.Read, serve.Traffic, s.planGet).Filtered(),
 		serve.Handled("GetThumbnail", 0, serve.Read, serve.Traffic, s.thumbnail).Filtered(),
-		serve.Planned("UpdateFile", 0, serve.Write, serve.DataChange, s.planUpdate).Filtered(),
-		serve.Planned("DeleteFile", 0, serve.Write, serve.DataChange, planDelete).Filtered(),
-		serve.Planned("CreateShare", 0, serve.Write, serve.DataChange, s.planShare).Filtered(),
-		serve.Planned("DeleteShare", 0, serve.Write, serve.DataChange, planDeleteShare).Filtered(),
-		serve.Planned("ReportStep", 0, serve.Admin, serve.Traffic, s.planReport).Filtered(),
+		serve.Planned("UpdateFile", 0, serve.Write, serve.DataChange, s.planUpdate).Filtered().ReplaysCommands(),
+		serve.Planned("DeleteFile", 0, serve.Write, serve.DataChange, planDelete).Filtered().ReplaysCommands(),
+		serve.Planned("CreateShare", 0, serve.Write, serve.DataChange, s.planShare).Filtered().WithoutStoredResponse(),
+		serve.Planned("DeleteShare", 0, serve.Write, serve.DataChange, planDeleteShare).Filtered().ReplaysCommands(),
+		serve.Planned("ReportStep", 0, serve.Admin, serve.Traffic, s.planReport).Filtered().ReplaysCommands(),
 
-		serve.On(serve.HTTP(putRoute, serve.Write, serve.Traffic, withStatus(s.put)), spaceInPath),
-		serve.On(serve.HTTP(createRoute, serve.Write, serve.Traffic, s.tus.Create), spaceInPath),
-		serve.HTTP(putDerivedRoute, serve.Admin, serve.Traffic, withStatus(s.putDerived)).Filtered(),
+		serve.On(serve.HTTP(putRoute, serve.Write, serve.Traffic, withStatus(s.put)), spaceInPath).HonorsKey(),
+		serve.On(serve.HTTP(createRoute, serve.Write, serve.Traffic, s.tus.Create), spaceInPath).HonorsKey(),
+		serve.HTTP(putDerivedRoute, serve.Admin, serve.Traffic, withStatus(s.putDerived)).Filtered().HonorsKey(),
 		serve.On(serve.HTTP(describeRoute, serve.Read, serve.Traffic, s.tus.Describe), spaceInPath),
 		serve.HTTP(contentRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(derivedRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(shareRoute, serve.Read, serve.Traffic, withStatus(s.shared)).Public(),
 	}
 
+	// tus clients send one idempotency key with all requests of an upload. These need no record to take effect once: the URL
+	// names one upload forever, and an append names its offset.
 	for _, pattern := range uploadRoutes {
-		ops = append(ops, serve.HTTP(pattern, serve.Write, serve.Traffic, s.tus.Continue).Public())
+		ops = append(ops, serve.HTTP(pattern, serve.Write, serve.Traffic, s.tus.Continue).Public().HonorsKey())
 	}
 	return ops
 }
@@ -183,9 +186,6 @@ func withStatus(h serve.Handler) serve.Handler {
 			kind = serve.NotFound
 		}
 
-		if rejection.FileID != "" {
-			w.Header().Set(pb.HeaderFileID, rejection.FileID)
-		}
 		return &runtime.HTTPStatusError{HTTPStatus: rejection.Status, Err: serve.StatusOf(serve.Errorf(kind, "%s", rejection.Reason))}
 	}
 }

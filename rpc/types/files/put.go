@@ -2,14 +2,20 @@ package files
 
 import (
 	"cmp"
+	"context"
+	"encoding/hex"
+	"fmt"
 	"net/http"
 	"strings"
+	"sync"
 
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/api/pb/options"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -21,33 +27,71 @@ import (
 
 // put stores the body of a request as a file.
 func (s *service) put(w http.ResponseWriter, r *http.Request) error {
-	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
-	key := r.Header.Get(options.HeaderKey)
-	if err := cmp.Or(err, serve.CheckQuery(r, "name", "owner", "sha256"), serve.CheckIdempotencyKey(key), checkPlainBody(r)); err != nil {
+	if err := cmp.Or(serve.CheckQuery(r, "name", "owner", "sha256"), checkPlainBody(r)); err != nil {
 		return err
 	}
 
-	if err := store.CheckReplaces(r.Header); err != nil {
+	isReplayed := true
+	info, err := receiveOnce(r, s.table, func(r *http.Request) (*pb.FileInfo, error) {
+		isReplayed = false
+		return s.storeFile(r)
+	})
+	if err != nil {
 		return err
+	}
+
+	// The request's fingerprint does not cover the body, so compare that with the file of the earlier attempt.
+	if isReplayed {
+		digest, _ := hex.DecodeString(info.Sha256) // cannot fail: show encoded it
+		earlier := s.store.Resume(&state.File{Phase: state.Phase_FINISHED, Offset: info.Offset, Sha256: digest})
+		if err := earlier.SkipStoredPrefix(r.Body); err != nil {
+			return err
+		}
+	}
+	return writeJSON(w, info)
+}
+
+func (s *service) storeFile(r *http.Request) (*pb.FileInfo, error) {
+	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
+	if err != nil {
+		return nil, err
 	}
 
 	holder := secret.HolderOf(access.From(r.Context()))
 	query := r.URL.Query()
 	f, err := store.NewFile(settings, holder, store.Description{Name: query.Get("name"), Owner: query.Get("owner"), SHA256: query.Get("sha256")})
 	if err != nil {
-		return err
+		return nil, err
 	}
 
-	if f.Key = s.signer.IdempotencyKey(r.Context(), f, key); f.Key == nil {
-		f, err = s.receive(r, f)
-	} else {
-		f, err = s.receiveIdempotent(r, f)
+	if f, err = s.receive(r, f); err != nil {
+		return nil, err
 	}
+	return s.show(f, holder.User), nil
+}
 
-	if err != nil {
-		return err
-	}
-	return writeJSON(w, s.show(f, holder.User))
+type message[T any] interface {
+	*T
+	proto.Message
+}
+
+// receiveOnce is serve.Once for a request whose body is too large to buffer. The URL without a ticket stands for the request.
+// Because the body can be read only once, handle is called at most once.
+func receiveOnce[R any, P message[R]](r *http.Request, t *serve.Table, handle func(*http.Request) (P, error)) (P, error) {
+	var once sync.Once
+	var resp P
+	var err error
+
+	target := wrapperspb.String(r.URL.EscapedPath() + "?" + r.URL.Query().Encode())
+	return serve.Once(r.Context(), t, target, func(ctx context.Context) (P, error) {
+		once.Do(func() { resp, err = handle(r.WithContext(ctx)) })
+
+		// Taking over in turn would only interrupt the attempt that can still read its body.
+		if serve.CodeOf(err) == fsm.Fenced {
+			return nil, fmt.Errorf("%w: %s", fsm.ErrOutcomeUnknown, err.Error())
+		}
+		return resp, err
+	})
 }
 
 // checkPlainBody rejects a request whose body is not the raw file content, or that has checksum headers that would be ignored.
@@ -58,15 +102,11 @@ func checkPlainBody(r *http.Request) error {
 	return store.CheckHeaders(r.Header)
 }
 
-// withLength sets the size of a new file from the request's Content-Length, or marks the size as deferred if there is none.
-func withLength(f *state.File, r *http.Request) *state.File {
-	f.Size = max(r.ContentLength, 0)
-	f.Deferred = r.ContentLength < 0
-	return f
-}
-
-// writeBody appends the rest of the request body to an upload, and finishes the file.
+// writeBody verifies the bytes that an earlier attempt has stored, appends the rest of the request body, and finishes the file.
 func writeBody(r *http.Request, u *store.Upload) error {
+	if err := u.SkipStoredPrefix(r.Body); err != nil {
+		return err
+	}
 	if _, err := u.Write(r.Context(), r.Body); err != nil {
 		return err
 	}
@@ -79,10 +119,14 @@ func writeBody(r *http.Request, u *store.Upload) error {
 	return nil
 }
 
-// receive stores the body of a request that has no idempotency key. Such an upload cannot be resumed, so it is deleted on failure.
+// receive stores the body of a request as the file f.
 func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
-	f.SingleRequest = true
-	u, err := s.store.Create(r.Context(), withLength(f, r), "")
+	f.Size = max(r.ContentLength, 0)
+	f.Deferred = r.ContentLength < 0
+	f.Key = s.signer.IdempotencyKey(r.Context(), f, r.Header.Get(options.HeaderKey))
+	f.SingleRequest = f.Key == nil
+
+	u, err := s.store.Create(r.Context(), f)
 	mayExist := err == nil || serve.KindOf(err) == serve.OutcomeUnknown
 	if err == nil {
 		err = writeBody(r, u)
@@ -90,46 +134,36 @@ func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
 	if err == nil {
 		return u.File, nil
 	}
-	if mayExist {
+
+	// Without an idempotency key, the upload cannot be resumed.
+	if mayExist && f.SingleRequest {
 		_ = s.store.Resume(f).Delete(r.Context()) // best effort: on failure, the upload counts against the quota until it expires
 	}
 	return nil, err
 }
 
-// receiveIdempotent stores the body of a request that has an idempotency key. On a retry, it verifies the bytes that are already stored
-// and appends the rest.
-func (s *service) receiveIdempotent(r *http.Request, f *state.File) (*state.File, error) {
-	u, err := s.store.Create(r.Context(), withLength(f, r), r.Header.Get(pb.HeaderReplaces))
-	if err != nil {
-		return nil, err
-	}
-
-	same, err := u.SkipStoredPrefix(r.Body)
-	if err != nil {
-		return nil, serve.Errorf(serve.Unavailable, "the body has ended early: %v", err)
-	}
-	if !same {
-		return nil, store.ErrIdempotencyKeyReused
-	}
-
-	err = writeBody(r, u)
-	return u.File, err
-}
-
 // putDerived stores a derived file (the output of a processing step, such as a thumbnail), unless one with that name already exists.
 func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
+	derived, err := receiveOnce(r, s.table, s.storeDerived)
+	if err != nil {
+		return err
+	}
+	return writeJSON(w, derived)
+}
+
+func (s *service) storeDerived(r *http.Request) (*pb.DerivedFile, error) {
 	name := r.PathValue("name")
 	ref, err := refTo(r.PathValue("file_id"), access.From(r.Context()), serve.Admin)
 	if err := cmp.Or(err, space.CheckLabel("name", name), serve.CheckQuery(r), checkPlainBody(r)); err != nil {
-		return err
+		return nil, err
 	}
 
 	parent, err := store.Do[state.File](r.Context(), s.node, machine.OpFile, ref)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if !machine.IsComplete(parent) {
-		return serve.Errorf(serve.Conflict, "the file is not complete, or was rejected")
+		return nil, serve.Errorf(serve.Conflict, "the file is not complete, or was rejected")
 	}
 
 	if machine.DerivedOf(parent, name) == nil {
@@ -138,20 +172,20 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 			MaxSize: max(s.spaces.Of(parent.Space).MaxBytes, minDerivedLimit),
 		})
 		if err != nil {
-			return err
+			return nil, err
 		}
 
 		// Reread the parent, because another worker may have stored the same name first.
 		if parent, err = store.Do[state.File](r.Context(), s.node, machine.OpFile, ref); err != nil {
-			return err
+			return nil, err
 		}
 	}
 
 	derived := machine.DerivedOf(parent, name)
 	if derived == nil {
-		return serve.Errorf(serve.Conflict, "the file was rejected meanwhile")
+		return nil, serve.Errorf(serve.Conflict, "the file was rejected meanwhile")
 	}
-	return writeJSON(w, s.showDerived(parent, derived))
+	return s.showDerived(parent, derived), nil
 }
 
 // minDerivedLimit is the lowest size limit for a derived file, in bytes. It applies even if the space's max_bytes is lower, because a

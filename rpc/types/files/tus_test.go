@@ -245,74 +245,104 @@ func TestRetryWithIdempotencyKeyReturnsSameFile(t *testing.T) {
 		n.do("POST", "/spaces/s/files?name=other", bytes.NewReader(data), "Idempotency-Key", "k").wantStatus(http.StatusConflict)
 		n.do("DELETE", "/files/"+id, nil).wantStatus(http.StatusOK)
 		n.advance(time.Second)
-		if again := post(bytes.NewReader(random(999))).field("file_id"); again == id {
-			n.t.Error("reusing the idempotency key after a deletion returned the old file id, want a new one")
-		}
+		post(bytes.NewReader(data)).wantFields("file_id", id)
+		post(bytes.NewReader(random(1000))).wantStatus(http.StatusConflict)
 
 		first := n.create(10, "Idempotency-Key", "t")
 		second := n.create(10, "Idempotency-Key", "t")
 		if first.url != second.url {
 			n.t.Errorf("got the uploads %s and %s, want one", first.url, second.url)
 		}
-		n.usage().wantFields("files", "1", "uploading", "1")
+		n.usage().wantFields("files", "0", "uploading", "1")
+	})
+}
+
+func TestKeyFindsItsFileAfterTheRecordHasExpired(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.putSpace("")
+		post := func() response {
+			return n.do("POST", "/spaces/s/files", strings.NewReader("x"), "Idempotency-Key", "k", "Idempotency-TTL", "60")
+		}
+
+		id := post().field("file_id")
+		n.advance(time.Hour)
+		post().wantFields("file_id", id)
+
+		n.advance(time.Hour)
+		n.do("DELETE", "/files/"+id, nil).wantStatus(http.StatusOK)
+		post().wantStatus(http.StatusNotFound)
+
+		n.advance(time.Hour)
+		if again := post().field("file_id"); again == id {
+			t.Error("reusing the expired key of a deleted file returned the old file id, want a new one")
+		}
 	})
 }
 
 func TestDelayedCreateDoesNotResurrectDeletedFile(t *testing.T) {
+	// A request can be delayed before any of its steps, and for longer than the tombstone lasts.
+	for step := 1; step <= 4; step++ {
+		withNode(t, func(n *node) {
+			n.putSpace("")
+			n.advance(time.Second) // let the leader finish, so that BeforeStep does not count its calls
+			create := func() response { return n.tryCreate("Upload-Length", "0", "Idempotency-Key", "k") }
+
+			fired := n.BeforeStep(step, func(uint32) { // the client retries the request, and then deletes the file
+				n.do("DELETE", "/files/"+create().upload().id, nil).wantStatus(http.StatusOK)
+			})
+			create()
+			if !fired() {
+				t.Errorf("the request has no step %d", step)
+			}
+			n.usage().wantFields("files", "0", "uploading", "0")
+
+			n.advance(time.Hour)
+			create().wantStatus(http.StatusNotFound)
+			n.usage().wantFields("files", "0", "uploading", "0")
+		})
+	}
+}
+
+func TestParallelUploadWithOneKeyCreatesOneFile(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.putSpace("")
-
-		// An empty file needs no quota, so creating it takes only two shard calls: the key lookup and the command.
-		post := func() response { return n.do("POST", "/spaces/s/files", strings.NewReader(""), "Idempotency-Key", "k") }
-
-		// In the second round, both attempts find the tombstone of the file from the first round.
-		for range 2 {
-			n.advance(time.Second)         // let the leader finish, so that BeforeStep does not count its calls
-			n.BeforeStep(2, func(uint32) { // the client retries the request, and then deletes the file
-				n.do("DELETE", "/files/"+post().field("file_id"), nil).wantStatus(http.StatusOK)
-			})
-			post().wantStatus(http.StatusServiceUnavailable)
-			n.usage().wantFields("files", "0", "uploading", "0")
+		data := random(200)
+		uploadInParallel := func() (id string) {
+			concat := "final;"
+			for half := range slices.Chunk(data, 100) {
+				part := n.create(len(half), "Upload-Concat", "partial", "Idempotency-Key", "k")
+				part.patch(0, half, "Idempotency-Key", "k").wantStatus(http.StatusNoContent)
+				concat += " " + part.url
+			}
+			return n.tryCreate("Upload-Concat", concat, "Idempotency-Key", "k").upload().id
 		}
 
-		post().wantStatus(http.StatusOK)
+		id := uploadInParallel()
+		if again := uploadInParallel(); again != id {
+			t.Errorf("the repeated upload created the file %s, want %s", again, id)
+		}
+		n.content(id).wantStatus(http.StatusOK).wantBody(data)
 		n.usage().wantFields("files", "1")
 	})
 }
 
-func TestReplacesHeaderMustNameDeletedFile(t *testing.T) {
+func TestRepeatedCreationWithBodyStoresEachByteOnce(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.putSpace("")
-		plain := func(header ...string) response {
-			return n.do("POST", "/spaces/s/files", strings.NewReader("x"), header...)
+		data := random(1000)
+		create := func(body io.Reader) response {
+			return n.do("POST", "/spaces/s/uploads", body, "Tus-Resumable", "1.0.0", "Upload-Length", "1000",
+				"Content-Type", "application/offset+octet-stream", "Idempotency-Key", "k")
 		}
 
-		resumable := func(header ...string) response { return n.tryCreate(append(header, "Upload-Length", "1")...) }
-		for key, api := range map[string]struct {
-			post func(header ...string) response
-			idOf func(response) string
-		}{
-			"plain":     {plain, func(resp response) string { return resp.field("file_id") }},
-			"resumable": {resumable, func(resp response) string { return resp.upload().id }},
-		} {
-			post := func(replaces string) response { return api.post("Idempotency-Key", key, "Holdfast-Replaces", replaces) }
-			oldID := "none"
-			for range 2 {
-				id := api.idOf(post(oldID))
-				if again := api.idOf(post(oldID)); again != id {
-					t.Errorf("%s: a retry returned the file %s, want %s", key, again, id)
-				}
+		create(io.MultiReader(bytes.NewReader(data[:400]), iotest.ErrReader(io.ErrUnexpectedEOF))).wantStatus(http.StatusServiceUnavailable)
+		create(bytes.NewReader(slices.Concat([]byte{^data[0]}, data[1:600]))).wantStatus(http.StatusForbidden)
+		create(bytes.NewReader(data[:600])).wantStatus(http.StatusCreated, "Upload-Offset", "600")
+		create(bytes.NewReader(data[:100])).wantStatus(http.StatusCreated, "Upload-Offset", "600")
+		create(bytes.NewReader(data)).wantStatus(http.StatusCreated, "Upload-Offset", "1000")
 
-				n.do("DELETE", "/files/"+id, nil).wantStatus(http.StatusOK)
-				post(oldID).wantStatus(http.StatusPreconditionFailed, "Holdfast-File-Id", id)
-				n.usage().wantFields("files", "0", "uploading", "0")
-				oldID = id
-			}
-
-			post("everything").wantStatus(http.StatusBadRequest)
-			post(oldID[2:]).wantStatus(http.StatusBadRequest)
-			api.post("Holdfast-Replaces", "none").wantStatus(http.StatusBadRequest)
-		}
+		n.expectFile(create(bytes.NewReader(data)).upload().id, data)
+		n.usage().wantFields("files", "1", "uploading", "0")
 	})
 }
 

@@ -17,6 +17,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
@@ -43,19 +44,8 @@ func (s *service) deleteMetric(ctx context.Context, req *pb.MetricRequest) (*pb.
 		return nil, err
 	}
 
-	// Deduplicate the command, so that a retry does not delete samples that arrived after the first attempt.
-	caller := serve.CallerOf(ctx, s.node)
-
 	ref := &state.Ref{Partition: d.Partition(req.Metric)}
-	shard, err := serve.ShardAt(s.node, pages.SlotOf(ref.Partition))
-	if err != nil {
-		return nil, err
-	}
-
-	out, err := caller.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpDelete, ref))
-	if err == nil {
-		_, err = serve.SingleResult(out)
-	}
+	_, err = calls.DoOnce[state.Empty](ctx, s.node, serve.CallerOf(ctx, s.node), 1, pages.SlotOf(ref.Partition), store.Call(machine.OpDelete, ref))
 	return &pb.DeletedMetricItem{}, err
 }
 

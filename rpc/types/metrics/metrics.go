@@ -65,7 +65,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 
-	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", maxConcurrentQueries), receive.New(s.Databases, s.Writer)
+	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", maxConcurrentQueries), receive.New(env, s.Databases, s.Writer)
 	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Deps)
 	s.closers = append(s.closers, s.leader.Close, s.runner.Close)
 
@@ -132,7 +132,7 @@ func (s *service) ops() []serve.Op {
 		inDatabase("GetUsage", serve.Read, serve.Traffic, s.usage).Since(fsm.IsolationLevel),
 		inUnresolvedDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, requireDatabase(withDatabase(s.deleteDatabase))),
 		inDatabase("ListMetrics", serve.Read, serve.Traffic, s.listMetrics),
-		inDatabase("DeleteMetric", serve.Admin, serve.DataChange, s.deleteMetric),
+		inDatabase("DeleteMetric", serve.Admin, serve.DataChange, s.deleteMetric).ReplaysCommands(),
 		inDatabase("Fold", serve.Write, serve.Traffic, s.compact),
 		inDatabase("PutMetadata", serve.Write, serve.DataChange, s.putMetadata),
 
@@ -155,14 +155,14 @@ func (s *service) ops() []serve.Op {
 
 func (s *service) httpOps() []serve.Op {
 	ops := []serve.Op{
-		serve.HTTP(receive.WriteRoute, serve.Write, serve.Traffic, s.receiver.Write),
-		serve.HTTP(receive.OTLPRoute, serve.Write, serve.Traffic, s.receiver.OTLP),
-		serve.HTTP(receive.TextRoute, serve.Write, serve.Traffic, s.receiver.Text),
+		serve.HTTP(receive.WriteRoute, serve.Write, serve.Traffic, s.receiver.Write).HonorsKey(),
+		serve.HTTP(receive.OTLPRoute, serve.Write, serve.Traffic, s.receiver.OTLP).HonorsKey(),
+		serve.HTTP(receive.TextRoute, serve.Write, serve.Traffic, s.receiver.Text).HonorsKey(),
 	}
 
 	api := &promapi.API{Databases: s.Databases, Engine: s.engine, Rules: s.runner}
 	for _, pattern := range promapi.Patterns() {
-		ops = append(ops, serve.HTTP(pattern, serve.Read, serve.Traffic, api.Handler(pattern)))
+		ops = append(ops, serve.HTTP(pattern, serve.Read, serve.Traffic, api.Handler(pattern)).ReadOnly())
 	}
 
 	for i, op := range ops {

@@ -426,3 +426,29 @@ func TestOTLPProtobufToleratesInvalidUTF8AndReturnsProtobufErrors(t *testing.T) 
 		}
 	})
 }
+
+func TestKeyedLineWithoutTimestampIsStoredOnce(t *testing.T) {
+	for step := 1; step <= 6; step++ {
+		withNode(t, func(n *node) {
+			n.push("other 1").wantStatus(http.StatusNoContent)
+			push := func(text string) httpResponse {
+				return n.call("POST", "/import/prometheus", text, "Idempotency-Key", "k")
+			}
+
+			n.BeforeStep(step, func(shard uint32) { n.Shard(shard).FailNext(servetest.ResponseLost) })
+			push("heat 1")
+			for _, shard := range n.Shards {
+				shard.FailNext(servetest.None)
+			}
+			n.BeforeStep(0, nil)
+
+			for range 2 {
+				n.advance(time.Second)
+				push("heat 1").wantStatus(http.StatusNoContent)
+			}
+
+			push("heat 2").wantStatus(http.StatusConflict)
+			n.call("GET", "/query?query=count_over_time(heat[1h])", "").wantJSON("data.result.0.value.1", "1")
+		})
+	}
+}

@@ -3,6 +3,7 @@ package notifications
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -129,7 +130,9 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 			continue
 		}
 
-		if _, err := shards.Do[state.Empty](ctx, s.node, machine.OpStorePages, command); err != nil {
+		// A list can need more commands than one Caller allows, so each is a step. The page size depends on the template, which can change.
+		step := &shards.Request{Node: s.node, Caller: serve.StepCaller(ctx, s.node, fmt.Sprint("pages", j.Id, sender.UsersPerPage(j.Plan)))}
+		if _, err := shards.Next[state.Empty](ctx, step, machine.OpStorePages, command); err != nil {
 			// Stored pages of the user list have no effect until the job is created, so the client can safely retry whether or not the
 			// command took effect.
 			if serve.KindOf(err) == serve.OutcomeUnknown {

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
@@ -60,10 +62,19 @@ func (s *service) unsubscribe(w http.ResponseWriter, r *http.Request) error {
 
 	disabled := &pb.Preference{Category: optOut.Category, Channel: optOut.Channel, Enabled: new(false)}
 	command := &state.PutPreferences{User: optOut.User, Preferences: []*pb.Preference{disabled}, OptOut: true}
-	if _, err := shards.Do[state.User](r.Context(), s.node, machine.OpPutPreferences, command); err != nil {
+	if err := s.executeOnce(r.Context(), machine.OpPutPreferences, command); err != nil {
 		return err
 	}
 	return writeUnsubscribePage(w, optOut, true)
+}
+
+// executeOnce executes the command of an HTTP request, once for its idempotency key if it has one.
+func (s *service) executeOnce(ctx context.Context, op uint8, command proto.Message) error {
+	_, err := serve.Once(ctx, s.table, command, func(ctx context.Context) (*pb.Accepted, error) {
+		_, err := shards.Next[state.Empty](ctx, shards.Begin(ctx, s.node), op, command)
+		return &pb.Accepted{}, err
+	})
+	return err
 }
 
 // clickTimeout limits how long the redirect is delayed while the click is recorded.
@@ -127,7 +138,7 @@ func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 		receipt.Type = state.Receipt_GONE
 	}
 
-	_, err = shards.Do[state.Empty](r.Context(), s.node, machine.OpReceipt, receipt)
+	err = s.executeOnce(r.Context(), machine.OpReceipt, receipt)
 	if kind := serve.KindOf(err); err != nil && kind != serve.NotFound && kind != serve.Conflict { // a retry would not fix these errors
 		return err
 	}

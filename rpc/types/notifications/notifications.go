@@ -56,6 +56,7 @@ var Type = serve.Type{
 
 type service struct {
 	node      serve.Node
+	table     *serve.Table
 	templates *shards.Templates
 	providers *provider.Set
 	tickets   *tickets.Signer
@@ -77,7 +78,8 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 
 	s := &service{
-		node: env.Node, templates: shards.NewTemplates(env.Node), providers: providers, tickets: signer, zones: new(walltime.Zones), streams: newStreams(env),
+		node: env.Node, table: env.Table, templates: shards.NewTemplates(env.Node), providers: providers, tickets: signer,
+		zones: new(walltime.Zones), streams: newStreams(env),
 	}
 	s.sender = sender.Start(sender.Config{
 		Node: env.Node, Log: env.Log, Templates: s.templates, Providers: providers, Tickets: signer, Zones: s.zones, InboxChanged: s.streams.changed,
@@ -102,12 +104,12 @@ func (s *service) ops() []serve.Op {
 
 	return []serve.Op{
 		serve.OnAll(serve.Handled("Send", pb.FrameSend, serve.Write, serve.Traffic, s.send), sendNames),
-		serve.OnAll(serve.Handled("Bulk", 0, serve.Write, serve.DataChange, s.bulk), bulkNames),
+		serve.OnAll(serve.Handled("Bulk", 0, serve.Write, serve.DataChange, s.bulk), bulkNames).ReplaysCommands(),
 		serve.OnAll(serve.Handled("Preview", 0, serve.Read, serve.DataRead, s.preview), previewNames),
 		serve.Handled("Status", 0, serve.Read, serve.Traffic, s.status).Filtered(),
 		serve.Handled("CancelNotifications", 0, serve.Write, serve.DataChange, s.cancel).Filtered(),
 		serve.Handled("ListOpenJobs", 0, serve.Read, serve.Traffic, s.listOpenJobs).Filtered(),
-		serve.On(serve.Planned("RecordEvent", 0, serve.Write, serve.Traffic, planEvent), (*pb.ReceiptRequest).GetUserId),
+		serve.On(serve.Planned("RecordEvent", 0, serve.Write, serve.Traffic, planEvent), (*pb.ReceiptRequest).GetUserId).ReplaysCommands(),
 
 		serve.On(serve.Handled("PutTemplate", 0, serve.Admin, serve.ConfigChange, s.putTemplate), (*pb.Template).GetTemplateId).
 			WithAuditDiff(pb.Notifications_GetTemplate_FullMethodName),
@@ -117,11 +119,12 @@ func (s *service) ops() []serve.Op {
 		serve.Handled("ListTemplates", 0, serve.Read, serve.Traffic, s.listTemplates).Filtered(),
 		serve.On(serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.stats), (*pb.TemplateStatsRequest).GetTemplateId),
 
-		serve.On(serve.Planned("PutProfile", 0, serve.Write, serve.Traffic, s.planPutProfile), (*pb.Recipient).GetUserId),
+		serve.On(serve.Planned("PutProfile", 0, serve.Write, serve.Traffic, s.planPutProfile), (*pb.Recipient).GetUserId).ReplaysCommands(),
 		serve.On(serve.Handled("GetProfile", 0, serve.Read, serve.DataRead, s.getProfile), userID),
 		serve.On(serve.Handled("PutDevice", 0, serve.Write, serve.Traffic, s.putDevice), (*pb.PushDevice).GetUserId),
 		serve.On(serve.Handled("DeleteDevice", 0, serve.Write, serve.Traffic, s.deleteDevice), (*pb.PushDeviceRequest).GetUserId),
-		serve.On(serve.Planned("PutPreferences", 0, serve.Write, serve.DataChange, planPutPreferences), (*pb.PutPreferencesRequest).GetUserId),
+		serve.On(serve.Planned("PutPreferences", 0, serve.Write, serve.DataChange, planPutPreferences), (*pb.PutPreferencesRequest).GetUserId).
+			ReplaysCommands(),
 		serve.On(serve.Planned("GetPreferences", 0, serve.Read, serve.Traffic, planGetPreferences), userID),
 		serve.On(serve.Planned("Log", 0, serve.Read, serve.DataRead, planLog), pageUserID),
 		serve.On(serve.Handled("Erase", 0, serve.Write, serve.DataChange, s.erase), userID),
@@ -132,11 +135,12 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.HTTP(streamRoute, serve.Read, serve.Traffic, s.streams.serve), func(r *http.Request) string { return r.PathValue("user_id") }),
 
 		serve.HTTP(unsubscribePageRoute, serve.Read, serve.Traffic, s.showUnsubscribe).Public(),
-		serve.HTTP(unsubscribeRoute, serve.Write, serve.Traffic, s.unsubscribe).Public(),
+		serve.HTTP(unsubscribeRoute, serve.Write, serve.Traffic, s.unsubscribe).Public().HonorsKey(),
 		serve.HTTP(clickRoute, serve.Read, serve.Traffic, s.click).Public(),
-		serve.HTTP(callbackRoute, serve.Write, serve.Traffic, s.callback).Public(),
+		serve.HTTP(callbackRoute, serve.Write, serve.Traffic, s.callback).Public().HonorsKey(),
 
-		serve.Handled("PutProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Put).WithAuditDiffInList(providerList, "providers"),
+		serve.Handled("PutProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Put).WithAuditDiffInList(providerList, "providers").
+			WithRedactedFingerprint(provider.WithoutSecret),
 		serve.Handled("ListProviders", 0, serve.Admin, serve.Traffic, s.providers.List),
 		serve.Handled("DeleteProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Delete).WithAuditDiffInList(providerList, "providers"),
 	}

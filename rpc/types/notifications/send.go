@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
@@ -117,15 +118,27 @@ func (s *service) createJob(ctx context.Context, req jobRequest, a *audience) (*
 	if err := s.tickets.EnsureKey(ctx); err != nil { // PutTemplate may have been interrupted before it created the signing key
 		return nil, err
 	}
+
+	job, err := s.storeJob(ctx, request, j, a)
+	if serve.CodeOf(err) != fsm.Conflict {
+		return job, err
+	}
+
+	// The id belongs to another request, whose idempotency key has expired and is being reused. Derive a second id in the same slot.
+	hash := sha256.Sum256(binary.BigEndian.AppendUint64(slices.Clone(j.Id), j.Fingerprint))
+	copy(j.Id[2:], hash[:])
+	return s.storeJob(ctx, request, j, a)
+}
+
+func (s *service) storeJob(ctx context.Context, request *shards.Request, j *state.Job, a *audience) (*state.Job, error) {
 	if err := s.storeAudience(ctx, j, a); err != nil {
 		return nil, err
 	}
-
 	return shards.Next[state.Job](ctx, request, machine.OpCreateJob, &state.CreateJob{Job: j})
 }
 
-// assignJobID derives a job id that is stable across retries of the request. The job row then serves as the idempotency record, so
-// no separate record is needed.
+// assignJobID derives a job id that is stable across retries of the request. A retry therefore finds its job for as long as the job
+// is retained, which is longer than an idempotency key lasts.
 func (s *service) assignJobID(ctx context.Context, req jobRequest, j *state.Job) (request *shards.Request, err error) {
 	key := serve.IdempotencyKey(ctx)
 	request = shards.Begin(ctx, s.node)

@@ -51,6 +51,53 @@ func TestSendSkipsInvalidRecipientAndDeliversToOthers(t *testing.T) {
 	})
 }
 
+func TestReusedKeyHasTheSameOutcomeForAllUsers(t *testing.T) {
+	withInbox(t, func(n *node) {
+		send := func(user, text string) (int, object) {
+			body := `{"template_id": "note", "user_ids": ["` + user + `"], "variables": {"text": "` + text + `"}}`
+			return n.REST("POST", "/api/v1/notifications/send", body, "Idempotency-Key", "k", "Idempotency-TTL", "60")
+		}
+
+		send("ann", "x")
+		for _, user := range []string{"ann", "bob"} {
+			status, _ := send(user, "y")
+			n.want("the status for "+user+" while the key lasts", status, 409)
+		}
+
+		for _, user := range []string{"ann", "bob", "ann"} {
+			n.advance(time.Hour)
+			status, _ := send(user, "y")
+			n.want("the status for "+user+" after the key has expired", status, 200)
+		}
+
+		n.settle()
+		n.want("the inbox of ann", n.inbox("ann"), "[y x]")
+		n.want("the inbox of bob", n.inbox("bob"), "[y]")
+	})
+}
+
+func TestInterruptedPutProviderReturnsTheStoredSecret(t *testing.T) {
+	for step := 1; step <= 4; step++ {
+		withInbox(t, func(n *node) {
+			put := func(key string) (int, object) {
+				return n.REST("PUT", "/api/v1/notification-providers/hook", `{"kind": "webhook", "url": "https://example.com/"}`, "Idempotency-Key", key)
+			}
+
+			// The retry overtakes the first attempt. Both must return the one secret that was stored.
+			var retry object
+			n.settle()
+			fired := n.BeforeStep(step, func(uint32) { _, retry = put("create") })
+			_, first := put("create")
+			n.want("whether the attempt was overtaken", fired(), true)
+			n.want("whether a secret was returned", at(retry, "secret") != "", true)
+			n.want("the first attempt's response", first, retry)
+
+			_, update := put("update")
+			n.want("the secret in the response to an update", at(update, "secret"), "")
+		})
+	}
+}
+
 func TestAKeyFindsItsJobAfterTheTemplateHasChanged(t *testing.T) {
 	withInbox(t, func(n *node) {
 		send := func(text string) (int, object) {

@@ -66,6 +66,8 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 	}
 	defer done()
 
+	// A batch mixes the reports of many requests, so the state machine deduplicates each report by its own id.
+	serve.MarkDeduplicated(ctx)
 	id := requestID(ctx, req)
 	items := sum.items(id, s.maxCost())
 	err = s.collector.Append(ctx, items)

@@ -151,9 +151,9 @@ func (s *service) ops() []serve.Op {
 		indexOp("DeleteIndex", serve.Admin, serve.ConfigChange, s.deleteIndex).WithAuditDiff(getIndex),
 		serve.Handled("ListIndexes", 0, serve.Read, serve.Traffic, s.indexes.List).Filtered(),
 
-		indexOp("PutPhrases", serve.Write, serve.Traffic, withIndex(s, s.putPhrases)),
-		indexOp("DeletePhrases", serve.Write, serve.DataChange, withIndex(s, s.deletePhrases)),
-		indexOp("Report", serve.Write, serve.Traffic, withIndex(s, s.report)),
+		indexOp("PutPhrases", serve.Write, serve.Traffic, withIndex(s, s.putPhrases)).ReplaysCommands(),
+		indexOp("DeletePhrases", serve.Write, serve.DataChange, withIndex(s, s.deletePhrases)).ReplaysCommands(),
+		indexOp("Report", serve.Write, serve.Traffic, withIndex(s, s.report)).ReplaysCommands(),
 		indexOp("GetStats", serve.Read, serve.Traffic, withIndex(s, s.stats)),
 
 		indexOp("PutRule", serve.Admin, serve.ConfigChange, withIndex(s, s.putRule)).WithAuditDiff(getRule),
@@ -161,9 +161,9 @@ func (s *service) ops() []serve.Op {
 		indexOp("DeleteRule", serve.Admin, serve.ConfigChange, withIndex(s, s.deleteRule)).WithAuditDiff(getRule),
 		indexOp("ListRules", serve.Read, serve.Traffic, s.indexes.ListRules),
 
-		indexOp("PutUser", serve.Write, serve.Traffic, withIndex(s, s.putUser)),
+		indexOp("PutUser", serve.Write, serve.Traffic, withIndex(s, s.putUser)).ReplaysCommands(),
 		indexOp("GetUser", serve.Read, serve.DataRead, withIndex(s, s.getUser)),
-		indexOp("DeleteUser", serve.Write, serve.DataChange, withIndex(s, s.deleteUser)),
+		indexOp("DeleteUser", serve.Write, serve.DataChange, withIndex(s, s.deleteUser)).ReplaysCommands(),
 		indexOp("CreateTicket", serve.Write, serve.Traffic, withIndex(s, s.createTicket)),
 	}
 }

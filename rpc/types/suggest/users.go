@@ -52,7 +52,8 @@ func (s *service) putUser(ctx context.Context, x index.Index, req *pb.SuggestUse
 	defer done()
 
 	defer s.users.invalidate(index.Hash(ref.Hash))
-	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: req.Categories})
+	command := &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: req.Categories}
+	_, err = index.DoOnce[state.Empty](ctx, s.env.Node, serve.CallerOf(ctx, s.env.Node), 0, machine.OpPutUser, command)
 	return req, err
 }
 
@@ -78,7 +79,7 @@ func (s *service) deleteUser(ctx context.Context, x index.Index, req *pb.Suggest
 		return nil, err
 	}
 	defer s.users.invalidate(index.Hash(ref.Hash))
-	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpDeleteUser, ref)
+	_, err = index.DoOnce[state.Empty](ctx, s.env.Node, serve.CallerOf(ctx, s.env.Node), 0, machine.OpDeleteUser, ref)
 	return &pb.SuggestDone{}, err
 }
 

@@ -12,14 +12,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	sdk "github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
 	"github.com/holdfastdb/holdfast/internal/conn"
-	"github.com/holdfastdb/holdfast/internal/protocol/warning"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -168,12 +166,12 @@ func (l *load) importGroup(proc *models.Process) error {
 	return err
 }
 
-// send calls a gRPC method with the SDK's retry logic, and reports whether the response has a warning trailer.
+// send calls a gRPC method with the SDK's retry logic, and reports whether any attempt has returned a warning.
 func send[Q, R any](ctx context.Context, proc *models.Process, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), req Q, options ...grpc.CallOption) (hasWarning bool, _ error) {
 	c := proc.Client.Conn().(*conn.Conn)
-	var trailer metadata.MD
-	_, err := method(pb.NewSuggestClient(c.Retrying()), ctx, req, append(slices.Clip(options), grpc.Trailer(&trailer))...)
-	return len(trailer.Get(warning.Trailer)) > 0, err
+	ctx, warned := models.WatchWarnings(ctx)
+	_, err := method(pb.NewSuggestClient(c.Retrying()), ctx, req, options...)
+	return warned.Load(), err
 }
 
 // remove bans or deletes phrase i of a group, and records when results must stop including it.

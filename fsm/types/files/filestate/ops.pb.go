@@ -94,7 +94,7 @@ type Create struct {
 	Partials [][]byte `protobuf:"bytes,2,rep,name=partials,proto3" json:"partials,omitempty"`
 	// Set if the file is already complete.
 	Ending *Ending `protobuf:"bytes,3,opt,name=ending,proto3" json:"ending,omitempty"`
-	// The id of the deleted file that the node has found under the idempotency key. It needs feature level 13.
+	// The id of a deleted file whose idempotency key the new file may take. Only nodes below feature level 15 set it.
 	Replaces      []byte `protobuf:"bytes,4,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

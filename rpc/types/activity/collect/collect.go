@@ -15,6 +15,7 @@ import (
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -23,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/segment"
@@ -37,6 +39,8 @@ const (
 
 // Collector serves the ingestion routes and imports. It is safe for concurrent use.
 type Collector struct {
+	node     serve.Node
+	table    *serve.Table
 	projects *project.Set
 	store    *store.Store
 	web      serve.Web
@@ -56,7 +60,7 @@ const (
 
 // New returns a Collector.
 func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
-	c := &Collector{projects: projects, store: s, web: env.Web}
+	c := &Collector{node: env.Node, table: env.Table, projects: projects, store: s, web: env.Web}
 	c.events = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_events_total", Help: "Events that this node has stored, including duplicates, or has rejected.",
 	}, []string{"outcome"})
@@ -92,12 +96,12 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 		return serve.Errorf(serve.NotFound, "send events to /v1/batch, track, page, screen, identify, group or alias")
 	}
 
-	batch, err := c.receive(r, kind)
+	rejected, err := c.receive(r, kind)
 	if err != nil {
 		return c.reject(w, err)
 	}
-	if batch.Rejected > 0 {
-		w.Header().Set(pb.HeaderRejected, strconv.Itoa(batch.Rejected))
+	if rejected > 0 {
+		w.Header().Set(pb.HeaderRejected, strconv.Itoa(rejected))
 	}
 
 	w.Header().Set("Content-Type", "application/json")
@@ -105,29 +109,56 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) {
+// receive stores the events of a request, and returns how many were rejected.
+func (c *Collector) receive(r *http.Request, kind string) (rejected int, _ error) {
 	a := &segment.RequestInfo{Received: time.Now().UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
 	a.Address, _ = forwarded.Parse(r.RemoteAddr) // non-TCP connections have no address
 	a.IsBrowser = strings.HasPrefix(a.Agent, "Mozilla/") && (len(r.PathValue("call")) == 1 || r.Header.Get("Origin") != "")
 	p, request, err := c.read(r, a)
 	if err != nil {
-		return nil, err
+		return 0, err
+	}
+	a.DropProperties = p.Settings.DropProperties
+
+	ctx := r.Context()
+	if serve.IdempotencyKey(ctx) == "" {
+		return c.ingest(ctx, p, request, a, "")
 	}
 
-	a.DropProperties = p.Settings.DropProperties
+	// The write key is the credential of these requests, so idempotency keys are scoped to it.
+	ctx = access.With(ctx, &access.Principal{Name: "write key:" + p.Settings.WriteKey, Public: serve.IsPublic(ctx)})
+	fingerprinted := wrapperspb.Bytes([]byte(kind + " " + shortHash(p, request.Text())))
+	count, err := serve.Once(ctx, c.table, fingerprinted, func(ctx context.Context) (_ *wrapperspb.Int64Value, err error) {
+		// Events without an id or a timestamp must get the same ones in every attempt, so that they count once.
+		if a.Timestamp, err = calls.RequestTime(ctx, c.node); err != nil {
+			return nil, err
+		}
+
+		rejected, err := c.ingest(ctx, p, request, a, shortHash(p, fmt.Sprint(serve.IdempotencyKey(ctx), a.Timestamp)))
+		return wrapperspb.Int64(int64(rejected)), err
+	})
+	return int(count.GetValue()), err
+}
+
+// ingest stores the events of a request. Events without an id get idPrefix and their position, or a random id if idPrefix is empty.
+func (c *Collector) ingest(ctx context.Context, p *project.Project, request *segment.Request, a *segment.RequestInfo, idPrefix string) (rejected int, _ error) {
 	batch := store.NewBatch(p, a.Received)
 	reserved := request.Size
+	a.MessageID = idPrefix
 	for e, reason := range request.Events(a) {
 		batch.Add(e, reason)
+		if idPrefix != "" {
+			a.MessageID = fmt.Sprint(idPrefix, "-", batch.Stored+batch.Rejected)
+		}
 
 		// A batch's shared context is copied into each event, so the events can be much larger than the request body.
 		if batch.Size > memoryFactor*maxBody {
-			return nil, errTooLarge
+			return 0, errTooLarge
 		}
 
 		if batch.Size > reserved+budget.MaxSmallReservation {
-			if err := reserve(r.Context(), 2*(batch.Size-reserved)); err != nil {
-				return nil, err
+			if err := reserve(ctx, 2*(batch.Size-reserved)); err != nil {
+				return 0, err
 			}
 			p.Charge((batch.Size - reserved) / chargedBytes)
 			reserved = batch.Size
@@ -135,7 +166,7 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 	}
 
 	p.Charge(max(batch.Stored+batch.Rejected-request.Size/chargedBytes, 1)) // read already charged for the size
-	return batch, c.commit(r.Context(), batch)
+	return batch.Rejected, c.commit(ctx, batch)
 }
 
 // chargedBytes is the request size that counts as one event against a write key's rate limit.
@@ -243,6 +274,10 @@ func (c *Collector) reject(w http.ResponseWriter, err error) error {
 		status = http.StatusBadRequest
 		reason = reasonUnreadable
 		kind = serve.Invalid
+	case serve.KindOf(err) == serve.Conflict: // the idempotency key was used for another request
+		status = http.StatusConflict
+		reason = reasonKey
+		kind = serve.Conflict
 	case errors.Is(err, errTooLarge):
 		status = http.StatusRequestEntityTooLarge
 		reason = reasonSize

@@ -69,6 +69,9 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 	return r, nil
 }
 
+// Text returns the JSON of the request.
+func (r *Request) Text() string { return r.whole.Raw }
+
 // IsTooLong reports whether a batch has more than MaxBatch events.
 func (r *Request) IsTooLong() bool {
 	count := 0

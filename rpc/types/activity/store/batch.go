@@ -124,7 +124,8 @@ func (s *Store) Commit(ctx context.Context, b *Batch) error {
 	// All rejections of a project are stored in its first partition.
 	const perCommand = machine.MaxRejections / 2
 	for part := range slices.Chunk(b.rejections, perCommand) {
-		if _, err := Do[state.Empty](ctx, s, machine.OpReject, &state.Reject{Partition: b.project.Partitions[0], Rejections: part}); err != nil {
+		command := &state.Reject{Partition: b.project.Partitions[0], Rejections: part}
+		if _, err := DoOnce[state.Empty](ctx, s, "rejections", machine.OpReject, command); err != nil {
 			return err
 		}
 	}

@@ -73,6 +73,11 @@ func Do[R any, P message.Pointer[R]](ctx context.Context, s *Store, op uint8, re
 	return calls.DoAtSlot[R, P](ctx, s.node, pagesfsm.SlotOf(req.GetPartition()), Call(op, req))
 }
 
+// DoOnce executes a command as a step of the request in ctx; see serve.StepCaller.
+func DoOnce[R any, P message.Pointer[R]](ctx context.Context, s *Store, step string, op uint8, req request) (P, error) {
+	return calls.DoOnce[R, P](ctx, s.node, serve.StepCaller(ctx, s.node, step), 1, pagesfsm.SlotOf(req.GetPartition()), Call(op, req))
+}
+
 // EachPartition calls f for the partitions of a project, several at a time, until one call fails.
 func EachPartition(ctx context.Context, p *project.Project, f func(ctx context.Context, i int, partition []byte) error) error {
 	const atOnce = 16

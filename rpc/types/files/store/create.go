@@ -5,65 +5,29 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
-	"encoding/hex"
-	"fmt"
 	"math/rand/v2"
 	"net/http"
 	"slices"
-	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
-	"github.com/holdfastdb/holdfast/api/pb/options"
 	records "github.com/holdfastdb/holdfast/fsm/blobs"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
-// CheckReplaces returns an error if the pb.HeaderReplaces header of a create request is malformed or would have no effect.
-func CheckReplaces(h http.Header) error {
-	replaces := h.Get(pb.HeaderReplaces)
-	if replaces == "" {
-		return nil
-	}
-	if h.Get(options.HeaderKey) == "" {
-		return serve.Invalidf("%s needs an idempotency key", pb.HeaderReplaces)
-	}
-
-	id, err := hex.DecodeString(replaces)
-	isID := err == nil && len(id) == machine.IDSize
-	if !isID && replaces != pb.ReplacesNone {
-		return serve.Invalidf("%s must be the id of a file, or %q", pb.HeaderReplaces, pb.ReplacesNone)
-	}
-	return nil
-}
-
-// checkReplaced rejects a create request if an earlier file with the same idempotency key was deleted, and the request's
-// pb.HeaderReplaces header is set to something other than that file's id. Such a request may have been delayed in the network
-// while a retry created the file, and must not bring it back.
-func checkReplaced(deleted []byte, replaces string) error {
-	id := hex.EncodeToString(deleted)
-	if id == "" || replaces == "" || strings.EqualFold(replaces, id) {
-		return nil
-	}
-	reason := fmt.Sprintf("a file with this idempotency key was deleted: to create a new one, send %s: %s", pb.HeaderReplaces, id)
-	return &RejectedError{Status: http.StatusPreconditionFailed, Reason: reason, FileID: id}
-}
-
 // Create assigns an id to a new file and stores its row, without content. If a file with the same idempotency key exists, Create
-// returns that upload instead. replaces is the value of the pb.HeaderReplaces header, and may be empty.
-func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Upload, error) {
+// returns that upload instead.
+func (s *Store) Create(ctx context.Context, f *state.File) (*Upload, error) {
 	assignID(f)
 	req := &state.Create{File: f}
-	if earlier, err := s.findByKey(ctx, req); earlier != nil || err != nil { // a retry must succeed even if the quota is full
+	if earlier, err := s.findByKey(ctx, f); earlier != nil || err != nil { // a retry must succeed even if the quota is full
 		return earlier, err
 	}
 
-	if err := checkReplaced(req.Replaces, replaces); err != nil {
-		return nil, err
-	}
 	if err := s.checkSize(f, f.Size); err != nil {
 		return nil, err
 	}
@@ -101,16 +65,14 @@ func assignID(f *state.File) {
 	f.Id = blobs.NewID(slot)
 	if f.Key != nil {
 		binary.BigEndian.PutUint16(f.Key, slot)
-		request := &state.File{Name: f.Name, Metadata: f.Metadata, ExpectedSha256: f.ExpectedSha256}
+		request := &state.File{Name: f.Name, Metadata: f.Metadata, ExpectedSha256: f.ExpectedSha256, Parent: f.Parent}
 		encoded, _ := request.MarshalVT() // fails only if the message is modified concurrently
 		f.Fingerprint = new(sha256.Sum256(encoded))[:machine.IDSize]
 	}
 }
 
-// findByKey returns the existing upload with the new file's idempotency key, or nil. If the file with that key was deleted, it
-// returns nil and sets req.Replaces to the deleted file's id.
-func (s *Store) findByKey(ctx context.Context, req *state.Create) (*Upload, error) {
-	f := req.File
+// findByKey returns the existing upload with the new file's idempotency key, or nil.
+func (s *Store) findByKey(ctx context.Context, f *state.File) (*Upload, error) {
 	if f.Key == nil {
 		return nil, nil
 	}
@@ -122,11 +84,6 @@ func (s *Store) findByKey(ctx context.Context, req *state.Create) (*Upload, erro
 	if err != nil {
 		return nil, err
 	}
-
-	if earlier.Phase == state.Phase_DELETED {
-		req.Replaces = earlier.Id
-		return nil, nil
-	}
 	return s.resumeRetry(f, earlier)
 }
 
@@ -134,20 +91,31 @@ func (s *Store) findByKey(ctx context.Context, req *state.Create) (*Upload, erro
 func (s *Store) resumeRetry(f, earlier *state.File) (*Upload, error) {
 	lengthDiffers := !f.Deferred && !earlier.Deferred && f.Size != earlier.Size
 	switch {
+	case earlier.Phase == state.Phase_DELETED: // this may be a delayed attempt, which must not bring the file back
+		return nil, errGone
 	case lengthDiffers, f.Kind != earlier.Kind, !bytes.Equal(f.Fingerprint, earlier.Fingerprint):
-		return nil, ErrIdempotencyKeyReused
-	case machine.StateOf(earlier) == pb.Refused:
-		return nil, fileRejected(earlier.Reason)
+		return nil, ErrKeyReused
 	}
-	return s.Resume(earlier), nil
+	return s.Resume(earlier), CheckNotRejected(earlier)
 }
 
-// ErrIdempotencyKeyReused is the error for a request that has the same idempotency key or partial uploads as an earlier request,
-// but describes a different file.
-var ErrIdempotencyKeyReused = serve.Errorf(serve.Conflict, "the idempotency key or the partial uploads were already used for another file")
+// CheckNotRejected returns the error with which a file was rejected, or nil.
+func CheckNotRejected(f *state.File) error {
+	if machine.StateOf(f) == pb.Refused {
+		return fileRejected(f.Reason)
+	}
+	return nil
+}
+
+// The errors for a request that has the same idempotency key or partial uploads as an earlier one, but another file. They have no
+// serve.Kind, so that they do not become the key's stored result.
+var (
+	ErrKeyReused   = rejectf(http.StatusConflict, "the idempotency key or the partial uploads were already used for another file")
+	ErrShorterBody = rejectf(http.StatusConflict, "the idempotency key was already used for a longer file")
+)
 
 // Join creates a file by concatenating complete partial uploads of the same space and owner, without copying their content. f.Key must
-// be derived from the list of partial uploads, so that a retry returns the same file.
+// be set, so that a retry returns the same file.
 func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File) (*Upload, error) {
 	req := &state.Create{File: f}
 	var head []byte
@@ -160,7 +128,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 	f.Size = f.Offset
 	f.Joined = true
 	assignID(f)
-	if earlier, err := s.findByKey(ctx, req); earlier != nil || err != nil {
+	if earlier, err := s.findByKey(ctx, f); earlier != nil || err != nil {
 		return earlier, err
 	}
 	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // joining clears Head, so the type could not be detected
@@ -193,15 +161,14 @@ func (s *Store) prepareCompleteFile(req *state.Create, head, digest []byte) erro
 }
 
 func (s *Store) create(ctx context.Context, req *state.Create) (*Upload, error) {
-	f, err := Do[state.File](ctx, s.node, machine.OpCreate, req)
+	// The tombstone of a deleted file can expire before the idempotency key does, so the command is deduplicated too.
+	slot, _ := machine.SlotOf(req)
+	f, err := calls.DoOnce[state.File](ctx, s.node, serve.CallerOf(ctx, s.node), 1, slot, Call(machine.OpCreate, req))
 	if err != nil {
 		return nil, err
 	}
 
 	if !bytes.Equal(f.Id, req.File.Id) { // a concurrent request with the same key won
-		if f.Phase == state.Phase_DELETED {
-			return nil, serve.Errorf(serve.Unavailable, "a file with this idempotency key was deleted meanwhile: try again to create a new one")
-		}
 		return s.resumeRetry(req.File, f)
 	}
 

@@ -68,8 +68,6 @@ func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector
 type RejectedError struct {
 	Status int
 	Reason string
-	// FileID is sent in the response header pb.HeaderFileID. It may be empty.
-	FileID string
 }
 
 func (r *RejectedError) Error() string { return r.Reason }

@@ -222,20 +222,32 @@ func (u *Upload) propose(ctx context.Context, req *state.Append) error {
 	return u.recordOutcome()
 }
 
-// SkipStoredPrefix consumes the prefix of body that is already stored, and reports whether it matches the stored content.
-func (u *Upload) SkipStoredPrefix(body io.Reader) (same bool, _ error) {
-	f, sent := u.File, sha256.New()
-	if n, err := io.Copy(sent, io.LimitReader(body, f.Offset)); err != nil || n < f.Offset {
-		return false, err
+// SkipStoredPrefix consumes the prefix of body that is already stored, and checks that it matches the stored content. If it does
+// not, the error is ErrShorterBody or ErrKeyReused.
+func (u *Upload) SkipStoredPrefix(body io.Reader) error {
+	f := u.File
+	want := f.Sha256
+	limit := f.Offset + 1 // nothing may follow the content of a finished file
+
+	if f.Phase == state.Phase_UPLOADING {
+		stored, err := resumeHash(f)
+		if err != nil {
+			return err
+		}
+		want = stored.Sum(nil)
+		limit = f.Offset
 	}
 
-	if f.Phase != state.Phase_UPLOADING {
-		more, err := io.Copy(io.Discard, io.LimitReader(body, 1))
-		return more == 0 && bytes.Equal(sent.Sum(nil), f.Sha256), err
+	sent := sha256.New()
+	switch n, err := io.Copy(sent, io.LimitReader(body, limit)); {
+	case err != nil:
+		return serve.Errorf(serve.Unavailable, "the body has ended early: %v", err)
+	case n < f.Offset:
+		return ErrShorterBody
+	case !bytes.Equal(sent.Sum(nil), want):
+		return ErrKeyReused
 	}
-
-	stored, err := resumeHash(f)
-	return err == nil && bytes.Equal(sent.Sum(nil), stored.Sum(nil)), err
+	return nil
 }
 
 // Delete deletes the file.

@@ -3,6 +3,7 @@ package tus
 import (
 	"context"
 	"encoding/hex"
+	"errors"
 	"io"
 	"maps"
 	"net/http"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	tusd "github.com/tus/tusd/v2/pkg/handler"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
@@ -39,33 +41,58 @@ func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Uplo
 		return nil, toTusError(err)
 	}
 
-	var created *store.Upload
-	if info.IsFinal {
-		created, err = s.join(req, f, info.PartialUploads)
-	} else {
-		created, err = s.create(req, f, info)
-	}
+	f.Size = info.Size
+	f.Deferred = info.SizeIsDeferred
 
+	if info.IsPartial {
+		// The parts of a parallel upload carry the same idempotency key, and their requests can be identical, so the key applies
+		// only to the file that joins them. The part of a lost request expires without becoming a file.
+		f.Kind = state.Kind_PARTIAL
+		req.created, err = s.store.Create(req.ctx, f)
+	} else {
+		req.created, err = s.createOnce(req, f, info)
+	}
 	if err != nil {
 		return nil, toTusError(err)
 	}
 
-	req.created = created
-	req.setFileHeaders(created.File)
-	return &upload{s.Server, created}, nil
+	req.setFileHeaders(req.created.File)
+	return &upload{server: s.Server, stored: req.created, isCreation: true}, nil
 }
 
-func (s dataStore) create(req *request, f *state.File, info tusd.FileInfo) (*store.Upload, error) {
-	f.Key = s.signer.IdempotencyKey(req.ctx, f, req.key)
-	f.Size = info.Size
-	f.Deferred = info.SizeIsDeferred
-	if info.IsPartial {
-		f.Kind = state.Kind_PARTIAL
+// createOnce creates the file that described stands for, once for the request's idempotency key. A retry gets the upload in its
+// current state, or a NotFound error if the file has been deleted.
+func (s dataStore) createOnce(req *request, described *state.File, info tusd.FileInfo) (*store.Upload, error) {
+	// The size limit comes from the space's settings, and can change between attempts.
+	fingerprinted := proto.CloneOf(described)
+	fingerprinted.MaxSize = 0
+
+	var created *store.Upload
+	ref, err := serve.Once(req.ctx, s.table, fingerprinted, func(ctx context.Context) (_ *state.Ref, err error) {
+		f := proto.CloneOf(described)
+		f.Key = s.signer.IdempotencyKey(ctx, f, req.key)
+		if info.IsFinal {
+			created, err = s.join(ctx, req, f, info.PartialUploads)
+		} else {
+			created, err = s.store.Create(ctx, f)
+		}
+		if err != nil {
+			return nil, err
+		}
+		return &state.Ref{File: created.File.Id}, nil
+	})
+	if err != nil || created != nil {
+		return created, err
 	}
-	return s.store.Create(req.ctx, f, req.replaces)
+
+	f, err := s.store.Find(req.ctx, ref.File)
+	if err != nil {
+		return nil, err
+	}
+	return s.store.Resume(f), store.CheckNotRejected(f)
 }
 
-func (s dataStore) join(req *request, f *state.File, tokens []string) (*store.Upload, error) {
+func (s dataStore) join(ctx context.Context, req *request, f *state.File, tokens []string) (*store.Upload, error) {
 	var partials []*state.File
 	for _, token := range tokens {
 		p := req.partials[token]
@@ -75,9 +102,11 @@ func (s dataStore) join(req *request, f *state.File, tokens []string) (*store.Up
 		partials = append(partials, p)
 	}
 
-	// The list of partial uploads serves as the idempotency key.
-	f.Key = s.signer.Derive("join", strings.Join(tokens, " "))
-	return s.store.Join(req.ctx, f, partials)
+	// The list of partial uploads serves as the default idempotency key.
+	if f.Key == nil {
+		f.Key = s.signer.Derive("join", strings.Join(tokens, " "))
+	}
+	return s.store.Join(ctx, f, partials)
 }
 
 // GetUpload implements tusd.DataStore.
@@ -114,7 +143,7 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 	} else {
 		req.partials[token] = f
 	}
-	return &upload{s.Server, s.store.Resume(f)}, nil
+	return &upload{server: s.Server, stored: s.store.Resume(f)}, nil
 }
 
 // AsTerminatableUpload implements tusd.TerminaterDataStore.
@@ -132,6 +161,9 @@ func (dataStore) AsLengthDeclarableUpload(u tusd.Upload) tusd.LengthDeclarableUp
 type upload struct {
 	server *Server
 	stored *store.Upload
+	// isCreation is set until the body of a create request has been written. That body starts at offset 0, even if an earlier
+	// attempt has stored bytes.
+	isCreation bool
 }
 
 func idText(f *state.File) string { return hex.EncodeToString(f.Id) }
@@ -143,6 +175,9 @@ func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
 	info := tusd.FileInfo{
 		ID: signer.UploadToken(f.Id), Size: f.Size, SizeIsDeferred: f.Deferred, Offset: f.Offset, MetaData: make(tusd.MetaData),
 		IsPartial: f.Kind == state.Kind_PARTIAL, IsFinal: f.Kind == state.Kind_WHOLE && f.Joined,
+	}
+	if u.isCreation {
+		info.Offset = 0
 	}
 
 	for _, entry := range f.Metadata {
@@ -171,9 +206,21 @@ func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
 // WriteChunk implements tusd.Upload. It ignores the offset, which tusd has already checked against the result of GetInfo.
 func (u *upload) WriteChunk(ctx context.Context, _ int64, body io.Reader) (int64, error) {
 	req := requestOf(ctx)
+
+	var skipped int64
+	if u.isCreation {
+		u.isCreation = false
+		skipped = u.stored.File.Offset
+
+		// The body may be only the first chunk of an upload that has advanced since. The client continues at the returned offset.
+		if err := u.stored.SkipStoredPrefix(body); err != nil && !errors.Is(err, store.ErrShorterBody) {
+			return 0, toTusError(err)
+		}
+	}
+
 	n, err := u.stored.Write(req.ctx, body)
 	req.setFileHeaders(u.stored.File)
-	return n, toTusError(err)
+	return skipped + n, toTusError(err)
 }
 
 // DeclareLength implements tusd.LengthDeclarableUpload.

@@ -68,7 +68,6 @@ type request struct {
 	// The remaining fields are set only for a create request. partials holds the partial uploads to concatenate, by token.
 	space      *pb.FileSpace
 	owner, key string // key is the idempotency key
-	replaces   string // value of pb.HeaderReplaces
 	partials   map[string]*state.File
 	// metadata is the parsed Upload-Metadata header, which tusd ignores for the IETF resumable upload draft.
 	metadata map[string]string
@@ -86,27 +85,20 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	key := r.Header.Get(options.HeaderKey)
-	if err := cmp.Or(serve.CheckQuery(r, "owner"), serve.CheckIdempotencyKey(key), checkMetadata(r.Header.Get("Upload-Metadata"))); err != nil {
+	if err := cmp.Or(serve.CheckQuery(r, "owner"), checkMetadata(r.Header.Get("Upload-Metadata"))); err != nil {
 		return err
-	}
-
-	if err := store.CheckReplaces(r.Header); err != nil {
-		return err
-	}
-	if key != "" && r.ContentLength != 0 { // tusd would append a retry's body to the first attempt's
-		return serve.Invalidf("a creation with an idempotency key must have no body: send the bytes with PATCH")
 	}
 
 	req := &request{
-		space: settings, key: key, owner: r.URL.Query().Get("owner"), partials: make(map[string]*state.File),
-		replaces: r.Header.Get(pb.HeaderReplaces), metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
+		space: settings, key: r.Header.Get(options.HeaderKey), owner: r.URL.Query().Get("owner"), partials: make(map[string]*state.File),
+		metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
 	}
 
 	err = s.serve(w, r, "", req)
 
-	// If the body of a create request fails, the client gets no URL and starts over. Delete the upload to release its quota.
-	if req.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
+	// If the body of a create request fails, the client gets no URL and starts over. Delete the upload to release its quota,
+	// unless the retry can find it by its idempotency key.
+	if req.created != nil && req.created.File.Key == nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
 		_ = req.created.Delete(r.Context()) // best effort: on failure, the upload expires
 	}
 	return err
@@ -202,12 +194,12 @@ func toTusError(err error) error {
 		return tusd.ErrMismatchOffset
 	}
 
+	if errors.Is(err, store.ErrKeyReused) {
+		err = serve.Errorf(serve.Conflict, "%v", err)
+	}
+
 	if rejection, ok := errors.AsType[*store.RejectedError](err); ok {
-		tusErr := tusd.NewError("ERR_UPLOAD_REFUSED", rejection.Reason, rejection.Status)
-		if rejection.FileID != "" {
-			tusErr.HTTPResponse.Header[pb.HeaderFileID] = rejection.FileID
-		}
-		return tusErr
+		return tusd.NewError("ERR_UPLOAD_REFUSED", rejection.Reason, rejection.Status)
 	}
 
 	kind := serve.KindOf(err)

@@ -56,6 +56,8 @@ func (c Counts) Sum() int { return c.Values + c.Histograms }
 type Batch struct {
 	// Now is the arrival time of the request, in Unix milliseconds.
 	Now int64
+	// DefaultTime is the timestamp for samples that have none, in Unix milliseconds.
+	DefaultTime int64
 	// Stored counts the samples that were stored. Writer.Write sets it.
 	Stored Counts
 	// Rejected is the number of permanently rejected samples.

@@ -147,7 +147,7 @@ func (w *Writer) OverrideMetadata(ctx context.Context, d database.Database, name
 	}
 
 	req := &state.Declare{Partition: d.Partition(name), Database: d.ID, Entry: &state.Entry{Name: name, Metadata: metadata, Overridden: true}}
-	_, err = calls.DoAtSlot[state.Declared](ctx, w.node, pages.SlotOf(req.Partition), store.Call(machine.OpDeclare, req))
+	_, err = calls.DoOnce[state.Declared](ctx, w.node, serve.CallerOf(ctx, w.node), 1, pages.SlotOf(req.Partition), store.Call(machine.OpDeclare, req))
 	return err
 }
 

@@ -51,7 +51,10 @@ func FuzzNoBodyIsAnErrorOfTheServer(f *testing.F) {
 		for name, decode := range map[string]decoder{
 			"remote write 1.0": decodeVersion1,
 			"remote write 2.0": func(body []byte, b *ingest.Batch) error { return decodeVersion2(t.Context(), body, b) },
-			"text":             func(body []byte, b *ingest.Batch) error { return decodeText(body, b, seedTime) },
+			"text": func(body []byte, b *ingest.Batch) error {
+				b.DefaultTime = seedTime
+				return decodeText(body, b)
+			},
 			"OTLP in JSON":     otlpDecoder(t.Context(), typeJSON),
 			"OTLP in protobuf": otlpDecoder(t.Context(), typeProtobuf),
 		} {

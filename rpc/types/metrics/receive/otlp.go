@@ -26,7 +26,7 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 		return withStatus(unsupported("Content-Type %.64q: use %s or %s", kind, typeProtobuf, typeJSON))
 	}
 
-	b, err := c.receive(r, r.Header.Get("Content-Encoding"), otlpDecoder(r.Context(), kind))
+	result, err := c.receive(r, r.Header.Get("Content-Encoding"), otlpDecoder(r.Context(), kind))
 	if err != nil && kind == typeProtobuf {
 		return writeStatus(w, withStatus(err))
 	}
@@ -36,8 +36,8 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 
 	response := &collector.ExportMetricsServiceResponse{}
 	marshal := proto.Marshal
-	if rejection := b.RejectionError(); rejection != nil {
-		response.PartialSuccess = &collector.ExportMetricsPartialSuccess{RejectedDataPoints: int64(b.Rejected), ErrorMessage: rejection.Error()}
+	if result.Rejection != "" {
+		response.PartialSuccess = &collector.ExportMetricsPartialSuccess{RejectedDataPoints: result.Rejected, ErrorMessage: result.Rejection}
 	}
 	if kind == typeJSON {
 		marshal = protojson.Marshal

@@ -15,11 +15,15 @@ import (
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"github.com/klauspost/compress/gzip"
 	"github.com/klauspost/compress/snappy"
+	"github.com/zeebo/xxh3"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 )
@@ -36,12 +40,16 @@ const maxBodyBytes = 32 << 20
 
 // Receiver decodes write requests and passes their samples to an ingest.Writer. It is safe for concurrent use.
 type Receiver struct {
+	node      serve.Node
+	table     *serve.Table
 	databases *database.Set
 	writer    *ingest.Writer
 }
 
 // New returns a Receiver.
-func New(databases *database.Set, w *ingest.Writer) *Receiver { return &Receiver{databases, w} }
+func New(env serve.Env, databases *database.Set, w *ingest.Writer) *Receiver {
+	return &Receiver{env.Node, env.Table, databases, w}
+}
 
 // badInput is a permanent error: retrying the request cannot succeed.
 type badInput struct {
@@ -73,6 +81,8 @@ func withStatus(err error) error {
 		err = ingest.ErrTooLarge
 	case serve.KindOf(err) == serve.Invalid:
 		status = http.StatusBadRequest
+	case serve.CodeOf(err) == fsm.Conflict: // the idempotency key was used for another request
+		return err
 	case serve.KindOf(err) == serve.DiskFull:
 		status = http.StatusServiceUnavailable
 		kind = serve.DiskFull
@@ -98,8 +108,9 @@ func reserve(ctx context.Context, size int) error {
 // decoder adds the samples of a decompressed body to a batch.
 type decoder func(body []byte, b *ingest.Batch) error
 
-// receive stores the samples of a request. encoding is the Content-Encoding of its body.
-func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*ingest.Batch, error) {
+// receive stores the samples of a request, once for its idempotency key if it has one. encoding is the Content-Encoding of
+// its body.
+func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*pb.MetricWriteResult, error) {
 	ctx := r.Context()
 	name, err := database.Resolve(ctx, r.Header.Values(pb.HeaderDatabase)...)
 	if err != nil {
@@ -117,11 +128,32 @@ func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*i
 	if err != nil {
 		return nil, err
 	}
-	return c.store(ctx, name, body, decode)
+
+	// Hashing the body first saves a copy of it.
+	fingerprinted := wrapperspb.Bytes(fmt.Appendf(nil, "%s %q %x", r.URL.Path, name, xxh3.Hash(body)))
+	return serve.Once(ctx, c.table, fingerprinted, func(ctx context.Context) (*pb.MetricWriteResult, error) {
+		now, err := calls.RequestTime(ctx, c.node)
+		if err != nil {
+			return nil, err
+		}
+
+		b, err := c.store(ctx, name, body, now, decode)
+		if err != nil {
+			return nil, err
+		}
+
+		result := &pb.MetricWriteResult{Values: int64(b.Stored.Values), Histograms: int64(b.Stored.Histograms), Rejected: int64(b.Rejected)}
+		if rejection := b.RejectionError(); rejection != nil {
+			result.Rejection = strings.ToValidUTF8(rejection.Error(), "\uFFFD")
+		}
+		return result, nil
+	})
 }
 
-func (c *Receiver) store(ctx context.Context, name string, body []byte, decode decoder) (*ingest.Batch, error) {
+// store decodes body and stores its samples in the named database. Samples without a timestamp get defaultTime.
+func (c *Receiver) store(ctx context.Context, name string, body []byte, defaultTime int64, decode decoder) (*ingest.Batch, error) {
 	b := ingest.NewBatch(func(size int) error { return reserve(ctx, size) })
+	b.DefaultTime = defaultTime
 	if err := errors.Join(decode(body, b), b.Err(), serve.CheckCredential(ctx)); err != nil {
 		return nil, err
 	}
@@ -175,10 +207,10 @@ func decodeSnappy(ctx context.Context, body []byte) ([]byte, error) {
 	return body, nil
 }
 
-// respond sends 204 if all samples of a batch were stored. Otherwise it returns the error with its HTTP status attached.
-func respond(w http.ResponseWriter, b *ingest.Batch, err error) error {
-	if err == nil {
-		err = b.RejectionError()
+// respond sends 204 if all samples of a request were stored. Otherwise it returns the error with its HTTP status attached.
+func respond(w http.ResponseWriter, result *pb.MetricWriteResult, err error) error {
+	if result.GetRejection() != "" {
+		err = serve.Invalidf("%s", result.Rejection)
 	}
 	if err == nil {
 		w.WriteHeader(http.StatusNoContent)

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
@@ -25,21 +26,16 @@ const version1, version2 = "prometheus.WriteRequest", "io.prometheus.write.v2.Re
 
 // Write serves WriteRoute.
 func (c *Receiver) Write(w http.ResponseWriter, r *http.Request) error {
-	var b *ingest.Batch
+	var result *pb.MetricWriteResult
 	decode, err := remoteDecoder(r)
 	if err == nil {
-		b, err = c.receive(r, "snappy", decode)
+		result, err = c.receive(r, "snappy", decode)
 	}
 
-	var stored ingest.Counts
-	if b != nil {
-		stored = b.Stored
-	}
-
-	w.Header().Set("X-Prometheus-Remote-Write-Samples-Written", strconv.Itoa(stored.Values))
-	w.Header().Set("X-Prometheus-Remote-Write-Histograms-Written", strconv.Itoa(stored.Histograms))
+	w.Header().Set("X-Prometheus-Remote-Write-Samples-Written", strconv.FormatInt(result.GetValues(), 10))
+	w.Header().Set("X-Prometheus-Remote-Write-Histograms-Written", strconv.FormatInt(result.GetHistograms(), 10))
 	w.Header().Set("X-Prometheus-Remote-Write-Exemplars-Written", "0")
-	return respond(w, b, err)
+	return respond(w, result, err)
 }
 
 func remoteDecoder(r *http.Request) (decoder, error) {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/textparse"
@@ -16,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
@@ -23,22 +23,18 @@ import (
 
 // Text serves TextRoute. It ignores Content-Type, because curl labels every body as a form by default.
 func (c *Receiver) Text(w http.ResponseWriter, r *http.Request) error {
-	b, err := c.receive(r, r.Header.Get("Content-Encoding"), func(body []byte, b *ingest.Batch) error { return decodeText(body, b, b.Now) })
-	return respond(w, b, err)
+	result, err := c.receive(r, r.Header.Get("Content-Encoding"), decodeText)
+	return respond(w, result, err)
 }
 
 // Push implements the RPC for a request whose database is already resolved.
 func (c *Receiver) Push(ctx context.Context, req *pb.PushMetricsRequest) (*pb.PushedMetrics, error) {
-	var fields check.Fields
-	at := time.Now().UnixMilli()
-	if req.Time != nil {
-		at = fields.Time("time", req.Time)
-	}
-	if fields.Err != nil {
-		return nil, fields.Err
+	at, err := c.timeOf(ctx, req)
+	if err != nil {
+		return nil, err
 	}
 
-	b, err := c.store(ctx, req.Database, []byte(req.Text), func(body []byte, b *ingest.Batch) error { return decodeText(body, b, at) })
+	b, err := c.store(ctx, req.Database, []byte(req.Text), at, decodeText)
 	switch kind := serve.KindOf(err); {
 	case err == nil:
 		return &pb.PushedMetrics{Samples: uint32(b.Stored.Sum())}, b.RejectionError()
@@ -53,13 +49,24 @@ func (c *Receiver) Push(ctx context.Context, req *pb.PushMetricsRequest) (*pb.Pu
 	return nil, err
 }
 
+// timeOf returns the timestamp for lines without one. It is the same for every attempt, so that a retry adds no samples.
+func (c *Receiver) timeOf(ctx context.Context, req *pb.PushMetricsRequest) (int64, error) {
+	if req.Time == nil {
+		return calls.RequestTime(ctx, c.node)
+	}
+
+	var fields check.Fields
+	at := fields.Time("time", req.Time)
+	return at, fields.Err
+}
+
 // maxLineBytes limits the length of a line. It is enough for a series with the largest allowed labels.
 const maxLineBytes = 64 << 10
 
 var errUnreadable = errors.New("it has more than 64 KiB, or is not text in UTF-8")
 
-// decodeText parses each line separately, because the parser cannot continue after an error. now is the default timestamp.
-func decodeText(body []byte, b *ingest.Batch, now int64) error {
+// decodeText parses each line separately, because the parser cannot continue after an error.
+func decodeText(body []byte, b *ingest.Batch) error {
 	if bytes.Count(body, []byte("\n")) > 2*ingest.MaxSamples { // comment lines are as expensive to parse as samples
 		return ingest.ErrTooLarge
 	}
@@ -76,7 +83,7 @@ func decodeText(body []byte, b *ingest.Batch, now int64) error {
 		err := errUnreadable
 		if len(line) <= maxLineBytes && bytes.IndexByte(line, 0) < 0 { // the parser treats NUL as the end of input
 			// The parser appends to its input, which would overwrite the next line.
-			err = decodeLine(textparse.NewPromParser(line[:len(line):len(line)], symbols, false), b, now)
+			err = decodeLine(textparse.NewPromParser(line[:len(line):len(line)], symbols, false), b)
 		}
 
 		if err != nil {
@@ -87,7 +94,7 @@ func decodeText(body []byte, b *ingest.Batch, now int64) error {
 	return nil
 }
 
-func decodeLine(p textparse.Parser, b *ingest.Batch, now int64) error {
+func decodeLine(p textparse.Parser, b *ingest.Batch) error {
 	entry, err := p.Next()
 	switch {
 	case errors.Is(err, io.EOF):
@@ -106,7 +113,7 @@ func decodeLine(p textparse.Parser, b *ingest.Batch, now int64) error {
 
 		_, at, value := p.Series()
 		if at == nil {
-			at = &now
+			at = &b.DefaultTime
 		}
 		b.Add(sample.Sample{T: *at, F: value})
 	}

@@ -324,7 +324,7 @@ func withoutYAML(f *pb.MetricRuleFile) *pb.MetricRuleFile {
 
 // Delete implements DeleteRules for a request whose database is already resolved.
 func (f *Files) Delete(ctx context.Context, req *pb.MetricSettingRequest) (*pb.DeletedMetricItem, error) {
-	if _, err := f.Get(ctx, req); err != nil {
+	if err := database.CheckSettingName(req.Name); err != nil {
 		return nil, err
 	}
 	return &pb.DeletedMetricItem{}, f.settings.Delete(ctx, database.Key(req.Database, req.Name))

@@ -154,7 +154,7 @@ func (r *Receivers) Get(ctx context.Context, req *pb.MetricReceiverRequest) (*pb
 
 // Delete implements DeleteReceiver.
 func (r *Receivers) Delete(ctx context.Context, req *pb.MetricReceiverRequest) (*pb.DeletedMetricItem, error) {
-	if _, err := r.Get(ctx, req); err != nil {
+	if err := database.CheckSettingName(req.Name); err != nil {
 		return nil, err
 	}
 	return &pb.DeletedMetricItem{}, r.settings.Delete(ctx, req.Name)

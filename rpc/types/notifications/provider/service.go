@@ -2,14 +2,17 @@ package provider
 
 import (
 	"context"
+	"crypto/sha256"
 	"fmt"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
@@ -45,10 +48,9 @@ func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
 		p.Secret = old.Config.Secret
 	}
 
-	generated := ""
-	if p.Secret == "" {
-		generated = channel.NewSecret(p.Kind)
-		p.Secret = generated
+	isGenerated := wrapperspb.Bool(p.Secret == "")
+	if isGenerated.Value {
+		p.Secret = channel.NewSecret(p.Kind)
 	}
 
 	transport, err := channel.Open(p, nil)
@@ -65,18 +67,35 @@ func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
 
 	p.PublicKey = channel.PublicKey(p)
 
+	// To a retry, the secret that the first attempt generated looks like one that it must keep, and not disclose.
+	if err := calls.Remember(ctx, s.env.Node, serve.CatalogGroup, "generated secret", isGenerated); err != nil {
+		return nil, err
+	}
+
 	// Store the provider even if it is unchanged, because that resets its circuit breaker on all nodes.
-	if err := s.store(ctx, p); err != nil {
+	stored, err := s.store(ctx, p)
+	if err != nil {
 		return nil, err
 	}
 	if (p.Kind == channel.SMTP || p.Kind == channel.Twilio) && !s.env.Web.PublicURLGiven {
 		serve.Warnf(ctx, "links and callbacks will lead to %s: start all nodes with --public-url if the internet cannot reach that", s.env.Web.PublicURL)
 	}
-	if p.Secret = ""; p.Kind == channel.Webhook { // the receiver needs the secret to verify signatures
-		p.Secret = generated
+	if p.Kind != channel.Webhook || !isGenerated.Value {
+		return stored.Provider, nil
 	}
 
-	return p, nil
+	// The receiver needs the secret to verify signatures.
+	secret, err := s.env.Cipher.Decrypt(stored.SealedSecret, secretAAD(p.Name))
+	stored.Provider.Secret = string(secret)
+	return stored.Provider, err
+}
+
+// WithoutSecret redacts a PutProvider request for serve.Op.WithRedactedFingerprint. The secret is hashed with the idempotency key,
+// which is not stored.
+func WithoutSecret(req proto.Message, key string) proto.Message {
+	p := proto.CloneOf(req.(*pb.Provider))
+	p.Secret = fmt.Sprintf("%x", sha256.Sum256([]byte(key+"\x00"+p.Secret)))
+	return p
 }
 
 func checkFields(req *pb.Provider) error {
@@ -104,16 +123,17 @@ func canKeepSecret(old, next *pb.Provider) bool {
 	return old.Kind == next.Kind && (old.Url == next.Url || next.Kind == channel.Webhook)
 }
 
-func (s *Set) store(ctx context.Context, p *pb.Provider) error {
+// store encrypts the secret of p and stores p. In a retry, the result is what the earlier attempt stored.
+func (s *Set) store(ctx context.Context, p *pb.Provider) (*pb.StoredProvider, error) {
 	encrypted, err := s.env.Cipher.Encrypt([]byte(p.Secret), secretAAD(p.Name))
 	if err != nil {
-		return err
+		return nil, err
 	}
 
 	stored := &pb.StoredProvider{Provider: proto.CloneOf(p), SealedSecret: encrypted, Author: serve.Author(ctx, s.env.Node)}
 	stored.Provider.Secret = ""
-	_, err = s.settings.Put(ctx, p.Name, stored, serve.AnyRevision)
-	return err
+	setting, err := s.settings.Put(ctx, p.Name, stored, serve.AnyRevision)
+	return setting.Value, err
 }
 
 // List implements ListProviders.

@@ -55,17 +55,8 @@ func Begin(ctx context.Context, n serve.Node) *Request {
 
 // Next executes the request's next command. A request can have up to fsm.MaxWindow commands.
 func Next[R any, P message.Pointer[R]](ctx context.Context, r *Request, op uint8, req proto.Message) (P, error) {
-	shard, err := serve.ShardAt(r.Node, slotOf(req))
-	if err != nil {
-		return nil, err
-	}
-
 	r.sent++
-	out, err := r.Caller.Propose(ctx, shard, serve.CallID{Number: r.sent}, Call(op, req))
-	if err != nil {
-		return nil, err
-	}
-	return calls.Decode[R, P](serve.SingleResult(out))
+	return calls.DoOnce[R, P](ctx, r.Node, r.Caller, r.sent, slotOf(req), Call(op, req))
 }
 
 // AddressKey returns the key of the row that records which user owns a device address.

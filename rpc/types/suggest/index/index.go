@@ -127,19 +127,7 @@ func Do[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, op uint8
 // DoOnce executes a command under the caller's idempotency key, so that a retry does not apply it again. number is the command's
 // position within the request, from 0.
 func DoOnce[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, c serve.Caller, number int, op uint8, req Request) (P, error) {
-	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
-	defer cancel()
-
-	shard, err := serve.ShardAt(n, pages.SlotOf(req.GetPartition()))
-	if err != nil {
-		return nil, err
-	}
-
-	out, err := c.Propose(ctx, shard, serve.CallID{Number: uint64(number) + 1}, Call(op, req))
-	if err != nil {
-		return nil, err
-	}
-	return calls.Decode[R, P](serve.SingleResult(out))
+	return calls.DoOnce[R, P](ctx, n, c, uint64(number)+1, pages.SlotOf(req.GetPartition()), Call(op, req))
 }
 
 // CheckName returns an error if name is not a valid index name.
