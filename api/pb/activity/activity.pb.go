@@ -393,7 +393,7 @@ type ActivityImportRequest struct {
 	Lines []string `protobuf:"bytes,3,rep,name=lines,proto3" json:"lines,omitempty"`
 	// The number of lines in the file that precede these. It is part of the message ids that the import generates.
 	LinesBefore uint64 `protobuf:"varint,4,opt,name=lines_before,json=linesBefore,proto3" json:"lines_before,omitempty"`
-	// The timestamp for events that have none. The default is the arrival time of the request's first attempt.
+	// The timestamp for events that have none. The default is the arrival time, so retry with an idempotency key.
 	Time          *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -62,6 +62,10 @@ func checkSamples(r *run) {
 	}
 
 	r.each(r.samples, func(s *sample) {
+		if r.operation(s).Retry.ReadOnly {
+			r.sweep() // a query advances the time of an idle shard
+		}
+
 		changed := r.changes(func() { r.sendAndExpect(s) })
 		if changed && s.expectsError() {
 			r.t.Errorf("%s: %s was rejected, but has changed rows: a command must check everything before it writes", s.location, s.op)

@@ -5,10 +5,8 @@ package calls
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
@@ -104,19 +102,6 @@ func Remember(ctx context.Context, n serve.Node, group uint32, name string, m pr
 		return err
 	}
 	return proto.Unmarshal(value, m)
-}
-
-// RequestTime returns the current time in Unix milliseconds. In a retry with an idempotency key, it returns the first attempt's
-// result instead.
-func RequestTime(ctx context.Context, n serve.Node) (int64, error) {
-	shard, err := serve.ShardAt(n, uint16(serve.CallerOf(ctx, n).ID))
-	if err != nil {
-		return 0, err
-	}
-
-	now := wrapperspb.Int64(time.Now().UnixMilli())
-	err = Remember(ctx, n, shard, "time", now)
-	return now.Value, err
 }
 
 // QueryReplica runs a linearizable query on a local replica, and decodes the result. It fails unless the replica is the leader.

@@ -10,6 +10,10 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/metadata"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -37,13 +41,17 @@ func TestBatchRetriedAfterLostResponseCountsOnce(t *testing.T) {
 }
 
 func TestKeyedBatchWithoutIDsOrTimestampsCountsOnce(t *testing.T) {
-	for step := 1; step <= 4; step++ {
+	for step := 1; step <= 5; step++ {
 		withNode(t, func(n *node) {
 			const page = `{"type":"page","userId":"ann"}`
 			post := func(events ...string) response { return n.post("batch", batchOf(events...), "Idempotency-Key", "k") }
 
 			n.BeforeStep(step, func(shard uint32) { n.Shard(shard).FailNext(servetest.ResponseLost) })
-			post(page, page, "0").wantStatus(http.StatusServiceUnavailable)
+			post(page, page, "0")
+			n.BeforeStep(0, nil)
+			for _, shard := range n.Shards { // a query does not consume the fault
+				shard.FailNext(servetest.None)
+			}
 
 			for range 2 {
 				n.advance(time.Second)
@@ -54,6 +62,26 @@ func TestKeyedBatchWithoutIDsOrTimestampsCountsOnce(t *testing.T) {
 			n.beforeAndAfterFlush(func() { n.expectTotals(2, 1) })
 		})
 	}
+}
+
+func TestKeyedImportIsNotBoundByEarlierBackpressure(t *testing.T) {
+	withNode(t, func(n *node) {
+		// The first append finds the stored rejection of an earlier attempt.
+		isFirst := true
+		ctx := servetest.Intercept(n.t.Context(), func(f *fsm.Frame, propose func() (fsm.FrameOutcome, error)) (fsm.FrameOutcome, error) {
+			if f.Calls[0].Type != pb.TypeID || !isFirst {
+				return propose()
+			}
+			isFirst = false
+			return fsm.FrameOutcome{Replayed: true, Results: []fsm.Result{{Code: fsm.Exhausted}}}, nil
+		})
+
+		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs("idempotency-key", "k"))
+		req := &pb.ActivityImportRequest{Project: n.call("GET", "", "").get("project"), Lines: []string{n.event("A", "ann", ago(0))}}
+		_, err := n.Conn.Call(ctx, pb.Activity_Import_FullMethodName, req)
+		n.must(err)
+		n.expectTotals(1, 1)
+	})
 }
 
 func TestDuplicatesOfFlushedAndUnflushedEventsAreDropped(t *testing.T) {

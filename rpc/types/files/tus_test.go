@@ -148,7 +148,9 @@ func TestPartialUploadsAreJoinedOnceWithoutMovingBytes(t *testing.T) {
 		n.do("GET", "/files/"+joined.id+"/content", nil, "Range", "bytes=69999-210000").wantStatus(http.StatusPartialContent).wantBody(whole[69_999:210_001])
 		n.usage().wantFields("files", "1", "bytes", fmt.Sprint(len(whole)), "used_bytes", fmt.Sprint(len(whole)+1), "uploading", "1")
 		n.do("DELETE", "/files/"+joined.id, nil).wantStatus(http.StatusOK)
-		n.join(parts...).wantStatus(http.StatusBadRequest) // a late attempt does not bring the file back
+		n.join(parts...).wantStatus(http.StatusNotFound) // a late attempt does not bring the file back
+		n.advance(3 * time.Minute)
+		n.join(parts...).wantStatus(http.StatusBadRequest) // nor does it once the tombstone has expired
 		n.expectNoBlobs()
 	})
 }

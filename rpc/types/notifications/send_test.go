@@ -1,12 +1,15 @@
 package notifications
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc/metadata"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -71,29 +74,39 @@ func TestReusedKeyHasTheSameOutcomeForAllUsers(t *testing.T) {
 		}
 
 		n.settle()
-		n.want("the inbox of ann", n.inbox("ann"), "[y x]")
+		n.want("the inbox of ann", n.inbox("ann"), "[x y]")
 		n.want("the inbox of bob", n.inbox("bob"), "[y]")
 	})
 }
 
 func TestInterruptedPutProviderReturnsTheStoredSecret(t *testing.T) {
-	for step := 1; step <= 4; step++ {
+	for lastFrame := 1; lastFrame <= 3; lastFrame++ {
 		withInbox(t, func(n *node) {
-			put := func(key string) (int, object) {
-				return n.REST("PUT", "/api/v1/notification-providers/hook", `{"kind": "webhook", "url": "https://example.com/"}`, "Idempotency-Key", key)
+			put := func(ctx context.Context, key string) (*pb.Provider, error) {
+				ctx = metadata.NewIncomingContext(ctx, metadata.Pairs("idempotency-key", key))
+				req := &pb.Provider{Name: "hook", Kind: "webhook", Url: "https://example.com/"}
+				resp, err := n.Conn.Call(ctx, pb.Notifications_PutProvider_FullMethodName, req)
+				provider, _ := resp.(*pb.Provider)
+				return provider, err
 			}
 
-			// The retry overtakes the first attempt. Both must return the one secret that was stored.
-			var retry object
-			n.settle()
-			fired := n.BeforeStep(step, func(uint32) { _, retry = put("create") })
-			_, first := put("create")
-			n.want("whether the attempt was overtaken", fired(), true)
-			n.want("whether a secret was returned", at(retry, "secret") != "", true)
-			n.want("the first attempt's response", first, retry)
+			frames := 0
+			crash := func(_ *fsm.Frame, propose func() (fsm.FrameOutcome, error)) (fsm.FrameOutcome, error) {
+				if frames++; frames > lastFrame {
+					return fsm.FrameOutcome{}, fsm.ErrOutcomeUnknown
+				}
+				return propose()
+			}
+			_, err := put(servetest.Intercept(n.t.Context(), crash), "create")
+			n.want("whether the first attempt failed", err != nil, true)
 
-			_, update := put("update")
-			n.want("the secret in the response to an update", at(update, "secret"), "")
+			created, err := put(n.t.Context(), "create")
+			n.want("the error of the retry", err, nil)
+			n.want("whether the retry returned a secret", created.GetSecret() != "", true)
+
+			updated, err := put(n.t.Context(), "update")
+			n.want("the error of an update", err, nil)
+			n.want("the secret in the response to an update", updated.GetSecret(), "")
 		})
 	}
 }

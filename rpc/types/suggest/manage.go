@@ -28,6 +28,9 @@ func eachPartition(f func(i int) error) error {
 func (s *service) putIndex(ctx context.Context, req *pb.SuggestIndex) (*pb.SuggestIndex, error) {
 	old, existed := s.indexes.Cached(req.Index)
 	stored, err := s.indexes.Put(ctx, req)
+	if err == nil {
+		err = s.tickets.EnsureKey(ctx) // so that CreateTicket has nothing to write
+	}
 	if err != nil || !existed {
 		return stored, err
 	}

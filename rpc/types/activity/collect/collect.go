@@ -24,7 +24,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/segment"
@@ -39,7 +38,6 @@ const (
 
 // Collector serves the ingestion routes and imports. It is safe for concurrent use.
 type Collector struct {
-	node     serve.Node
 	table    *serve.Table
 	projects *project.Set
 	store    *store.Store
@@ -60,7 +58,7 @@ const (
 
 // New returns a Collector.
 func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
-	c := &Collector{node: env.Node, table: env.Table, projects: projects, store: s, web: env.Web}
+	c := &Collector{table: env.Table, projects: projects, store: s, web: env.Web}
 	c.events = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_events_total", Help: "Events that this node has stored, including duplicates, or has rejected.",
 	}, []string{"outcome"})
@@ -122,34 +120,24 @@ func (c *Collector) receive(r *http.Request, kind string) (rejected int, _ error
 
 	ctx := r.Context()
 	if serve.IdempotencyKey(ctx) == "" {
-		return c.ingest(ctx, p, request, a, "")
+		return c.ingest(ctx, p, request, a)
 	}
 
 	// The write key is the credential of these requests, so idempotency keys are scoped to it.
 	ctx = access.With(ctx, &access.Principal{Name: "write key:" + p.Settings.WriteKey, Public: serve.IsPublic(ctx)})
-	fingerprinted := wrapperspb.Bytes([]byte(kind + " " + shortHash(p, request.Text())))
-	count, err := serve.Once(ctx, c.table, fingerprinted, func(ctx context.Context) (_ *wrapperspb.Int64Value, err error) {
-		// Events without an id or a timestamp must get the same ones in every attempt, so that they count once.
-		if a.Timestamp, err = calls.RequestTime(ctx, c.node); err != nil {
-			return nil, err
-		}
-
-		rejected, err := c.ingest(ctx, p, request, a, shortHash(p, fmt.Sprint(serve.IdempotencyKey(ctx), a.Timestamp)))
+	fingerprinted := wrapperspb.String(kind + " " + shortHash(p, request.Text()))
+	count, err := serve.Once(ctx, c.table, fingerprinted, func(ctx context.Context) (*wrapperspb.Int64Value, error) {
+		rejected, err := c.ingest(ctx, p, request, a)
 		return wrapperspb.Int64(int64(rejected)), err
 	})
 	return int(count.GetValue()), err
 }
 
-// ingest stores the events of a request. Events without an id get idPrefix and their position, or a random id if idPrefix is empty.
-func (c *Collector) ingest(ctx context.Context, p *project.Project, request *segment.Request, a *segment.RequestInfo, idPrefix string) (rejected int, _ error) {
+func (c *Collector) ingest(ctx context.Context, p *project.Project, request *segment.Request, a *segment.RequestInfo) (rejected int, _ error) {
 	batch := store.NewBatch(p, a.Received)
 	reserved := request.Size
-	a.MessageID = idPrefix
 	for e, reason := range request.Events(a) {
 		batch.Add(e, reason)
-		if idPrefix != "" {
-			a.MessageID = fmt.Sprint(idPrefix, "-", batch.Stored+batch.Rejected)
-		}
 
 		// A batch's shared context is copied into each event, so the events can be much larger than the request body.
 		if batch.Size > memoryFactor*maxBody {

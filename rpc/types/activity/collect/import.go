@@ -18,7 +18,6 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
@@ -54,14 +53,6 @@ func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (
 	if err := cmp.Or(fields.Err, err); err != nil {
 		return nil, err
 	}
-
-	// With the same ids and times, the events of all attempts count once.
-	if timestamp == 0 {
-		if timestamp, err = calls.RequestTime(ctx, c.node); err != nil {
-			return nil, err
-		}
-	}
-	serve.MarkDeduplicated(ctx)
 
 	a := &segment.RequestInfo{
 		Received: time.Now().UnixMilli(), Timestamp: timestamp, NoSkewCorrection: true,

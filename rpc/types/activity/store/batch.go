@@ -2,13 +2,16 @@ package store
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	pagesfsm "github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 	"github.com/holdfastdb/holdfast/rpc/pages"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 )
@@ -19,6 +22,8 @@ type chunk struct {
 	links  []*state.Link
 	latest int64
 	size   int // of raw and links
+	// first and last are the positions of its first and last event in the request.
+	first, last int
 }
 
 // targetChunkBytes is the size at which a chunk stops taking events. One more event always fits into pages.MaxItemBytes.
@@ -62,10 +67,11 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 	list := &b.chunks[b.project.PartitionOf(e.DeviceID())]
 	if len(*list) == 0 || (*list)[len(*list)-1].size >= targetChunkBytes {
 		const usualBatch = 32 << 10 // bytes
-		*list = append(*list, &chunk{raw: make([]byte, 0, usualBatch/len(b.chunks))})
+		*list = append(*list, &chunk{raw: make([]byte, 0, usualBatch/len(b.chunks)), first: b.Stored + b.Rejected})
 	}
 
 	c := (*list)[len(*list)-1]
+	c.last = b.Stored + b.Rejected
 	sizeBefore := c.size
 	rawBefore := len(c.raw)
 	c.raw = e.Append(c.raw)
@@ -110,14 +116,12 @@ func (s *Store) Commit(ctx context.Context, b *Batch) error {
 	}
 	defer done()
 
-	var items []pages.Item[*chunk]
-	for i, list := range b.chunks {
-		for _, c := range list {
-			items = append(items, pages.Item[*chunk]{Partition: string(b.project.Partitions[i]), Size: c.size, Value: c})
-		}
+	if serve.CallerOf(ctx, s.node).Idempotent {
+		err = s.appendOnce(ctx, b)
+	} else {
+		err = s.appendBatched(ctx, b)
 	}
-
-	if err := s.batcher.Append(ctx, items); err != nil {
+	if err != nil {
 		return err
 	}
 
@@ -130,6 +134,53 @@ func (s *Store) Commit(ctx context.Context, b *Batch) error {
 		}
 	}
 	return nil
+}
+
+// appendBatched appends the chunks of b in pages that they share with other requests.
+func (s *Store) appendBatched(ctx context.Context, b *Batch) error {
+	var items []pages.Item[*chunk]
+	for i, list := range b.chunks {
+		for _, c := range list {
+			items = append(items, pages.Item[*chunk]{Partition: string(b.project.Partitions[i]), Size: c.size, Value: c})
+		}
+	}
+	return s.batcher.Append(ctx, items)
+}
+
+// appendOnce appends each chunk of b as a step of the request, because a shared page can be neither deduplicated nor fenced.
+func (s *Store) appendOnce(ctx context.Context, b *Batch) error {
+	return EachPartition(ctx, b.project, func(ctx context.Context, i int, partition []byte) error {
+		for _, c := range b.chunks[i] {
+			if err := s.appendChunk(ctx, partition, c); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func (s *Store) appendChunk(ctx context.Context, partition []byte, c *chunk) error {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+
+	shard, err := serve.ShardAt(s.node, pagesfsm.SlotOf(partition))
+	if err != nil {
+		return err
+	}
+
+	call := s.encode(string(partition), []*chunk{c})
+	for {
+		caller := serve.StepCaller(ctx, s.node, fmt.Sprint("events ", c.first, c.last))
+		out, err := caller.Propose(ctx, shard, serve.CallID{Number: 1}, call)
+		if err != nil {
+			return err
+		}
+
+		// Backpressure is a stored result too. If an earlier attempt has met it, try again as the next step.
+		if _, err := serve.SingleResult(out); !out.Replayed || serve.CodeOf(err) != fsm.Exhausted {
+			return err
+		}
+	}
 }
 
 // encode combines the chunks for one partition into a single page, and returns the command that appends it.

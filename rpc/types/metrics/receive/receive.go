@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"github.com/klauspost/compress/gzip"
@@ -132,7 +133,7 @@ func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*p
 	// Hashing the body first saves a copy of it.
 	fingerprinted := wrapperspb.Bytes(fmt.Appendf(nil, "%s %q %x", r.URL.Path, name, xxh3.Hash(body)))
 	return serve.Once(ctx, c.table, fingerprinted, func(ctx context.Context) (*pb.MetricWriteResult, error) {
-		now, err := calls.RequestTime(ctx, c.node)
+		now, err := c.requestTime(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -148,6 +149,19 @@ func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*p
 		}
 		return result, nil
 	})
+}
+
+// requestTime returns the current time in Unix milliseconds. In a retry with an idempotency key, it returns the first attempt's
+// result instead, so that samples without a timestamp are not stored twice.
+func (c *Receiver) requestTime(ctx context.Context) (int64, error) {
+	shard, err := serve.ShardAt(c.node, uint16(serve.CallerOf(ctx, c.node).ID))
+	if err != nil {
+		return 0, err
+	}
+
+	now := wrapperspb.Int64(time.Now().UnixMilli())
+	err = calls.Remember(ctx, c.node, shard, "time", now)
+	return now.Value, err
 }
 
 // store decodes body and stores its samples in the named database. Samples without a timestamp get defaultTime.

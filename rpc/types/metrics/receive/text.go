@@ -15,7 +15,6 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
@@ -49,10 +48,10 @@ func (c *Receiver) Push(ctx context.Context, req *pb.PushMetricsRequest) (*pb.Pu
 	return nil, err
 }
 
-// timeOf returns the timestamp for lines without one. It is the same for every attempt, so that a retry adds no samples.
+// timeOf returns the timestamp for lines without one.
 func (c *Receiver) timeOf(ctx context.Context, req *pb.PushMetricsRequest) (int64, error) {
 	if req.Time == nil {
-		return calls.RequestTime(ctx, c.node)
+		return c.requestTime(ctx)
 	}
 
 	var fields check.Fields
