@@ -248,7 +248,7 @@ func TestRetryWithIdempotencyKeyReturnsSameFile(t *testing.T) {
 		n.do("DELETE", "/files/"+id, nil).wantStatus(http.StatusOK)
 		n.advance(time.Second)
 		post(bytes.NewReader(data)).wantFields("file_id", id)
-		post(bytes.NewReader(random(1000))).wantStatus(http.StatusConflict)
+		post(bytes.NewReader(slices.Concat([]byte{^data[0]}, data[1:]))).wantStatus(http.StatusConflict)
 
 		first := n.create(10, "Idempotency-Key", "t")
 		second := n.create(10, "Idempotency-Key", "t")
