@@ -61,14 +61,13 @@ const Voice = pb.Voice
 
 // Index is the API for one index. It is safe for concurrent use.
 type Index struct {
-	c    *conn.Conn
 	api  pb.SuggestClient
 	name string
 }
 
 // New is used by package client. Applications call client.Client.Suggest instead.
 func New(c *conn.Conn, index string) *Index {
-	return &Index{c, pb.NewSuggestClient(c.Retrying()), index}
+	return &Index{pb.NewSuggestClient(c.Retrying()), index}
 }
 
 func (x *Index) indexRequest() *pb.SuggestIndexRequest { return &pb.SuggestIndexRequest{Index: x.name} }
@@ -152,7 +151,7 @@ func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	return nil
 }
 
-// Report records up to 10,000 events. Its retries are idempotent. Invalid events are skipped with a warning (see
+// Report records up to 10,000 events. Invalid events are skipped with a warning (see
 // client.Config.OnWarning), but a call with only invalid events fails with ErrInvalid.
 func (x *Index) Report(ctx context.Context, events ...*Event) error {
 	// Texts come from visitors, and protobuf cannot encode a request in which any string is not UTF-8.

@@ -464,7 +464,7 @@ type ActivityImportRequest struct {
 	Lines []string `protobuf:"bytes,3,rep,name=lines,proto3" json:"lines,omitempty"`
 	// The number of lines in the file that precede these. It is part of the message ids that the import generates.
 	LinesBefore uint64 `protobuf:"varint,4,opt,name=lines_before,json=linesBefore,proto3" json:"lines_before,omitempty"`
-	// The timestamp for events that have none. The default is the arrival time, in which case a retry can count those events twice.
+	// The timestamp for events that have none. The default is the arrival time, so retry with an idempotency key.
 	Time *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=time,proto3" json:"time,omitempty"`
 	// Internal: the errors of the lines that cannot be decoded, by index.
 	Unreadable    map[uint32]string `protobuf:"bytes,6,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`

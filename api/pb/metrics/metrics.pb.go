@@ -384,7 +384,7 @@ type PushMetricsRequest struct {
 	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
 	// Lines such as `name{label="value"} 1.5`, each with an optional time in milliseconds since 1970.
 	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
-	// The timestamp for lines without one. The default is now. Setting it makes retries idempotent.
+	// The timestamp for lines without one. The default is the arrival time of the request's first attempt.
 	Time          *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2064,6 +2064,77 @@ func (x *StoredMetricDatabase) GetQuotaBytes() int64 {
 	return 0
 }
 
+// MetricWriteResult is the result of a remote write, OTLP or text request in its idempotency record. It is not part of the API.
+type MetricWriteResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The numbers of float and histogram samples that were stored.
+	Values     int64 `protobuf:"varint,1,opt,name=values,proto3" json:"values,omitempty"`
+	Histograms int64 `protobuf:"varint,2,opt,name=histograms,proto3" json:"histograms,omitempty"`
+	// The number of samples that were rejected, and why. The text is empty if nothing was rejected.
+	Rejected      int64  `protobuf:"varint,3,opt,name=rejected,proto3" json:"rejected,omitempty"`
+	Rejection     string `protobuf:"bytes,4,opt,name=rejection,proto3" json:"rejection,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetricWriteResult) Reset() {
+	*x = MetricWriteResult{}
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetricWriteResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetricWriteResult) ProtoMessage() {}
+
+func (x *MetricWriteResult) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetricWriteResult.ProtoReflect.Descriptor instead.
+func (*MetricWriteResult) Descriptor() ([]byte, []int) {
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *MetricWriteResult) GetValues() int64 {
+	if x != nil {
+		return x.Values
+	}
+	return 0
+}
+
+func (x *MetricWriteResult) GetHistograms() int64 {
+	if x != nil {
+		return x.Histograms
+	}
+	return 0
+}
+
+func (x *MetricWriteResult) GetRejected() int64 {
+	if x != nil {
+		return x.Rejected
+	}
+	return 0
+}
+
+func (x *MetricWriteResult) GetRejection() string {
+	if x != nil {
+		return x.Rejection
+	}
+	return ""
+}
+
 // StoredMetricRuleFile is a rule file in the catalog. It is not part of the API.
 type StoredMetricRuleFile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2081,7 +2152,7 @@ type StoredMetricRuleFile struct {
 
 func (x *StoredMetricRuleFile) Reset() {
 	*x = StoredMetricRuleFile{}
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[32]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2093,7 +2164,7 @@ func (x *StoredMetricRuleFile) String() string {
 func (*StoredMetricRuleFile) ProtoMessage() {}
 
 func (x *StoredMetricRuleFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[32]
+	mi := &file_holdfast_metrics_v1_metrics_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2106,7 +2177,7 @@ func (x *StoredMetricRuleFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMetricRuleFile.ProtoReflect.Descriptor instead.
 func (*StoredMetricRuleFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_metrics_v1_metrics_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StoredMetricRuleFile) GetFile() *MetricRuleFile {
@@ -2317,7 +2388,14 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12$\n" +
 	"\vquota_bytes\x18\x02 \x01(\x03H\x00R\n" +
 	"quotaBytes\x88\x01\x01B\x0e\n" +
-	"\f_quota_bytes\"\x9d\x01\n" +
+	"\f_quota_bytes\"\x85\x01\n" +
+	"\x11MetricWriteResult\x12\x16\n" +
+	"\x06values\x18\x01 \x01(\x03R\x06values\x12\x1e\n" +
+	"\n" +
+	"histograms\x18\x02 \x01(\x03R\n" +
+	"histograms\x12\x1a\n" +
+	"\brejected\x18\x03 \x01(\x03R\brejected\x12\x1c\n" +
+	"\trejection\x18\x04 \x01(\tR\trejection\"\x9d\x01\n" +
 	"\x14StoredMetricRuleFile\x127\n" +
 	"\x04file\x18\x01 \x01(\v2#.holdfast.metrics.v1.MetricRuleFileR\x04file\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x0e\n" +
@@ -2363,7 +2441,7 @@ func file_holdfast_metrics_v1_metrics_proto_rawDescGZIP() []byte {
 	return file_holdfast_metrics_v1_metrics_proto_rawDescData
 }
 
-var file_holdfast_metrics_v1_metrics_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
+var file_holdfast_metrics_v1_metrics_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_holdfast_metrics_v1_metrics_proto_goTypes = []any{
 	(*MetricDatabase)(nil),              // 0: holdfast.metrics.v1.MetricDatabase
 	(*MetricUsage)(nil),                 // 1: holdfast.metrics.v1.MetricUsage
@@ -2397,34 +2475,35 @@ var file_holdfast_metrics_v1_metrics_proto_goTypes = []any{
 	(*ListMetricReceiversRequest)(nil),  // 29: holdfast.metrics.v1.ListMetricReceiversRequest
 	(*MetricReceivers)(nil),             // 30: holdfast.metrics.v1.MetricReceivers
 	(*StoredMetricDatabase)(nil),        // 31: holdfast.metrics.v1.StoredMetricDatabase
-	(*StoredMetricRuleFile)(nil),        // 32: holdfast.metrics.v1.StoredMetricRuleFile
-	nil,                                 // 33: holdfast.metrics.v1.MetricSeries.LabelsEntry
-	nil,                                 // 34: holdfast.metrics.v1.MetricAlert.LabelsEntry
-	nil,                                 // 35: holdfast.metrics.v1.MetricAlert.AnnotationsEntry
-	nil,                                 // 36: holdfast.metrics.v1.MetricReceiver.LabelsEntry
-	(*timestamppb.Timestamp)(nil),       // 37: google.protobuf.Timestamp
-	(*webhooks.DeliveryStatus)(nil),     // 38: holdfast.webhooks.v1.DeliveryStatus
+	(*MetricWriteResult)(nil),           // 32: holdfast.metrics.v1.MetricWriteResult
+	(*StoredMetricRuleFile)(nil),        // 33: holdfast.metrics.v1.StoredMetricRuleFile
+	nil,                                 // 34: holdfast.metrics.v1.MetricSeries.LabelsEntry
+	nil,                                 // 35: holdfast.metrics.v1.MetricAlert.LabelsEntry
+	nil,                                 // 36: holdfast.metrics.v1.MetricAlert.AnnotationsEntry
+	nil,                                 // 37: holdfast.metrics.v1.MetricReceiver.LabelsEntry
+	(*timestamppb.Timestamp)(nil),       // 38: google.protobuf.Timestamp
+	(*webhooks.DeliveryStatus)(nil),     // 39: holdfast.webhooks.v1.DeliveryStatus
 }
 var file_holdfast_metrics_v1_metrics_proto_depIdxs = []int32{
-	37, // 0: holdfast.metrics.v1.PushMetricsRequest.time:type_name -> google.protobuf.Timestamp
-	37, // 1: holdfast.metrics.v1.MetricQuery.start:type_name -> google.protobuf.Timestamp
-	37, // 2: holdfast.metrics.v1.MetricQuery.end:type_name -> google.protobuf.Timestamp
+	38, // 0: holdfast.metrics.v1.PushMetricsRequest.time:type_name -> google.protobuf.Timestamp
+	38, // 1: holdfast.metrics.v1.MetricQuery.start:type_name -> google.protobuf.Timestamp
+	38, // 2: holdfast.metrics.v1.MetricQuery.end:type_name -> google.protobuf.Timestamp
 	11, // 3: holdfast.metrics.v1.MetricAnswer.series:type_name -> holdfast.metrics.v1.MetricSeries
-	33, // 4: holdfast.metrics.v1.MetricSeries.labels:type_name -> holdfast.metrics.v1.MetricSeries.LabelsEntry
+	34, // 4: holdfast.metrics.v1.MetricSeries.labels:type_name -> holdfast.metrics.v1.MetricSeries.LabelsEntry
 	16, // 5: holdfast.metrics.v1.MetricList.metrics:type_name -> holdfast.metrics.v1.MetricSummary
-	37, // 6: holdfast.metrics.v1.MetricSummary.first_hour:type_name -> google.protobuf.Timestamp
-	37, // 7: holdfast.metrics.v1.MetricSummary.last_hour:type_name -> google.protobuf.Timestamp
+	38, // 6: holdfast.metrics.v1.MetricSummary.first_hour:type_name -> google.protobuf.Timestamp
+	38, // 7: holdfast.metrics.v1.MetricSummary.last_hour:type_name -> google.protobuf.Timestamp
 	20, // 8: holdfast.metrics.v1.MetricClass.keep_days:type_name -> holdfast.metrics.v1.MetricRetention
 	19, // 9: holdfast.metrics.v1.MetricClasses.classes:type_name -> holdfast.metrics.v1.MetricClass
 	22, // 10: holdfast.metrics.v1.MetricRuleFiles.files:type_name -> holdfast.metrics.v1.MetricRuleFile
 	25, // 11: holdfast.metrics.v1.MetricRuleStates.rules:type_name -> holdfast.metrics.v1.MetricRuleState
-	37, // 12: holdfast.metrics.v1.MetricRuleState.evaluated_at:type_name -> google.protobuf.Timestamp
+	38, // 12: holdfast.metrics.v1.MetricRuleState.evaluated_at:type_name -> google.protobuf.Timestamp
 	26, // 13: holdfast.metrics.v1.MetricRuleState.alerts:type_name -> holdfast.metrics.v1.MetricAlert
-	34, // 14: holdfast.metrics.v1.MetricAlert.labels:type_name -> holdfast.metrics.v1.MetricAlert.LabelsEntry
-	35, // 15: holdfast.metrics.v1.MetricAlert.annotations:type_name -> holdfast.metrics.v1.MetricAlert.AnnotationsEntry
-	37, // 16: holdfast.metrics.v1.MetricAlert.active_at:type_name -> google.protobuf.Timestamp
-	36, // 17: holdfast.metrics.v1.MetricReceiver.labels:type_name -> holdfast.metrics.v1.MetricReceiver.LabelsEntry
-	38, // 18: holdfast.metrics.v1.MetricReceiver.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	35, // 14: holdfast.metrics.v1.MetricAlert.labels:type_name -> holdfast.metrics.v1.MetricAlert.LabelsEntry
+	36, // 15: holdfast.metrics.v1.MetricAlert.annotations:type_name -> holdfast.metrics.v1.MetricAlert.AnnotationsEntry
+	38, // 16: holdfast.metrics.v1.MetricAlert.active_at:type_name -> google.protobuf.Timestamp
+	37, // 17: holdfast.metrics.v1.MetricReceiver.labels:type_name -> holdfast.metrics.v1.MetricReceiver.LabelsEntry
+	39, // 18: holdfast.metrics.v1.MetricReceiver.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
 	27, // 19: holdfast.metrics.v1.MetricReceivers.receivers:type_name -> holdfast.metrics.v1.MetricReceiver
 	22, // 20: holdfast.metrics.v1.StoredMetricRuleFile.file:type_name -> holdfast.metrics.v1.MetricRuleFile
 	7,  // 21: holdfast.metrics.v1.Metrics.Push:input_type -> holdfast.metrics.v1.PushMetricsRequest
@@ -2497,7 +2576,7 @@ func file_holdfast_metrics_v1_metrics_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_metrics_v1_metrics_proto_rawDesc), len(file_holdfast_metrics_v1_metrics_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   37,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,12 +1,15 @@
 package notifications
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc/metadata"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -49,6 +52,63 @@ func TestSendSkipsInvalidRecipientAndDeliversToOthers(t *testing.T) {
 		n.want("recipients, sent and skipped", []any{status["total_recipients"], at(status, "deliveries.0.sent"), at(status, "deliveries.0.skipped")}, "[2 1 1]")
 		n.want("mails", len(relay.mails.all()), 1)
 	})
+}
+
+func TestReusedKeyHasTheSameOutcomeForAllUsers(t *testing.T) {
+	withInbox(t, func(n *node) {
+		send := func(user, text string) (int, object) {
+			body := `{"template_id": "note", "user_ids": ["` + user + `"], "variables": {"text": "` + text + `"}}`
+			return n.REST("POST", "/api/v1/notifications/send", body, "Idempotency-Key", "k", "Idempotency-TTL", "60")
+		}
+
+		send("ann", "x")
+		for _, user := range []string{"ann", "bob"} {
+			status, _ := send(user, "y")
+			n.want("the status for "+user+" while the key lasts", status, 409)
+		}
+
+		for _, user := range []string{"ann", "bob", "ann"} {
+			n.advance(time.Hour)
+			status, _ := send(user, "y")
+			n.want("the status for "+user+" after the key has expired", status, 200)
+		}
+
+		n.settle()
+		n.want("the inbox of ann", n.inbox("ann"), "[x y]")
+		n.want("the inbox of bob", n.inbox("bob"), "[y]")
+	})
+}
+
+func TestInterruptedPutProviderReturnsTheStoredSecret(t *testing.T) {
+	for lastFrame := 1; lastFrame <= 3; lastFrame++ {
+		withInbox(t, func(n *node) {
+			put := func(ctx context.Context, key string) (*pb.Provider, error) {
+				ctx = metadata.NewIncomingContext(ctx, metadata.Pairs("idempotency-key", key))
+				req := &pb.Provider{Name: "hook", Kind: "webhook", Url: "https://example.com/"}
+				resp, err := n.Conn.Call(ctx, pb.Notifications_PutProvider_FullMethodName, req)
+				provider, _ := resp.(*pb.Provider)
+				return provider, err
+			}
+
+			frames := 0
+			crash := func(_ *fsm.Frame, propose func() (fsm.FrameOutcome, error)) (fsm.FrameOutcome, error) {
+				if frames++; frames > lastFrame {
+					return fsm.FrameOutcome{}, fsm.ErrOutcomeUnknown
+				}
+				return propose()
+			}
+			_, err := put(servetest.Intercept(n.t.Context(), crash), "create")
+			n.want("whether the first attempt failed", err != nil, true)
+
+			created, err := put(n.t.Context(), "create")
+			n.want("the error of the retry", err, nil)
+			n.want("whether the retry returned a secret", created.GetSecret() != "", true)
+
+			updated, err := put(n.t.Context(), "update")
+			n.want("the error of an update", err, nil)
+			n.want("the secret in the response to an update", updated.GetSecret(), "")
+		})
+	}
 }
 
 func TestAKeyFindsItsJobAfterTheTemplateHasChanged(t *testing.T) {

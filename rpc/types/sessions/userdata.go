@@ -5,7 +5,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -25,7 +24,7 @@ func (s *service) userData() *serve.UserData {
 // userRecords declares the sessions that the query op lists. Their number is limited, so they fit on one page.
 func (s *service) userRecords(kind string, op uint8) serve.UserRecords {
 	return serve.UserRecords{Kind: kind, Export: func(ctx context.Context, u serve.User, _ string) ([]proto.Message, string, error) {
-		list, err := s.runList(ctx, new(pb.ListSessionsRequest), s.listStep(userKey(u.ID), op), nil)
+		list, err := s.runList(ctx, s.listStep(userKey(u.ID), op), nil)
 		return serve.Records(list.GetSessions()), "", err
 	}}
 }

@@ -27,16 +27,17 @@ func eachPartition(f func(i int) error) error {
 
 func (s *service) putIndex(ctx context.Context, req *pb.SuggestIndex) (*pb.SuggestIndex, error) {
 	old, stored, err := s.indexes.Put(ctx, req)
-	if old.StoredSuggestIndex == nil {
-		return stored, err
+	if err != nil {
+		return nil, err
 	}
 
 	// Stricter settings must take effect on all nodes at once.
-	becamePrivate := old.Index.GetPublic() && !stored.GetPublic()
-	if becamePrivate || stored.GetMaxStale() < old.Index.GetMaxStale() {
+	becamePrivate := old.GetIndex().GetPublic() && !stored.GetPublic()
+	if becamePrivate || stored.GetMaxStale() < old.GetIndex().GetMaxStale() {
 		s.copies.Invalidate(ctx, old)
 	}
-	return stored, nil
+
+	return stored, s.tickets.EnsureKey(ctx) // so that CreateTicket has nothing to write
 }
 
 func (s *service) deleteIndex(ctx context.Context, req *pb.DeleteSuggestIndexRequest) (*pb.SuggestDone, error) {

@@ -55,7 +55,8 @@ func (s *service) putUser(ctx context.Context, x index.Index, req *pb.SuggestUse
 
 	ref := userRef(x, req.User)
 	defer s.users.invalidate(index.Hash(ref.Hash))
-	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: req.Categories})
+	command := &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: req.Categories}
+	_, err = index.DoOnce[state.Empty](ctx, s.env.Node, serve.CallerOf(ctx, s.env.Node), 0, machine.OpPutUser, command)
 	return req, err
 }
 
@@ -115,7 +116,7 @@ func (s *service) eraseUser(ctx context.Context, u serve.User) error {
 
 	ref := userRef(x, u.ID)
 	defer s.users.invalidate(index.Hash(ref.Hash))
-	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpDeleteUser, ref)
+	_, err = index.DoOnce[state.Empty](ctx, s.env.Node, serve.CallerOf(ctx, s.env.Node), 0, machine.OpDeleteUser, ref)
 	return err
 }
 

@@ -75,6 +75,9 @@ func isValidJSON(text jsontext.Value) bool {
 	return text.IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 }
 
+// Text returns the JSON of the request.
+func (r *Request) Text() string { return r.whole.Raw }
+
 // IsTooLong reports whether a batch has more than MaxBatch events.
 func (r *Request) IsTooLong() bool {
 	count := 0
