@@ -2,16 +2,19 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// The methods in this file serve operators. Those that change something only record the desired state in the catalog; the reconciler
-// carries it out.
+// The methods in this file serve operators. Those that change the cluster only record the desired state in the catalog; the
+// reconciler carries it out.
 
 // SetNode changes the state of a member. Removing a node that still has replicas requires force, and fails even then if a shard would
 // lose its quorum.
@@ -87,4 +90,79 @@ func (n *Node) RepairStatus() RepairStatus {
 func (n *Node) DiskFree() (uint64, bool) {
 	u, err := n.dir.Usage()
 	return u.AvailBytes, err == nil
+}
+
+// truncationTimeout is how long a purge tries to truncate the logs. It is longer than a log is retained after a snapshot was sent.
+const truncationTimeout = 3 * time.Minute
+
+// Purge removes from this node's files whatever the cluster had deleted or overwritten before the call. It calls onStep with a
+// description of each step. If a log cannot be truncated, Purge still rewrites the files, and then returns an error. The caller must not
+// close the node before Purge returns.
+func (n *Node) Purge(ctx context.Context, onStep func(string)) error {
+	if n.space.full.Load() || n.space.low.Load() {
+		return errors.New("the disk has too little free space to rewrite the files: add disk space")
+	}
+
+	// Truncating a log also writes the changes that are only in memory to the state database.
+	onStep("truncating the Raft logs")
+	truncateErr := n.truncateLogs(ctx)
+
+	onStep("rewriting the Raft logs")
+	logsErr := errors.Join(n.stores.catalogLog.Purge(ctx), n.stores.shardLogs.Purge(ctx))
+
+	onStep("rewriting the state database")
+	return errors.Join(truncateErr, logsErr, n.stores.state.Purge(ctx))
+}
+
+// truncateLogs deletes all entries that were committed before the call from the logs of this node.
+func (n *Node) truncateLogs(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, truncationTimeout)
+	defer cancel()
+
+	// After a start or a move, the disk can hold data of replicas that are not open.
+	for !n.replicas.matches(n.topology.recorded()) {
+		if err := sleep.For(ctx, reconcileEvery); err != nil {
+			return fmt.Errorf("wait until replicas are opened or removed: %w", err)
+		}
+	}
+
+	var mu sync.Mutex
+	var errs []error
+	var truncations sync.WaitGroup
+	for group, replica := range n.replicas.all() {
+		truncations.Go(func() {
+			index, err := n.commitNoop(ctx, group)
+			if err == nil {
+				err = replica.ForceTruncation(ctx, index)
+			}
+
+			if err != nil {
+				mu.Lock()
+				errs = append(errs, fmt.Errorf("truncate the log of shard %d: %w", group, err))
+				mu.Unlock()
+			}
+		})
+	}
+
+	truncations.Wait()
+	return errors.Join(errs...)
+}
+
+// commitNoop appends a command without effect to a group's log and returns its index. It retries until ctx ends. A log always keeps
+// its last entry, which could otherwise be the command that erased a user.
+func (n *Node) commitNoop(ctx context.Context, group uint32) (uint64, error) {
+	for {
+		// The frame is anonymous, because the gateway's client ID would extend the life of the results in its window.
+		out, err := n.Propose(ctx, group, &fsm.Frame{Deadline: n.Now(group) + fsm.MaxDeadline/2, Calls: []fsm.Call{fsm.Noop()}})
+		if err == nil {
+			err = out.Err()
+		}
+		if err == nil {
+			return out.Index, nil
+		}
+
+		if sleep.Jittered(ctx, retryMax) != nil {
+			return 0, err
+		}
+	}
 }

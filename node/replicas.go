@@ -85,6 +85,28 @@ func (r *replicaSet) all() map[uint32]*localReplica {
 	return maps.Clone(r.groups)
 }
 
+// matches reports whether the replicas that t assigns to this node are open, and the data of all others is deleted. t may be nil.
+func (r *replicaSet) matches(t *catalog.Topology) bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+
+	if t == nil || r.groups[catalogGroup] == nil {
+		return false
+	}
+
+	for i := range t.Shards {
+		s := &t.Shards[i]
+		if assignedReplica(r.self, s) != "" {
+			if r.groups[s.ID] == nil {
+				return false
+			}
+		} else if deleting, checked := r.withoutData[s.ID]; deleting || !checked {
+			return false
+		}
+	}
+	return true
+}
+
 // appliedCatalog returns a view of the catalog replica, or false if that is closed or has not applied any entry.
 func (r *replicaSet) appliedCatalog() (kv.View, bool) {
 	g, ok := r.group(catalogGroup)

@@ -26,12 +26,11 @@ type reader interface {
 // Batches are pipelined: a batch is filled while its predecessor commits in the background. A batch has no lock. It belongs to one
 // goroutine, and its writes field is immutable from Commit on, so the commit goroutine and the next batch can both read that field.
 type batch struct {
-	shard       *Shard
-	writes      btree.Map[string, write] // keys include the shard's prefix
-	keyBuf      []byte                   // scratch buffer of fullKey
-	valueCloser io.Closer                // pins the value that Get last read from Pebble
-	prev        *batch                   // the previous batch; nil once its commit is known to have succeeded
-	ended       bool                     // set by Next and Close
+	shard  *Shard
+	writes btree.Map[string, write] // keys include the shard's prefix
+	keyBuf []byte                   // scratch buffer of fullKey
+	prev   *batch                   // the previous batch; nil once its commit is known to have succeeded
+	ended  bool                     // set by Next and Close
 
 	// Copy-on-write state of writes; see put.
 	openIterators int  // number of open iterators over writes
@@ -61,14 +60,6 @@ func (b *batch) fullKey(key []byte) []byte {
 	return b.keyBuf
 }
 
-// release unpins the value that Get returned last.
-func (b *batch) release() {
-	if b.valueCloser != nil {
-		_ = b.valueCloser.Close() // only releases a cached block, and cannot fail
-		b.valueCloser = nil
-	}
-}
-
 // Get implements kv.Reader. It searches this batch, then the previous batch, then the database.
 func (b *batch) Get(key []byte) ([]byte, error) {
 	full := b.fullKey(key)
@@ -90,7 +81,6 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 		return w.value, nil
 	}
 
-	b.release()
 	b.shard.reads.Add(1)
 
 	// During a row move (the background phase of a split), a lookup reads several keys, which must come from the same snapshot.
@@ -102,8 +92,13 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 	}
 
 	value, closer, err := get(b.shard.engine.db, full)
-	b.valueCloser = closer
-	return value, b.shard.engine.exitIfCorrupt(err)
+	if err != nil {
+		return nil, b.shard.engine.exitIfCorrupt(err)
+	}
+
+	// An open closer keeps Pebble from deleting any table that exists now, and the batch of an idle shard lives indefinitely.
+	defer closer.Close()
+	return slices.Clone(value), nil
 }
 
 // uncommittedPrev returns the previous batch if its writes may not have reached the database yet, and nil otherwise. It
@@ -166,7 +161,6 @@ func (b *batch) Next() (kv.Batch, error) {
 	}
 
 	b.ended = true
-	b.release()
 	if err := b.Wait(); err != nil {
 		return nil, err
 	}
@@ -264,7 +258,6 @@ func (b *batch) write() error {
 // Close implements kv.Batch.
 func (b *batch) Close() error {
 	b.ended = true
-	b.release()
 	return b.Wait()
 }
 

@@ -34,7 +34,7 @@
 //   - batch.go: batches, views and their iterators.
 //   - split.go, splitread.go: writing and reading during a split.
 //   - snapshot.go: exporting and installing Raft snapshots.
-//   - space.go: operating on a nearly full disk.
+//   - space.go: operating on a nearly full disk, and purging deleted data.
 //   - large.go: value separation (Pebble's blob files).
 //
 // This package and its subpackages are not a public API and may change without notice. Use package client.

@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/internal/fatal"
 	"github.com/holdfastdb/holdfast/storage/internal/opening"
 	"github.com/holdfastdb/holdfast/storage/internal/pace"
+	"github.com/holdfastdb/holdfast/storage/internal/purge"
 	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/manifest"
 )
@@ -57,12 +58,13 @@ type Options struct {
 // Engine is an open state database. Its methods are safe for concurrent use.
 type Engine struct {
 	// These fields are immutable after Open.
-	opts  Options
-	files vfs.FS   // Options.FS plus encryption; used for files that Pebble does not manage
-	paced *pace.FS // the file system that Pebble uses
-	db    *pebble.DB
-	seal  *manifest.Seal
-	guard *fatal.Guard
+	opts   Options
+	files  vfs.FS    // Options.FS plus encryption; used for files that Pebble does not manage
+	paced  *pace.FS  // the file system that Pebble uses
+	purger *purge.FS // wrapped by paced
+	db     *pebble.DB
+	seal   *manifest.Seal
+	guard  *fatal.Guard
 
 	exportSem chan struct{} // semaphore: only one export is built at a time
 
@@ -145,7 +147,8 @@ func Open(opts Options) (*Engine, error) {
 		options.WithFSDefaults() // Pebble calls this itself only if FS is nil
 	}
 
-	e.paced = pace.New(guard.WrapFS(options.FS), int64(opts.MemTableBytes))
+	e.purger = purge.NewFS(guard.WrapFS(options.FS), opts.Dir)
+	e.paced = pace.New(e.purger, int64(opts.MemTableBytes))
 	e.paced.Listen(options.EventListener)
 	options.FS = e.paced
 	e.seal = manifest.New(options.FS, opts.Dir)

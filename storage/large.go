@@ -48,6 +48,9 @@ func (e *Engine) separationPolicy() pebble.ValueSeparationPolicy {
 	if e.smallBlobs.Load() { // rewriting small files is cheap and saves file descriptors
 		maxDepth = 4
 	}
+	if e.purger.Running() { // a blob file keeps deleted values for as long as it has live ones
+		maxDepth = 0
+	}
 
 	return pebble.ValueSeparationPolicy{
 		Enabled: true, MinimumSize: e.opts.LargeValueBytes, TargetGarbageRatio: garbage, RewriteMinimumAge: blobAge,

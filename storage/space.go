@@ -30,6 +30,30 @@ func (e *Engine) Reclaim(ctx context.Context) error {
 	return reclaim.CompactTombstones(ctx, e.db)
 }
 
+// Purge removes everything that was deleted or overwritten before the call from the files of the database. It rewrites the whole
+// database, which stays usable meanwhile. The caller must not close the Engine before Purge returns.
+func (e *Engine) Purge(ctx context.Context) error {
+	transfers, err := e.files.List(e.spoolDir())
+	if err != nil {
+		return fmt.Errorf("purge state database: %w", err)
+	}
+
+	e.paced.Suspend()
+	defer e.paced.Resume()
+
+	if err := e.purger.Run(ctx, e.db); err != nil {
+		return fmt.Errorf("purge state database: %w", err)
+	}
+
+	// The temporary files of a snapshot contain whatever was live when it was taken.
+	for _, name := range transfers {
+		if _, err := e.files.Stat(e.files.PathJoin(e.spoolDir(), name)); !errors.Is(err, fs.ErrNotExist) {
+			return errors.New("purge state database: a snapshot from before the purge is still being transferred")
+		}
+	}
+	return nil
+}
+
 // hasSpaceFor reports whether size more bytes can be written while leaving Options.MinFreeBytes available. It returns true
 // if the free space cannot be determined.
 func (e *Engine) hasSpaceFor(size uint64) bool {

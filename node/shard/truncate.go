@@ -4,8 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // The log normally retains Config.TrailingEntries entries, whatever their size. For large entries that causes write
@@ -17,6 +20,11 @@ const (
 	largeEntryBytes = 64 << 10
 	// dropEveryBytes is how many bytes of large entries are applied between two attempts to delete them.
 	dropEveryBytes = 2 << 20
+
+	// catchUpWait is how long ForceTruncation waits for replicas that lag behind.
+	catchUpWait = 10 * time.Second
+	// truncationPoll is the pause between two checks of ForceTruncation.
+	truncationPoll = 200 * time.Millisecond
 )
 
 // countLargeEntries wakes truncateLoop each time dropEveryBytes of large entries have been applied.
@@ -85,6 +93,43 @@ func (g *Group) TruncateLog(index uint64) error {
 		return fmt.Errorf("truncate the log of group %d: %w", g.cfg.Group, err)
 	}
 	return nil
+}
+
+// ForceTruncation is like TruncateLog, but waits until the entries before index are really deleted or ctx is done. index must be
+// committed. A replica that is down or far behind then catches up from a snapshot.
+func (g *Group) ForceTruncation(ctx context.Context, index uint64) error {
+	if g.HasHalted() {
+		return errHalted
+	}
+	if err := g.WaitApplied(ctx, index); err != nil {
+		return err
+	}
+
+	// Spare the replicas that respond a snapshot.
+	for deadline := time.Now().Add(catchUpWait); time.Now().Before(deadline); {
+		if applied, _ := g.appliedEverywhere(); applied >= index {
+			break
+		}
+		if err := sleep.For(ctx, truncationPoll); err != nil {
+			return err
+		}
+	}
+
+	// The log is retained for a while after a snapshot was sent, and during a membership change.
+	for {
+		truncateErr := g.TruncateLog(index)
+		first, err := g.cfg.Log.FirstIndex()
+		if err != nil {
+			return err
+		}
+		if first == 0 || first >= index {
+			return nil
+		}
+
+		if err := sleep.For(ctx, truncationPoll); err != nil {
+			return errors.Join(errors.New("the log is still needed, probably by a replica that is receiving a snapshot"), truncateErr)
+		}
+	}
 }
 
 // firstKept returns the oldest index that a compaction must keep in a log that ends at last. Raft's own setting is a number of entries

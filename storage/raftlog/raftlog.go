@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/internal/fatal"
 	"github.com/holdfastdb/holdfast/storage/internal/opening"
 	"github.com/holdfastdb/holdfast/storage/internal/pace"
+	"github.com/holdfastdb/holdfast/storage/internal/purge"
 	"github.com/holdfastdb/holdfast/storage/internal/reclaim"
 	"github.com/holdfastdb/holdfast/storage/manifest"
 )
@@ -50,6 +51,8 @@ type Provider interface {
 	// SyncPending returns the age of the oldest write that is not yet durable, or 0 if there is none. It is the
 	// earliest sign of a stalled disk.
 	SyncPending() time.Duration
+	// Purge removes the entries that were deleted before the call from the files. The logs stay usable meanwhile.
+	Purge(ctx context.Context) error
 	Close() error
 }
 
@@ -100,6 +103,7 @@ type Store struct {
 	db         *pebble.DB
 	seal       *manifest.Seal
 	prewriter  *prewriter
+	purger     *purge.FS
 	paced      *pace.FS
 	syncer     *syncer
 	closeOnce  sync.Once
@@ -177,7 +181,7 @@ func Open(opts Options) (*Store, error) {
 	compactions := opening.NewScheduler()
 	options.Experimental.CompactionScheduler = compactions
 
-	// Stack the file systems. From the bottom up: encryption, prewritten WALs, fatal errors, flush pacing.
+	// Stack the file systems. From the bottom up: encryption, prewritten WALs, fatal errors, purging, flush pacing.
 	if options.FS == nil {
 		options.FS = vfs.Default
 	}
@@ -187,7 +191,8 @@ func Open(opts Options) (*Store, error) {
 	}
 
 	prewriter := newPrewriter(options.FS, opts.Dir, int64(opts.LogBytes))
-	paced := pace.New(guard.WrapFS(prewriter), int64(opts.LogBytes))
+	purger := purge.NewFS(guard.WrapFS(prewriter), opts.Dir)
+	paced := pace.New(purger, int64(opts.LogBytes))
 	options.FS = paced
 
 	// Look for the corruption that Pebble would silently treat as a torn write.
@@ -205,7 +210,7 @@ func Open(opts Options) (*Store, error) {
 	guard.Opened()
 	compactions.Opened()
 	paced.Resume()
-	return &Store{opts: opts, db: db, seal: seal, prewriter: prewriter, paced: paced, syncer: newSyncer(db, opts)}, nil
+	return &Store{opts: opts, db: db, seal: seal, prewriter: prewriter, purger: purger, paced: paced, syncer: newSyncer(db, opts)}, nil
 }
 
 // Close closes the database. Its logs must no longer be in use. Close is idempotent.
@@ -229,6 +234,17 @@ func (s *Store) Reclaim(ctx context.Context) error {
 	s.paced.Suspend()
 	defer s.paced.Resume()
 	return reclaim.CompactTombstones(ctx, s.db)
+}
+
+// Purge implements Provider.
+func (s *Store) Purge(ctx context.Context) error {
+	s.paced.Suspend()
+	defer s.paced.Resume()
+
+	if err := s.purger.Run(ctx, s.db); err != nil {
+		return fmt.Errorf("purge Raft log: %w", err)
+	}
+	return nil
 }
 
 // SyncPending implements Provider.

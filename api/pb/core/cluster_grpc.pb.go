@@ -32,6 +32,8 @@ const (
 	Cluster_SkipEntry_FullMethodName       = "/holdfast.v1.Cluster/SkipEntry"
 	Cluster_ResetTime_FullMethodName       = "/holdfast.v1.Cluster/ResetTime"
 	Cluster_FinalizeUpgrade_FullMethodName = "/holdfast.v1.Cluster/FinalizeUpgrade"
+	Cluster_Purge_FullMethodName           = "/holdfast.v1.Cluster/Purge"
+	Cluster_PurgeStatus_FullMethodName     = "/holdfast.v1.Cluster/PurgeStatus"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -90,6 +92,14 @@ type ClusterClient interface {
 	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
 	// cannot use its data. It fails unless all members are up and run the new version. It is safe to retry.
 	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
+	// Purge makes all nodes remove the bytes of deleted and overwritten data from their data directories. Each node truncates its
+	// Raft logs and rewrites its databases. No live data is deleted, and requests are served meanwhile.
+	//
+	// The call returns once the nodes have started. Poll PurgeStatus until they are done. A node that is not running in this
+	// response has missed the request.
+	Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeProgress, error)
+	// PurgeStatus returns the state of each node's latest purge.
+	PurgeStatus(ctx context.Context, in *PurgeStatusRequest, opts ...grpc.CallOption) (*PurgeProgress, error)
 }
 
 type clusterClient struct {
@@ -230,6 +240,26 @@ func (c *clusterClient) FinalizeUpgrade(ctx context.Context, in *FinalizeUpgrade
 	return out, nil
 }
 
+func (c *clusterClient) Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeProgress, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PurgeProgress)
+	err := c.cc.Invoke(ctx, Cluster_Purge_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) PurgeStatus(ctx context.Context, in *PurgeStatusRequest, opts ...grpc.CallOption) (*PurgeProgress, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PurgeProgress)
+	err := c.cc.Invoke(ctx, Cluster_PurgeStatus_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -286,6 +316,14 @@ type ClusterServer interface {
 	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
 	// cannot use its data. It fails unless all members are up and run the new version. It is safe to retry.
 	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
+	// Purge makes all nodes remove the bytes of deleted and overwritten data from their data directories. Each node truncates its
+	// Raft logs and rewrites its databases. No live data is deleted, and requests are served meanwhile.
+	//
+	// The call returns once the nodes have started. Poll PurgeStatus until they are done. A node that is not running in this
+	// response has missed the request.
+	Purge(context.Context, *PurgeRequest) (*PurgeProgress, error)
+	// PurgeStatus returns the state of each node's latest purge.
+	PurgeStatus(context.Context, *PurgeStatusRequest) (*PurgeProgress, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -334,6 +372,12 @@ func (UnimplementedClusterServer) ResetTime(context.Context, *ResetTimeRequest) 
 }
 func (UnimplementedClusterServer) FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FinalizeUpgrade not implemented")
+}
+func (UnimplementedClusterServer) Purge(context.Context, *PurgeRequest) (*PurgeProgress, error) {
+	return nil, status.Error(codes.Unimplemented, "method Purge not implemented")
+}
+func (UnimplementedClusterServer) PurgeStatus(context.Context, *PurgeStatusRequest) (*PurgeProgress, error) {
+	return nil, status.Error(codes.Unimplemented, "method PurgeStatus not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -590,6 +634,42 @@ func _Cluster_FinalizeUpgrade_Handler(srv interface{}, ctx context.Context, dec 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_Purge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PurgeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).Purge(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_Purge_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).Purge(ctx, req.(*PurgeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_PurgeStatus_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PurgeStatusRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).PurgeStatus(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_PurgeStatus_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).PurgeStatus(ctx, req.(*PurgeStatusRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -648,6 +728,14 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "FinalizeUpgrade",
 			Handler:    _Cluster_FinalizeUpgrade_Handler,
+		},
+		{
+			MethodName: "Purge",
+			Handler:    _Cluster_Purge_Handler,
+		},
+		{
+			MethodName: "PurgeStatus",
+			Handler:    _Cluster_PurgeStatus_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

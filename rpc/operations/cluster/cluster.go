@@ -22,7 +22,7 @@ import (
 )
 
 // service implements holdfast.v1.Cluster and the unary part of holdfast.v1.Data. The methods that change the cluster
-// are in operate.go, leaders.go and time.go.
+// are in operate.go, leaders.go, time.go and purge.go.
 type service struct{ node Node }
 
 // Services lists the gRPC services that do not belong to a data type.
@@ -37,10 +37,15 @@ func Type(n Node, f *frames.Server) *serve.Type {
 		healthWatcher := s.watch()
 		addrAnnouncer := newAnnouncer(n.Topology, env.Closing)
 
+		purges := newPurger(n.Purge)
+		n.HandleGather(topicStartPurge, purges.serveStart)
+		n.HandleGather(topicPurgeStatus, purges.serveStatus)
+
 		stopAnnouncing := n.WatchCatalog(addrAnnouncer.update)
 		stop := func() {
 			stopAnnouncing()
 			healthWatcher.close()
+			purges.close()
 		}
 
 		return &serve.Service{Metrics: []prometheus.Collector{healthWatcher}, Close: stop, Ops: []serve.Op{
@@ -48,6 +53,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("Health", 0, serve.Read, serve.Traffic, s.Health),
 			serve.Handled("Events", 0, serve.Read, serve.Traffic, s.Events),
 			serve.Handled("Plan", 0, serve.Read, serve.Traffic, s.Plan),
+			serve.Handled("PurgeStatus", 0, serve.Read, serve.Traffic, s.PurgeStatus),
 			serve.Handled("Drain", 0, serve.Admin, serve.ConfigChange, s.Drain),
 			serve.Handled("Undrain", 0, serve.Admin, serve.ConfigChange, s.Undrain),
 			serve.Handled("RemoveNode", 0, serve.Admin, serve.ConfigChange, s.RemoveNode),
@@ -57,6 +63,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("SkipEntry", 0, serve.Admin, serve.ConfigChange, s.SkipEntry),
 			serve.Handled("ResetTime", 0, serve.Admin, serve.ConfigChange, s.ResetTime),
 			serve.Handled("FinalizeUpgrade", 0, serve.Admin, serve.ConfigChange, s.FinalizeUpgrade),
+			serve.Handled("Purge", 0, serve.Admin, serve.ConfigChange, s.Purge),
 			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyPrincipal(),
 			serve.Stream("WatchNodes", serve.Read, serve.Traffic, addrAnnouncer.WatchNodes).ForAnyPrincipal(),
 			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyPrincipal(),

@@ -27,6 +27,8 @@ type Node interface {
 	Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error
 	// ResetTime sets the shard time of a group to its leader's clock. leader is a node id.
 	ResetTime(ctx context.Context, leader string, group uint32) error
+	// Purge removes deleted data from this node's files, and calls onStep with a description of each step.
+	Purge(ctx context.Context, onStep func(string)) error
 	Placement
 	Machine
 }

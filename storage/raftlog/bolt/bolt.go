@@ -2,10 +2,10 @@
 // catalog uses it, so that its small log is independent of the shards' logs. Shards use it with --raft-log=boltdb.
 //
 // The package adds what raft-boltdb lacks: atomic votes (bolt.go), checksums (checksum.go), encryption of entries
-// (encrypt.go), and validation of the file before BoltDB maps it (check.go).
+// (encrypt.go), validation of the file before BoltDB maps it (check.go), and removal of deleted entries from it (purge.go).
 //
-// Every write is synced before it returns, and the package starts no goroutines. A log's mutex serializes writes to its
-// stable store, and is acquired before the Provider's mutex.
+// Every write is synced before it returns, and the package starts no goroutines. A log's mu is acquired before its
+// fileMu, and that before the Provider's mutex.
 package bolt
 
 import (
@@ -46,7 +46,8 @@ type Options struct {
 type Provider struct {
 	opts Options
 
-	mu          sync.Mutex           // guards pending and nextWriteID
+	mu          sync.Mutex           // guards the fields below
+	open        map[*log]struct{}    // the logs that Open has returned, until they are closed
 	pending     map[uint64]time.Time // start time of each write in progress, by write ID
 	nextWriteID uint64
 }
@@ -65,7 +66,7 @@ func Open(opts Options) (*Provider, error) {
 }
 
 func newProvider(opts Options) *Provider {
-	return &Provider{opts: opts, pending: make(map[uint64]time.Time)}
+	return &Provider{opts: opts, open: make(map[*log]struct{}), pending: make(map[uint64]time.Time)}
 }
 
 // SyncPending implements raftlog.Provider.
@@ -110,12 +111,16 @@ func (p *Provider) trackWrite(write func() error) error {
 // log implements raftlog.Log on top of raft-boltdb. It checksums entries and values, writes a vote's term and candidate
 // atomically, and skips writes of unchanged values.
 type log struct {
-	*raftboltdb.BoltStore
 	provider *Provider
 	path     string
 	group    uint32
 	// newest caches the last stored entry, or is nil. A leader reads that entry for every AppendEntries, even when idle.
 	newest atomic.Pointer[raft.Log]
+
+	// fileMu is held for reading during each call to store, and for writing to close or replace it.
+	fileMu sync.RWMutex
+	store  *raftboltdb.BoltStore
+	closed bool
 
 	mu             sync.Mutex // serializes stable store writes and guards the fields below
 	stagedVoteTerm uint64     // set by SetUint64, and written together with the candidate by Set
@@ -137,6 +142,17 @@ func (p *Provider) Open(group uint32) (raftlog.Log, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// A crash during a purge leaves a copy of the file behind.
+	if !p.opts.ReadOnly {
+		if err := os.RemoveAll(l.path + copySuffix); err != nil {
+			return nil, errors.Join(fmt.Errorf("open Raft log of group %d: %w", group, err), l.Close())
+		}
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.open[l] = struct{}{}
 	return l, nil
 }
 
@@ -148,14 +164,7 @@ func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64
 			return err
 		}
 
-		l.BoltStore, err = raftboltdb.New(raftboltdb.Options{
-			Path: path,
-			BoltOptions: &bbolt.Options{
-				NoFreelistSync: true, FreelistType: bbolt.FreelistMapType, Timeout: lockTimeout, ReadOnly: p.opts.ReadOnly,
-			},
-			MsgpackUseNewTimeFormat: true,
-		})
-		if err != nil {
+		if err := l.openStore(); err != nil {
 			return err
 		}
 
@@ -167,12 +176,50 @@ func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64
 
 	if err != nil {
 		err = fmt.Errorf("open Raft log of group %d: %w", group, err)
-		if l.BoltStore != nil {
-			err = errors.Join(err, l.BoltStore.Close())
+		if l.store != nil {
+			err = errors.Join(err, l.store.Close())
 		}
 		return nil, nil, err
 	}
 	return l, entries, nil
+}
+
+// openStore opens the file and sets l.store. After an error, l.store is unchanged.
+func (l *log) openStore() error {
+	store, err := raftboltdb.New(raftboltdb.Options{
+		Path: l.path, BoltOptions: boltOptions(l.provider.opts.ReadOnly), MsgpackUseNewTimeFormat: true,
+	})
+	if err != nil {
+		return err
+	}
+
+	l.store = store
+	return nil
+}
+
+func boltOptions(readOnly bool) *bbolt.Options {
+	return &bbolt.Options{NoFreelistSync: true, FreelistType: bbolt.FreelistMapType, Timeout: lockTimeout, ReadOnly: readOnly}
+}
+
+// write runs a synced write to l.store.
+func (l *log) write(f func() error) error {
+	l.fileMu.RLock()
+	defer l.fileMu.RUnlock()
+	return l.provider.trackWrite(f)
+}
+
+// FirstIndex implements raft.LogStore.
+func (l *log) FirstIndex() (uint64, error) {
+	l.fileMu.RLock()
+	defer l.fileMu.RUnlock()
+	return l.store.FirstIndex()
+}
+
+// LastIndex implements raft.LogStore.
+func (l *log) LastIndex() (uint64, error) {
+	l.fileMu.RLock()
+	defer l.fileMu.RUnlock()
+	return l.store.LastIndex()
 }
 
 // StoreLog implements raft.LogStore.
@@ -192,7 +239,7 @@ func (l *log) StoreLogs(entries []*raft.Log) error {
 	}
 
 	l.newest.Store(nil) // even a failed write may have overwritten the cached entry
-	if err := l.provider.trackWrite(func() error { return l.BoltStore.StoreLogs(refs) }); err != nil {
+	if err := l.write(func() error { return l.store.StoreLogs(refs) }); err != nil {
 		return err
 	}
 
@@ -210,7 +257,10 @@ func (l *log) GetLog(index uint64, out *raft.Log) error {
 		return nil
 	}
 
-	switch err := l.BoltStore.GetLog(index, out); {
+	l.fileMu.RLock()
+	defer l.fileMu.RUnlock()
+
+	switch err := l.store.GetLog(index, out); {
 	case err == nil:
 		if err := l.stripChecksum(index, out); err != nil {
 			return err
@@ -228,7 +278,7 @@ func (l *log) DeleteRange(lowest, highest uint64) error {
 	if newest := l.newest.Load(); newest != nil && newest.Index <= highest {
 		l.newest.Store(nil)
 	}
-	return l.provider.trackWrite(func() error { return l.BoltStore.DeleteRange(lowest, highest) })
+	return l.write(func() error { return l.store.DeleteRange(lowest, highest) })
 }
 
 // IsMonotonic overrides raft-boltdb's method to return false. Otherwise Raft would delete the whole log after
@@ -252,7 +302,10 @@ func (l *log) Get(key []byte) ([]byte, error) {
 }
 
 func (l *log) get(key []byte) ([]byte, error) {
-	value, err := l.BoltStore.Get(key)
+	l.fileMu.RLock()
+	defer l.fileMu.RUnlock()
+
+	value, err := l.store.Get(key)
 	if errors.Is(err, raftboltdb.ErrKeyNotFound) {
 		return nil, raftlog.ErrKeyNotFound
 	}
@@ -298,7 +351,7 @@ func (l *log) set(key, value []byte) error {
 	if err != nil && !errors.Is(err, raftlog.ErrKeyNotFound) {
 		return err
 	}
-	return l.provider.trackWrite(func() error { return l.BoltStore.Set(key, l.addValueChecksum(key, value)) })
+	return l.write(func() error { return l.store.Set(key, l.addValueChecksum(key, value)) })
 }
 
 // SetUint64 implements raft.StableStore. A vote's term is only staged in memory. Raft sets the candidate next, and Set
@@ -353,9 +406,22 @@ func (l *log) voteTerm() (uint64, error) {
 // DeferSyncs implements raftlog.Log. It returns nil because every write is synced before it returns.
 func (l *log) DeferSyncs() raftlog.Durability { return nil }
 
+// Close implements raftlog.Log.
+func (l *log) Close() error {
+	l.fileMu.Lock()
+	defer l.fileMu.Unlock()
+
+	l.provider.mu.Lock()
+	delete(l.provider.open, l)
+	l.provider.mu.Unlock()
+
+	l.closed = true
+	return l.store.Close()
+}
+
 // Destroy implements raftlog.Log.
 func (l *log) Destroy() error {
-	if err := l.BoltStore.Close(); err != nil {
+	if err := l.Close(); err != nil {
 		return fmt.Errorf("close %s: %w", l.path, err)
 	}
 	if err := os.Remove(l.path); err != nil {

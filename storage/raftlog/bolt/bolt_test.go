@@ -54,12 +54,12 @@ func TestTheNewestEntryIsReadFromMemoryUntilItIsReplacedOrDeleted(t *testing.T) 
 			t.Fatal(err)
 		}
 
-		before := l.Stats().TxN
+		before := l.store.Stats().TxN
 		if err := l.GetLog(2, &got); err != nil || got.Term != term {
 			t.Errorf("the entry has term %d, %v; want %d", got.Term, err, term)
 		}
 
-		if reads := l.Stats().TxN - before; reads != 0 {
+		if reads := l.store.Stats().TxN - before; reads != 0 {
 			t.Errorf("the file was read %d times, want 0", reads)
 		}
 	}
@@ -92,7 +92,7 @@ func TestTheStoredVoteIsPinned(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	stored, err := opened.(*log).BoltStore.Get([]byte("Vote"))
+	stored, err := opened.(*log).store.Get([]byte("Vote"))
 	if got := hex.EncodeToString(stored); err != nil || got != "00000000000000076e312f310a37baad" {
 		t.Errorf("the vote is stored as %s, %v", got, err)
 	}

@@ -46,7 +46,7 @@ func GroupOf(path string) (group uint32, ok bool) {
 	return group, err == nil && name == fmt.Sprintf(fileName, group)
 }
 
-// copyBytes is roughly how many bytes of entry data EncryptCopy stores in one commit.
+// copyBytes is roughly how many bytes of entry data are stored in one commit while a log is copied.
 const copyBytes = 4 << 20
 
 // EncryptCopy writes an encrypted copy of a group's plaintext log. Encrypting in place would leave plaintext in

@@ -25,7 +25,7 @@ func New(c *cli.CLI) *cobra.Command {
 	cmd.AddCommand(
 		newStatus(c), newHealth(c), newNodes(c), newShards(c), newEvents(c),
 		newDrain(c), newUndrain(c), newRemove(c), newRebalance(c), newReplicas(c), newRepairAfter(c), newTransfer(c),
-		newLeaderZone(c), newResetTime(c), newFinalize(c),
+		newLeaderZone(c), newResetTime(c), newFinalize(c), newPurge(c),
 		newSplit(c), newSkip(c), newAutoSplit(c), newMetric(c), newDiagnostics(c), newProfile(c),
 	)
 	return cmd
