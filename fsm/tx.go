@@ -123,6 +123,14 @@ func (tx *Tx) DeleteRow(key []byte) { tx.PutRow(key, nil) }
 // on every update: if the row's TTL has been extended in the meantime, Sweep calls ExpireAt again.
 func (tx *Tx) ExpireAt(key []byte, at Time) { tx.m.expireAt(tx.typeID, key, at) }
 
+// CancelExpiry undoes ExpireAt(key, at), if that call is still pending. The expiry index otherwise keeps the key of a deleted row until
+// the row would have expired, which matters only if the key contains personal data. Below level 15, CancelExpiry does nothing.
+func (tx *Tx) CancelExpiry(key []byte, at Time) {
+	if tx.level >= IdempotencyLevel && at >= tx.Now() {
+		tx.m.del(appendExpiryKey(nil, at, tx.typeID, key))
+	}
+}
+
 // Emit sends an event to clients that watch the shard. Events are not part of the state.
 func (tx *Tx) Emit(body []byte) {
 	tx.m.events = append(tx.m.events, Event{Type: tx.typeID, Body: body})

@@ -58,6 +58,35 @@ func sweepNotification(tx *fsm.Tx, key string) error {
 	return dropNotification(tx, n, ReasonExpired)
 }
 
+// cancelExpiries removes a row that is about to be erased from the expiry index, because its key contains the user's id.
+func cancelExpiries(tx *fsm.Tx, table byte, key string) error {
+	switch table {
+	case inboxes.Prefix:
+		head, err := inboxes.GetNoCopy(tx, key)
+		cancelExpiry(tx, table, key, head.GetSweepAt())
+		return err
+	case digests.Prefix:
+		digest, err := digests.GetNoCopy(tx, key)
+		cancelExpiry(tx, table, key, digest.GetKeepUntil())
+		return err
+	case openDigests.Prefix:
+		open, err := openDigests.GetNoCopy(tx, key)
+		cancelExpiry(tx, table, key, open.GetClosesAt())
+		return err
+	case histories.Prefix:
+		// The sweep is due a day after one of the sends. If the history has dropped that send, the entry stays until it is due.
+		h, err := histories.GetNoCopy(tx, key)
+		for _, series := range h.GetSeries() {
+			for _, sentAt := range series.Times {
+				cancelExpiry(tx, table, key, sentAt+Day)
+			}
+		}
+		return err
+	}
+
+	return nil
+}
+
 // rewind adjusts a row's timestamps when shard time is set back. It also moves the due-time queue entries of the jobs and
 // deliveries that it adjusts.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {

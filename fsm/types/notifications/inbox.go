@@ -45,7 +45,7 @@ func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
 func sweepInbox(tx *fsm.Tx, key string) error {
 	head, err := inboxes.GetNoCopy(tx, key)
 	now := int64(tx.Now())
-	if err != nil || head == nil || head.SweepAt > now { // an erased inbox leaves its entry in the expiry index
+	if err != nil || head == nil || head.SweepAt > now { // an erased inbox can leave its entry in the expiry index
 		return err
 	}
 

@@ -88,6 +88,11 @@ func expireAt(tx *fsm.Tx, prefix byte, key string, at int64) {
 	tx.ExpireAt(append([]byte{prefix}, key...), fsm.Time(at))
 }
 
+// cancelExpiry undoes expireAt.
+func cancelExpiry(tx *fsm.Tx, prefix byte, key string, at int64) {
+	tx.CancelExpiry(append([]byte{prefix}, key...), fsm.Time(at))
+}
+
 // eachRow calls f for each row of a table whose key has the given prefix and is at least prefix+from, until f returns false. f
 // receives the key without the prefix, and must not modify rows.
 func eachRow(r message.Reader, table byte, prefix, from string, f func(rest string, value []byte) bool) error {

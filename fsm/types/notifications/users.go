@@ -200,6 +200,9 @@ func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
 		}
 
 		for _, k := range rest {
+			if err := cancelExpiries(tx, table, key+k); err != nil {
+				return nil, err
+			}
 			tx.DeleteRow([]byte(string([]byte{table}) + key + k))
 		}
 		result.More = result.More || len(rest) == maxErasedPerTable
@@ -228,5 +231,16 @@ func eraseNotification(tx *fsm.Tx, key string) error {
 		}
 	}
 
+	// A digest's sweep is scheduled by its first member. Move it to a time that cancelExpiries can tell from the digest alone.
+	digest, err := digests.GetNoCopy(tx, key)
+	if err != nil {
+		return err
+	}
+	if digest != nil && tx.Level() >= fsm.IdempotencyLevel {
+		cancelExpiry(tx, digests.Prefix, key, n.KeepUntil)
+		expireAt(tx, digests.Prefix, key, digest.KeepUntil)
+	}
+
+	cancelExpiry(tx, notifications.Prefix, key, n.KeepUntil)
 	return dropNotification(tx, n, ReasonErased)
 }

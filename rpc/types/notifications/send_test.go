@@ -140,14 +140,18 @@ func TestEraseLeavesNoRowsWithUserData(t *testing.T) {
 			n.send("note", user, "canary")
 		}
 
-		n.send("likes", user, "canary")
+		for range 2 { // the members of a digest expire at different times
+			n.send("likes", user, "canary")
+			time.Sleep(time.Second)
+		}
+
 		n.settle()
 		n.call("DELETE", "/users/"+user+"/notifications", "")
 
 		for _, shard := range n.Shards {
 			view, _ := shard.View()
 			fsm.ScanBackup(view, nil, func(key, value []byte) bool {
-				if id, _, isExpiry := fsm.OwnerOf(key); id == pb.TypeID && !isExpiry && strings.Contains(string(key)+string(value), "canary") {
+				if id, _, _ := fsm.OwnerOf(key); id == pb.TypeID && strings.Contains(string(key)+string(value), "canary") {
 					n.t.Errorf("row %q still contains the user's data after erasure", key)
 				}
 				return !n.t.Failed()
