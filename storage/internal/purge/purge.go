@@ -87,17 +87,24 @@ func (f *FS) Run(ctx context.Context, db *pebble.DB) error {
 	if err := rewriteTables(ctx, db); err != nil {
 		return err
 	}
-	if err := f.replaceLogs(ctx, db); err != nil {
+
+	// A replaced table stays on disk as a zombie while a reader uses it.
+	err = await(ctx, "a backup or another long read still uses old tables", func() (bool, error) {
+		m := db.Metrics()
+		return m.Table.ZombieCount == 0 && m.BlobFiles.ZombieCount == 0, nil
+	})
+	if err != nil {
 		return err
 	}
 
-	// Pebble deletes a table in the background, once no iterator uses it. That also applies to the tables of intermediate levels
-	// that were written during the purge.
-	return await(ctx, "a backup or another long read still uses old tables", func() (bool, error) {
-		m := db.Metrics()
-		unused := m.Table.ZombieSize + m.Table.ObsoleteSize + m.BlobFiles.ZombieSize + m.BlobFiles.ObsoleteSize
-		return unused == 0 && f.allGone(oldTables), nil
-	})
+	// Pebble deletes obsolete files after a flush, and in order. The tables are therefore gone when the logs are.
+	if err := f.replaceLogs(ctx, db); err != nil {
+		return err
+	}
+	if !f.allGone(oldTables) {
+		return errors.New("some tables were not rewritten")
+	}
+	return nil
 }
 
 // rewriteTables pushes a tombstone for the whole key space down to the bottom level.
