@@ -44,7 +44,7 @@ func TestPurgeRemovesDeletedDataFromTheNodesThatConfirm(t *testing.T) {
 		}
 	}
 
-	run("counter add "+inShard+" 1", cli.ExitOK)
+	run("counter add "+inShard, cli.ExitOK)
 	run("cluster purge", cli.ExitOK)
 
 	// Unassigning a client that is not assigned stores its id only in the catalog's log.
@@ -60,7 +60,7 @@ func TestPurgeRemovesDeletedDataFromTheNodesThatConfirm(t *testing.T) {
 	var writer sync.WaitGroup
 	writer.Go(func() {
 		for range writes {
-			run("counter add live 1", cli.ExitOK)
+			run("counter add live", cli.ExitOK)
 		}
 	})
 	output := run("cluster purge", cli.ExitRejected)

@@ -53,9 +53,13 @@ func (o *operation) purge(ctx context.Context) error {
 	}
 
 	if len(unconfirmed) > 0 {
-		err = fmt.Errorf("deleted data may remain on %s: repeat the purge when the cluster is healthy", strings.Join(unconfirmed, ", "))
+		err := fmt.Errorf("deleted data may remain on %s: repeat the purge when the cluster is healthy", strings.Join(unconfirmed, ", "))
+		return errors.Join(o.Print(progress, t), err)
 	}
-	return errors.Join(o.Print(progress, t), err)
+
+	t.Add()
+	t.Add("copies of recently erased data can still be live: see holdfast cluster purge --help")
+	return o.Print(progress, t)
 }
 
 // awaitPurge updates the elements of nodes until none is running. It leaves the other elements unchanged, because a node that has missed
