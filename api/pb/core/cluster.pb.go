@@ -1709,6 +1709,203 @@ func (x *FinalizeUpgradeResponse) GetLevel() uint32 {
 	return 0
 }
 
+type PurgeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeRequest) Reset() {
+	*x = PurgeRequest{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeRequest) ProtoMessage() {}
+
+func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
+func (*PurgeRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{26}
+}
+
+type PurgeStatusRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeStatusRequest) Reset() {
+	*x = PurgeStatusRequest{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeStatusRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeStatusRequest) ProtoMessage() {}
+
+func (x *PurgeStatusRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeStatusRequest.ProtoReflect.Descriptor instead.
+func (*PurgeStatusRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{27}
+}
+
+type PurgeProgress struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// All members, without removed nodes, ordered by name.
+	Nodes         []*NodePurge `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeProgress) Reset() {
+	*x = PurgeProgress{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeProgress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeProgress) ProtoMessage() {}
+
+func (x *PurgeProgress) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeProgress.ProtoReflect.Descriptor instead.
+func (*PurgeProgress) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *PurgeProgress) GetNodes() []*NodePurge {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+type NodePurge struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the node.
+	Node   string `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// running, done, failed, unreachable, or none if the node has not been asked to purge since it started.
+	State string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
+	// The current step, or why the purge has failed.
+	Detail string `protobuf:"bytes,4,opt,name=detail,proto3" json:"detail,omitempty"`
+	// When the node was last asked to purge. Once it is done, its files contain nothing that was deleted before this time.
+	RequestedAt   *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=requested_at,json=requestedAt,proto3" json:"requested_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodePurge) Reset() {
+	*x = NodePurge{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodePurge) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodePurge) ProtoMessage() {}
+
+func (x *NodePurge) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodePurge.ProtoReflect.Descriptor instead.
+func (*NodePurge) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *NodePurge) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *NodePurge) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *NodePurge) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *NodePurge) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
+func (x *NodePurge) GetRequestedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RequestedAt
+	}
+	return nil
+}
+
 type ResetTimeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only check the request and list the shards, without changing anything.
@@ -1719,7 +1916,7 @@ type ResetTimeRequest struct {
 
 func (x *ResetTimeRequest) Reset() {
 	*x = ResetTimeRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1928,7 @@ func (x *ResetTimeRequest) String() string {
 func (*ResetTimeRequest) ProtoMessage() {}
 
 func (x *ResetTimeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1941,7 @@ func (x *ResetTimeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetTimeRequest.ProtoReflect.Descriptor instead.
 func (*ResetTimeRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ResetTimeRequest) GetDryRun() bool {
@@ -1766,7 +1963,7 @@ type ResetTimeResponse struct {
 
 func (x *ResetTimeResponse) Reset() {
 	*x = ResetTimeResponse{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[27]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1778,7 +1975,7 @@ func (x *ResetTimeResponse) String() string {
 func (*ResetTimeResponse) ProtoMessage() {}
 
 func (x *ResetTimeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[27]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1791,7 +1988,7 @@ func (x *ResetTimeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetTimeResponse.ProtoReflect.Descriptor instead.
 func (*ResetTimeResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ResetTimeResponse) GetNow() *timestamppb.Timestamp {
@@ -1819,7 +2016,7 @@ type ShardTime struct {
 
 func (x *ShardTime) Reset() {
 	*x = ShardTime{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[28]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1831,7 +2028,7 @@ func (x *ShardTime) String() string {
 func (*ShardTime) ProtoMessage() {}
 
 func (x *ShardTime) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[28]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1844,7 +2041,7 @@ func (x *ShardTime) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTime.ProtoReflect.Descriptor instead.
 func (*ShardTime) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ShardTime) GetShard() uint32 {
@@ -2002,7 +2199,17 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x16FinalizeUpgradeRequest\"V\n" +
 	"\x17FinalizeUpgradeResponse\x12%\n" +
 	"\x0eprevious_level\x18\x01 \x01(\rR\rpreviousLevel\x12\x14\n" +
-	"\x05level\x18\x02 \x01(\rR\x05level\"+\n" +
+	"\x05level\x18\x02 \x01(\rR\x05level\"\x0e\n" +
+	"\fPurgeRequest\"\x14\n" +
+	"\x12PurgeStatusRequest\"=\n" +
+	"\rPurgeProgress\x12,\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x16.holdfast.v1.NodePurgeR\x05nodes\"\xa5\x01\n" +
+	"\tNodePurge\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x14\n" +
+	"\x05state\x18\x03 \x01(\tR\x05state\x12\x16\n" +
+	"\x06detail\x18\x04 \x01(\tR\x06detail\x12=\n" +
+	"\frequested_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vrequestedAt\"+\n" +
 	"\x10ResetTimeRequest\x12\x17\n" +
 	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"q\n" +
 	"\x11ResetTimeResponse\x12,\n" +
@@ -2010,7 +2217,7 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x16.holdfast.v1.ShardTimeR\x06shards\"9\n" +
 	"\tShardTime\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x01R\x06offset2\xa4\r\n" +
+	"\x06offset\x18\x02 \x01(\x01R\x06offset2\xf4\x0e\n" +
 	"\aCluster\x12k\n" +
 	"\x06Status\x12!.holdfast.v1.ClusterStatusRequest\x1a\".holdfast.v1.ClusterStatusResponse\"\x1a\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/cluster\x90\x02\x01\x12j\n" +
 	"\x06Health\x12!.holdfast.v1.ClusterHealthRequest\x1a\x1a.holdfast.v1.ClusterHealth\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/cluster/health\x90\x02\x01\x12r\n" +
@@ -2026,7 +2233,9 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"SplitShard\x12\x1e.holdfast.v1.SplitShardRequest\x1a\x1f.holdfast.v1.SplitShardResponse\"3\x98\xc3$\x01\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/shards/{shard}/split\x12\xa3\x01\n" +
 	"\tSkipEntry\x12\x1d.holdfast.v1.SkipEntryRequest\x1a\x1e.holdfast.v1.SkipEntryResponse\"W\x92\xc3$%it must work while a group has halted\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/cluster/shards/{shard}/skip\x12\x9b\x01\n" +
 	"\tResetTime\x12\x1d.holdfast.v1.ResetTimeRequest\x1a\x1e.holdfast.v1.ResetTimeResponse\"O\x92\xc3$&it must work while shard time is wrong\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/cluster/reset-time\x12\x85\x01\n" +
-	"\x0fFinalizeUpgrade\x12#.holdfast.v1.FinalizeUpgradeRequest\x1a$.holdfast.v1.FinalizeUpgradeResponse\"'\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/api/v1/cluster/finalizeB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
+	"\x0fFinalizeUpgrade\x12#.holdfast.v1.FinalizeUpgradeRequest\x1a$.holdfast.v1.FinalizeUpgradeResponse\"'\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/api/v1/cluster/finalize\x12`\n" +
+	"\x05Purge\x12\x19.holdfast.v1.PurgeRequest\x1a\x1a.holdfast.v1.PurgeProgress\" \x82\xd3\xe4\x93\x02\x1a:\x01*\"\x15/api/v1/cluster/purge\x12l\n" +
+	"\vPurgeStatus\x12\x1f.holdfast.v1.PurgeStatusRequest\x1a\x1a.holdfast.v1.PurgeProgress\" \x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/cluster/purge\x90\x02\x01B1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
 
 var (
 	file_holdfast_v1_cluster_proto_rawDescOnce sync.Once
@@ -2040,7 +2249,7 @@ func file_holdfast_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_cluster_proto_rawDescData
 }
 
-var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_holdfast_v1_cluster_proto_goTypes = []any{
 	(*ClusterStatusRequest)(nil),    // 0: holdfast.v1.ClusterStatusRequest
 	(*ClusterStatusResponse)(nil),   // 1: holdfast.v1.ClusterStatusResponse
@@ -2068,57 +2277,67 @@ var file_holdfast_v1_cluster_proto_goTypes = []any{
 	(*SplitShardResponse)(nil),      // 23: holdfast.v1.SplitShardResponse
 	(*FinalizeUpgradeRequest)(nil),  // 24: holdfast.v1.FinalizeUpgradeRequest
 	(*FinalizeUpgradeResponse)(nil), // 25: holdfast.v1.FinalizeUpgradeResponse
-	(*ResetTimeRequest)(nil),        // 26: holdfast.v1.ResetTimeRequest
-	(*ResetTimeResponse)(nil),       // 27: holdfast.v1.ResetTimeResponse
-	(*ShardTime)(nil),               // 28: holdfast.v1.ShardTime
-	(*NodeInfo)(nil),                // 29: holdfast.v1.NodeInfo
-	(*ShardInfo)(nil),               // 30: holdfast.v1.ShardInfo
-	(*timestamppb.Timestamp)(nil),   // 31: google.protobuf.Timestamp
+	(*PurgeRequest)(nil),            // 26: holdfast.v1.PurgeRequest
+	(*PurgeStatusRequest)(nil),      // 27: holdfast.v1.PurgeStatusRequest
+	(*PurgeProgress)(nil),           // 28: holdfast.v1.PurgeProgress
+	(*NodePurge)(nil),               // 29: holdfast.v1.NodePurge
+	(*ResetTimeRequest)(nil),        // 30: holdfast.v1.ResetTimeRequest
+	(*ResetTimeResponse)(nil),       // 31: holdfast.v1.ResetTimeResponse
+	(*ShardTime)(nil),               // 32: holdfast.v1.ShardTime
+	(*NodeInfo)(nil),                // 33: holdfast.v1.NodeInfo
+	(*ShardInfo)(nil),               // 34: holdfast.v1.ShardInfo
+	(*timestamppb.Timestamp)(nil),   // 35: google.protobuf.Timestamp
 }
 var file_holdfast_v1_cluster_proto_depIdxs = []int32{
-	29, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
+	33, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
 	6,  // 1: holdfast.v1.ClusterStatusResponse.shards:type_name -> holdfast.v1.ShardStatus
 	4,  // 2: holdfast.v1.ClusterStatusResponse.health:type_name -> holdfast.v1.ClusterHealth
 	2,  // 3: holdfast.v1.ClusterStatusResponse.settings:type_name -> holdfast.v1.ClusterSettings
 	5,  // 4: holdfast.v1.ClusterHealth.findings:type_name -> holdfast.v1.HealthFinding
-	30, // 5: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
+	34, // 5: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
 	7,  // 6: holdfast.v1.ShardStatus.replicas:type_name -> holdfast.v1.ReplicaStatus
 	10, // 7: holdfast.v1.ClusterEventsResponse.events:type_name -> holdfast.v1.ClusterEvent
-	31, // 8: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
+	35, // 8: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
 	17, // 9: holdfast.v1.PlacementPlan.steps:type_name -> holdfast.v1.PlacementStep
-	31, // 10: holdfast.v1.ResetTimeResponse.now:type_name -> google.protobuf.Timestamp
-	28, // 11: holdfast.v1.ResetTimeResponse.shards:type_name -> holdfast.v1.ShardTime
-	0,  // 12: holdfast.v1.Cluster.Status:input_type -> holdfast.v1.ClusterStatusRequest
-	3,  // 13: holdfast.v1.Cluster.Health:input_type -> holdfast.v1.ClusterHealthRequest
-	8,  // 14: holdfast.v1.Cluster.Events:input_type -> holdfast.v1.ClusterEventsRequest
-	11, // 15: holdfast.v1.Cluster.Drain:input_type -> holdfast.v1.DrainRequest
-	12, // 16: holdfast.v1.Cluster.Undrain:input_type -> holdfast.v1.UndrainRequest
-	13, // 17: holdfast.v1.Cluster.RemoveNode:input_type -> holdfast.v1.RemoveNodeRequest
-	14, // 18: holdfast.v1.Cluster.Plan:input_type -> holdfast.v1.PlanRequest
-	15, // 19: holdfast.v1.Cluster.Configure:input_type -> holdfast.v1.ConfigureRequest
-	18, // 20: holdfast.v1.Cluster.TransferLeader:input_type -> holdfast.v1.TransferLeaderRequest
-	22, // 21: holdfast.v1.Cluster.SplitShard:input_type -> holdfast.v1.SplitShardRequest
-	20, // 22: holdfast.v1.Cluster.SkipEntry:input_type -> holdfast.v1.SkipEntryRequest
-	26, // 23: holdfast.v1.Cluster.ResetTime:input_type -> holdfast.v1.ResetTimeRequest
-	24, // 24: holdfast.v1.Cluster.FinalizeUpgrade:input_type -> holdfast.v1.FinalizeUpgradeRequest
-	1,  // 25: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
-	4,  // 26: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
-	9,  // 27: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
-	16, // 28: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
-	16, // 29: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
-	16, // 30: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
-	16, // 31: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
-	16, // 32: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
-	19, // 33: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
-	23, // 34: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
-	21, // 35: holdfast.v1.Cluster.SkipEntry:output_type -> holdfast.v1.SkipEntryResponse
-	27, // 36: holdfast.v1.Cluster.ResetTime:output_type -> holdfast.v1.ResetTimeResponse
-	25, // 37: holdfast.v1.Cluster.FinalizeUpgrade:output_type -> holdfast.v1.FinalizeUpgradeResponse
-	25, // [25:38] is the sub-list for method output_type
-	12, // [12:25] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	29, // 10: holdfast.v1.PurgeProgress.nodes:type_name -> holdfast.v1.NodePurge
+	35, // 11: holdfast.v1.NodePurge.requested_at:type_name -> google.protobuf.Timestamp
+	35, // 12: holdfast.v1.ResetTimeResponse.now:type_name -> google.protobuf.Timestamp
+	32, // 13: holdfast.v1.ResetTimeResponse.shards:type_name -> holdfast.v1.ShardTime
+	0,  // 14: holdfast.v1.Cluster.Status:input_type -> holdfast.v1.ClusterStatusRequest
+	3,  // 15: holdfast.v1.Cluster.Health:input_type -> holdfast.v1.ClusterHealthRequest
+	8,  // 16: holdfast.v1.Cluster.Events:input_type -> holdfast.v1.ClusterEventsRequest
+	11, // 17: holdfast.v1.Cluster.Drain:input_type -> holdfast.v1.DrainRequest
+	12, // 18: holdfast.v1.Cluster.Undrain:input_type -> holdfast.v1.UndrainRequest
+	13, // 19: holdfast.v1.Cluster.RemoveNode:input_type -> holdfast.v1.RemoveNodeRequest
+	14, // 20: holdfast.v1.Cluster.Plan:input_type -> holdfast.v1.PlanRequest
+	15, // 21: holdfast.v1.Cluster.Configure:input_type -> holdfast.v1.ConfigureRequest
+	18, // 22: holdfast.v1.Cluster.TransferLeader:input_type -> holdfast.v1.TransferLeaderRequest
+	22, // 23: holdfast.v1.Cluster.SplitShard:input_type -> holdfast.v1.SplitShardRequest
+	20, // 24: holdfast.v1.Cluster.SkipEntry:input_type -> holdfast.v1.SkipEntryRequest
+	30, // 25: holdfast.v1.Cluster.ResetTime:input_type -> holdfast.v1.ResetTimeRequest
+	24, // 26: holdfast.v1.Cluster.FinalizeUpgrade:input_type -> holdfast.v1.FinalizeUpgradeRequest
+	26, // 27: holdfast.v1.Cluster.Purge:input_type -> holdfast.v1.PurgeRequest
+	27, // 28: holdfast.v1.Cluster.PurgeStatus:input_type -> holdfast.v1.PurgeStatusRequest
+	1,  // 29: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
+	4,  // 30: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
+	9,  // 31: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
+	16, // 32: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
+	16, // 33: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
+	16, // 34: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
+	16, // 35: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
+	16, // 36: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
+	19, // 37: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
+	23, // 38: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
+	21, // 39: holdfast.v1.Cluster.SkipEntry:output_type -> holdfast.v1.SkipEntryResponse
+	31, // 40: holdfast.v1.Cluster.ResetTime:output_type -> holdfast.v1.ResetTimeResponse
+	25, // 41: holdfast.v1.Cluster.FinalizeUpgrade:output_type -> holdfast.v1.FinalizeUpgradeResponse
+	28, // 42: holdfast.v1.Cluster.Purge:output_type -> holdfast.v1.PurgeProgress
+	28, // 43: holdfast.v1.Cluster.PurgeStatus:output_type -> holdfast.v1.PurgeProgress
+	29, // [29:44] is the sub-list for method output_type
+	14, // [14:29] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_cluster_proto_init() }
@@ -2138,7 +2357,7 @@ func file_holdfast_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_cluster_proto_rawDesc), len(file_holdfast_v1_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
