@@ -94,9 +94,7 @@ func newDebugJoinSecret(c *cli.CLI) *cobra.Command {
 				return err
 			}
 
-			t := &cli.Table{}
-			t.Add(secret)
-			return c.PrintValue(map[string]string{"join_secret": secret}, t)
+			return c.PrintValue(map[string]string{"join_secret": secret}, cli.TextTable(secret))
 		},
 	}
 

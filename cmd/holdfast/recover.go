@@ -80,8 +80,7 @@ See docs/operations/recovery.md.`,
 // only if confirm is the plan's code.
 func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, localReport recovery.Report, files []string, confirm string, skipFailing bool) error {
 	if confirm != "" && confirm == clusterid.Parse(localReport.Cluster).Plan {
-		t := &cli.Table{}
-		t.Add("This plan is already applied to " + cfg.Dir + ".")
+		t := cli.TextTable("This plan is already applied to " + cfg.Dir + ".")
 		return c.PrintValue(map[string]any{"code": confirm, "new_cluster_id": localReport.Cluster, "applied": true}, t)
 	}
 

@@ -51,11 +51,7 @@ func newVersion(c *cli.CLI) *cobra.Command {
 		Use: "version", Short: "Print the version, the commit and the Go version of this binary", Example: "  holdfast version\n  holdfast version -o json", Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			v := buildVersion()
-			t := &cli.Table{}
-			t.Add("holdfast " + v.Version)
-			t.Add("commit " + v.Commit)
-			t.Add(v.Go)
-			return c.PrintValue(v, t)
+			return c.PrintValue(v, cli.TextTable("holdfast "+v.Version, "commit "+v.Commit, v.Go))
 		},
 	}
 }

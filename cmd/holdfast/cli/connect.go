@@ -10,6 +10,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/holdfastdb/holdfast/client"
 )
 
@@ -82,4 +86,19 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 // exit code.
 func (c *CLI) Warnf(format string, args ...any) {
 	fmt.Fprintln(c.Stderr, "warning:", printable(stripSDKPrefix(fmt.Sprintf(format, args...))))
+}
+
+// Call connects to the cluster, calls a method of the generated client that newClient returns, and prints the response. It is for
+// commands whose request an RPCCommand cannot build.
+func Call[C, Q any, R proto.Message](
+	c *CLI, cmd *cobra.Command, newClient func(grpc.ClientConnInterface) C,
+	method func(C, context.Context, Q, ...grpc.CallOption) (R, error), req Q, table func(R) *Table,
+) error {
+	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+		resp, err := method(newClient(cl.Conn()), ctx, req)
+		if err != nil {
+			return err
+		}
+		return c.Print(resp, table(resp))
+	})
 }

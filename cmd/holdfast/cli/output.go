@@ -155,3 +155,12 @@ func printable(s string) string {
 	}
 	return s
 }
+
+// TextTable returns a table without a header that has one row for each line.
+func TextTable(lines ...string) *Table {
+	t := &Table{}
+	for _, line := range lines {
+		t.Add(line)
+	}
+	return t
+}

@@ -64,7 +64,7 @@ func (c *CLI) CommandGroup(use, short string, commands ...RPCCommand) *cobra.Com
 	for _, v := range commands {
 		first, _, _ := strings.Cut(v.Example, "\n")
 		examples = append(examples, first)
-		parent.AddCommand(c.command(v))
+		parent.AddCommand(c.Command(v))
 	}
 
 	parent.Example = strings.Join(examples, "\n")
@@ -79,7 +79,8 @@ func methodNamed(name string) protoreflect.MethodDescriptor {
 	return d.(protoreflect.MethodDescriptor)
 }
 
-func (c *CLI) command(v RPCCommand) *cobra.Command {
+// Command returns the command that v describes.
+func (c *CLI) Command(v RPCCommand) *cobra.Command {
 	method := methodNamed(v.Method)
 	request := newMessage(method.Input())
 	var args []*field
@@ -261,7 +262,7 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 }
 
 // DoneTable returns a table that just says "done", for commands that have no result to print.
-func DoneTable() *Table { return &Table{Rows: [][]string{{"done"}}} }
+func DoneTable() *Table { return TextTable("done") }
 
 // verticalTable transposes the first row of t into one name-value row per column, and omits empty values.
 func verticalTable(t *Table) *Table {
@@ -272,4 +273,9 @@ func verticalTable(t *Table) *Table {
 		}
 	}
 	return lines
+}
+
+// TableOf converts a function that formats one response type into the form that RPCCommand.Table requires.
+func TableOf[M proto.Message](table func(M) *Table) func(proto.Message) *Table {
+	return func(m proto.Message) *Table { return table(m.(M)) }
 }

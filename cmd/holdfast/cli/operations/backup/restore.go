@@ -164,9 +164,7 @@ func newAbort(c *cli.CLI) *cobra.Command {
 				return cli.WithExitCode(err)
 			}
 
-			t := &cli.Table{}
-			t.Add("The restore was undone.")
-			return c.Print(status, t)
+			return c.Print(status, cli.TextTable("The restore was undone."))
 		},
 	}
 }
@@ -196,7 +194,7 @@ It takes only what the cluster of the backup wrote or still owns. Without --yes,
 				c.Warnf("%s stays with its owner, which is not the cluster of the backup: if that owner is gone for good too, pass --all", folder)
 			}
 			if len(resp.Folders) == 0 {
-				return c.Print(resp, &cli.Table{Rows: [][]string{{"There is nothing to take over."}}})
+				return c.Print(resp, cli.TextTable("There is nothing to take over."))
 			}
 
 			t := &cli.Table{Header: []string{"folder"}}

@@ -32,13 +32,7 @@ func newStatus(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast backup status",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
-				state, err := pb.NewRestoreClient(cluster.Conn()).GetRestore(ctx, &pb.GetRestoreRequest{List: true})
-				if err != nil {
-					return err
-				}
-				return c.Print(state, statusTable(state))
-			})
+			return cli.Call(c, cmd, pb.NewRestoreClient, pb.RestoreClient.GetRestore, &pb.GetRestoreRequest{List: true}, statusTable)
 		},
 	}
 }

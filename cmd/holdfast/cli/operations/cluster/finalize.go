@@ -29,7 +29,7 @@ func (o *operation) finalize(ctx context.Context) error {
 	}
 
 	if resp.PreviousLevel == resp.Level {
-		return o.Print(resp, textTable(fmt.Sprintf("the cluster already has feature level %d", resp.Level)))
+		return o.Print(resp, cli.TextTable(fmt.Sprintf("the cluster already has feature level %d", resp.Level)))
 	}
-	return o.Print(resp, textTable(fmt.Sprintf("the upgrade is final: the feature level has risen from %d to %d", resp.PreviousLevel, resp.Level)))
+	return o.Print(resp, cli.TextTable(fmt.Sprintf("the upgrade is final: the feature level has risen from %d to %d", resp.PreviousLevel, resp.Level)))
 }

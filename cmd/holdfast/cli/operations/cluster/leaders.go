@@ -41,7 +41,7 @@ until you use --release. An unhealthy or drained node still gives up leadership.
 			if err != nil {
 				return err
 			}
-			return c.Print(resp, textTable(text))
+			return c.Print(resp, cli.TextTable(text))
 		})
 	}
 
@@ -92,7 +92,7 @@ is back. Replicas stay spread over all zones. A shard that was moved with holdfa
 			if err != nil {
 				return err
 			}
-			return o.Print(plan, textTable(text))
+			return o.Print(plan, cli.TextTable(text))
 		})
 	}
 

@@ -115,8 +115,7 @@ flight for the last seconds of a node that runs with --flight-recorder.`,
 				return err
 			}
 
-			t := &cli.Table{}
-			t.Add(fmt.Sprintf("wrote %d bytes to %s", len(resp.Data), args[2]))
+			t := cli.TextTable(fmt.Sprintf("wrote %d bytes to %s", len(resp.Data), args[2]))
 			return c.PrintValue(map[string]any{"file": args[2], "bytes": len(resp.Data)}, t)
 		})
 	}

@@ -129,16 +129,7 @@ func planTable(p *pb.PlacementPlan) *cli.Table {
 	}
 
 	if len(p.Steps) == 0 {
-		return textTable("no replica needs to move")
-	}
-	return t
-}
-
-// textTable returns a table with one cell in each row.
-func textTable(text ...string) *cli.Table {
-	t := &cli.Table{}
-	for _, line := range text {
-		t.Add(line)
+		return cli.TextTable("no replica needs to move")
 	}
 	return t
 }
@@ -184,7 +175,7 @@ func (o *operation) printPlan(plan *pb.PlacementPlan, err error) error {
 
 // printOutcome prints text, plus advice if the cluster is not healthy. With -o json or yaml it prints the plan instead.
 func (o *operation) printOutcome(ctx context.Context, plan *pb.PlacementPlan, text string) error {
-	t := textTable(text)
+	t := cli.TextTable(text)
 	if h, err := callWithTimeout(ctx, o.cluster.Health, &pb.ClusterHealthRequest{}); err == nil && !h.Healthy {
 		addHealth(t, "the cluster is ", h)
 	}
@@ -262,7 +253,7 @@ func newRepairAfter(c *cli.CLI) *cobra.Command {
 			case after < time.Minute:
 				text += "; this includes a node that takes longer to restart"
 			}
-			return o.Print(plan, textTable(text))
+			return o.Print(plan, cli.TextTable(text))
 		})
 	}
 

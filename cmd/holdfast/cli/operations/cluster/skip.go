@@ -51,5 +51,5 @@ func (o *operation) skip(ctx context.Context, req *pb.SkipEntryRequest) error {
 	if req.DryRun {
 		return fmt.Errorf("nothing was changed: repeat this with --yes to skip %s", description)
 	}
-	return o.Print(resp, textTable("skipped "+description, "stop the clients that send this command now, or it may halt the shard again: see holdfast cluster health"))
+	return o.Print(resp, cli.TextTable("skipped "+description, "stop the clients that send this command now, or it may halt the shard again: see holdfast cluster health"))
 }

@@ -44,7 +44,7 @@ func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error 
 	lower := fmt.Sprintf("slots %d-%d", resp.FirstSlot, resp.SplitSlot-1)
 	upper := fmt.Sprintf("slots %d-%d", resp.SplitSlot, resp.LastSlot)
 	if dryRun {
-		return o.Print(resp, textTable(fmt.Sprintf("shard %d would keep %s, and a new shard would get %s", shard, lower, upper)))
+		return o.Print(resp, cli.TextTable(fmt.Sprintf("shard %d would keep %s, and a new shard would get %s", shard, lower, upper)))
 	}
 
 	o.interruptedHint = "a split that has begun continues; see holdfast cluster shards"
@@ -63,7 +63,7 @@ func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error 
 	}
 
 	resp.Finished = true
-	return o.Print(resp, textTable(fmt.Sprintf("shard %d keeps %s, and the new shard %d has %s", shard, lower, resp.NewShard, upper)))
+	return o.Print(resp, cli.TextTable(fmt.Sprintf("shard %d keeps %s, and the new shard %d has %s", shard, lower, resp.NewShard, upper)))
 }
 
 // splitText returns the cell for the split column of holdfast cluster shards.
@@ -142,5 +142,5 @@ func (o *operation) autoSplit(ctx context.Context, req *pb.ConfigureRequest) err
 	if s.SplitAfter > 0 {
 		byLoad = "when busy for " + cli.FormatDuration(time.Duration(s.SplitAfter)*time.Second)
 	}
-	return o.Print(s, textTable("splits by size: "+bySize, "splits by load: "+byLoad))
+	return o.Print(s, cli.TextTable("splits by size: "+bySize, "splits by load: "+byLoad))
 }

@@ -290,25 +290,21 @@ func newEvents(c *cli.CLI) *cobra.Command {
 		Use: "events", Short: "List changes to nodes, shards and replicas with their reasons, newest first",
 		Example: "  holdfast cluster events\n  holdfast cluster events --limit 500 -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewClusterClient(cl.Conn()).Events(ctx, &pb.ClusterEventsRequest{Limit: limit})
-				if err != nil {
-					return err
-				}
-
-				t := &cli.Table{Header: []string{"time", "shard", "node", "event", "reason"}}
-				for _, e := range resp.Events {
-					shard := ""
-					if e.Shard != 0 {
-						shard = strconv.Itoa(int(e.Shard))
-					}
-					t.Add(e.At.AsTime().Format(time.RFC3339), shard, e.Node, e.What, e.Reason)
-				}
-				return c.Print(resp, t)
-			})
+			return cli.Call(c, cmd, pb.NewClusterClient, pb.ClusterClient.Events, &pb.ClusterEventsRequest{Limit: limit}, eventsTable)
 		},
 	}
-
 	cmd.Flags().Uint32Var(&limit, "limit", 50, "number of events to list, 1 to 1000")
 	return cmd
+}
+
+func eventsTable(resp *pb.ClusterEventsResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"time", "shard", "node", "event", "reason"}}
+	for _, e := range resp.Events {
+		shard := ""
+		if e.Shard != 0 {
+			shard = strconv.Itoa(int(e.Shard))
+		}
+		t.Add(e.At.AsTime().Format(time.RFC3339), shard, e.Node, e.What, e.Reason)
+	}
+	return t
 }

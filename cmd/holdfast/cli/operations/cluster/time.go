@@ -41,7 +41,7 @@ func (o *operation) resetTime(ctx context.Context, yes bool) error {
 
 	now := resp.Now.AsTime().Format(time.RFC3339)
 	if len(resp.Shards) == 0 {
-		return o.Print(resp, textTable("the time of all shards agrees with the nodes' clocks, which say "+now))
+		return o.Print(resp, cli.TextTable("the time of all shards agrees with the nodes' clocks, which say "+now))
 	}
 
 	t := &cli.Table{Header: []string{"shard", "ahead by"}}

@@ -191,7 +191,7 @@ func printSecret(c *cli.CLI, key *pb.Key) error {
 		return c.Print(key, keysTable(key))
 	}
 	fmt.Fprintln(c.Stderr, "Save the secret now. It cannot be shown again.")
-	return c.Print(key, &cli.Table{Rows: [][]string{{key.Secret}}})
+	return c.Print(key, cli.TextTable(key.Secret))
 }
 
 func newList(c *cli.CLI) *cobra.Command {
@@ -242,13 +242,13 @@ func rotatedTable(m proto.Message) *cli.Table {
 	if types := m.(*pb.RotateSigningKeysResponse).Types; len(types) > 0 {
 		text = "Rotated the signing keys of " + serve.JoinWords(types, "and") + "."
 	}
-	return &cli.Table{Rows: [][]string{{text}}}
+	return cli.TextTable(text)
 }
 
 func revokedTable(m proto.Message) *cli.Table {
 	key := m.(*pb.Key)
 	if key.Effects.GetTotal() == 0 && key.Effects.GetFreedRecords() == 0 && !key.Effects.GetIncomplete() {
-		return &cli.Table{Rows: [][]string{{"Revoked " + key.Name + ". " + noEffectsMessage}}}
+		return cli.TextTable("Revoked " + key.Name + ". " + noEffectsMessage)
 	}
 
 	t := effectsTable(key.Effects)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -134,13 +133,8 @@ func isYAML(path string) bool {
 func readFile(path string) (string, error) { return readFileWith(path, yamljson.ToJSON) }
 
 // readFileWith reads a file, or standard input if path is "-", and returns it as JSON. It converts YAML with toJSON.
-func readFileWith(path string, toJSON func([]byte) ([]byte, error)) (_ string, err error) {
-	var text []byte
-	if path == "-" {
-		text, err = io.ReadAll(os.Stdin)
-	} else {
-		text, err = os.ReadFile(path)
-	}
+func readFileWith(path string, toJSON func([]byte) ([]byte, error)) (string, error) {
+	text, err := cli.ReadFile(path)
 
 	if err != nil {
 		return "", cli.UsageErrorf("%w", err)

@@ -287,8 +287,7 @@ func (s *scope) split() *cobra.Command {
 				return s.printSets(resp, err)
 			}
 
-			t := &cli.Table{}
-			t.Add(fmt.Sprintf("project %s has no flags yet; they will use %s", s.project, req.Split))
+			t := cli.TextTable(fmt.Sprintf("project %s has no flags yet; they will use %s", s.project, req.Split))
 			return s.Print(resp, t)
 		}), req, help{"reason": reasonHelp})
 }

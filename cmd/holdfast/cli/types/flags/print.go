@@ -130,9 +130,7 @@ func truncateCell(value string) string {
 
 // withPageHint adds a row that shows how to request the next page, if there is one.
 func withPageHint(t *cli.Table, next string) *cli.Table {
-	if next != "" {
-		t.Add("more: --page-token " + next)
-	}
+	t.AddNextPageHint(next)
 	return t
 }
 

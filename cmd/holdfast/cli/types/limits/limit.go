@@ -2,6 +2,7 @@
 package limits
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strconv"
@@ -131,10 +132,7 @@ func printDecision(c *cli.CLI, resp *pb.CheckResponse) error {
 			remaining = strconv.Itoa(int(resp.RemainingQuota))
 		}
 
-		policy := resp.PolicyApplied
-		if policy == "" {
-			policy = "(none applies)"
-		}
+		policy := cmp.Or(resp.PolicyApplied, "(none applies)")
 		t.Add(decisionText(!resp.Allowed, false), policy, "", remaining, "", "", retryAfterText(resp.RetryAfter))
 	}
 
@@ -189,12 +187,8 @@ func newStatus(c *cli.CLI) *cobra.Command {
 			}
 
 			msg := &pb.LimitStatusRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewLimitsClient(cl.Conn()).Status(ctx, msg)
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, statesTable(resp.Policies))
+			return cli.Call(c, cmd, pb.NewLimitsClient, pb.LimitsClient.Status, msg, func(resp *pb.LimitStatusResponse) *cli.Table {
+				return statesTable(resp.Policies)
 			})
 		},
 	}
@@ -232,12 +226,8 @@ func newRecord(c *cli.CLI) *cobra.Command {
 			msg := &pb.RecordRequest{
 				ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, Policies: req.Policies, Tokens: tokens,
 			}
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewLimitsClient(cl.Conn()).Record(ctx, msg)
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, statesTable(resp.Limits))
+			return cli.Call(c, cmd, pb.NewLimitsClient, pb.LimitsClient.Record, msg, func(resp *pb.RecordResponse) *cli.Table {
+				return statesTable(resp.Limits)
 			})
 		},
 	}
@@ -265,15 +255,10 @@ func newReset(c *cli.CLI) *cobra.Command {
 			}
 
 			msg := &pb.LimitResetRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewLimitsClient(cl.Conn()).Reset(ctx, msg)
-				if err != nil {
-					return err
-				}
-
+			return cli.Call(c, cmd, pb.NewLimitsClient, pb.LimitsClient.Reset, msg, func(resp *pb.LimitResetResponse) *cli.Table {
 				t := &cli.Table{Header: []string{"limits reset"}}
 				t.Add(strconv.Itoa(int(resp.Reset_)))
-				return c.Print(resp, t)
+				return t
 			})
 		},
 	}

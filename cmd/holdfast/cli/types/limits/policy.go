@@ -15,6 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
+const policiesService = "holdfast.v1.Policies/"
+
 // NewPolicy returns the policy command.
 func NewPolicy(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
@@ -79,17 +81,12 @@ func newPolicyCreate(c *cli.CLI) *cobra.Command {
   holdfast policy create quota --algorithm fixed_window --rate 100000 --calendar month`,
 		Args: cli.ArgOrFlag("name"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.CreatePolicy(ctx, &pb.CreatePolicyRequest{
-					Name: p.name, Algorithm: p.algorithm, RateLimit: p.rate, TimeWindow: p.window, BurstCapacity: p.burst,
-					Active: &p.active, Shadow: p.shadow, RolloutPercent: &p.rollout, Priority: p.priority, Scope: p.scope,
-					Resource: p.resource, Calendar: p.calendar, TimeZone: p.timeZone, OnUnavailable: p.onUnavailable, Description: p.description,
-				})
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, policyTable([]*pb.Policy{resp}))
-			})
+			req := &pb.CreatePolicyRequest{
+				Name: p.name, Algorithm: p.algorithm, RateLimit: p.rate, TimeWindow: p.window, BurstCapacity: p.burst,
+				Active: &p.active, Shadow: p.shadow, RolloutPercent: &p.rollout, Priority: p.priority, Scope: p.scope,
+				Resource: p.resource, Calendar: p.calendar, TimeZone: p.timeZone, OnUnavailable: p.onUnavailable, Description: p.description,
+			}
+			return cli.Call(c, cmd, pb.NewPoliciesClient, pb.PoliciesClient.CreatePolicy, req, policyTable)
 		},
 	}
 
@@ -99,7 +96,9 @@ func newPolicyCreate(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-func policyTable(list []*pb.Policy) *cli.Table {
+func policyTable(p *pb.Policy) *cli.Table { return policiesTable([]*pb.Policy{p}) }
+
+func policiesTable(list []*pb.Policy) *cli.Table {
 	t := &cli.Table{Header: []string{"id", "name", "algorithm", "limit", "burst", "scope", "resource", "state", "revision"}}
 	for _, p := range list {
 		limit := limitText(p.RateLimit, p.TimeWindow, p.Calendar, p.Algorithm == "concurrency")
@@ -125,18 +124,10 @@ func policyTable(list []*pb.Policy) *cli.Table {
 }
 
 func newPolicyGet(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use: "get POLICY", Short: "Show a policy, by id or name", Example: "  holdfast policy get api -o yaml", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: args[0]})
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, policyTable([]*pb.Policy{resp}))
-			})
-		},
-	}
+	return c.Command(cli.RPCCommand{
+		Use: "get POLICY", Short: "Show a policy, by id or name", Example: "  holdfast policy get api -o yaml",
+		Method: policiesService + "GetPolicy", Args: []string{"policy_id"}, Table: cli.TableOf(policyTable),
+	})
 }
 
 func newPolicyList(c *cli.CLI) *cobra.Command {
@@ -149,7 +140,7 @@ func newPolicyList(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return c.Print(&pb.ListPoliciesResponse{Policies: list}, policyTable(list))
+				return c.Print(&pb.ListPoliciesResponse{Policies: list}, policiesTable(list))
 			})
 		},
 	}
@@ -207,13 +198,7 @@ func newPolicyUpdate(c *cli.CLI) *cobra.Command {
 			setIfGiven(given("active"), &req.Active, &p.active)
 			setIfGiven(given("shadow"), &req.Shadow, &p.shadow)
 
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.UpdatePolicy(ctx, req)
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, policyTable([]*pb.Policy{resp}))
-			})
+			return cli.Call(c, cmd, pb.NewPoliciesClient, pb.PoliciesClient.UpdatePolicy, req, policyTable)
 		},
 	}
 
@@ -231,18 +216,10 @@ func setIfGiven[T any](given bool, field **T, value *T) {
 }
 
 func newPolicyDelete(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use: "delete POLICY", Short: "Delete a policy and its assignments", Example: "  holdfast policy delete api", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.DeletePolicy(ctx, &pb.DeletePolicyRequest{PolicyId: args[0]})
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, cli.DoneTable())
-			})
-		},
-	}
+	return c.Command(cli.RPCCommand{
+		Use: "delete POLICY", Short: "Delete a policy and its assignments", Example: "  holdfast policy delete api",
+		Method: policiesService + "DeletePolicy", Args: []string{"policy_id"},
+	})
 }
 
 func newPolicyAssign(c *cli.CLI) *cobra.Command {
@@ -270,15 +247,8 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 				return err
 			}
 
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.AssignClients(ctx, req)
-				if err != nil {
-					return err
-				}
-
-				t := &cli.Table{}
-				t.Add("assigned " + strconv.Itoa(int(resp.Assigned)) + " to " + args[0])
-				return c.Print(resp, t)
+			return cli.Call(c, cmd, pb.NewPoliciesClient, pb.PoliciesClient.AssignClients, req, func(resp *pb.AssignClientsResponse) *cli.Table {
+				return cli.TextTable("assigned " + strconv.Itoa(int(resp.Assigned)) + " to " + args[0])
 			})
 		},
 	}
@@ -310,15 +280,9 @@ func newPolicyUnassign(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "unassign POLICY CLIENT...", Short: "Remove clients from a policy", Example: "  holdfast policy unassign api alice", Args: cobra.MinimumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.UnassignClients(ctx, &pb.UnassignClientsRequest{PolicyId: args[0], ClientIds: args[1:]})
-				if err != nil {
-					return err
-				}
-
-				t := &cli.Table{}
-				t.Add("unassigned " + strconv.Itoa(int(resp.Unassigned)) + " from " + args[0])
-				return c.Print(resp, t)
+			req := &pb.UnassignClientsRequest{PolicyId: args[0], ClientIds: args[1:]}
+			return cli.Call(c, cmd, pb.NewPoliciesClient, pb.PoliciesClient.UnassignClients, req, func(resp *pb.UnassignClientsResponse) *cli.Table {
+				return cli.TextTable("unassigned " + strconv.Itoa(int(resp.Unassigned)) + " from " + args[0])
 			})
 		},
 	}
@@ -328,52 +292,46 @@ func newPolicyUnassign(c *cli.CLI) *cobra.Command {
 const maxPageSize = 1000
 
 func newPolicyClients(c *cli.CLI) *cobra.Command {
-	var size uint32
-	var after, contains string
-	var blocked, unlimited bool
+	req := &pb.ListClientsRequest{}
 	cmd := &cobra.Command{
 		Use: "clients POLICY", Short: "List the clients assigned to a policy", Example: "  holdfast policy clients api --page-size 1000", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if size < 1 || size > maxPageSize {
+			if req.PageSize < 1 || req.PageSize > maxPageSize {
 				return cli.UsageErrorf("--page-size must be 1 to %d", maxPageSize)
 			}
 
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.ListClients(ctx, &pb.ListClientsRequest{
-					PolicyId: args[0], PageSize: size, PageToken: after, Contains: contains, Blocked: blocked, Unlimited: unlimited,
-				})
-				if err != nil {
-					return err
-				}
-
-				t := &cli.Table{Header: []string{"client", "rate", "burst", "priority", "from", "to"}}
-				for _, a := range resp.Clients {
-					rate := optionalText(a.OverrideRateLimit)
-					switch {
-					case a.Blocked:
-						rate = "blocked"
-					case a.Unlimited:
-						rate = "unlimited"
-					}
-					t.Add(a.ClientId, rate, optionalText(a.OverrideBurstCapacity), optionalText(a.Priority), cli.FormatTime(a.EffectiveFrom), cli.FormatTime(a.EffectiveTo))
-				}
-
-				t.AddNextPageHint(resp.NextPageToken)
-				if resp.NextPageToken != "" && resp.Total != nil {
-					t.Add(fmt.Sprintf("%d clients in total", *resp.Total))
-				}
-				return c.Print(resp, t)
-			})
+			req.PolicyId = args[0]
+			return cli.Call(c, cmd, pb.NewPoliciesClient, pb.PoliciesClient.ListClients, req, clientsTable)
 		},
 	}
 
-	cmd.Flags().Uint32Var(&size, "page-size", 100, "number of clients to read before filters apply, up to 1000")
-	cmd.Flags().StringVar(&contains, "text", "", "only clients whose id contains this text")
-	cmd.Flags().BoolVar(&blocked, "blocked", false, "only blocked clients")
-	cmd.Flags().BoolVar(&unlimited, "unlimited", false, "only unlimited clients")
-	cmd.Flags().StringVar(&after, "page-token", "", "continue an earlier list")
+	cmd.Flags().Uint32Var(&req.PageSize, "page-size", 100, "number of clients to read before filters apply, up to 1000")
+	cmd.Flags().StringVar(&req.Contains, "text", "", "only clients whose id contains this text")
+	cmd.Flags().BoolVar(&req.Blocked, "blocked", false, "only blocked clients")
+	cmd.Flags().BoolVar(&req.Unlimited, "unlimited", false, "only unlimited clients")
+	cmd.Flags().StringVar(&req.PageToken, "page-token", "", "continue an earlier list")
 	cli.AliasFlags(cmd, map[string]string{"size": "page-size", "after": "page-token", "contains": "text"})
 	return cmd
+}
+
+func clientsTable(resp *pb.ListClientsResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"client", "rate", "burst", "priority", "from", "to"}}
+	for _, a := range resp.Clients {
+		rate := optionalText(a.OverrideRateLimit)
+		switch {
+		case a.Blocked:
+			rate = "blocked"
+		case a.Unlimited:
+			rate = "unlimited"
+		}
+		t.Add(a.ClientId, rate, optionalText(a.OverrideBurstCapacity), optionalText(a.Priority), cli.FormatTime(a.EffectiveFrom), cli.FormatTime(a.EffectiveTo))
+	}
+
+	t.AddNextPageHint(resp.NextPageToken)
+	if resp.NextPageToken != "" && resp.Total != nil {
+		t.Add(fmt.Sprintf("%d clients in total", *resp.Total))
+	}
+	return t
 }
 
 // optionalText formats an optional number, or returns "" if it is unset.
@@ -385,21 +343,16 @@ func optionalText[T uint32 | int32](v *T) string {
 }
 
 func newPolicyHistory(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use: "history POLICY", Short: "Show who changed a policy, and when", Example: "  holdfast policy history api", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: args[0]})
-				if err != nil {
-					return err
-				}
+	return c.Command(cli.RPCCommand{
+		Use: "history POLICY", Short: "Show who changed a policy, and when", Example: "  holdfast policy history api",
+		Method: policiesService + "PolicyHistory", Args: []string{"policy_id"}, Table: cli.TableOf(historyTable),
+	})
+}
 
-				t := &cli.Table{Header: []string{"at", "action", "revision", "actor", "detail"}}
-				for _, h := range resp.Changes {
-					t.Add(cli.FormatTime(h.At), h.Action, strconv.Itoa(int(h.Revision)), h.Actor, h.Detail)
-				}
-				return c.Print(resp, t)
-			})
-		},
+func historyTable(resp *pb.PolicyHistoryResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"at", "action", "revision", "actor", "detail"}}
+	for _, h := range resp.Changes {
+		t.Add(cli.FormatTime(h.At), h.Action, strconv.Itoa(int(h.Revision)), h.Actor, h.Detail)
 	}
+	return t
 }

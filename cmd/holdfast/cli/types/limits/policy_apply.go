@@ -68,8 +68,7 @@ unless you use --prune. Policies without clients in the file keep all their clie
 				}
 
 				if len(all.Changes) == 0 {
-					t = &cli.Table{}
-					t.Add("no changes")
+					t = cli.TextTable("no changes")
 				}
 				return c.Print(all, t)
 			})

@@ -2,8 +2,6 @@ package limits
 
 import (
 	"context"
-	"io"
-	"os"
 	"strconv"
 
 	"github.com/spf13/cobra"
@@ -14,12 +12,7 @@ import (
 
 // readFile reads a file, or standard input if path is "-".
 func readFile(path string) ([]byte, error) {
-	read := func() ([]byte, error) { return os.ReadFile(path) }
-	if path == "-" {
-		read = func() ([]byte, error) { return io.ReadAll(os.Stdin) }
-	}
-
-	text, err := read()
+	text, err := cli.ReadFile(path)
 	if err != nil {
 		return nil, cli.UsageErrorf("%w", err)
 	}
@@ -43,15 +36,11 @@ the command reads standard input. For the files of policy export, use policy app
 				return err
 			}
 
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.ImportEnvoy(ctx, &pb.ImportEnvoyRequest{Yaml: string(text), DryRun: dryRun})
-				if err != nil {
-					return err
-				}
-
+			req := &pb.ImportEnvoyRequest{Yaml: string(text), DryRun: dryRun}
+			return cli.Call(c, cmd, pb.NewPoliciesClient, pb.PoliciesClient.ImportEnvoy, req, func(resp *pb.ImportEnvoyResponse) *cli.Table {
 				t := &cli.Table{Header: []string{"domain", "rules", "imported"}}
 				t.Add(resp.Domain, strconv.Itoa(int(resp.Rules)), strconv.FormatBool(!dryRun))
-				return c.Print(resp, t)
+				return t
 			})
 		},
 	}
@@ -89,16 +78,8 @@ func newPolicyDomains(c *cli.CLI) *cobra.Command {
 }
 
 func newPolicyDeleteDomain(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use: "delete-domain DOMAIN", Short: "Delete the limits of a domain imported for Envoy", Example: "  holdfast policy delete-domain edge", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp, err := api.DeleteEnvoy(ctx, &pb.DeleteEnvoyRequest{Domain: args[0]})
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, cli.DoneTable())
-			})
-		},
-	}
+	return c.Command(cli.RPCCommand{
+		Use: "delete-domain DOMAIN", Short: "Delete the limits of a domain imported for Envoy", Example: "  holdfast policy delete-domain edge",
+		Method: policiesService + "DeleteEnvoy", Args: []string{"domain"},
+	})
 }

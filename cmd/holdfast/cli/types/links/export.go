@@ -59,7 +59,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return cli.WithExitCode(err)
 			}
-			return c.PrintValue(map[string]int{"exported": n}, &cli.Table{Rows: [][]string{{fmt.Sprintf("exported %d to %s", n, file)}}})
+			return c.PrintValue(map[string]int{"exported": n}, cli.TextTable(fmt.Sprintf("exported %d to %s", n, file)))
 		},
 	}
 

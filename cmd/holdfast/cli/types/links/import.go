@@ -12,10 +12,9 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/links"
@@ -402,7 +401,7 @@ func (im *importer) print(c *cli.CLI) error {
 		summary = "dry run, nothing was created: " + summary
 	}
 
-	if err := c.PrintValue(im, &cli.Table{Rows: [][]string{{summary}}}); err != nil || im.Failed == 0 {
+	if err := c.PrintValue(im, cli.TextTable(summary)); err != nil || im.Failed == 0 {
 		return err
 	}
 	return cli.ErrDenied

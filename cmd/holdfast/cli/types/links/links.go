@@ -129,7 +129,7 @@ func newErase(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return cli.WithExitCode(err)
 			}
-			return c.PrintValue(map[string]int{"deleted": n}, &cli.Table{Rows: [][]string{{fmt.Sprint("deleted ", n)}}})
+			return c.PrintValue(map[string]int{"deleted": n}, cli.TextTable(fmt.Sprint("deleted ", n)))
 		},
 	}
 }

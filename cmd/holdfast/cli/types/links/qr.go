@@ -37,7 +37,7 @@ func newQR(c *cli.CLI) *cobra.Command {
 				if err := os.WriteFile(file, image.Data, 0o666); err != nil {
 					return err
 				}
-				return c.PrintValue(map[string]string{"file": file}, &cli.Table{Rows: [][]string{{"wrote " + file}}})
+				return c.PrintValue(map[string]string{"file": file}, cli.TextTable("wrote "+file))
 			})
 		},
 	}

@@ -96,8 +96,6 @@ func logTable(response proto.Message) *cli.Table {
 		}
 	}
 
-	if log.NextPageToken != "" {
-		t.Add("more: --page-token " + log.NextPageToken)
-	}
+	t.AddNextPageHint(log.NextPageToken)
 	return t
 }

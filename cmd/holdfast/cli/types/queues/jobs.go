@@ -22,11 +22,11 @@ func newJob(c *cli.CLI) *cobra.Command {
 	cmd := newGroup(c, "job", "Retry, cancel or delete all tasks that match",
 		cli.RPCCommand{
 			Use: "get QUEUE JOB", Short: "Show the progress of a job", Example: "  holdfast queue job get mail 3",
-			Method: "Queues/GetJob", Args: job, Table: tableOf(jobTable),
+			Method: "Queues/GetJob", Args: job, Table: cli.TableOf(jobTable),
 		},
 		cli.RPCCommand{
 			Use: "stop QUEUE JOB", Short: "End a job early", Example: "  holdfast queue job stop mail 3",
-			Method: "Queues/StopJob", Args: job, Table: tableOf(jobTable),
+			Method: "Queues/StopJob", Args: job, Table: cli.TableOf(jobTable),
 		},
 	)
 

@@ -78,12 +78,12 @@ func New(c *cli.CLI) *cobra.Command {
 }
 
 func queueCommands() []cli.RPCCommand {
-	queue, details := []string{"queue"}, tableOf(queueTable)
+	queue, details := []string{"queue"}, cli.TableOf(queueTable)
 	oneType := flags{"type": "only this type of tasks"}
 	return []cli.RPCCommand{
 		{
 			Use: "list", Short: "List queues", Example: "  holdfast queue list --prefix shop/",
-			Method: "Queues/ListQueues", Flags: mergeFlags(prefixFlag, pageFlags), Table: tableOf(queuesTable),
+			Method: "Queues/ListQueues", Flags: mergeFlags(prefixFlag, pageFlags), Table: cli.TableOf(queuesTable),
 		},
 		{
 			Use: "get QUEUE", Short: "Show the statistics and settings of a queue", Example: "  holdfast queue get mail",

@@ -21,14 +21,14 @@ const maxPreviewRuns = 1000
 
 func newSchedule(c *cli.CLI) *cobra.Command {
 	name := []string{"name"}
-	scheduleTable := tableOf(func(s *pb.Schedule) *cli.Table {
+	scheduleTable := cli.TableOf(func(s *pb.Schedule) *cli.Table {
 		return schedulesTable(&pb.ListSchedulesResponse{Schedules: []*pb.Schedule{s}})
 	})
 
 	return newGroup(c, "schedule", "Inspect and control the recurring tasks that cron has created",
 		cli.RPCCommand{
 			Use: "list", Short: "List schedules", Example: "  holdfast queue schedule list",
-			Method: "Schedules/ListSchedules", Flags: mergeFlags(prefixFlag, pageFlags), Table: tableOf(schedulesTable),
+			Method: "Schedules/ListSchedules", Flags: mergeFlags(prefixFlag, pageFlags), Table: cli.TableOf(schedulesTable),
 		},
 		cli.RPCCommand{
 			Use: "get NAME", Short: "Show a schedule", Example: "  holdfast queue schedule get report -o yaml",

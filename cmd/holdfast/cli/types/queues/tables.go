@@ -7,16 +7,9 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
-
-// tableOf converts a function that formats one response type into the generic form that cli.RPCCommand.Table requires.
-func tableOf[M proto.Message](table func(M) *cli.Table) func(proto.Message) *cli.Table {
-	return func(m proto.Message) *cli.Table { return table(m.(M)) }
-}
 
 func addRow(t *cli.Table, values ...any) {
 	cells := make([]string, len(values))
@@ -26,21 +19,14 @@ func addRow(t *cli.Table, values ...any) {
 	t.Add(cells...)
 }
 
-// withNextPageHint appends a row that shows how to request the next page, if there is one.
-func withNextPageHint(t *cli.Table, pageToken string) *cli.Table {
-	if pageToken != "" {
-		t.Add("more: --page-token " + pageToken)
-	}
-	return t
-}
-
 func queuesTable(resp *pb.ListQueuesResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"queue", "ready", "running", "scheduled", "waiting", "retrying", "dead", "oldest ready", "paused"}}
 	for _, q := range resp.Queues {
 		d := q.Depth
 		addRow(t, q.Queue, d.GetReady(), d.GetRunning(), d.GetScheduled(), d.GetWaiting(), d.GetRetrying(), d.GetDead(), secondsText(q.OldestReadySeconds), q.Paused)
 	}
-	return withNextPageHint(t, resp.NextPageToken)
+	t.AddNextPageHint(resp.NextPageToken)
+	return t
 }
 
 func queueTable(q *pb.Queue) *cli.Table {
@@ -184,5 +170,6 @@ func schedulesTable(resp *pb.ListSchedulesResponse) *cli.Table {
 	for _, s := range resp.Schedules {
 		addRow(t, s.Name, s.Cron, s.Zone, s.Task.GetQueue(), s.Task.GetType(), s.Paused, cli.FormatTime(s.LastRunAt), cli.FormatTime(s.NextRunAt), uint64(s.SkippedRuns))
 	}
-	return withNextPageHint(t, resp.NextPageToken)
+	t.AddNextPageHint(resp.NextPageToken)
+	return t
 }

@@ -130,15 +130,10 @@ func newComplete(c *cli.CLI) *cobra.Command {
 			request.LeaseToken = args[1]
 			request.FollowUps = file.Tasks
 
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewTasksClient(cl.Conn()).Complete(ctx, &request)
-				if err != nil {
-					return err
-				}
-
+			return cli.Call(c, cmd, pb.NewTasksClient, pb.TasksClient.Complete, &request, func(resp *pb.Outcome) *cli.Table {
 				t := &cli.Table{Header: []string{"task id", "state", "repeated"}}
 				t.Add(resp.TaskId, resp.State, strconv.FormatBool(resp.Repeated))
-				return c.Print(resp, t)
+				return t
 			})
 		},
 	}

@@ -2,12 +2,10 @@ package queues
 
 import (
 	"cmp"
-	"context"
 
 	"github.com/spf13/cobra"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
-	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -21,11 +19,11 @@ func newWorkflow(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "get ID", Short: "Show a workflow and the states of its tasks", Example: "  holdfast queue workflow get order-17",
-			Method: "Workflows/GetWorkflow", Args: id, Table: tableOf(workflowTable),
+			Method: "Workflows/GetWorkflow", Args: id, Table: cli.TableOf(workflowTable),
 		},
 		cli.RPCCommand{
 			Use: "cancel ID", Short: "Cancel the unfinished tasks of a workflow", Example: "  holdfast queue workflow cancel order-17",
-			Method: "Workflows/CancelWorkflow", Args: id, Table: tableOf(workflowTable),
+			Method: "Workflows/CancelWorkflow", Args: id, Table: cli.TableOf(workflowTable),
 		},
 		cli.RPCCommand{
 			Use: "dependency TASK DEPENDENCY", Short: "Show one dependency of a task, with its result", Example: "  holdfast queue workflow dependency 146770 81234",
@@ -59,13 +57,7 @@ func newSubmit(c *cli.CLI) *cobra.Command {
 			}
 
 			request.WorkflowId = cmp.Or(id, request.WorkflowId)
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				w, err := pb.NewWorkflowsClient(cl.Conn()).Submit(ctx, &request)
-				if err != nil {
-					return err
-				}
-				return c.Print(w, workflowTable(w))
-			})
+			return cli.Call(c, cmd, pb.NewWorkflowsClient, pb.WorkflowsClient.Submit, &request, workflowTable)
 		},
 	}
 

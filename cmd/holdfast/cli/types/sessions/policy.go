@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"context"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -11,21 +10,14 @@ import (
 )
 
 func newPolicies(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use: "policies", Short: "List the policies of all session types", Example: "  holdfast session policies\n  holdfast session policies -o yaml", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, policyTable(resp.Policies))
-			})
-		},
-	}
+	return c.Command(cli.RPCCommand{
+		Use: "policies", Short: "List the policies of all session types", Example: "  holdfast session policies\n  holdfast session policies -o yaml",
+		Method: service + "ListPolicies",
+		Table:  cli.TableOf(func(resp *pb.ListSessionPoliciesResponse) *cli.Table { return policyTable(resp.Policies...) }),
+	})
 }
 
-func policyTable(list []*pb.SessionPolicy) *cli.Table {
+func policyTable(list ...*pb.SessionPolicy) *cli.Table {
 	t := &cli.Table{Header: []string{"type", "idle", "absolute", "refresh", "grace", "sessions", "devices", "on limit", "ip binding", "new network", "two networks", "new device", "burst", "on burst", "revision"}}
 	durationText := func(seconds float64) string {
 		if seconds == 0 {
@@ -73,13 +65,8 @@ sessions, too.`,
 			req.MaxSessions, req.MaxDevices = uint32IfSet(cmd, "max-sessions", &maxSessions), uint32IfSet(cmd, "max-devices", &maxDevices)
 			req.Burst = uint32IfSet(cmd, "burst", &burst)
 
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.PutPolicy(ctx, req)
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, policyTable([]*pb.SessionPolicy{resp}))
-			})
+			table := func(p *pb.SessionPolicy) *cli.Table { return policyTable(p) }
+			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.PutPolicy, req, table)
 		},
 	}
 

@@ -8,56 +8,33 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// revokeAndPrint calls f, which revokes sessions, and prints the number of revoked sessions.
-func revokeAndPrint(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) (*pb.RevokedSessions, error)) error {
-	return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-		resp, err := f(ctx, s)
-		if err != nil {
-			return err
-		}
-
-		t := &cli.Table{Header: []string{"sessions ended"}}
-		t.Add(formatUint(resp.Revoked))
-		return c.Print(resp, t)
-	})
+func revokedTable(resp *pb.RevokedSessions) *cli.Table {
+	return &cli.Table{Header: []string{"sessions ended"}, Rows: [][]string{{formatUint(resp.Revoked)}}}
 }
 
 func formatUint[T uint32 | uint64](n T) string { return strconv.FormatUint(uint64(n), 10) }
 
 func newRevoke(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use: "revoke SESSION", Short: "End a session", Example: "  holdfast session revoke ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return revokeAndPrint(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
-				return s.Revoke(ctx, &pb.RevokeSessionRequest{SessionId: args[0]})
-			})
-		},
-	}
+	return c.Command(cli.RPCCommand{
+		Use: "revoke SESSION", Short: "End a session", Example: "  holdfast session revoke ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB",
+		Method: service + "Revoke", Args: []string{"session_id"}, Table: cli.TableOf(revokedTable),
+	})
 }
 
 func newClearFlag(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
+	return c.Command(cli.RPCCommand{
 		Use: "clear-flag SESSION", Short: "Clear the flag of a session that was marked as suspicious",
-		Example: "  holdfast session clear-flag ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.ClearFlag(ctx, &pb.ClearSessionFlagRequest{SessionId: args[0]})
-				if err != nil {
-					return err
-				}
-
-				t := &cli.Table{}
-				t.Add("flag cleared")
-				return c.Print(resp, t)
-			})
-		},
-	}
+		Example: "  holdfast session clear-flag ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB",
+		Method:  service + "ClearFlag", Args: []string{"session_id"},
+		Table: func(proto.Message) *cli.Table { return cli.TextTable("flag cleared") },
+	})
 }
 
 func newRevokeUser(c *cli.CLI) *cobra.Command {
@@ -70,9 +47,7 @@ func newRevokeUser(c *cli.CLI) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.UserId = args[0]
-			return revokeAndPrint(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
-				return s.RevokeUser(ctx, req)
-			})
+			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.RevokeUser, req, revokedTable)
 		},
 	}
 
@@ -86,9 +61,7 @@ func newEraseUser(c *cli.CLI) *cobra.Command {
 		Use: "erase-user USER", Aliases: []string{"erase"}, Short: "End a user's sessions and delete all their data, including the history (GDPR)",
 		Example: "  holdfast session erase-user ann", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return revokeAndPrint(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
-				return s.EraseUser(ctx, &pb.EraseUserRequest{UserId: args[0]})
-			})
+			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.EraseUser, &pb.EraseUserRequest{UserId: args[0]}, revokedTable)
 		},
 	}
 }

@@ -35,11 +35,9 @@ func newSearch(c *cli.CLI) *cobra.Command {
 					t.Add(session.SessionId, session.UserId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt))
 				}
 
-				if resp.NextPageToken != "" {
-					t.Add("more: --page-token " + resp.NextPageToken)
-					if resp.Total != nil {
-						t.Add(fmt.Sprintf("%.0f sessions in total", *resp.Total))
-					}
+				t.AddNextPageHint(resp.NextPageToken)
+				if resp.NextPageToken != "" && resp.Total != nil {
+					t.Add(fmt.Sprintf("%.0f sessions in total", *resp.Total))
 				}
 
 				if resp.Unreadable > 0 {

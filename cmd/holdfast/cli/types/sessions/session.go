@@ -18,6 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/exact"
 )
 
+const service = "holdfast.v1.Sessions/"
+
 // New returns the session command.
 func New(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
@@ -153,13 +155,7 @@ func newCreate(c *cli.CLI) *cobra.Command {
 				return err
 			}
 
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.Create(ctx, req)
-				if err != nil {
-					return err
-				}
-				return printTokens(c, resp)
-			})
+			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Create, req, tokensTable)
 		},
 	}
 
@@ -183,8 +179,8 @@ func newCreate(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// printTokens prints newly issued tokens. It is the only function that is allowed to print a token.
-func printTokens(c *cli.CLI, resp *pb.SessionTokens) error {
+// tokensTable shows newly issued tokens. It is the only table that is allowed to contain a token.
+func tokensTable(resp *pb.SessionTokens) *cli.Table {
 	t := &cli.Table{}
 	t.Add("session", resp.SessionId)
 	t.Add("token", resp.Token)
@@ -198,7 +194,7 @@ func printTokens(c *cli.CLI, resp *pb.SessionTokens) error {
 	if resp.Evicted > 0 {
 		t.Add("evicted sessions", formatUint(resp.Evicted))
 	}
-	return c.Print(resp, t)
+	return t
 }
 
 func newValidate(c *cli.CLI) *cobra.Command {
@@ -279,13 +275,7 @@ stolen, and the session ends.`,
 				return err
 			}
 
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.Refresh(ctx, req)
-				if err != nil {
-					return err
-				}
-				return printTokens(c, resp)
-			})
+			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Refresh, req, tokensTable)
 		},
 	}
 
@@ -309,13 +299,7 @@ func newRotate(c *cli.CLI) *cobra.Command {
 				return err
 			}
 
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.Rotate(ctx, req)
-				if err != nil {
-					return err
-				}
-				return printTokens(c, resp)
-			})
+			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Rotate, req, tokensTable)
 		},
 	}
 
@@ -335,7 +319,7 @@ func newLogout(c *cli.CLI) *cobra.Command {
 			if req.Token, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			return revokeAndPrint(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) { return s.Logout(ctx, req) })
+			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Logout, req, revokedTable)
 		},
 	}
 

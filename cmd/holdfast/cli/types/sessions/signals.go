@@ -45,9 +45,7 @@ func newRequireStepUp(c *cli.CLI) *cobra.Command {
 				if err := cl.Sessions().RequireStepUp(ctx, args[0]); err != nil {
 					return err
 				}
-				t := &cli.Table{}
-				t.Add("step-up required")
-				return c.Print(&emptypb.Empty{}, t)
+				return c.Print(&emptypb.Empty{}, cli.TextTable("step-up required"))
 			})
 		},
 	}

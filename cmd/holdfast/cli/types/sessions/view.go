@@ -17,19 +17,11 @@ import (
 )
 
 func newGet(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
+	return c.Command(cli.RPCCommand{
 		Use: "get SESSION", Short: "Show a session, or one that ended recently",
-		Example: "  holdfast session get ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB -o yaml", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.Get(ctx, &pb.GetSessionRequest{SessionId: args[0]})
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, detailsTable(resp))
-			})
-		},
-	}
+		Example: "  holdfast session get ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB -o yaml",
+		Method:  service + "Get", Args: []string{"session_id"}, Table: cli.TableOf(detailsTable),
+	})
 }
 
 // detailsTable returns a table of the non-empty fields of a session.
@@ -103,44 +95,34 @@ func structText(s *structpb.Struct) string {
 }
 
 func newList(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use: "list USER", Short: "List the active sessions of a user", Example: "  holdfast session list ann", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.List(ctx, &pb.ListSessionsRequest{UserId: args[0]})
-				if err != nil {
-					return err
-				}
+	return c.Command(cli.RPCCommand{
+		Use: "list USER", Short: "List the active sessions of a user", Example: "  holdfast session list ann",
+		Method: service + "List", Args: []string{"user_id"}, Table: cli.TableOf(listTable),
+	})
+}
 
-				t := &cli.Table{Header: []string{"session", "type", "state", "device", "ip", "created", "last seen", "expires in"}}
-				for _, session := range resp.Sessions {
-					t.Add(session.SessionId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt), cli.FormatTime(session.LastSeenAt), cli.FormatTimeUntil(session.ExpiresAt))
-				}
-				return c.Print(resp, t)
-			})
-		},
+func listTable(resp *pb.ListSessionsResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"session", "type", "state", "device", "ip", "created", "last seen", "expires in"}}
+	for _, session := range resp.Sessions {
+		t.Add(session.SessionId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt), cli.FormatTime(session.LastSeenAt), cli.FormatTimeUntil(session.ExpiresAt))
 	}
+	return t
 }
 
 func newHistory(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
+	return c.Command(cli.RPCCommand{
 		Use: "history USER", Short: "List the ended sessions of a user and the reasons, up to 100 from the last 30 days",
-		Example: "  holdfast session history ann", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.History(ctx, &pb.ListSessionsRequest{UserId: args[0]})
-				if err != nil {
-					return err
-				}
+		Example: "  holdfast session history ann",
+		Method:  service + "History", Args: []string{"user_id"}, Table: cli.TableOf(historyTable),
+	})
+}
 
-				t := &cli.Table{Header: []string{"session", "type", "ended", "why", "device", "ip", "created", "last seen"}}
-				for _, session := range resp.Sessions {
-					t.Add(session.SessionId, session.Type, cli.FormatTime(session.EndedAt), session.Ended, structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt), cli.FormatTime(session.LastSeenAt))
-				}
-				return c.Print(resp, t)
-			})
-		},
+func historyTable(resp *pb.ListSessionsResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"session", "type", "ended", "why", "device", "ip", "created", "last seen"}}
+	for _, session := range resp.Sessions {
+		t.Add(session.SessionId, session.Type, cli.FormatTime(session.EndedAt), session.Ended, structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt), cli.FormatTime(session.LastSeenAt))
 	}
+	return t
 }
 
 func newAttributes(c *cli.CLI) *cobra.Command {
@@ -206,31 +188,26 @@ func attributesTable(resp *pb.SetAttributesResponse) *cli.Table {
 }
 
 func newStats(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
+	return c.Command(cli.RPCCommand{
 		Use: "stats", Short: "Count active sessions by type and ended sessions by reason",
-		Example: "  holdfast session stats\n  holdfast session stats -o json", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.Stats(ctx, &pb.SessionStatsRequest{})
-				if err != nil {
-					return err
-				}
+		Example: "  holdfast session stats\n  holdfast session stats -o json",
+		Method:  service + "Stats", Table: cli.TableOf(statsTable),
+	})
+}
 
-				t := &cli.Table{Header: []string{"type", "active", "created"}}
-				for _, kind := range slices.Sorted(maps.Keys(resp.Active)) {
-					t.Add(kind, formatCount(resp.Active[kind]), formatCount(resp.Created[kind]))
-				}
-
-				t.Add()
-				t.Add("ENDED", "SESSIONS")
-
-				for _, reason := range slices.Sorted(maps.Keys(resp.Ended)) {
-					t.Add(reason, formatCount(resp.Ended[reason]))
-				}
-				return c.Print(resp, t)
-			})
-		},
+func statsTable(resp *pb.SessionStats) *cli.Table {
+	t := &cli.Table{Header: []string{"type", "active", "created"}}
+	for _, kind := range slices.Sorted(maps.Keys(resp.Active)) {
+		t.Add(kind, formatCount(resp.Active[kind]), formatCount(resp.Created[kind]))
 	}
+
+	t.Add()
+	t.Add("ENDED", "SESSIONS")
+
+	for _, reason := range slices.Sorted(maps.Keys(resp.Ended)) {
+		t.Add(reason, formatCount(resp.Ended[reason]))
+	}
+	return t
 }
 
 func formatCount(n float64) string { return fmt.Sprintf("%.0f", n) }
