@@ -106,7 +106,7 @@ Visits of short links have no credential, so the --address-rate of the nodes lim
 			if err := r.resolveFlags(args[0], cmd.Flags().Changed("keys")); err != nil {
 				return err
 			}
-			return runBench(cmd.Context(), c, args[0], &r)
+			return c.Connect(cmd.Context(), func(cl *client.Client) error { return runBench(cmd.Context(), c, cl, args[0], &r) })
 		},
 	}
 
@@ -157,13 +157,8 @@ func (r *benchRun) resolveFlags(name string, keysGiven bool) error {
 // isAbove reports whether x is finite and larger than bound.
 func isAbove(x, bound float64) bool { return x > bound && !math.IsInf(x, 1) }
 
-func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err error) {
+func runBench(ctx context.Context, c *cli.CLI, cl *client.Client, name string, r *benchRun) (err error) {
 	defer holdBallast(maxBallast)() // so that GC runs only as often as in a service with a realistic heap
-	cl, err := c.Dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
 
 	if r.tls, err = c.PublicTLSConfig(ctx); err != nil {
 		return err

@@ -1,12 +1,14 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strconv"
-	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
@@ -28,22 +30,12 @@ const setupConcurrency = 256
 
 // forEachConcurrently calls do concurrently for every i from 0 to n-1. It stops at the first error and returns it.
 func forEachConcurrently(ctx context.Context, n int, do func(ctx context.Context, i int) error) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-
-	var next atomic.Int64
-	var wg sync.WaitGroup
-	for range min(setupConcurrency, n) {
-		wg.Go(func() {
-			for i := int(next.Add(1)) - 1; i < n && ctx.Err() == nil; i = int(next.Add(1)) - 1 {
-				if err := do(ctx, i); err != nil {
-					cancel(err)
-				}
-			}
-		})
+	g, callCtx := errgroup.WithContext(ctx)
+	g.SetLimit(setupConcurrency)
+	for i := 0; i < n && callCtx.Err() == nil; i++ {
+		g.Go(func() error { return do(callCtx, i) })
 	}
-	wg.Wait()
-	return context.Cause(ctx)
+	return cmp.Or(g.Wait(), context.Cause(ctx))
 }
 
 // benchLogin returns the login that the session workloads use.

@@ -136,8 +136,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 	}
 
 	code := ExitCode(err)
-	var exit *ExitError
-	if errors.As(err, &exit) && exit.Logged {
+	if exit, ok := errors.AsType[*ExitError](err); ok && exit.Logged {
 		return code
 	}
 

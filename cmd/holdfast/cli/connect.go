@@ -28,17 +28,30 @@ func (c *CLI) WithClient(ctx context.Context, do func(context.Context, *client.C
 }
 
 func (c *CLI) withTimeout(ctx context.Context, timeout time.Duration, do func(context.Context, *client.Client) error) error {
+	return c.Connect(ctx, func(cl *client.Client) error {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return do(ctx, cl)
+	})
+}
+
+// Connect is like WithClient, but sets no timeout. It is for commands that make many calls or long ones.
+func (c *CLI) Connect(ctx context.Context, do func(*client.Client) error) error {
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
 	}
-
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	return WithExitCode(errors.Join(do(ctx, cl), cl.Close()))
+	return WithExitCode(errors.Join(do(cl), cl.Close()))
 }
 
-// Dial connects to the cluster. It is for commands that make several calls or long ones; other commands use WithClient.
+// Connected returns the RunE of a command that does all its work within Connect.
+func (c *CLI) Connected(run func(ctx context.Context, cl *client.Client, args []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		return c.Connect(cmd.Context(), func(cl *client.Client) error { return run(cmd.Context(), cl, args) })
+	}
+}
+
+// Dial connects to the cluster. The caller must close the client, and pass its errors through WithExitCode.
 func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	if len(c.Addrs) == 0 {
 		return nil, UsageErrorf("--addr is empty: use HOST:PORT, or omit the flag for %s", strings.Join(defaultAddrs(), ","))

@@ -48,8 +48,7 @@ func UsageErrorf(format string, args ...any) error {
 
 // ExitCode returns the exit code for an error.
 func ExitCode(err error) int {
-	var exit *ExitError
-	if errors.As(err, &exit) {
+	if exit, ok := errors.AsType[*ExitError](err); ok {
 		return exit.Code
 	}
 	if errors.Is(err, client.ErrInvalid) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"strings"
 	"time"
 
@@ -278,4 +279,13 @@ func verticalTable(t *Table) *Table {
 // TableOf converts a function that formats one response type into the form that RPCCommand.Table requires.
 func TableOf[M proto.Message](table func(M) *Table) func(proto.Message) *Table {
 	return func(m proto.Message) *Table { return table(m.(M)) }
+}
+
+// MergeFlags returns the union of several values of RPCCommand.Flags.
+func MergeFlags(groups ...map[string]string) map[string]string {
+	all := make(map[string]string)
+	for _, group := range groups {
+		maps.Copy(all, group)
+	}
+	return all
 }

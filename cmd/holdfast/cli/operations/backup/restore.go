@@ -152,20 +152,14 @@ func newAbort(c *cli.CLI) *cobra.Command {
 		Long:    "abort deletes what an unfinished restore has loaded, except API keys and audit records. Its types are then empty and available.",
 		Example: "  holdfast backup abort",
 		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			cluster, err := c.Dial(cmd.Context())
+		RunE: c.Connected(func(ctx context.Context, cl *client.Client, _ []string) error {
+			status, err := load.Abort(ctx, cl.Conn())
 			if err != nil {
 				return err
 			}
-			defer cluster.Close()
-
-			status, err := load.Abort(cmd.Context(), cluster.Conn())
-			if err != nil {
-				return cli.WithExitCode(err)
-			}
 
 			return c.Print(status, cli.TextTable("The restore was undone."))
-		},
+		}),
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/admin/users"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
@@ -33,14 +34,9 @@ func New(c *cli.CLI) *cobra.Command {
 // withUsers returns a RunE function that connects and calls run with the user id. It sets no timeout, because an export or
 // a confirmation can take any time.
 func withUsers(c *cli.CLI, run func(ctx context.Context, api *users.Users, id string) error) func(*cobra.Command, []string) error {
-	return func(cmd *cobra.Command, args []string) error {
-		cl, err := c.Dial(cmd.Context())
-		if err != nil {
-			return err
-		}
-		defer cl.Close()
-		return cli.WithExitCode(run(cmd.Context(), cl.Users(), args[0]))
-	}
+	return c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
+		return run(ctx, cl.Users(), args[0])
+	})
 }
 
 func newShow(c *cli.CLI) *cobra.Command {

@@ -6,7 +6,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"maps"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -31,8 +30,7 @@ var filterFlags = flagHelp{
 
 // New returns the "holdfast audit" command.
 func New(c *cli.CLI) *cobra.Command {
-	flags := flagHelp{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"}
-	maps.Copy(flags, filterFlags)
+	flags := cli.MergeFlags(filterFlags, flagHelp{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"})
 
 	cmd := c.CommandGroup("audit", "Show who changed or read what", cli.RPCCommand{
 		Use: "list", Short: "List records, newest first; -o json includes their differences",
@@ -50,16 +48,10 @@ func newExport(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "export", Short: "Write all matching records as JSON lines, newest first", Args: cobra.NoArgs,
 		Example: "  holdfast audit export > audit.jsonl\n  holdfast audit export --after-id 4711 --until 1m",
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			cl, err := c.Dial(cmd.Context())
-			if err != nil {
-				return err
-			}
-			defer cl.Close()
-
-			for r, err := range cl.Audit().Records(cmd.Context(), req) {
+		RunE: c.Connected(func(ctx context.Context, cl *client.Client, _ []string) error {
+			for r, err := range cl.Audit().Records(ctx, req) {
 				if err != nil {
-					return cli.WithExitCode(err)
+					return err
 				}
 
 				text, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(r)
@@ -75,7 +67,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 			}
 
 			return nil
-		},
+		}),
 	}
 
 	cli.AddFlags(cmd, req, filterFlags)

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	protocol "github.com/holdfastdb/holdfast/internal/protocol/activity"
@@ -80,14 +81,9 @@ func New(c *cli.CLI) *cobra.Command {
 // inProject returns the RunE of a command whose first argument is a project. The RunE connects to the cluster, and calls run with the
 // project's client and the remaining arguments. It does not set a timeout.
 func inProject(c *cli.CLI, run func(ctx context.Context, api *activity.Activity, args []string) error) func(*cobra.Command, []string) error {
-	return func(cmd *cobra.Command, args []string) error {
-		cl, err := c.Dial(cmd.Context())
-		if err != nil {
-			return err
-		}
-		defer cl.Close()
-		return cli.WithExitCode(run(cmd.Context(), cl.Activity(args[0]), args[1:]))
-	}
+	return c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
+		return run(ctx, cl.Activity(args[0]), args[1:])
+	})
 }
 
 // restJSON wraps a message so that it marshals to the same JSON as in the REST API.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/files/worker"
 )
@@ -45,13 +46,9 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 			}
 
 			cfg.Decoder = []string{executable, "file", decoderName}
-			cl, err := c.Dial(ctx)
-			if err != nil {
-				return err
-			}
-			defer cl.Close()
 			cfg.Log = slog.New(slog.NewTextHandler(c.Stderr, nil))
-			return cli.WithExitCode(worker.Run(ctx, cl, cfg))
+
+			return c.Connect(ctx, func(cl *client.Client) error { return worker.Run(ctx, cl, cfg) })
 		},
 	}
 

@@ -109,8 +109,6 @@ var (
 
 // bindOptions adds a command-line option to cmd for each request field that is listed in groups, and returns cmd.
 func bindOptions(cmd *cobra.Command, request proto.Message, groups ...help) *cobra.Command {
-	for _, group := range groups {
-		cli.AddFlags(cmd, request, group)
-	}
+	cli.AddFlags(cmd, request, cli.MergeFlags(groups...))
 	return cmd
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/replay"
@@ -149,7 +150,7 @@ func runReplay(ctx context.Context, c *cli.CLI, opts *replayFlags, path string) 
 
 	report := &replayReport{Result: replay.Result{Skipped: skipped}}
 	if opts.live {
-		err = replayLive(ctx, c, opts, requests, report)
+		err = c.Connect(ctx, func(cl *client.Client) error { return replayLive(ctx, c, cl, opts, requests, report) })
 	} else {
 		replayOffline(c, limiter, requests, report)
 	}
@@ -172,13 +173,7 @@ func replayOffline(c *cli.CLI, limiter *replay.Limiter, requests []replay.Reques
 }
 
 // replayLive sends a check to the cluster for every request.
-func replayLive(ctx context.Context, c *cli.CLI, opts *replayFlags, requests []replay.Request, report *replayReport) (err error) {
-	cl, err := c.Dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
-
+func replayLive(ctx context.Context, c *cli.CLI, cl *client.Client, opts *replayFlags, requests []replay.Request, report *replayReport) (err error) {
 	policies := pb.NewPoliciesClient(cl.Conn())
 	name := opts.policy
 	toCheck := func(req replay.Request) limits.Request { return limits.Request{Client: req.Client} }

@@ -2,11 +2,12 @@
 package links
 
 import (
+	"context"
 	"fmt"
-	"maps"
 
 	"github.com/spf13/cobra"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -46,13 +47,6 @@ var (
 	pageFlags = flags{"page_size": "rows to show, 1 to 1000 (default 100)", "page_token": "continue an earlier list"}
 )
 
-// mergeFlags returns the union of two sets of flags.
-func mergeFlags(a, b flags) flags {
-	all := maps.Clone(a)
-	maps.Copy(all, b)
-	return all
-}
-
 // New returns the command "link".
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.links.v1.Links/"
@@ -70,7 +64,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast link create https://example.com/sale --max-clicks 100 --tag spring --utm-source poster
   holdfast link create https://example.com/app --rule device=ios,long_url=https://example.com/ios -o json`,
 			Method: service + "Create", Args: []string{"long_url"}, Columns: []string{"short_code", "short_url", "long_url", "expires_at"},
-			Flags: mergeFlags(settingFlags, flags{
+			Flags: cli.MergeFlags(settingFlags, flags{
 				"alias":       "short code, 3 to 20 letters, digits, _ or - (default: random)",
 				"code_length": "length of a random code, 2 to 20 (default: the setting of the domain)",
 				"reuse":       "return the owner's existing link if it has the same target and settings",
@@ -86,7 +80,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast link update home --alias start --clear password
   holdfast link update start --active=false`,
 			Method: service + "Update", Args: code, Columns: details, Vertical: true,
-			Flags: mergeFlags(settingFlags, flags{
+			Flags: cli.MergeFlags(settingFlags, flags{
 				"long_url": "new target", "alias": "new short code", "permanent": "remove the expiry",
 				"clear": "field to remove: expires_at, max_clicks, password, rules, tags, title, user_id or utm; repeat the flag for more",
 			}),
@@ -94,7 +88,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "list", Short: "List and search short links, newest first",
 			Example: "  holdfast link list --tag spring\n  holdfast link list --user ann --text invoice --created-after 24h",
-			Method:  service + "Search", Flags: mergeFlags(filterFlags, pageFlags),
+			Method:  service + "Search", Flags: cli.MergeFlags(filterFlags, pageFlags),
 			Columns: []string{"short_url", "clicks", "user_id", "created_at", "long_url"},
 		},
 		cli.RPCCommand{
@@ -118,18 +112,12 @@ func newErase(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "erase USER", Short: "Delete all links of a user and their statistics", Example: "  holdfast link erase ann",
 		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			cl, err := c.Dial(cmd.Context())
+		RunE: c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
+			n, err := cl.Links().EraseUser(ctx, args[0])
 			if err != nil {
 				return err
 			}
-			defer cl.Close()
-
-			n, err := cl.Links().EraseUser(cmd.Context(), args[0])
-			if err != nil {
-				return cli.WithExitCode(err)
-			}
 			return c.PrintValue(map[string]int{"deleted": n}, cli.TextTable(fmt.Sprint("deleted ", n)))
-		},
+		}),
 	}
 }

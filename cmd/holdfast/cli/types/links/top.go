@@ -2,10 +2,12 @@ package links
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 
 	"github.com/spf13/cobra"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
@@ -15,24 +17,18 @@ func newTop(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "top", Short: "Show the most visited links, and the clicks by tag and domain", Args: cobra.NoArgs,
 		Example: "  holdfast link top\n  holdfast link top --tag spring --limit 50",
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			cl, err := c.Dial(cmd.Context())
+		RunE: c.Connected(func(ctx context.Context, cl *client.Client, _ []string) error {
+			progress := c.Progress("adding up", 0)
+			summary, err := cl.Links().Summarize(ctx, req)
+			progress.Done()
 			if err != nil {
 				return err
 			}
-			defer cl.Close()
-
-			progress := c.Progress("adding up", 0)
-			summary, err := cl.Links().Summarize(cmd.Context(), req)
-			progress.Done()
-			if err != nil {
-				return cli.WithExitCode(err)
-			}
 			return c.Print(summary, summaryTable(summary, int(cmp.Or(req.PageSize, shownValues))))
-		},
+		}),
 	}
 
-	cli.AddFlags(cmd, req, mergeFlags(filterFlags, flags{"page_size as limit": "links, tags and domains to show, 1 to 100 (default 10)"}))
+	cli.AddFlags(cmd, req, cli.MergeFlags(filterFlags, flags{"page_size as limit": "links, tags and domains to show, 1 to 100 (default 10)"}))
 	return cmd
 }
 

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/metrics"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
@@ -82,14 +83,9 @@ func (c *commands) newGroup(use, short string, subcommands ...cli.RPCCommand) *c
 
 // withClient returns a RunE that connects to the cluster and calls run with a client for --database. It sets no timeout.
 func (c *commands) withClient(run func(ctx context.Context, api *metrics.Metrics, args []string) error) func(*cobra.Command, []string) error {
-	return func(cmd *cobra.Command, args []string) error {
-		cl, err := c.Dial(cmd.Context())
-		if err != nil {
-			return err
-		}
-		defer cl.Close()
-		return cli.WithExitCode(run(cmd.Context(), cl.Metrics().In(c.database), args))
-	}
+	return c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
+		return run(ctx, cl.Metrics().In(c.database), args)
+	})
 }
 
 func (c *commands) newDatabase() *cobra.Command {

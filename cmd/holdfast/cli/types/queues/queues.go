@@ -2,8 +2,6 @@
 package queues
 
 import (
-	"maps"
-
 	"github.com/spf13/cobra"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
@@ -23,7 +21,7 @@ var (
 		"backoff.max in seconds":     "longest delay after a failure",
 		"backoff.jitter":             "largest fraction added at random to the delay, 0 to 1",
 	}
-	taskFlags = mergeFlags(retryFlags, flags{
+	taskFlags = cli.MergeFlags(retryFlags, flags{
 		"type":                     "type of the task, which selects the worker's handler",
 		"payload":                  "input of the task, usually JSON; @FILE reads a file and @- standard input",
 		"priority":                 "1, the most urgent, to 10 (default 5)",
@@ -47,14 +45,6 @@ var (
 	prefixFlag = flags{"prefix": "only names that begin with this text"}
 	pageFlags  = flags{"page_size": "rows to show", "page_token": "continue an earlier list"}
 )
-
-func mergeFlags(groups ...flags) flags {
-	all := flags{}
-	for _, g := range groups {
-		maps.Copy(all, g)
-	}
-	return all
-}
 
 // newGroup returns a command group whose subcommands call the queue services. Their output renders payloads as the REST API does.
 func newGroup(c *cli.CLI, use, short string, commands ...cli.RPCCommand) *cobra.Command {
@@ -83,7 +73,7 @@ func queueCommands() []cli.RPCCommand {
 	return []cli.RPCCommand{
 		{
 			Use: "list", Short: "List queues", Example: "  holdfast queue list --prefix shop/",
-			Method: "Queues/ListQueues", Flags: mergeFlags(prefixFlag, pageFlags), Table: cli.TableOf(queuesTable),
+			Method: "Queues/ListQueues", Flags: cli.MergeFlags(prefixFlag, pageFlags), Table: cli.TableOf(queuesTable),
 		},
 		{
 			Use: "get QUEUE", Short: "Show the statistics and settings of a queue", Example: "  holdfast queue get mail",
@@ -93,7 +83,7 @@ func queueCommands() []cli.RPCCommand {
 			Use: "configure QUEUE", Short: "Change the limits of a queue, and its defaults for new tasks",
 			Example: "  holdfast queue configure mail --max-running 20 --max-attempts 5 --retention 7d",
 			Method:  "Queues/Configure", Args: queue, Table: details,
-			Flags: mergeFlags(retryFlags, flags{
+			Flags: cli.MergeFlags(retryFlags, flags{
 				"max_running":               "maximum running tasks across all workers; 0 for none",
 				"max_running_by_type":       "maximum running tasks of one type, such as welcome=5; repeat the flag for more",
 				"max_running_per_key":       "maximum running tasks per fairness key; 0 for none",
@@ -129,12 +119,12 @@ func queueCommands() []cli.RPCCommand {
 		},
 		{
 			Use: "tasks QUEUE", Short: "List tasks, oldest first", Example: "  holdfast queue tasks mail --state retrying --created-after 1h",
-			Method: "Queues/ListTasks", Args: queue, Flags: mergeFlags(stateFlag, filterFlags, listFlags, pageFlags),
+			Method: "Queues/ListTasks", Args: queue, Flags: cli.MergeFlags(stateFlag, filterFlags, listFlags, pageFlags),
 			Columns: []string{"task_id", "type", "state", "priority", "attempt", "created_at", "error"},
 		},
 		{
 			Use: "dead QUEUE", Short: "List dead letters", Example: "  holdfast queue dead mail --error-contains timeout",
-			Method: "Queues/ListDead", Args: queue, Flags: mergeFlags(filterFlags, listFlags, pageFlags),
+			Method: "Queues/ListDead", Args: queue, Flags: cli.MergeFlags(filterFlags, listFlags, pageFlags),
 			Columns: []string{"task_id", "type", "attempt", "finished_at", "error"},
 		},
 	}

@@ -28,7 +28,7 @@ func newSchedule(c *cli.CLI) *cobra.Command {
 	return newGroup(c, "schedule", "Inspect and control the recurring tasks that cron has created",
 		cli.RPCCommand{
 			Use: "list", Short: "List schedules", Example: "  holdfast queue schedule list",
-			Method: "Schedules/ListSchedules", Flags: mergeFlags(prefixFlag, pageFlags), Table: cli.TableOf(schedulesTable),
+			Method: "Schedules/ListSchedules", Flags: cli.MergeFlags(prefixFlag, pageFlags), Table: cli.TableOf(schedulesTable),
 		},
 		cli.RPCCommand{
 			Use: "get NAME", Short: "Show a schedule", Example: "  holdfast queue schedule get report -o yaml",
@@ -80,7 +80,7 @@ Hourly tasks run in every real hour. To list, pause or delete recurring tasks, s
 		},
 	}
 
-	cli.AddFlags(cmd, r.request.Task, mergeFlags(taskFlags, flags{"queue": `queue of the tasks (default "default")`}))
+	cli.AddFlags(cmd, r.request.Task, cli.MergeFlags(taskFlags, flags{"queue": `queue of the tasks (default "default")`}))
 	cli.AddFlags(cmd, &r.request, flags{
 		"cron as schedule": `five fields as in crontab, a name such as @daily, or an interval such as "@every 90s"`,
 		"zone":             "IANA time zone (default UTC)",

@@ -32,7 +32,7 @@ func taskCommands() []cli.RPCCommand {
 			Example: `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
   holdfast queue enqueue mail --type reminder --delay 24h --unique-key reminder-ann`,
 			Method: "Tasks/Enqueue", Args: []string{"queue"}, Columns: []string{"task_id", "state"},
-			Flags: mergeFlags(taskFlags, flags{
+			Flags: cli.MergeFlags(taskFlags, flags{
 				"delay in seconds":         "do not start before this much time has passed",
 				"run_at as run-at":         "do not start before this time, such as 2026-01-31T00:00:00Z",
 				"expires_at as expires-at": "start no attempt from this time on",

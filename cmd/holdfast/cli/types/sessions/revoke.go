@@ -2,7 +2,6 @@ package sessions
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strconv"
 	"time"
@@ -12,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -94,7 +94,7 @@ prints the value of --next from which you can continue. It may miss sessions tha
 			if req.CreatedBefore, err = timeArg("created-before", before); err != nil {
 				return err
 			}
-			return sweepAll(cmd.Context(), c, req)
+			return c.Connect(cmd.Context(), func(cl *client.Client) error { return sweepAll(cmd.Context(), c, cl, req) })
 		},
 	}
 
@@ -127,13 +127,7 @@ func timeArg(flag, text string) (*timestamppb.Timestamp, error) {
 // percentScale converts a percentage to the integer unit of the progress bar.
 const percentScale = 100
 
-func sweepAll(ctx context.Context, c *cli.CLI, req *pb.RevokeMatchingRequest) (err error) {
-	cl, err := c.Dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
-
+func sweepAll(ctx context.Context, c *cli.CLI, cl *client.Client, req *pb.RevokeMatchingRequest) error {
 	service := pb.NewSessionsClient(cl.Conn())
 	return runSweep(c, req, func(req *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
 		ctx, cancel := context.WithTimeout(ctx, cli.CallTimeout)

@@ -30,18 +30,12 @@ every event is one line.`,
 		Example: `  holdfast session watch
   holdfast session watch -o json`,
 		Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return watch(cmd.Context(), c) },
+		RunE: c.Connected(func(ctx context.Context, cl *client.Client, _ []string) error { return watch(ctx, c, cl) }),
 	}
 }
 
 // watch prints events until ctx is canceled or the output is closed.
-func watch(ctx context.Context, c *cli.CLI) (err error) {
-	cl, err := c.Dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
-
+func watch(ctx context.Context, c *cli.CLI, cl *client.Client) error {
 	m, err := corepb.NewDataClient(cl.Conn()).ClusterMap(ctx, &corepb.ClusterMapRequest{})
 	if err != nil {
 		return err

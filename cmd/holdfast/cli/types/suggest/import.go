@@ -40,12 +40,9 @@ func newImport(c *cli.CLI) *cobra.Command {
 				defer file.Close()
 			}
 
-			cl, err := c.Dial(cmd.Context())
-			if err != nil {
-				return err
-			}
-			defer cl.Close()
-			return cli.WithExitCode(importAll(cmd.Context(), c, cl, args[0], bufio.NewReader(file), dryRun))
+			return c.Connect(cmd.Context(), func(cl *client.Client) error {
+				return importAll(cmd.Context(), c, cl, args[0], bufio.NewReader(file), dryRun)
+			})
 		},
 	}
 
