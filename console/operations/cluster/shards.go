@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"slices"
 
@@ -105,10 +104,7 @@ func listMoves(r *page.Request) (any, error) {
 	}
 
 	d.loadEvents(r, maxEvents)
-	r.GoRequired(func(ctx context.Context) (err error) {
-		d.Plan, err = pb.NewClusterClient(r.Conn).Plan(ctx, &pb.PlanRequest{})
-		return err
-	})
+	r.GoRequired(page.Into(&d.Plan, pb.NewClusterClient(r.Conn).Plan, &pb.PlanRequest{}))
 
 	if err := d.load(r); err != nil {
 		return nil, err

@@ -4,7 +4,6 @@ package diagnostics
 
 import (
 	"cmp"
-	"context"
 	"embed"
 	"fmt"
 	"html/template"
@@ -49,15 +48,12 @@ type reports struct {
 }
 
 func load(r *page.Request) (any, error) {
-	d := &reports{}
-	r.GoRequired(func(ctx context.Context) error {
-		resp, err := pb.NewMonitorClient(r.Conn).Inspect(ctx, &pb.InspectRequest{})
-		r.AddUnresponsiveNodes(resp.GetSilent()...)
-		d.All = resp.GetNodes()
-		d.selected = slices.DeleteFunc(slices.Clone(d.All), func(n *pb.NodeReport) bool { return cmp.Or(r.Get("node"), n.Name) != n.Name })
-		return err
-	})
-	return d, r.Wait()
+	resp, err := page.Load(r, pb.NewMonitorClient(r.Conn).Inspect, &pb.InspectRequest{})
+	r.AddUnresponsiveNodes(resp.GetSilent()...)
+
+	d := &reports{All: resp.GetNodes()}
+	d.selected = slices.DeleteFunc(slices.Clone(d.All), func(n *pb.NodeReport) bool { return cmp.Or(r.Get("node"), n.Name) != n.Name })
+	return d, err
 }
 
 type call struct {

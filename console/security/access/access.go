@@ -2,13 +2,10 @@
 package access
 
 import (
-	"context"
 	"embed"
 	"html/template"
 	"path"
 	"strings"
-
-	"google.golang.org/grpc"
 
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
@@ -77,18 +74,4 @@ func flags(r *page.Request, fields ...string) (args []string) {
 // command returns the equivalent command line: words, followed by the flags for the given form fields.
 func command(r *page.Request, words []string, fields ...string) string {
 	return page.Command(append(words, flags(r, fields...)...)...)
-}
-
-// callAndWait makes one RPC under the page's load timeout and waits for the response. It is for pages that need no other call.
-func callAndWait[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (none R, _ error) {
-	var resp R
-	r.GoRequired(func(ctx context.Context) (err error) {
-		resp, err = call(ctx, req)
-		return err
-	})
-
-	if err := r.Wait(); err != nil {
-		return none, err
-	}
-	return resp, nil
 }

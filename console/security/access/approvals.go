@@ -14,7 +14,7 @@ import (
 )
 
 func listApprovals(r *page.Request) (any, error) {
-	return callAndWait(r, pb.NewApprovalsClient(r.Conn).ListApprovals, &pb.ListApprovalsRequest{State: r.Get("state")})
+	return page.Load(r, pb.NewApprovalsClient(r.Conn).ListApprovals, &pb.ListApprovalsRequest{State: r.Get("state")})
 }
 
 func showApproval(r *page.Request) (any, error) {
@@ -23,7 +23,7 @@ func showApproval(r *page.Request) (any, error) {
 		return nil, err
 	}
 
-	a, err := callAndWait(r, pb.NewApprovalsClient(r.Conn).GetApproval, &pb.ApprovalRef{Id: id})
+	a, err := page.Load(r, pb.NewApprovalsClient(r.Conn).GetApproval, &pb.ApprovalRef{Id: id})
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +65,7 @@ func decide(r *page.Request, verb string, call func(context.Context, *pb.Decisio
 }
 
 func listProtections(r *page.Request) (any, error) {
-	return callAndWait(r, pb.NewApprovalsClient(r.Conn).ListProtections, &pb.ListProtectionsRequest{})
+	return page.Load(r, pb.NewApprovalsClient(r.Conn).ListProtections, &pb.ListProtectionsRequest{})
 }
 
 // protectionFromForm returns the protection that the form describes, and the equivalent command line.

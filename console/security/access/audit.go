@@ -37,7 +37,7 @@ func listRecords(r *page.Request) (any, error) {
 		return nil, err
 	}
 
-	list, err := callAndWait(r, pb.NewAuditClient(r.Conn).ListRecords, &pb.ListRecordsRequest{
+	list, err := page.Load(r, pb.NewAuditClient(r.Conn).ListRecords, &pb.ListRecordsRequest{
 		Kind: r.Get("kind"), Who: r.Get("who"), Area: r.Get("area"), Operation: r.Get("operation"), Target: r.Get("target"),
 		Subject: r.Get("subject"), Outcome: r.Get("outcome"), RecordedAfter: since, RecordedBefore: until,
 		PageSize: recordsPerPage, PageToken: r.Get("cursor"),
@@ -50,7 +50,7 @@ func listRecords(r *page.Request) (any, error) {
 }
 
 func showRetention(r *page.Request) (any, error) {
-	return callAndWait(r, pb.NewAuditClient(r.Conn).GetRetention, &pb.GetRetentionRequest{})
+	return page.Load(r, pb.NewAuditClient(r.Conn).GetRetention, &pb.GetRetentionRequest{})
 }
 
 func retentionCommand(r *page.Request) string {

@@ -10,7 +10,7 @@ import (
 )
 
 func listLogins(r *page.Request) (any, error) {
-	return callAndWait(r, pb.NewKeysClient(r.Conn).ListLogins, &pb.ListLoginsRequest{})
+	return page.Load(r, pb.NewKeysClient(r.Conn).ListLogins, &pb.ListLoginsRequest{})
 }
 
 func endLogin(r *page.Request) (page.Done, error) {
@@ -66,7 +66,7 @@ func patterns(types serve.Types, p *access.Principal, role access.Role, area acc
 }
 
 func showRoles(r *page.Request) (any, error) {
-	me, err := callAndWait(r, pb.NewKeysClient(r.Conn).WhoAmI, &pb.WhoAmIRequest{})
+	me, err := page.Load(r, pb.NewKeysClient(r.Conn).WhoAmI, &pb.WhoAmIRequest{})
 	if err != nil {
 		return nil, err
 	}

@@ -58,15 +58,8 @@ func showProject(r *page.Request) (any, error) {
 	req := &pb.ActivityRequest{Project: r.Text("project")}
 	r.Title = "Project " + req.Project
 
-	r.Go("the usage", func(ctx context.Context) (err error) {
-		data.Usage, err = api(r).GetUsage(ctx, req)
-		return err
-	})
-
-	r.Go("the deletions", func(ctx context.Context) (err error) {
-		data.Deletions, err = api(r).GetDeletions(ctx, req)
-		return err
-	})
+	r.Go("the usage", page.Into(&data.Usage, api(r).GetUsage, req))
+	r.Go("the deletions", page.Into(&data.Deletions, api(r).GetDeletions, req))
 
 	r.Go("the rejected events", func(ctx context.Context) error {
 		rejected, err := api(r).ListRejected(ctx, req)

@@ -2,7 +2,6 @@
 package counters
 
 import (
-	"context"
 	"embed"
 	"fmt"
 
@@ -30,15 +29,8 @@ func Section() page.Section {
 }
 
 func list(r *page.Request) (any, error) {
-	var found *pb.ListResponse
-	r.GoRequired(func(ctx context.Context) (err error) {
-		req := &pb.ListRequest{Prefix: r.Text("prefix"), PageSize: pageSize, PageToken: r.Get("cursor")}
-		found, err = pb.NewCountersClient(r.Conn).List(ctx, req)
-		return err
-	})
-
-	err := r.Wait()
-	return found, err
+	req := &pb.ListRequest{Prefix: r.Text("prefix"), PageSize: pageSize, PageToken: r.Get("cursor")}
+	return page.Load(r, pb.NewCountersClient(r.Conn).List, req)
 }
 
 func search(r *page.Request, text string) (hits []page.Hit, _ error) {

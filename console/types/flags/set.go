@@ -18,10 +18,8 @@ func listSets(r *page.Request, _ itemRef) (any, error) {
 		Charts *graph.Charts
 	}
 
-	r.GoRequired(func(ctx context.Context) (err error) {
-		d.Found, err = pb.NewFlagsClient(r.Conn).ListSets(ctx, &pb.ListSetsRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
-		return err
-	})
+	req := &pb.ListSetsRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}
+	r.GoRequired(page.Into(&d.Found, pb.NewFlagsClient(r.Conn).ListSets, req))
 
 	if r.Get("q") == "" { // a filter scans all keys, which is too expensive to repeat every second
 		r.Live = page.EverySecond

@@ -76,10 +76,7 @@ func (d *linkView) load(r *page.Request) (any, error) {
 
 func show(r *page.Request) (any, error) {
 	d := &linkView{Period: periodOf(r), Periods: periods}
-	r.Go("the clicks", func(ctx context.Context) (err error) {
-		d.Stats, err = pb.NewStatisticsClient(r.Conn).Stats(ctx, statsRequest(r))
-		return page.IgnoreNotFound(err)
-	})
+	r.Go("the clicks", page.IntoIfFound(&d.Stats, pb.NewStatisticsClient(r.Conn).Stats, statsRequest(r)))
 	return d.load(r)
 }
 

@@ -2,7 +2,6 @@ package links
 
 import (
 	"cmp"
-	"context"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/console/ui/form"
@@ -20,29 +19,16 @@ var domainSettings = form.Fields{
 }
 
 func listDomains(r *page.Request) (any, error) {
-	var list *pb.ListDomainsResponse
-	r.GoRequired(func(ctx context.Context) (err error) {
-		list, err = pb.NewDomainsClient(r.Conn).ListDomains(ctx, &pb.ListDomainsRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
-		return err
-	})
-
-	err := r.Wait()
-	return list, err
+	req := &pb.ListDomainsRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}
+	return page.Load(r, pb.NewDomainsClient(r.Conn).ListDomains, req)
 }
 
 func domainName(r *page.Request) *pb.DomainName { return &pb.DomainName{Name: r.Get("name")} }
 
 func showDomain(r *page.Request) (any, error) {
-	var d *pb.Domain
 	r.Title = cmp.Or(r.Get("name"), r.Title)
 
-	r.GoRequired(func(ctx context.Context) (err error) {
-		d, err = pb.NewDomainsClient(r.Conn).GetDomain(ctx, domainName(r))
-		return err
-	})
-
-	err := r.Wait()
-	return d, err
+	return page.Load(r, pb.NewDomainsClient(r.Conn).GetDomain, domainName(r))
 }
 
 func domainOutcome(message, verb string, d *pb.Domain, flags ...string) page.Done {

@@ -131,13 +131,8 @@ func withFirst(first *pb.Link, links []*pb.Link) []*pb.Link {
 }
 
 func mostVisited(r *page.Request) (any, error) {
-	var summary *pb.Summary
-	r.GoRequired(func(ctx context.Context) (err error) {
-		summary, err = pb.NewLinksClient(r.Conn).Summarize(ctx, &pb.SearchRequest{PageSize: pageSize})
-		return err
-	})
-
-	if err := r.Wait(); err != nil {
+	summary, err := page.Load(r, pb.NewLinksClient(r.Conn).Summarize, &pb.SearchRequest{PageSize: pageSize})
+	if err != nil {
 		return nil, err
 	}
 
@@ -172,22 +167,14 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 		return page.IgnoreNotFound(err)
 	})
 
-	r.Go("texts", func(ctx context.Context) (err error) {
-		found, err = client.Search(ctx, &pb.SearchRequest{Text: text, PageSize: maxHitsPerKind})
-		return page.IgnoreNotFound(err)
-	})
+	r.Go("texts", page.IntoIfFound(&found, client.Search, &pb.SearchRequest{Text: text, PageSize: maxHitsPerKind}))
 
 	if r.Principal.May(access.Read, access.Links, text) {
-		r.Go("owners", func(ctx context.Context) (err error) {
-			owned, err = client.Search(ctx, &pb.SearchRequest{UserId: text, PageSize: 1})
-			return page.IgnoreNotFound(err)
-		})
+		r.Go("owners", page.IntoIfFound(&owned, client.Search, &pb.SearchRequest{UserId: text, PageSize: 1}))
 	}
 
-	r.Go("domains", func(ctx context.Context) (err error) {
-		domains, err = pb.NewDomainsClient(r.Conn).ListDomains(ctx, &pb.ListDomainsRequest{Text: text, PageSize: maxHitsPerKind})
-		return page.IgnoreNotFound(err)
-	})
+	domainsReq := &pb.ListDomainsRequest{Text: text, PageSize: maxHitsPerKind}
+	r.Go("domains", page.IntoIfFound(&domains, pb.NewDomainsClient(r.Conn).ListDomains, domainsReq))
 
 	err = r.Wait()
 	for _, l := range withFirst(exact, found.GetLinks()) {

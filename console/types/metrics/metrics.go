@@ -3,7 +3,6 @@ package metrics
 
 import (
 	"cmp"
-	"context"
 	"embed"
 	"math"
 	"slices"
@@ -109,10 +108,7 @@ func showQuery(r *page.Request) (_ any, err error) {
 	}
 
 	if r.Get("expr") == "" {
-		r.Go("the usage", func(ctx context.Context) (err error) {
-			v.Usage, err = api(r).GetUsage(ctx, &pb.MetricDatabaseRequest{Database: v.Database})
-			return page.IgnoreNotFound(err)
-		})
+		r.Go("the usage", page.IntoIfFound(&v.Usage, api(r).GetUsage, &pb.MetricDatabaseRequest{Database: v.Database}))
 		v.Metrics, err = page.Load(r, api(r).ListMetrics, &pb.ListMetricsRequest{Database: v.Database, PageSize: pageSize, PageToken: r.Get("cursor")})
 		return v, err
 	}

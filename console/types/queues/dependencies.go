@@ -137,36 +137,19 @@ func (f *family) Cause() (cause *relative) {
 // loadWorkflow loads a workflow if it exists and the viewer may read it.
 func loadWorkflow(r *page.Request, id string, to **pb.Workflow) {
 	if id != "" && r.Principal.May(access.Read, access.Queues, id) {
-		r.Go("the workflow", func(ctx context.Context) (err error) {
-			*to, err = pb.NewWorkflowsClient(r.Conn).GetWorkflow(ctx, &pb.WorkflowRequest{WorkflowId: id})
-			return page.IgnoreNotFound(err)
-		})
+		r.Go("the workflow", page.IntoIfFound(to, pb.NewWorkflowsClient(r.Conn).GetWorkflow, &pb.WorkflowRequest{WorkflowId: id}))
 	}
 }
 
 func listWorkflows(r *page.Request) (any, error) {
-	var list *pb.ListWorkflowsResponse
-	r.GoRequired(func(ctx context.Context) (err error) {
-		request := &pb.ListWorkflowsRequest{Prefix: r.Get("q"), State: r.Get("state"), PageSize: pageSize, PageToken: r.Get("cursor")}
-		list, err = pb.NewWorkflowsClient(r.Conn).ListWorkflows(ctx, request)
-		return err
-	})
-
-	err := r.Wait()
-	return list, err
+	request := &pb.ListWorkflowsRequest{Prefix: r.Get("q"), State: r.Get("state"), PageSize: pageSize, PageToken: r.Get("cursor")}
+	return page.Load(r, pb.NewWorkflowsClient(r.Conn).ListWorkflows, request)
 }
 
 func showWorkflow(r *page.Request) (any, error) {
-	var w *pb.Workflow
 	r.Title = "Workflow " + r.Text("id")
 
-	r.GoRequired(func(ctx context.Context) (err error) {
-		w, err = pb.NewWorkflowsClient(r.Conn).GetWorkflow(ctx, &pb.WorkflowRequest{WorkflowId: r.Text("id")})
-		return err
-	})
-
-	err := r.Wait()
-	return w, err
+	return page.Load(r, pb.NewWorkflowsClient(r.Conn).GetWorkflow, &pb.WorkflowRequest{WorkflowId: r.Text("id")})
 }
 
 func planCancelWorkflow(r *page.Request) (page.Plan, error) {

@@ -1,7 +1,6 @@
 package queues
 
 import (
-	"context"
 	"fmt"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
@@ -76,13 +75,8 @@ func startJob(r *page.Request) (page.Done, error) {
 }
 
 func showJob(r *page.Request) (any, error) {
-	var job *pb.Job
-	r.GoRequired(func(ctx context.Context) (err error) {
-		job, err = pb.NewQueuesClient(r.Conn).GetJob(ctx, &pb.GetJobRequest{Queue: r.Text("queue"), JobId: r.Get("id")})
-		return err
-	})
-
-	if err := r.Wait(); err != nil {
+	job, err := page.Load(r, pb.NewQueuesClient(r.Conn).GetJob, &pb.GetJobRequest{Queue: r.Text("queue"), JobId: r.Get("id")})
+	if err != nil {
 		return nil, err
 	}
 	if r.Title = fmt.Sprintf("Job %s: %s tasks of %s", job.JobId, taskActions[job.Action].verb, job.Queue); job.Done {

@@ -2,7 +2,6 @@ package queues
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"maps"
 	"net/url"
@@ -49,10 +48,7 @@ func listQueues(r *page.Request) (any, error) {
 		req.PageSize = sampleSize
 	}
 
-	r.GoRequired(func(ctx context.Context) (err error) {
-		d.ListQueuesResponse, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, req)
-		return err
-	})
+	r.GoRequired(page.Into(&d.ListQueuesResponse, pb.NewQueuesClient(r.Conn).ListQueues, req))
 
 	if err := r.Wait(); err != nil || rank == nil {
 		return d, err
@@ -77,10 +73,7 @@ func charts(eventMetric string, where ...string) []graph.Chart {
 // loadRequiredQueue fetches the queue in the "queue" parameter in the background, and stores it in *to. If that fails, the page shows an error.
 func loadRequiredQueue(r *page.Request, to **pb.Queue) {
 	r.Title = cmp.Or(r.Text("queue"), r.Title)
-	r.GoRequired(func(ctx context.Context) (err error) {
-		*to, err = pb.NewQueuesClient(r.Conn).GetQueue(ctx, &pb.QueueRequest{Queue: r.Text("queue")})
-		return err
-	})
+	r.GoRequired(page.Into(to, pb.NewQueuesClient(r.Conn).GetQueue, &pb.QueueRequest{Queue: r.Text("queue")}))
 }
 
 type queueView struct {

@@ -14,14 +14,8 @@ import (
 const nextRuns = 10
 
 func listSchedules(r *page.Request) (any, error) {
-	var list *pb.ListSchedulesResponse
-	r.GoRequired(func(ctx context.Context) (err error) {
-		list, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
-		return err
-	})
-
-	err := r.Wait()
-	return list, err
+	req := &pb.ListSchedulesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}
+	return page.Load(r, pb.NewSchedulesClient(r.Conn).ListSchedules, req)
 }
 
 type scheduleView struct {

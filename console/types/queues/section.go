@@ -2,7 +2,6 @@
 package queues
 
 import (
-	"context"
 	"embed"
 	"html/template"
 	"math"
@@ -78,22 +77,15 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	)
 
 	if _, ok := pb.ParseID(text); ok {
-		r.Go("tasks", func(ctx context.Context) (err error) {
-			task, err = pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: text, OmitPayload: true})
-			return page.IgnoreNotFound(err)
-		})
+		r.Go("tasks", page.IntoIfFound(&task, pb.NewTasksClient(r.Conn).GetTask, &pb.TaskRequest{TaskId: text, OmitPayload: true}))
 	}
 
 	loadWorkflow(r, text, &workflow)
-	r.Go("queues", func(ctx context.Context) (err error) {
-		queues, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, &pb.ListQueuesRequest{Prefix: text, PageSize: maxHitsPerKind})
-		return page.IgnoreNotFound(err)
-	})
+	queuesReq := &pb.ListQueuesRequest{Prefix: text, PageSize: maxHitsPerKind}
+	r.Go("queues", page.IntoIfFound(&queues, pb.NewQueuesClient(r.Conn).ListQueues, queuesReq))
 
-	r.Go("recurring tasks", func(ctx context.Context) (err error) {
-		schedules, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: text, PageSize: maxHitsPerKind})
-		return page.IgnoreNotFound(err)
-	})
+	schedulesReq := &pb.ListSchedulesRequest{Prefix: text, PageSize: maxHitsPerKind}
+	r.Go("recurring tasks", page.IntoIfFound(&schedules, pb.NewSchedulesClient(r.Conn).ListSchedules, schedulesReq))
 
 	err := r.Wait()
 	if task != nil {

@@ -1,7 +1,6 @@
 package queues
 
 import (
-	"context"
 	"encoding/base64"
 	"slices"
 	"time"
@@ -18,23 +17,17 @@ type taskView struct {
 }
 
 func showTask(r *page.Request) (any, error) {
-	d := &taskView{Revealed: r.Get("payload") == "show"}
 	r.Title = "Task " + r.Get("id")
-
-	r.GoRequired(func(ctx context.Context) (err error) {
-		d.Task, err = pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: r.Get("id"), OmitPayload: !d.Revealed})
-		return err
-	})
-
-	if err := r.Wait(); err != nil {
+	revealed := r.Get("payload") == "show"
+	task, err := page.Load(r, pb.NewTasksClient(r.Conn).GetTask, &pb.TaskRequest{TaskId: r.Get("id"), OmitPayload: !revealed})
+	if err != nil {
 		return nil, err
 	}
 
-	d.Family = familyOf(r, d.Task)
-	if d.Revealed {
+	if revealed {
 		r.Live = "" // no live updates, so that the payload is read only once per user request
 	}
-	return d, nil
+	return &taskView{Task: task, Revealed: revealed, Family: familyOf(r, task)}, nil
 }
 
 // event is an entry in a task's timeline. If the event finished an attempt, Ran is the duration of that attempt.

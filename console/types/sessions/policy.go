@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"context"
 	"fmt"
 	"net/url"
 
@@ -37,16 +36,11 @@ type policy struct {
 	Values url.Values
 }
 
-func listPolicies(r *page.Request) (list []policy, err error) {
-	r.GoRequired(func(ctx context.Context) error {
-		resp, err := pb.NewSessionsClient(r.Conn).ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
-		for _, p := range resp.GetPolicies() {
-			list = append(list, policy{p, policyFields, policyFields.Values(p)})
-		}
-		return err
-	})
-
-	err = r.Wait()
+func listPolicies(r *page.Request) (list []policy, _ error) {
+	resp, err := page.Load(r, pb.NewSessionsClient(r.Conn).ListPolicies, &pb.ListSessionPoliciesRequest{})
+	for _, p := range resp.GetPolicies() {
+		list = append(list, policy{p, policyFields, policyFields.Values(p)})
+	}
 	return list, err
 }
 

@@ -190,12 +190,22 @@ func Invalidf(format string, args ...any) error { return serve.Invalidf(format, 
 // Message returns the user-facing text of err, without the gRPC status prefix.
 func Message(err error) string { return status.Convert(err).Message() }
 
+// Into returns a loader, for Request.Go or Request.GoRequired, that stores the response of call(req) in *resp.
+func Into[Q, R any](resp *R, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) func(context.Context) error {
+	return func(ctx context.Context) (err error) {
+		*resp, err = call(ctx, req)
+		return err
+	}
+}
+
+// IntoIfFound is like Into, but its loader ignores the errors that IgnoreNotFound ignores.
+func IntoIfFound[Q, R any](resp *R, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) func(context.Context) error {
+	return func(ctx context.Context) error { return IgnoreNotFound(Into(resp, call, req)(ctx)) }
+}
+
 // Load runs call(req) as a required part of the page (see Request.GoRequired), and waits for it and for all other calls of r.
 func Load[Q, R any](r *Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, _ error) {
-	r.GoRequired(func(ctx context.Context) (err error) {
-		resp, err = call(ctx, req)
-		return err
-	})
+	r.GoRequired(Into(&resp, call, req))
 	err := r.Wait()
 	return resp, err
 }
