@@ -16,7 +16,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/structpb"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -95,14 +94,6 @@ func Where(field, op, value string) *Filter {
 
 func (a *Activity) request() *pb.ActivityRequest { return &pb.ActivityRequest{Project: a.project} }
 
-// timestamp returns nil for the zero time.
-func timestamp(t time.Time) *timestamppb.Timestamp {
-	if t.IsZero() {
-		return nil
-	}
-	return timestamppb.New(t)
-}
-
 // Put creates the project, or changes the settings that are given. settings may be nil. To empty a list, name it in Clear. If
 // Revision is set, the project must have that revision, or the error is a client.ErrConflict.
 func (a *Activity) Put(ctx context.Context, settings *Project) (*Project, error) {
@@ -153,7 +144,7 @@ func (a *Activity) WithIDKind(kind string) *Activity {
 
 // Person returns all events of a person in a time range, oldest first. If from or to is zero, the range is unbounded on that side.
 func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*Person, error) {
-	req := &pb.ActivityPersonRequest{Project: a.project, Id: id, Kind: a.idKind, From: timestamp(from), To: timestamp(to)}
+	req := &pb.ActivityPersonRequest{Project: a.project, Id: id, Kind: a.idKind, From: conn.Timestamp(from), To: conn.Timestamp(to)}
 	all := &Person{}
 	for {
 		page, err := a.api.GetPerson(ctx, req, conn.MayTake(maxQueryTime))
@@ -200,7 +191,7 @@ func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
 // Import stores up to 10,000 lines of a file, with a total size of at most 3 MiB. linesBefore is the number of lines that precede
 // them in the file. Import is idempotent for events that have a timestamp. Events without one are stamped with the time of the call.
 func (a *Activity) Import(ctx context.Context, format string, lines []string, linesBefore int) (*Imported, error) {
-	req := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: timestamp(time.Now())}
+	req := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: conn.Timestamp(time.Now())}
 	return a.api.Import(ctx, req)
 }
 
@@ -229,7 +220,7 @@ func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, 
 // Export waits until all earlier events and erasures have reached the Parquet files, and lists the files that have events in a time
 // range. If from or to is zero, the range is unbounded on that side.
 func (a *Activity) Export(ctx context.Context, from, to time.Time) ([]*File, error) {
-	req := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
+	req := &pb.ActivityExportRequest{Project: a.project, From: conn.Timestamp(from), To: conn.Timestamp(to)}
 	resp, err := a.api.Export(ctx, req, conn.MayTake(maxQueryTime))
 	return resp.GetFiles(), err
 }

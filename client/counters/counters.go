@@ -9,8 +9,6 @@ import (
 	"iter"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/counters"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
@@ -85,7 +83,7 @@ func (c *Counters) change(ctx context.Context, number uint32, req conn.RoutedReq
 	if err != nil {
 		return Change{}, err
 	}
-	return Change{Counter{req.RoutingKey(), resp.Value, timeOf(resp.ExpiresAt)}, resp.Applied}, nil
+	return Change{Counter{req.RoutingKey(), resp.Value, conn.TimeOf(resp.ExpiresAt)}, resp.Applied}, nil
 }
 
 // Get returns a counter. The read is linearizable: it reflects every change that was acknowledged before the call.
@@ -115,12 +113,5 @@ func (c *Counters) List(ctx context.Context, prefix string) iter.Seq2[Counter, e
 }
 
 func counterOf(c *pb.Counter) Counter {
-	return Counter{c.GetKey(), c.GetValue(), timeOf(c.GetExpiresAt())}
-}
-
-func timeOf(t *timestamppb.Timestamp) time.Time {
-	if t == nil {
-		return time.Time{}
-	}
-	return t.AsTime()
+	return Counter{c.GetKey(), c.GetValue(), conn.TimeOf(c.GetExpiresAt())}
 }

@@ -17,7 +17,6 @@ import (
 
 	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -319,7 +318,7 @@ func (l *Limits) Reserve(ctx context.Context, req Request, ttl time.Duration) (*
 	if err := l.call(ctx, req.routingKey(), methodReserve, m, &resp); err != nil {
 		return nil, err
 	}
-	return &Reservation{Decision: decisionFromProto(resp.Check), ID: resp.ReservationId, ExpiresAt: timeOf(resp.ExpiresAt), l: l, key: req.routingKey()}, nil
+	return &Reservation{Decision: decisionFromProto(resp.Check), ID: resp.ReservationId, ExpiresAt: conn.TimeOf(resp.ExpiresAt), l: l, key: req.routingKey()}, nil
 }
 
 // Commit replaces the estimate by the actual cost. Unused tokens are refunded. If the cost was higher than the
@@ -368,17 +367,9 @@ func IsOutage(err error) bool {
 
 func decisionFromProto(resp *pb.CheckResponse) Decision {
 	return Decision{
-		Allowed: resp.Allowed, Remaining: resp.RemainingQuota, ResetAt: timeOf(resp.ResetTime), RetryAfter: durationOf(resp.RetryAfter),
+		Allowed: resp.Allowed, Remaining: resp.RemainingQuota, ResetAt: conn.TimeOf(resp.ResetTime), RetryAfter: durationOf(resp.RetryAfter),
 		Policy: resp.PolicyApplied, Limits: statesFromProto(resp.Limits), ReleaseToken: resp.ReleaseToken,
 	}
-}
-
-// timeOf converts a timestamp. nil becomes the zero time.
-func timeOf(t *timestamppb.Timestamp) time.Time {
-	if t == nil {
-		return time.Time{}
-	}
-	return t.AsTime()
 }
 
 func durationOf(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
@@ -392,7 +383,7 @@ func statesFromProto(rows []*pb.LimitState) []State {
 	for i, row := range rows {
 		list[i] = State{
 			PolicyID: row.PolicyId, PolicyName: row.PolicyName, Scope: row.Scope, Limit: row.Limit, Remaining: row.RemainingQuota,
-			Used: row.CurrentUsage, Window: durationOf(row.Window), ResetAt: timeOf(row.ResetTime),
+			Used: row.CurrentUsage, Window: durationOf(row.Window), ResetAt: conn.TimeOf(row.ResetTime),
 			RetryAfter: durationOf(row.RetryAfter), Denied: row.Denied, Shadow: row.Shadow,
 			Calendar: row.Calendar, Concurrency: row.Concurrency,
 		}

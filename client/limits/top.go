@@ -5,6 +5,7 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // TopQuery selects the denials that Top lists. All fields are optional.
@@ -60,7 +61,7 @@ func (l *Limits) Top(ctx context.Context, q TopQuery) (TopPage, error) {
 
 	page := TopPage{
 		NextPageToken: resp.NextPageToken, TotalDenied: uint64(resp.TotalDenied), TotalShadowDenied: uint64(resp.TotalShadowDenied),
-		MaxError: uint64(resp.MaxError), Since: timeOf(resp.Since), MissingNodes: resp.MissingNodes,
+		MaxError: uint64(resp.MaxError), Since: conn.TimeOf(resp.Since), MissingNodes: resp.MissingNodes,
 	}
 
 	for _, c := range resp.Clients {

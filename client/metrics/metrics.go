@@ -99,17 +99,10 @@ type Range struct {
 	MaxSeries uint32
 }
 
-func timestamp(t time.Time) *timestamppb.Timestamp {
-	if t.IsZero() {
-		return nil
-	}
-	return timestamppb.New(t)
-}
-
 // QueryRange evaluates a PromQL expression at each step of a range.
 func (m *Metrics) QueryRange(ctx context.Context, expr string, r Range) (*Result, error) {
 	return m.query(ctx, &pb.MetricQuery{
-		Database: m.database, Query: expr, Start: timestamp(r.Start), End: timestamp(r.End),
+		Database: m.database, Query: expr, Start: conn.Timestamp(r.Start), End: conn.Timestamp(r.End),
 		StepSeconds: r.Step.Seconds(), MaxSourceResolutionSeconds: r.Resolution.Seconds(), PageSize: r.MaxSeries,
 	})
 }

@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/types/known/structpb"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -103,13 +102,6 @@ func structOf(variables any) (*structpb.Struct, error) {
 	return s, nil
 }
 
-func timestampOf(t time.Time) *timestamppb.Timestamp {
-	if t.IsZero() {
-		return nil
-	}
-	return timestamppb.New(t)
-}
-
 // Send starts a job that sends a message to up to 100,000 users. Invalid ids are skipped and listed in Job.Rejected.
 func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*Job, error) {
 	variables, err := structOf(m.Variables)
@@ -119,7 +111,7 @@ func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*
 
 	req := &pb.SendRequest{
 		TemplateId: m.Template, UserIds: users, Variables: variables, Priority: m.Priority, Channels: m.Channels,
-		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
+		ScheduledAt: conn.Timestamp(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
 	}
 
 	// A send to one user without an idempotency key goes directly to the user's shard in a frame. All other sends are gRPC calls.
@@ -162,7 +154,7 @@ func (n *Notifications) bulk(ctx context.Context, m Message, segment *pb.UserSeg
 
 	return n.api.Bulk(ctx, &pb.BulkRequest{
 		TemplateId: m.Template, UserSegment: segment, Variables: variables, Priority: m.Priority, Channels: m.Channels,
-		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
+		ScheduledAt: conn.Timestamp(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
 	}, conn.WithKey(m.Key))
 }
 
@@ -172,7 +164,7 @@ func (n *Notifications) Preview(ctx context.Context, template, user string, vari
 	if err != nil {
 		return nil, err
 	}
-	req := &pb.NotificationPreviewRequest{TemplateId: template, UserId: user, Variables: s, At: timestampOf(at)}
+	req := &pb.NotificationPreviewRequest{TemplateId: template, UserId: user, Variables: s, At: conn.Timestamp(at)}
 	return n.api.Preview(ctx, req)
 }
 

@@ -186,7 +186,7 @@ func (q *Queues) Count(ctx context.Context, f Filter) (int, error) {
 func (q *Queues) listTasks(ctx context.Context, f Filter, token string, size uint32) (*pb.ListTasksResponse, error) {
 	return q.api().ListTasks(ctx, &pb.ListTasksRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
-		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), PageToken: token, PageSize: size,
+		CreatedAfter: conn.Timestamp(f.CreatedAfter), CreatedBefore: conn.Timestamp(f.CreatedBefore), PageToken: token, PageSize: size,
 	})
 }
 
@@ -220,7 +220,7 @@ func (q *Queues) StartJobFor(ctx context.Context, a Action, f Filter, ids []stri
 func (q *Queues) startJob(ctx context.Context, a Action, f Filter, limit int, ids []string) (*Job, error) {
 	return q.api().StartJob(ctx, &pb.JobRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
-		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: nilIfZero(clampUint32(limit)),
+		CreatedAfter: conn.Timestamp(f.CreatedAfter), CreatedBefore: conn.Timestamp(f.CreatedBefore), Action: string(a), Limit: nilIfZero(clampUint32(limit)),
 		TaskIds: ids, All: f.All,
 	})
 }

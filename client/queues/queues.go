@@ -225,7 +225,7 @@ type Update struct {
 
 // Update changes an unfinished task that is not running. Other tasks are rejected with a client.ErrConflict.
 func (q *Queues) Update(ctx context.Context, id string, u Update) (Outcome, error) {
-	return q.changeTask(ctx, pb.FrameUpdateTask, &pb.UpdateTaskRequest{TaskId: id, Priority: nilIfZero(clampUint32(u.Priority)), RunAt: timestamp(u.RunAt)})
+	return q.changeTask(ctx, pb.FrameUpdateTask, &pb.UpdateTaskRequest{TaskId: id, Priority: nilIfZero(clampUint32(u.Priority)), RunAt: conn.Timestamp(u.RunAt)})
 }
 
 // EndLease revokes the lease of a running task whose worker is known to be dead, and makes the task due now. It requires the admin
@@ -249,7 +249,7 @@ type taskRequest interface {
 func (q *Queues) changeTask(ctx context.Context, op uint32, req taskRequest) (Outcome, error) {
 	var resp pb.Outcome
 	err := q.callForTask(ctx, op, req, &resp)
-	return Outcome{State: State(resp.State), RunAt: timeOf(resp.RunAt), Repeated: resp.Repeated}, err
+	return Outcome{State: State(resp.State), RunAt: conn.TimeOf(resp.RunAt), Repeated: resp.Repeated}, err
 }
 
 // callForTask executes an operation on the shard that owns the task. The task's ID contains its hash slot.

@@ -81,7 +81,7 @@ func (q *Queues) Schedules(ctx context.Context, prefix string) iter.Seq2[*Schedu
 
 // Preview returns the next n occurrences of a cron expression. If after is zero, it starts from now.
 func (q *Queues) Preview(ctx context.Context, cron, zone string, after time.Time, n int) ([]time.Time, error) {
-	resp, err := q.schedules().Preview(ctx, &pb.PreviewRequest{Cron: cron, Zone: zone, After: timestamp(after), Next: clampUint32(n)})
+	resp, err := q.schedules().Preview(ctx, &pb.PreviewRequest{Cron: cron, Zone: zone, After: conn.Timestamp(after), Next: clampUint32(n)})
 	if err != nil {
 		return nil, err
 	}

@@ -4,9 +4,8 @@ import (
 	"math"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // NewTask describes a task to enqueue. Only Queue is required.
@@ -165,7 +164,7 @@ type (
 func (t *NewTask) proto() *pb.NewTask {
 	return &pb.NewTask{
 		Queue: t.Queue, Type: t.Type, Payload: t.Payload, Priority: nilIfZero(clampUint32(t.Priority)),
-		RunAt: timestamp(t.RunAt), Delay: t.Delay.Seconds(), ExpiresAt: timestamp(t.ExpiresAt), ExpiresIn: nilIfZero(t.ExpiresIn.Seconds()),
+		RunAt: conn.Timestamp(t.RunAt), Delay: t.Delay.Seconds(), ExpiresAt: conn.Timestamp(t.ExpiresAt), ExpiresIn: nilIfZero(t.ExpiresIn.Seconds()),
 		MaxAttempts: nilIfZero(clampUint32(t.MaxAttempts)), Backoff: t.Backoff.proto(), Timeout: nilIfZero(t.Timeout.Seconds()),
 		Group: t.Group, UniqueKey: t.UniqueKey, UniqueWindow: t.UniqueWindow.Seconds(), Requires: t.Requires,
 		DependsOn: t.DependsOn, OnFailure: string(t.OnFailure), OnUnknown: string(t.OnUnknown), Name: t.Name,
@@ -198,11 +197,11 @@ func taskOf(t *pb.Task) *Task {
 		ID: t.TaskId, Queue: t.Queue, Type: t.Type, Payload: t.Payload, Priority: int(t.Priority), State: State(t.State),
 		Attempt: int(t.Attempt), MaxAttempts: int(t.MaxAttempts), Timeout: fromSeconds(t.Timeout), Group: t.Group, UniqueKey: t.UniqueKey,
 		Requires: t.Requires, TraceContext: t.TraceContext,
-		CreatedAt: timeOf(t.CreatedAt), RunAt: timeOf(t.RunAt), FinishedAt: timeOf(t.FinishedAt), ExpiresAt: timeOf(t.ExpiresAt),
+		CreatedAt: conn.TimeOf(t.CreatedAt), RunAt: conn.TimeOf(t.RunAt), FinishedAt: conn.TimeOf(t.FinishedAt), ExpiresAt: conn.TimeOf(t.ExpiresAt),
 		LeaseToken: t.LeaseToken, Fence: t.Fence, LeaseLeft: fromSeconds(t.LeaseSeconds), TimeoutLeft: fromSeconds(t.TimeoutSecondsLeft),
-		LeaseExpiresAt: timeOf(t.LeaseExpiresAt), WorkerID: t.WorkerId, CancelRequested: t.CancelRequested,
+		LeaseExpiresAt: conn.TimeOf(t.LeaseExpiresAt), WorkerID: t.WorkerId, CancelRequested: t.CancelRequested,
 		Result: t.Result, Error: t.Error, WorkflowID: t.WorkflowId, Name: t.Name, Dependencies: t.Dependencies,
-		Schedule: t.Schedule, Occurrence: timeOf(t.Occurrence), Timeline: t.Timeline,
+		Schedule: t.Schedule, Occurrence: conn.TimeOf(t.Occurrence), Timeline: t.Timeline,
 		FairnessKey: t.FairnessKey, Attributes: t.Attributes, Progress: t.Progress,
 	}
 }
@@ -235,18 +234,4 @@ func optional[T, U any](v *T, convert func(T) U) *U {
 
 func fromSeconds(seconds float64) time.Duration {
 	return time.Duration(math.Round(seconds*1000)) * time.Millisecond
-}
-
-func timestamp(t time.Time) *timestamppb.Timestamp {
-	if t.IsZero() {
-		return nil
-	}
-	return timestamppb.New(t)
-}
-
-func timeOf(t *timestamppb.Timestamp) time.Time {
-	if t == nil {
-		return time.Time{}
-	}
-	return t.AsTime()
 }

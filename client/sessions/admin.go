@@ -6,8 +6,6 @@ import (
 	"iter"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
@@ -53,9 +51,7 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 	return func(yield func(Sweep, error) bool) {
 		req := &pb.RevokeMatchingRequest{
 			Type: string(filter.Type), Device: filter.Device, IpRange: filter.IPRange, Next: filter.From, DryRun: filter.DryRun,
-		}
-		if !filter.CreatedBefore.IsZero() {
-			req.CreatedBefore = timestamppb.New(filter.CreatedBefore)
+			CreatedBefore: conn.Timestamp(filter.CreatedBefore),
 		}
 
 		err := checkFieldLengths(namedField{"type", req.Type}, namedField{"ip_range", req.IpRange}, namedField{"next", req.Next})
@@ -232,7 +228,7 @@ func policyFromProto(m *pb.SessionPolicy) Policy {
 		RefreshTimeout: duration(m.RefreshTimeout), RefreshGrace: duration(m.RefreshGrace), MaxSessions: limitOrNoLimit(m.MaxSessions), MaxDevices: limitOrNoLimit(m.MaxDevices),
 		OnLimit: OnLimit(m.OnLimit), IPBinding: IPBinding(m.IpBinding), OnNetworkChange: RiskAction(m.OnNetworkChange),
 		OnTwoNetworks: RiskAction(m.OnTwoNetworks), OnDeviceChange: RiskAction(m.OnDeviceChange), OnBurst: RiskAction(m.OnBurst), Burst: limitOrNoLimit(m.Burst), Revision: m.Revision,
-		UpdatedAt: timeOf(m.UpdatedAt),
+		UpdatedAt: conn.TimeOf(m.UpdatedAt),
 	}
 	if p.IdleTimeout == 0 {
 		p.IdleTimeout = NoIdleTimeout

@@ -5,9 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Query selects the sessions that meet all its conditions. Type, Device, CreatedBefore and IPRange select the same
@@ -42,13 +41,7 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 	req := &pb.SearchSessionsRequest{
 		Type: string(query.Type), Device: query.Device, IpRange: query.IPRange, UserId: query.UserID, Service: query.Service,
 		Suspicious: query.Suspicious, Impersonated: query.Impersonated, PageSize: query.PageSize, PageToken: query.From,
-	}
-
-	if !query.CreatedBefore.IsZero() {
-		req.CreatedBefore = timestamppb.New(query.CreatedBefore)
-	}
-	if !query.CreatedAfter.IsZero() {
-		req.CreatedAfter = timestamppb.New(query.CreatedAfter)
+		CreatedBefore: conn.Timestamp(query.CreatedBefore), CreatedAfter: conn.Timestamp(query.CreatedAfter),
 	}
 
 	err := checkFieldLengths(
@@ -73,17 +66,11 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 
 	for _, m := range resp.Sessions {
 		found := Session{
-			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: timeOf(m.CreatedAt), LastSeenAt: timeOf(m.LastSeenAt),
-			ExpiresAt: timeOf(m.ExpiresAt), RefreshExpiresAt: timeOf(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),
+			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: conn.TimeOf(m.CreatedAt), LastSeenAt: conn.TimeOf(m.LastSeenAt),
+			ExpiresAt: conn.TimeOf(m.ExpiresAt), RefreshExpiresAt: conn.TimeOf(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),
 			IP: m.Ip, OtherIP: m.OtherIp, IPBinding: IPBinding(m.IpBinding), DeviceBinding: m.DeviceBinding, Login: m.Login,
 			Service: m.Service, Impersonator: m.Impersonator, Flagged: m.Flagged, StepUpRequired: m.StepUpRequired, LoginIP: m.LoginIp,
-		}
-
-		if m.Device != nil {
-			found.Device = m.Device.AsMap()
-		}
-		if m.LoginDevice != nil {
-			found.LoginDevice = m.LoginDevice.AsMap()
+			Device: values(m.Device), LoginDevice: values(m.LoginDevice),
 		}
 		page.Sessions = append(page.Sessions, found)
 	}

@@ -6,9 +6,8 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
@@ -169,8 +168,8 @@ type Tokens struct {
 
 func tokens(m *pb.SessionTokens) Tokens {
 	return Tokens{
-		SessionID: m.SessionId, Token: m.Token, RefreshToken: m.GetRefreshToken(), ExpiresAt: timeOf(m.ExpiresAt),
-		RefreshExpiresAt: timeOf(m.RefreshExpiresAt), Evicted: int(m.Evicted),
+		SessionID: m.SessionId, Token: m.Token, RefreshToken: m.GetRefreshToken(), ExpiresAt: conn.TimeOf(m.ExpiresAt),
+		RefreshExpiresAt: conn.TimeOf(m.RefreshExpiresAt), Evicted: int(m.Evicted),
 	}
 }
 
@@ -263,14 +262,6 @@ func shardTime(ms int64) time.Time {
 		return time.Time{}
 	}
 	return time.UnixMilli(ms).UTC()
-}
-
-// timeOf converts a timestamp. nil becomes the zero time.
-func timeOf(t *timestamppb.Timestamp) time.Time {
-	if t == nil {
-		return time.Time{}
-	}
-	return t.AsTime()
 }
 
 func duration(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }

@@ -2,6 +2,7 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -232,12 +233,8 @@ func OfLogin(login string) RevokeOption { return RevokeOption{login: login} }
 func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...RevokeOption) (int, error) {
 	req := &pb.RevokeUserRequest{UserId: userID}
 	for _, o := range options {
-		if o.except != "" {
-			req.Except = o.except
-		}
-		if o.login != "" {
-			req.Login = o.login
-		}
+		req.Except = cmp.Or(o.except, req.Except)
+		req.Login = cmp.Or(o.login, req.Login)
 	}
 
 	if err := checkFieldLengths(namedField{"user_id", userID}, namedField{"except", req.Except}, namedField{"login", req.Login}); err != nil {

@@ -13,6 +13,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // EventKind is the kind of an event.
@@ -205,9 +206,7 @@ func (w *watcher) ping(ctx context.Context, st followClient) {
 			return // follow reports the reason
 		}
 
-		select {
-		case <-time.After(watchPingInterval):
-		case <-ctx.Done():
+		if sleep.For(ctx, watchPingInterval) != nil {
 			return
 		}
 	}
@@ -217,6 +216,6 @@ func eventFromProto(m *pb.SessionEvent) Event {
 	id, _ := sessiontoken.ParseID(m.SessionId) // an event of this cluster has a valid id
 	return Event{
 		Kind: EventKind(m.Event), SessionID: m.SessionId, UserID: m.UserId, User: userOf(id),
-		Reason: m.Reason, At: timeOf(m.At), Index: m.Index,
+		Reason: m.Reason, At: conn.TimeOf(m.At), Index: m.Index,
 	}
 }
