@@ -290,10 +290,13 @@ func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource
 }
 
 // keyNames returns the names of n clients. They are generated in advance to keep formatting out of the measurement.
-func keyNames(n int) []string {
+func keyNames(n int) []string { return numbered("client-", n) }
+
+// numbered returns n names that consist of prefix and a number from 0.
+func numbered(prefix string, n int) []string {
 	names := make([]string, n)
 	for i := range names {
-		names[i] = "client-" + strconv.Itoa(i)
+		names[i] = prefix + strconv.Itoa(i)
 	}
 	return names
 }

@@ -17,15 +17,10 @@ func benchLink(user string, key int) *pb.CreateRequest {
 }
 
 func eraseLinks(ctx context.Context, cl *client.Client, user string) error {
-	for {
-		resp, err := pb.NewLinksClient(cl.Conn()).EraseUser(ctx, &pb.EraseUserRequest{UserId: user})
-		if err != nil {
-			return fmt.Errorf("delete the benchmark's links, which belong to user %s: %w", user, err)
-		}
-		if !resp.More {
-			return nil
-		}
+	if _, err := cl.Links().EraseUser(ctx, user); err != nil {
+		return fmt.Errorf("delete the benchmark's links, which belong to user %s: %w", user, err)
 	}
+	return nil
 }
 
 // benchLinkCreate creates links with random codes. The workload's key selects the target URL.

@@ -18,11 +18,7 @@ import (
 // userNames returns names that no other run uses, so that the cleanup deletes only the data of this run.
 func userNames(n int) []string {
 	run := "bench-" + strconv.FormatInt(time.Now().UnixNano(), 36) + "-"
-	names := make([]string, n)
-	for i := range names {
-		names[i] = run + strconv.Itoa(i)
-	}
-	return names
+	return numbered(run, n)
 }
 
 // setupConcurrency is the number of concurrent calls that create sessions or links before the measurement and delete them after it.

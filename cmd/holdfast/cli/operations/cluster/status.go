@@ -265,10 +265,7 @@ func shardsTable(resp *pb.ClusterStatusResponse) *cli.Table {
 				slots = "catalog"
 			}
 
-			name := names[replica.NodeId]
-			if name == "" { // the node was removed, but is still a member of the Raft group
-				name = replica.NodeId
-			}
+			name := cmp.Or(names[replica.NodeId], replica.NodeId) // a removed node has no name, but may still be in the Raft group
 			t.Add(shard, slots, name, replica.Role, replica.State, formatCount(replica.Term), formatCount(replica.AppliedIndex), formatCount(replica.Lag), cli.FormatBytes(replica.GetSizeBytes()), split)
 		}
 	}
