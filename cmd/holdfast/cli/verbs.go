@@ -222,7 +222,7 @@ func findListWithColumns(response protoreflect.MessageDescriptor, columns []stri
 // for the response itself if list is "".
 func messageTable(response []byte, list string, columns []string) (*Table, error) {
 	if len(columns) == 0 {
-		return DoneTable(), nil
+		return TextTable("done"), nil
 	}
 
 	var all map[string]any
@@ -261,9 +261,6 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 	t.AddNextPageHint(next)
 	return t, nil
 }
-
-// DoneTable returns a table that just says "done", for commands that have no result to print.
-func DoneTable() *Table { return TextTable("done") }
 
 // verticalTable transposes the first row of t into one name-value row per column, and omits empty values.
 func verticalTable(t *Table) *Table {

@@ -135,7 +135,6 @@ func readFile(path string) (string, error) { return readFileWith(path, yamljson.
 // readFileWith reads a file, or standard input if path is "-", and returns it as JSON. It converts YAML with toJSON.
 func readFileWith(path string, toJSON func([]byte) ([]byte, error)) (string, error) {
 	text, err := cli.ReadFile(path)
-
 	if err != nil {
 		return "", cli.UsageErrorf("%w", err)
 	}

@@ -12,7 +12,7 @@ import (
 func newPolicies(c *cli.CLI) *cobra.Command {
 	return c.Command(cli.RPCCommand{
 		Use: "policies", Short: "List the policies of all session types", Example: "  holdfast session policies\n  holdfast session policies -o yaml",
-		Method: service + "ListPolicies",
+		Method: sessionsService + "ListPolicies",
 		Table:  cli.TableOf(func(resp *pb.ListSessionPoliciesResponse) *cli.Table { return policyTable(resp.Policies...) }),
 	})
 }

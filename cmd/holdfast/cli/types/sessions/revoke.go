@@ -24,7 +24,7 @@ func formatUint[T uint32 | uint64](n T) string { return strconv.FormatUint(uint6
 func newRevoke(c *cli.CLI) *cobra.Command {
 	return c.Command(cli.RPCCommand{
 		Use: "revoke SESSION", Short: "End a session", Example: "  holdfast session revoke ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB",
-		Method: service + "Revoke", Args: []string{"session_id"}, Table: cli.TableOf(revokedTable),
+		Method: sessionsService + "Revoke", Args: []string{"session_id"}, Table: cli.TableOf(revokedTable),
 	})
 }
 
@@ -32,7 +32,7 @@ func newClearFlag(c *cli.CLI) *cobra.Command {
 	return c.Command(cli.RPCCommand{
 		Use: "clear-flag SESSION", Short: "Clear the flag of a session that was marked as suspicious",
 		Example: "  holdfast session clear-flag ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB",
-		Method:  service + "ClearFlag", Args: []string{"session_id"},
+		Method:  sessionsService + "ClearFlag", Args: []string{"session_id"},
 		Table: func(proto.Message) *cli.Table { return cli.TextTable("flag cleared") },
 	})
 }

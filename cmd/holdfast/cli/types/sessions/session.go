@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/exact"
 )
 
-const service = "holdfast.v1.Sessions/"
+const sessionsService = "holdfast.v1.Sessions/"
 
 // New returns the session command.
 func New(c *cli.CLI) *cobra.Command {

@@ -20,7 +20,7 @@ func newGet(c *cli.CLI) *cobra.Command {
 	return c.Command(cli.RPCCommand{
 		Use: "get SESSION", Short: "Show a session, or one that ended recently",
 		Example: "  holdfast session get ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB -o yaml",
-		Method:  service + "Get", Args: []string{"session_id"}, Table: cli.TableOf(detailsTable),
+		Method:  sessionsService + "Get", Args: []string{"session_id"}, Table: cli.TableOf(detailsTable),
 	})
 }
 
@@ -97,7 +97,7 @@ func structText(s *structpb.Struct) string {
 func newList(c *cli.CLI) *cobra.Command {
 	return c.Command(cli.RPCCommand{
 		Use: "list USER", Short: "List the active sessions of a user", Example: "  holdfast session list ann",
-		Method: service + "List", Args: []string{"user_id"}, Table: cli.TableOf(listTable),
+		Method: sessionsService + "List", Args: []string{"user_id"}, Table: cli.TableOf(listTable),
 	})
 }
 
@@ -113,7 +113,7 @@ func newHistory(c *cli.CLI) *cobra.Command {
 	return c.Command(cli.RPCCommand{
 		Use: "history USER", Short: "List the ended sessions of a user and the reasons, up to 100 from the last 30 days",
 		Example: "  holdfast session history ann",
-		Method:  service + "History", Args: []string{"user_id"}, Table: cli.TableOf(historyTable),
+		Method:  sessionsService + "History", Args: []string{"user_id"}, Table: cli.TableOf(historyTable),
 	})
 }
 
@@ -191,7 +191,7 @@ func newStats(c *cli.CLI) *cobra.Command {
 	return c.Command(cli.RPCCommand{
 		Use: "stats", Short: "Count active sessions by type and ended sessions by reason",
 		Example: "  holdfast session stats\n  holdfast session stats -o json",
-		Method:  service + "Stats", Table: cli.TableOf(statsTable),
+		Method:  sessionsService + "Stats", Table: cli.TableOf(statsTable),
 	})
 }
 
