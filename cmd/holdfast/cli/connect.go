@@ -10,6 +10,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/holdfastdb/holdfast/client"
 )
 
@@ -24,17 +28,30 @@ func (c *CLI) WithClient(ctx context.Context, do func(context.Context, *client.C
 }
 
 func (c *CLI) withTimeout(ctx context.Context, timeout time.Duration, do func(context.Context, *client.Client) error) error {
+	return c.Connect(ctx, func(cl *client.Client) error {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return do(ctx, cl)
+	})
+}
+
+// Connect is like WithClient, but sets no timeout. It is for commands that make many calls or long ones.
+func (c *CLI) Connect(ctx context.Context, do func(*client.Client) error) error {
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
 	}
-
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	return WithExitCode(errors.Join(do(ctx, cl), cl.Close()))
+	return WithExitCode(errors.Join(do(cl), cl.Close()))
 }
 
-// Dial connects to the cluster. It is for commands that make several calls or long ones; other commands use WithClient.
+// Connected returns the RunE of a command that does all its work within Connect.
+func (c *CLI) Connected(run func(ctx context.Context, cl *client.Client, args []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		return c.Connect(cmd.Context(), func(cl *client.Client) error { return run(cmd.Context(), cl, args) })
+	}
+}
+
+// Dial connects to the cluster. The caller must close the client, and pass its errors through WithExitCode.
 func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	if len(c.Addrs) == 0 {
 		return nil, UsageErrorf("--addr is empty: use HOST:PORT, or omit the flag for %s", strings.Join(defaultAddrs(), ","))
@@ -82,4 +99,19 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 // exit code.
 func (c *CLI) Warnf(format string, args ...any) {
 	fmt.Fprintln(c.Stderr, "warning:", printable(stripSDKPrefix(fmt.Sprintf(format, args...))))
+}
+
+// Call connects to the cluster, calls a method of the generated client that newClient returns, and prints the response. It is for
+// commands whose request an RPCCommand cannot build.
+func Call[C, Q any, R proto.Message](
+	c *CLI, cmd *cobra.Command, newClient func(grpc.ClientConnInterface) C,
+	method func(C, context.Context, Q, ...grpc.CallOption) (R, error), req Q, table func(R) *Table,
+) error {
+	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+		resp, err := method(newClient(cl.Conn()), ctx, req)
+		if err != nil {
+			return err
+		}
+		return c.Print(resp, table(resp))
+	})
 }

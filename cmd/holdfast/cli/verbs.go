@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"strings"
 	"time"
 
@@ -64,7 +65,7 @@ func (c *CLI) CommandGroup(use, short string, commands ...RPCCommand) *cobra.Com
 	for _, v := range commands {
 		first, _, _ := strings.Cut(v.Example, "\n")
 		examples = append(examples, first)
-		parent.AddCommand(c.command(v))
+		parent.AddCommand(c.Command(v))
 	}
 
 	parent.Example = strings.Join(examples, "\n")
@@ -79,7 +80,8 @@ func methodNamed(name string) protoreflect.MethodDescriptor {
 	return d.(protoreflect.MethodDescriptor)
 }
 
-func (c *CLI) command(v RPCCommand) *cobra.Command {
+// Command returns the command that v describes.
+func (c *CLI) Command(v RPCCommand) *cobra.Command {
 	method := methodNamed(v.Method)
 	request := newMessage(method.Input())
 	var args []*field
@@ -220,7 +222,7 @@ func findListWithColumns(response protoreflect.MessageDescriptor, columns []stri
 // for the response itself if list is "".
 func messageTable(response []byte, list string, columns []string) (*Table, error) {
 	if len(columns) == 0 {
-		return DoneTable(), nil
+		return TextTable("done"), nil
 	}
 
 	var all map[string]any
@@ -260,9 +262,6 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 	return t, nil
 }
 
-// DoneTable returns a table that just says "done", for commands that have no result to print.
-func DoneTable() *Table { return &Table{Rows: [][]string{{"done"}}} }
-
 // verticalTable transposes the first row of t into one name-value row per column, and omits empty values.
 func verticalTable(t *Table) *Table {
 	lines := &Table{}
@@ -272,4 +271,18 @@ func verticalTable(t *Table) *Table {
 		}
 	}
 	return lines
+}
+
+// TableOf converts a function that formats one response type into the form that RPCCommand.Table requires.
+func TableOf[M proto.Message](table func(M) *Table) func(proto.Message) *Table {
+	return func(m proto.Message) *Table { return table(m.(M)) }
+}
+
+// MergeFlags returns the union of several values of RPCCommand.Flags.
+func MergeFlags(groups ...map[string]string) map[string]string {
+	all := make(map[string]string)
+	for _, group := range groups {
+		maps.Copy(all, group)
+	}
+	return all
 }

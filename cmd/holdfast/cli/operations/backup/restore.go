@@ -152,22 +152,14 @@ func newAbort(c *cli.CLI) *cobra.Command {
 		Long:    "abort deletes what an unfinished restore has loaded, except API keys and audit records. Its types are then empty and available.",
 		Example: "  holdfast backup abort",
 		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			cluster, err := c.Dial(cmd.Context())
+		RunE: c.Connected(func(ctx context.Context, cl *client.Client, _ []string) error {
+			status, err := load.Abort(ctx, cl.Conn())
 			if err != nil {
 				return err
 			}
-			defer cluster.Close()
 
-			status, err := load.Abort(cmd.Context(), cluster.Conn())
-			if err != nil {
-				return cli.WithExitCode(err)
-			}
-
-			t := &cli.Table{}
-			t.Add("The restore was undone.")
-			return c.Print(status, t)
-		},
+			return c.Print(status, cli.TextTable("The restore was undone."))
+		}),
 	}
 }
 
@@ -196,7 +188,7 @@ It takes only what the cluster of the backup wrote or still owns. Without --yes,
 				c.Warnf("%s stays with its owner, which is not the cluster of the backup: if that owner is gone for good too, pass --all", folder)
 			}
 			if len(resp.Folders) == 0 {
-				return c.Print(resp, &cli.Table{Rows: [][]string{{"There is nothing to take over."}}})
+				return c.Print(resp, cli.TextTable("There is nothing to take over."))
 			}
 
 			t := &cli.Table{Header: []string{"folder"}}

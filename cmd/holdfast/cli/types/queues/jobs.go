@@ -22,11 +22,11 @@ func newJob(c *cli.CLI) *cobra.Command {
 	cmd := newGroup(c, "job", "Retry, cancel or delete all tasks that match",
 		cli.RPCCommand{
 			Use: "get QUEUE JOB", Short: "Show the progress of a job", Example: "  holdfast queue job get mail 3",
-			Method: "Queues/GetJob", Args: job, Table: tableOf(jobTable),
+			Method: "Queues/GetJob", Args: job, Table: cli.TableOf(jobTable),
 		},
 		cli.RPCCommand{
 			Use: "stop QUEUE JOB", Short: "End a job early", Example: "  holdfast queue job stop mail 3",
-			Method: "Queues/StopJob", Args: job, Table: tableOf(jobTable),
+			Method: "Queues/StopJob", Args: job, Table: cli.TableOf(jobTable),
 		},
 	)
 
@@ -47,7 +47,7 @@ func newJob(c *cli.CLI) *cobra.Command {
 		},
 	})
 
-	cli.AddFlags(start, &request, mergeFlags(stateFlag, flags{"force": "end the leases of running tasks first"}))
+	cli.AddFlags(start, &request, cli.MergeFlags(stateFlag, flags{"force": "end the leases of running tasks first"}))
 	start.Flags().BoolVar(&all, "all", false, "allow a job without a filter")
 	cmd.AddCommand(start)
 	cmd.Example = start.Example + "\n" + cmd.Example
@@ -71,7 +71,7 @@ func newDiscard(c *cli.CLI) *cobra.Command {
 // asJobCommand adds the filter flags and a RunE to cmd. The command starts a bulk job on the queue named by its first argument
 // and, unless --no-wait is set, waits for the job to finish.
 func asJobCommand(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Command {
-	cli.AddFlags(cmd, request, mergeFlags(filterFlags, flags{
+	cli.AddFlags(cmd, request, cli.MergeFlags(filterFlags, flags{
 		"task_ids as task": "only the task with this id; repeat the flag for more",
 		"limit":            "change at most this many tasks",
 	}))

@@ -32,7 +32,7 @@ func taskCommands() []cli.RPCCommand {
 			Example: `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
   holdfast queue enqueue mail --type reminder --delay 24h --unique-key reminder-ann`,
 			Method: "Tasks/Enqueue", Args: []string{"queue"}, Columns: []string{"task_id", "state"},
-			Flags: mergeFlags(taskFlags, flags{
+			Flags: cli.MergeFlags(taskFlags, flags{
 				"delay in seconds":         "do not start before this much time has passed",
 				"run_at as run-at":         "do not start before this time, such as 2026-01-31T00:00:00Z",
 				"expires_at as expires-at": "start no attempt from this time on",
@@ -130,15 +130,10 @@ func newComplete(c *cli.CLI) *cobra.Command {
 			request.LeaseToken = args[1]
 			request.FollowUps = file.Tasks
 
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewTasksClient(cl.Conn()).Complete(ctx, &request)
-				if err != nil {
-					return err
-				}
-
+			return cli.Call(c, cmd, pb.NewTasksClient, pb.TasksClient.Complete, &request, func(resp *pb.Outcome) *cli.Table {
 				t := &cli.Table{Header: []string{"task id", "state", "repeated"}}
 				t.Add(resp.TaskId, resp.State, strconv.FormatBool(resp.Repeated))
-				return c.Print(resp, t)
+				return t
 			})
 		},
 	}
