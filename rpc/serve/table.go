@@ -373,9 +373,9 @@ func (o *operation) execute(ctx context.Context, req proto.Message) (proto.Messa
 }
 
 // checkAvailable returns an error if this node has no topology yet, or if some member of the cluster does not support the
-// operation. Only operations on the cluster itself may run without a topology.
+// operation. A node never loses its topology, so the operation itself need not check for one.
 func (o *operation) checkAvailable() error {
-	if o.rule.Area != access.Cluster && o.dataType.table.node.Topology() == nil {
+	if o.dataType.table.node.Topology() == nil {
 		return ErrNoTopology
 	}
 	return o.checkLevel()

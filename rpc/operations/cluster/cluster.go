@@ -66,10 +66,6 @@ func Type(n Node, f *frames.Server) *serve.Type {
 
 // Status returns the cluster's settings and health, and the state of every node and replica.
 func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
-	if s.node.Topology() == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	state, health := s.checkHealth(ctx)
 	t := state.topology
 	resp := &pb.ClusterStatusResponse{
@@ -155,9 +151,6 @@ func (g *groupSurvey) status() *pb.ShardStatus {
 
 // Health returns the cluster's overall state and its health issues.
 func (s *service) Health(ctx context.Context, _ *pb.ClusterHealthRequest) (*pb.ClusterHealth, error) {
-	if s.node.Topology() == nil {
-		return nil, serve.ErrNoTopology
-	}
 	_, health := s.checkHealth(ctx)
 	return health, nil
 }
@@ -167,11 +160,6 @@ const defaultEventLimit = 100
 
 // Events returns up to req.Limit events from the cluster's event log in the catalog.
 func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb.ClusterEventsResponse, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	limit := int(req.Limit)
 	switch {
 	case limit == 0:
@@ -189,7 +177,7 @@ func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb
 	for _, e := range list {
 		event := &pb.ClusterEvent{Number: uint32(e.Number), At: serve.Timestamp(e.At), Shard: e.Shard, NodeId: e.Node, What: e.What, Reason: e.Reason}
 		if e.Node != "" {
-			event.Node = nodeName(t, e.Node)
+			event.Node = nodeName(s.node.Topology(), e.Node)
 		}
 		resp.Events = append(resp.Events, event)
 	}

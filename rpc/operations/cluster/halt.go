@@ -14,10 +14,6 @@ import (
 
 // SkipEntry resumes a halted Raft group by skipping the command that its replicas cannot apply.
 func (s *service) SkipEntry(ctx context.Context, req *pb.SkipEntryRequest) (*pb.SkipEntryResponse, error) {
-	if s.node.Topology() == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	state := takeSurvey(ctx, s.node)
 	i := slices.IndexFunc(state.groups, func(g groupSurvey) bool { return g.id == req.Shard })
 	if i < 0 {

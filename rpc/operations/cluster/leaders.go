@@ -17,8 +17,6 @@ import (
 func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
 	t := s.node.Topology()
 	switch {
-	case t == nil:
-		return nil, serve.ErrNoTopology
 	case req.Shard != serve.CatalogGroup && !serve.HasShard(t, req.Shard):
 		return nil, fsm.Errorf(fsm.NotFound, "no shard %d", req.Shard)
 	case req.Release && req.Node != "":
@@ -77,10 +75,6 @@ func (s *service) changeLeaderPlacement(ctx context.Context, call fsm.Call, isAp
 // drainLeaders makes a node ineligible for leadership. No replica moves, so the returned plan is empty.
 func (s *service) drainLeaders(ctx context.Context, req *pb.DrainRequest) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	n, err := findMember(t, req.Node)
 	if err != nil {
 		return nil, err
@@ -115,8 +109,6 @@ func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (
 	t := s.node.Topology()
 	zone := req.GetLeaderZone()
 	switch {
-	case t == nil:
-		return nil, serve.ErrNoTopology
 	case req.Replicas != nil || req.RepairAfter != nil || req.SplitBytes != nil || req.SplitAfter != nil:
 		return nil, serve.Invalidf("leader_zone cannot be combined with other settings")
 	case zone != "" && !slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.Zone == zone && n.State != catalog.Removed }):

@@ -5,16 +5,11 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // ClusterMap returns the nodes, the shards and their leaders. SDKs use it to find the leader of a shard.
 func (s *service) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, error) {
 	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	resp := &pb.ClusterMapResponse{ClusterId: t.Cluster.ID, Epoch: t.Cluster.Epoch}
 	for i := range t.Nodes {
 		if t.Nodes[i].State != catalog.Removed {

@@ -49,12 +49,11 @@ func (s *service) Drain(ctx context.Context, req *pb.DrainRequest) (*pb.Placemen
 		return s.drainLeaders(ctx, req)
 	}
 
-	if s.node.Topology() != nil { // a script may drain a node right after it was started, while it is still joining
-		s.waitForChange(ctx, func(t *catalog.Topology) bool {
-			n, err := findMember(t, req.Node)
-			return err != nil || n.State != catalog.Joining
-		})
-	}
+	// A script may drain a node right after it was started, while it is still joining.
+	s.waitForChange(ctx, func(t *catalog.Topology) bool {
+		n, err := findMember(t, req.Node)
+		return err != nil || n.State != catalog.Joining
+	})
 
 	return s.setNode(ctx, req.Node, catalog.Draining, req.DryRun, func(t *catalog.Topology, n catalog.Node, steps []Step) error {
 		if n.State == catalog.Joining { // the catalog's leader is about to activate the node, which would undo the drain
@@ -85,11 +84,9 @@ func hasReplicaOn(s *catalog.Shard, node string) bool {
 
 // Undrain makes a drained node eligible for replicas and leadership again.
 func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.PlacementPlan, error) {
-	if t := s.node.Topology(); t != nil && !req.DryRun {
-		if n, err := findMember(t, req.Node); err == nil && n.NoLeaders {
-			if err := s.setNoLeaders(ctx, n.ID, false); err != nil {
-				return nil, err
-			}
+	if n, err := findMember(s.node.Topology(), req.Node); err == nil && n.NoLeaders && !req.DryRun {
+		if err := s.setNoLeaders(ctx, n.ID, false); err != nil {
+			return nil, err
 		}
 	}
 
@@ -160,10 +157,6 @@ func (s *service) nodeChange(id string, to catalog.NodeState, force bool) operat
 // concurrently. If the second check fails, the operation is rolled back, so at least one of the two changes is undone.
 func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog.Topology) (operation, error), check func(*catalog.Topology, []Step) error) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	op, err := prepare(t)
 	if err != nil {
 		return nil, err
@@ -239,11 +232,7 @@ func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
 
 // Plan returns the placement steps that are still pending.
 func (s *service) Plan(context.Context, *pb.PlanRequest) (*pb.PlacementPlan, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-	return placementPlan(t, s.node.DryRun(nil)), nil
+	return placementPlan(s.node.Topology(), s.node.DryRun(nil)), nil
 }
 
 // maxRepairAfter is the maximum of repair_after: a leap year, in seconds.

@@ -15,10 +15,6 @@ import (
 
 // SplitShard implements the service.
 func (s *service) SplitShard(ctx context.Context, req *pb.SplitShardRequest) (*pb.SplitShardResponse, error) {
-	if s.node.Topology() == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	// Clients expect retries to be safe, but the request is idempotent only if it sets last_slot.
 	if !req.DryRun && req.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
 		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")

@@ -103,10 +103,6 @@ func (s *survey) checkResetTime() error {
 
 // ResetTime implements the service.
 func (s *service) ResetTime(ctx context.Context, req *pb.ResetTimeRequest) (*pb.ResetTimeResponse, error) {
-	if s.node.Topology() == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	state := takeSurvey(ctx, s.node)
 	if err := state.checkResetTime(); err != nil {
 		return nil, err

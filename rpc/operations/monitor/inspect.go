@@ -16,9 +16,9 @@ import (
 )
 
 // Inspect implements the service.
-func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.InspectResponse, err error) {
+func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (*pb.InspectResponse, error) {
 	resp := &pb.InspectResponse{}
-	resp.Silent, err = s.gather(ctx, topicInspect, nil, func(node string, body []byte) error {
+	resp.Silent = s.gather(ctx, topicInspect, nil, func(node string, body []byte) error {
 		report := &pb.NodeReport{}
 		if err := proto.Unmarshal(body, report); err != nil {
 			return err
@@ -30,7 +30,7 @@ func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.Insp
 	})
 
 	slices.SortFunc(resp.Nodes, func(a, b *pb.NodeReport) int { return cmp.Compare(a.Name, b.Name) })
-	return resp, err
+	return resp, nil
 }
 
 func (s *service) handleInspect([]byte) ([]byte, error) {

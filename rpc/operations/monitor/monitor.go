@@ -113,18 +113,14 @@ func (s *service) sample(ctx context.Context) {
 }
 
 // gather calls all members and passes each response to handle. It returns the names of the members that sent no usable response.
-func (s *service) gather(ctx context.Context, topic string, request []byte, handle func(node string, resp []byte) error) (unresponsive []string, err error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
+func (s *service) gather(ctx context.Context, topic string, request []byte, handle func(node string, resp []byte) error) (unresponsive []string) {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
 
+	nodes := s.node.Topology().Nodes
 	responses := s.node.Gather(ctx, topic, request)
-	for i := range t.Nodes {
-		if n := &t.Nodes[i]; n.State != catalog.Removed {
+	for _, n := range nodes {
+		if n.State != catalog.Removed {
 			if resp, ok := responses[n.ID]; !ok || handle(n.Name, resp) != nil {
 				unresponsive = append(unresponsive, n.Name)
 			}
@@ -132,5 +128,5 @@ func (s *service) gather(ctx context.Context, topic string, request []byte, hand
 	}
 
 	slices.Sort(unresponsive)
-	return unresponsive, nil
+	return unresponsive
 }

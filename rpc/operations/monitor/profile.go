@@ -54,7 +54,7 @@ func (s *service) Profile(ctx context.Context, req *pb.ProfileRequest) (*pb.Prof
 		return nil, serve.Invalidf("unknown kind %.80q: use heap, allocs, goroutine, cpu, trace or flight", req.Kind)
 	case req.Seconds > maxProfileSeconds:
 		return nil, serve.Invalidf("seconds is %d: use at most %d", req.Seconds, maxProfileSeconds)
-	case t == nil || !ok:
+	case !ok:
 		return nil, serve.ErrNoTopology
 	}
 

@@ -76,7 +76,7 @@ func (s *service) QueryMetrics(ctx context.Context, req *pb.QueryMetricsRequest)
 	}
 
 	lines := make([][]history.Line, len(queries))
-	resp.Silent, err = s.gather(ctx, topicMetrics, request, func(node string, body []byte) error {
+	resp.Silent = s.gather(ctx, topicMetrics, request, func(node string, body []byte) error {
 		var parts []part
 		if err := decode(body, &parts); err != nil {
 			return err
@@ -98,9 +98,6 @@ func (s *service) QueryMetrics(ctx context.Context, req *pb.QueryMetricsRequest)
 
 		return nil
 	})
-	if err != nil {
-		return nil, err
-	}
 
 	for i, result := range resp.Results {
 		merged := history.Merge(&queries[i].Query, lines[i])
