@@ -36,10 +36,8 @@ func (a *announcer) update() {
 	}
 
 	var addrs []string
-	for i := range t.Nodes {
-		if t.Nodes[i].State != catalog.Removed {
-			addrs = append(addrs, t.Nodes[i].GRPC)
-		}
+	for _, n := range members(t) {
+		addrs = append(addrs, n.GRPC)
 	}
 
 	slices.Sort(addrs)

@@ -78,13 +78,8 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 	}
 
 	resp.Healthy = resp.Health.Healthy
-	for i := range t.Nodes {
-		n := &t.Nodes[i]
-		if n.State == catalog.Removed {
-			continue
-		}
-
-		info := nodeInfo(s.node, n)
+	for _, n := range members(t) {
+		info := nodeInfo(s.node, &n)
 		switch {
 		case !state.up(n.ID):
 			info.State = "down"

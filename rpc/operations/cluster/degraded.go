@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
 // This file detects health issues of nodes that are running but degraded.
@@ -95,10 +93,8 @@ func (s *survey) differentSettings() (list []string) {
 
 // zones returns the distinct zones of all members, sorted.
 func (s *survey) zones() (zones []string) {
-	for i := range s.topology.Nodes {
-		if s.topology.Nodes[i].State != catalog.Removed {
-			zones = append(zones, s.topology.Nodes[i].Zone)
-		}
+	for _, n := range members(s.topology) {
+		zones = append(zones, n.Zone)
 	}
 
 	slices.Sort(zones)
@@ -106,21 +102,16 @@ func (s *survey) zones() (zones []string) {
 }
 
 // groupsDependingOn returns the Raft groups that would lose their quorum if a zone failed.
-func (s *survey) groupsDependingOn(zone string) (groups []uint32) {
-	for i := range s.groups {
-		g := &s.groups[i]
+func (s *survey) groupsDependingOn(zone string) []uint32 {
+	return s.groupsWhere(func(g *groupSurvey) bool {
 		liveVotersElsewhere := 0
 		for _, r := range g.replicas {
 			if n, _ := s.topology.Node(r.node); r.live && n.Zone != zone {
 				liveVotersElsewhere++
 			}
 		}
-
-		if liveVotersElsewhere < majority(g.voters) {
-			groups = append(groups, g.id)
-		}
-	}
-	return groups
+		return liveVotersElsewhere < majority(g.voters)
+	})
 }
 
 // zoneMayFail reports whether the cluster survives the loss of any single zone. It returns nil with fewer than two zones.

@@ -97,21 +97,24 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 
 // lostMajorities returns advice about groups that have lost their quorum, naming the nodes that must be restarted.
 func (s *survey) lostMajorities() []string {
-	var groups []uint32
-	var missing []string
-	for i := range s.groups {
-		if unreachable := s.unreachableVoters(&s.groups[i]); s.groups[i].losesQuorum(len(unreachable)) {
-			groups = append(groups, s.groups[i].id)
-			missing = append(missing, unreachable...)
-		}
-	}
-
+	groups := s.groupsWhere(s.lacksQuorum)
 	if len(groups) == 0 {
 		return nil
 	}
+	return []string{fmt.Sprintf("no majority of voters in %s: start %s again; if that is impossible, see holdfast cluster recover --help",
+		groupNames(groups), joinNames(s.neededForMajority()))}
+}
 
-	slices.Sort(missing)
-	return []string{fmt.Sprintf("no majority of voters in %s: start %s again; if that is impossible, see holdfast cluster recover --help", groupNames(groups), joinNames(slices.Compact(missing)))}
+// neededForMajority returns the sorted names of the nodes that are unreachable voters of a group that has lost its quorum.
+func (s *survey) neededForMajority() (names []string) {
+	for i := range s.groups {
+		if g := &s.groups[i]; s.lacksQuorum(g) {
+			names = append(names, s.unreachableVoters(g)...)
+		}
+	}
+
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // unreachableVoters returns the names of nodes that have a voter of the group and do not respond.
@@ -124,20 +127,14 @@ func (s *survey) unreachableVoters(g *groupSurvey) (names []string) {
 	return names
 }
 
-// losesQuorum reports whether the group loses its quorum if the given number of voters are unreachable.
-func (g *groupSurvey) losesQuorum(unreachable int) bool {
-	return g.voters > 0 && g.voters-unreachable < majority(g.voters)
+// lacksQuorum reports whether so many voters of the group are unreachable that it has lost its quorum.
+func (s *survey) lacksQuorum(g *groupSurvey) bool {
+	return g.voters > 0 && g.voters-len(s.unreachableVoters(g)) < majority(g.voters)
 }
 
 // elections returns advice about groups that have a majority but no leader yet.
 func (s *survey) elections() []string {
-	var groups []uint32
-	for i := range s.groups {
-		if g := &s.groups[i]; g.leader == "" && !g.losesQuorum(len(s.unreachableVoters(g))) {
-			groups = append(groups, g.id)
-		}
-	}
-
+	groups := s.groupsWhere(func(g *groupSurvey) bool { return g.leader == "" && !s.lacksQuorum(g) })
 	if len(groups) == 0 {
 		return nil
 	}
@@ -175,7 +172,7 @@ func (s *survey) downNodeAdvice(n *catalog.Node, downtime time.Duration) string 
 	switch {
 	case !s.hasReplicas(n.ID):
 		return "the cluster does not need its data; start it again or remove it with " + remove
-	case s.neededForMajority(n.Name):
+	case slices.Contains(s.neededForMajority(), n.Name):
 		return "start it again with its data; a node with an empty data directory cannot restore a majority"
 	case s.eligibleNodes() < s.topology.Cluster.Replicas:
 		return "no other node can take its replicas; start it again. If its data is gone, start it with --join, its name and an empty data directory"
@@ -190,16 +187,6 @@ func (s *survey) downNodeAdvice(n *catalog.Node, downtime time.Duration) string 
 	}
 
 	return "its replicas are being replaced"
-}
-
-// neededForMajority reports whether the named node is an unreachable voter of a group that has lost its quorum.
-func (s *survey) neededForMajority(name string) bool {
-	for i := range s.groups {
-		if unreachable := s.unreachableVoters(&s.groups[i]); s.groups[i].losesQuorum(len(unreachable)) && slices.Contains(unreachable, name) {
-			return true
-		}
-	}
-	return false
 }
 
 // gossipUnreachableNodes returns advice about nodes that respond although gossip considers them dead.
@@ -234,15 +221,8 @@ func (s *survey) eligibleNodes() int {
 }
 
 func (s *survey) tooFewNodes() []string {
-	active := 0
+	active := activeNodes(s.topology)
 	want := s.topology.Cluster.Replicas
-
-	for i := range s.topology.Nodes {
-		if s.topology.Nodes[i].State == catalog.Active {
-			active++
-		}
-	}
-
 	if active >= want {
 		return nil
 	}
@@ -335,12 +315,7 @@ func (s *survey) laggingNodes() []string {
 
 // missingReplicas returns advice about groups that are still receiving replicas.
 func (s *survey) missingReplicas() []string {
-	var groups []uint32
-	for i := range s.groups {
-		if !s.groups[i].healthy() {
-			groups = append(groups, s.groups[i].id)
-		}
-	}
+	groups := s.groupsWhere(func(g *groupSurvey) bool { return !g.healthy() })
 	return []string{"replicas are missing in " + groupNames(groups) + ": wait until they have been copied"}
 }
 
@@ -371,10 +346,7 @@ func joinNames(names []string) string {
 	if len(names) > maxNames {
 		names = append(slices.Clone(names[:maxNames-1]), fmt.Sprintf("%d more", len(names)-maxNames+1))
 	}
-	if len(names) == 1 {
-		return names[0]
-	}
-	return strings.Join(names[:len(names)-1], ", ") + " and " + names[len(names)-1]
+	return serve.JoinWords(names, "and")
 }
 
 func plural(n int, one, many string) string {

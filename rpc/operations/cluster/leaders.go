@@ -132,16 +132,10 @@ func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (
 }
 
 // unableToLeadIn returns the groups that cannot be led from the zone, because none of their voters there is eligible to lead.
-func (s *survey) unableToLeadIn(zone string) (groups []uint32) {
+func (s *survey) unableToLeadIn(zone string) []uint32 {
 	mayLead := func(r replicaSurvey) bool {
 		n, _ := s.topology.Node(r.node)
 		return r.role == "voter" && n.Zone == zone && n.State == catalog.Active && !n.NoLeaders
 	}
-
-	for i := range s.groups {
-		if !slices.ContainsFunc(s.groups[i].replicas, mayLead) {
-			groups = append(groups, s.groups[i].id)
-		}
-	}
-	return groups
+	return s.groupsWhere(func(g *groupSurvey) bool { return !slices.ContainsFunc(g.replicas, mayLead) })
 }

@@ -11,10 +11,8 @@ import (
 func (s *service) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, error) {
 	t := s.node.Topology()
 	resp := &pb.ClusterMapResponse{ClusterId: t.Cluster.ID, Epoch: t.Cluster.Epoch}
-	for i := range t.Nodes {
-		if t.Nodes[i].State != catalog.Removed {
-			resp.Nodes = append(resp.Nodes, nodeInfo(s.node, &t.Nodes[i]))
-		}
+	for _, n := range members(t) {
+		resp.Nodes = append(resp.Nodes, nodeInfo(s.node, &n))
 	}
 
 	for i := range t.Shards {

@@ -280,16 +280,19 @@ func (s *service) Configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.
 	})
 }
 
-// checkEnoughNodes returns an error if there are fewer nodes than replicas.
-func checkEnoughNodes(t *catalog.Topology, replicas int) error {
-	nodes := 0
+// activeNodes returns the number of nodes that can have replicas.
+func activeNodes(t *catalog.Topology) (count int) {
 	for _, n := range t.Nodes {
 		if n.State == catalog.Active {
-			nodes++
+			count++
 		}
 	}
+	return count
+}
 
-	if replicas > nodes {
+// checkEnoughNodes returns an error if there are fewer nodes than replicas.
+func checkEnoughNodes(t *catalog.Topology, replicas int) error {
+	if nodes := activeNodes(t); replicas > nodes {
 		return fsm.Errorf(fsm.Conflict, "%d replicas need as many nodes, but only %d can have replicas: add nodes first", replicas, nodes)
 	}
 	return nil

@@ -76,7 +76,7 @@ func (s *survey) splittable(req *pb.SplitShardRequest) (*catalog.Shard, error) {
 	}
 
 	// s.groups begins with the catalog, so shard i is at index i+1.
-	if g := &s.groups[i+1]; g.losesQuorum(len(s.unreachableVoters(g))) {
+	if s.lacksQuorum(&s.groups[i+1]) {
 		return nil, fsm.Errorf(fsm.Conflict, "shard %d has no majority: see holdfast cluster health", req.Shard)
 	}
 

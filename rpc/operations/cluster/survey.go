@@ -56,9 +56,7 @@ type replicaSurvey struct {
 // takeSurvey collects the status of all nodes. n.Topology() must not be nil.
 func takeSurvey(ctx context.Context, n Node) *survey {
 	s := &survey{topology: n.Topology(), repairStatus: n.RepairStatus(), statuses: n.Statuses(ctx), deadInGossip: make(map[string]bool)}
-	view := n.CatalogView()
-	s.restore, _ = fsm.ReadRestore(view) // on error, the survey is still useful without the restore state
-	_ = view.Close()
+	s.restore, _ = serve.ReadRestore(n) // on error, the survey is still useful without the restore state
 
 	reports := make(map[uint32][]ReplicaStatus) // by group
 	for i := range s.topology.Nodes {
@@ -190,6 +188,16 @@ func (g *groupSurvey) healthy() bool {
 }
 
 func majority(voters int) int { return voters/2 + 1 }
+
+// groupsWhere returns the ids of the groups for which matches returns true.
+func (s *survey) groupsWhere(matches func(*groupSurvey) bool) (ids []uint32) {
+	for i := range s.groups {
+		if g := &s.groups[i]; matches(g) {
+			ids = append(ids, g.id)
+		}
+	}
+	return ids
+}
 
 // up reports whether a node responded.
 func (s *survey) up(node string) bool {

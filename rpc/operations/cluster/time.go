@@ -74,13 +74,7 @@ func (s *survey) wrongShardTimes() []string {
 }
 
 func (s *survey) rewinds() []string {
-	var groups []uint32
-	for i := range s.groups {
-		if s.groups[i].rewinding {
-			groups = append(groups, s.groups[i].id)
-		}
-	}
-
+	groups := s.groupsWhere(func(g *groupSurvey) bool { return g.rewinding })
 	if len(groups) == 0 {
 		return nil
 	}
