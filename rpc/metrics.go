@@ -61,7 +61,8 @@ func NewMetrics() *Metrics {
 		}),
 	}
 
-	m.registry.MustRegister(m.frames, requests.total, requests.seconds, m.calls, m.http, m.sync, m.anonymousRequests, m.anonymousStreams,
+	m.registry.MustRegister(m.frames.Collectors()...)
+	m.registry.MustRegister(requests.total, requests.seconds, m.calls, m.http, m.sync, m.anonymousRequests, m.anonymousStreams,
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
 }
@@ -141,88 +142,63 @@ func (w *statusRecorder) WriteHeader(code int) {
 func (w *statusRecorder) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // shardCollector collects metrics of the replicas on this node.
-type shardCollector struct {
-	node                                                       cluster.Node
-	leader, term, applied, commit, queued, entries, cmds, size *prometheus.Desc
-	checksum, diverged, halted, cached, share, busy            *prometheus.Desc
-}
-
-func newShardCollector(n cluster.Node) *shardCollector {
-	desc := func(name, help string) *prometheus.Desc {
-		return prometheus.NewDesc("holdfast_shard_"+name, help, []string{"shard"}, nil)
-	}
-
-	return &shardCollector{
-		node:    n,
-		leader:  desc("leader", "1 if this node leads the shard."),
-		term:    desc("term", "Raft term of the replica."),
-		applied: desc("applied_index", "Last log entry that the replica has applied."),
-		commit:  desc("commit_index", "Last log entry that the replica knows to be committed."),
-		queued:  desc("queue_ops", "Operations waiting to be proposed."),
-		entries: desc("entries_total", "Log entries proposed by this node. Commands divided by entries is the average batch size."),
-		cmds:    desc("commands_total", "Commands proposed by this node."),
-		size:    desc("size_bytes", "Estimated size of the replica's state on disk."),
-		busy:    desc("busy_seconds_total", "Time that the replica's state machine has been busy. It can use one core."),
-
-		checksum: desc("checksum_index", "Log entry at which the replica's state was last compared with the others."),
-		diverged: desc("diverged_total", "Replicas whose state differed from the others. Every replica counts the same event. Any value other than 0 is an emergency."),
-
-		halted: desc("halted", "1 if the replica cannot apply an entry."),
-		cached: prometheus.NewDesc("holdfast_row_cache_bytes", "Estimated memory of the cached rows of a data type.", []string{"type"}, nil),
-		share:  prometheus.NewDesc("holdfast_row_cache_share_bytes", "Memory for cached rows that other data types cannot take away.", []string{"type"}, nil),
-	}
-}
+type shardCollector struct{ node cluster.Node }
 
 // Describe implements prometheus.Collector.
-func (c *shardCollector) Describe(ch chan<- *prometheus.Desc) { prometheus.DescribeByCollect(c, ch) }
+func (c shardCollector) Describe(ch chan<- *prometheus.Desc) { prometheus.DescribeByCollect(c, ch) }
 
 // Collect implements prometheus.Collector.
-func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
+func (c shardCollector) Collect(ch chan<- prometheus.Metric) {
 	cached := make(map[string]int)
 	shares := make(map[string]int)
 	for _, s := range c.node.LocalReplicas() {
+		collectReplica(ch, &s)
 		for _, use := range s.Caches {
 			cached[use.Type] += use.Bytes
 			shares[use.Type] += use.Share
 		}
-
-		shard := strconv.Itoa(int(s.Group))
-		leads := 0.0
-		if s.State == "leader" {
-			leads = 1
-		}
-
-		halted := 0.0
-		if s.Halted != nil {
-			halted = 1
-		}
-
-		for _, v := range []struct {
-			desc  *prometheus.Desc
-			kind  prometheus.ValueType
-			value float64
-		}{
-			{c.leader, prometheus.GaugeValue, leads},
-			{c.halted, prometheus.GaugeValue, halted},
-			{c.term, prometheus.GaugeValue, float64(s.Term)},
-			{c.applied, prometheus.GaugeValue, float64(s.Applied)},
-			{c.commit, prometheus.GaugeValue, float64(s.Commit)},
-			{c.queued, prometheus.GaugeValue, float64(s.Queued)},
-			{c.entries, prometheus.CounterValue, float64(s.Entries)},
-			{c.cmds, prometheus.CounterValue, float64(s.Commands)},
-			{c.size, prometheus.GaugeValue, float64(s.SizeBytes)},
-			{c.busy, prometheus.CounterValue, s.Busy.Seconds()},
-			{c.checksum, prometheus.GaugeValue, float64(s.Checksum)},
-			{c.diverged, prometheus.CounterValue, float64(s.Diverged)},
-		} {
-			ch <- prometheus.MustNewConstMetric(v.desc, v.kind, v.value, shard)
-		}
 	}
 
-	for name, share := range shares {
-		ch <- prometheus.MustNewConstMetric(c.cached, prometheus.GaugeValue, float64(cached[name]), name)
-		ch <- prometheus.MustNewConstMetric(c.share, prometheus.GaugeValue, float64(share), name)
+	byType := func(name, help string, values map[string]int) {
+		desc := prometheus.NewDesc(name, help, []string{"type"}, nil)
+		for dataType, value := range values {
+			ch <- prometheus.MustNewConstMetric(desc, prometheus.GaugeValue, float64(value), dataType)
+		}
 	}
+	byType("holdfast_row_cache_bytes", "Estimated memory of the cached rows of a data type.", cached)
+	byType("holdfast_row_cache_share_bytes", "Memory for cached rows that other data types cannot take away.", shares)
+}
+
+// collectReplica sends the metrics of one replica.
+func collectReplica(ch chan<- prometheus.Metric, s *cluster.ReplicaStatus) {
+	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
+	send := func(kind prometheus.ValueType, name string, value float64, help string) {
+		desc := prometheus.NewDesc("holdfast_shard_"+name, help, []string{"shard"}, nil)
+		ch <- prometheus.MustNewConstMetric(desc, kind, value, strconv.Itoa(int(s.Group)))
+	}
+
+	var leads, halted float64
+	if s.State == "leader" {
+		leads = 1
+	}
+	if s.Halted != nil {
+		halted = 1
+	}
+
+	send(gauge, "leader", leads, "1 if this node leads the shard.")
+	send(gauge, "halted", halted, "1 if the replica cannot apply an entry.")
+	send(gauge, "term", float64(s.Term), "Raft term of the replica.")
+	send(gauge, "applied_index", float64(s.Applied), "Last log entry that the replica has applied.")
+	send(gauge, "commit_index", float64(s.Commit), "Last log entry that the replica knows to be committed.")
+	send(gauge, "queue_ops", float64(s.Queued), "Operations waiting to be proposed.")
+	send(counter, "entries_total", float64(s.Entries),
+		"Log entries proposed by this node. Commands divided by entries is the average batch size.")
+	send(counter, "commands_total", float64(s.Commands), "Commands proposed by this node.")
+	send(gauge, "size_bytes", float64(s.SizeBytes), "Estimated size of the replica's state on disk.")
+	send(counter, "busy_seconds_total", s.Busy.Seconds(), "Time that the replica's state machine has been busy. It can use one core.")
+	send(gauge, "checksum_index", float64(s.Checksum), "Log entry at which the replica's state was last compared with the others.")
+	send(counter, "diverged_total", float64(s.Diverged),
+		"Replicas whose state differed from the others. Every replica counts the same event. Any value other than 0 is an emergency.")
 }
 
 // capMetrics returns usage and limit gauges for each capacity limit (serve.Cap): those that the services declare, and the per-shard

@@ -194,7 +194,7 @@ func (s *Server) Open(n cluster.Node) error {
 		return err
 	}
 
-	o.Metrics.registry.MustRegister(newShardCollector(n), cluster.NewCollector(n))
+	o.Metrics.registry.MustRegister(shardCollector{n}, cluster.NewCollector(n))
 	o.Metrics.registry.MustRegister(budgetMetrics(s.budget)...)
 	o.Metrics.registry.MustRegister(capMetrics(n, table)...)
 

@@ -14,7 +14,7 @@ import (
 // Observer receives the latency of a frame or of a unary call. shard is 0 for a unary call.
 type Observer func(area access.Area, operation string, shard uint32, took time.Duration)
 
-// Metrics is a prometheus.Collector for the metrics of frames, which docs/operations/monitoring.md describes.
+// Metrics holds the metrics of frames, which docs/operations/monitoring.md describes.
 type Metrics struct {
 	// Observer, if set, is called once per frame, with the frame's first operation.
 	Observer Observer
@@ -45,18 +45,9 @@ func NewMetrics(buckets []float64, onResponse func(area access.Area, ops int, to
 	return m
 }
 
-// Describe implements prometheus.Collector.
-func (m *Metrics) Describe(ch chan<- *prometheus.Desc) {
-	m.ops.Describe(ch)
-	m.latency.Describe(ch)
-	m.rejections.Describe(ch)
-}
-
-// Collect implements prometheus.Collector.
-func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
-	m.ops.Collect(ch)
-	m.latency.Collect(ch)
-	m.rejections.Collect(ch)
+// Collectors returns the metrics to register.
+func (m *Metrics) Collectors() []prometheus.Collector {
+	return []prometheus.Collector{m.ops, m.latency, m.rejections}
 }
 
 // observeFrame counts the operations of a completed frame, and records its latency once per run of operations of one data type.

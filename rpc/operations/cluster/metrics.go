@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"runtime/debug"
+	"slices"
 	"strconv"
 	"time"
 
@@ -14,32 +15,13 @@ import (
 
 // collector exports the cluster and machine metrics that a node can compute locally, without calling other nodes.
 type collector struct {
-	node                                                        Node
-	missingVoters, members, alive, diskFree, clockOffset, build *prometheus.Desc
-	shards, splitting, shardTime                                *prometheus.Desc
-	version, commit                                             string
+	node            Node
+	version, commit string
 }
 
 // NewCollector returns the metrics of the cluster and the machine.
 func NewCollector(n Node) prometheus.Collector {
-	desc := func(name, help string, labels ...string) *prometheus.Desc {
-		return prometheus.NewDesc("holdfast_"+name, help, labels, nil)
-	}
-
-	c := &collector{
-		node:          n,
-		missingVoters: desc("shard_missing_voters", "Voters of the shard that are missing or do not respond. Only on the node that leads the shard.", "shard"),
-		members:       desc("cluster_members", "Number of nodes in the cluster."),
-		alive:         desc("cluster_members_alive", "Number of nodes in the cluster that this node sees alive, including itself."),
-		diskFree:      desc("disk_free_bytes", "Free disk space for the data directory."),
-		clockOffset:   desc("clock_offset_seconds", "How far this node's clock is ahead of the median of the other nodes' clocks."),
-		build:         desc("build_info", "Always 1. The labels describe the build.", "version", "commit", "level"),
-
-		shards:    desc("cluster_shards", "Number of shards, without the catalog. It grows with each split."),
-		shardTime: desc("shard_time_offset_seconds", "Shard time minus this node's clock. Only on the node that leads the shard.", "shard"),
-		splitting: desc("cluster_splits_unfinished", "Splits that have begun and not finished."),
-	}
-
+	c := &collector{node: n}
 	if info, ok := debug.ReadBuildInfo(); ok {
 		c.version = info.Main.Version
 		for _, s := range info.Settings {
@@ -51,26 +33,23 @@ func NewCollector(n Node) prometheus.Collector {
 	return c
 }
 
-// Describe implements prometheus.Collector.
-func (c *collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{c.missingVoters, c.members, c.alive, c.diskFree, c.clockOffset, c.build, c.shards, c.splitting, c.shardTime} {
-		ch <- d
-	}
-}
+// Describe implements prometheus.Collector. It describes nothing, because the set of metrics depends on the state of the node.
+func (*collector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
-	gauge := func(d *prometheus.Desc, value float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, value, labels...)
+	gauge := func(name, help string, value float64, labels prometheus.Labels) {
+		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc("holdfast_"+name, help, nil, labels), prometheus.GaugeValue, value)
 	}
 
-	gauge(c.build, 1, c.version, c.commit, strconv.Itoa(fsm.Level))
+	build := prometheus.Labels{"version": c.version, "commit": c.commit, "level": strconv.Itoa(fsm.Level)}
+	gauge("build_info", "Always 1. The labels describe the build.", 1, build)
 	if free, ok := c.node.DiskFree(); ok {
-		gauge(c.diskFree, float64(free))
+		gauge("disk_free_bytes", "Free disk space for the data directory.", float64(free), nil)
 	}
 
 	if ahead, ok := c.node.ClockOffset(); ok {
-		gauge(c.clockOffset, ahead.Seconds())
+		gauge("clock_offset_seconds", "How far this node's clock is ahead of the median of the other nodes' clocks.", ahead.Seconds(), nil)
 	}
 
 	t := c.node.Topology()
@@ -78,23 +57,12 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		return
 	}
 
-	gauge(c.shards, float64(len(t.Shards)))
-	gauge(c.splitting, float64(len(unfinishedSplits(t))))
+	gauge("cluster_shards", "Number of shards, without the catalog. It grows with each split.", float64(len(t.Shards)), nil)
+	gauge("cluster_splits_unfinished", "Splits that have begun and not finished.", float64(len(unfinishedSplits(t))), nil)
 
-	members := 0
-	alive := 0
-	for i := range t.Nodes {
-		if t.Nodes[i].State == catalog.Removed {
-			continue
-		}
-		members++
-		if c.node.Alive(t.Nodes[i].ID) {
-			alive++
-		}
-	}
-
-	gauge(c.members, float64(members))
-	gauge(c.alive, float64(alive))
+	alive := slices.DeleteFunc(members(t), func(n catalog.Node) bool { return !c.node.Alive(n.ID) })
+	gauge("cluster_members", "Number of nodes in the cluster.", float64(len(members(t))), nil)
+	gauge("cluster_members_alive", "Number of nodes in the cluster that this node sees alive, including itself.", float64(len(alive)), nil)
 
 	catalogVoters, silent := c.node.RepairStatus().CatalogVoters, c.node.UnresponsivePeers()
 	for _, r := range c.node.LocalReplicas() {
@@ -107,8 +75,10 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 			want = catalogVoters
 		}
 
-		gauge(c.missingVoters, float64(max(want-c.aliveVoters(r.Members, silent), 0)), strconv.Itoa(int(r.Group)))
-		gauge(c.shardTime, r.Ahead.Seconds(), strconv.Itoa(int(r.Group)))
+		shard := prometheus.Labels{"shard": strconv.Itoa(int(r.Group))}
+		gauge("shard_missing_voters", "Voters of the shard that are missing or do not respond. Only on the node that leads the shard.",
+			float64(max(want-c.aliveVoters(r.Members, silent), 0)), shard)
+		gauge("shard_time_offset_seconds", "Shard time minus this node's clock. Only on the node that leads the shard.", r.Ahead.Seconds(), shard)
 	}
 }
 
