@@ -206,6 +206,22 @@ func operationHash(client [16]byte, shard uint32, seq uint64, op int) xxh3.Uint1
 	return xxh3.Hash128(binary.BigEndian.AppendUint32(b, uint32(op)))
 }
 
+// Execute sends one call to a group and returns the body of its result. The call is not deduplicated across a client's retries, so it
+// must be a query (see FirstQuery) or an idempotent command.
+func Execute(ctx context.Context, n Node, group uint32, call fsm.Call) (_ []byte, err error) {
+	var out fsm.FrameOutcome
+	if call.Op >= FirstQuery {
+		out.Results, _, err = n.Query(ctx, group, []fsm.Call{call})
+	} else {
+		out, err = n.Do(ctx, group, []fsm.Call{call})
+	}
+
+	if err != nil {
+		return nil, err
+	}
+	return SingleResult(out)
+}
+
 // SingleResult returns the result body of a frame that has a single call, or the error of the frame or the call.
 func SingleResult(out fsm.FrameOutcome) ([]byte, error) {
 	if err := out.Err(); err != nil {

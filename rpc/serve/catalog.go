@@ -93,16 +93,12 @@ func proposeInCatalog(ctx context.Context, c Caller, id CallID, call fsm.Call) (
 
 // QueryCatalog runs a linearizable catalog query and decodes its result.
 func QueryCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
-	var none R
-	results, _, err := n.Query(ctx, CatalogGroup, []fsm.Call{call})
+	body, err := Execute(ctx, n, CatalogGroup, call)
 	if err != nil {
+		var none R
 		return none, err
 	}
-
-	if err := results[0].Err(); err != nil {
-		return none, err
-	}
-	return catalog.Decode[R](results[0].Body)
+	return catalog.Decode[R](body)
 }
 
 // ExecuteInCatalog executes a command or query on a data type's state machine in the catalog group (Type.Catalog). Unlike

@@ -62,10 +62,7 @@ func (s *service) changeLeaderPlacement(ctx context.Context, call fsm.Call, isAp
 		return fmt.Errorf("%w: the placement of leaders", fsm.ErrTooNew)
 	}
 
-	out, err := s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{call})
-	if err == nil {
-		_, err = serve.SingleResult(out)
-	}
+	_, err := serve.Execute(ctx, s.node, serve.CatalogGroup, call)
 	if err == nil {
 		s.waitForChange(ctx, isApplied)
 	}

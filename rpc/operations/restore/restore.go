@@ -61,22 +61,13 @@ type service struct {
 // only after all live nodes have applied it.
 func (s *service) runInGroup(ctx context.Context, group uint32, op uint8, args fsm.Restore) (state fsm.Restore, err error) {
 	call := fsm.Call{Op: op, Body: args.Append(nil)}
-	out := fsm.FrameOutcome{Results: make([]fsm.Result, 1)}
-
-	switch {
-	case op == fsm.OpInspect:
-		out.Results, _, err = s.Node.Query(ctx, group, []fsm.Call{call})
-	case group == serve.CatalogGroup:
-		out.Results[0].Body, err = s.Node.Catalog(ctx, call)
-	default:
-		out, err = s.Node.Do(ctx, group, []fsm.Call{call})
+	var body []byte
+	if group == serve.CatalogGroup && op != fsm.OpInspect {
+		body, err = s.Node.Catalog(ctx, call)
+	} else {
+		body, err = serve.Execute(ctx, s.Node, group, call)
 	}
 
-	if err != nil {
-		return state, err
-	}
-
-	body, err := serve.SingleResult(out)
 	if err == nil {
 		err = state.Decode(body)
 	}
@@ -254,10 +245,7 @@ func (s *service) load(ctx context.Context, req *pb.LoadRowsRequest) (*pb.LoadRo
 	}
 
 	l := fsm.Load{Attempt: req.Attempt, Number: req.Number, More: req.More, Rows: req.Rows, From: fsm.Origin{First: uint16(req.SourceSlot), OwnsFirstSlot: heirShard == req.Group}}
-	out, err := s.Node.Do(ctx, req.Group, []fsm.Call{l.Call()})
-	if err == nil {
-		_, err = serve.SingleResult(out)
-	}
+	_, err = serve.Execute(ctx, s.Node, req.Group, l.Call())
 	return &pb.LoadRowsResponse{}, err
 }
 

@@ -189,12 +189,7 @@ func (s *service) freeRecords(ctx context.Context, id string) (uint32, error) {
 	call := fsm.FreeRecords(serve.OwnerOf(n, &access.Principal{Name: id}))
 	var freed atomic.Uint32
 	err := serve.AllShards(ctx, n, func(ctx context.Context, shard uint32) error {
-		out, err := n.Do(ctx, shard, []fsm.Call{call})
-		if err != nil {
-			return err
-		}
-
-		body, err := serve.SingleResult(out)
+		body, err := serve.Execute(ctx, n, shard, call)
 		var count fsm.Number
 		if err == nil {
 			err = count.Decode(body)

@@ -46,18 +46,8 @@ func DoAtSlot[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, sl
 }
 
 // DoInShard executes a query or an idempotent command on the given shard, and decodes the result.
-func DoInShard[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, shard uint32, call fsm.Call) (_ P, err error) {
-	var out fsm.FrameOutcome
-	if call.Op >= serve.FirstQuery {
-		out.Results, _, err = n.Query(ctx, shard, []fsm.Call{call})
-	} else {
-		out, err = n.Do(ctx, shard, []fsm.Call{call})
-	}
-
-	if err != nil {
-		return nil, err
-	}
-	return Decode[R, P](serve.SingleResult(out))
+func DoInShard[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, shard uint32, call fsm.Call) (P, error) {
+	return Decode[R, P](serve.Execute(ctx, n, shard, call))
 }
 
 // QueryReplica runs a linearizable query on a local replica, and decodes the result. It fails unless the replica is the leader.
