@@ -159,17 +159,8 @@ func (m *messenger) caughtUp(ctx context.Context, g *shard.Group, replicaID stri
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
-	status, err := m.nodeStatus(ctx, nodeOf(replicaID), g.ID())
-	if err != nil {
-		return false
-	}
-
-	for _, s := range status.Groups {
-		if s.ReplicaID == replicaID && s.Group == g.ID() {
-			return s.Halted == nil && s.Applied > 0 && s.Applied+promoteLag >= g.Applied().Index
-		}
-	}
-	return false
+	s, ok := m.replicaStatuses(ctx, g.ID(), []string{replicaID})[replicaID]
+	return ok && s.Halted == nil && s.Applied > 0 && s.Applied+promoteLag >= g.Applied().Index
 }
 
 // fetchState downloads a copy of another replica's state to w. It implements shard.Config.FetchState.

@@ -90,9 +90,8 @@ func isCompressed(ctx context.Context) bool {
 	return ok && st.RecvCompress() != "" && st.RecvCompress() != encoding.Identity
 }
 
-// budgeted gives each HTTP request a reservation on the budget, and charges its body to that reservation. responseCopies is the memory
-// needed to encode a response, as a multiple of its size; see serve.WithResponseCopies.
-func (s *Server) budgeted(responseCopies int64, next http.Handler) http.Handler {
+// admitHTTP admits each HTTP request (see admitRequest), and passes it to next with its reservation in the context.
+func (s *Server) admitHTTP(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		reservation, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
 		if err != nil {
@@ -104,7 +103,14 @@ func (s *Server) budgeted(responseCopies int64, next http.Handler) http.Handler 
 
 		w, r, detach := reservation.Attach(w, r)
 		defer detach()
+		next(w, r)
+	})
+}
 
+// budgeted gives each HTTP request a reservation on the budget, and charges its body to that reservation. responseCopies is the memory
+// needed to encode a response, as a multiple of its size; see serve.WithResponseCopies.
+func (s *Server) budgeted(responseCopies int64, next http.Handler) http.Handler {
+	return s.admitHTTP(func(w http.ResponseWriter, r *http.Request) {
 		r = r.WithContext(serve.WithResponseCopies(r.Context(), responseCopies))
 		r.Body = &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), ctx: r.Context()}
 		next.ServeHTTP(w, r)

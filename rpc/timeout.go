@@ -2,13 +2,11 @@ package rpc
 
 import (
 	"context"
-	"net"
 	"net/http"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/peer"
 
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -25,11 +23,7 @@ func timeoutUnary(parent context.Context, req any, _ *grpc.UnaryServerInfo, hand
 	defer cancel()
 
 	return handle(serve.WithDeadlineExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
-		var addr net.Addr
-		if p, ok := peer.FromContext(parent); ok {
-			addr = p.Addr
-		}
-		return longPoll(ctx, parent, addr, wait)
+		return longPoll(ctx, parent, wait)
 	}), req)
 }
 
@@ -45,8 +39,7 @@ func timeoutHTTP(h http.Handler) http.Handler {
 			_ = control.SetReadDeadline(end) // fails only if deadlines are unsupported
 			_ = control.SetWriteDeadline(end)
 
-			addr, _ := ctx.Value(remoteKey{}).(net.Addr)
-			return longPoll(ctx, r.Context(), addr, wait)
+			return longPoll(ctx, r.Context(), wait)
 		})
 
 		h.ServeHTTP(w, r.WithContext(ctx))
@@ -56,18 +49,18 @@ func timeoutHTTP(h http.Handler) http.Handler {
 // longPoll returns a context for a long poll. It has the values of ctx, and is done when parent is done or after wait plus
 // callTimeout. Until the returned function is called, the request counts as idle, both for its connection and for the
 // budget.
-func longPoll(ctx, parent context.Context, addr net.Addr, wait time.Duration) (context.Context, context.CancelFunc) {
+func longPoll(ctx, parent context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), wait+callTimeout)
 	stop := context.AfterFunc(parent, cancel)
 
-	remote, _ := addr.(remoteAddr)
-	remote.connection.endRequest()
+	c := connectionOf(parent)
+	c.endRequest()
 
 	resume := budget.FromContext(ctx).MarkIdle()
 	return ctx, sync.OnceFunc(func() {
 		stop()
 		cancel()
 		resume()
-		remote.connection.resumeRequest()
+		c.resumeRequest()
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -56,18 +57,8 @@ func (s *Server) limitBody(next http.Handler, maxBytes int64) http.Handler {
 
 // transfer is the middleware for transfers. It replaces timeoutHTTP and budgeted.
 func (s *Server) transfer(next http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		reservation, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
-		if err != nil {
-			writeProblem(r.Context(), nil, nil, w, r, err)
-			return
-		}
-		defer leave()
-		defer reservation.Release()
-
-		w, r, detach := reservation.Attach(w, r)
-		defer detach()
-
+	return s.admitHTTP(func(w http.ResponseWriter, r *http.Request) {
+		reservation := budget.FromContext(r.Context())
 		t := &transfer{ResponseWriter: w, body: cmp.Or[io.ReadCloser](r.Body, http.NoBody), control: http.NewResponseController(w)}
 
 		// Interrupt the transfer if its credential becomes invalid or the node shuts down, but not when the request's own

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"runtime/debug"
+	"strconv"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -180,11 +181,7 @@ func StatusOf(err error) error {
 	}
 
 	k := KindOf(err)
-	info := &errdetails.ErrorInfo{Reason: k.Reason, Domain: "holdfast", Metadata: map[string]string{"retryable": "false"}}
-	if k.Retryable {
-		info.Metadata["retryable"] = "true"
-	}
-
+	info := &errdetails.ErrorInfo{Reason: k.Reason, Domain: "holdfast", Metadata: map[string]string{"retryable": strconv.FormatBool(k.Retryable)}}
 	if holder := HolderOf(err); holder != "" {
 		info.Metadata["holder"] = holder
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	format "github.com/holdfastdb/holdfast/storage/backup"
@@ -102,13 +103,7 @@ func (j *job) healthIssues() (list []serve.HealthIssue) {
 
 func (j *job) run(ctx context.Context) {
 	j.untilDue() // initializes the last-success metric
-	for wait := firstCheckDelay; ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(min(wait, maxCheckInterval)):
-		}
-
+	for wait := firstCheckDelay; sleep.For(ctx, min(wait, maxCheckInterval)) == nil; {
 		err := j.backUpIfDue(ctx)
 		if j.failing.Store(err != nil && ctx.Err() == nil); j.failing.Load() {
 			j.failure.SetToCurrentTime()

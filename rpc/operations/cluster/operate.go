@@ -10,6 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -197,14 +198,9 @@ func (s *service) waitForChange(ctx context.Context, isApplied func(*catalog.Top
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 
-	ticker := time.NewTicker(changeInterval)
-	defer ticker.Stop()
-
 	for !isApplied(s.node.Topology()) {
-		select {
-		case <-ctx.Done():
+		if sleep.For(ctx, changeInterval) != nil {
 			return
-		case <-ticker.C:
 		}
 	}
 }

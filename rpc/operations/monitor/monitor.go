@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor/history"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -100,10 +101,8 @@ func open(env serve.Env, o Options, from Sources) *serve.Service {
 func (s *service) sample(ctx context.Context) {
 	for {
 		next := time.Now().Round(history.Interval).Add(history.Interval)
-		select {
-		case <-ctx.Done():
+		if sleep.For(ctx, time.Until(next)) != nil {
 			return
-		case <-time.After(time.Until(next)):
 		}
 
 		at := time.Now()

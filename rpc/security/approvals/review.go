@@ -16,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/approvals"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/security/approvals"
+	"github.com/holdfastdb/holdfast/fsm/security/pattern"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -67,7 +68,7 @@ func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (i
 	}
 
 	protected := func(name string) bool {
-		return slices.ContainsFunc(list, func(x *pb.Protection) bool { return matches(x.Pattern, name) })
+		return slices.ContainsFunc(list, func(x *pb.Protection) bool { return pattern.Allows([]string{x.Pattern}, name) })
 	}
 
 	var displaced []string
@@ -88,11 +89,6 @@ func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (i
 func protectionsOf(ctx context.Context, n serve.Node, kind string) ([]*pb.Protection, error) {
 	resp, err := serve.ExecuteInCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
 	return slices.DeleteFunc(resp.GetProtections(), func(p *pb.Protection) bool { return p.Kind != kind }), err
-}
-
-func matches(pattern, name string) bool {
-	prefix, wild := strings.CutSuffix(pattern, "*")
-	return name == pattern || (wild && strings.HasPrefix(name, prefix))
 }
 
 // digest hashes a plan's edits and the state that they depend on.

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/holdfastdb/holdfast/internal/certs"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Pair holds the paths of the PEM files for a certificate and its key.
@@ -142,13 +143,7 @@ func (c *Certificates) Metrics() []prometheus.Collector {
 
 // Run reloads the files and closes connections whose client certificate is no longer valid, until ctx is done.
 func (c *Certificates) Run(ctx context.Context) {
-	for len(c.files) > 0 {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(certs.ReloadInterval):
-		}
-
+	for len(c.files) > 0 && sleep.For(ctx, certs.ReloadInterval) == nil {
 		for _, f := range c.files {
 			c.reload(f)
 			c.report(f)

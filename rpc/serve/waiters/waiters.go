@@ -8,6 +8,8 @@ import (
 	"errors"
 	"sync"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -166,11 +168,7 @@ func (r *Set) serve(ctx context.Context, queue, filter string, l *waitList) {
 			due = time.After(again)
 		}
 
-		select {
-		case <-time.After(minPollInterval):
-		case <-ctx.Done():
-		}
-
+		_ = sleep.For(ctx, minPollInterval) // the loop ends with ctx
 		select {
 		case <-l.changed:
 		case <-due:

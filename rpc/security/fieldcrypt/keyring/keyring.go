@@ -21,6 +21,7 @@ import (
 	"github.com/tink-crypto/tink-go/v2/keyset"
 
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
+	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
 // ErrInvalid is returned for data that is not a key ring.
@@ -81,12 +82,7 @@ func (r *Ring) Prepare() (*Ring, error) {
 	if _, err := m.Add(aead.AES256GCMKeyTemplate()); err != nil {
 		return nil, fmt.Errorf("make a key: %w", err)
 	}
-
-	h, err := m.Handle()
-	if err != nil {
-		return nil, fmt.Errorf("make a key ring: %w", err)
-	}
-	return &Ring{h}, nil
+	return ring(m, r.Primary())
 }
 
 // Rotate returns a copy of the ring with a different primary key: the prepared one if there is one, otherwise a new one.
@@ -292,12 +288,7 @@ func (r *Ring) text() ([]byte, error) {
 }
 
 func syncPath(path string) error {
-	d, err := os.Open(path)
-	if err != nil {
-		return fmt.Errorf("write keys: %w", err)
-	}
-
-	if err := errors.Join(d.Sync(), d.Close()); err != nil {
+	if err := durable.SyncDir(os.Open, path); err != nil {
 		return fmt.Errorf("write keys: %w", err)
 	}
 	return nil
