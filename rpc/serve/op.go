@@ -14,7 +14,6 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
-	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
 // FirstQuery is the lowest operation number for queries. Lower numbers are commands.
@@ -48,8 +47,7 @@ type Op struct {
 	newResponse     func() proto.Message // returns an empty response; set by Table.Add
 	http            Handler
 
-	// Authorization; see rule.go. area overrides the type's area, and names extracts the resource names from a request.
-	area  access.Area
+	// Authorization; see rule.go. names extracts the resource names from a request.
 	scope Scope
 	names func(request any) []string
 

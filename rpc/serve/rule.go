@@ -93,12 +93,6 @@ func (o Op) Public() Op {
 	return o
 }
 
-// InArea returns a copy of o that is authorized against the given area instead of its type's area.
-func (o Op) InArea(area access.Area) Op {
-	o.area = area
-	return o
-}
-
 // Admit returns an error if the rule would deny every request from p. It does not need the request, so it can be called
 // before the body is read.
 func (r *Rule) Admit(p *access.Principal) error {

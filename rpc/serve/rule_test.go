@@ -141,10 +141,15 @@ func TestAnOperationWithoutARuleIsRejected(t *testing.T) {
 	handle := func(http.ResponseWriter, *http.Request) error { return nil }
 	for want, op := range map[string]serve.Op{
 		"has no Area":      serve.HTTP("GET /a", serve.Read, serve.Traffic, handle),
-		"has no Access":    serve.HTTP("GET /a", 0, serve.Traffic, handle).InArea(access.Links),
-		"cannot be public": serve.Handled("A", 0, serve.Read, serve.Traffic, stub).InArea(access.Links).Public(),
+		"has no Access":    serve.HTTP("GET /a", 0, serve.Traffic, handle),
+		"cannot be public": serve.Handled("A", 0, serve.Read, serve.Traffic, stub).Public(),
 	} {
-		_, err := serve.Open(serve.Env{}, serve.Type{Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: []serve.Op{op}}, nil }})
+		typ := serve.Type{Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: []serve.Op{op}}, nil }}
+		if want != "has no Area" {
+			typ.Area = access.Links
+		}
+
+		_, err := serve.Open(serve.Env{}, typ)
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}

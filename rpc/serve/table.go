@@ -148,7 +148,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 		}
 
 		op.Level = max(op.Level, typ.level())
-		o := &operation{Op: op, dataType: ops, rule: Rule{cmp.Or(op.area, typ.Area), op.Access, op.scope}}
+		o := &operation{Op: op, dataType: ops, rule: Rule{typ.Area, op.Access, op.scope}}
 		o.returnsPage = op.Audit == DataRead // refined below if the operation has a gRPC method
 		if o.rule.Area == "" {
 			return fmt.Errorf("%s: operation %s has no Area", typ.name(), op.Method)

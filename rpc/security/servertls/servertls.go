@@ -31,9 +31,6 @@ type Config struct {
 	ACME   ACME
 }
 
-// HasPublic reports whether the public listener has certificates of its own.
-func (c *Config) HasPublic() bool { return len(c.Public) > 0 || len(c.ACME.Domains) > 0 }
-
 // Certificates holds the certificates of a node.
 type Certificates struct {
 	log      *slog.Logger

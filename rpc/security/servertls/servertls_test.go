@@ -70,7 +70,7 @@ func (s *testServer) writePair(name string, c authority.Issued) Pair {
 
 func (s *testServer) start(port Port) {
 	s.certs = must(Load(s.cfg, slog.New(slog.NewTextHandler(must(os.Create(s.write("log"))), nil))))
-	if port.Config, port.Failed = s.certs.Private(tls.VerifyClientCertIfGiven), func() {}; s.cfg.HasPublic() {
+	if port.Config, port.Failed = s.certs.Private(tls.VerifyClientCertIfGiven), func() {}; len(s.cfg.Public)+len(s.cfg.ACME.Domains) > 0 {
 		port.Config = s.certs.Public(s.cfg.Public, len(s.cfg.ACME.Domains) > 0)
 	}
 
