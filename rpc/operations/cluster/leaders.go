@@ -17,8 +17,6 @@ import (
 func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
 	t := s.node.Topology()
 	switch {
-	case t == nil:
-		return nil, serve.ErrNoTopology
 	case req.Shard != serve.CatalogGroup && !serve.HasShard(t, req.Shard):
 		return nil, fsm.Errorf(fsm.NotFound, "no shard %d", req.Shard)
 	case req.Release && req.Node != "":
@@ -64,10 +62,7 @@ func (s *service) changeLeaderPlacement(ctx context.Context, call fsm.Call, isAp
 		return fmt.Errorf("%w: the placement of leaders", fsm.ErrTooNew)
 	}
 
-	out, err := s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{call})
-	if err == nil {
-		_, err = serve.SingleResult(out)
-	}
+	_, err := serve.Execute(ctx, s.node, serve.CatalogGroup, call)
 	if err == nil {
 		s.waitForChange(ctx, isApplied)
 	}
@@ -77,10 +72,6 @@ func (s *service) changeLeaderPlacement(ctx context.Context, call fsm.Call, isAp
 // drainLeaders makes a node ineligible for leadership. No replica moves, so the returned plan is empty.
 func (s *service) drainLeaders(ctx context.Context, req *pb.DrainRequest) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	n, err := findMember(t, req.Node)
 	if err != nil {
 		return nil, err
@@ -115,8 +106,6 @@ func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (
 	t := s.node.Topology()
 	zone := req.GetLeaderZone()
 	switch {
-	case t == nil:
-		return nil, serve.ErrNoTopology
 	case req.Replicas != nil || req.RepairAfter != nil || req.SplitBytes != nil || req.SplitAfter != nil:
 		return nil, serve.Invalidf("leader_zone cannot be combined with other settings")
 	case zone != "" && !slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.Zone == zone && n.State != catalog.Removed }):
@@ -140,16 +129,10 @@ func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (
 }
 
 // unableToLeadIn returns the groups that cannot be led from the zone, because none of their voters there is eligible to lead.
-func (s *survey) unableToLeadIn(zone string) (groups []uint32) {
+func (s *survey) unableToLeadIn(zone string) []uint32 {
 	mayLead := func(r replicaSurvey) bool {
 		n, _ := s.topology.Node(r.node)
 		return r.role == "voter" && n.Zone == zone && n.State == catalog.Active && !n.NoLeaders
 	}
-
-	for i := range s.groups {
-		if !slices.ContainsFunc(s.groups[i].replicas, mayLead) {
-			groups = append(groups, s.groups[i].id)
-		}
-	}
-	return groups
+	return s.groupsWhere(func(g *groupSurvey) bool { return !slices.ContainsFunc(g.replicas, mayLead) })
 }

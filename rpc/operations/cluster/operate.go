@@ -10,6 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -49,12 +50,11 @@ func (s *service) Drain(ctx context.Context, req *pb.DrainRequest) (*pb.Placemen
 		return s.drainLeaders(ctx, req)
 	}
 
-	if s.node.Topology() != nil { // a script may drain a node right after it was started, while it is still joining
-		s.waitForChange(ctx, func(t *catalog.Topology) bool {
-			n, err := findMember(t, req.Node)
-			return err != nil || n.State != catalog.Joining
-		})
-	}
+	// A script may drain a node right after it was started, while it is still joining.
+	s.waitForChange(ctx, func(t *catalog.Topology) bool {
+		n, err := findMember(t, req.Node)
+		return err != nil || n.State != catalog.Joining
+	})
 
 	return s.setNode(ctx, req.Node, catalog.Draining, req.DryRun, func(t *catalog.Topology, n catalog.Node, steps []Step) error {
 		if n.State == catalog.Joining { // the catalog's leader is about to activate the node, which would undo the drain
@@ -85,11 +85,9 @@ func hasReplicaOn(s *catalog.Shard, node string) bool {
 
 // Undrain makes a drained node eligible for replicas and leadership again.
 func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.PlacementPlan, error) {
-	if t := s.node.Topology(); t != nil && !req.DryRun {
-		if n, err := findMember(t, req.Node); err == nil && n.NoLeaders {
-			if err := s.setNoLeaders(ctx, n.ID, false); err != nil {
-				return nil, err
-			}
+	if n, err := findMember(s.node.Topology(), req.Node); err == nil && n.NoLeaders && !req.DryRun {
+		if err := s.setNoLeaders(ctx, n.ID, false); err != nil {
+			return nil, err
 		}
 	}
 
@@ -160,10 +158,6 @@ func (s *service) nodeChange(id string, to catalog.NodeState, force bool) operat
 // concurrently. If the second check fails, the operation is rolled back, so at least one of the two changes is undone.
 func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog.Topology) (operation, error), check func(*catalog.Topology, []Step) error) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	op, err := prepare(t)
 	if err != nil {
 		return nil, err
@@ -204,14 +198,9 @@ func (s *service) waitForChange(ctx context.Context, isApplied func(*catalog.Top
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 
-	ticker := time.NewTicker(changeInterval)
-	defer ticker.Stop()
-
 	for !isApplied(s.node.Topology()) {
-		select {
-		case <-ctx.Done():
+		if sleep.For(ctx, changeInterval) != nil {
 			return
-		case <-ticker.C:
 		}
 	}
 }
@@ -239,11 +228,7 @@ func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
 
 // Plan returns the placement steps that are still pending.
 func (s *service) Plan(context.Context, *pb.PlanRequest) (*pb.PlacementPlan, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-	return placementPlan(t, s.node.DryRun(nil)), nil
+	return placementPlan(s.node.Topology(), s.node.DryRun(nil)), nil
 }
 
 // maxRepairAfter is the maximum of repair_after: a leap year, in seconds.
@@ -291,16 +276,19 @@ func (s *service) Configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.
 	})
 }
 
-// checkEnoughNodes returns an error if there are fewer nodes than replicas.
-func checkEnoughNodes(t *catalog.Topology, replicas int) error {
-	nodes := 0
+// activeNodes returns the number of nodes that can have replicas.
+func activeNodes(t *catalog.Topology) (count int) {
 	for _, n := range t.Nodes {
 		if n.State == catalog.Active {
-			nodes++
+			count++
 		}
 	}
+	return count
+}
 
-	if replicas > nodes {
+// checkEnoughNodes returns an error if there are fewer nodes than replicas.
+func checkEnoughNodes(t *catalog.Topology, replicas int) error {
+	if nodes := activeNodes(t); replicas > nodes {
 		return fsm.Errorf(fsm.Conflict, "%d replicas need as many nodes, but only %d can have replicas: add nodes first", replicas, nodes)
 	}
 	return nil

@@ -15,10 +15,6 @@ import (
 
 // SplitShard implements the service.
 func (s *service) SplitShard(ctx context.Context, req *pb.SplitShardRequest) (*pb.SplitShardResponse, error) {
-	if s.node.Topology() == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	// The dispatcher runs a retry only if no response is stored. Without last_slot, it could split a shard that has already been split.
 	if !req.DryRun && req.LastSlot == nil && serve.CallerOf(ctx, s.node).IsRetry {
 		return nil, serve.Errorf(serve.OutcomeUnknown, "an earlier attempt may have split the shard: see holdfast cluster shards")
@@ -80,7 +76,7 @@ func (s *survey) splittable(req *pb.SplitShardRequest) (*catalog.Shard, error) {
 	}
 
 	// s.groups begins with the catalog, so shard i is at index i+1.
-	if g := &s.groups[i+1]; g.losesQuorum(len(s.unreachableVoters(g))) {
+	if s.lacksQuorum(&s.groups[i+1]) {
 		return nil, fsm.Errorf(fsm.Conflict, "shard %d has no majority: see holdfast cluster health", req.Shard)
 	}
 

@@ -74,13 +74,7 @@ func (s *survey) wrongShardTimes() []string {
 }
 
 func (s *survey) rewinds() []string {
-	var groups []uint32
-	for i := range s.groups {
-		if s.groups[i].rewinding {
-			groups = append(groups, s.groups[i].id)
-		}
-	}
-
+	groups := s.groupsWhere(func(g *groupSurvey) bool { return g.rewinding })
 	if len(groups) == 0 {
 		return nil
 	}
@@ -103,10 +97,6 @@ func (s *survey) checkResetTime() error {
 
 // ResetTime implements the service.
 func (s *service) ResetTime(ctx context.Context, req *pb.ResetTimeRequest) (*pb.ResetTimeResponse, error) {
-	if s.node.Topology() == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	state := takeSurvey(ctx, s.node)
 	if err := state.checkResetTime(); err != nil {
 		return nil, err

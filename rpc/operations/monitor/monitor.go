@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor/history"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -100,10 +101,8 @@ func open(env serve.Env, o Options, from Sources) *serve.Service {
 func (s *service) sample(ctx context.Context) {
 	for {
 		next := time.Now().Round(history.Interval).Add(history.Interval)
-		select {
-		case <-ctx.Done():
+		if sleep.For(ctx, time.Until(next)) != nil {
 			return
-		case <-time.After(time.Until(next)):
 		}
 
 		at := time.Now()
@@ -113,18 +112,14 @@ func (s *service) sample(ctx context.Context) {
 }
 
 // gather calls all members and passes each response to handle. It returns the names of the members that sent no usable response.
-func (s *service) gather(ctx context.Context, topic string, request []byte, handle func(node string, resp []byte) error) (unresponsive []string, err error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
+func (s *service) gather(ctx context.Context, topic string, request []byte, handle func(node string, resp []byte) error) (unresponsive []string) {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
 
+	nodes := s.node.Topology().Nodes
 	responses := s.node.Gather(ctx, topic, request)
-	for i := range t.Nodes {
-		if n := &t.Nodes[i]; n.State != catalog.Removed {
+	for _, n := range nodes {
+		if n.State != catalog.Removed {
 			if resp, ok := responses[n.ID]; !ok || handle(n.Name, resp) != nil {
 				unresponsive = append(unresponsive, n.Name)
 			}
@@ -132,5 +127,5 @@ func (s *service) gather(ctx context.Context, topic string, request []byte, hand
 	}
 
 	slices.Sort(unresponsive)
-	return unresponsive, nil
+	return unresponsive
 }

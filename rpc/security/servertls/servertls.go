@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/holdfastdb/holdfast/internal/certs"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Pair holds the paths of the PEM files for a certificate and its key.
@@ -29,9 +30,6 @@ type Config struct {
 	Public []Pair
 	ACME   ACME
 }
-
-// HasPublic reports whether the public listener has certificates of its own.
-func (c *Config) HasPublic() bool { return len(c.Public) > 0 || len(c.ACME.Domains) > 0 }
 
 // Certificates holds the certificates of a node.
 type Certificates struct {
@@ -142,13 +140,7 @@ func (c *Certificates) Metrics() []prometheus.Collector {
 
 // Run reloads the files and closes connections whose client certificate is no longer valid, until ctx is done.
 func (c *Certificates) Run(ctx context.Context) {
-	for len(c.files) > 0 {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(certs.ReloadInterval):
-		}
-
+	for len(c.files) > 0 && sleep.For(ctx, certs.ReloadInterval) == nil {
 		for _, f := range c.files {
 			c.reload(f)
 			c.report(f)
