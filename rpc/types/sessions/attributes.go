@@ -118,13 +118,8 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 		return nil, err
 	}
 
-	body, err := serve.SingleResult(out)
+	v, err := decode[sessions.Version](serve.SingleResult(out))
 	if err != nil {
-		return nil, err
-	}
-
-	var v sessions.Version
-	if err := v.Decode(body); err != nil {
 		return nil, err
 	}
 

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -156,40 +157,28 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.RequestIden
 		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
 	}
 
-	finish := func(r serve.StepResult, t tokens) (proto.Message, error) {
-		if err := r.Err(); err != nil {
-			return nil, err
-		}
-
-		var created sessions.CreateResult
-		if err := created.Decode(r.Body); err != nil {
-			return nil, err
-		}
-
+	respond := func(created *sessions.CreateResult) (proto.Message, error) {
 		resp := t.message(created.Session, created.Until, created.RefreshUntil)
 		resp.Evicted = created.Evicted
 		return resp, nil
 	}
 
-	return serve.Step{
-		Slot: cmd.User.Slot(), Call: call(sessions.OpCreate, &cmd),
-		FastPath: func(r serve.StepResult) (proto.Message, error) { return finish(r, t) },
-		SlowPath: func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
-			var created sessions.CreateResult
-			if r.Code == fsm.OK {
-				if err := created.Decode(r.Body); err != nil {
-					return nil, err
-				}
-				if created.Session.User != cmd.User { // the request fingerprint in an idempotency record can be forged
-					return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
-				}
-				if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.ExecutedAt)); err != nil {
-					return nil, err
-				}
-			}
-			return finish(r, t)
-		},
-	}, nil
+	step := stepTo(cmd.User.Slot(), call(sessions.OpCreate, &cmd), respond)
+	step.SlowPath = func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
+		created, err := decode[sessions.CreateResult](r.Body, r.Err())
+		if err != nil {
+			return nil, err
+		}
+		if created.Session.User != cmd.User { // the request fingerprint in an idempotency record can be forged
+			return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
+		}
+
+		if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.ExecutedAt)); err != nil {
+			return nil, err
+		}
+		return respond(created)
+	}
+	return step, nil
 }
 
 // checkUser validates the id of a user whose sessions are read or ended. It accepts more than check.UserID, for ids that predate that rule.

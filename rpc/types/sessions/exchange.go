@@ -226,44 +226,27 @@ func (s *service) checkPresentation(ctx context.Context, token *sessions.Validat
 // exchange returns the serve.Step that exchanges a session's tokens for t. If the request is a retry after a lost response, retryCall
 // supplies the command that issues t in place of the lost tokens.
 func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, retryCall func(*tokens, sessions.Key, fsm.Time) fsm.Call) serve.Step {
-	decode := func(r serve.StepResult) (*sessions.RefreshResult, error) {
-		if err := r.Err(); err != nil {
-			return nil, err
-		}
-
-		var result sessions.RefreshResult
-		if err := result.Decode(r.Body); err != nil {
-			return nil, err
-		}
+	respond := func(result *sessions.RefreshResult) (proto.Message, error) {
 		if result.Verdict != sessions.Valid {
 			return nil, rejectToken(verdictReasons[result.Verdict])
 		}
-
 		t.hasRefresh = t.hasRefresh && result.RefreshUntil != 0
-		return &result, nil
+		return t.message(k, result.Until, result.RefreshUntil), nil
 	}
 
-	return serve.Step{
-		Slot: k.User.Slot(), Call: call,
-		FastPath: func(r serve.StepResult) (proto.Message, error) {
-			result, err := decode(r)
-			if err != nil {
-				return nil, err
-			}
-			return t.message(k, result.Until, result.RefreshUntil), nil
-		},
-		SlowPath: func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
-			result, err := decode(r)
-			if err != nil {
-				return nil, err
-			}
-
-			if err := s.reissueTokens(ctx, k, retryCall(&t, k, r.ExecutedAt)); err != nil {
-				return nil, err
-			}
-			return t.message(k, result.Until, result.RefreshUntil), nil
-		},
+	step := stepTo(k.User.Slot(), call, respond)
+	finish := step.FastPath
+	step.SlowPath = func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
+		resp, err := finish(r)
+		if err != nil {
+			return nil, err
+		}
+		if err := s.reissueTokens(ctx, k, retryCall(&t, k, r.ExecutedAt)); err != nil {
+			return nil, err
+		}
+		return resp, nil
 	}
+	return step
 }
 
 // familyOf derives the family secret that all refresh tokens of a session share. A retry derives the same secret. The derivation

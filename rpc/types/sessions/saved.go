@@ -55,15 +55,11 @@ func planDrop(req *pb.SavedSession, _ serve.RequestIdentity) (serve.Step, error)
 }
 
 func finishSaved(r serve.StepResult) (proto.Message, error) {
-	if err := r.Err(); err != nil {
+	done, err := decode[sessions.FoundResult](r.Body, r.Err())
+	if err != nil {
 		return nil, err
 	}
-
-	var d sessions.FoundResult
-	if err := d.Decode(r.Body); err != nil {
-		return nil, err
-	}
-	return &pb.SavedSession{Found: d.Found}, nil
+	return &pb.SavedSession{Found: done.Found}, nil
 }
 
 func (s *service) planFindSaved(req *pb.SavedSession, _ serve.RequestIdentity) (serve.Step, error) {
@@ -72,23 +68,12 @@ func (s *service) planFindSaved(req *pb.SavedSession, _ serve.RequestIdentity) (
 		return serve.Step{}, err
 	}
 
-	return serve.Step{
-		Slot: slot, Call: call(sessions.OpFindSaved, &sessions.DropRequest{Token: h}),
-		FastPath: func(r serve.StepResult) (proto.Message, error) {
-			if err := r.Err(); err != nil {
-				return nil, err
-			}
-
-			var found sessions.Saved
-			if err := found.Decode(r.Body); err != nil {
-				return nil, err
-			}
-			if !found.Found {
-				return &pb.SavedSession{}, nil
-			}
-			return s.savedMessage(&found)
-		},
-	}, nil
+	return stepTo(slot, call(sessions.OpFindSaved, &sessions.DropRequest{Token: h}), func(found *sessions.Saved) (proto.Message, error) {
+		if !found.Found {
+			return &pb.SavedSession{}, nil
+		}
+		return s.savedMessage(found)
+	}), nil
 }
 
 func (s *service) savedMessage(v *sessions.Saved) (*pb.SavedSession, error) {

@@ -2,13 +2,11 @@ package sessions
 
 import (
 	"context"
-	"errors"
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
-	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -128,15 +126,9 @@ func (s *service) total(ctx context.Context, typ string) (*float64, error) {
 	return &sum, nil
 }
 
-// foundSession converts a search hit to its API form. If the profile cannot be decrypted, the session is returned without its profile
-// rather than omitted, because RevokeMatching would still revoke that session.
+// foundSession converts a search hit to its API form.
 func (s *service) foundSession(i *sessions.Info) (*pb.Session, error) {
-	framed, err := s.framedSession(i)
-	if errors.Is(err, fieldcrypt.ErrUnreadable) {
-		i.Profile = nil
-		framed, err = s.framedSession(i)
-	}
-
+	framed, err := s.listedSession(i)
 	if err != nil {
 		return nil, err
 	}

@@ -141,6 +141,32 @@ func (s *service) cluster() sessiontoken.Cluster {
 	return known.tag
 }
 
+// resultPointer is a pointer to R, a result of the state machine.
+type resultPointer[R any] interface {
+	*R
+	Decode([]byte) error
+}
+
+// decode decodes the body of a result. If err is not nil, it returns err instead.
+func decode[R any, P resultPointer[R]](body []byte, err error) (P, error) {
+	if err != nil {
+		return nil, err
+	}
+	result := P(new(R))
+	return result, result.Decode(body)
+}
+
+// stepTo returns the step that sends call to the shard that owns slot. respond converts the decoded result to the response.
+func stepTo[R any, P resultPointer[R]](slot uint16, call fsm.Call, respond func(P) (proto.Message, error)) serve.Step {
+	return serve.Step{Slot: slot, Call: call, FastPath: func(r serve.StepResult) (proto.Message, error) {
+		result, err := decode[R, P](r.Body, r.Err())
+		if err != nil {
+			return nil, err
+		}
+		return respond(result)
+	}}
+}
+
 // do executes a command in the shard of a slot, and returns the body of its result.
 func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, error) {
 	group, err := serve.ShardAt(s.node, slot)

@@ -212,14 +212,11 @@ func (s *service) sweepPage(ctx context.Context, f *filter, pos *cursor, dryRun 
 func (s *service) revokeAll(ctx context.Context, list []sessions.Key) (uint32, error) {
 	var revoked atomic.Uint32
 	err := serve.BySlot(ctx, s.node, list, sessions.Key.Slot, func(ctx context.Context, _ uint32, part []sessions.Key) error {
-		body, err := s.do(ctx, part[0].Slot(), call(sessions.OpRevoke, &sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: part}))
-		if err != nil {
-			return err
+		revoke := call(sessions.OpRevoke, &sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: part})
+		n, err := decode[sessions.Count](s.do(ctx, part[0].Slot(), revoke))
+		if err == nil {
+			revoked.Add(n.N)
 		}
-
-		var n sessions.Count
-		err = n.Decode(body)
-		revoked.Add(n.N)
 		return err
 	})
 	return revoked.Load(), err
@@ -259,12 +256,8 @@ func (s *service) matchesFilter(f *filter, i *sessions.Info) (bool, error) {
 func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.InfoPage, error) {
 	slot := max(uint16(pos.slot), pos.after.Slot())
 	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: scanPageSize}))
+	page, err := decode[sessions.InfoPage](resp, err)
 	if err != nil {
-		return nil, err
-	}
-
-	var page sessions.InfoPage
-	if err := page.Decode(resp); err != nil {
 		return nil, err
 	}
 
@@ -273,7 +266,7 @@ func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.InfoPage
 	} else {
 		*pos = cursor{slot: end}
 	}
-	return &page, nil
+	return page, nil
 }
 
 // scanAt sends a scan to the shard that owns slot. end is the exclusive end of that shard's slot range when it served the scan.

@@ -243,24 +243,13 @@ func (s *service) planGet(req *pb.GetSessionRequest, w serve.RequestIdentity) (s
 		return serve.Step{}, errSessionID
 	}
 
-	return serve.Step{
-		Slot: id.Slot(), Call: call(sessions.OpGet, &sessions.GetRequest{Session: keyOf(id)}),
-		FastPath: func(r serve.StepResult) (proto.Message, error) {
-			if err := r.Err(); err != nil {
-				return nil, err
-			}
-
-			var info sessions.Info
-			if err := info.Decode(r.Body); err != nil {
-				return nil, err
-			}
-
-			if allowed, err := s.owns(w.Principal, access.Read, &info); !allowed {
-				return nil, cmp.Or(err, errNoSession)
-			}
-			return s.framedSession(&info)
-		},
-	}, nil
+	get := call(sessions.OpGet, &sessions.GetRequest{Session: keyOf(id)})
+	return stepTo(id.Slot(), get, func(info *sessions.Info) (proto.Message, error) {
+		if allowed, err := s.owns(w.Principal, access.Read, info); !allowed {
+			return nil, cmp.Or(err, errNoSession)
+		}
+		return s.framedSession(info)
+	}), nil
 }
 
 // planList plans the query for the active sessions of a user.
@@ -281,51 +270,32 @@ func (s *service) list(req *pb.ListSessionsRequest, op uint8) (serve.Step, error
 }
 
 func (s *service) listStep(user sessions.UserKey, op uint8) serve.Step {
-	return serve.Step{
-		Slot: user.Slot(), Call: call(op, &sessions.ListRequest{User: user}),
-		FastPath: func(r serve.StepResult) (proto.Message, error) {
-			if err := r.Err(); err != nil {
+	return stepTo(user.Slot(), call(op, &sessions.ListRequest{User: user}), func(list *sessions.InfoPage) (_ proto.Message, err error) {
+		m := &pb.HeldSessions{Sessions: make([]*pb.HeldSession, len(list.List))}
+		for i := range list.List {
+			if m.Sessions[i], err = s.listedSession(&list.List[i]); err != nil {
 				return nil, err
 			}
+		}
+		return m, nil
+	})
+}
 
-			var list sessions.InfoPage
-			if err := list.Decode(r.Body); err != nil {
-				return nil, err
-			}
-
-			m := &pb.HeldSessions{Sessions: make([]*pb.HeldSession, len(list.List))}
-			for i := range list.List {
-				var err error
-				m.Sessions[i], err = s.framedSession(&list.List[i])
-				if errors.Is(err, fieldcrypt.ErrUnreadable) { // return it without data, so that it can be revoked
-					list.List[i].Profile = nil
-					list.List[i].Attributes = nil
-					m.Sessions[i], err = s.framedSession(&list.List[i])
-				}
-
-				if err != nil {
-					return nil, err
-				}
-			}
-
-			return m, nil
-		},
+// listedSession is like framedSession, for lists and searches. If the session's data cannot be decrypted, the session is returned
+// without it rather than omitted, because it can still be revoked.
+func (s *service) listedSession(info *sessions.Info) (*pb.HeldSession, error) {
+	m, err := s.framedSession(info)
+	if errors.Is(err, fieldcrypt.ErrUnreadable) {
+		info.Profile = nil
+		info.Attributes = nil
+		return s.framedSession(info)
 	}
+	return m, err
 }
 
 // revokeStep returns a step for a command that revokes sessions.
 func revokeStep(slot uint16, call fsm.Call) serve.Step {
-	return serve.Step{Slot: slot, Call: call, FastPath: func(r serve.StepResult) (proto.Message, error) {
-		if err := r.Err(); err != nil {
-			return nil, err
-		}
-
-		var c sessions.Count
-		if err := c.Decode(r.Body); err != nil {
-			return nil, err
-		}
-		return &pb.RevokedSessions{Revoked: c.N}, nil
-	}}
+	return stepTo(slot, call, func(c *sessions.Count) (proto.Message, error) { return &pb.RevokedSessions{Revoked: c.N}, nil })
 }
 
 func (s *service) planRevoke(req *pb.RevokeSessionRequest, w serve.RequestIdentity) (serve.Step, error) {
@@ -388,20 +358,12 @@ func (s *service) planWriteLive(w serve.RequestIdentity, sessionID string, resp 
 	}
 
 	return s.planWrite(w, keyOf(id), func(k sessions.Key) serve.Step {
-		return serve.Step{Slot: id.Slot(), Call: command(k), FastPath: func(r serve.StepResult) (proto.Message, error) {
-			if err := r.Err(); err != nil {
-				return nil, err
-			}
-
-			var done sessions.FoundResult
-			if err := done.Decode(r.Body); err != nil {
-				return nil, err
-			}
+		return stepTo(id.Slot(), command(k), func(done *sessions.FoundResult) (proto.Message, error) {
 			if !done.Found {
 				return nil, errNoSession
 			}
 			return resp, nil
-		}}
+		})
 	}), nil
 }
 
@@ -432,19 +394,11 @@ func (s *service) planLogout(req *pb.LogoutRequest, w serve.RequestIdentity) (se
 			cmd.Scope = sessions.WholeLogin
 		}
 
-		return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &cmd), FastPath: func(r serve.StepResult) (proto.Message, error) {
-			if err := r.Err(); err != nil {
-				return nil, err
-			}
-
-			var done sessions.LogoutResult
-			if err := done.Decode(r.Body); err != nil {
-				return nil, err
-			}
+		return stepTo(token.Session.Slot(), call(sessions.OpLogout, &cmd), func(done *sessions.LogoutResult) (proto.Message, error) {
 			if done.Verdict == sessions.UnknownToken || done.Verdict == sessions.Superseded {
 				return nil, rejectToken(verdictReasons[done.Verdict])
 			}
 			return &pb.RevokedSessions{Revoked: done.Ended.N}, nil
-		}}
+		})
 	}), nil
 }
