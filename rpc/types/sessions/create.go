@@ -222,12 +222,9 @@ func profileOf(req *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile
 		Login: req.Login, Service: req.Service, Impersonator: req.Impersonator,
 	}
 
-	for _, f := range [...]struct{ name, value string }{
-		{"login", req.Login}, {"service", req.Service}, {"impersonator", req.Impersonator},
-	} {
-		if err := serve.CheckText(f.name, f.value); err != nil {
-			return nil, err
-		}
+	err = cmp.Or(serve.CheckText("login", req.Login), serve.CheckText("service", req.Service), serve.CheckText("impersonator", req.Impersonator))
+	if err != nil {
+		return nil, err
 	}
 
 	if req.Ip != "" {
@@ -236,9 +233,7 @@ func profileOf(req *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile
 		}
 	}
 
-	if p.IpBinding == "" {
-		p.IpBinding = policy.IPBinding
-	}
+	p.IpBinding = cmp.Or(p.IpBinding, policy.IPBinding)
 	if err := checkBinding(p.IpBinding); err != nil {
 		return nil, serve.Invalidf("ip_binding %v", err)
 	}

@@ -65,19 +65,10 @@ func (s *service) reissueTokens(ctx context.Context, k sessions.Key, call fsm.Ca
 	return fmt.Errorf("%w: the response was lost, and new tokens could not be issued: %w", fsm.ErrOutcomeUnknown, err)
 }
 
-// tokenReasons maps the errors of package sessiontoken to API reasons.
-var tokenReasons = []struct {
-	err    error
-	reason string
-}{
-	{sessiontoken.ErrMalformed, "malformed"}, {sessiontoken.ErrKind, "malformed"}, {sessiontoken.ErrForeign, "foreign"},
-}
-
+// tokenReason returns the API reason for an error of package sessiontoken.
 func tokenReason(err error) string {
-	for _, r := range tokenReasons {
-		if errors.Is(err, r.err) {
-			return r.reason
-		}
+	if errors.Is(err, sessiontoken.ErrForeign) {
+		return "foreign"
 	}
 	return "malformed"
 }

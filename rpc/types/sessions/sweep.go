@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -128,11 +129,7 @@ func containsText(v *structpb.Value, text string) bool {
 			}
 		}
 	case *structpb.Value_ListValue:
-		for _, elem := range v.ListValue.GetValues() {
-			if containsText(elem, text) {
-				return true
-			}
-		}
+		return slices.ContainsFunc(v.ListValue.GetValues(), func(elem *structpb.Value) bool { return containsText(elem, text) })
 	}
 
 	return false
