@@ -7,6 +7,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -35,22 +36,12 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector. It reads locally, because a linearizable read of an idle shard writes to its log.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
-	t := c.node.Topology()
-	if t == nil {
-		return
-	}
-
-	for i := range t.Shards {
-		c.collect(ch, t.Shards[i].ID)
+	for id, replica := range leaderjob.LedShards(c.node) {
+		c.collect(ch, id, replica)
 	}
 }
 
-func (c *collector) collect(ch chan<- prometheus.Metric, id uint32) {
-	replica, ok := c.node.Replica(id)
-	if !ok || !replica.IsLeader() {
-		return
-	}
-
+func (c *collector) collect(ch chan<- prometheus.Metric, id uint32, replica serve.Replica) {
 	results, _, err := replica.ReadLocal([]fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
 	var n sessions.Counts
 	if err != nil || results[0].Err() != nil || n.Decode(results[0].Body) != nil {

@@ -15,7 +15,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
@@ -54,7 +53,6 @@ func (s signal) wait(ctx context.Context) {
 
 // supervise delivers the notices of the shards that this node leads.
 func (s *service) supervise(ctx context.Context) {
-	s.awaitSettings(ctx)
 	if sleep.For(ctx, checkInterval) != nil { // no hurry: PutReceiver itself sends the first receiver to the shards
 		return
 	}
@@ -81,28 +79,6 @@ func (s *service) deliverUntilChanged(ctx context.Context, shard uint32, replica
 
 	for sleep.For(ctx, checkInterval) == nil {
 		if s.current().GetVersion() != all.GetVersion() {
-			return
-		}
-	}
-}
-
-// awaitSettings waits until the catalog has receiver settings, so that a cluster that never had a receiver does not poll. It
-// reads the catalog itself, because s.settings may learn of a change later.
-func (s *service) awaitSettings(ctx context.Context) {
-	changed := make(signal, 1)
-	defer s.Node.WatchCatalog(changed.notify)()
-
-	for {
-		view := s.Node.CatalogView()
-		revision, err := catalog.SettingsRevision(catalog.View(view), Settings.Name)
-		_ = view.Close()
-		if err != nil || revision != 0 {
-			return
-		}
-
-		select {
-		case <-changed:
-		case <-ctx.Done():
 			return
 		}
 	}
@@ -213,8 +189,8 @@ var (
 // notices stay queued and are sent again. The batch ends before the first notice that the circuit breaker holds back.
 func (c *deliveryWorker) attempt(ctx context.Context, retries bool) (*pb.Attempts, error) {
 	attempts := &pb.Attempts{Queue: &pb.QueueName{Receiver: c.receiver.Id, Retries: retries}}
-	batch := &pb.NoticeBatch{}
-	if err := c.call(ctx, c.shard, sessions.OpNotices, attempts.Queue, batch); err != nil || len(batch.Notices) == 0 {
+	batch, err := call[pb.NoticeBatch](ctx, c.Node, c.shard, sessions.OpNotices, attempts.Queue)
+	if err != nil || len(batch.Notices) == 0 {
 		return attempts, err
 	}
 	if c.current().GetVersion() != c.endpoint.Revision {
@@ -263,7 +239,8 @@ func (c *deliveryWorker) attempt(ctx context.Context, retries bool) (*pb.Attempt
 	if err := ctx.Err(); err != nil {
 		return nil, err // canceled: do not record this as a failure of the receiver
 	}
-	return attempts, c.call(ctx, c.shard, sessions.OpAttempts, attempts, &pb.None{})
+	_, err = call[pb.None](ctx, c.Node, c.shard, sessions.OpAttempts, attempts)
+	return attempts, err
 }
 
 // wants reports whether the receiver subscribes to a notice. The shard cannot filter by service, because the name is encrypted there.

@@ -15,9 +15,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
-	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
@@ -67,7 +69,7 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 	s := &service{Env: env, settings: settings, sender: webhook.NewSender(env, "sessions"), describe: describe}
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	running.Go(func() { s.supervise(ctx) })
+	stopWatch := leaderjob.OnFirstUse(env.Node, Settings.Name, func() { running.Go(func() { s.supervise(ctx) }) })
 
 	return &serve.Service{
 		Ops: []serve.Op{
@@ -78,9 +80,10 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 			serve.HTTP("GET /.well-known/jwks.json", serve.Read, serve.Traffic, s.serveKeys).Public(),
 		},
 		Metrics: []prometheus.Collector{newCollector(s)},
-		Caps:    []serve.Cap{{Name: "logout_receivers", Max: maxReceivers, Used: func() int64 { return int64(len(s.receivers())) }}},
+		Caps:    []serve.Cap{{Name: "logout_receivers", Max: maxReceivers, Used: func() int64 { return int64(len(s.current().GetReceivers())) }}},
 		Effects: s.effects, PausedWork: s.pausedWork,
 		Close: func() {
+			stopWatch()
 			stop()
 			running.Wait()
 			s.sender.Close()
@@ -104,32 +107,11 @@ func (s *service) updateSettings(ctx context.Context, edit func(*pb.NoticeSettin
 	})
 }
 
-// call runs a command or query in a shard.
-func (s *service) call(ctx context.Context, shard uint32, op uint8, req, resp proto.Message) error {
+// call runs a command or query in a shard. It gives up after serve.RequestTimeout.
+func call[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, shard uint32, op uint8, req proto.Message) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-
-	body, err := proto.Marshal(req)
-	if err != nil {
-		return err
-	}
-
-	calls := []fsm.Call{{Type: sessions.TypeID, Op: op, Body: body}}
-	var out fsm.FrameOutcome
-
-	if op >= serve.FirstQuery {
-		out.Results, _, err = s.Node.Query(ctx, shard, calls)
-	} else {
-		out, err = s.Node.Do(ctx, shard, calls)
-	}
-
-	if err != nil {
-		return err
-	}
-	if body, err = serve.SingleResult(out); err != nil {
-		return err
-	}
-	return proto.Unmarshal(body, resp)
+	return calls.DoInShard[R, P](ctx, n, shard, calls.New(sessions.TypeID, op, req))
 }
 
 // shards returns the ids of all shards.

@@ -185,18 +185,13 @@ func (s *service) subscribe(ctx context.Context, shard uint32, all *pb.NoticeSet
 		}
 		req.List = append(req.List, &pb.Subscription{Receiver: r.Id, Reasons: reasons, MaxBacklog: r.Receiver.MaxBacklog})
 	}
-	return s.call(ctx, shard, sessions.OpSubscribe, req, &pb.None{})
-}
-
-// receivers returns the stored receivers, which must not be changed.
-func (s *service) receivers() []*pb.StoredReceiver {
-	stored, _ := s.settings.Get(settingsName)
-	return stored.Value.GetReceivers()
+	_, err := call[pb.None](ctx, s.Node, shard, sessions.OpSubscribe, req)
+	return err
 }
 
 // effects implements serve.Service.Effects.
 func (s *service) effects(_ context.Context, by func(string) bool) (found []serve.Effect, _ error) {
-	for _, stored := range s.receivers() {
+	for _, stored := range s.current().GetReceivers() {
 		if r := stored.Receiver; by(r.Author) {
 			found = append(found, serve.Effect{
 				Area: access.Sessions, Kind: "logout receiver", Name: r.Name, CreatedBy: r.Author, Paused: r.Paused,

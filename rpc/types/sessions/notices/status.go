@@ -12,6 +12,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -29,8 +30,8 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 
 	var mu sync.Mutex
 	queryShard := func(shard uint32) {
-		all := &pb.Outboxes{}
-		if s.call(ctx, shard, sessions.OpOutboxes, &pb.None{}, all) != nil {
+		all, err := call[pb.Outboxes](ctx, s.Node, shard, sessions.OpOutboxes, &pb.None{})
+		if err != nil {
 			return // a partial status is better than none
 		}
 
@@ -114,12 +115,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		return
 	}
 
-	for _, id := range c.s.shards() {
-		replica, ok := c.s.Node.Replica(id)
-		if !ok || !replica.IsLeader() {
-			continue
-		}
-
+	for id, replica := range leaderjob.LedShards(c.s.Node) {
 		all := &pb.Outboxes{}
 		results, _, err := replica.ReadLocal([]fsm.Call{{Type: sessions.TypeID, Op: sessions.OpOutboxes}})
 		if err != nil || results[0].Err() != nil || proto.Unmarshal(results[0].Body, all) != nil {
