@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // maxCommand is the maximum size of a command in bytes. It must fit into a frame.
@@ -109,12 +110,7 @@ func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, s
 
 // readLocal runs a query on a local replica without contacting other nodes.
 func readLocal(replica serve.Replica, op uint8, req, resp proto.Message) error {
-	s, err := step(0, op, req)
-	if err != nil {
-		return err
-	}
-
-	results, _, err := replica.ReadLocal([]fsm.Call{s.Call})
+	results, _, err := replica.ReadLocal([]fsm.Call{calls.New(queues.TypeID, op, req)})
 	if err != nil {
 		return err
 	}
@@ -124,20 +120,14 @@ func readLocal(replica serve.Replica, op uint8, req, resp proto.Message) error {
 // EachPage reads all pages of a query from all shards. request builds the query for the rows after a key. add is called with one
 // page at a time, and returns the cursor for that shard's next page, or an empty cursor after the last page.
 func EachPage[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, op uint8, request func(after []byte) proto.Message, add func(P) (after []byte)) error {
-	first, err := step(0, op, request(nil))
-	if err != nil {
-		return err
-	}
-
-	return serve.EachPage(ctx, n, first, func(s serve.Step) fsm.Call { return s.Call }, func(_ uint32, resp []byte) (next serve.Step, more bool, err error) {
+	query := func(after []byte) fsm.Call { return calls.New(queues.TypeID, op, request(after)) }
+	return serve.EachPage(ctx, n, nil, query, func(_ uint32, body []byte) (after []byte, more bool, _ error) {
 		page := P(new(R))
-		if err := page.UnmarshalVT(resp); err != nil {
-			return next, false, err
+		if err := page.UnmarshalVT(body); err != nil {
+			return nil, false, err
 		}
-
-		after := add(page)
-		next, err = step(0, op, request(after))
-		return next, len(after) > 0, err
+		after = add(page)
+		return after, len(after) > 0, nil
 	})
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // A queue enforces its own quota on Enqueue. Tasks from follow-ups, workflows and schedules come from other shards and cannot be
@@ -183,16 +184,12 @@ func (e *Engine) setDefaultQuota(ctx context.Context, req *pb.Quota) (*pb.Quota,
 		c.Failf("nothing to change: set max_tasks or max_bytes")
 	}
 
-	s, err := step(0, queues.OpSetDefaultQuota, quota)
-	if err = cmp.Or(c.Err, err); err != nil {
-		return nil, err
+	if c.Err != nil {
+		return nil, c.Err
 	}
 
-	err = serve.AllShards(ctx, e.node, func(ctx context.Context, shard uint32) error {
-		out, err := e.node.Do(ctx, shard, []fsm.Call{s.Call})
-		if err == nil {
-			_, err = serve.SingleResult(out)
-		}
+	err := serve.AllShards(ctx, e.node, func(ctx context.Context, shard uint32) error {
+		_, err := calls.DoInShard[state.Empty](ctx, e.node, shard, calls.New(queues.TypeID, queues.OpSetDefaultQuota, quota))
 		return err
 	})
 	if err != nil {

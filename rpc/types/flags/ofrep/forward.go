@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -61,9 +62,7 @@ func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, req *reque
 			return
 		}
 
-		select {
-		case <-time.After(forwardRetryInterval):
-		case <-forwardCtx.Done():
+		if sleep.For(forwardCtx, forwardRetryInterval) != nil {
 			writeError(w, http.StatusBadRequest, req.Key, eval.CodeGeneral, errNoCopy.Error()+", and reaches no node that has one: try again")
 			return
 		}

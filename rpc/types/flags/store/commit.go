@@ -64,22 +64,8 @@ func (s *Store) catchUp(ctx context.Context, req *pb.HeadQuery) (*pb.Receipt, er
 		return nil, serve.ErrNoTopology
 	}
 
-	body, err := req.MarshalVT()
+	head, err := calls.DoInShard[pb.Head](ctx, s.node, serve.CatalogGroup, calls.New(flags.TypeID, flags.OpHead, req))
 	if err != nil {
-		return nil, err
-	}
-
-	results, _, err := s.node.Query(ctx, serve.CatalogGroup, []fsm.Call{{Type: flags.TypeID, Op: flags.OpHead, Body: body}})
-	if err != nil {
-		return nil, err
-	}
-
-	if err := results[0].Err(); err != nil {
-		return nil, err
-	}
-
-	var head pb.Head
-	if err := head.UnmarshalVT(results[0].Body); err != nil {
 		return nil, err
 	}
 	return head.Receipt, s.await(ctx, head.Sequence)

@@ -18,9 +18,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
-	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // maxInFlight limits the bytes of in-flight deliveries to one shard, because the shard's other commands queue behind them.
@@ -108,18 +108,9 @@ func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
 // eachKey runs the paginated query op and calls f for every key that it returns.
 func (t *term) eachKey(ctx context.Context, op uint8, f func(key string)) error {
 	for after := []byte(nil); ; {
-		body, err := codec.Marshal(&state.KeyPage{After: after})
+		body, _, err := serve.QueryShard(ctx, t.Node, t.shard, calls.New(pb.TypeID, op, &state.KeyPage{After: after}))
+		page, err := calls.Decode[state.KeyPage](body, err)
 		if err != nil {
-			return err
-		}
-
-		resp, _, err := serve.QueryShard(ctx, t.Node, t.shard, fsm.Call{Type: pb.TypeID, Op: op, Body: body})
-		if err != nil {
-			return err
-		}
-
-		var page state.KeyPage
-		if err := page.UnmarshalVT(resp); err != nil {
 			return err
 		}
 
