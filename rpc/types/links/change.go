@@ -30,7 +30,7 @@ func (s *service) beginAt(ctx context.Context, domain, code string) (*shards.Req
 }
 
 // change executes a command on the link at an address. It returns once no live node serves a stale copy of the link.
-func (s *service) change(ctx context.Context, seq *shards.Request, a *pb.Address, op uint8, cmd shards.Message) (*pb.Link, error) {
+func (s *service) change(ctx context.Context, seq *shards.Request, a *pb.Address, op uint8, cmd proto.Message) (*pb.Link, error) {
 	out, err := seq.DoAtAddress(ctx, a, op, cmd)
 	if err != nil {
 		return nil, err

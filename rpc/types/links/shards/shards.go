@@ -25,19 +25,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
-// Message is a command or a query.
-type Message interface{ MarshalVT() ([]byte, error) }
-
 // Call encodes a command or query as a call of the links state machine.
-func Call(op uint8, req Message) fsm.Call {
-	body, _ := req.MarshalVT() // never fails
-	return fsm.Call{Type: links.TypeID, Op: op, Body: body}
-}
-
-// ForCode returns the id of the shard that owns a code.
-func ForCode(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, routing.Slot(code)) }
+func Call(op uint8, req proto.Message) fsm.Call { return calls.New(links.TypeID, op, req) }
 
 // Request sends the commands and queries of one API request. It numbers the commands so that retries are idempotent; see
 // the package comment. It is not safe for concurrent use.
@@ -56,7 +48,7 @@ func Begin(n serve.Node, c serve.Caller) *Request {
 func OneShot(n serve.Node) *Request { return Begin(n, serve.NonIdempotentCaller(n)) }
 
 // Do executes a command or a query in a shard, and decodes its result into resp.
-func (r *Request) Do(ctx context.Context, shard uint32, op uint8, req Message, resp proto.Message) error {
+func (r *Request) Do(ctx context.Context, shard uint32, op uint8, req proto.Message, resp proto.Message) error {
 	var out fsm.FrameOutcome
 	var err error
 
@@ -90,8 +82,8 @@ func (r *Request) command(ctx context.Context, shard uint32, call fsm.Call) (fsm
 }
 
 // DoByCode executes an operation in the shard that owns a code.
-func (r *Request) DoByCode(ctx context.Context, code string, op uint8, req Message) (*pb.Outcome, error) {
-	shard, err := ForCode(r.node, code)
+func (r *Request) DoByCode(ctx context.Context, code string, op uint8, req proto.Message) (*pb.Outcome, error) {
+	shard, err := serve.ShardAt(r.node, routing.Slot(code))
 	if err != nil {
 		return nil, err
 	}
@@ -105,7 +97,7 @@ func (r *Request) DoByCode(ctx context.Context, code string, op uint8, req Messa
 
 // DoAtAddress executes an operation on the link at address a. req must be the same pointer as a, or contain that pointer: if the code
 // holds a pointer, DoAtAddress sets a.Ref and sends req again, to the link's own shard. On success, the outcome has a link.
-func (r *Request) DoAtAddress(ctx context.Context, a *pb.Address, op uint8, req Message) (*pb.Outcome, error) {
+func (r *Request) DoAtAddress(ctx context.Context, a *pb.Address, op uint8, req proto.Message) (*pb.Outcome, error) {
 	out, err := r.DoByCode(ctx, a.RoutingKey(), op, req)
 	if err != nil {
 		return nil, err
@@ -126,7 +118,7 @@ func Lookup(ctx context.Context, n serve.Node, a *pb.Address) (*pb.Outcome, erro
 // TakeCode executes a command that requires the given short code to be unused. If a stale pointer occupies the code, TakeCode deletes
 // it and tries again.
 // If the code belongs to a renamed link, TakeCode returns that link as occupant, together with a Conflict error.
-func (r *Request) TakeCode(ctx context.Context, code string, op uint8, req Message) (out *pb.Outcome, occupant *pb.Link, err error) {
+func (r *Request) TakeCode(ctx context.Context, code string, op uint8, req proto.Message) (out *pb.Outcome, occupant *pb.Link, err error) {
 	out, err = r.DoByCode(ctx, code, op, req)
 	if err != nil {
 		return nil, nil, err
