@@ -10,7 +10,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/lease"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -138,11 +137,7 @@ func (l *service) lease(req *pb.LeaseRequest, w serve.RequestIdentity) (serve.St
 		return l.leaseResponse(p, d.Body, d.ExecutedAt)
 	}}
 
-	if call.Type == 0 {
-		return step, nil
-	}
-
-	if l.fitsFrame(p, w.Frame.Shard) {
+	if call.Type != 0 && l.fitsFrame(p, w.Frame.Shard) {
 		step.Shard = p.parts[0].group
 		step.Call = call
 	}
@@ -211,7 +206,7 @@ func strictestFallback(p *plan) pb.OnUnavailable {
 			return pb.OnUnavailable_ON_UNAVAILABLE_DENY
 		}
 
-		switch policyMode(p.matches[i].Policy) {
+		switch onUnavailable[p.matches[i].Policy.OnUnavailable] {
 		case pb.OnUnavailable_ON_UNAVAILABLE_DENY:
 			return pb.OnUnavailable_ON_UNAVAILABLE_DENY
 		case pb.OnUnavailable_ON_UNAVAILABLE_LOCAL:
@@ -220,5 +215,3 @@ func strictestFallback(p *plan) pb.OnUnavailable {
 	}
 	return mode
 }
-
-func policyMode(p *catalog.Policy) pb.OnUnavailable { return onUnavailable[p.OnUnavailable] }

@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -311,13 +312,10 @@ const (
 
 // reservationTTL validates the TTL of a reservation, and applies the default if it is 0.
 func reservationTTL(ttlSeconds uint32) (time.Duration, error) {
-	if ttlSeconds == 0 {
-		ttlSeconds = defaultReserveSeconds
-	}
 	if ttlSeconds > maxReserveSeconds {
 		return 0, serve.Invalidf("ttl_seconds must be 1 to %d", maxReserveSeconds)
 	}
-	return time.Duration(ttlSeconds) * time.Second, nil
+	return time.Duration(cmp.Or(ttlSeconds, defaultReserveSeconds)) * time.Second, nil
 }
 
 // Reserve implements the service.

@@ -53,11 +53,7 @@ func checkPolicy(p *catalog.Policy) error {
 	if err := serve.CheckLongText("description", p.Description, maxDescription); err != nil {
 		return err
 	}
-	if p.Scope == "" {
-		p.Scope = "client"
-	}
-
-	scope, err := policy.ParseScope(p.Scope)
+	scope, err := policy.ParseScope(cmp.Or(p.Scope, "client"))
 	if err != nil {
 		return serve.Invalidf("%v", err)
 	}
@@ -72,9 +68,7 @@ func checkPolicy(p *catalog.Policy) error {
 	if p.Rollout > 100 {
 		return serve.Invalidf("rollout_percent must be 0 to 100")
 	}
-	if p.OnUnavailable == "" {
-		p.OnUnavailable = "local"
-	}
+	p.OnUnavailable = cmp.Or(p.OnUnavailable, "local")
 
 	if _, ok := onUnavailable[p.OnUnavailable]; !ok {
 		return serve.Invalidf("on_unavailable %q: use allow, deny or local", p.OnUnavailable)
@@ -130,16 +124,9 @@ func newPolicy(req *pb.CreatePolicyRequest) (p catalog.Policy, err error) {
 		Rollout: 100, Priority: req.Priority, Scope: req.Scope, Resource: req.Resource, Calendar: req.Calendar,
 		TimeZone: req.TimeZone, OnUnavailable: req.OnUnavailable, Description: req.Description,
 	}
-	if p.Algorithm == "" {
-		p.Algorithm = limits.TokenBucket.String()
-	}
-	if req.Active != nil {
-		p.Active = *req.Active
-	}
-
-	if req.RolloutPercent != nil {
-		p.Rollout = *req.RolloutPercent
-	}
+	p.Algorithm = cmp.Or(p.Algorithm, limits.TokenBucket.String())
+	setIfPresent(&p.Active, req.Active)
+	setIfPresent(&p.Rollout, req.RolloutPercent)
 	if p.WindowMS, err = milliseconds(req.TimeWindow); err != nil {
 		return p, err
 	}
