@@ -40,10 +40,6 @@ func (s *service) change(ctx context.Context, seq *shards.Request, a *pb.Address
 	return s.toResponse(out.Link, originOf(ctx)), nil
 }
 
-func (s *service) planUpdate(req *pb.UpdateRequest, w serve.RequestIdentity) (serve.Step, error) {
-	return handlerStep(w, req, s.update), nil
-}
-
 // update applies the fields that the request sets or clears. If the request sets a new alias, update renames the link.
 func (s *service) update(ctx context.Context, req *pb.UpdateRequest) (*pb.Link, error) {
 	if err := s.checkUpdate(req, originOf(ctx)); err != nil {
@@ -135,10 +131,6 @@ func (s *service) takeDown(ctx context.Context, req *pb.TakeDownRequest) (*pb.Li
 		reason = ""
 	}
 	return s.change(ctx, seq, a, links.OpEdit, &pb.Edit{Address: a, TakedownReason: &reason})
-}
-
-func (s *service) planDelete(req *pb.DeleteRequest, w serve.RequestIdentity) (serve.Step, error) {
-	return handlerStep(w, req, s.remove), nil
 }
 
 func (s *service) remove(ctx context.Context, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {

@@ -136,9 +136,9 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, serve.Traffic, s.create), frameCreate, s.planCreate), s.createNames).
 				WithRedactedFingerprint(withoutPasswords),
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, serve.Traffic, s.resolve), frameResolve, s.planResolve).Filtered(),
-			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, serve.DataChange, s.planUpdate), s.updateNames).Filtered().
+			serve.OnAll(serve.Handled("Update", frameUpdate, serve.Write, serve.DataChange, s.update), s.updateNames).Filtered().
 				WithRedactedFingerprint(withoutPasswords),
-			serve.Planned("Delete", frameDelete, serve.Write, serve.DataChange, s.planDelete).Filtered(),
+			serve.Handled("Delete", frameDelete, serve.Write, serve.DataChange, s.remove).Filtered(),
 			serve.Handled("TakeDown", frameTakeDown, serve.Admin, serve.ConfigChange, s.takeDown).WithAuditDiff(pb.Links_Resolve_FullMethodName),
 			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, serve.Traffic, s.createBatch), s.batchNames).WithoutStoredResponse().
 				WithRedactedFingerprint(withoutPasswords),
