@@ -189,7 +189,7 @@ func (e *Engine) setDefaultQuota(ctx context.Context, req *pb.Quota) (*pb.Quota,
 	}
 
 	err := serve.AllShards(ctx, e.node, func(ctx context.Context, shard uint32) error {
-		_, err := calls.DoInShard[state.Empty](ctx, e.node, shard, calls.New(queues.TypeID, queues.OpSetDefaultQuota, quota))
+		_, err := calls.DoInShard[state.Settings](ctx, e.node, shard, calls.New(queues.TypeID, queues.OpSetDefaultQuota, quota))
 		return err
 	})
 	if err != nil {

@@ -13,7 +13,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -53,9 +52,15 @@ func actor(ctx context.Context) string {
 	return cmp.Or(strings.ToValidUTF8(serve.Actor(ctx), ""), anonymousActor)
 }
 
+// messageOf is a pointer to the protobuf message T.
+type messageOf[T any] interface {
+	*T
+	proto.Message
+}
+
 // opWithActor returns the operation for a command that records its client in the task's timeline. plan receives the client's name,
 // or anonymousActor if the request arrives in a frame.
-func opWithActor[R, Q any, PR message.Pointer[R], PQ message.Pointer[Q]](
+func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
 	e *Engine, method string, number uint8, role serve.Access, class serve.AuditClass,
 	plan func(req PQ, w serve.RequestIdentity, by string) (serve.Step, error),
 ) serve.Op {

@@ -48,7 +48,7 @@ func Begin(n serve.Node, c serve.Caller) *Request {
 func OneShot(n serve.Node) *Request { return Begin(n, serve.NonIdempotentCaller(n)) }
 
 // Do executes a command or a query in a shard, and decodes its result into resp.
-func (r *Request) Do(ctx context.Context, shard uint32, op uint8, req proto.Message, resp proto.Message) error {
+func (r *Request) Do(ctx context.Context, shard uint32, op uint8, req, resp proto.Message) error {
 	var out fsm.FrameOutcome
 	var err error
 
