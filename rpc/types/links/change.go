@@ -30,7 +30,7 @@ func (s *service) beginAt(ctx context.Context, domain, code string) (*shards.Req
 }
 
 // change executes a command on the link at an address. It returns once no live node serves a stale copy of the link.
-func (s *service) change(ctx context.Context, seq *shards.Request, a *pb.Address, op uint8, cmd shards.Message) (*pb.Link, error) {
+func (s *service) change(ctx context.Context, seq *shards.Request, a *pb.Address, op uint8, cmd proto.Message) (*pb.Link, error) {
 	out, err := seq.DoAtAddress(ctx, a, op, cmd)
 	if err != nil {
 		return nil, err
@@ -38,10 +38,6 @@ func (s *service) change(ctx context.Context, seq *shards.Request, a *pb.Address
 
 	s.site.Invalidate(ctx, fsm.OneSlot(shards.HomeSlot(out.Link)))
 	return s.toResponse(out.Link, originOf(ctx)), nil
-}
-
-func (s *service) planUpdate(req *pb.UpdateRequest, w serve.RequestIdentity) (serve.Step, error) {
-	return handlerStep(w, req, s.update), nil
 }
 
 // update applies the fields that the request sets or clears. If the request sets a new alias, update renames the link.
@@ -135,10 +131,6 @@ func (s *service) takeDown(ctx context.Context, req *pb.TakeDownRequest) (*pb.Li
 		reason = ""
 	}
 	return s.change(ctx, seq, a, links.OpEdit, &pb.Edit{Address: a, TakedownReason: &reason})
-}
-
-func (s *service) planDelete(req *pb.DeleteRequest, w serve.RequestIdentity) (serve.Step, error) {
-	return handlerStep(w, req, s.remove), nil
 }
 
 func (s *service) remove(ctx context.Context, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {

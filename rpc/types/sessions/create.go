@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -156,40 +157,28 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.RequestIden
 		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
 	}
 
-	finish := func(r serve.StepResult, t tokens) (proto.Message, error) {
-		if err := r.Err(); err != nil {
-			return nil, err
-		}
-
-		var created sessions.CreateResult
-		if err := created.Decode(r.Body); err != nil {
-			return nil, err
-		}
-
+	respond := func(created *sessions.CreateResult) (proto.Message, error) {
 		resp := t.message(created.Session, created.Until, created.RefreshUntil)
 		resp.Evicted = created.Evicted
 		return resp, nil
 	}
 
-	return serve.Step{
-		Slot: cmd.User.Slot(), Call: call(sessions.OpCreate, &cmd),
-		FastPath: func(r serve.StepResult) (proto.Message, error) { return finish(r, t) },
-		SlowPath: func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
-			var created sessions.CreateResult
-			if r.Code == fsm.OK {
-				if err := created.Decode(r.Body); err != nil {
-					return nil, err
-				}
-				if created.Session.User != cmd.User { // the request fingerprint in an idempotency record can be forged
-					return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
-				}
-				if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.ExecutedAt)); err != nil {
-					return nil, err
-				}
-			}
-			return finish(r, t)
-		},
-	}, nil
+	step := stepTo(cmd.User.Slot(), call(sessions.OpCreate, &cmd), respond)
+	step.SlowPath = func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
+		created, err := decode[sessions.CreateResult](r.Body, r.Err())
+		if err != nil {
+			return nil, err
+		}
+		if created.Session.User != cmd.User { // the request fingerprint in an idempotency record can be forged
+			return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
+		}
+
+		if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.ExecutedAt)); err != nil {
+			return nil, err
+		}
+		return respond(created)
+	}
+	return step, nil
 }
 
 // checkUser validates the id of a user whose sessions are read or ended. It accepts more than check.UserID, for ids that predate that rule.
@@ -233,12 +222,9 @@ func profileOf(req *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile
 		Login: req.Login, Service: req.Service, Impersonator: req.Impersonator,
 	}
 
-	for _, f := range [...]struct{ name, value string }{
-		{"login", req.Login}, {"service", req.Service}, {"impersonator", req.Impersonator},
-	} {
-		if err := serve.CheckText(f.name, f.value); err != nil {
-			return nil, err
-		}
+	err = cmp.Or(serve.CheckText("login", req.Login), serve.CheckText("service", req.Service), serve.CheckText("impersonator", req.Impersonator))
+	if err != nil {
+		return nil, err
 	}
 
 	if req.Ip != "" {
@@ -247,9 +233,7 @@ func profileOf(req *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile
 		}
 	}
 
-	if p.IpBinding == "" {
-		p.IpBinding = policy.IPBinding
-	}
+	p.IpBinding = cmp.Or(p.IpBinding, policy.IPBinding)
 	if err := checkBinding(p.IpBinding); err != nil {
 		return nil, serve.Invalidf("ip_binding %v", err)
 	}
