@@ -11,6 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/internal/fence"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -43,8 +44,8 @@ type Item[T any] struct {
 	Value T
 }
 
-// Batcher batches items, and keeps at most one frame in flight per shard. It runs no goroutines while idle, and is safe for
-// concurrent use.
+// Batcher batches items, and keeps at most one frame in flight per shard and fencing token. It runs no goroutines while idle,
+// and is safe for concurrent use.
 type Batcher[T any] struct {
 	node   serve.Node
 	encode func(partition string, values []T) fsm.Call
@@ -53,15 +54,28 @@ type Batcher[T any] struct {
 	wg     sync.WaitGroup
 
 	mu      sync.Mutex
-	queues  map[string]*queue[T]   // by partition; only non-empty queues
-	byShard map[uint32][]*queue[T] // by shard, in round-robin order; each shard in the map has a goroutine in run
+	queues  map[queueKey]*queue[T]   // only non-empty queues
+	byShard map[shardKey][]*queue[T] // in round-robin order; each key in the map has a goroutine in run
 }
+
+// A fencing token applies to a whole frame, so items with different tokens share neither pages nor frames. All requests without an
+// idempotency key have the zero token.
+type (
+	queueKey struct {
+		partition string
+		token     fence.Token
+	}
+	shardKey struct {
+		id    uint32
+		token fence.Token
+	}
+)
 
 // queue holds the pending items of one partition.
 type queue[T any] struct {
-	partition string
-	items     []pendingItem[T]
-	size      int
+	key   queueKey
+	items []pendingItem[T]
+	size  int
 }
 
 type pendingItem[T any] struct {
@@ -72,7 +86,7 @@ type pendingItem[T any] struct {
 
 // New returns a Batcher. encode returns the command that appends the values to a partition as one page. The caller must call Close.
 func New[T any](n serve.Node, encode func(partition string, values []T) fsm.Call) *Batcher[T] {
-	c := &Batcher[T]{node: n, encode: encode, queues: make(map[string]*queue[T]), byShard: make(map[uint32][]*queue[T])}
+	c := &Batcher[T]{node: n, encode: encode, queues: make(map[queueKey]*queue[T]), byShard: make(map[shardKey][]*queue[T])}
 	c.ctx, c.stop = context.WithCancel(context.Background())
 	return c
 }
@@ -85,7 +99,8 @@ func (c *Batcher[T]) Close() {
 	c.wg.Wait()
 }
 
-// Append returns when all items are committed. After an error, any of them may have been stored.
+// Append returns when all items are committed. After an error, any of them may have been stored. Their commands carry the fencing
+// token in ctx.
 func (c *Batcher[T]) Append(ctx context.Context, items []Item[T]) error {
 	if err := serve.CheckPublicWrite(ctx, c.node); err != nil {
 		return err
@@ -121,14 +136,15 @@ func (c *Batcher[T]) enqueue(ctx context.Context, items []Item[T], done chan<- e
 		return fsm.ErrClosed
 	}
 
+	token := fence.From(ctx)
 	for _, item := range items {
-		if q := c.queues[item.Partition]; q != nil && q.size >= maxQueuedBytes {
+		if q := c.queues[queueKey{item.Partition, token}]; q != nil && q.size >= maxQueuedBytes {
 			return errFull
 		}
 	}
 
 	for _, item := range items {
-		q, err := c.queueOf(item.Partition)
+		q, err := c.queueOf(queueKey{item.Partition, token})
 		if err != nil {
 			return err
 		}
@@ -140,19 +156,21 @@ func (c *Batcher[T]) enqueue(ctx context.Context, items []Item[T], done chan<- e
 
 // queueOf returns the queue of a partition. If there is none yet, it creates one, adds it to the shard's round-robin list, and starts
 // the shard's goroutine if needed.
-func (c *Batcher[T]) queueOf(partition string) (*queue[T], error) {
-	if q := c.queues[partition]; q != nil {
+func (c *Batcher[T]) queueOf(key queueKey) (*queue[T], error) {
+	if q := c.queues[key]; q != nil {
 		return q, nil
 	}
 
-	shard, err := serve.ShardAt(c.node, machine.SlotOf([]byte(partition)))
+	id, err := serve.ShardAt(c.node, machine.SlotOf([]byte(key.partition)))
 	if err != nil {
 		return nil, err
 	}
 
-	q := &queue[T]{partition: partition}
+	q := &queue[T]{key: key}
+	shard := shardKey{id, key.token}
 	queues, isRunning := c.byShard[shard]
-	c.queues[partition], c.byShard[shard] = q, append(queues, q)
+	c.queues[key] = q
+	c.byShard[shard] = append(queues, q)
 	if !isRunning {
 		c.wg.Go(func() { c.run(shard) })
 	}
@@ -160,7 +178,7 @@ func (c *Batcher[T]) queueOf(partition string) (*queue[T], error) {
 }
 
 // run sends frames to a shard, one at a time, until no items are pending for it.
-func (c *Batcher[T]) run(shard uint32) {
+func (c *Batcher[T]) run(shard shardKey) {
 	for {
 		frame, isFull := c.take(shard)
 		if len(frame) == 0 {
@@ -177,7 +195,7 @@ func (c *Batcher[T]) run(shard uint32) {
 
 // take returns the pages of the next frame. It serves partitions round-robin, so that a busy one cannot starve the others. If
 // nothing is pending, it removes the shard from c.byShard, and the calling goroutine must exit.
-func (c *Batcher[T]) take(shard uint32) (frame [][]pendingItem[T], isFull bool) {
+func (c *Batcher[T]) take(shard shardKey) (frame [][]pendingItem[T], isFull bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -195,7 +213,7 @@ func (c *Batcher[T]) take(shard uint32) (frame [][]pendingItem[T], isFull bool) 
 		if len(q.items) > 0 {
 			queues = append(queues, q)
 		} else {
-			delete(c.queues, q.partition)
+			delete(c.queues, q.key)
 		}
 	}
 
@@ -223,7 +241,7 @@ func (q *queue[T]) take(maxSize int) (page []pendingItem[T], size int) {
 }
 
 // send commits the pages as one frame, and reports the result of each page to its items.
-func (c *Batcher[T]) send(shard uint32, frame [][]pendingItem[T]) {
+func (c *Batcher[T]) send(shard shardKey, frame [][]pendingItem[T]) {
 	calls := make([]fsm.Call, len(frame))
 	for i, page := range frame {
 		values := make([]T, len(page))
@@ -236,7 +254,7 @@ func (c *Batcher[T]) send(shard uint32, frame [][]pendingItem[T]) {
 	ctx, cancel := context.WithTimeout(c.ctx, appendTimeout)
 	defer cancel()
 
-	out, err := c.node.Do(ctx, shard, calls)
+	out, err := c.node.Do(fence.With(ctx, shard.token), shard.id, calls)
 	err = cmp.Or(err, out.Err())
 	for i, page := range frame {
 		result := err

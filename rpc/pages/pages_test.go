@@ -3,6 +3,7 @@ package pages
 import (
 	"context"
 	"errors"
+	"maps"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/fence"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -17,7 +19,10 @@ import (
 // number of items in each page in Call.Op.
 type slowShard struct {
 	serve.Node
+
+	mu     sync.Mutex
 	frames [][]fsm.Call
+	tokens []fence.Token // of each frame
 }
 
 func (*slowShard) Topology() *catalog.Topology {
@@ -26,8 +31,12 @@ func (*slowShard) Topology() *catalog.Topology {
 
 func (*slowShard) PublicWritesPaused() bool { return false }
 
-func (s *slowShard) Do(_ context.Context, _ uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+func (s *slowShard) Do(ctx context.Context, _ uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	s.mu.Lock()
 	s.frames = append(s.frames, calls)
+	s.tokens = append(s.tokens, fence.From(ctx))
+	s.mu.Unlock()
+
 	time.Sleep(10 * time.Millisecond)
 	return fsm.FrameOutcome{Results: make([]fsm.Result, len(calls))}, nil
 }
@@ -58,6 +67,37 @@ func TestPendingItemsAreBatchedIntoOnePage(t *testing.T) {
 
 		if callers.Wait(); len(s.frames) != 2 || s.frames[1][0].Op != 20 {
 			t.Errorf("got the frames %v, want one item at once, and then a page with 20", s.frames)
+		}
+	})
+}
+
+func TestEachFencingTokenHasItsOwnConcurrentFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &slowShard{}
+		c := New(s, func(string, []int) fsm.Call { return fsm.Call{} })
+		defer c.Close()
+
+		began := time.Now()
+		var callers sync.WaitGroup
+		for token := range uint64(3) {
+			callers.Go(func() {
+				ctx := fence.With(t.Context(), fence.Token{Token: token})
+				if err := c.Append(ctx, []Item[int]{{Partition: "aa", Size: 1}, {Partition: "bb", Size: 1}}); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		callers.Wait()
+
+		pagesByToken := make(map[uint64]int)
+		for i, frame := range s.frames {
+			pagesByToken[s.tokens[i].Token] += len(frame)
+		}
+		if want := map[uint64]int{0: 2, 1: 2, 2: 2}; !maps.Equal(pagesByToken, want) {
+			t.Errorf("got the pages by token %v, want %v", pagesByToken, want)
+		}
+		if took := time.Since(began); took != 10*time.Millisecond {
+			t.Errorf("the appends took %v, want the time of one frame", took)
 		}
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync"
 	"testing"
@@ -21,6 +22,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/fence"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -445,6 +448,33 @@ func TestOTLPProtobufToleratesInvalidUTF8AndReturnsProtobufErrors(t *testing.T) 
 		if !strings.Contains(problem.Message, "not a request of OTLP") {
 			t.Errorf("got the message %q, want it to say that the body is not OTLP", problem.Message)
 		}
+	})
+}
+
+func TestDelayedKeyedWriteDoesNotRestoreDeletedSamples(t *testing.T) {
+	withNode(t, func(n *node) {
+		// The first attempt stalls after its first fenced command, which precedes the append.
+		resume := make(chan struct{})
+		ctx := servetest.Intercept(n.t.Context(), func(f *fsm.Frame, propose func() (fsm.FrameOutcome, error)) (fsm.FrameOutcome, error) {
+			out, err := propose()
+			if fence.Token(f.Fence) != (fence.Token{}) {
+				<-resume
+			}
+			return out, err
+		})
+
+		req := httptest.NewRequestWithContext(ctx, "POST", "/api/v1/import/prometheus", strings.NewReader("heat 1"))
+		req.Header.Set("Idempotency-Key", "k")
+		go n.Server.HTTP.ServeHTTP(httptest.NewRecorder(), req)
+		synctest.Wait()
+
+		n.call("POST", "/import/prometheus", "heat 1", "Idempotency-Key", "k").wantStatus(http.StatusNoContent)
+		n.call("DELETE", "/metrics/heat", "").wantStatus(http.StatusOK)
+		n.push("heat 2").wantStatus(http.StatusNoContent) // the first attempt will find the series declared
+
+		close(resume)
+		n.advance(time.Second)
+		n.call("GET", "/query?query=min_over_time(heat[1h])", "").wantJSON("data.result.0.value.1", "2")
 	})
 }
 

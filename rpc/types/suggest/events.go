@@ -72,11 +72,12 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 	}
 	defer done()
 
-	// A batch mixes the reports of many requests, so the state machine deduplicates each report by its own id.
+	// A batch mixes the reports of many requests, so the state machine deduplicates each report by its own id. That also stops a
+	// delayed attempt, so the reports need no fencing token, which would keep them out of shared batches.
 	serve.MarkDeduplicated(ctx)
 	id := requestID(ctx, req)
 	items := sum.items(id, s.maxCost())
-	err = s.collector.Append(ctx, items)
+	err = s.collector.Append(serve.Detach(ctx), items)
 	for user := range sum.byUser {
 		s.users.invalidate(x.Hash(index.ForUser, user))
 	}
