@@ -10,10 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/metadata"
-
-	pb "github.com/holdfastdb/holdfast/api/pb/activity"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -70,26 +66,6 @@ func TestKeyedBatchWithoutIDsOrTimestampsCountsOnce(t *testing.T) {
 			n.beforeAndAfterFlush(func() { n.expectTotals(2, 1) })
 		})
 	}
-}
-
-func TestKeyedImportIsNotBoundByEarlierBackpressure(t *testing.T) {
-	withNode(t, func(n *node) {
-		// The first append finds the stored rejection of an earlier attempt.
-		isFirst := true
-		ctx := servetest.Intercept(n.t.Context(), func(f *fsm.Frame, propose func() (fsm.FrameOutcome, error)) (fsm.FrameOutcome, error) {
-			if f.Calls[0].Type != pb.TypeID || !isFirst {
-				return propose()
-			}
-			isFirst = false
-			return fsm.FrameOutcome{Replayed: true, Results: []fsm.Result{{Code: fsm.Exhausted}}}, nil
-		})
-
-		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs("idempotency-key", "k"))
-		req := &pb.ActivityImportRequest{Project: n.call("GET", "", "").get("project"), Lines: []string{n.event("A", "ann", ago(0))}}
-		_, err := n.Conn.Call(ctx, pb.Activity_Import_FullMethodName, req)
-		n.must(err)
-		n.expectTotals(1, 1)
-	})
 }
 
 func TestDuplicatesOfFlushedAndUnflushedEventsAreDropped(t *testing.T) {

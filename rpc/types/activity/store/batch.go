@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/holdfastdb/holdfast/fsm"
-	pagesfsm "github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 	"github.com/holdfastdb/holdfast/rpc/pages"
@@ -147,11 +145,12 @@ func (s *Store) appendBatched(ctx context.Context, b *Batch) error {
 	return s.batcher.Append(ctx, items)
 }
 
-// appendOnce appends each chunk of b as a step of the request, because a shared page can be neither deduplicated nor fenced.
+// appendOnce appends each chunk of b as a step of the request, because a shared page cannot be deduplicated.
 func (s *Store) appendOnce(ctx context.Context, b *Batch) error {
 	return EachPartition(ctx, b.project, func(ctx context.Context, i int, partition []byte) error {
 		for _, c := range b.chunks[i] {
-			if err := s.appendChunk(ctx, partition, c); err != nil {
+			step := fmt.Sprint("events ", c.first, c.last)
+			if _, err := DoOnce[state.Empty](ctx, s, step, machine.OpAppend, s.pageOf(partition, c)); err != nil {
 				return err
 			}
 		}
@@ -159,33 +158,9 @@ func (s *Store) appendOnce(ctx context.Context, b *Batch) error {
 	})
 }
 
-func (s *Store) appendChunk(ctx context.Context, partition []byte, c *chunk) error {
-	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
-	defer cancel()
-
-	shard, err := serve.ShardAt(s.node, pagesfsm.SlotOf(partition))
-	if err != nil {
-		return err
-	}
-
-	call := s.encode(string(partition), []*chunk{c})
-	for {
-		caller := serve.StepCaller(ctx, s.node, fmt.Sprint("events ", c.first, c.last))
-		out, err := caller.Propose(ctx, shard, serve.CallID{Number: 1}, call)
-		if err != nil {
-			return err
-		}
-
-		// Backpressure is a stored result too. If an earlier attempt has met it, try again as the next step.
-		if _, err := serve.SingleResult(out); !out.Replayed || serve.CodeOf(err) != fsm.Exhausted {
-			return err
-		}
-	}
-}
-
-// encode combines the chunks for one partition into a single page, and returns the command that appends it.
-func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
-	req := &state.Append{Partition: []byte(partition)}
+// pageOf combines the chunks for one partition into a single page, and returns the command that appends it.
+func (s *Store) pageOf(partition []byte, chunks ...*chunk) *state.Append {
+	req := &state.Append{Partition: partition}
 	size := 0
 	for _, c := range chunks {
 		size += len(c.raw)
@@ -198,5 +173,5 @@ func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
 	}
 
 	req.Page, req.Weight = s.codec.EncodePage(raw), uint32(event.FlushCost(len(raw)))
-	return Call(machine.OpAppend, req)
+	return req
 }

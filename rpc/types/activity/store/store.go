@@ -47,7 +47,9 @@ func Open(env serve.Env) (_ *Store, err error) {
 		return nil, err
 	}
 
-	s.batcher = pages.New(env.Node, s.encode)
+	s.batcher = pages.New(env.Node, func(partition string, chunks []*chunk) fsm.Call {
+		return Call(machine.OpAppend, s.pageOf([]byte(partition), chunks...))
+	})
 	return s, nil
 }
 
