@@ -1,6 +1,8 @@
 package notifications
 
 import (
+	"slices"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
@@ -62,6 +64,33 @@ func sweepPage(tx *fsm.Tx, key string) error {
 		expireAt(tx, pages.Prefix, key, int64(tx.Now())+Retention)
 	}
 	return err
+}
+
+// maxPagesScanned is the maximum number of pages that one unlist command reads.
+const maxPagesScanned = 500
+
+// unlist removes a user from a batch of pages, so that no later run of their jobs notifies the user. It is idempotent.
+func unlist(tx *fsm.Tx, req *state.Unlist) (*state.Unlist, error) {
+	keys, err := keysOf(tx, pages.Prefix, "", string(req.From), maxPagesScanned)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, key := range keys {
+		page, err := pages.GetNoCopy(tx, key)
+		if err != nil {
+			return nil, err
+		}
+		if i := slices.Index(page.GetUsers(), req.User); i >= 0 {
+			page.Users = slices.Delete(page.Users, i, i+1)
+			pages.PutNoCopy(tx, key, page)
+		}
+	}
+
+	if len(keys) < maxPagesScanned {
+		return &state.Unlist{}, nil
+	}
+	return &state.Unlist{User: req.User, From: []byte(keys[len(keys)-1] + "\x00")}, nil
 }
 
 // createJob stores a job, or returns the existing one for a retried request. A single-user job creates its notification and ends

@@ -35,6 +35,7 @@ const (
 	OpReport         = 17 // Report → Dropped
 	OpReceipt        = 18 // Receipt → Empty
 	OpMarkRead       = 19 // MarkRead → InboxHead
+	OpUnlist         = 20 // Unlist → Unlist
 
 	OpTemplate  = 64 // TemplateRef → Template
 	OpVersion   = 65 // TemplateRef → TemplateRef
@@ -51,6 +52,9 @@ const (
 	OpInbox     = 76 // ReadInbox → InboxPage
 	OpWaiting   = 77 // FindWaiting → Waiting
 )
+
+// UnlistLevel is the feature level that added OpUnlist.
+const UnlistLevel = 15
 
 // Durations in milliseconds.
 const (
@@ -84,6 +88,7 @@ func Type() fsm.Type {
 			message.Command(OpReport, "report", report).Essential(),
 			message.Command(OpReceipt, "receipt", receipt).Essential(),
 			message.Command(OpMarkRead, "mark_read", markRead).Essential(),
+			message.Command(OpUnlist, "unlist", unlist).Essential().WholeShard().Since(UnlistLevel),
 
 			message.Query(OpTemplate, "template", readTemplate),
 			message.Query(OpVersion, "version", readVersion),

@@ -13,6 +13,8 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -237,6 +239,55 @@ func TestTenantCannotCancelOtherTenantsJobWithSharedTemplate(t *testing.T) {
 			own, _ := tenant("a").REST("POST", "/api/v1/notifications/"+at(job, "job_id")+"/cancel", "{}")
 			n.want("the statuses of the cancellations for "+users, []int{other, own}, "[403 200]")
 		}
+	})
+}
+
+func TestErasedUserGetsNothingFromEarlierJobs(t *testing.T) {
+	withInbox(t, func(n *node) {
+		const toBoth = `{"template_id": "note", "user_ids": ["ann", "bob"], "variables": {"text": %q}%s}`
+		n.call("POST", "/notifications/send", toBoth, "recurring", `, "cron": "@every 10m"`)
+		n.call("POST", "/notifications/send", toBoth, "scheduled", `, "scheduled_at": "2000-01-01T00:15:00Z"`)
+		n.send("note", "ann", "alone", `"cron": "@every 10m"`)
+
+		n.call("DELETE", "/users/ann/notifications", "")
+		n.call("POST", "/notifications/send", toBoth, "later", "")
+		n.advance(21 * time.Minute)
+
+		n.want("ann's inbox", n.inbox("ann"), []string{"later"})
+		n.want("bob's inbox", n.inbox("bob"), []string{"later", "recurring", "scheduled", "recurring"})
+	})
+}
+
+func TestErasureReadsAllPagesOfRecipientLists(t *testing.T) {
+	withInbox(t, func(n *node) {
+		// Lists are sorted by hash slot, so the user with the highest one is on the last of 600 pages.
+		users := make([]string, 30_000)
+		last := "user0"
+		for i := range users {
+			users[i] = "user" + strconv.Itoa(i)
+			if routing.Slot(users[i]) > routing.Slot(last) {
+				last = users[i]
+			}
+		}
+
+		const send = `{"template_id": "note", "user_ids": ["%s"], "variables": {"text": "x"}, "cron": "@every 10m"}`
+		n.call("POST", "/notifications/send", send, strings.Join(users, `","`))
+		n.call("DELETE", "/users/"+last+"/notifications", "")
+
+		var listed []string
+		for _, shard := range n.Shards {
+			view, _ := shard.View()
+			fsm.ScanBackup(view, nil, func(key, value []byte) bool {
+				var page state.Page
+				if id, _, _ := fsm.OwnerOf(key); id == pb.TypeID && page.UnmarshalVT(value) == nil {
+					listed = append(listed, page.Users...)
+				}
+				return true
+			})
+			view.Close()
+		}
+		n.want("the erased user is listed", slices.Contains(listed, last), false)
+		n.want("another user is listed", slices.Contains(listed, "user0"), true)
 	})
 }
 

@@ -87,8 +87,27 @@ func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Acce
 	return &pb.Accepted{}, s.eraseUser(ctx, serve.User{ID: req.UserId})
 }
 
+// unlist removes a user from the recipient lists of all jobs. It is idempotent.
+func (s *service) unlist(ctx context.Context, user string) error {
+	if !serve.AllHaveLevel(s.node, machine.UnlistLevel) {
+		return nil
+	}
+
+	return serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) (err error) {
+		for next := (&state.Unlist{User: user}); err == nil && next.User != ""; {
+			next, err = shards.DoInShard[state.Unlist](ctx, s.node, shard, machine.OpUnlist, next)
+		}
+		return err
+	})
+}
+
 // eraseUser deletes a user's data in batches, and releases the addresses of the user's devices.
 func (s *service) eraseUser(ctx context.Context, u serve.User) error {
+	// This comes first, because a job that still lists the user would recreate the data.
+	if err := s.unlist(ctx, u.ID); err != nil {
+		return err
+	}
+
 	request := shards.Begin(ctx, s.node)
 	ref := &state.UserRef{User: u.ID}
 

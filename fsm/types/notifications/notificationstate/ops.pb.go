@@ -89,7 +89,7 @@ func (x Receipt_Type) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Receipt_Type.Descriptor instead.
 func (Receipt_Type) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35, 0}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36, 0}
 }
 
 type PutTemplate struct {
@@ -910,6 +910,60 @@ func (x *FanOut) GetUsers() []string {
 	return nil
 }
 
+// Unlist removes a user from a batch of a shard's recipient lists. Its result is the command for the next batch, or is empty.
+type Unlist struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	// The key of the first page to read.
+	From          []byte `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Unlist) Reset() {
+	*x = Unlist{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Unlist) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Unlist) ProtoMessage() {}
+
+func (x *Unlist) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Unlist.ProtoReflect.Descriptor instead.
+func (*Unlist) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Unlist) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *Unlist) GetFrom() []byte {
+	if x != nil {
+		return x.From
+	}
+	return nil
+}
+
 // Advance records a job's progress. It has no effect unless the job's step count equals steps.
 type Advance struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -926,7 +980,7 @@ type Advance struct {
 
 func (x *Advance) Reset() {
 	*x = Advance{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -938,7 +992,7 @@ func (x *Advance) String() string {
 func (*Advance) ProtoMessage() {}
 
 func (x *Advance) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -951,7 +1005,7 @@ func (x *Advance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Advance.ProtoReflect.Descriptor instead.
 func (*Advance) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Advance) GetJob() []byte {
@@ -994,7 +1048,7 @@ type FindUsers struct {
 
 func (x *FindUsers) Reset() {
 	*x = FindUsers{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1006,7 +1060,7 @@ func (x *FindUsers) String() string {
 func (*FindUsers) ProtoMessage() {}
 
 func (x *FindUsers) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1019,7 +1073,7 @@ func (x *FindUsers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindUsers.ProtoReflect.Descriptor instead.
 func (*FindUsers) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FindUsers) GetAudience() *Audience {
@@ -1054,7 +1108,7 @@ type FoundUsers struct {
 
 func (x *FoundUsers) Reset() {
 	*x = FoundUsers{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1066,7 +1120,7 @@ func (x *FoundUsers) String() string {
 func (*FoundUsers) ProtoMessage() {}
 
 func (x *FoundUsers) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1079,7 +1133,7 @@ func (x *FoundUsers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundUsers.ProtoReflect.Descriptor instead.
 func (*FoundUsers) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FoundUsers) GetUsers() []string {
@@ -1109,7 +1163,7 @@ type FindWork struct {
 
 func (x *FindWork) Reset() {
 	*x = FindWork{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1121,7 +1175,7 @@ func (x *FindWork) String() string {
 func (*FindWork) ProtoMessage() {}
 
 func (x *FindWork) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1134,7 +1188,7 @@ func (x *FindWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWork.ProtoReflect.Descriptor instead.
 func (*FindWork) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FindWork) GetLane() string {
@@ -1177,7 +1231,7 @@ type FoundWork struct {
 
 func (x *FoundWork) Reset() {
 	*x = FoundWork{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1243,7 @@ func (x *FoundWork) String() string {
 func (*FoundWork) ProtoMessage() {}
 
 func (x *FoundWork) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1256,7 @@ func (x *FoundWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundWork.ProtoReflect.Descriptor instead.
 func (*FoundWork) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FoundWork) GetWork() []*Work {
@@ -1245,7 +1299,7 @@ type Work struct {
 
 func (x *Work) Reset() {
 	*x = Work{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1257,7 +1311,7 @@ func (x *Work) String() string {
 func (*Work) ProtoMessage() {}
 
 func (x *Work) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1270,7 +1324,7 @@ func (x *Work) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Work.ProtoReflect.Descriptor instead.
 func (*Work) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Work) GetPosition() []byte {
@@ -1338,7 +1392,7 @@ type Lanes struct {
 
 func (x *Lanes) Reset() {
 	*x = Lanes{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1350,7 +1404,7 @@ func (x *Lanes) String() string {
 func (*Lanes) ProtoMessage() {}
 
 func (x *Lanes) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1363,7 +1417,7 @@ func (x *Lanes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lanes.ProtoReflect.Descriptor instead.
 func (*Lanes) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Lanes) GetLanes() []string {
@@ -1386,7 +1440,7 @@ type ListJobs struct {
 
 func (x *ListJobs) Reset() {
 	*x = ListJobs{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1398,7 +1452,7 @@ func (x *ListJobs) String() string {
 func (*ListJobs) ProtoMessage() {}
 
 func (x *ListJobs) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1411,7 +1465,7 @@ func (x *ListJobs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobs.ProtoReflect.Descriptor instead.
 func (*ListJobs) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListJobs) GetAfter() []byte {
@@ -1446,7 +1500,7 @@ type Jobs struct {
 
 func (x *Jobs) Reset() {
 	*x = Jobs{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1458,7 +1512,7 @@ func (x *Jobs) String() string {
 func (*Jobs) ProtoMessage() {}
 
 func (x *Jobs) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1471,7 +1525,7 @@ func (x *Jobs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Jobs.ProtoReflect.Descriptor instead.
 func (*Jobs) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Jobs) GetJobs() []*Job {
@@ -1499,7 +1553,7 @@ type FindWaiting struct {
 
 func (x *FindWaiting) Reset() {
 	*x = FindWaiting{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1565,7 @@ func (x *FindWaiting) String() string {
 func (*FindWaiting) ProtoMessage() {}
 
 func (x *FindWaiting) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1578,7 @@ func (x *FindWaiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWaiting.ProtoReflect.Descriptor instead.
 func (*FindWaiting) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FindWaiting) GetFrom() []byte {
@@ -1546,7 +1600,7 @@ type Waiting struct {
 
 func (x *Waiting) Reset() {
 	*x = Waiting{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1558,7 +1612,7 @@ func (x *Waiting) String() string {
 func (*Waiting) ProtoMessage() {}
 
 func (x *Waiting) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1571,7 +1625,7 @@ func (x *Waiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Waiting.ProtoReflect.Descriptor instead.
 func (*Waiting) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Waiting) GetJobs() []*WaitingJob {
@@ -1602,7 +1656,7 @@ type WaitingJob struct {
 
 func (x *WaitingJob) Reset() {
 	*x = WaitingJob{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1614,7 +1668,7 @@ func (x *WaitingJob) String() string {
 func (*WaitingJob) ProtoMessage() {}
 
 func (x *WaitingJob) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1627,7 +1681,7 @@ func (x *WaitingJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitingJob.ProtoReflect.Descriptor instead.
 func (*WaitingJob) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *WaitingJob) GetId() []byte {
@@ -1670,7 +1724,7 @@ type Target struct {
 
 func (x *Target) Reset() {
 	*x = Target{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1682,7 +1736,7 @@ func (x *Target) String() string {
 func (*Target) ProtoMessage() {}
 
 func (x *Target) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1695,7 +1749,7 @@ func (x *Target) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Target.ProtoReflect.Descriptor instead.
 func (*Target) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Target) GetUser() string {
@@ -1740,7 +1794,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1752,7 +1806,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1765,7 +1819,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Step) GetTarget() *Target {
@@ -1881,7 +1935,7 @@ type Postpone struct {
 
 func (x *Postpone) Reset() {
 	*x = Postpone{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1893,7 +1947,7 @@ func (x *Postpone) String() string {
 func (*Postpone) ProtoMessage() {}
 
 func (x *Postpone) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1906,7 +1960,7 @@ func (x *Postpone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Postpone.ProtoReflect.Descriptor instead.
 func (*Postpone) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Postpone) GetUntil() int64 {
@@ -1940,7 +1994,7 @@ type Begin struct {
 
 func (x *Begin) Reset() {
 	*x = Begin{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1952,7 +2006,7 @@ func (x *Begin) String() string {
 func (*Begin) ProtoMessage() {}
 
 func (x *Begin) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1965,7 +2019,7 @@ func (x *Begin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Begin.ProtoReflect.Descriptor instead.
 func (*Begin) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Begin) GetAttempt() uint64 {
@@ -1993,7 +2047,7 @@ type End struct {
 
 func (x *End) Reset() {
 	*x = End{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2005,7 +2059,7 @@ func (x *End) String() string {
 func (*End) ProtoMessage() {}
 
 func (x *End) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2018,7 +2072,7 @@ func (x *End) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use End.ProtoReflect.Descriptor instead.
 func (*End) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *End) GetState() State {
@@ -2054,7 +2108,7 @@ type Stepped struct {
 
 func (x *Stepped) Reset() {
 	*x = Stepped{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2066,7 +2120,7 @@ func (x *Stepped) String() string {
 func (*Stepped) ProtoMessage() {}
 
 func (x *Stepped) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2079,7 +2133,7 @@ func (x *Stepped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stepped.ProtoReflect.Descriptor instead.
 func (*Stepped) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Stepped) GetDone() bool {
@@ -2115,7 +2169,7 @@ type Report struct {
 
 func (x *Report) Reset() {
 	*x = Report{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2127,7 +2181,7 @@ func (x *Report) String() string {
 func (*Report) ProtoMessage() {}
 
 func (x *Report) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2140,7 +2194,7 @@ func (x *Report) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Report.ProtoReflect.Descriptor instead.
 func (*Report) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Report) GetTarget() *Target {
@@ -2211,7 +2265,7 @@ type Gone struct {
 
 func (x *Gone) Reset() {
 	*x = Gone{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2223,7 +2277,7 @@ func (x *Gone) String() string {
 func (*Gone) ProtoMessage() {}
 
 func (x *Gone) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2236,7 +2290,7 @@ func (x *Gone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gone.ProtoReflect.Descriptor instead.
 func (*Gone) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Gone) GetAddress() string {
@@ -2270,7 +2324,7 @@ type Receipt struct {
 
 func (x *Receipt) Reset() {
 	*x = Receipt{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2282,7 +2336,7 @@ func (x *Receipt) String() string {
 func (*Receipt) ProtoMessage() {}
 
 func (x *Receipt) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2295,7 +2349,7 @@ func (x *Receipt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Receipt.ProtoReflect.Descriptor instead.
 func (*Receipt) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Receipt) GetUser() string {
@@ -2351,7 +2405,7 @@ type ReadLog struct {
 
 func (x *ReadLog) Reset() {
 	*x = ReadLog{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2363,7 +2417,7 @@ func (x *ReadLog) String() string {
 func (*ReadLog) ProtoMessage() {}
 
 func (x *ReadLog) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2376,7 +2430,7 @@ func (x *ReadLog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLog.ProtoReflect.Descriptor instead.
 func (*ReadLog) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ReadLog) GetUser() string {
@@ -2411,7 +2465,7 @@ type Log struct {
 
 func (x *Log) Reset() {
 	*x = Log{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2423,7 +2477,7 @@ func (x *Log) String() string {
 func (*Log) ProtoMessage() {}
 
 func (x *Log) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2436,7 +2490,7 @@ func (x *Log) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Log.ProtoReflect.Descriptor instead.
 func (*Log) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Log) GetNotifications() []*Notification {
@@ -2467,7 +2521,7 @@ type ReadInbox struct {
 
 func (x *ReadInbox) Reset() {
 	*x = ReadInbox{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2479,7 +2533,7 @@ func (x *ReadInbox) String() string {
 func (*ReadInbox) ProtoMessage() {}
 
 func (x *ReadInbox) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2492,7 +2546,7 @@ func (x *ReadInbox) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadInbox.ProtoReflect.Descriptor instead.
 func (*ReadInbox) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ReadInbox) GetUser() string {
@@ -2534,7 +2588,7 @@ type InboxPage struct {
 
 func (x *InboxPage) Reset() {
 	*x = InboxPage{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2600,7 @@ func (x *InboxPage) String() string {
 func (*InboxPage) ProtoMessage() {}
 
 func (x *InboxPage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2613,7 @@ func (x *InboxPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxPage.ProtoReflect.Descriptor instead.
 func (*InboxPage) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *InboxPage) GetItems() []*InboxEntry {
@@ -2595,7 +2649,7 @@ type MarkRead struct {
 
 func (x *MarkRead) Reset() {
 	*x = MarkRead{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +2661,7 @@ func (x *MarkRead) String() string {
 func (*MarkRead) ProtoMessage() {}
 
 func (x *MarkRead) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2674,7 @@ func (x *MarkRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkRead.ProtoReflect.Descriptor instead.
 func (*MarkRead) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{40}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MarkRead) GetUser() string {
@@ -2654,7 +2708,7 @@ type ReadDays struct {
 
 func (x *ReadDays) Reset() {
 	*x = ReadDays{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2666,7 +2720,7 @@ func (x *ReadDays) String() string {
 func (*ReadDays) ProtoMessage() {}
 
 func (x *ReadDays) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2679,7 +2733,7 @@ func (x *ReadDays) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDays.ProtoReflect.Descriptor instead.
 func (*ReadDays) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ReadDays) GetTemplate() string {
@@ -2707,7 +2761,7 @@ type Days struct {
 
 func (x *Days) Reset() {
 	*x = Days{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2719,7 +2773,7 @@ func (x *Days) String() string {
 func (*Days) ProtoMessage() {}
 
 func (x *Days) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2732,7 +2786,7 @@ func (x *Days) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Days.ProtoReflect.Descriptor instead.
 func (*Days) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Days) GetDays() []*Totals {
@@ -2803,7 +2857,10 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\fR\x03job\x12\x10\n" +
 	"\x03run\x18\x02 \x01(\x04R\x03run\x127\n" +
 	"\x04plan\x18\x03 \x01(\v2#.holdfast.notificationstate.v1.PlanR\x04plan\x12\x14\n" +
-	"\x05users\x18\x04 \x03(\tR\x05users\"\x86\x01\n" +
+	"\x05users\x18\x04 \x03(\tR\x05users\"0\n" +
+	"\x06Unlist\x12\x12\n" +
+	"\x04user\x18\x01 \x01(\tR\x04user\x12\x12\n" +
+	"\x04from\x18\x02 \x01(\fR\x04from\"\x86\x01\n" +
 	"\aAdvance\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\fR\x03job\x12\x14\n" +
 	"\x05steps\x18\x02 \x01(\x04R\x05steps\x12=\n" +
@@ -2956,7 +3013,7 @@ func file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_notificationstate_v1_ops_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(Receipt_Type)(0),                // 0: holdfast.notificationstate.v1.Receipt.Type
 	(*PutTemplate)(nil),              // 1: holdfast.notificationstate.v1.PutTemplate
@@ -2974,90 +3031,91 @@ var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(*JobRef)(nil),                   // 13: holdfast.notificationstate.v1.JobRef
 	(*JobState)(nil),                 // 14: holdfast.notificationstate.v1.JobState
 	(*FanOut)(nil),                   // 15: holdfast.notificationstate.v1.FanOut
-	(*Advance)(nil),                  // 16: holdfast.notificationstate.v1.Advance
-	(*FindUsers)(nil),                // 17: holdfast.notificationstate.v1.FindUsers
-	(*FoundUsers)(nil),               // 18: holdfast.notificationstate.v1.FoundUsers
-	(*FindWork)(nil),                 // 19: holdfast.notificationstate.v1.FindWork
-	(*FoundWork)(nil),                // 20: holdfast.notificationstate.v1.FoundWork
-	(*Work)(nil),                     // 21: holdfast.notificationstate.v1.Work
-	(*Lanes)(nil),                    // 22: holdfast.notificationstate.v1.Lanes
-	(*ListJobs)(nil),                 // 23: holdfast.notificationstate.v1.ListJobs
-	(*Jobs)(nil),                     // 24: holdfast.notificationstate.v1.Jobs
-	(*FindWaiting)(nil),              // 25: holdfast.notificationstate.v1.FindWaiting
-	(*Waiting)(nil),                  // 26: holdfast.notificationstate.v1.Waiting
-	(*WaitingJob)(nil),               // 27: holdfast.notificationstate.v1.WaitingJob
-	(*Target)(nil),                   // 28: holdfast.notificationstate.v1.Target
-	(*Step)(nil),                     // 29: holdfast.notificationstate.v1.Step
-	(*Postpone)(nil),                 // 30: holdfast.notificationstate.v1.Postpone
-	(*Begin)(nil),                    // 31: holdfast.notificationstate.v1.Begin
-	(*End)(nil),                      // 32: holdfast.notificationstate.v1.End
-	(*Stepped)(nil),                  // 33: holdfast.notificationstate.v1.Stepped
-	(*Report)(nil),                   // 34: holdfast.notificationstate.v1.Report
-	(*Gone)(nil),                     // 35: holdfast.notificationstate.v1.Gone
-	(*Receipt)(nil),                  // 36: holdfast.notificationstate.v1.Receipt
-	(*ReadLog)(nil),                  // 37: holdfast.notificationstate.v1.ReadLog
-	(*Log)(nil),                      // 38: holdfast.notificationstate.v1.Log
-	(*ReadInbox)(nil),                // 39: holdfast.notificationstate.v1.ReadInbox
-	(*InboxPage)(nil),                // 40: holdfast.notificationstate.v1.InboxPage
-	(*MarkRead)(nil),                 // 41: holdfast.notificationstate.v1.MarkRead
-	(*ReadDays)(nil),                 // 42: holdfast.notificationstate.v1.ReadDays
-	(*Days)(nil),                     // 43: holdfast.notificationstate.v1.Days
-	(*notifications.Template)(nil),   // 44: holdfast.notifications.v1.Template
-	(*Contact)(nil),                  // 45: holdfast.notificationstate.v1.Contact
-	(*notifications.Preference)(nil), // 46: holdfast.notifications.v1.Preference
-	(*Device)(nil),                   // 47: holdfast.notificationstate.v1.Device
-	(*Owner)(nil),                    // 48: holdfast.notificationstate.v1.Owner
-	(*Job)(nil),                      // 49: holdfast.notificationstate.v1.Job
-	(*Page)(nil),                     // 50: holdfast.notificationstate.v1.Page
-	(*Totals)(nil),                   // 51: holdfast.notificationstate.v1.Totals
-	(*Plan)(nil),                     // 52: holdfast.notificationstate.v1.Plan
-	(*Cursor)(nil),                   // 53: holdfast.notificationstate.v1.Cursor
-	(*Audience)(nil),                 // 54: holdfast.notificationstate.v1.Audience
-	(*Notification)(nil),             // 55: holdfast.notificationstate.v1.Notification
-	(*User)(nil),                     // 56: holdfast.notificationstate.v1.User
-	(*InboxEntry)(nil),               // 57: holdfast.notificationstate.v1.InboxEntry
-	(State)(0),                       // 58: holdfast.notificationstate.v1.State
-	(*InboxHead)(nil),                // 59: holdfast.notificationstate.v1.InboxHead
+	(*Unlist)(nil),                   // 16: holdfast.notificationstate.v1.Unlist
+	(*Advance)(nil),                  // 17: holdfast.notificationstate.v1.Advance
+	(*FindUsers)(nil),                // 18: holdfast.notificationstate.v1.FindUsers
+	(*FoundUsers)(nil),               // 19: holdfast.notificationstate.v1.FoundUsers
+	(*FindWork)(nil),                 // 20: holdfast.notificationstate.v1.FindWork
+	(*FoundWork)(nil),                // 21: holdfast.notificationstate.v1.FoundWork
+	(*Work)(nil),                     // 22: holdfast.notificationstate.v1.Work
+	(*Lanes)(nil),                    // 23: holdfast.notificationstate.v1.Lanes
+	(*ListJobs)(nil),                 // 24: holdfast.notificationstate.v1.ListJobs
+	(*Jobs)(nil),                     // 25: holdfast.notificationstate.v1.Jobs
+	(*FindWaiting)(nil),              // 26: holdfast.notificationstate.v1.FindWaiting
+	(*Waiting)(nil),                  // 27: holdfast.notificationstate.v1.Waiting
+	(*WaitingJob)(nil),               // 28: holdfast.notificationstate.v1.WaitingJob
+	(*Target)(nil),                   // 29: holdfast.notificationstate.v1.Target
+	(*Step)(nil),                     // 30: holdfast.notificationstate.v1.Step
+	(*Postpone)(nil),                 // 31: holdfast.notificationstate.v1.Postpone
+	(*Begin)(nil),                    // 32: holdfast.notificationstate.v1.Begin
+	(*End)(nil),                      // 33: holdfast.notificationstate.v1.End
+	(*Stepped)(nil),                  // 34: holdfast.notificationstate.v1.Stepped
+	(*Report)(nil),                   // 35: holdfast.notificationstate.v1.Report
+	(*Gone)(nil),                     // 36: holdfast.notificationstate.v1.Gone
+	(*Receipt)(nil),                  // 37: holdfast.notificationstate.v1.Receipt
+	(*ReadLog)(nil),                  // 38: holdfast.notificationstate.v1.ReadLog
+	(*Log)(nil),                      // 39: holdfast.notificationstate.v1.Log
+	(*ReadInbox)(nil),                // 40: holdfast.notificationstate.v1.ReadInbox
+	(*InboxPage)(nil),                // 41: holdfast.notificationstate.v1.InboxPage
+	(*MarkRead)(nil),                 // 42: holdfast.notificationstate.v1.MarkRead
+	(*ReadDays)(nil),                 // 43: holdfast.notificationstate.v1.ReadDays
+	(*Days)(nil),                     // 44: holdfast.notificationstate.v1.Days
+	(*notifications.Template)(nil),   // 45: holdfast.notifications.v1.Template
+	(*Contact)(nil),                  // 46: holdfast.notificationstate.v1.Contact
+	(*notifications.Preference)(nil), // 47: holdfast.notifications.v1.Preference
+	(*Device)(nil),                   // 48: holdfast.notificationstate.v1.Device
+	(*Owner)(nil),                    // 49: holdfast.notificationstate.v1.Owner
+	(*Job)(nil),                      // 50: holdfast.notificationstate.v1.Job
+	(*Page)(nil),                     // 51: holdfast.notificationstate.v1.Page
+	(*Totals)(nil),                   // 52: holdfast.notificationstate.v1.Totals
+	(*Plan)(nil),                     // 53: holdfast.notificationstate.v1.Plan
+	(*Cursor)(nil),                   // 54: holdfast.notificationstate.v1.Cursor
+	(*Audience)(nil),                 // 55: holdfast.notificationstate.v1.Audience
+	(*Notification)(nil),             // 56: holdfast.notificationstate.v1.Notification
+	(*User)(nil),                     // 57: holdfast.notificationstate.v1.User
+	(*InboxEntry)(nil),               // 58: holdfast.notificationstate.v1.InboxEntry
+	(State)(0),                       // 59: holdfast.notificationstate.v1.State
+	(*InboxHead)(nil),                // 60: holdfast.notificationstate.v1.InboxHead
 }
 var file_holdfast_notificationstate_v1_ops_proto_depIdxs = []int32{
-	44, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
-	45, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
-	46, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
-	47, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
-	47, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
-	47, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
-	48, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
-	49, // 7: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
-	50, // 8: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
-	49, // 9: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
-	51, // 10: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
-	52, // 11: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
-	53, // 12: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	54, // 13: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
-	53, // 14: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	53, // 15: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
-	21, // 16: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
-	49, // 17: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
-	50, // 18: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
-	55, // 19: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	56, // 20: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
-	49, // 21: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
-	27, // 22: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
-	49, // 23: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
-	28, // 24: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
-	30, // 25: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
-	31, // 26: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
-	57, // 27: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
-	32, // 28: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
-	58, // 29: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
-	28, // 30: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
-	32, // 31: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
-	35, // 32: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
+	45, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
+	46, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
+	47, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
+	48, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
+	48, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
+	48, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
+	49, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
+	50, // 7: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
+	51, // 8: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
+	50, // 9: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
+	52, // 10: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
+	53, // 11: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
+	54, // 12: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	55, // 13: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
+	54, // 14: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	54, // 15: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
+	22, // 16: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
+	50, // 17: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
+	51, // 18: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
+	56, // 19: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	57, // 20: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
+	50, // 21: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
+	28, // 22: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
+	50, // 23: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
+	29, // 24: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
+	31, // 25: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
+	32, // 26: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
+	58, // 27: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
+	33, // 28: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
+	59, // 29: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
+	29, // 30: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
+	33, // 31: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
+	36, // 32: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
 	0,  // 33: holdfast.notificationstate.v1.Receipt.type:type_name -> holdfast.notificationstate.v1.Receipt.Type
-	55, // 34: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	57, // 35: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
-	59, // 36: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
-	51, // 37: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
+	56, // 34: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	58, // 35: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
+	60, // 36: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
+	52, // 37: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
 	38, // [38:38] is the sub-list for method output_type
 	38, // [38:38] is the sub-list for method input_type
 	38, // [38:38] is the sub-list for extension type_name
@@ -3071,7 +3129,7 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 		return
 	}
 	file_holdfast_notificationstate_v1_rows_proto_init()
-	file_holdfast_notificationstate_v1_ops_proto_msgTypes[28].OneofWrappers = []any{
+	file_holdfast_notificationstate_v1_ops_proto_msgTypes[29].OneofWrappers = []any{
 		(*Step_Schedule)(nil),
 		(*Step_Postpone)(nil),
 		(*Step_Begin)(nil),
@@ -3084,7 +3142,7 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notificationstate_v1_ops_proto_rawDesc), len(file_holdfast_notificationstate_v1_ops_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   43,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
