@@ -11,7 +11,6 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
-	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
@@ -155,7 +154,7 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 func (s *service) estimate(ctx context.Context, segment *state.Audience) (uint32, error) {
 	total := 0.0
 	query := shards.Call(machine.OpFindUsers, &state.FindUsers{Audience: segment, Limit: sampleSize})
-	err := serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(shard uint32, body []byte) (fsm.Call, bool, error) {
+	err := serve.EachShard(ctx, s.node, query, func(shard uint32, body []byte) error {
 		var found state.FoundUsers
 		err := found.UnmarshalVT(body)
 		count := float64(len(found.Users))
@@ -165,7 +164,7 @@ func (s *service) estimate(ctx context.Context, segment *state.Audience) (uint32
 		}
 
 		total += count
-		return query, false, err
+		return err
 	})
 	return uint32(total), err
 }

@@ -150,18 +150,8 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	ctx, cancel := serve.LongPoll(r.Context(), maxStreamDuration)
 	defer cancel()
 
-	var watching sync.WaitGroup
-	// Deferred calls run in reverse order, so the second cancel stops the goroutine before Wait.
-	defer watching.Wait()
-	defer cancel()
-
-	watching.Go(func() {
-		select {
-		case <-s.draining:
-			cancel()
-		case <-ctx.Done():
-		}
-	})
+	ctx, stop := serve.CancelOnClose(ctx, s.draining)
+	defer stop()
 
 	events := sse.Start(w)
 	events.SetLastEventID(req.Id)
