@@ -1,6 +1,7 @@
 package serve
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,6 +31,8 @@ const (
 	slotFirstResponse = 2
 	// slotLaterResponse holds the response of an attempt that has taken over, or that has replayed its commands.
 	slotLaterResponse = 3
+	// slotCorrected is the first of maxCorrections slots that only extend the life of an invalid request's record.
+	slotCorrected = 4
 )
 
 const (
@@ -62,7 +65,7 @@ func (o *operation) callOnce(ctx context.Context, req proto.Message) (proto.Mess
 		fingerprinted = o.redact(req, key)
 	}
 
-	// Administrative changes keep their records in the catalog, so that they work while a shard is unavailable.
+	// Administrative changes keep their records in the catalog, so that only a takeover depends on the shards.
 	r := &keyRecord{table: o.dataType.table, inCatalog: o.Audit == ConfigChange, newResponse: o.newResponse}
 	if err := r.begin(ctx, fingerprinted); err != nil {
 		return nil, err
@@ -124,22 +127,43 @@ func (r *keyRecord) begin(ctx context.Context, req proto.Message) (err error) {
 	}
 
 	// An invalid request does not use up its key. Its record must stay, for delayed attempts, so the corrected request gets the next one.
-	for range maxCorrections {
-		if err := r.recordFingerprint(ctx, req); CodeOf(err) != fsm.Conflict {
+	var invalid []keyRecord
+	for {
+		err := r.recordFingerprint(ctx, req)
+		if err == nil {
+			return keepRecords(ctx, invalid)
+		}
+		if CodeOf(err) != fsm.Conflict {
 			return err
 		}
 
 		other, err := r.lookUp(ctx, slotFirstResponse)
+		if err == nil && other == nil {
+			other, err = r.lookUp(ctx, slotLaterResponse)
+		}
 		if err != nil {
 			return err
 		}
-		if other == nil || other.Kind != Invalid {
-			break
+
+		if other == nil || other.Kind != Invalid || len(invalid) == maxCorrections {
+			return fsm.Errorf(fsm.Conflict, "the idempotency key %q was already used for a different request", header(ctx, options.HeaderKey))
 		}
+		invalid = append(invalid, *r)
 		r.key += "\x00"
 	}
+}
 
-	return fsm.Errorf(fsm.Conflict, "the idempotency key %q was already used for a different request", header(ctx, options.HeaderKey))
+// keepRecords makes the records of invalid requests last as long as that of their correction. If one expired earlier, a retry
+// of the correction would take its place, and be executed again.
+func keepRecords(ctx context.Context, invalid []keyRecord) error {
+	slot := uint64(slotCorrected + len(invalid) - 1)
+	for _, r := range invalid {
+		out, err := r.proposeAtHome(ctx, r.slotFrame(slot, fsm.Noop()), false)
+		if err := cmp.Or(err, out.Err()); err != nil {
+			return fmt.Errorf("record the idempotency key: %w", err)
+		}
+	}
+	return nil
 }
 
 // recordFingerprint writes slotBegun. The records of the request's own commands cannot detect the reuse of a key, because two

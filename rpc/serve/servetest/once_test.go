@@ -86,6 +86,18 @@ func TestKeyIsUsedUpUnlessItsRequestWasInvalid(t *testing.T) {
 	})
 }
 
+func TestCorrectedRequestOutlivesTheTTLOfTheInvalidOne(t *testing.T) {
+	withFixture(t, func(t *testing.T, w *fixture) {
+		ctx := servetest.Context(t)
+		w.once(ctx, "k", "invalid", reject(serve.Invalid), options.HeaderTTL, "60")
+		w.once(ctx, "k", "still invalid", reject(serve.Invalid), options.HeaderTTL, "60")
+		w.once(ctx, "k", "corrected", respond("done"))
+
+		time.Sleep(23 * time.Hour)
+		wantResponse(t, "the retry", w.once(ctx, "k", "corrected", respond("again")), "done")
+	})
+}
+
 func TestKeysOfDifferentClientsDoNotCollide(t *testing.T) {
 	withFixture(t, func(t *testing.T, w *fixture) {
 		for i, p := range []*access.Principal{
