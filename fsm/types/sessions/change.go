@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -160,8 +161,7 @@ func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
 	r.stepUp = r.stepUp && !req.StepUpDone
 	r.lastSeen = now
 	r.issued = now
-	r.put(tx, req.Session)
-	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
+	r.putChanged(tx, req.Session)
 	return &RefreshResult{Verdict: Valid, Until: cmp.Or(newToken.expiry, r.until), RefreshUntil: r.refreshUntil}, nil
 }
 
@@ -232,21 +232,16 @@ func decodeAttributes(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	a := &attributes{version: d.Uvarint()}
 	a.ciphertext = append([]byte(nil), decodeCiphertext(&d, MaxAttributes)...)
-	if err := d.Finish("attributes"); err != nil {
-		return nil, err
-	}
-	return a, nil
+	return a, d.Finish("attributes")
 }
 
 // attributesOf returns a session's attributes, or version 0 if hasAttributes is false. The caller must not modify the result.
-func attributesOf(r interface {
-	Row(key []byte, decode func([]byte) (fsm.Row, error)) (fsm.Row, error)
-}, k Key, hasAttributes bool) (attributes, error) {
+func attributesOf(from message.Reader, k Key, hasAttributes bool) (attributes, error) {
 	if !hasAttributes {
 		return attributes{}, nil
 	}
 
-	stored, err := r.Row(k.storageKey(prefixAttributes), decodeAttributes)
+	stored, err := message.ReadRow(from, k.storageKey(prefixAttributes), decodeAttributes)
 	if err != nil {
 		return attributes{}, fmt.Errorf("read attributes: %w", err)
 	}
@@ -340,8 +335,7 @@ func mark(tx *fsm.Tx, req *MarkRequest) (*FoundResult, error) {
 		r.profile = append([]byte(nil), req.Profile...)
 	}
 
-	r.put(tx, req.Session)
-	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
+	r.putChanged(tx, req.Session)
 	return &FoundResult{true}, nil
 }
 
@@ -378,8 +372,7 @@ func amend(tx *fsm.Tx, req *AmendRequest) (*FoundResult, error) {
 		r.profile = append([]byte(nil), req.Profile...)
 	}
 
-	r.put(tx, req.Session)
-	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
+	r.putChanged(tx, req.Session)
 	return &FoundResult{true}, nil
 }
 
@@ -391,7 +384,6 @@ func requireStepUp(tx *fsm.Tx, req *GetRequest) (*FoundResult, error) {
 	}
 
 	r.stepUp = true
-	r.put(tx, req.Session)
-	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
+	r.putChanged(tx, req.Session)
 	return &FoundResult{true}, nil
 }

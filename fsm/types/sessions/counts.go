@@ -39,10 +39,7 @@ func decodeCounts(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	c := new(counts)
 	c.each(func(n *uint64) { *n = d.Uvarint() })
-	if err := d.Finish("session counts"); err != nil {
-		return nil, err
-	}
-	return c, nil
+	return c, d.Finish("session counts")
 }
 
 // changeCounts applies change to the shard's counts and stores them.

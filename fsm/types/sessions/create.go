@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -245,13 +246,10 @@ func selectSessionsToEnd(tx *fsm.Tx, u *user, req *CreateRequest) ([]sessionToEn
 }
 
 // loadListed loads a session that is listed in its user's record, even if the session has expired. A missing row is reported as corruption.
-func loadListed(tx *fsm.Tx, k Key) (*row, error) {
-	stored, err := tx.Row(k.storageKey(prefixSession), decodeRow)
-	if err != nil {
-		return nil, fmt.Errorf("read session: %w", err)
+func loadListed(from message.Reader, k Key) (*row, error) {
+	r, err := readSession(from, k)
+	if err == nil && r == nil {
+		err = fmt.Errorf("%w: session %x is listed in its user's record but not stored", fsm.ErrCorrupt, k.Append(nil))
 	}
-	if stored == nil {
-		return nil, fmt.Errorf("%w: session %x is listed in its user's record but not stored", fsm.ErrCorrupt, k.Append(nil))
-	}
-	return stored.(*row), nil
+	return r, err
 }

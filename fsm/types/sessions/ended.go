@@ -2,12 +2,10 @@ package sessions
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/inject"
-	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -169,44 +167,28 @@ func isSweepable(key []byte) bool {
 
 // sweepSession ends a session that has expired, or reschedules the sweep if it is still live.
 func sweepSession(tx *fsm.Tx, k Key) error {
-	stored, err := tx.Row(k.storageKey(prefixSession), decodeRow)
-	if err != nil || stored == nil {
+	r, err := readSession(tx, k)
+	if err != nil || r == nil {
 		return err
 	}
 
-	r := stored.(*row)
 	reason := r.expiryReason(tx.Now())
 	if reason == 0 {
 		tx.ExpireAt(k.storageKey(prefixSession), sweepAt(tx, r.expiry()))
 		return nil
 	}
-
-	u, err := loadUser(tx, k.User)
-	if err != nil {
-		return err
-	}
-
-	if err := moveToHistory(tx, u, k, r, reason); err != nil {
-		return err
-	}
-
-	u.put(tx, k.User)
-	return nil
+	return endSession(tx, k, r, reason)
 }
 
 // sweepEnded deletes a history record after historyRetention, or reschedules the sweep if the record is younger.
 func sweepEnded(tx *fsm.Tx, key []byte) error {
-	b, err := tx.Get(key)
-	if errors.Is(err, kv.ErrNotFound) {
+	k := DecodeKey(key[1:])
+	e, err := viewEnded(tx, k)
+	if err != nil {
+		return err
+	}
+	if e == nil {
 		return nil // already evicted from a full history, or erased
-	}
-	if err != nil {
-		return err
-	}
-
-	e, err := decodeEnded(b)
-	if err != nil {
-		return err
 	}
 
 	if end := e.endedAt + historyRetention; end > tx.Now() {
@@ -214,7 +196,6 @@ func sweepEnded(tx *fsm.Tx, key []byte) error {
 		return nil
 	}
 
-	k := DecodeKey(key[1:])
 	tx.Delete(key)
 	u, err := loadUser(tx, k.User)
 	if err != nil {

@@ -1,8 +1,6 @@
 package sessions
 
 import (
-	"fmt"
-
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
@@ -61,12 +59,11 @@ func (r *LogoutResult) Decode(b []byte) error {
 
 // logout revokes the sessions in req.Scope on behalf of a token's holder, even if the token is no longer valid for anything else.
 func logout(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
-	stored, err := tx.Row(req.Session.storageKey(prefixSession), decodeRow)
+	r, err := readSession(tx, req.Session)
 	if err != nil {
-		return nil, fmt.Errorf("read session: %w", err)
+		return nil, err
 	}
-
-	if stored == nil {
+	if r == nil {
 		info, err := validateEnded(tx, &ValidateRequest{Session: req.Session, Token: req.Token})
 		if err != nil {
 			return nil, err
@@ -77,7 +74,6 @@ func logout(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
 		return &LogoutResult{Verdict: info.Verdict}, nil
 	}
 
-	r := stored.(*row)
 	result := &LogoutResult{Verdict: r.accessVerdict(&req.Token, tx.Now())}
 	if result.Verdict == Superseded || (r.refreshUntil != 0 && equalHashes(&r.family, &req.Token)) {
 		result.Verdict = Valid // any token that the session has issued may end it

@@ -100,21 +100,12 @@ func (i *Info) decode(d *wire.Decoder) {
 // minInfoBytes is the size of the smallest encoded Info.
 const minInfoBytes = KeyBytes + 20
 
+// info describes the session, with the verdict Valid.
 func (r *row) info(k Key) Info {
 	return Info{
-		Session: k, Kind: r.kind, Flagged: r.flagged, StepUp: r.stepUp, Created: r.created, LastSeen: r.lastSeen, Until: r.accessExpiry(),
-		RefreshUntil: r.refreshUntil, IdleTimeout: r.idleTimeout, Login: r.login, Profile: r.profile,
+		Session: k, Verdict: Valid, Kind: r.kind, Flagged: r.flagged, StepUp: r.stepUp, Created: r.created, LastSeen: r.lastSeen,
+		Until: r.accessExpiry(), RefreshUntil: r.refreshUntil, IdleTimeout: r.idleTimeout, Login: r.login, Profile: r.profile,
 	}
-}
-
-// viewSession returns a session even if it has expired. It returns nil if the session is not stored. The caller must not modify it.
-func viewSession(v *fsm.View, k Key) (*row, error) {
-	stored, err := v.Row(k.storageKey(prefixSession), decodeRow)
-	if err != nil {
-		return nil, fmt.Errorf("read session: %w", err)
-	}
-	r, _ := stored.(*row)
-	return r, nil
 }
 
 // accessVerdict returns the verdict on an access token at time t.
@@ -152,7 +143,7 @@ func (r *row) tokenExpiry(h *Hash) fsm.Time {
 }
 
 func validate(v *fsm.View, req *ValidateRequest) (*Info, error) {
-	r, err := viewSession(v, req.Session)
+	r, err := readSession(v, req.Session)
 	if err != nil {
 		return nil, err
 	}
@@ -196,9 +187,7 @@ func validateEnded(v reader, req *ValidateRequest) (*Info, error) {
 		return &Info{Verdict: UnknownToken}, nil
 	}
 
-	info := e.info(req.Session)
-	info.Verdict = Ended
-	return &info, nil
+	return new(e.info(req.Session)), nil
 }
 
 // viewEnded returns the history record of a session, or nil if there is none.
@@ -237,14 +226,13 @@ func (req *GetRequest) Decode(b []byte) error {
 
 // get returns a session with its attributes, or the history record of an ended session.
 func get(v *fsm.View, req *GetRequest) (*Info, error) {
-	r, err := viewSession(v, req.Session)
+	r, err := readSession(v, req.Session)
 	if err != nil {
 		return nil, err
 	}
 
 	if r != nil && r.expiryReason(v.Now()) == 0 {
 		info := r.info(req.Session)
-		info.Verdict = Valid
 		a, err := attributesOf(v, req.Session, r.hasAttributes)
 		if err != nil {
 			return nil, err
@@ -269,8 +257,7 @@ func get(v *fsm.View, req *GetRequest) (*Info, error) {
 		return nil, errNoSession
 	}
 
-	info := e.info(req.Session)
-	return &info, nil
+	return new(e.info(req.Session)), nil
 }
 
 // ListRequest asks for the sessions of a user.
@@ -320,9 +307,7 @@ func list(v *fsm.View, req *ListRequest) (*InfoPage, error) {
 	var page InfoPage
 	err := sessionsOf(v, req.User, func(k Key, row *row) {
 		if row.expiryReason(v.Now()) == 0 {
-			info := row.info(k)
-			info.Verdict = Valid
-			page.List = append(page.List, info)
+			page.List = append(page.List, row.info(k))
 		}
 	})
 	return &page, err
@@ -330,28 +315,19 @@ func list(v *fsm.View, req *ListRequest) (*InfoPage, error) {
 
 // sessionsOf calls f for each of a user's stored sessions, including expired ones that have not been swept yet.
 func sessionsOf(v *fsm.View, userKey UserKey, f func(Key, *row)) error {
-	record, err := v.Row(userKey.storageKey(prefixUser), decodeUserRow)
+	u, err := loadUser(v, userKey)
 	if err != nil {
-		return fmt.Errorf("read user of sessions: %w", err)
-	}
-
-	u, _ := record.(*user)
-	if u == nil {
-		return nil
+		return err
 	}
 
 	for _, e := range u.live {
 		k := Key{userKey, e.number}
-		row, err := viewSession(v, k)
+		row, err := loadListed(v, k)
 		if err != nil {
 			return err
 		}
-		if row == nil {
-			return fmt.Errorf("%w: session %x is listed in its user's record but not stored", fsm.ErrCorrupt, k.Append(nil))
-		}
 		f(k, row)
 	}
-
 	return nil
 }
 
@@ -440,10 +416,8 @@ func scan(v *fsm.View, req *ScanRequest) (*InfoPage, error) {
 
 		page.Next = k
 		if row := stored.(*row); row.expiryReason(v.Now()) == 0 {
-			info := row.info(k)
-			info.Verdict = Valid
-			page.List = append(page.List, info)
-			size += len(info.Profile)
+			page.List = append(page.List, row.info(k))
+			size += len(row.profile)
 		}
 	}
 

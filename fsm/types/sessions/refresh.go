@@ -221,8 +221,7 @@ func (r *row) finishRefresh(tx *fsm.Tx, k Key) *RefreshResult {
 
 	// Never shorten the lifetime: the existing entry in the expiry index would then fire too late.
 	r.until = max(r.until, min(tx.Now()+fsm.Time(r.accessTTL), r.refreshUntil))
-	r.put(tx, k)
-	r.emit(tx, Event{Kind: EventChanged, Session: k})
+	r.putChanged(tx, k)
 	return &RefreshResult{Verdict: Valid, Until: r.until, RefreshUntil: r.refreshUntil}
 }
 

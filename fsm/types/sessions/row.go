@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -75,27 +76,10 @@ const (
 // Append implements fsm.Row. Times are encoded relative to created. A legacy row has its kind in the first byte; all other rows
 // leave those bits 0 and append the extended header.
 func (r *row) Append(dst []byte) []byte {
-	var head byte
+	head := bit(r.hasAttributes, rowHasAttributes) | bit(r.flagged, rowFlagged) | bit(r.stepUp, rowStepUp)
+	head |= bit(r.refreshUntil != 0, rowRefresh) | bit(r.device != 0, rowDevice) | bit(r.login != 0, rowLogin)
 	if r.lines == 0 {
-		head = byte(r.kind)
-	}
-	if r.hasAttributes {
-		head |= rowHasAttributes
-	}
-	if r.flagged {
-		head |= rowFlagged
-	}
-	if r.stepUp {
-		head |= rowStepUp
-	}
-	if r.refreshUntil != 0 {
-		head |= rowRefresh
-	}
-	if r.device != 0 {
-		head |= rowDevice
-	}
-	if r.login != 0 {
-		head |= rowLogin
+		head |= byte(r.kind)
 	}
 
 	dst = append(dst, head)
@@ -196,11 +180,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	if r.kind < Web || r.kind > numKinds || r.idleTimeout < 0 || r.accessTTL < 0 {
 		d.Fail()
 	}
-	if err := d.Finish("session"); err != nil {
-		return nil, err
-	}
-
-	return r, nil
+	return r, d.Finish("session")
 }
 
 func (r *row) decodeRing(d *wire.Decoder) ring {
@@ -210,21 +190,29 @@ func (r *row) decodeRing(d *wire.Decoder) ring {
 	return decodeRing(d, r.created, r.lines)
 }
 
-// loadSession returns a session that has not expired, or nil if there is none.
-func loadSession(tx *fsm.Tx, k Key) (*row, error) {
-	stored, err := tx.Row(k.storageKey(prefixSession), decodeRow)
+// readSession returns a session even if it has expired, or nil if it is not stored. A query must not modify it.
+func readSession(from message.Reader, k Key) (*row, error) {
+	stored, err := message.ReadRow(from, k.storageKey(prefixSession), decodeRow)
 	if err != nil {
 		return nil, fmt.Errorf("read session: %w", err)
 	}
-	if stored == nil {
-		return nil, nil
-	}
-
-	r := stored.(*row)
-	if r.expiryReason(tx.Now()) != 0 {
-		return nil, nil // the next sweep ends it
-	}
+	r, _ := stored.(*row)
 	return r, nil
 }
 
+// loadSession returns a session that has not expired, or nil if there is none.
+func loadSession(tx *fsm.Tx, k Key) (*row, error) {
+	r, err := readSession(tx, k)
+	if r != nil && r.expiryReason(tx.Now()) != 0 {
+		return nil, nil // the next sweep ends it
+	}
+	return r, err
+}
+
 func (r *row) put(tx *fsm.Tx, k Key) { tx.PutRow(k.storageKey(prefixSession), r) }
+
+// putChanged stores the session and tells watchers that their cached copies are out of date.
+func (r *row) putChanged(tx *fsm.Tx, k Key) {
+	r.put(tx, k)
+	r.emit(tx, Event{Kind: EventChanged, Session: k})
+}

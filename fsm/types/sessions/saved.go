@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -34,9 +35,16 @@ func decodeSaved(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	s := &saved{tombstone: d.Byte() == 1, until: fsm.Time(d.Varint())}
 	s.ciphertext = append([]byte(nil), decodeCiphertext(&d, MaxSaved)...)
-	if err := d.Finish("saved session"); err != nil {
-		return nil, err
+	return s, d.Finish("saved session")
+}
+
+// readSaved returns the saved session or tombstone under key, even if it has expired, or nil if there is none.
+func readSaved(from message.Reader, key []byte) (*saved, error) {
+	stored, err := message.ReadRow(from, key, decodeSaved)
+	if err != nil {
+		return nil, fmt.Errorf("read saved session: %w", err)
 	}
+	s, _ := stored.(*saved)
 	return s, nil
 }
 
@@ -72,15 +80,13 @@ var (
 
 func save(tx *fsm.Tx, req *SaveRequest) (*FoundResult, error) {
 	key := req.Token.storageKey(prefixSaved)
-	stored, err := tx.Row(key, decodeSaved)
+	prev, err := readSaved(tx, key)
 	if err != nil {
-		return nil, fmt.Errorf("read saved session: %w", err)
+		return nil, err
 	}
-	if stored != nil && stored.(*saved).tombstone {
+	if prev != nil && prev.tombstone {
 		return nil, ErrDropped
 	}
-
-	prev, _ := stored.(*saved)
 	if prev != nil && prev.until <= tx.Now() {
 		return nil, ErrExpired
 	}
@@ -102,12 +108,10 @@ const TouchSavedLevel = 12
 
 // touchSaved changes the expiry of an existing saved session. It ignores req.Ciphertext.
 func touchSaved(tx *fsm.Tx, req *SaveRequest) (*FoundResult, error) {
-	stored, err := tx.Row(req.Token.storageKey(prefixSaved), decodeSaved)
+	s, err := readSaved(tx, req.Token.storageKey(prefixSaved))
 	if err != nil {
-		return nil, fmt.Errorf("read saved session: %w", err)
+		return nil, err
 	}
-
-	s, _ := stored.(*saved)
 	if s == nil || s.tombstone || s.until <= tx.Now() {
 		return &FoundResult{}, nil
 	}
@@ -129,12 +133,10 @@ func (req *DropRequest) Decode(b []byte) error {
 
 func drop(tx *fsm.Tx, req *DropRequest) (*FoundResult, error) {
 	key := req.Token.storageKey(prefixSaved)
-	stored, err := tx.Row(key, decodeSaved)
+	s, err := readSaved(tx, key)
 	if err != nil {
-		return nil, fmt.Errorf("read saved session: %w", err)
+		return nil, err
 	}
-
-	s, _ := stored.(*saved)
 	if s == nil || s.tombstone {
 		return &FoundResult{}, nil
 	}
@@ -150,12 +152,10 @@ func drop(tx *fsm.Tx, req *DropRequest) (*FoundResult, error) {
 
 // sweepSaved turns an expired saved session into a tombstone, and deletes an expired tombstone.
 func sweepSaved(tx *fsm.Tx, key []byte) error {
-	stored, err := tx.Row(key, decodeSaved)
-	if err != nil || stored == nil {
+	s, err := readSaved(tx, key)
+	if err != nil || s == nil {
 		return err
 	}
-
-	s := stored.(*saved)
 	if tombstoneExpiry := s.until + tombstoneTTL; !s.tombstone && s.until <= tx.Now() && tombstoneExpiry > tx.Now() {
 		s = &saved{tombstone: true, until: tombstoneExpiry}
 		tx.PutRow(key, s)
@@ -196,12 +196,10 @@ func (r *Saved) decode(d *wire.Decoder) {
 }
 
 func findSaved(v *fsm.View, req *DropRequest) (*Saved, error) {
-	stored, err := v.Row(req.Token.storageKey(prefixSaved), decodeSaved)
+	s, err := readSaved(v, req.Token.storageKey(prefixSaved))
 	if err != nil {
-		return nil, fmt.Errorf("read saved session: %w", err)
+		return nil, err
 	}
-
-	s, _ := stored.(*saved)
 	if s == nil || s.tombstone || s.until <= v.Now() {
 		return &Saved{}, nil
 	}

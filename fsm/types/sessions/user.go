@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -53,15 +54,12 @@ func decodeUserRow(b []byte) (fsm.Row, error) {
 		u.ended[i] = d.Uvarint()
 	}
 
-	if err := d.Finish("user of sessions"); err != nil {
-		return nil, err
-	}
-	return u, nil
+	return u, d.Finish("user of sessions")
 }
 
 // loadUser returns a user's record, or an empty record if there is none.
-func loadUser(tx *fsm.Tx, k UserKey) (*user, error) {
-	stored, err := tx.Row(k.storageKey(prefixUser), decodeUserRow)
+func loadUser(from message.Reader, k UserKey) (*user, error) {
+	stored, err := message.ReadRow(from, k.storageKey(prefixUser), decodeUserRow)
 	if err != nil {
 		return nil, fmt.Errorf("read user of sessions: %w", err)
 	}
