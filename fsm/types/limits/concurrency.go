@@ -56,9 +56,5 @@ func (c *concurrency) append(dst []byte, _ fsm.Time) []byte {
 }
 
 func (c *concurrency) decode(d *wire.Decoder, _ fsm.Time) {
-	n := d.Uvarint()
-	if n > 1<<40 {
-		d.Fail()
-	}
-	c.inUse = int64(n)
+	c.inUse = decodeInRange(d, 0, 1<<40)
 }

@@ -127,9 +127,5 @@ func (w *fixedWindow) append(dst []byte, base fsm.Time) []byte {
 
 func (w *fixedWindow) decode(d *wire.Decoder, base fsm.Time) {
 	w.start = base - fsm.Time(d.Varint())
-	count := d.Uvarint()
-	if count > 1<<62 {
-		d.Fail()
-	}
-	w.count = int64(count)
+	w.count = decodeInRange(d, 0, 1<<62)
 }

@@ -20,11 +20,15 @@ type leakyBucket struct {
 }
 
 func (b *leakyBucket) advance(p *Params, now fsm.Time, outstanding int64) {
-	rulesDiffer := b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst)
-	if b.window != 0 && rulesDiffer {
+	switch {
+	case b.window == 0: // a new bucket starts empty, with its full burst available
+		b.at = now
+	case b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst):
 		b.convertRules(p, now, outstanding)
 	}
-	b.adoptRules(p, now)
+	b.window = p.Window
+	b.rate = int64(p.Rate)
+	b.burst = int64(p.Burst)
 
 	// After the burst was lowered, more tokens than the new burst may be leased or reserved. The excess must not become debt.
 	b.elapse(now, min(outstanding, b.burst))
@@ -41,21 +45,6 @@ func (b *leakyBucket) convertRules(p *Params, now fsm.Time, outstanding int64) {
 	}
 
 	b.ahead = min(b.resize(b.ahead, p), maxTokenTime)
-}
-
-// adoptRules stores the window, rate and burst of p. A new bucket starts empty, with its full burst available.
-func (b *leakyBucket) adoptRules(p *Params, now fsm.Time) {
-	switch b.window {
-	case p.Window:
-	case 0:
-		b.at = now
-	default:
-		b.ahead = min(mulDivUp(b.ahead, p.Window, b.window), maxTokenTime)
-	}
-
-	b.window = p.Window
-	b.rate = int64(p.Rate)
-	b.burst = int64(p.Burst)
 }
 
 // elapse drains the bucket for the time since the last advance. Leased and reserved tokens do not drain, because they may

@@ -50,14 +50,12 @@ func (req *LeaseRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Want = d.Uint32()
 
-	ttl := d.Uvarint()
+	req.TTL = decodeInRange(&d, 1, MaxLeaseMillis)
 	n := d.Count(minReturnSize)
-	if ttl < 1 || ttl > MaxLeaseMillis || n > MaxReturns {
+	if n > MaxReturns {
 		d.Fail()
 		n = 0
 	}
-
-	req.TTL = fsm.Millis(ttl)
 	req.Returns = make([]LeaseReturn, n)
 	for i := range req.Returns {
 		req.Returns[i] = LeaseReturn{ID: d.Uint64(), Unused: d.Uint32()}

@@ -3,6 +3,7 @@ package limits
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"sort"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -78,9 +79,7 @@ func (r *row) add(h hold) {
 		i--
 	}
 
-	r.holds = append(r.holds, hold{})
-	copy(r.holds[i+1:], r.holds[i:])
-	r.holds[i] = h
+	r.holds = slices.Insert(r.holds, i, h)
 }
 
 func (r *row) drop(i int) { r.holds = append(r.holds[:i], r.holds[i+1:]...) }
@@ -227,17 +226,11 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 
 // restart replaces the state with an unused one of algorithm a. Leases are kept, because their tokens may still be used.
 func (r *row) restart(a Algorithm) {
-	keep := func(h *hold) bool { return h.kind == leased || (h.kind != slot && r.keepsReservations(a)) }
-	kept := r.holds[:0]
-	for i := range r.holds {
-		if keep(&r.holds[i]) {
-			kept = append(kept, r.holds[i])
-		}
-	}
-
+	r.holds = slices.DeleteFunc(r.holds, func(h hold) bool {
+		return h.kind == slot || (h.kind != leased && !r.keepsReservations(a))
+	})
 	r.alg = a
 	r.state = newState(a)
-	r.holds = kept
 	r.rules = nil
 }
 
@@ -457,10 +450,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		r.rules.decodeNumbers(&d)
 	}
 
-	if err := d.Finish("counter"); err != nil {
-		return nil, err
-	}
-	return r, nil
+	return r, d.Finish("counter")
 }
 
 // load returns the counter with the given key, or a new one if there is none.

@@ -35,12 +35,7 @@ func (req *ReserveRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.ID = d.Uint64()
 
-	ttl := d.Uvarint()
-	if ttl < 1 || ttl > MaxReserveMillis {
-		d.Fail()
-	}
-
-	req.TTL = fsm.Millis(ttl)
+	req.TTL = decodeInRange(&d, 1, MaxReserveMillis)
 	if d.Failed() {
 		return d.Finish("reserve")
 	}

@@ -2,6 +2,7 @@ package limits
 
 import (
 	"encoding/binary"
+	"slices"
 	"sort"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -73,9 +74,7 @@ func (l *slidingLog) take(at fsm.Time, n int64) {
 
 	i, found := l.find(at)
 	if !found {
-		l.entries = append(l.entries, logEntry{})
-		copy(l.entries[i+1:], l.entries[i:])
-		l.entries[i] = logEntry{at: at}
+		l.entries = slices.Insert(l.entries, i, logEntry{at: at})
 	}
 
 	l.entries[i].n += n

@@ -163,12 +163,6 @@ func (w *slidingWindow) decode(d *wire.Decoder, base fsm.Time) {
 	w.window = decodeWindow(d)
 	w.start = base - fsm.Time(d.Varint())
 
-	prev := d.Uvarint()
-	cur := d.Uvarint()
-	if prev > 1<<62 || cur > 1<<62 {
-		d.Fail()
-	}
-
-	w.prev = int64(prev)
-	w.cur = int64(cur)
+	w.prev = decodeInRange(d, 0, 1<<62)
+	w.cur = decodeInRange(d, 0, 1<<62)
 }

@@ -22,11 +22,16 @@ type tokenBucket struct {
 }
 
 func (b *tokenBucket) advance(p *Params, now fsm.Time, outstanding int64) {
-	rulesDiffer := b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst)
-	if b.window != 0 && rulesDiffer {
+	switch {
+	case b.window == 0: // a new bucket starts full
+		b.level = int64(p.Burst) * p.Window
+		b.at = now
+	case b.window != p.Window || b.rate != int64(p.Rate) || b.burst != int64(p.Burst):
 		b.convertRules(p, now, outstanding)
 	}
-	b.adoptRules(p, now)
+	b.window = p.Window
+	b.rate = int64(p.Rate)
+	b.burst = int64(p.Burst)
 
 	// After the burst was lowered, more tokens than the new burst may be outstanding. The excess must not become debt.
 	b.elapse(now, min(outstanding, b.burst))
@@ -44,22 +49,6 @@ func (b *tokenBucket) convertRules(p *Params, now fsm.Time, outstanding int64) {
 
 	used := b.resize(tokenTime(b.burst, b.window)-b.level, p)
 	b.level = max(tokenTime(b.burst, b.window)-used, -maxTokenTime)
-}
-
-// adoptRules stores the window, rate and burst of p. A new bucket starts full.
-func (b *tokenBucket) adoptRules(p *Params, now fsm.Time) {
-	switch b.window {
-	case p.Window:
-	case 0:
-		b.level = int64(p.Burst) * p.Window
-		b.at = now
-	default:
-		b.level = rescale(b.level, p.Window, b.window)
-	}
-
-	b.window = p.Window
-	b.rate = int64(p.Rate)
-	b.burst = int64(p.Burst)
 }
 
 // elapse refills the bucket for the time since the last advance.
@@ -134,33 +123,6 @@ func (b *tokenBucket) decode(d *wire.Decoder, base fsm.Time) {
 	}
 
 	b.at = base - fsm.Time(d.Varint())
-}
-
-func decodeWindow(d *wire.Decoder) fsm.Millis {
-	w := d.Uvarint()
-	if w < 1 || w > MaxWindow {
-		d.Fail()
-		return 1
-	}
-	return fsm.Millis(w)
-}
-
-func decodeTokenTime(d *wire.Decoder) int64 {
-	v := d.Uvarint()
-	if v > maxTokenTime {
-		d.Fail()
-		return 0
-	}
-	return int64(v)
-}
-
-func decodeRate(d *wire.Decoder) int64 {
-	rate := d.Uvarint()
-	if rate < 1 || rate > MaxRate {
-		d.Fail()
-		return 1
-	}
-	return int64(rate)
 }
 
 // addSaturating returns t + span, or Never if that would overflow.
