@@ -42,14 +42,6 @@ func (q *queue) checkJob(request *state.StartJob) error {
 	return nil
 }
 
-func startJob(tx *fsm.Tx, request *state.StartJob) (*state.Job, error) {
-	q, err := openQueue(tx, request.Queue)
-	if err != nil {
-		return nil, err
-	}
-	return q.startJob(request)
-}
-
 // startJob runs the first step of a job. Sweeps run the remaining steps in the background.
 func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 	filter, err := checkFilter(request.Filter)
@@ -224,20 +216,11 @@ func (q *queue) job(id uint64) (*state.Job, error) {
 	return job, nil
 }
 
-func getJob(v *fsm.View, ref *state.JobRef) (*state.Job, error) {
-	q, err := openQueue(v, ref.Queue)
-	if err != nil {
-		return nil, err
-	}
+func getJob(q *queue, ref *state.JobRef) (*state.Job, error) {
 	return q.job(ref.Id)
 }
 
-func stopJob(tx *fsm.Tx, ref *state.JobRef) (*state.Job, error) {
-	q, err := openQueue(tx, ref.Queue)
-	if err != nil {
-		return nil, err
-	}
-
+func stopJob(q *queue, ref *state.JobRef) (*state.Job, error) {
 	job, err := q.job(ref.Id)
 	if err != nil {
 		return nil, err
@@ -248,7 +231,7 @@ func stopJob(tx *fsm.Tx, ref *state.JobRef) (*state.Job, error) {
 
 	job.FinishedAt = q.now
 	job.Stopped = true
-	jobs.Put(tx, q.jobKey(job.Id), job)
+	jobs.Put(q.tx, q.jobKey(job.Id), job)
 
 	q.Jobs = slices.DeleteFunc(q.Jobs, func(id uint64) bool { return id == job.Id })
 	if q.Deleting && len(q.Jobs) == 0 {

@@ -148,35 +148,31 @@ func qualifies(s *state.Selector, lane *state.Lane) bool {
 	return true
 }
 
-// available returns how many tasks a worker could lease now. It uses the stored task counts and reads no task rows.
-func (q *queue) available(s *state.Selector) (*state.Available, error) {
+// numLeasable returns how many tasks of the selected types could be leased now from the lanes for which include is true.
+func (q *queue) numLeasable(s *state.Selector, include func(*state.Lane) bool) uint32 {
 	var count uint32
 	for _, typ := range q.typesFor(s) {
 		var ready uint32
 		for _, lane := range typ.Lanes {
-			if qualifies(s, lane) {
+			if include(lane) {
 				ready += leasable(lane)
 			}
 		}
 		count += min(ready, remainingLeases(typ.MaxRunning, typ.Leases))
 	}
+	return min(count, remainingLeases(q.Settings.GetMaxRunning(), q.Leases))
+}
 
-	count = min(count, remainingLeases(q.Settings.GetMaxRunning(), q.Leases))
+// available returns how many tasks a worker could lease now. It uses the stored task counts and reads no task rows.
+func (q *queue) available(s *state.Selector) (*state.Available, error) {
+	count := q.numLeasable(s, func(lane *state.Lane) bool { return qualifies(s, lane) })
 	due, err := q.nextDue()
 	return &state.Available{Count: count, NextDueAt: due, RatePolicy: q.Settings.GetRatePolicy(), Now: q.now}, err
 }
 
 // backlog returns how many tasks could be running at once, including those that already are.
 func (q *queue) backlog() uint32 {
-	var more uint32
-	for _, typ := range q.typesFor(nil) {
-		var ready uint32
-		for _, lane := range typ.Lanes {
-			ready += leasable(lane)
-		}
-		more += min(ready, remainingLeases(typ.MaxRunning, typ.Leases))
-	}
-	return q.Depth[state.State_RUNNING] + min(more, remainingLeases(q.Settings.GetMaxRunning(), q.Leases))
+	return q.Depth[state.State_RUNNING] + q.numLeasable(nil, func(*state.Lane) bool { return true })
 }
 
 // nextReady returns the next task for a worker, or nil, and moves the task's fairness key to the back of the rotation. It compares

@@ -91,14 +91,6 @@ func getLeased(v *fsm.View, req *state.TaskIDs) (*state.TaskList, error) {
 	return resp, nil
 }
 
-func getAvailable(v *fsm.View, s *state.Selector) (*state.Available, error) {
-	q, err := openQueue(v, s.Queue)
-	if err != nil {
-		return nil, err
-	}
-	return q.available(s)
-}
-
 func getQueue(v *fsm.View, req *state.QueueRef) (*state.QueueInfo, error) {
 	q, err := openQueue(v, req.Queue)
 	if err != nil {
@@ -209,13 +201,8 @@ func (q *queue) sortedIDs(in state.State, read func(ordered.Set) ([]ordered.Key,
 	return ids, nil
 }
 
-func listTasks(v *fsm.View, req *state.ListTasks) (*state.TaskList, error) {
+func listTasks(q *queue, req *state.ListTasks) (*state.TaskList, error) {
 	f, err := checkFilter(req.Filter)
-	if err != nil {
-		return nil, err
-	}
-
-	q, err := openQueue(v, req.Queue)
 	if err != nil {
 		return nil, err
 	}
@@ -248,9 +235,9 @@ func listTasks(v *fsm.View, req *state.ListTasks) (*state.TaskList, error) {
 
 		info := &state.TaskInfo{Task: t}
 		if req.OmitBodies {
-			info.Parents, err = parentsOf(v, t)
+			info.Parents, err = parentsOf(q.r, t)
 		} else {
-			info, err = taskInfo(v, t)
+			info, err = taskInfo(q.r, t)
 		}
 
 		if err != nil {

@@ -133,6 +133,21 @@ func openQueue(r message.Reader, name string) (*queue, error) {
 	return q, nil
 }
 
+// queueRequest is a request that names a queue.
+type queueRequest interface{ GetQueue() string }
+
+// onQueue returns the operation that calls f with the queue that the request names. From is *fsm.Tx for a command, and *fsm.View
+// for a query.
+func onQueue[From message.Reader, Req queueRequest, Resp any](f func(*queue, Req) (Resp, error)) func(From, Req) (Resp, error) {
+	return func(from From, req Req) (none Resp, _ error) {
+		q, err := openQueue(from, req.GetQueue())
+		if err != nil {
+			return none, err
+		}
+		return f(q, req)
+	}
+}
+
 func emptyQueue(name string) *state.Queue {
 	return &state.Queue{
 		Name: name, Settings: &state.Settings{}, Totals: &state.Events{},

@@ -35,12 +35,7 @@ func (q *queue) fullSettings() *state.Settings {
 	return full
 }
 
-func configure(tx *fsm.Tx, req *state.Configure) (*state.Empty, error) {
-	q, err := openQueue(tx, req.Queue)
-	if err != nil {
-		return nil, err
-	}
-
+func configure(q *queue, req *state.Configure) (*state.Empty, error) {
 	added := 0
 	for _, limit := range req.TypeLimits {
 		if limit.MaxRunning > 0 && q.findType(limit.Type) == nil {
@@ -128,12 +123,7 @@ func pause(tx *fsm.Tx, req *state.Pause) (*state.Empty, error) {
 	return &state.Empty{}, q.planSweep()
 }
 
-func deleteQueue(tx *fsm.Tx, req *state.QueueRef) (*state.Empty, error) {
-	q, err := openQueue(tx, req.Queue)
-	if err != nil {
-		return nil, err
-	}
-
+func deleteQueue(q *queue, _ *state.QueueRef) (*state.Empty, error) {
 	if n := total(q.Depth, state.State_NONE); n > 0 {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has %d tasks, finished ones included; delete them first", n)
 	}
@@ -147,7 +137,7 @@ func deleteQueue(tx *fsm.Tx, req *state.QueueRef) (*state.Empty, error) {
 		}
 	}
 
-	queueRows.Delete(tx, q.key())
+	queueRows.Delete(q.tx, q.key())
 	return &state.Empty{}, nil
 }
 
@@ -160,10 +150,9 @@ func (q *queue) checkNoOwnQuota() error {
 }
 
 // dropQueue starts a bulk job that deletes all tasks of a queue. The queue itself is deleted when the job finishes.
-func dropQueue(tx *fsm.Tx, req *state.StartJob) (*state.Job, error) {
-	q, err := openQueue(tx, req.Queue)
-	if err != nil || !q.exists {
-		return &state.Job{}, err
+func dropQueue(q *queue, req *state.StartJob) (*state.Job, error) {
+	if !q.exists {
+		return &state.Job{}, nil
 	}
 
 	if err := q.checkNoOwnQuota(); err != nil {

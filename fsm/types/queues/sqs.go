@@ -59,11 +59,7 @@ func (q *queue) changedSQSSettings(changes *state.SQSSettings, keep bool) *state
 	return s
 }
 
-func getSQSQueue(v *fsm.View, req *state.QueueRef) (*state.SQSQueue, error) {
-	q, err := openQueue(v, req.Queue)
-	if err != nil {
-		return nil, err
-	}
+func getSQSQueue(q *queue, _ *state.QueueRef) (*state.SQSQueue, error) {
 	return &state.SQSQueue{Exists: q.exists, Deleting: q.Deleting, Settings: fullSQSSettings(q.Settings.Sqs)}, nil
 }
 
@@ -140,21 +136,18 @@ func (q *queue) rejectsCopy() (bool, error) {
 	return q.isGone() || err != nil, ignoreRejection(err)
 }
 
-func changeMessages(tx *fsm.Tx, req *state.SQSChanges) (*state.SQSOutcomes, error) {
-	q, err := openQueue(tx, req.Queue)
-	if err != nil {
-		return nil, err
-	}
-
+func changeMessages(q *queue, req *state.SQSChanges) (*state.SQSOutcomes, error) {
 	resp := &state.SQSOutcomes{Outcomes: slices.Repeat([]state.SQSOutcomes_Outcome{state.SQSOutcomes_NO_QUEUE}, len(req.Changes))}
 	if q.isGone() {
 		return resp, nil
 	}
 
 	for i, one := range req.Changes {
-		if resp.Outcomes[i], err = changeMessage(tx, req.Queue, one); err != nil {
+		result, err := changeMessage(q.tx, req.Queue, one)
+		if err != nil {
 			return nil, err
 		}
+		resp.Outcomes[i] = result
 	}
 	return resp, nil
 }

@@ -20,20 +20,16 @@ func enqueue(tx *fsm.Tx, req *state.Enqueue) (*state.Enqueued, error) {
 	return q.enqueue(req.Tasks[0], req.By)
 }
 
-func enqueueBatch(tx *fsm.Tx, req *state.Enqueue) (*state.EnqueueResults, error) {
-	q, err := openQueue(tx, req.Queue)
-	if err != nil {
-		return nil, err
-	}
-
+func enqueueBatch(q *queue, req *state.Enqueue) (*state.EnqueueResults, error) {
 	resp := &state.EnqueueResults{Results: make([]*state.Enqueued, len(req.Tasks))}
 	for i, n := range req.Tasks {
-		resp.Results[i], err = q.enqueue(n, req.By)
+		result, err := q.enqueue(n, req.By)
 		if rejection, ok := errors.AsType[*fsm.Error](err); ok {
-			resp.Results[i] = &state.Enqueued{Code: uint32(rejection.Code), Error: rejection.ForResult()}
+			result = &state.Enqueued{Code: uint32(rejection.Code), Error: rejection.ForResult()}
 		} else if err != nil {
 			return nil, err
 		}
+		resp.Results[i] = result
 	}
 
 	return resp, nil

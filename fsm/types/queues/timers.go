@@ -100,12 +100,7 @@ func (q *queue) sweepBy(at int64) {
 	}
 }
 
-func advance(tx *fsm.Tx, req *state.QueueRef) (*state.Available, error) {
-	q, err := openQueue(tx, req.Queue)
-	if err != nil {
-		return nil, err
-	}
-
+func advance(q *queue, _ *state.QueueRef) (*state.Available, error) {
 	if err := q.advance(); err != nil {
 		return nil, err
 	}
