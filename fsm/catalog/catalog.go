@@ -210,5 +210,19 @@ func each[T any](r kv.Reader, lower, upper []byte, f func(key []byte, v T) bool)
 	return it.Err()
 }
 
+// between returns the records with keys in [lower, upper), or nil if there are none.
+func between[T any](r kv.Reader, lower, upper []byte) (list []T, err error) {
+	err = each(r, lower, upper, func(_ []byte, v T) bool {
+		list = append(list, v)
+		return true
+	})
+	return list, err
+}
+
+// under returns the records whose keys begin with prefix, or nil if there are none.
+func under[T any](r kv.Reader, prefix string) ([]T, error) {
+	return between[T](r, []byte(prefix), prefixEnd([]byte(prefix)))
+}
+
 // Empty is the body of a request or response without content.
 type Empty struct{}

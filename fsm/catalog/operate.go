@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -35,11 +36,11 @@ func setNode(tx *fsm.Tx, req *Body[SetNode]) (Body[Node], error) {
 	}
 
 	if n.State == Active {
-		hasOther, err := hasOtherActiveNode(tx, n.ID)
+		nodes, err := under[Node](tx, prefixNode)
 		if err != nil {
 			return Body[Node]{}, err
 		}
-		if !hasOther {
+		if !slices.ContainsFunc(nodes, func(other Node) bool { return other.ID != n.ID && other.State == Active }) {
 			return Body[Node]{}, fsm.Errorf(fsm.Conflict, "node %s is the last one that takes replicas", n.ID)
 		}
 	}
@@ -48,15 +49,6 @@ func setNode(tx *fsm.Tx, req *Body[SetNode]) (Body[Node], error) {
 	putCluster(tx, c, Event{Node: n.ID, What: "node " + string(n.State), Reason: req.V.Reason})
 	set(tx, []byte(prefixNode+n.ID), n)
 	return Body[Node]{n}, nil
-}
-
-// hasOtherActiveNode reports whether there is an active node other than id.
-func hasOtherActiveNode(tx *fsm.Tx, id string) (found bool, err error) {
-	err = each(tx, []byte(prefixNode), prefixEnd([]byte(prefixNode)), func(_ []byte, n Node) bool {
-		found = n.ID != id && n.State == Active
-		return !found
-	})
-	return found, err
 }
 
 // SetCluster changes settings of the cluster. A zero field leaves its setting unchanged.
@@ -81,12 +73,8 @@ func setCluster(tx *fsm.Tx, req *Body[SetCluster]) (Body[Cluster], error) {
 	}
 
 	old := c
-	if req.V.Replicas != 0 {
-		c.Replicas = req.V.Replicas
-	}
-	if req.V.RepairAfter != 0 {
-		c.RepairAfter = req.V.RepairAfter
-	}
+	c.Replicas = cmp.Or(req.V.Replicas, c.Replicas)
+	c.RepairAfter = cmp.Or(req.V.RepairAfter, c.RepairAfter)
 
 	c.AutoSplit = c.AutoSplit.Merge(req.V.AutoSplit)
 	if c == old {

@@ -404,18 +404,11 @@ func check(r kv.Reader, now fsm.Time) error {
 
 	// Every record has its index key, so any further index key is an orphan.
 	for _, prefix := range []string{prefixClients, prefixName} {
-		it, err := v.Iter([]byte(prefix), prefixEnd([]byte(prefix)))
+		n, err := countKeys(v, []byte(prefix), prefixEnd([]byte(prefix)))
 		if err != nil {
 			return err
 		}
-
-		for it.Next() {
-			indexKeys--
-		}
-
-		if err := errors.Join(it.Err(), it.Close()); err != nil {
-			return err
-		}
+		indexKeys -= n
 	}
 
 	if indexKeys != 0 {

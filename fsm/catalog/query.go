@@ -46,14 +46,7 @@ func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err 
 }
 
 // AllPolicies returns all policies, ordered by number. r is a view of the catalog's keys.
-func AllPolicies(r kv.Reader) ([]Policy, error) {
-	var list []Policy
-	err := each(r, []byte(prefixPolicy), prefixEnd([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
-		list = append(list, p)
-		return true
-	})
-	return list, err
-}
+func AllPolicies(r kv.Reader) ([]Policy, error) { return under[Policy](r, prefixPolicy) }
 
 // FindDomain returns the Envoy domain with the given name.
 func FindDomain(r kv.Reader, name string) (d Domain, found bool, err error) {
@@ -170,11 +163,8 @@ func history(v *fsm.View, req *Body[PolicyRef]) (Body[[]AuditEntry], error) {
 		return Body[[]AuditEntry]{}, err
 	}
 
-	var list []AuditEntry
-	if err := each(v, numberedKey(prefixHistory, n), numberedKey(prefixHistory, n+1), func(_ []byte, a AuditEntry) bool {
-		list = append(list, a)
-		return true
-	}); err != nil {
+	list, err := between[AuditEntry](v, numberedKey(prefixHistory, n), numberedKey(prefixHistory, n+1))
+	if err != nil {
 		return Body[[]AuditEntry]{}, err
 	}
 

@@ -61,10 +61,5 @@ func putSessionPolicy(tx *fsm.Tx, req *Body[SessionPolicy]) (Body[SessionPolicy]
 
 // SessionPolicies returns all stored session policies, ordered by type. r is a view of the catalog's keys.
 func SessionPolicies(r kv.Reader) ([]SessionPolicy, error) {
-	var list []SessionPolicy
-	err := each(r, []byte(prefixSessionPolicy), prefixEnd([]byte(prefixSessionPolicy)), func(_ []byte, p SessionPolicy) bool {
-		list = append(list, p)
-		return true
-	})
-	return list, err
+	return under[SessionPolicy](r, prefixSessionPolicy)
 }

@@ -108,11 +108,5 @@ func SettingsRevision(r kv.Reader, kind string) (uint64, error) {
 
 // Settings returns the settings of a kind, ordered by name. r is a view of the catalog's keys.
 func Settings(r kv.Reader, kind string) ([]Setting, error) {
-	var list []Setting
-	first := settingKey(kind, "")
-	err := each(r, first, prefixEnd(first), func(_ []byte, s Setting) bool {
-		list = append(list, s)
-		return true
-	})
-	return list, err
+	return under[Setting](r, string(settingKey(kind, "")))
 }

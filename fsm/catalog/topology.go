@@ -230,17 +230,17 @@ func putNode(tx *fsm.Tx, req *Body[Node]) (Body[Cluster], error) {
 
 // checkNodeName returns a conflict if another member has the node's name.
 func checkNodeName(tx *fsm.Tx, n Node) error {
-	ownerID := ""
-	err := each(tx, []byte(prefixNode), prefixEnd([]byte(prefixNode)), func(_ []byte, other Node) bool {
-		if other.ID != n.ID && other.Name == n.Name && other.State != Removed {
-			ownerID = other.ID
-		}
-		return ownerID == ""
-	})
-	if err == nil && ownerID != "" {
-		err = fsm.Errorf(fsm.Conflict, "the name %s belongs to member %s: choose another --name, or remove that node first", n.Name, ownerID)
+	nodes, err := under[Node](tx, prefixNode)
+	if err != nil {
+		return err
 	}
-	return err
+
+	for _, other := range nodes {
+		if other.ID != n.ID && other.Name == n.Name && other.State != Removed {
+			return fsm.Errorf(fsm.Conflict, "the name %s belongs to member %s: choose another --name, or remove that node first", n.Name, other.ID)
+		}
+	}
+	return nil
 }
 
 // AddReplica adds a replica to a shard. It starts as a learner.

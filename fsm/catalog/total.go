@@ -29,12 +29,17 @@ func (l List) keys() (lower, upper, total []byte) {
 
 // Total returns the number of records in a list. If the list has no stored total, for example because it is empty, it
 // counts the keys. r is a view of the catalog's keys.
-func Total(r kv.Reader, l List) (n int, err error) {
+func Total(r kv.Reader, l List) (int, error) {
 	lower, upper, key := l.keys()
 	if total, stored, err := get[int](r, key); stored || err != nil {
 		return total, err
 	}
 
+	return countKeys(r, lower, upper)
+}
+
+// countKeys returns the number of keys in [lower, upper).
+func countKeys(r kv.Reader, lower, upper []byte) (n int, _ error) {
 	it, err := r.Iter(lower, upper)
 	if err != nil {
 		return 0, fmt.Errorf("read catalog: %w", err)

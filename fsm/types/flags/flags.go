@@ -229,24 +229,14 @@ func exceedsShare(tx *fsm.Tx, c *pb.Chunk, staged int64) (bool, error) {
 		return false, nil
 	}
 
-	it, err := tx.Iter([]byte{chunks.Prefix}, []byte{chunks.Prefix + 1})
-	if err != nil {
-		return false, err
-	}
-	defer it.Close()
-
 	own := int64(len(c.Data))
-	for it.Next() {
-		other, err := chunks.Decode(it.Value())
-		if err != nil {
-			return false, err
-		}
+	err := chunks.Each(tx, "", func(_ string, other *pb.Chunk) bool {
 		if other.Owner == c.Owner {
 			own += int64(len(other.Data))
 		}
-	}
-
-	return own > maxStagedBytes-staged, it.Err()
+		return true
+	})
+	return own > maxStagedBytes-staged, err
 }
 
 // trimVersions deletes all but the newest keep versions of an item, and returns the number of bytes freed.
