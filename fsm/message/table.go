@@ -2,6 +2,7 @@ package message
 
 import (
 	"fmt"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -142,6 +143,20 @@ func (t Table[T, P]) Rewind(tx *fsm.Tx, key []byte, move func(P)) error {
 // Each calls f for each row with a key greater than after, in key order, until f returns false. It skips expired rows.
 func (t Table[T, P]) Each(r Reader, after string, f func(k string, m P) bool) error {
 	return t.each(r, append(t.key(after), 0), []byte{t.Prefix + 1}, f)
+}
+
+// EachIn is like Each, but visits only the rows whose keys are longer than prefix and begin with it.
+func (t Table[T, P]) EachIn(r Reader, prefix, after string, f func(k string, m P) bool) error {
+	return t.Each(r, max(prefix, after), func(k string, m P) bool { return strings.HasPrefix(k, prefix) && f(k, m) })
+}
+
+// FirstKeys returns the keys, without prefix, of the first n rows that EachIn visits. n must be positive.
+func (t Table[T, P]) FirstKeys(r Reader, prefix string, n int) (suffixes []string, _ error) {
+	err := t.EachIn(r, prefix, "", func(k string, _ P) bool {
+		suffixes = append(suffixes, k[len(prefix):])
+		return len(suffixes) < n
+	})
+	return suffixes, err
 }
 
 func (t Table[T, P]) each(r Reader, lower, upper []byte, f func(k string, m P) bool) error {

@@ -97,20 +97,3 @@ func readOrNewPartition(r message.Reader, partition []byte) (*state.Partition, e
 }
 
 func wakeLeader(tx *fsm.Tx, partition []byte) { tx.Emit(append([]byte(EventPrefix), partition...)) }
-
-// eachIn calls f for each row whose key is prefix plus a suffix greater than after, until f returns false. f receives the suffix.
-func eachIn[T any, P message.Pointer[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(rest string, row P) bool) error {
-	return t.Each(r, prefix+after, func(key string, row P) bool {
-		isInside := len(key) > len(prefix) && key[:len(prefix)] == prefix
-		return isInside && f(key[len(prefix):], row)
-	})
-}
-
-// firstKeys returns the suffixes of the first n keys that start with prefix.
-func firstKeys[T any, P message.Pointer[T]](r message.Reader, t message.Table[T, P], prefix string, n int) (keys []string, _ error) {
-	err := eachIn(r, t, prefix, "", func(rest string, _ P) bool {
-		keys = append(keys, rest)
-		return len(keys) < n
-	})
-	return keys, err
-}

@@ -48,10 +48,11 @@ func list[T any, P message.Pointer[T]](v *fsm.View, t message.Table[T, P], req *
 	}
 
 	size := 0
-	err = eachIn(v, t, string(req.Partition), string(req.After), func(rest string, row P) bool {
+	prefix := string(req.Partition)
+	err = t.EachIn(v, prefix, prefix+string(req.After), func(key string, row P) bool {
 		*rows = append(*rows, row)
 		if size += row.SizeVT(); size >= maxListBytes {
-			found.Next = []byte(rest)
+			found.Next = []byte(key[len(prefix):])
 		}
 		return found.Next == nil
 	})
@@ -86,8 +87,9 @@ func listLinks(v *fsm.View, req *state.List) (*state.Listed, error) {
 		owned.Only = slices.Clone(req.Only[1:])
 	}
 
-	err := eachIn(v, devices, string(req.Partition)+string(req.Only[0]), string(req.After), func(device string, _ *state.Empty) bool {
-		owned.Only = append(owned.Only, []byte(device))
+	user := string(req.Partition) + string(req.Only[0])
+	err := devices.EachIn(v, user, user+string(req.After), func(key string, _ *state.Empty) bool {
+		owned.Only = append(owned.Only, []byte(key[len(user):]))
 		return len(owned.Only) < devicesPerPage
 	})
 	if err != nil {

@@ -113,7 +113,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 		return nil, cmp.Or(err, error(fsm.Errorf(fsm.Conflict, "the deletion was lost in a restore: repeat it")))
 	}
 
-	owned, err := firstKeys(tx, devices, partition+string(req.Hash), devicesPerForget)
+	owned, err := devices.FirstKeys(tx, partition+string(req.Hash), devicesPerForget)
 	if err != nil {
 		return nil, err
 	}

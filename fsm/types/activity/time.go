@@ -89,11 +89,11 @@ const deleteBatchSize = 256
 
 // deleteBatch deletes a batch of a dropped partition's rows from each table, and reports whether none remain.
 func deleteBatch(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
-	blobIDs, filesErr := firstKeys(tx, files, partition, deleteBatchSize)
-	deviceKeys, devicesErr := firstKeys(tx, devices, partition, deleteBatchSize)
-	tombstoneKeys, markersErr := firstKeys(tx, tombstoneRows, partition, deleteBatchSize)
+	blobIDs, filesErr := files.FirstKeys(tx, partition, deleteBatchSize)
+	deviceKeys, devicesErr := devices.FirstKeys(tx, partition, deleteBatchSize)
+	tombstoneKeys, markersErr := tombstoneRows.FirstKeys(tx, partition, deleteBatchSize)
 
-	rejectionKeys, rejectionsErr := firstKeys(tx, rejections, partition, deleteBatchSize)
+	rejectionKeys, rejectionsErr := rejections.FirstKeys(tx, partition, deleteBatchSize)
 	if err := cmp.Or(filesErr, devicesErr, markersErr, rejectionsErr); err != nil {
 		return false, err
 	}

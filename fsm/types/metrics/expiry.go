@@ -80,15 +80,10 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 	}
 
 	scope := generationPrefix(partition, m.Swept)
-	var oldSeries []string
+	oldSeries, seriesErr := series.FirstKeys(tx, scope, deleteBatchSize)
+
 	var oldSegments []*state.Segment
-
-	seriesErr := eachIn(tx, series, scope, "", func(key string, _ *state.Series) bool {
-		oldSeries = append(oldSeries, key)
-		return len(oldSeries) < deleteBatchSize
-	})
-
-	segmentsErr := eachIn(tx, segments, scope, "", func(_ string, s *state.Segment) bool {
+	segmentsErr := segments.EachIn(tx, scope, "", func(_ string, s *state.Segment) bool {
 		oldSegments = append(oldSegments, s)
 		return len(oldSegments) < deleteBatchSize
 	})
@@ -96,8 +91,8 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 		return err
 	}
 
-	for _, key := range oldSeries {
-		series.Delete(tx, key)
+	for _, id := range oldSeries {
+		series.Delete(tx, scope+id)
 	}
 
 	for _, s := range oldSegments {

@@ -48,7 +48,7 @@ func listSegments(v *fsm.View, req *state.List) (*state.Listed, error) {
 
 		// Keys are ordered by MaxTime, so the scan can stop once even a segment of the maximum span would start after req.To.
 		first := segmentKey(scope, &state.Segment{Level: uint32(level), MaxTime: max(from, 0)})
-		err = eachIn(v, segments, first[:len(scope)+levelSize], max(first, string(req.After)), func(key string, s *state.Segment) bool {
+		err = segments.EachIn(v, first[:len(scope)+levelSize], max(first, string(req.After)), func(key string, s *state.Segment) bool {
 			if s.MinTime <= req.To {
 				resp.Segments = append(resp.Segments, s)
 			}
@@ -70,7 +70,7 @@ func listSeries(v *fsm.View, req *state.List) (*state.Listed, error) {
 	}
 
 	scanned := 0
-	err = eachIn(v, series, generationPrefix(req.Partition, resp.Metric.Generation), string(req.After), func(key string, s *state.Series) bool {
+	err = series.EachIn(v, generationPrefix(req.Partition, resp.Metric.Generation), string(req.After), func(key string, s *state.Series) bool {
 		if int64(s.LastHour) >= req.From && int64(s.FirstHour) <= req.To {
 			resp.Series = append(resp.Series, s)
 		}
@@ -88,7 +88,7 @@ func listNames(v *fsm.View, req *state.ListNames) (*state.Names, error) {
 	resp := &state.Names{}
 	scanned := 0
 	var rowErr error
-	err := eachIn(v, entries, string(req.Database), string(req.After), func(key string, e *state.Entry) bool {
+	err := entries.EachIn(v, string(req.Database), string(req.After), func(key string, e *state.Entry) bool {
 		var m *state.Metric
 		if m, rowErr = metrics.GetNoCopy(v, key[DatabaseIDSize:]); m == nil {
 			return rowErr == nil

@@ -106,11 +106,3 @@ func Type() fsm.Type {
 }
 
 func wakeLeader(tx *fsm.Tx, partition []byte) { tx.Emit(append([]byte(EventPrefix), partition...)) }
-
-// eachIn calls f for the rows whose keys begin with prefix and are greater than after, until f returns false.
-func eachIn[T any, P message.Pointer[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(key string, row P) bool) error {
-	return t.Each(r, max(prefix, after), func(key string, row P) bool {
-		isInside := len(key) > len(prefix) && key[:len(prefix)] == prefix
-		return isInside && f(key, row)
-	})
-}

@@ -178,7 +178,7 @@ func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 	var expiredKeys []string
 	var freed int64
 	seen := 0
-	err = eachIn(tx, series, generationPrefix(req.Partition, m.Generation), string(req.After), func(key string, s *state.Series) bool {
+	err = series.EachIn(tx, generationPrefix(req.Partition, m.Generation), string(req.After), func(key string, s *state.Series) bool {
 		if s.LastHour < req.BeforeHour {
 			expiredKeys = append(expiredKeys, key)
 			freed += seriesBytes(s)
@@ -214,19 +214,15 @@ func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 func removeIfEmpty(tx *fsm.Tx, partition []byte, m *state.Metric) error {
 	e, entryErr := entries.GetNoCopy(tx, entryKey(m, partition))
 	head, headErr := pages.Head(tx, partition)
-
-	isEmpty := !e.GetOverridden() && head.GetFirst() == head.GetNext() && m.Swept == m.Generation
-	seriesErr := eachIn(tx, series, string(partition), "", func(string, *state.Series) bool {
-		isEmpty = false
-		return false
-	})
-
-	segmentsErr := eachIn(tx, segments, string(partition), "", func(string, *state.Segment) bool {
-		isEmpty = false
-		return false
-	})
-	if err := cmp.Or(entryErr, headErr, seriesErr, segmentsErr); err != nil || !isEmpty {
+	anySeries, seriesErr := series.FirstKeys(tx, string(partition), 1)
+	anySegment, segmentsErr := segments.FirstKeys(tx, string(partition), 1)
+	if err := cmp.Or(entryErr, headErr, seriesErr, segmentsErr); err != nil {
 		return err
+	}
+
+	hasRows := len(anySeries) > 0 || len(anySegment) > 0 || head.GetFirst() != head.GetNext()
+	if hasRows || e.GetOverridden() || m.Swept != m.Generation {
+		return nil
 	}
 
 	entries.Delete(tx, entryKey(m, partition))

@@ -42,7 +42,7 @@ func usedBytes(v *fsm.View, partition []byte, m *state.Metric) (used int64, scan
 
 	// A metric created before feature level 14 has no StoredBytes. Scanning its series would be too expensive, so estimate their size.
 	used = m.OpenWeight + estimatedSeriesBytes*int64(ActiveSeries(m, m.ActiveHour))
-	err := eachIn(v, segments, generationPrefix(partition, m.Generation), "", func(_ string, s *state.Segment) bool {
+	err := segments.EachIn(v, generationPrefix(partition, m.Generation), "", func(_ string, s *state.Segment) bool {
 		used += int64(s.Bytes)
 		scanned += s.SizeVT()
 		return true

@@ -7,7 +7,6 @@ package suggest
 
 import (
 	"cmp"
-	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -94,10 +93,7 @@ func list(v *fsm.View, req *state.List) (*state.Listed, error) {
 	const maxBytes = 128 << 10 // kept small, because the scan blocks the shard's commands
 	found := &state.Listed{}
 	size := 0
-	err := published.Each(v, string(req.Partition)+req.After, func(key string, e *state.Entry) bool {
-		if !strings.HasPrefix(key, string(req.Partition)) {
-			return false
-		}
+	err := published.EachIn(v, string(req.Partition), string(req.Partition)+req.After, func(_ string, e *state.Entry) bool {
 		found.Phrases, size = append(found.Phrases, e.Published), size+e.Published.SizeVT()
 		found.More = size >= maxBytes
 		return !found.More

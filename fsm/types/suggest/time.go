@@ -3,7 +3,6 @@ package suggest
 import (
 	"cmp"
 	"slices"
-	"strings"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
@@ -132,19 +131,11 @@ const deleteBatchSize = 512
 
 // deleteBatch deletes a batch of a partition's rows from a table, and reports whether none remain.
 func deleteBatch[T any, P message.Pointer[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
-	var keys []string
 	t.ExpiresAt = nil // also delete expired rows
 
-	err := t.Each(tx, id, func(key string, _ P) bool {
-		if !strings.HasPrefix(key, id) {
-			return false
-		}
-		keys = append(keys, key)
-		return len(keys) < deleteBatchSize
-	})
-
+	keys, err := t.FirstKeys(tx, id, deleteBatchSize)
 	for _, key := range keys {
-		t.Delete(tx, key)
+		t.Delete(tx, id+key)
 	}
 	return len(keys) < deleteBatchSize, err
 }
