@@ -101,47 +101,28 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 // Check verifies the package's invariants: the kept blobs are exactly those in owned, and the number of blocks in the shard
 // matches the blobs' records. owned maps the id of each blob that the data type refers to, to its size.
 func Check(v *fsm.View, owned map[string]int64) error {
-	var problem error
 	kept := 0
 	blocks := 0
-	err := records.Each(v, "", func(id string, r *state.Record) bool {
+	err := records.Walk(v, func(id string, r *state.Record) error {
 		blocks += int(r.Blocks)
 		size, hasOwner := owned[id]
 		isKept := r.Phase == state.Record_KEPT
 		switch {
 		case isKept != hasOwner, isKept != (r.Until == 0):
-			problem = errors.New("a blob is kept without an owner, or expires although it has one")
+			return errors.New("a blob is kept without an owner, or expires although it has one")
 		case isKept && size != int64(r.Size):
-			problem = fmt.Errorf("a blob has %d bytes, but its owner expects %d", r.Size, size)
+			return fmt.Errorf("a blob has %d bytes, but its owner expects %d", r.Size, size)
 		case isKept:
 			kept++
 		}
-		return problem == nil
+		return nil
 	})
-	if err := errors.Join(err, problem); err != nil {
+	if err != nil {
 		return err
 	}
 
 	if kept != len(owned) {
 		return fmt.Errorf("%d blobs are kept, want %d", kept, len(owned))
 	}
-	return checkBlocks(v, blocks)
-}
-
-func checkBlocks(v *fsm.View, want int) error {
-	it, err := v.Iter([]byte{blockPrefix}, []byte{blockPrefix + 1})
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	got := 0
-	for it.Next() {
-		got++
-	}
-
-	if it.Err() == nil && got != want {
-		return fmt.Errorf("the shard has %d blocks of blobs, want %d", got, want)
-	}
-	return it.Err()
+	return message.CheckCount(v, blockPrefix, blocks)
 }

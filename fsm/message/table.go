@@ -1,6 +1,7 @@
 package message
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -157,6 +158,35 @@ func (t Table[T, P]) FirstKeys(r Reader, prefix string, n int) (suffixes []strin
 		return len(suffixes) < n
 	})
 	return suffixes, err
+}
+
+// Walk calls f for each row that has not expired, in key order. It stops at the first error and returns it.
+func (t Table[T, P]) Walk(r Reader, f func(k string, m P) error) error {
+	var rowErr error
+	err := t.Each(r, "", func(k string, m P) bool {
+		rowErr = f(k, m)
+		return rowErr == nil
+	})
+	return cmp.Or(err, rowErr)
+}
+
+// CheckCount returns an error unless exactly want keys begin with prefix. It does not decode the rows, so expired ones count too.
+func CheckCount(r Reader, prefix byte, want int) error {
+	it, err := r.Iter([]byte{prefix}, []byte{prefix + 1})
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+
+	got := 0
+	for it.Next() {
+		got++
+	}
+
+	if it.Err() == nil && got != want {
+		return fmt.Errorf("the table %c has %d rows, want %d", prefix, got, want)
+	}
+	return it.Err()
 }
 
 func (t Table[T, P]) each(r Reader, lower, upper []byte, f func(k string, m P) bool) error {

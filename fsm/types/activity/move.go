@@ -1,6 +1,7 @@
 package activity
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 
@@ -68,44 +69,33 @@ func check(r kv.Reader, _ fsm.Time) error {
 
 // checkPartitions verifies that no open page was trimmed, and that OpenedAt is set exactly if there are open pages, so that the
 // leader will flush them.
-func checkPartitions(v *fsm.View) (problem error) {
-	err := partitions.Each(v, "", func(id string, p *state.Partition) bool {
+func checkPartitions(v *fsm.View) error {
+	return partitions.Walk(v, func(id string, p *state.Partition) error {
 		head, err := pages.Head(v, []byte(id))
 		switch {
 		case err != nil || p.DroppedUntil != 0:
-			problem = err
+			return err
 		case p.Sealed < head.GetFirst() || p.Sealed > head.GetNext():
-			problem = fmt.Errorf("a partition is flushed up to page %d, but has the pages from %d to %d", p.Sealed, head.GetFirst(), head.GetNext())
+			return fmt.Errorf("a partition is flushed up to page %d, but has the pages from %d to %d", p.Sealed, head.GetFirst(), head.GetNext())
 		case (p.Sealed < head.GetNext()) != (p.OpenedAt != 0):
-			problem = errors.New("a partition does not know whether it has open pages")
+			return errors.New("a partition does not know whether it has open pages")
 		case p.Applied > p.Marked || p.FlushesDone > p.FlushesWanted:
-			problem = errors.New("a partition has done more than was asked for")
+			return errors.New("a partition has done more than was asked for")
 		}
-		return problem == nil
+		return nil
 	})
-
-	return errors.Join(err, problem)
 }
 
 // checkLinks verifies that the devices table, which an erasure uses to find a user's links, has exactly one row for each link.
 func checkLinks(v *fsm.View) error {
-	unmatched := 0
-	isConsistent := true
-	var problem error
-	err := links.Each(v, "", func(key string, l *state.Link) bool {
-		var row *state.Empty
-		row, problem = devices.GetNoCopy(v, key[:pages.IDSize]+string(l.UserHash)+key[pages.IDSize:])
-		unmatched++
-		isConsistent = row != nil && key[pages.IDSize:] == string(l.AnonymousHash)
-		return isConsistent
+	count := 0
+	err := links.Walk(v, func(key string, l *state.Link) error {
+		count++
+		row, err := devices.GetNoCopy(v, key[:pages.IDSize]+string(l.UserHash)+key[pages.IDSize:])
+		if row == nil || key[pages.IDSize:] != string(l.AnonymousHash) {
+			return errors.Join(err, errors.New("the links and the devices of users do not match"))
+		}
+		return nil
 	})
-
-	err = errors.Join(err, problem, devices.Each(v, "", func(string, *state.Empty) bool {
-		unmatched--
-		return true
-	}))
-	if err == nil && (!isConsistent || unmatched != 0) {
-		return errors.New("the links and the devices of users do not match")
-	}
-	return err
+	return cmp.Or(err, message.CheckCount(v, devices.Prefix, count))
 }

@@ -68,12 +68,11 @@ func checkStoredBytes(v *fsm.View) error {
 		return true
 	})
 
-	var problem error
-	err := partitions.Each(v, "", func(id string, p *state.Partition) bool {
+	err := partitions.Walk(v, func(id string, p *state.Partition) error {
 		if p.StoredBytes != nil && *p.StoredBytes != sums[id] {
-			problem = fmt.Errorf("a partition counts %d stored bytes, but has %d", *p.StoredBytes, sums[id])
+			return fmt.Errorf("a partition counts %d stored bytes, but has %d", *p.StoredBytes, sums[id])
 		}
-		return problem == nil
+		return nil
 	})
-	return errors.Join(filesErr, linksErr, err, problem)
+	return errors.Join(filesErr, linksErr, err)
 }

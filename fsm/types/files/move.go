@@ -117,18 +117,16 @@ type inventory struct {
 // check implements fsm.Type.Check. Every kept blob, and every row except a tombstone, must belong to exactly one file.
 func check(r kv.Reader, _ fsm.Time) error {
 	in := &inventory{view: fsm.NewView(r, pb.TypeID), blobs: make(map[string]int64)}
-	var problem error
-	err := files.Each(in.view, "", func(_ string, f *state.File) bool {
-		problem = in.add(f)
-		return problem == nil
-	})
-	if err := errors.Join(err, problem, in.addTombstones()); err != nil {
+	if err := errors.Join(files.Walk(in.view, in.add), in.addTombstones()); err != nil {
 		return err
 	}
 
 	return errors.Join(
-		in.expect(pages.Prefix, in.pages), in.expect(outbox.Prefix, in.outboxRows), in.expect(index.Prefix, in.indexRows),
-		in.expect(byIdempotencyKey.Prefix, in.keyed), blobs.Check(in.view, in.blobs),
+		message.CheckCount(in.view, pages.Prefix, in.pages),
+		message.CheckCount(in.view, outbox.Prefix, in.outboxRows),
+		message.CheckCount(in.view, index.Prefix, in.indexRows),
+		message.CheckCount(in.view, byIdempotencyKey.Prefix, in.keyed),
+		blobs.Check(in.view, in.blobs),
 	)
 }
 
@@ -142,7 +140,7 @@ func (in *inventory) addTombstones() error {
 }
 
 // add checks one file's invariants, and counts the rows and blobs that the file refers to.
-func (in *inventory) add(f *state.File) error {
+func (in *inventory) add(_ string, f *state.File) error {
 	var size int64
 	for _, segment := range f.Segments {
 		if err := in.addSegment(segment); err != nil {
@@ -206,23 +204,4 @@ func (in *inventory) addSegment(segment *state.Segment) error {
 		return errPages
 	}
 	return nil
-}
-
-// expect returns an error unless the table has exactly want rows.
-func (in *inventory) expect(table byte, want int) error {
-	it, err := in.view.Iter([]byte{table}, []byte{table + 1})
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	got := 0
-	for it.Next() {
-		got++
-	}
-
-	if it.Err() == nil && got != want {
-		return fmt.Errorf("the table %c has %d rows, want %d", table, got, want)
-	}
-	return it.Err()
 }

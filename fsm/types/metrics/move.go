@@ -76,38 +76,35 @@ func loadMetric(tx *fsm.Tx, key, value []byte) error {
 func check(r kv.Reader, _ fsm.Time) error {
 	v := fsm.NewView(r, pb.TypeID)
 	blobSizes := make(map[string]int64)
-	var violation error
-	err := segments.Each(v, "", func(key string, s *state.Segment) bool {
+	err := segments.Walk(v, func(key string, s *state.Segment) error {
 		blobSizes[string(s.Blob)] = int64(s.Bytes)
 		if s.Level >= NumLevels || key != segmentKey(key[:pages.IDSize+generationSize], s) {
-			violation = errors.New("a segment does not match its key")
+			return errors.New("a segment does not match its key")
 		}
-		return violation == nil
+		return nil
 	})
-	return errors.Join(err, violation, blobs.Check(v, blobSizes), checkMetrics(v), checkStoredBytes(v))
+	return errors.Join(err, blobs.Check(v, blobSizes), checkMetrics(v), checkStoredBytes(v))
 }
 
 // checkMetrics verifies that each metric has an index entry, that no open page was trimmed, and that OpenedAt, which starts
 // the compaction timer, is set exactly when the metric has open pages.
-func checkMetrics(v *fsm.View) (violation error) {
-	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
+func checkMetrics(v *fsm.View) error {
+	return metrics.Walk(v, func(partition string, m *state.Metric) error {
 		head, headErr := pages.Head(v, []byte(partition))
 		e, entryErr := entries.GetNoCopy(v, entryKey(m, []byte(partition)))
 		switch {
 		case headErr != nil || entryErr != nil:
-			violation = errors.Join(headErr, entryErr)
+			return errors.Join(headErr, entryErr)
 		case e == nil:
-			violation = errors.New("a metric has no entry in its database")
+			return errors.New("a metric has no entry in its database")
 		case m.Folded < head.GetFirst() || m.Folded > head.GetNext():
-			violation = fmt.Errorf("a metric is compacted up to page %d, but has the pages from %d to %d", m.Folded, head.GetFirst(), head.GetNext())
+			return fmt.Errorf("a metric is compacted up to page %d, but has the pages from %d to %d", m.Folded, head.GetFirst(), head.GetNext())
 		case (m.Folded < head.GetNext()) != (m.OpenedAt != 0):
-			violation = errors.New("a metric does not know whether it has open pages")
+			return errors.New("a metric does not know whether it has open pages")
 		case m.Rolled[1] > m.Closed:
-			violation = errors.New("a metric takes samples for times that are rolled up")
+			return errors.New("a metric takes samples for times that are rolled up")
 		}
 
-		return violation == nil
+		return nil
 	})
-
-	return errors.Join(err, violation)
 }

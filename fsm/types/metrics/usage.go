@@ -63,13 +63,12 @@ func checkStoredBytes(v *fsm.View) error {
 		return true
 	})
 
-	var violation error
-	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
+	err := metrics.Walk(v, func(partition string, m *state.Metric) error {
 		sum := sums[generationPrefix([]byte(partition), m.Generation)]
 		if m.StoredBytes != nil && *m.StoredBytes != sum {
-			violation = fmt.Errorf("a metric counts %d stored bytes, but has %d", *m.StoredBytes, sum)
+			return fmt.Errorf("a metric counts %d stored bytes, but has %d", *m.StoredBytes, sum)
 		}
-		return violation == nil
+		return nil
 	})
-	return errors.Join(seriesErr, segmentsErr, err, violation)
+	return errors.Join(seriesErr, segmentsErr, err)
 }

@@ -6,6 +6,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -21,80 +22,62 @@ func check(r kv.Reader, _ fsm.Time) error {
 // checkIndexes checks both indexes: the due-time queues must contain exactly the open jobs and deliveries, and the per-user
 // notification logs must contain exactly the stored notifications.
 func checkIndexes(v *fsm.View) error {
-	var violation error
 	wantEntries := 0
 	wantLogged := 0
 
-	expect := func(e queueEntry) {
+	expect := func(e queueEntry) error {
 		if e.queue == "" {
-			return
+			return nil
 		}
 
 		wantEntries++
 		if row, err := queueEntries.GetNoCopy(v, e.key()); row == nil {
-			violation = errors.Join(err, errCorruptQueue)
+			return errors.Join(err, errCorruptQueue)
 		}
+		return nil
 	}
 
-	jobsErr := openJobs.Each(v, "", func(_ string, j *state.Job) bool {
-		expect(jobEntry(j))
-		return violation == nil
-	})
-
-	err := notifications.Each(v, "", func(key string, n *state.Notification) bool {
+	jobsErr := openJobs.Walk(v, func(_ string, j *state.Job) error { return expect(jobEntry(j)) })
+	err := notifications.Walk(v, func(key string, n *state.Notification) error {
 		if !isValidNotification(n) {
-			violation = errors.New("a notification is incomplete")
-			return false
+			return errors.New("a notification is incomplete")
 		}
 
 		active := false
 		standby := false
 		for i, d := range n.Deliveries {
-			expect(deliveryEntry(key, n, i))
+			if err := expect(deliveryEntry(key, n, i)); err != nil {
+				return err
+			}
 			active = active || d.State == state.State_WAITING || d.State == state.State_SENDING
 			standby = standby || d.State == state.State_STANDBY
 		}
 
 		if standby && !active {
-			violation = errors.New("a delivery waits for a channel that has ended")
+			return errors.New("a delivery waits for a channel that has ended")
 		}
 
 		wantLogged++
 		if row, err := logEntries.GetNoCopy(v, logKey(n)); row == nil {
-			violation = errors.Join(err, errors.New("a notification is missing in its user's log"))
+			return errors.Join(err, errors.New("a notification is missing in its user's log"))
 		}
-		return violation == nil
+		return nil
 	})
-	if err := errors.Join(jobsErr, err, violation); err != nil {
+	if err := errors.Join(jobsErr, err); err != nil {
 		return err
 	}
 
-	return errors.Join(checkCount(v, queueEntries.Prefix, wantEntries), checkCount(v, logEntries.Prefix, wantLogged))
-}
-
-// checkCount checks that a table has exactly want rows.
-func checkCount(v *fsm.View, table byte, want int) error {
-	got := 0
-	err := eachRow(v, table, "", "", func(string, []byte) bool {
-		got++
-		return true
-	})
-	if err == nil && got != want {
-		return fmt.Errorf("the index %c has %d rows, want %d", table, got, want)
-	}
-	return err
+	return errors.Join(message.CheckCount(v, queueEntries.Prefix, wantEntries), message.CheckCount(v, logEntries.Prefix, wantLogged))
 }
 
 // checkInboxes checks that each inbox has all its items and a correct unread count.
 func checkInboxes(v *fsm.View) error {
-	var violation error
-	err := inboxes.Each(v, "", func(key string, head *state.InboxHead) bool {
+	return inboxes.Walk(v, func(key string, head *state.InboxHead) error {
 		var unread uint32
 		for id := head.First; id <= head.Last; id++ {
 			item, err := items.GetNoCopy(v, itemKey(key, id))
 			if item == nil {
-				violation = errors.Join(err, errors.New("an inbox lacks an item"))
-				return false
+				return errors.Join(err, errors.New("an inbox lacks an item"))
 			}
 
 			if !item.Read {
@@ -103,10 +86,8 @@ func checkInboxes(v *fsm.View) error {
 		}
 
 		if unread != head.Unread {
-			violation = fmt.Errorf("an inbox has %d unread items, but counts %d", unread, head.Unread)
+			return fmt.Errorf("an inbox has %d unread items, but counts %d", unread, head.Unread)
 		}
-		return violation == nil
+		return nil
 	})
-
-	return errors.Join(err, violation)
 }
