@@ -46,20 +46,12 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return trash.Load(tx, key, value)
 	}
 
-	r, err := records.Decode(value)
-	if err != nil {
-		return err
-	}
-
-	// Older releases accept a write of a blob larger than MaxSize, but reject such a blob in a restore. Below
-	// fsm.IsolationLevel this replica must reject them too, so that all replicas agree.
-	isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
-	if isTooLarge || !isConsistent(r) {
-		return message.ErrUnknownKey
-	}
-
-	records.PutNoCopy(tx, string(key[1:]), r)
-	return nil
+	return records.LoadIf(tx, key, value, func(r *state.Record) bool {
+		// Older releases accept a write of a blob larger than MaxSize, but reject such a blob in a restore. Below
+		// fsm.IsolationLevel this replica must reject them too, so that all replicas agree.
+		isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
+		return !isTooLarge && isConsistent(r)
+	})
 }
 
 // Reference is a row's reference to an object in a bucket.

@@ -243,6 +243,38 @@ func (t Table[T, P]) Load(tx *fsm.Tx, key, value []byte) error {
 	return LoadRow(tx, key, value, decode[T, P])
 }
 
+// LoadIf is like Load, but returns ErrUnknownKey unless isValid accepts the row.
+func (t Table[T, P]) LoadIf(tx *fsm.Tx, key, value []byte, isValid func(P) bool) error {
+	m, err := t.Decode(value)
+	if err != nil {
+		return err
+	}
+	if !isValid(m) {
+		return ErrUnknownKey
+	}
+
+	t.PutNoCopy(tx, string(key[1:]), m)
+	return nil
+}
+
+// Loader is a Table of any message type.
+type Loader interface {
+	Load(tx *fsm.Tx, key, value []byte) error
+	prefix() byte
+}
+
+func (t Table[T, P]) prefix() byte { return t.Prefix }
+
+// LoadInto calls Load on the table whose prefix is the first byte of key. It returns ErrUnknownKey if there is none.
+func LoadInto(tx *fsm.Tx, key, value []byte, tables ...Loader) error {
+	for _, t := range tables {
+		if t.prefix() == key[0] {
+			return t.Load(tx, key, value)
+		}
+	}
+	return ErrUnknownKey
+}
+
 // LoadRow validates value with decode and stores the row. Use it instead of Table.Load for rows that are not protobuf messages.
 func LoadRow(tx *fsm.Tx, key, value []byte, decode func([]byte) (fsm.Row, error)) error {
 	row, err := decode(value)

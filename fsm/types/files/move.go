@@ -59,7 +59,7 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 
 	switch table, k := key[0], string(key[1:]); {
 	case table == files.Prefix:
-		return loadFile(tx, k, value)
+		return files.LoadIf(tx, key, value, func(f *state.File) bool { return isValidFile(f, k) })
 	case table == pages.Prefix && len(k) == IDSize+4:
 		return pages.Load(tx, key, value)
 	case table == byIdempotencyKey.Prefix && len(k) == IDSize:
@@ -91,20 +91,11 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return message.ErrUnknownKey
 }
 
-func loadFile(tx *fsm.Tx, id string, value []byte) error {
-	f, err := files.Decode(value)
-	if err != nil {
-		return err
-	}
-
+// isValidFile reports whether f can be stored under id.
+func isValidFile(f *state.File, id string) bool {
 	awaitsJoin := f.Kind == state.Kind_PARTIAL && f.Phase == state.Phase_FINISHED && !f.Joined
 	needsOneSegment := f.Phase == state.Phase_UPLOADING || awaitsJoin
-	if len(id) != IDSize || id != string(f.Id) || (needsOneSegment && len(f.Segments) != 1) {
-		return message.ErrUnknownKey
-	}
-
-	files.PutNoCopy(tx, id, f)
-	return nil
+	return len(id) == IDSize && id == string(f.Id) && (!needsOneSegment || len(f.Segments) == 1)
 }
 
 // inventory records which blobs, and how many rows of each table, a shard's files refer to. check compares it with what is stored.

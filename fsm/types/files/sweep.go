@@ -1,6 +1,8 @@
 package files
 
 import (
+	"cmp"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/message"
@@ -121,9 +123,8 @@ func dropLastPage(tx *fsm.Tx, f *state.File) error {
 }
 
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
-	switch key[0] {
-	case files.Prefix:
-		return files.Rewind(tx, key, func(f *state.File) {
+	return cmp.Or(
+		files.Rewind(tx, key, func(f *state.File) {
 			f.ExpiresAt = int64(r.Due(fsm.Time(f.ExpiresAt), fsm.Time(f.ExpirySetAt)))
 			fsm.RewindTimes(r.Date, &f.RetainUntil)
 			fsm.RewindTimes(r.Deadline, &f.Deadline, &f.CheckAt, &f.SweepAt)
@@ -132,12 +133,9 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 			for _, s := range f.Shares {
 				fsm.RewindTimes(r.Deadline, &s.ExpiresAt)
 			}
-		})
-	case byIdempotencyKey.Prefix:
-		return byIdempotencyKey.Rewind(tx, key, func(k *state.Keyed) { fsm.RewindTimes(r.Deadline, &k.KeepUntil) })
-	case days.Prefix:
-		return days.Rewind(tx, key, func(d *state.Day) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) })
-	}
-
-	return blobs.Rewind(tx, key, r)
+		}),
+		byIdempotencyKey.Rewind(tx, key, func(k *state.Keyed) { fsm.RewindTimes(r.Deadline, &k.KeepUntil) }),
+		days.Rewind(tx, key, func(d *state.Day) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) }),
+		blobs.Rewind(tx, key, r),
+	)
 }

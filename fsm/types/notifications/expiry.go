@@ -1,6 +1,8 @@
 package notifications
 
 import (
+	"cmp"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
@@ -90,48 +92,35 @@ func cancelExpiries(tx *fsm.Tx, table byte, key string) error {
 // rewind adjusts a row's timestamps when shard time is set back. It also moves the due-time queue entries of the jobs and
 // deliveries that it adjusts.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
-	switch key[0] {
-	case notifications.Prefix:
-		return notifications.Rewind(tx, key, func(n *state.Notification) { rewindNotification(tx, n, r) })
-	case openJobs.Prefix:
-		return openJobs.Rewind(tx, key, func(j *state.Job) {
+	return cmp.Or(
+		notifications.Rewind(tx, key, func(n *state.Notification) { rewindNotification(tx, n, r) }),
+		openJobs.Rewind(tx, key, func(j *state.Job) {
 			before := jobEntry(j)
 			fsm.RewindTimes(r.Past, &j.CreatedAt)
 			fsm.RewindTimes(r.Date, &j.Due, &j.EstimatedStart, &j.Plan.Start)
 			moveEntry(tx, before, jobEntry(j))
-		})
-	case endedJobs.Prefix:
-		return endedJobs.Rewind(tx, key, func(j *state.Job) {
+		}),
+		endedJobs.Rewind(tx, key, func(j *state.Job) {
 			fsm.RewindTimes(r.Past, &j.CreatedAt)
 			fsm.RewindTimes(r.Date, &j.EstimatedStart)
 			fsm.RewindTimes(r.Deadline, &j.KeepUntil)
-		})
-	case histories.Prefix:
-		return histories.Rewind(tx, key, func(h *state.History) {
+		}),
+		histories.Rewind(tx, key, func(h *state.History) {
 			fsm.RewindTimes(r.Deadline, &h.KeepUntil)
 			for _, s := range h.Series {
 				for i := range s.Times {
 					fsm.RewindTimes(r.Past, &s.Times[i])
 				}
 			}
-		})
-	case inboxes.Prefix:
-		return inboxes.Rewind(tx, key, func(h *state.InboxHead) { fsm.RewindTimes(r.Deadline, &h.SweepAt) })
-	case items.Prefix:
-		return items.Rewind(tx, key, func(item *state.InboxEntry) { fsm.RewindTimes(r.Past, &item.CreatedAt) })
-	case digests.Prefix:
-		return digests.Rewind(tx, key, func(d *state.Digest) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) })
-	case openDigests.Prefix:
-		return openDigests.Rewind(tx, key, func(d *state.OpenDigest) { fsm.RewindTimes(r.Deadline, &d.ClosesAt) })
-	case jobTotals.Prefix:
-		return jobTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) })
-	case dayTotals.Prefix:
-		return dayTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) })
-	case tombstones.Prefix:
-		return tombstones.Rewind(tx, key, func(m *state.Marker) { fsm.RewindTimes(r.Deadline, &m.KeepUntil) })
-	}
-
-	return nil
+		}),
+		inboxes.Rewind(tx, key, func(h *state.InboxHead) { fsm.RewindTimes(r.Deadline, &h.SweepAt) }),
+		items.Rewind(tx, key, func(item *state.InboxEntry) { fsm.RewindTimes(r.Past, &item.CreatedAt) }),
+		digests.Rewind(tx, key, func(d *state.Digest) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) }),
+		openDigests.Rewind(tx, key, func(d *state.OpenDigest) { fsm.RewindTimes(r.Deadline, &d.ClosesAt) }),
+		jobTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) }),
+		dayTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) }),
+		tombstones.Rewind(tx, key, func(m *state.Marker) { fsm.RewindTimes(r.Deadline, &m.KeepUntil) }),
+	)
 }
 
 func rewindNotification(tx *fsm.Tx, n *state.Notification, r fsm.Rewind) {

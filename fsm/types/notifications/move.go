@@ -83,57 +83,23 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	k := string(key[1:])
 	switch key[0] {
 	case users.Prefix:
-		return loadIf(tx, users, key, value, func(u *state.User) bool { return k == userKey(u.Id) })
+		return users.LoadIf(tx, key, value, func(u *state.User) bool { return k == userKey(u.Id) })
 	case notifications.Prefix:
-		return loadIf(tx, notifications, key, value, func(n *state.Notification) bool { return isValidNotification(n) && k == notificationKey(n) })
+		return notifications.LoadIf(tx, key, value, func(n *state.Notification) bool { return isValidNotification(n) && k == notificationKey(n) })
 	case openJobs.Prefix:
-		return loadIf(tx, openJobs, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due != 0 && len(j.Plan.Channels) > 0 })
+		return openJobs.LoadIf(tx, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due != 0 && len(j.Plan.Channels) > 0 })
 	case endedJobs.Prefix:
-		return loadIf(tx, endedJobs, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due == 0 })
+		return endedJobs.LoadIf(tx, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due == 0 })
 	case queueEntries.Prefix:
 		_, ok := parseEntry(k)
-		return loadIf(tx, queueEntries, key, value, func(*state.Empty) bool { return ok })
+		return queueEntries.LoadIf(tx, key, value, func(*state.Empty) bool { return ok })
 	case jobTotals.Prefix:
 		return loadTotals(tx, jobTotals, from, k, value)
 	case dayTotals.Prefix:
 		return loadTotals(tx, dayTotals, from, k, value)
-	case logEntries.Prefix:
-		return logEntries.Load(tx, key, value)
-	case inboxes.Prefix:
-		return inboxes.Load(tx, key, value)
-	case items.Prefix:
-		return items.Load(tx, key, value)
-	case owners.Prefix:
-		return owners.Load(tx, key, value)
-	case templates.Prefix, versions.Prefix:
-		return templates.Load(tx, key, value)
-	case pages.Prefix:
-		return pages.Load(tx, key, value)
-	case histories.Prefix:
-		return histories.Load(tx, key, value)
-	case digests.Prefix:
-		return digests.Load(tx, key, value)
-	case openDigests.Prefix:
-		return openDigests.Load(tx, key, value)
-	case tombstones.Prefix:
-		return tombstones.Load(tx, key, value)
 	}
 
-	return message.ErrUnknownKey
-}
-
-// loadIf loads a row if it is valid for its key.
-func loadIf[T any, P message.Pointer[T]](tx *fsm.Tx, t message.Table[T, P], key, value []byte, valid func(P) bool) error {
-	row, err := t.Decode(value)
-	if err != nil {
-		return err
-	}
-	if !valid(row) {
-		return message.ErrUnknownKey
-	}
-
-	t.PutNoCopy(tx, string(key[1:]), row)
-	return nil
+	return message.LoadInto(tx, key, value, logEntries, inboxes, items, owners, templates, versions, pages, histories, digests, openDigests, tombstones)
 }
 
 // isValidNotification reports whether n has a plan, a well-formed id, and at least one delivery, each on a different known

@@ -53,21 +53,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if !isValidRowKey(key) {
 		return message.ErrUnknownKey
 	}
-
-	switch key[0] {
-	case partitions.Prefix:
-		return partitions.Load(tx, key, value)
-	case stats.Prefix:
-		return stats.Load(tx, key, value)
-	case published.Prefix:
-		return published.Load(tx, key, value)
-	case learning.Prefix:
-		return learning.Load(tx, key, value)
-	case users.Prefix:
-		return users.Load(tx, key, value)
-	}
-
-	return idempotencyRecords.Load(tx, key, value)
+	return message.LoadInto(tx, key, value, partitions, stats, published, learning, users, idempotencyRecords)
 }
 
 // check implements fsm.Type.Check.
