@@ -151,12 +151,7 @@ func storeWithExpiry(tx *fsm.Tx, id []byte, r *state.Record, after fsm.Millis) {
 	tx.ExpireAt(append([]byte{records.Prefix}, id...), fsm.Time(r.Until))
 }
 
-// CanKeep reports whether a blob is staged, is complete, and has the given size.
-func CanKeep(tx *fsm.Tx, id []byte, size int64) (bool, error) {
-	r, err := records.GetNoCopy(tx, string(id))
-	return canKeep(r, size), err
-}
-
+// canKeep reports whether a blob is staged, is complete, and has the given size. r may be nil.
 func canKeep(r *state.Record, size int64) bool {
 	if r == nil {
 		return false
@@ -165,7 +160,8 @@ func canKeep(r *state.Record, size int64) bool {
 	return complete && r.Phase == state.Record_STAGED && int64(r.Size) == size
 }
 
-// Keep commits a staged blob, so that it lasts until Drop is called. If CanKeep is false, it returns false and changes nothing.
+// Keep commits a staged blob, so that it lasts until Drop is called. It returns false and changes nothing unless the
+// blob is staged, is complete, and has the given size.
 func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 	r, err := records.GetNoCopy(tx, string(id))
 	if err != nil || !canKeep(r, size) {
@@ -177,6 +173,36 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 	r.WasKept = true
 	records.PutNoCopy(tx, string(id), r)
 	return true, nil
+}
+
+// Row is a row of the owning data type that holds the id and the size of a blob.
+type Row interface {
+	GetBlob() []byte
+	GetBytes() uint32
+}
+
+// KeepOrDiscard keeps the staged blobs of all rows if wanted is true and each of them can be kept. Otherwise it discards them all.
+func KeepOrDiscard[R Row](tx *fsm.Tx, rows []R, wanted bool) (kept bool, err error) {
+	kept = wanted
+	for _, row := range rows {
+		r, err := records.GetNoCopy(tx, string(row.GetBlob()))
+		if err != nil {
+			return false, err
+		}
+		kept = kept && canKeep(r, int64(row.GetBytes()))
+	}
+
+	for _, row := range rows {
+		if kept {
+			_, err = Keep(tx, row.GetBlob(), int64(row.GetBytes()))
+		} else {
+			err = Discard(tx, row.GetBlob())
+		}
+		if err != nil {
+			return false, err
+		}
+	}
+	return kept, nil
 }
 
 // Drop deletes a kept blob after a grace period for its readers. Its object in the bucket, if any, is then added to the trash.

@@ -10,6 +10,7 @@ import (
 	"encoding/binary"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	state "github.com/holdfastdb/holdfast/fsm/pages/pagestate"
 )
@@ -50,11 +51,14 @@ func Partition(owner []byte, i, n int) []byte {
 func OwnerOf(partition []byte) []byte { return partition[2:] }
 
 // SlotOf returns the slot encoded in the first two bytes of a partition id.
-func SlotOf(partition []byte) uint16 {
-	if len(partition) < 2 {
-		return 0
+func SlotOf(partition []byte) uint16 { return blobs.SlotOf(partition) }
+
+// CallSlots implements fsm.Type.CallSlots for a data type whose requests name a partition, or else a blob.
+func CallSlots(_ uint8, request any) (fsm.SlotRange, bool) {
+	if req, ok := request.(interface{ GetPartition() []byte }); ok {
+		return fsm.OneSlot(SlotOf(req.GetPartition())), true
 	}
-	return binary.BigEndian.Uint16(partition)
+	return blobs.Touches(request)
 }
 
 // Op returns the OpRead query, which the owning data type adds to its own operations.

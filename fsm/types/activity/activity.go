@@ -63,7 +63,7 @@ var (
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "activity", Level: Level,
-		Slot: rowSlot, Load: load, CallSlots: callSlots, Sweep: sweep, CanSweep: canSweep, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, CallSlots: pages.CallSlots, Sweep: sweep, CanSweep: canSweep, Rewind: rewind, Check: check,
 		Ops: append(blobs.Ops(), pages.Op(),
 			message.Command(OpAppend, "append", appendPage).Bulk(),
 			message.Command(OpReject, "reject", reject).Bulk(),

@@ -88,23 +88,16 @@ func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
 		return nil, err
 	}
 
-	accepted := p != nil && p.DroppedUntil == 0 && p.Version == req.Version && !req.Abandons
-	for _, f := range req.Add {
-		isStaged, err := blobs.CanKeep(tx, f.Blob, int64(f.Bytes))
-		if err != nil {
-			return nil, err
-		}
-		accepted = accepted && isStaged
+	isCurrent := p != nil && p.DroppedUntil == 0 && p.Version == req.Version && !req.Abandons
+	accepted, err := blobs.KeepOrDiscard(tx, req.Add, isCurrent)
+	if err != nil {
+		return nil, err
 	}
-
 	if !accepted {
-		return &state.Replaced{}, discard(tx, req.Add)
+		return &state.Replaced{}, nil
 	}
 
 	for _, f := range req.Add {
-		if _, err := blobs.Keep(tx, f.Blob, int64(f.Bytes)); err != nil {
-			return nil, err
-		}
 		files.PutNoCopy(tx, string(req.Partition)+string(f.Blob), f)
 		addStoredBytes(p, int64(f.Bytes))
 	}
@@ -134,15 +127,6 @@ func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
 
 	partitions.PutNoCopy(tx, string(req.Partition), p)
 	return &state.Replaced{Accepted: true, Partition: p}, nil
-}
-
-func discard(tx *fsm.Tx, list []*state.File) error {
-	for _, f := range list {
-		if err := blobs.Discard(tx, f.Blob); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 func dropFile(tx *fsm.Tx, partition, blob string) error {

@@ -14,13 +14,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
-	if req, ok := request.(interface{ GetPartition() []byte }); ok {
-		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
-	}
-	return blobs.Touches(request)
-}
-
 func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	switch {
 	case len(key) <= pages.IDSize:

@@ -87,7 +87,7 @@ func entryKey(m *state.Metric, partition []byte) string {
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "metrics", Level: Level,
-		Slot: rowSlot, Load: load, CallSlots: touches, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, CallSlots: pages.CallSlots, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
 		Ops: append(blobs.Ops(), pages.Op(),
 			message.Command(OpDeclare, "declare", declare).Bulk(),
 			message.Command(OpAppend, "append", appendPage).Bulk(),

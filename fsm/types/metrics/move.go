@@ -13,14 +13,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// touches implements fsm.Type.CallSlots. It returns the hash slots that a request accesses.
-func touches(_ uint8, request any) (fsm.SlotRange, bool) {
-	if req, ok := request.(interface{ GetPartition() []byte }); ok {
-		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
-	}
-	return blobs.Touches(request)
-}
-
 // rowSlot returns the slot that a row belongs to.
 func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	switch {

@@ -52,18 +52,15 @@ func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
 		return nil, err
 	}
 
-	accepted := m != nil && m.Version == req.Version && m.Epoch == req.Epoch && !req.Abandons
-	for _, s := range req.Add {
-		isStaged, err := blobs.CanKeep(tx, s.Blob, int64(s.Bytes))
-		if err != nil {
-			return nil, err
-		}
-		accepted = accepted && isStaged
+	isCurrent := m != nil && m.Version == req.Version && m.Epoch == req.Epoch && !req.Abandons
+	accepted, err := blobs.KeepOrDiscard(tx, req.Add, isCurrent)
+	if err != nil {
+		return nil, err
+	}
+	if !accepted {
+		return &state.Changed{}, nil
 	}
 
-	if !accepted {
-		return &state.Changed{}, discard(tx, req.Add)
-	}
 	if err := replaceSegments(tx, m, req); err != nil {
 		return nil, err
 	}
@@ -85,24 +82,10 @@ func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
 	return &state.Changed{Metric: m}, nil
 }
 
-// discard deletes the staged blobs of a change that was not accepted.
-func discard(tx *fsm.Tx, list []*state.Segment) error {
-	for _, s := range list {
-		if err := blobs.Discard(tx, s.Blob); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // replaceSegments adds the segments in req.Add, deletes those in req.Drop, and updates the metric's stored bytes.
 func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 	scope := generationPrefix(req.Partition, m.Generation)
 	for _, s := range req.Add {
-		if _, err := blobs.Keep(tx, s.Blob, int64(s.Bytes)); err != nil {
-			return err
-		}
-
 		segments.PutNoCopy(tx, segmentKey(scope, s), s)
 		addStoredBytes(m, int64(s.Bytes))
 		if s.Level == 0 {

@@ -13,14 +13,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
-	req, ok := request.(interface{ GetPartition() []byte })
-	if !ok {
-		return fsm.SlotRange{}, false
-	}
-	return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
-}
-
 func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	if len(key) <= pages.IDSize {
 		return 0, false

@@ -62,7 +62,7 @@ var (
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "suggest", Level: Level,
-		Slot: rowSlot, Load: load, CallSlots: callSlots, Sweep: sweep, CanSweep: canSweep, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, CallSlots: pages.CallSlots, Sweep: sweep, CanSweep: canSweep, Rewind: rewind, Check: check,
 		Ops: []fsm.Op{
 			message.Command(OpPut, "put", put).Bulk(),
 			message.Command(OpDelete, "delete", deletePhrases).Essential(),
