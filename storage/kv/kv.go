@@ -2,7 +2,10 @@
 // other packages of Holdfast, so that packages under fsm can be built and tested without them.
 package kv
 
-import "errors"
+import (
+	"bytes"
+	"errors"
+)
 
 // ErrNotFound is returned by Reader.Get for a key that has no value.
 var ErrNotFound = errors.New("kv: not found")
@@ -80,4 +83,14 @@ type Split struct {
 	Lower, Upper []Pair
 	// Discard drops the rows that would move to the child, and leaves the existing content of the child shard untouched.
 	Discard bool
+}
+
+// PrefixEnd returns the smallest key that is greater than all keys that begin with prefix. The first byte of prefix must be below 255.
+func PrefixEnd(prefix []byte) []byte {
+	end := bytes.Clone(prefix)
+	for end[len(end)-1] == 0xff {
+		end = end[:len(end)-1]
+	}
+	end[len(end)-1]++
+	return end
 }

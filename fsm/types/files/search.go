@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // The secondary indexes over the files of a space. Each value is the byte that identifies the index in a key.
@@ -112,9 +113,7 @@ const maxScanned, maxResultBytes = 5000, 512 << 10
 // search scans one index from the cursor req.After. If it stops before the end, the result's Last is the cursor at which to continue.
 func search(v *fsm.View, req *state.Search) (*state.Found, error) {
 	prefix := append([]byte{index.Prefix}, prefixFor(req)...)
-	upper := bytes.Clone(prefix)
-	upper[len(upper)-1]++
-	it, err := v.Iter(slices.Concat(prefix, req.After, []byte{0}), upper)
+	it, err := v.Iter(slices.Concat(prefix, req.After, []byte{0}), kv.PrefixEnd(prefix))
 	if err != nil {
 		return nil, err
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // The keys of these tables begin with the row's hash slot. The trailing comments give the key layout, where USER is userKey(user id).
@@ -97,7 +98,7 @@ func cancelExpiry(tx *fsm.Tx, prefix byte, key string, at int64) {
 // receives the key without the prefix, and must not modify rows.
 func eachRow(r message.Reader, table byte, prefix, from string, f func(rest string, value []byte) bool) error {
 	fullPrefix := append([]byte{table}, prefix...)
-	it, err := r.Iter(append([]byte(string(fullPrefix)), from...), successor(fullPrefix))
+	it, err := r.Iter(append([]byte(string(fullPrefix)), from...), kv.PrefixEnd(fullPrefix))
 	if err != nil {
 		return err
 	}
@@ -115,14 +116,4 @@ func keysOf(r message.Reader, table byte, prefix, from string, limit int) (keys 
 		return len(keys) < limit
 	})
 	return keys, err
-}
-
-// successor returns the smallest key greater than all keys with the given prefix. The first byte of prefix must be below 255.
-func successor(prefix []byte) []byte {
-	next := append([]byte(nil), prefix...)
-	for next[len(next)-1] == 0xff {
-		next = next[:len(next)-1]
-	}
-	next[len(next)-1]++
-	return next
 }

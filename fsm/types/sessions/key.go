@@ -67,17 +67,6 @@ func (k UserKey) storageKey(prefix byte) []byte {
 	return append(append(make([]byte, 0, 1+KeyBytes), prefix), k[:]...)
 }
 
-// prefixEnd returns the smallest key that is greater than all keys that begin with prefix.
-func prefixEnd(prefix []byte) []byte {
-	end := append([]byte(nil), prefix...)
-	for i := len(end) - 1; ; i-- {
-		end[i]++
-		if end[i] != 0 {
-			return end[:i+1]
-		}
-	}
-}
-
 func decodeKey(d *wire.Decoder) (k Key) {
 	if b := d.Bytes(KeyBytes); b != nil {
 		k = DecodeKey(b)

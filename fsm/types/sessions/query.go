@@ -359,7 +359,7 @@ func sessionsOf(v *fsm.View, userKey UserKey, f func(Key, *row)) error {
 // that were not swept yet, because list no longer returns them.
 func history(v *fsm.View, req *ListRequest) (*InfoPage, error) {
 	from := req.User.storageKey(prefixEnded)
-	it, err := v.Iter(from, prefixEnd(from))
+	it, err := v.Iter(from, kv.PrefixEnd(from))
 	if err != nil {
 		return nil, err
 	}
