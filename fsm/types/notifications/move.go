@@ -99,7 +99,8 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return loadTotals(tx, dayTotals, from, k, value)
 	}
 
-	return message.LoadInto(tx, key, value, logEntries, inboxes, items, owners, templates, versions, pages, histories, digests, openDigests, tombstones)
+	return message.LoadInto(tx, key, value,
+		logEntries, inboxes, items, owners, templates, versions, pages, histories, digests, openDigests, tombstones)
 }
 
 // isValidNotification reports whether n has a plan, a well-formed id, and at least one delivery, each on a different known
