@@ -46,20 +46,12 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return trash.Load(tx, key, value)
 	}
 
-	r, err := records.Decode(value)
-	if err != nil {
-		return err
-	}
-
-	// Older releases accept a write of a blob larger than MaxSize, but reject such a blob in a restore. Below
-	// fsm.IsolationLevel this replica must reject them too, so that all replicas agree.
-	isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
-	if isTooLarge || !isConsistent(r) {
-		return message.ErrUnknownKey
-	}
-
-	records.PutNoCopy(tx, string(key[1:]), r)
-	return nil
+	return records.LoadIf(tx, key, value, func(r *state.Record) bool {
+		// Older releases accept a write of a blob larger than MaxSize, but reject such a blob in a restore. Below
+		// fsm.IsolationLevel this replica must reject them too, so that all replicas agree.
+		isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
+		return !isTooLarge && isConsistent(r)
+	})
 }
 
 // Reference is a row's reference to an object in a bucket.
@@ -101,47 +93,28 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 // Check verifies the package's invariants: the kept blobs are exactly those in owned, and the number of blocks in the shard
 // matches the blobs' records. owned maps the id of each blob that the data type refers to, to its size.
 func Check(v *fsm.View, owned map[string]int64) error {
-	var problem error
 	kept := 0
 	blocks := 0
-	err := records.Each(v, "", func(id string, r *state.Record) bool {
+	err := records.Walk(v, func(id string, r *state.Record) error {
 		blocks += int(r.Blocks)
 		size, hasOwner := owned[id]
 		isKept := r.Phase == state.Record_KEPT
 		switch {
 		case isKept != hasOwner, isKept != (r.Until == 0):
-			problem = errors.New("a blob is kept without an owner, or expires although it has one")
+			return errors.New("a blob is kept without an owner, or expires although it has one")
 		case isKept && size != int64(r.Size):
-			problem = fmt.Errorf("a blob has %d bytes, but its owner expects %d", r.Size, size)
+			return fmt.Errorf("a blob has %d bytes, but its owner expects %d", r.Size, size)
 		case isKept:
 			kept++
 		}
-		return problem == nil
+		return nil
 	})
-	if err := errors.Join(err, problem); err != nil {
+	if err != nil {
 		return err
 	}
 
 	if kept != len(owned) {
 		return fmt.Errorf("%d blobs are kept, want %d", kept, len(owned))
 	}
-	return checkBlocks(v, blocks)
-}
-
-func checkBlocks(v *fsm.View, want int) error {
-	it, err := v.Iter([]byte{blockPrefix}, []byte{blockPrefix + 1})
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	got := 0
-	for it.Next() {
-		got++
-	}
-
-	if it.Err() == nil && got != want {
-		return fmt.Errorf("the shard has %d blocks of blobs, want %d", got, want)
-	}
-	return it.Err()
+	return message.CheckCount(v, blockPrefix, blocks)
 }

@@ -1,7 +1,9 @@
 package message
 
 import (
+	"cmp"
 	"fmt"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -144,6 +146,49 @@ func (t Table[T, P]) Each(r Reader, after string, f func(k string, m P) bool) er
 	return t.each(r, append(t.key(after), 0), []byte{t.Prefix + 1}, f)
 }
 
+// EachIn is like Each, but visits only the rows whose keys are longer than prefix and begin with it.
+func (t Table[T, P]) EachIn(r Reader, prefix, after string, f func(k string, m P) bool) error {
+	return t.Each(r, max(prefix, after), func(k string, m P) bool { return strings.HasPrefix(k, prefix) && f(k, m) })
+}
+
+// FirstKeys returns the keys, without prefix, of the first n rows that EachIn visits. n must be positive.
+func (t Table[T, P]) FirstKeys(r Reader, prefix string, n int) (suffixes []string, _ error) {
+	err := t.EachIn(r, prefix, "", func(k string, _ P) bool {
+		suffixes = append(suffixes, k[len(prefix):])
+		return len(suffixes) < n
+	})
+	return suffixes, err
+}
+
+// Walk calls f for each row that has not expired, in key order. It stops at the first error and returns it.
+func (t Table[T, P]) Walk(r Reader, f func(k string, m P) error) error {
+	var rowErr error
+	err := t.Each(r, "", func(k string, m P) bool {
+		rowErr = f(k, m)
+		return rowErr == nil
+	})
+	return cmp.Or(err, rowErr)
+}
+
+// CheckCount returns an error unless exactly want keys begin with prefix. It does not decode the rows, so expired ones count too.
+func CheckCount(r Reader, prefix byte, want int) error {
+	it, err := r.Iter([]byte{prefix}, []byte{prefix + 1})
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+
+	got := 0
+	for it.Next() {
+		got++
+	}
+
+	if it.Err() == nil && got != want {
+		return fmt.Errorf("the table %c has %d rows, want %d", prefix, got, want)
+	}
+	return it.Err()
+}
+
 func (t Table[T, P]) each(r Reader, lower, upper []byte, f func(k string, m P) bool) error {
 	it, err := r.Iter(lower, upper)
 	if err != nil {
@@ -196,6 +241,38 @@ func (t Table[T, P]) Restore(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error 
 // Load validates and stores a row that was copied from another shard; see fsm.Type.Load. The key includes the prefix.
 func (t Table[T, P]) Load(tx *fsm.Tx, key, value []byte) error {
 	return LoadRow(tx, key, value, decode[T, P])
+}
+
+// LoadIf is like Load, but returns ErrUnknownKey unless isValid accepts the row.
+func (t Table[T, P]) LoadIf(tx *fsm.Tx, key, value []byte, isValid func(P) bool) error {
+	m, err := t.Decode(value)
+	if err != nil {
+		return err
+	}
+	if !isValid(m) {
+		return ErrUnknownKey
+	}
+
+	t.PutNoCopy(tx, string(key[1:]), m)
+	return nil
+}
+
+// Loader is a Table of any message type.
+type Loader interface {
+	Load(tx *fsm.Tx, key, value []byte) error
+	prefix() byte
+}
+
+func (t Table[T, P]) prefix() byte { return t.Prefix }
+
+// LoadInto calls Load on the table whose prefix is the first byte of key. It returns ErrUnknownKey if there is none.
+func LoadInto(tx *fsm.Tx, key, value []byte, tables ...Loader) error {
+	for _, t := range tables {
+		if t.prefix() == key[0] {
+			return t.Load(tx, key, value)
+		}
+	}
+	return ErrUnknownKey
 }
 
 // LoadRow validates value with decode and stores the row. Use it instead of Table.Load for rows that are not protobuf messages.

@@ -59,7 +59,7 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 
 	switch table, k := key[0], string(key[1:]); {
 	case table == files.Prefix:
-		return loadFile(tx, k, value)
+		return files.LoadIf(tx, key, value, func(f *state.File) bool { return isValidFile(f, k) })
 	case table == pages.Prefix && len(k) == IDSize+4:
 		return pages.Load(tx, key, value)
 	case table == byIdempotencyKey.Prefix && len(k) == IDSize:
@@ -91,20 +91,11 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return message.ErrUnknownKey
 }
 
-func loadFile(tx *fsm.Tx, id string, value []byte) error {
-	f, err := files.Decode(value)
-	if err != nil {
-		return err
-	}
-
+// isValidFile reports whether f can be stored under id.
+func isValidFile(f *state.File, id string) bool {
 	awaitsJoin := f.Kind == state.Kind_PARTIAL && f.Phase == state.Phase_FINISHED && !f.Joined
 	needsOneSegment := f.Phase == state.Phase_UPLOADING || awaitsJoin
-	if len(id) != IDSize || id != string(f.Id) || (needsOneSegment && len(f.Segments) != 1) {
-		return message.ErrUnknownKey
-	}
-
-	files.PutNoCopy(tx, id, f)
-	return nil
+	return len(id) == IDSize && id == string(f.Id) && (!needsOneSegment || len(f.Segments) == 1)
 }
 
 // inventory records which blobs, and how many rows of each table, a shard's files refer to. check compares it with what is stored.
@@ -117,18 +108,16 @@ type inventory struct {
 // check implements fsm.Type.Check. Every kept blob, and every row except a tombstone, must belong to exactly one file.
 func check(r kv.Reader, _ fsm.Time) error {
 	in := &inventory{view: fsm.NewView(r, pb.TypeID), blobs: make(map[string]int64)}
-	var problem error
-	err := files.Each(in.view, "", func(_ string, f *state.File) bool {
-		problem = in.add(f)
-		return problem == nil
-	})
-	if err := errors.Join(err, problem, in.addTombstones()); err != nil {
+	if err := errors.Join(files.Walk(in.view, in.add), in.addTombstones()); err != nil {
 		return err
 	}
 
 	return errors.Join(
-		in.expect(pages.Prefix, in.pages), in.expect(outbox.Prefix, in.outboxRows), in.expect(index.Prefix, in.indexRows),
-		in.expect(byIdempotencyKey.Prefix, in.keyed), blobs.Check(in.view, in.blobs),
+		message.CheckCount(in.view, pages.Prefix, in.pages),
+		message.CheckCount(in.view, outbox.Prefix, in.outboxRows),
+		message.CheckCount(in.view, index.Prefix, in.indexRows),
+		message.CheckCount(in.view, byIdempotencyKey.Prefix, in.keyed),
+		blobs.Check(in.view, in.blobs),
 	)
 }
 
@@ -142,7 +131,7 @@ func (in *inventory) addTombstones() error {
 }
 
 // add checks one file's invariants, and counts the rows and blobs that the file refers to.
-func (in *inventory) add(f *state.File) error {
+func (in *inventory) add(_ string, f *state.File) error {
 	var size int64
 	for _, segment := range f.Segments {
 		if err := in.addSegment(segment); err != nil {
@@ -206,23 +195,4 @@ func (in *inventory) addSegment(segment *state.Segment) error {
 		return errPages
 	}
 	return nil
-}
-
-// expect returns an error unless the table has exactly want rows.
-func (in *inventory) expect(table byte, want int) error {
-	it, err := in.view.Iter([]byte{table}, []byte{table + 1})
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	got := 0
-	for it.Next() {
-		got++
-	}
-
-	if it.Err() == nil && got != want {
-		return fmt.Errorf("the table %c has %d rows, want %d", table, got, want)
-	}
-	return it.Err()
 }

@@ -42,7 +42,7 @@ func usedBytes(v *fsm.View, partition []byte, m *state.Metric) (used int64, scan
 
 	// A metric created before feature level 14 has no StoredBytes. Scanning its series would be too expensive, so estimate their size.
 	used = m.OpenWeight + estimatedSeriesBytes*int64(ActiveSeries(m, m.ActiveHour))
-	err := eachIn(v, segments, generationPrefix(partition, m.Generation), "", func(_ string, s *state.Segment) bool {
+	err := segments.EachIn(v, generationPrefix(partition, m.Generation), "", func(_ string, s *state.Segment) bool {
 		used += int64(s.Bytes)
 		scanned += s.SizeVT()
 		return true
@@ -63,13 +63,12 @@ func checkStoredBytes(v *fsm.View) error {
 		return true
 	})
 
-	var violation error
-	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
+	err := metrics.Walk(v, func(partition string, m *state.Metric) error {
 		sum := sums[generationPrefix([]byte(partition), m.Generation)]
 		if m.StoredBytes != nil && *m.StoredBytes != sum {
-			violation = fmt.Errorf("a metric counts %d stored bytes, but has %d", *m.StoredBytes, sum)
+			return fmt.Errorf("a metric counts %d stored bytes, but has %d", *m.StoredBytes, sum)
 		}
-		return violation == nil
+		return nil
 	})
-	return errors.Join(seriesErr, segmentsErr, err, violation)
+	return errors.Join(seriesErr, segmentsErr, err)
 }

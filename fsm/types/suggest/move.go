@@ -13,14 +13,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
-	req, ok := request.(interface{ GetPartition() []byte })
-	if !ok {
-		return fsm.SlotRange{}, false
-	}
-	return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
-}
-
 func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	if len(key) <= pages.IDSize {
 		return 0, false
@@ -53,21 +45,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if !isValidRowKey(key) {
 		return message.ErrUnknownKey
 	}
-
-	switch key[0] {
-	case partitions.Prefix:
-		return partitions.Load(tx, key, value)
-	case stats.Prefix:
-		return stats.Load(tx, key, value)
-	case published.Prefix:
-		return published.Load(tx, key, value)
-	case learning.Prefix:
-		return learning.Load(tx, key, value)
-	case users.Prefix:
-		return users.Load(tx, key, value)
-	}
-
-	return idempotencyRecords.Load(tx, key, value)
+	return message.LoadInto(tx, key, value, partitions, stats, published, learning, users, idempotencyRecords)
 }
 
 // check implements fsm.Type.Check.
