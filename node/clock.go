@@ -3,8 +3,8 @@ package node
 import (
 	"context"
 	"log/slog"
+	"maps"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -207,24 +207,13 @@ func (m *clockMonitor) readOrigins(nodes []string) []time.Time {
 	ctx, cancel := context.WithTimeout(m.ctx, time.Second)
 	defer cancel()
 
-	var mu sync.Mutex
-	var pings sync.WaitGroup
-	var origins []time.Time
-	for _, id := range nodes {
-		pings.Go(func() {
-			if err := m.ping(ctx, id); err != nil {
-				return
-			}
-
-			if at, ok := m.originOf(id); ok {
-				mu.Lock()
-				origins = append(origins, at)
-				mu.Unlock()
-			}
-		})
-	}
-	pings.Wait()
-	return origins
+	origins := fanOut(nodes, func(id string) (time.Time, bool) {
+		if err := m.ping(ctx, id); err != nil {
+			return time.Time{}, false
+		}
+		return m.originOf(id)
+	})
+	return slices.Collect(maps.Values(origins))
 }
 
 // originOf returns the origin of a peer's clock, based on its last reading.

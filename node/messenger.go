@@ -6,10 +6,10 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"time"
 
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
@@ -68,50 +68,44 @@ type messenger struct {
 
 // callAll calls all members concurrently and returns the successful responses by node ID.
 func (m *messenger) callAll(ctx context.Context, method string, request []byte) map[string][]byte {
-	return m.callSome(ctx, method, request, func(string) bool { return true })
-}
-
-// callSome is like callAll, but calls only the members for which include returns true. It calls include sequentially.
-func (m *messenger) callSome(ctx context.Context, method string, request []byte, include func(id string) bool) map[string][]byte {
-	t := m.topology()
-	if t == nil {
-		return nil
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
-	defer cancel()
-
-	var mu sync.Mutex
-	var calls sync.WaitGroup
-	all := make(map[string][]byte)
-	for _, node := range t.Nodes {
-		if node.State == catalog.Removed || !include(node.ID) {
-			continue
-		}
-
-		calls.Go(func() {
-			if resp, err := m.call(ctx, node.ID, method, request); err == nil {
-				mu.Lock()
-				all[node.ID] = resp
-				mu.Unlock()
-			}
-		})
-	}
-	calls.Wait()
-	return all
+	return m.callEach(ctx, replicaNodes(m.topology(), catalogGroup), method, request)
 }
 
 // broadcast calls all live members and reports whether all of them responded.
 func (m *messenger) broadcast(ctx context.Context, method string, request []byte) bool {
-	live := 0
-	responses := m.callSome(ctx, method, request, func(id string) bool {
-		alive := m.alive(id)
-		if alive {
-			live++
-		}
-		return alive
+	live := slices.DeleteFunc(replicaNodes(m.topology(), catalogGroup), func(id string) bool { return !m.alive(id) })
+	responses := m.callEach(ctx, live, method, request)
+	return len(live) > 0 && len(responses) == len(live)
+}
+
+// callEach is like callAll, but calls only the given nodes.
+func (m *messenger) callEach(ctx context.Context, nodeIDs []string, method string, request []byte) map[string][]byte {
+	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
+	defer cancel()
+
+	return fanOut(nodeIDs, func(id string) ([]byte, bool) {
+		resp, err := m.call(ctx, id, method, request)
+		return resp, err == nil
 	})
-	return live > 0 && len(responses) == live
+}
+
+// fanOut calls f concurrently for each key and waits for all calls. It returns the values for which f returned true.
+func fanOut[K comparable, V any](keys []K, f func(K) (V, bool)) map[K]V {
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	values := make(map[K]V)
+	for _, key := range keys {
+		calls.Go(func() {
+			if value, ok := f(key); ok {
+				mu.Lock()
+				values[key] = value
+				mu.Unlock()
+			}
+		})
+	}
+
+	calls.Wait()
+	return values
 }
 
 // nodeStatus fetches a node's status, including its replica of one group.
@@ -130,28 +124,15 @@ func (m *messenger) nodeStatus(ctx context.Context, nodeID string, group uint32)
 
 // replicaStatuses returns the status of each given replica that responds. It implements shard.Config.FetchStatus.
 func (m *messenger) replicaStatuses(ctx context.Context, group uint32, replicaIDs []string) map[string]shard.Status {
-	var mu sync.Mutex
-	var calls sync.WaitGroup
-	statuses := make(map[string]shard.Status)
-	for _, id := range replicaIDs {
-		node := nodeOf(id)
-		calls.Go(func() {
-			status, err := m.nodeStatus(ctx, node, group)
-			if err != nil {
-				return
+	return fanOut(replicaIDs, func(id string) (shard.Status, bool) {
+		status, _ := m.nodeStatus(ctx, nodeOf(id), group) // after an error, the status lists no replicas
+		for _, s := range status.Groups {
+			if s.Group == group && s.ReplicaID == id {
+				return s, true
 			}
-
-			for _, s := range status.Groups {
-				if s.Group == group && s.ReplicaID == id {
-					mu.Lock()
-					statuses[id] = s
-					mu.Unlock()
-				}
-			}
-		})
-	}
-	calls.Wait()
-	return statuses
+		}
+		return shard.Status{}, false
+	})
 }
 
 // caughtUp reports whether a replica is at most promoteLag entries behind this node's replica.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -126,25 +125,16 @@ func (n *Node) truncateLogs(ctx context.Context) error {
 		}
 	}
 
-	var mu sync.Mutex
-	var errs []error
-	var truncations sync.WaitGroup
-	for group, replica := range n.replicas.all() {
-		truncations.Go(func() {
-			index, err := n.commitNoop(ctx, group)
-			if err == nil {
-				err = replica.ForceTruncation(ctx, index)
-			}
-
-			if err != nil {
-				mu.Lock()
-				errs = append(errs, fmt.Errorf("truncate the log of shard %d: %w", group, err))
-				mu.Unlock()
-			}
-		})
-	}
-
-	truncations.Wait()
+	errs := n.replicas.forEach(func(m *localReplica) error {
+		index, err := n.commitNoop(ctx, m.ID())
+		if err == nil {
+			err = m.ForceTruncation(ctx, index)
+		}
+		if err != nil {
+			return fmt.Errorf("truncate the log of shard %d: %w", m.ID(), err)
+		}
+		return nil
+	})
 	return errors.Join(errs...)
 }
 

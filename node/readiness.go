@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -142,18 +141,9 @@ func (rd *readiness) memberLiveness(t *catalog.Topology) (alive int, absent []st
 // probeAbsent counts the absent members that refuse TCP connections, if most members are absent. Such members are not running, whereas
 // members that time out may be the majority side of a network partition.
 func (rd *readiness) probeAbsent(t *catalog.Topology) {
-	var refusing atomic.Int64
+	var refusing map[string]struct{}
 	if alive, absent := rd.memberLiveness(t); len(absent) > alive {
-		var probing sync.WaitGroup
-		for _, id := range absent {
-			probing.Go(func() {
-				if rd.refusesConnections(rd.ctx, id) {
-					refusing.Add(1)
-				}
-			})
-		}
-		probing.Wait()
+		refusing = fanOut(absent, func(id string) (struct{}, bool) { return struct{}{}, rd.refusesConnections(rd.ctx, id) })
 	}
-
-	rd.notRunning.Store(refusing.Load())
+	rd.notRunning.Store(int64(len(refusing)))
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -347,19 +348,17 @@ func (r *replicaSet) handOver(ctx context.Context) {
 }
 
 // closeGroups stops all Raft groups concurrently. Their logs stay open until closeLogs.
-func (r *replicaSet) closeGroups() (errs []error) {
-	var mu sync.Mutex
-	var closing sync.WaitGroup
-	for _, m := range r.all() {
-		closing.Go(func() {
-			err := m.Group.Close()
-			mu.Lock()
-			errs = append(errs, err)
-			mu.Unlock()
-		})
-	}
-	closing.Wait()
-	return errs
+func (r *replicaSet) closeGroups() []error {
+	return r.forEach(func(m *localReplica) error { return m.Group.Close() })
+}
+
+// forEach calls f concurrently for each open replica, and returns the errors.
+func (r *replicaSet) forEach(f func(*localReplica) error) []error {
+	errs := fanOut(slices.Collect(maps.Values(r.all())), func(m *localReplica) (error, bool) {
+		err := f(m)
+		return err, err != nil
+	})
+	return slices.Collect(maps.Values(errs))
 }
 
 // closeLogs closes the Raft logs of all replicas.
