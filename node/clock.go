@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Shard time comes from the leaders' clocks, so a node whose clock is wrong should not lead. There is no external time source: nodes
@@ -92,17 +93,8 @@ type clockMonitor struct {
 
 // run compares clocks periodically until the node stops.
 func (m *clockMonitor) run() {
-	ticks := time.NewTimer(0)
-	defer ticks.Stop()
-
 	wasWrong := false
-	for {
-		select {
-		case <-m.ctx.Done():
-			return
-		case <-ticks.C:
-		}
-
+	for pause := time.Duration(0); sleep.For(m.ctx, pause) == nil; {
 		others := m.samplePeers()
 		origin := m.clock.origin()
 		offsets := make([]time.Duration, len(others))
@@ -136,10 +128,9 @@ func (m *clockMonitor) run() {
 		}
 
 		wasWrong = m.clock.wrong()
+		pause = clockEvery
 		if t == nil || len(offsets) < min(2, len(t.Nodes)-1) {
-			ticks.Reset(clockRetryInterval)
-		} else {
-			ticks.Reset(clockEvery)
+			pause = clockRetryInterval
 		}
 	}
 }

@@ -125,12 +125,8 @@ type Config struct {
 
 // setDefaults fills in the optional fields.
 func (c *Config) setDefaults() {
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	if c.Memory == 0 {
-		c.Memory = defaultMemory
-	}
+	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
+	c.Memory = cmp.Or(c.Memory, defaultMemory)
 	if c.Clock == nil {
 		c.Clock = time.Now
 	}

@@ -304,8 +304,6 @@ func (j *joiner) checkJoin() (otherCluster string, _ error) {
 
 	joined := make(chan error, 1)
 	j.spawn(func() { joined <- j.gossip.Join(j.cfg.Join) })
-	timeout := time.NewTimer(checkJoinTime)
-	defer timeout.Stop()
 
 	select {
 	case err := <-joined:
@@ -319,7 +317,7 @@ func (j *joiner) checkJoin() (otherCluster string, _ error) {
 		default:
 			return foreign.ClusterID, nil
 		}
-	case <-timeout.C:
+	case <-time.After(checkJoinTime):
 	}
 
 	return "", nil

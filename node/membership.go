@@ -147,11 +147,9 @@ func (ms *membership) voters(group uint32, t *catalog.Topology) (nodeIDs []strin
 		return nodeIDs
 	}
 
-	for i := range t.Shards {
-		for _, r := range t.Shards[i].Replicas {
-			if t.Shards[i].ID == group && r.Role == catalog.Voter {
-				nodeIDs = append(nodeIDs, r.Node)
-			}
+	for _, r := range replicasOf(t, group) {
+		if r.Role == catalog.Voter {
+			nodeIDs = append(nodeIDs, r.Node)
 		}
 	}
 	return nodeIDs

@@ -78,11 +78,9 @@ func (rd *readiness) readyExcept(excused func(group uint32) bool) error {
 	}
 
 	for i := range t.Shards {
-		for _, r := range t.Shards[i].Replicas {
-			if r.Node == rd.self {
-				if err := check(t.Shards[i].ID); err != nil {
-					return err
-				}
+		if s := &t.Shards[i]; assignedReplica(rd.self, s) != "" {
+			if err := check(s.ID); err != nil {
+				return err
 			}
 		}
 	}

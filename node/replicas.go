@@ -286,20 +286,12 @@ func (r *replicaSet) removeLeftovers(group uint32) error {
 		return err
 	}
 
-	last, err := log.LastIndex()
-	if err != nil {
-		return errors.Join(err, log.Close())
-	}
-
-	term, err := log.GetUint64([]byte(keyCurrentTerm))
-	if err != nil {
-		return errors.Join(err, log.Close())
-	}
-
+	last, lastErr := log.LastIndex()
+	term, termErr := log.GetUint64([]byte(keyCurrentTerm))
 	view := r.stores.state.Shard(group).View()
-	applied, err := fsm.ReadApplied(view)
+	applied, appliedErr := fsm.ReadApplied(view)
 	_ = view.Close()
-	if err != nil {
+	if err := errors.Join(lastErr, termErr, appliedErr); err != nil {
 		return errors.Join(err, log.Close())
 	}
 

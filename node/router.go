@@ -245,18 +245,12 @@ func (r *router) ask(ctx context.Context, group uint32, leader, method string, r
 func waitWhile(ctx context.Context, worthWaiting func() bool) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
-		tick := time.NewTicker(leaderCheckInterval)
-		defer tick.Stop()
-
+		defer cancel()
 		for worthWaiting() {
-			select {
-			case <-tick.C:
-			case <-ctx.Done():
+			if sleep.For(ctx, leaderCheckInterval) != nil {
 				return
 			}
 		}
-
-		cancel()
 	}()
 
 	return ctx, cancel

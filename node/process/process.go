@@ -124,9 +124,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		}
 	}
 
-	if cfg.Node.Logger == nil {
-		cfg.Node.Logger = slog.New(slog.DiscardHandler)
-	}
+	cfg.Node.Logger = cmp.Or(cfg.Node.Logger, slog.New(slog.DiscardHandler))
 	if err := all.Types.Check(); err != nil {
 		return nil, err
 	}
