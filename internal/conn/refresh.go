@@ -158,9 +158,7 @@ func (c *Conn) fetchMaps(ctx context.Context, addrs []string) (maps []*pb.Cluste
 
 			maps = append(maps, res.m)
 			if grace == nil && c.isOwn(res.m) {
-				t := time.NewTimer(mapGrace)
-				defer t.Stop()
-				grace = t.C
+				grace = time.After(mapGrace)
 			}
 		case <-grace:
 			return maps, fetchErr

@@ -13,10 +13,12 @@ package lease
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/inject"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Request asks the shard to lease Want tokens for the duration TTL, and releases the leases listed in Returns.
@@ -276,9 +278,7 @@ func (b *bucket) available(now time.Time) uint32 {
 		expired++
 	}
 
-	if expired > 0 {
-		b.grants = append(b.grants[:0], b.grants[expired:]...)
-	}
+	b.grants = slices.Delete(b.grants, 0, expired)
 
 	var left uint32
 	for i := range b.grants {
@@ -383,9 +383,7 @@ func (b *bucket) add(g grant) {
 		i--
 	}
 
-	b.grants = append(b.grants, grant{})
-	copy(b.grants[i+1:], b.grants[i:])
-	b.grants[i] = g
+	b.grants = slices.Insert(b.grants, i, g)
 }
 
 // decideByFallback allows or denies a request during an outage. If the fallback mode is unknown, it returns the last request's error.
@@ -411,13 +409,7 @@ func (t *Table[K]) sweepLoop() {
 		case <-t.keyAdded:
 		}
 
-		for timer := time.NewTimer(t.ttl / 4); ; timer.Reset(t.ttl / 4) {
-			select {
-			case <-t.closeCtx.Done():
-				timer.Stop()
-				return
-			case <-timer.C:
-			}
+		for sleep.For(t.closeCtx, t.ttl/4) == nil {
 
 			if t.sweep(t.closeCtx, false) == 0 {
 				break
