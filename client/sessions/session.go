@@ -84,8 +84,7 @@ func limitToProto(n int) *uint32 {
 	if n == 0 {
 		return nil
 	}
-	m := uint32(max(n, 0))
-	return &m
+	return new(uint32(max(n, 0)))
 }
 
 // Login describes a session to create. Only UserID is required. If Device contains data from a browser, check it with

@@ -341,6 +341,5 @@ func seconds(d time.Duration) *float64 {
 	if d == 0 {
 		return nil
 	}
-	n := max(d, 0).Seconds()
-	return &n
+	return new(max(d, 0).Seconds())
 }

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"strings"
@@ -53,24 +54,23 @@ func OnDevice(device map[string]any) ValidateOption { return ValidateOption{devi
 // WithoutAttributes allows Validate to omit the session's attributes from the result, which is faster.
 func WithoutAttributes() ValidateOption { return ValidateOption{withoutAttributes: true} }
 
-// add merges the option p into o.
-func (o *ValidateOption) add(p *ValidateOption) {
-	o.stale = max(o.stale, p.stale)
-	o.withoutAttributes = o.withoutAttributes || p.withoutAttributes
-	if p.ip != "" {
-		o.ip = p.ip
+// mergeOptions combines options into one.
+func mergeOptions(options []ValidateOption) (o ValidateOption) {
+	for i := range options {
+		p := &options[i]
+		o.stale = max(o.stale, p.stale)
+		o.withoutAttributes = o.withoutAttributes || p.withoutAttributes
+		o.ip = cmp.Or(p.ip, o.ip)
+		if p.device != nil {
+			o.device = p.device
+		}
 	}
-	if p.device != nil {
-		o.device = p.device
-	}
+	return o
 }
 
 // presentedFrom returns the IP address and the device that options set with FromIP and OnDevice.
 func presentedFrom(options []ValidateOption) (ip string, device *structpb.Struct, err error) {
-	var o ValidateOption
-	for i := range options {
-		o.add(&options[i])
-	}
+	o := mergeOptions(options)
 
 	if err := checkFieldLengths(namedField{"ip", o.ip}); err != nil {
 		return "", nil, err
@@ -88,10 +88,7 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 		return Validation{}, err
 	}
 
-	var o ValidateOption
-	for i := range options {
-		o.add(&options[i])
-	}
+	o := mergeOptions(options)
 
 	if o.stale <= 0 {
 		t, err := parse(token, sessiontoken.Access)
