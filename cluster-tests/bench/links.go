@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/http"
 	"os"
-	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -127,14 +126,14 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 	}
 	defer stopProcesses(server)
 
-	bare, stopBare := load.Redirects(addrs, codes, manyCallers)
+	bare, stopBare := load.Redirects(addrs, codes, manyCallers, nil)
 	defer stopBare()
 
 	if err := testproc.Poll(ctx, 10*time.Second, func() error { return bare(ctx, 0, 0) }); err != nil {
 		return fmt.Errorf("start the bare HTTP server: %w", err)
 	}
 
-	visit, stop := load.Redirects([]string{h.redirect}, codes, manyCallers)
+	visit, stop := load.Redirects([]string{h.redirect}, codes, manyCallers, nil)
 	defer stop()
 
 	constant := trial{"constant 302", "net/http", 1, bare}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
@@ -61,7 +60,7 @@ func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Op
 		return nil, nil, errors.Join(fmt.Errorf("create the benchmark's links: %w", err), eraseLinks(context.WithoutCancel(ctx), cl, user))
 	}
 
-	visit, stop := load.RedirectsTLS(addrs, codes, r.clients, r.tls)
+	visit, stop := load.Redirects(addrs, codes, r.clients, r.tls)
 	return visit, func(ctx context.Context) error {
 		stop()
 		return eraseLinks(ctx, cl, user)

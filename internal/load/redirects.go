@@ -20,12 +20,8 @@ const (
 // to one of addrs until stop is called. It avoids http.Client, which would use more CPU time than the server under test.
 //
 // Like a load balancer, a caller moves to the next address if its connection fails or the status is 503.
-func Redirects(addrs, codes []string, callers int) (work OpFunc, stop func()) {
-	return RedirectsTLS(addrs, codes, callers, nil)
-}
-
-// RedirectsTLS is like Redirects, but uses TLS unless config is nil.
-func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work OpFunc, stop func()) {
+// It uses TLS unless config is nil.
+func Redirects(addrs, codes []string, callers int, config *tls.Config) (work OpFunc, stop func()) {
 	dialer := &net.Dialer{Timeout: visitTimeout}
 	dial := dialer.DialContext
 	if config != nil {

@@ -15,7 +15,7 @@ func TestRedirectsFailOverOnlyIfServerIsUnavailable(t *testing.T) {
 	defer starting.Close()
 
 	addrs := []string{first.Listener.Addr().String(), starting.Listener.Addr().String(), second.Listener.Addr().String()}
-	visit, stop := Redirects(addrs, []string{"code"}, 1)
+	visit, stop := Redirects(addrs, []string{"code"}, 1, nil)
 	defer stop()
 
 	if err := visit(t.Context(), 0, 0); !errors.Is(err, errNoRedirect) {
