@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/links"

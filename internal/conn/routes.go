@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"iter"
-	"maps"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -199,7 +198,9 @@ func (c *Conn) setLeader(shard uint32, addr string) {
 
 		r := *old
 		r.leaders = make(map[uint32]string, len(old.leaders))
-		maps.Copy(r.leaders, old.leaders)
+		for s, a := range old.leaders {
+			r.leaders[s] = a
+		}
 
 		r.leaders[shard] = addr
 		if c.routes.CompareAndSwap(old, &r) {
