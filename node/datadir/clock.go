@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"io/fs"
 	"time"
+
+	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
 const clockFile = "clock.json"
@@ -21,7 +23,7 @@ func (d *Dir) SaveClockOffset(ahead time.Duration) error {
 	if err != nil {
 		return err
 	}
-	return replaceFile(d.disk, d.options.Path, clockFile, append(b, '\n'))
+	return durable.ReplaceFile(d.disk, d.options.Path, clockFile, append(b, '\n'))
 }
 
 // LoadClockOffset returns the persisted clock offset. It is 0 if the clock was correct or if no offset is stored.

@@ -4,26 +4,11 @@ import (
 	"errors"
 	"io"
 	"io/fs"
-	"os"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/holdfastdb/holdfast/storage/durable"
 )
-
-// replaceFile atomically replaces a file in dir. After a crash, the file has either the old or the new content.
-func replaceFile(filesystem vfs.FS, dir, name string, b []byte) error {
-	path := filesystem.PathJoin(dir, name)
-	if err := writeSynced(filesystem, path+".new", b); err != nil {
-		return err
-	}
-
-	// If the process stops here, the .new file is left behind until the next call overwrites it.
-	if err := filesystem.Rename(path+".new", path); err != nil {
-		return err
-	}
-	return durable.SyncDir(filesystem.OpenDir, dir)
-}
 
 // makeDir durably creates a directory. Each new directory is an entry in its parent, so the parents are synced too.
 func makeDir(filesystem vfs.FS, dir string) error {
@@ -46,25 +31,6 @@ func makeDir(filesystem vfs.FS, dir string) error {
 		}
 	}
 	return nil
-}
-
-// writeSynced writes a small file that only its owner may read.
-func writeSynced(filesystem vfs.FS, path string, b []byte) error {
-	f, err := filesystem.Create(path, vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return err
-	}
-	if vfs.Root(filesystem) == vfs.Default { // other file systems have no modes
-		err = os.Chmod(path, 0o600)
-	}
-	if err == nil {
-		_, err = f.Write(b)
-	}
-	if err != nil {
-		return errors.Join(err, f.Close())
-	}
-
-	return errors.Join(f.Sync(), f.Close())
 }
 
 // readFile reads a small file.

@@ -4,9 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
-	"os"
 	"slices"
 	"strings"
 
@@ -176,24 +174,5 @@ func (k *Keys) Copy(from, to string) error {
 		return err
 	}
 	defer f.Close()
-	return writeFile(k.FS(k.disk), to, f)
-}
-
-// writeFile writes and syncs a file that only its owner may read.
-func writeFile(disk vfs.FS, path string, content io.Reader) error {
-	f, err := disk.Create(path, vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return err
-	}
-	if vfs.Root(disk) == vfs.Default { // other file systems have no modes
-		err = os.Chmod(path, 0o600)
-	}
-	if err == nil {
-		_, err = io.Copy(f, content)
-	}
-	if err == nil {
-		err = f.Sync()
-	}
-
-	return errors.Join(err, f.Close())
+	return durable.WriteFile(k.FS(k.disk), to, f)
 }

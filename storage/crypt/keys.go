@@ -14,7 +14,6 @@
 package crypt
 
 import (
-	"bytes"
 	"crypto/rand"
 	"encoding/json"
 	"errors"
@@ -197,18 +196,11 @@ func (k *Keys) save(ring Ring, at stage, keys []byte) (err error) {
 		return fmt.Errorf("encode the data keys: %w", err)
 	}
 
-	path := k.disk.PathJoin(k.dir, KeysFile)
-	err = writeFile(k.disk, path+".new", bytes.NewReader(append(text, '\n')))
-	if err == nil {
-		err = k.disk.Rename(path+".new", path)
-	}
-	if err == nil {
-		err = durable.SyncDir(k.disk.OpenDir, k.dir)
-	}
+	err = durable.ReplaceFile(k.disk, k.dir, KeysFile, append(text, '\n'))
 
 	k.saveFailed = err != nil
 	if err != nil {
-		return fmt.Errorf("write %s: %w", path, err)
+		return fmt.Errorf("write %s: %w", k.disk.PathJoin(k.dir, KeysFile), err)
 	}
 
 	k.current.Store(&keySet{s, keys})
