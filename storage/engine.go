@@ -1,6 +1,7 @@
 package storage
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -86,9 +87,7 @@ var ErrCorrupt = errors.New("storage: corrupt data")
 
 // Open opens or creates the database and removes the temporary files of interrupted snapshots.
 func Open(opts Options) (*Engine, error) {
-	if opts.Logger == nil {
-		opts.Logger = slog.New(slog.DiscardHandler)
-	}
+	opts.Logger = cmp.Or(opts.Logger, slog.New(slog.DiscardHandler))
 
 	if opts.OnFatal == nil {
 		opts.OnFatal = func(err error) {
@@ -97,15 +96,9 @@ func Open(opts Options) (*Engine, error) {
 		}
 	}
 
-	if opts.CacheBytes == 0 {
-		opts.CacheBytes = 160 << 20
-	}
-	if opts.MemTableBytes == 0 {
-		opts.MemTableBytes = 32 << 20
-	}
-	if opts.LargeValueBytes == 0 {
-		opts.LargeValueBytes = 4 << 10
-	}
+	opts.CacheBytes = cmp.Or(opts.CacheBytes, 160<<20)
+	opts.MemTableBytes = cmp.Or(opts.MemTableBytes, 32<<20)
+	opts.LargeValueBytes = cmp.Or(opts.LargeValueBytes, 4<<10)
 
 	e := &Engine{opts: opts, files: opts.FS, exportSem: make(chan struct{}, 1), flushed: make(chan struct{}, 1), closing: make(chan struct{})}
 	if e.files == nil {

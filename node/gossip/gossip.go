@@ -10,9 +10,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"log"
 	"log/slog"
+	"maps"
 	"net"
 	"slices"
 	"strconv"
@@ -246,13 +246,7 @@ func (g *Gossip) Members() []Member {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	all := make([]Member, 0, len(g.members))
-	for _, m := range g.members {
-		all = append(all, m)
-	}
-
-	slices.SortFunc(all, func(a, b Member) int { return cmp.Compare(a.NodeID, b.NodeID) })
-	return all
+	return slices.SortedFunc(maps.Values(g.members), func(a, b Member) int { return cmp.Compare(a.NodeID, b.NodeID) })
 }
 
 // Member returns the node with the given id.
@@ -559,8 +553,6 @@ func (w logWriter) Write(b []byte) (int, error) {
 	w.logger.Debug("memberlist", "line", string(b))
 	return len(b), nil
 }
-
-var _ io.Writer = logWriter{}
 
 // resolve returns the IP address of a host, or 0.0.0.0 if host is empty. memberlist needs an IP address: given a host name,
 // it listens on all interfaces.

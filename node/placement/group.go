@@ -2,6 +2,7 @@ package placement
 
 import (
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -117,10 +118,7 @@ func (g Group) keepsMajority(without string) bool {
 // not a stray: it was added after that copy was made.
 func (g Group) removeStray(s *catalog.Shard) (Change, bool) {
 	for id := range g.Members {
-		known := id == g.Self
-		for _, r := range s.Replicas {
-			known = known || r.ID() == id
-		}
+		known := id == g.Self || slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.ID() == id })
 		if !known && generation(id) <= s.Gens {
 			return g.nextRemovalStep(catalog.Replica{Node: nodeOf(id), Gen: generation(id)})
 		}
@@ -135,9 +133,6 @@ func nodeOf(replica string) string {
 
 func generation(replica string) uint32 {
 	_, text, _ := strings.Cut(replica, "/")
-	var gen uint32
-	for _, digit := range text {
-		gen = gen*10 + uint32(digit-'0')
-	}
-	return gen
+	gen, _ := strconv.ParseUint(text, 10, 32) // catalog.ReplicaID wrote the number
+	return uint32(gen)
 }
