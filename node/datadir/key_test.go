@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
 func TestTheKeyNeverChanges(t *testing.T) {
@@ -48,7 +50,7 @@ func TestForeignMissingOrCorruptKeyIsRejected(t *testing.T) {
 	if _, _, err := owner.openKey(disk, ""); err == nil || !strings.Contains(err.Error(), "is missing") {
 		t.Errorf("no key: %v", err)
 	}
-	if err := writeSynced(disk, keyFile, []byte("-----")); err != nil {
+	if err := durable.WriteFile(disk, keyFile, strings.NewReader("-----")); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := owner.openKey(disk, ""); err == nil || !strings.Contains(err.Error(), "is damaged") {

@@ -410,7 +410,6 @@ func (t *Table[K]) sweepLoop() {
 		}
 
 		for sleep.For(t.closeCtx, t.ttl/4) == nil {
-
 			if t.sweep(t.closeCtx, false) == 0 {
 				break
 			}
