@@ -7,7 +7,7 @@ import (
 	"io/fs"
 	"time"
 
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 const clockFile = "clock.json"
@@ -23,7 +23,7 @@ func (d *Dir) SaveClockOffset(ahead time.Duration) error {
 	if err != nil {
 		return err
 	}
-	return durable.ReplaceFile(d.disk, d.options.Path, clockFile, append(b, '\n'))
+	return privatefile.Replace(d.disk, d.options.Path, clockFile, append(b, '\n'))
 }
 
 // LoadClockOffset returns the persisted clock offset. It is 0 if the clock was correct or if no offset is stored.

@@ -13,7 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 // identity is the content of node.json, which says which node owns the directory. A node with a new directory gets a new
@@ -164,7 +164,7 @@ func (id identity) save(filesystem vfs.FS, dir string) error {
 	if b, err = json.MarshalIndent(file, "", "  "); err != nil {
 		return fmt.Errorf("encode the node's identity: %w", err)
 	}
-	if err := durable.ReplaceFile(filesystem, dir, identityFile, append(b, '\n')); err != nil {
+	if err := privatefile.Replace(filesystem, dir, identityFile, append(b, '\n')); err != nil {
 		return fmt.Errorf("write the node's identity: %w", err)
 	}
 	return nil

@@ -10,7 +10,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 func TestIdentityFileIsPinned(t *testing.T) {
@@ -69,7 +69,7 @@ func TestADamagedIdentityIsRejected(t *testing.T) {
 		"a short id": `{"node_id": "ab"}`,
 	} {
 		fs := vfs.NewMem()
-		if err := durable.WriteFile(fs, identityFile, strings.NewReader(text)); err != nil {
+		if err := privatefile.Write(fs, identityFile, strings.NewReader(text)); err != nil {
 			t.Fatal(err)
 		}
 		if id, _, err := loadIdentity(fs, ""); err == nil || !strings.Contains(err.Error(), "is damaged") || strings.Contains(err.Error(), "%!") {

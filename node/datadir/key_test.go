@@ -8,7 +8,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 func TestTheKeyNeverChanges(t *testing.T) {
@@ -50,7 +50,7 @@ func TestForeignMissingOrCorruptKeyIsRejected(t *testing.T) {
 	if _, _, err := owner.openKey(disk, ""); err == nil || !strings.Contains(err.Error(), "is missing") {
 		t.Errorf("no key: %v", err)
 	}
-	if err := durable.WriteFile(disk, keyFile, strings.NewReader("-----")); err != nil {
+	if err := privatefile.Write(disk, keyFile, strings.NewReader("-----")); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := owner.openKey(disk, ""); err == nil || !strings.Contains(err.Error(), "is damaged") {

@@ -7,7 +7,7 @@ import (
 	"io/fs"
 
 	"github.com/holdfastdb/holdfast/node/lineage"
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 // LineageFile is the name of the file with the lineage.Record.
@@ -20,7 +20,7 @@ func (d *Dir) SaveLineage(r lineage.Record) error {
 	if err != nil {
 		return err
 	}
-	return durable.ReplaceFile(d.disk, d.options.Path, LineageFile, append(b, '\n'))
+	return privatefile.Replace(d.disk, d.options.Path, LineageFile, append(b, '\n'))
 }
 
 // LoadLineage returns the persisted lineage record, or the zero value if there is none.

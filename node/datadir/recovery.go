@@ -9,7 +9,7 @@ import (
 	"os"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 // reportFile holds the node's report from before its last recovery, so that a retry computes the same plan.
@@ -76,7 +76,7 @@ func (d *Dir) CheckRecovered() error { return d.identity.Load().checkRecovered()
 func (d *Dir) BeginRecovery(code string, report any) error {
 	text, err := json.Marshal(report)
 	if err == nil {
-		err = durable.ReplaceFile(d.disk, d.options.Path, reportFile, text)
+		err = privatefile.Replace(d.disk, d.options.Path, reportFile, text)
 	}
 	if err != nil {
 		return fmt.Errorf("store the report: %w", err)

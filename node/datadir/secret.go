@@ -9,7 +9,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 // secretFile contains the cluster's join secret, as hexadecimal digits. Any machine that knows it may join the cluster.
@@ -79,7 +79,7 @@ func (d *Dir) SaveJoinSecret(secret string) error {
 	if secret == "" {
 		return nil
 	}
-	if err := durable.ReplaceFile(d.keys.FS(d.disk), d.options.Path, secretFile, []byte(secret+"\n")); err != nil {
+	if err := privatefile.Replace(d.keys.FS(d.disk), d.options.Path, secretFile, []byte(secret+"\n")); err != nil {
 		return fmt.Errorf("write the join secret: %w", err)
 	}
 	return nil

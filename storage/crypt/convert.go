@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 // stage records the progress of encrypting a plaintext directory. Together, the stage and a file's name determine
@@ -174,5 +175,5 @@ func (k *Keys) Copy(from, to string) error {
 		return err
 	}
 	defer f.Close()
-	return durable.WriteFile(k.FS(k.disk), to, f)
+	return privatefile.Write(k.FS(k.disk), to, f)
 }

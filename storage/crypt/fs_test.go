@@ -13,7 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 // fixedKeys returns two data keys: the bytes 0 to 31, and 32 to 63.
@@ -30,7 +30,7 @@ func fixedKeys() *Keys {
 
 func put(t testing.TB, disk vfs.FS, name string, content []byte) {
 	t.Helper()
-	if err := durable.WriteFile(disk, name, bytes.NewReader(slices.Clone(content))); err != nil {
+	if err := privatefile.Write(disk, name, bytes.NewReader(slices.Clone(content))); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -25,7 +25,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/holdfastdb/holdfast/storage/durable"
+	"github.com/holdfastdb/holdfast/storage/durable/privatefile"
 )
 
 // KeysFile is the name of the file with the data keys. A directory is encrypted if it has this file.
@@ -196,7 +196,7 @@ func (k *Keys) save(ring Ring, at stage, keys []byte) (err error) {
 		return fmt.Errorf("encode the data keys: %w", err)
 	}
 
-	err = durable.ReplaceFile(k.disk, k.dir, KeysFile, append(text, '\n'))
+	err = privatefile.Replace(k.disk, k.dir, KeysFile, append(text, '\n'))
 
 	k.saveFailed = err != nil
 	if err != nil {
