@@ -3,13 +3,14 @@ package node
 import (
 	"context"
 	"log/slog"
+	"maps"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Shard time comes from the leaders' clocks, so a node whose clock is wrong should not lead. There is no external time source: nodes
@@ -92,17 +93,8 @@ type clockMonitor struct {
 
 // run compares clocks periodically until the node stops.
 func (m *clockMonitor) run() {
-	ticks := time.NewTimer(0)
-	defer ticks.Stop()
-
 	wasWrong := false
-	for {
-		select {
-		case <-m.ctx.Done():
-			return
-		case <-ticks.C:
-		}
-
+	for pause := time.Duration(0); sleep.For(m.ctx, pause) == nil; {
 		others := m.samplePeers()
 		origin := m.clock.origin()
 		offsets := make([]time.Duration, len(others))
@@ -136,10 +128,9 @@ func (m *clockMonitor) run() {
 		}
 
 		wasWrong = m.clock.wrong()
+		pause = clockEvery
 		if t == nil || len(offsets) < min(2, len(t.Nodes)-1) {
-			ticks.Reset(clockRetryInterval)
-		} else {
-			ticks.Reset(clockEvery)
+			pause = clockRetryInterval
 		}
 	}
 }
@@ -207,24 +198,13 @@ func (m *clockMonitor) readOrigins(nodes []string) []time.Time {
 	ctx, cancel := context.WithTimeout(m.ctx, time.Second)
 	defer cancel()
 
-	var mu sync.Mutex
-	var pings sync.WaitGroup
-	var origins []time.Time
-	for _, id := range nodes {
-		pings.Go(func() {
-			if err := m.ping(ctx, id); err != nil {
-				return
-			}
-
-			if at, ok := m.originOf(id); ok {
-				mu.Lock()
-				origins = append(origins, at)
-				mu.Unlock()
-			}
-		})
-	}
-	pings.Wait()
-	return origins
+	origins := fanOut(nodes, func(id string) (time.Time, bool) {
+		if err := m.ping(ctx, id); err != nil {
+			return time.Time{}, false
+		}
+		return m.originOf(id)
+	})
+	return slices.Collect(maps.Values(origins))
 }
 
 // originOf returns the origin of a peer's clock, based on its last reading.
