@@ -24,7 +24,6 @@ type Settings[T any, P messageOf[T]] struct {
 	level int          // feature level that all members need before a value is stored
 	valid func(P) bool // SettingKind.Validate
 
-	stop func()                       // stops watching the catalog
 	list atomic.Pointer[[]Setting[P]] // the cache, sorted by name; replaced, never modified
 
 	mu       sync.Mutex // serializes refresh and guards revision
@@ -107,7 +106,7 @@ const maxSettingBytes = 128 << 10
 // catchUpTimeout bounds CatchUp. It is short so that the client has time to try another node.
 const catchUpTimeout = 2 * time.Second
 
-// Open loads the settings of this kind and keeps them up to date until Close is called.
+// Open loads the settings of this kind and keeps them up to date until env.Table is closed.
 func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 	kind := k.Name
 	if env.Types.SettingKind(kind) == nil {
@@ -117,21 +116,18 @@ func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 	s := &Settings[T, P]{node: env.Node, kind: kind, level: max(k.Level, env.Types.settingLevel(kind)), valid: k.Validate}
 	s.list.Store(new([]Setting[P]))
 
-	s.stop = env.Node.WatchCatalog(func() {
+	stop := env.Node.WatchCatalog(func() {
 		if err := s.refresh(); err != nil {
 			env.Log.Error("cannot read settings; the previous ones stay in use", "kind", kind, "error", err)
 		}
 	})
+	env.OnClose(stop)
 
 	if err := s.refresh(); err != nil {
-		s.stop()
 		return nil, err
 	}
 	return s, nil
 }
-
-// Close stops watching the catalog.
-func (s *Settings[T, P]) Close() { s.stop() }
 
 // refresh reloads the cache from the local replica of the catalog if the settings have changed.
 func (s *Settings[T, P]) refresh() error {

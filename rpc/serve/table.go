@@ -37,6 +37,7 @@ type Table struct {
 	hook     Hook
 	services []*Service
 	byArea   map[access.Area]*Service // data types only
+	cleanups []func()                 // see Env.OnClose
 
 	// addMu guards methods during startup, when services that are already open may call Env.API while Add is running.
 	addMu sync.RWMutex
@@ -276,12 +277,16 @@ func (t *Table) Caps() (caps []Cap) {
 	return caps
 }
 
-// Close closes all services. They must no longer be in use.
+// Close closes all services, and then runs the functions passed to Env.OnClose. The services must no longer be in use.
 func (t *Table) Close() {
 	for _, s := range t.services {
 		if s.Close != nil {
 			s.Close()
 		}
+	}
+
+	for _, cleanup := range slices.Backward(t.cleanups) {
+		cleanup()
 	}
 }
 

@@ -160,6 +160,10 @@ type Env struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
+// OnClose registers f to run when the Table closes, even if Type.Open fails later. The functions run after every Service.Close, in
+// reverse order of registration. OnClose is for use during Type.Open, and is not safe for concurrent use.
+func (e Env) OnClose(f func()) { e.Table.cleanups = append(e.Table.cleanups, f) }
+
 // Service is the part of a data type that runs on each node. Simple types only need Ops.
 type Service struct {
 	// Ops are the type's operations, in any order: one for each method of its gRPC services, plus those that are only

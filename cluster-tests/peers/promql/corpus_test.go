@@ -82,7 +82,6 @@ func startCluster(t *testing.T) *cluster {
 	c := &cluster{api: pb.NewMetricsClient(nodes.Conn), databases: databases, writer: ingest.New(env, databases, s), engine: query.New(env, databases, s, "test queries", 1)}
 	t.Cleanup(func() {
 		c.writer.Close()
-		databases.Close()
 		s.Close()
 	})
 	return c

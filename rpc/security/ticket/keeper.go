@@ -58,7 +58,7 @@ type Keeper struct {
 	settings *serve.Settings[pb.StoredSigningKeys, *pb.StoredSigningKeys]
 }
 
-// NewKeeper returns a Keeper that watches the signing keys until Close is called.
+// NewKeeper returns a Keeper that watches the signing keys.
 func NewKeeper(env serve.Env, kind Kind) (*Keeper, error) {
 	settings, err := kind.Open(env)
 	if err != nil {
@@ -66,9 +66,6 @@ func NewKeeper(env serve.Env, kind Kind) (*Keeper, error) {
 	}
 	return &Keeper{env.Node, settings}, nil
 }
-
-// Close stops watching the keys.
-func (k *Keeper) Close() { k.settings.Close() }
 
 func (k *Keeper) stored() *pb.StoredSigningKeys {
 	setting, _ := k.settings.Get(settingName)

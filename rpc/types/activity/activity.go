@@ -61,15 +61,13 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	if s.store, err = store.Open(env); err != nil {
 		return nil, err
 	}
+	env.OnClose(s.store.Close)
 
 	if s.projects, err = project.Open(env, s.store.Blobs.HasBucket()); err != nil {
-		s.store.Close()
 		return nil, err
 	}
 
 	if s.tickets, err = ticket.NewKeeper(env, keySettings); err != nil {
-		s.projects.Close()
-		s.store.Close()
 		return nil, err
 	}
 
@@ -83,12 +81,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		HealthIssues:     func() []serve.HealthIssue { return append(s.store.Blobs.HealthIssues(), s.queries.HealthIssues()...) },
 		RotateSigningKey: s.rotateSigningKey,
 		UserData:         s.userData(),
-		Close: func() {
-			leaderJob.Close()
-			s.tickets.Close()
-			s.projects.Close()
-			s.store.Close()
-		},
+		Close:            leaderJob.Close,
 	}, nil
 }
 

@@ -83,48 +83,34 @@ type service struct {
 	tus    *tus.Server
 }
 
-func open(env serve.Env) (_ *serve.Service, err error) {
-	var closers []func()
-	closeAll := func() {
-		for _, closer := range slices.Backward(closers) {
-			closer()
-		}
-	}
-
-	defer func() {
-		if err != nil {
-			closeAll()
-		}
-	}()
-
+func open(env serve.Env) (*serve.Service, error) {
 	blobStore, err := blobs.Open(env, new(machine.Type()))
 	if err != nil {
 		return nil, err
 	}
-	closers = append(closers, blobStore.Close)
+	env.OnClose(blobStore.Close)
 
 	s := &service{node: env.Node, table: env.Table}
 	if s.signer, err = secret.Open(env); err != nil {
 		return nil, err
 	}
-	closers = append(closers, s.signer.Close)
 
 	if s.spaces, err = space.Open(env, s.signer, blobStore.HasBucket()); err != nil {
 		return nil, err
 	}
+	env.OnClose(s.spaces.Close)
 
 	s.store = store.New(env, blobStore, s.spaces)
-	closers = append(closers, s.spaces.Close, s.store.Close)
+	env.OnClose(s.store.Close)
+
 	if s.tus, err = tus.New(env.Table, s.store, s.spaces, s.signer); err != nil {
 		return nil, err
 	}
 
 	jobs := leader.Start(env, blobStore, s.spaces, s.signer)
-	closers = append(closers, jobs.Close)
-
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), blobStore.Metrics(), jobs.Metrics()),
-		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues, Close: closeAll,
+		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues, Close: jobs.Close,
 		PausedWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate, UserData: s.userData(),
 	}, nil
 }

@@ -55,17 +55,15 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
+	env.OnClose(s.Close)
 
 	experimentService, err := experiments.Open(env, s)
 	if err != nil {
-		s.Close()
 		return nil, err
 	}
 
 	webhooks, err := hooks.Open(env, s)
 	if err != nil {
-		experimentService.Close()
-		s.Close()
 		return nil, err
 	}
 
@@ -81,8 +79,6 @@ func open(env serve.Env) (*serve.Service, error) {
 		Close: func() {
 			usageService.Close()
 			webhooks.Close()
-			experimentService.Close()
-			s.Close()
 		},
 	}, nil
 }

@@ -95,7 +95,7 @@ type service struct {
 	reserved  func(segment string) bool // reports whether a first path segment belongs to the server's own routes
 }
 
-// openParts opens the domains, the click recorder and the site. After an error, the caller must call close.
+// openParts opens the domains, the click recorder and the site.
 func (s *service) openParts(env serve.Env) (err error) {
 	if s.domains, err = domains.Open(env); err != nil {
 		return err
@@ -105,28 +105,15 @@ func (s *service) openParts(env serve.Env) (err error) {
 	if s.clicks, err = clicks.Open(env, env.Web.Visitors, o.ClickRetention); err != nil {
 		return err
 	}
+	env.OnClose(s.clicks.Close)
 
 	s.site, err = redirect.Open(env, o.Options, redirect.Parts{Domains: s.domains, Passwords: s.passwords, Visitors: env.Web.Visitors, Clicks: s.clicks})
 	return err
 }
 
-// close closes the parts that are open.
-func (s *service) close() {
-	if s.site != nil {
-		s.site.Close()
-	}
-	if s.clicks != nil {
-		s.clicks.Close()
-	}
-	if s.domains != nil {
-		s.domains.Close()
-	}
-}
-
 func open(env serve.Env) (*serve.Service, error) {
 	s := &service{node: env.Node, passwords: password.New(), reserved: env.IsReservedPath, tls: env.Web.TLS}
 	if err := s.openParts(env); err != nil {
-		s.close()
 		return nil, err
 	}
 
@@ -153,7 +140,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Site:     s.site,
 		UserData: s.userData(),
 		Metrics:  append(s.site.Metrics(), s.clicks.Metrics()...),
-		Close:    s.close,
+		Close:    s.site.Close,
 	}, nil
 }
 

@@ -56,20 +56,16 @@ type service struct {
 	receiver *receive.Receiver
 	leader   *leader.Leader
 	runner   *rules.Runner
-	// closers run in reverse order on close.
-	closers []func()
 }
 
 func open(env serve.Env) (*serve.Service, error) {
 	s := &service{node: env.Node}
 	if err := s.openParts(env); err != nil {
-		s.close()
 		return nil, err
 	}
 
 	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", maxConcurrentQueries), receive.New(env, s.Databases, s.Writer)
 	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Deps)
-	s.closers = append(s.closers, s.leader.Close, s.runner.Close)
 
 	return &serve.Service{
 		Ops:          slices.Concat(s.ops(), s.httpOps()),
@@ -78,7 +74,10 @@ func open(env serve.Env) (*serve.Service, error) {
 		Effects:      s.effects,
 		PausedWork:   s.Receivers.PausedWork,
 		HealthIssues: s.healthIssues,
-		Close:        s.close,
+		Close: func() {
+			s.runner.Close()
+			s.leader.Close()
+		},
 	}, nil
 }
 
@@ -86,31 +85,24 @@ func (s *service) openParts(env serve.Env) (err error) {
 	if s.Store, err = store.Open(env); err != nil {
 		return err
 	}
+	env.OnClose(s.Store.Close)
 
-	s.closers = append(s.closers, s.Store.Close)
 	if s.Databases, err = database.Open(env, s.Store.Blobs.HasBucket()); err != nil {
 		return err
 	}
 
-	s.closers = append(s.closers, s.Databases.Close)
 	if s.Files, err = rules.OpenFiles(env, s.Databases); err != nil {
 		return err
 	}
 
-	s.closers = append(s.closers, s.Files.Close)
 	if s.Receivers, err = rules.OpenReceivers(env); err != nil {
 		return err
 	}
+	env.OnClose(s.Receivers.Close)
 
 	s.Writer = ingest.New(env, s.Databases, s.Store)
-	s.closers = append(s.closers, s.Receivers.Close, s.Writer.Close)
+	env.OnClose(s.Writer.Close)
 	return nil
-}
-
-func (s *service) close() {
-	for _, f := range slices.Backward(s.closers) {
-		f()
-	}
 }
 
 func (s *service) healthIssues() []serve.HealthIssue {

@@ -73,7 +73,6 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	providers, err := provider.Open(env)
 	if err != nil {
-		signer.Close()
 		return nil, err
 	}
 
@@ -91,7 +90,6 @@ func open(env serve.Env) (*serve.Service, error) {
 		Close: func() {
 			s.sender.Close()
 			providers.Close()
-			signer.Close()
 		},
 	}, nil
 }

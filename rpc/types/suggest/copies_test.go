@@ -64,7 +64,6 @@ func (n *node) wantSameAsFreshCopy(queries ...string) {
 	env.Node = noGatherNode{env.Node}
 	indexes, err := index.Open(env)
 	n.must(err)
-	defer indexes.Close()
 
 	fresh := copies.New(env, indexes, 1<<30)
 	defer fresh.Close()

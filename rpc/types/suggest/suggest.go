@@ -98,7 +98,6 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	}
 
 	if s.tickets, err = ticket.NewKeeper(env, keySettings); err != nil {
-		s.indexes.Close()
 		return nil, err
 	}
 
@@ -113,8 +112,6 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		Close: func() {
 			s.collector.Close()
 			s.copies.Close()
-			s.tickets.Close()
-			s.indexes.Close()
 		},
 	}, nil
 }

@@ -137,7 +137,7 @@ type index struct {
 	byName, byKey, byID map[string]*Project
 }
 
-// Open returns a Set that watches the projects in the catalog until Close is called.
+// Open returns a Set that watches the projects in the catalog.
 func Open(env serve.Env, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
 	s := &Set{node: env.Node, hasBucket: hasBucket, settings: settings, index: &index{}}
@@ -148,9 +148,6 @@ func Open(env serve.Env, hasBucket bool) (*Set, error) {
 	}
 	return s, err
 }
-
-// Close stops watching the projects in the catalog.
-func (s *Set) Close() { s.settings.Close() }
 
 // Cap returns the cap on the number of projects.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("activity_projects", catalog.MaxSettings) }

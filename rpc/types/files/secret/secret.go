@@ -42,7 +42,7 @@ type Signer struct {
 	baseURL string // the node's public URL
 }
 
-// Open watches the signing keys until Close is called.
+// Open watches the signing keys.
 func Open(env serve.Env) (*Signer, error) {
 	keeper, err := ticket.NewKeeper(env, Settings)
 	return &Signer{keeper, env.Web.PublicURL}, err

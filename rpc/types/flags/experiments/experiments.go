@@ -48,7 +48,7 @@ type Service struct {
 	settings *serve.Settings[pb.StoredExperiment, *pb.StoredExperiment]
 }
 
-// Open starts the service. The caller must close it.
+// Open returns the service.
 func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	settings, err := Settings.Open(env)
 	if err != nil {
@@ -56,9 +56,6 @@ func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	}
 	return &Service{node: env.Node, flags: flags, settings: settings}, nil
 }
-
-// Close stops watching the catalog for changes to experiments.
-func (s *Service) Close() { s.settings.Close() }
 
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {

@@ -64,7 +64,6 @@ func (s *Service) Close() {
 	s.stop()
 	s.running.Wait()
 	s.sender.Close()
-	s.settings.Close()
 }
 
 // Ops returns the operations.

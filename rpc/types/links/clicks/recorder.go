@@ -334,5 +334,4 @@ func (r *Recorder) Close() {
 	_ = r.Flush(ctx, fsm.SlotRange{Last: math.MaxUint16}) // the senders count lost clicks as dropped
 	r.cancel()
 	r.wg.Wait()
-	r.keys.Close()
 }

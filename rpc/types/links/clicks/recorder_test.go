@@ -34,7 +34,7 @@ func withRecorder(t *testing.T, test func(fixture)) {
 		defer c.Close()
 
 		types := serve.Types{{Settings: []serve.AnySettingKind{Settings}}}
-		r, err := Open(serve.Env{Node: c, Types: types, Log: slog.Default()}, new(visitor.Classifier), 0)
+		r, err := Open(serve.Env{Node: c, Table: new(serve.Table), Types: types, Log: slog.Default()}, new(visitor.Classifier), 0)
 		if err != nil {
 			t.Fatal(err)
 		}

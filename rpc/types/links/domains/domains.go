@@ -46,7 +46,7 @@ type cachedDefault struct {
 	domain  *pb.Domain
 }
 
-// Open watches the domains in the catalog until Close is called.
+// Open watches the domains in the catalog.
 func Open(env serve.Env) (*Domains, error) {
 	settings, err := Settings.Open(env)
 	if err != nil {
@@ -57,9 +57,6 @@ func Open(env serve.Env) (*Domains, error) {
 	setDefaults(unnamed)
 	return &Domains{LookupTXT: net.DefaultResolver.LookupTXT, node: env.Node, settings: settings, unnamed: unnamed}, nil
 }
-
-// Close stops watching the domains.
-func (ds *Domains) Close() { ds.settings.Close() }
 
 func setDefaults(d *pb.Domain) {
 	if d.Name != "" {

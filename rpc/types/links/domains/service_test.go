@@ -17,7 +17,7 @@ func TestVerifyDomainRequiresMatchingTXTRecord(t *testing.T) {
 	var ds *domains.Domains
 	typ := serve.Type{Area: access.Links, State: links.Type.State, Settings: links.Type.Settings, Open: func(env serve.Env) (_ *serve.Service, err error) {
 		ds, err = domains.Open(env)
-		return &serve.Service{Ops: ds.Ops(func(context.Context, *pb.Domain) {}), Close: ds.Close}, err
+		return &serve.Service{Ops: ds.Ops(func(context.Context, *pb.Domain) {})}, err
 	}}
 
 	typ.Services = append(typ.Services, "holdfast.links.v1.Domains")

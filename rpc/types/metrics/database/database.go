@@ -119,7 +119,7 @@ type Set struct {
 	index *classIndex
 }
 
-// Open returns a Set that watches the database and class settings in the catalog until Close is called.
+// Open returns a Set that watches the database and class settings in the catalog.
 func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 	s := &Set{node: env.Node, hasBucket: hasBucket, index: &classIndex{}}
 	if s.databases, err = Settings.Open(env); err != nil {
@@ -127,7 +127,6 @@ func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 	}
 
 	if s.classes, err = Classes.Open(env); err != nil {
-		s.databases.Close()
 		return nil, err
 	}
 
@@ -140,12 +139,6 @@ func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 
 func show(_ context.Context, stored serve.Setting[*pb.StoredMetricDatabase]) *pb.MetricDatabase {
 	return &pb.MetricDatabase{Database: stored.Name, QuotaBytes: new(stored.Value.GetQuotaBytes())}
-}
-
-// Close stops watching the settings.
-func (s *Set) Close() {
-	s.databases.Close()
-	s.classes.Close()
 }
 
 // Caps returns the limits on the number of databases and classes.

@@ -225,14 +225,11 @@ type parsedFile struct {
 	groups   []*Group
 }
 
-// OpenFiles watches the files until Close is called.
+// OpenFiles watches the files.
 func OpenFiles(env serve.Env, databases *database.Set) (*Files, error) {
 	settings, err := FileSettings.Open(env)
 	return &Files{node: env.Node, settings: settings, databases: databases, parsed: make(map[string]parsedFile)}, err
 }
-
-// Close stops watching the files.
-func (f *Files) Close() { f.settings.Close() }
 
 // Cap returns the limit on the number of rule files.
 func (f *Files) Cap() serve.Cap { return f.settings.Cap("metric_rule_files", catalog.MaxSettings) }

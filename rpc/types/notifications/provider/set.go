@@ -33,7 +33,7 @@ type Set struct {
 	open []*Provider // sorted by name; copy-on-write
 }
 
-// Open returns a Set that watches the provider settings until Close is called.
+// Open returns a Set that watches the provider settings. The caller must call Close.
 func Open(env serve.Env) (*Set, error) {
 	settings, err := Settings.Open(env)
 	return &Set{env: env, settings: settings, limits: limitspb.NewLimitsClient(env.API), webhooks: webhook.NewSender(env, "notifications")}, err
@@ -41,7 +41,6 @@ func Open(env serve.Env) (*Set, error) {
 
 // Close closes the idle connections of all providers.
 func (s *Set) Close() {
-	s.settings.Close()
 	s.webhooks.Close()
 
 	s.mu.Lock()

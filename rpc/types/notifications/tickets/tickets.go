@@ -50,7 +50,7 @@ type Signer struct {
 	publicURL string
 }
 
-// Open returns a Signer that watches the signing keys until Close is called.
+// Open returns a Signer that watches the signing keys.
 func Open(env serve.Env) (*Signer, error) {
 	keeper, err := ticket.NewKeeper(env, Settings)
 	return &Signer{keeper, env.Web.PublicURL}, err

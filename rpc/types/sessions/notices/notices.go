@@ -87,7 +87,6 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 			stop()
 			running.Wait()
 			s.sender.Close()
-			settings.Close()
 		},
 	}, nil
 }

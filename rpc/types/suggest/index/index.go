@@ -146,7 +146,7 @@ type Set struct {
 	containers container.Set[pb.StoredSuggestIndex, *pb.StoredSuggestIndex, *pb.SuggestIndex]
 }
 
-// Open returns a Set that tracks the catalog's settings until Close is called.
+// Open returns a Set that tracks the catalog's settings.
 func Open(env serve.Env) (_ *Set, err error) {
 	s := &Set{node: env.Node}
 	if s.indexes, err = Settings.Open(env); err != nil {
@@ -154,7 +154,6 @@ func Open(env serve.Env) (_ *Set, err error) {
 	}
 
 	if s.rules, err = RuleSettings.Open(env); err != nil {
-		s.indexes.Close()
 		return nil, err
 	}
 
@@ -164,12 +163,6 @@ func Open(env serve.Env) (_ *Set, err error) {
 		Deleting: func(x *pb.StoredSuggestIndex) *bool { return &x.Deleting },
 	}
 	return s, nil
-}
-
-// Close stops following the settings.
-func (s *Set) Close() {
-	s.indexes.Close()
-	s.rules.Close()
 }
 
 // Caps returns the caps on the numbers of indexes and rules.
