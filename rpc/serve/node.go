@@ -1,6 +1,7 @@
 package serve
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -172,15 +173,41 @@ func HasShard(t *catalog.Topology, group uint32) bool {
 }
 
 // ShardAt returns the shard that owns a slot according to the node's topology, or ErrNoTopology.
-func ShardAt(n Groups, slot uint16) (group uint32, err error) { return shardAt(n.Topology(), slot) }
+func ShardAt(n Groups, slot uint16) (group uint32, err error) {
+	shard, err := ShardIn(n.Topology(), slot)
+	if err != nil {
+		return 0, err
+	}
+	return shard.ID, nil
+}
 
-func shardAt(t *catalog.Topology, slot uint16) (group uint32, err error) {
-	if t != nil {
-		for i := range t.Shards {
-			if s := &t.Shards[i]; slot >= s.First && slot <= s.Last {
-				return s.ID, nil
-			}
+// ShardIn returns the shard that owns a slot in t. Use it instead of ShardAt for lookups that must agree with each other during a
+// split. It returns ErrNoTopology if t is nil or has no such shard.
+func ShardIn(t *catalog.Topology, slot uint16) (*catalog.Shard, error) {
+	for i := 0; t != nil && i < len(t.Shards); i++ {
+		if t.Shards[i].Slots().Has(slot) {
+			return &t.Shards[i], nil
 		}
 	}
-	return 0, ErrNoTopology
+	return nil, ErrNoTopology
+}
+
+// GatherEach sends a request to all members (see Node.Gather), and passes each response to handle with the name of its node. It
+// returns the sorted names of the members that did not respond, or whose response handle rejected. The topology must be known.
+func GatherEach(ctx context.Context, n Node, topic string, request []byte, handle func(node string, resp []byte) error) (missing []string) {
+	members := n.Topology().Nodes
+	responses := n.Gather(ctx, topic, request)
+	for _, member := range members {
+		if member.State == catalog.Removed {
+			continue
+		}
+
+		name := cmp.Or(member.Name, member.ID)
+		if resp, ok := responses[member.ID]; !ok || handle(name, resp) != nil {
+			missing = append(missing, name)
+		}
+	}
+
+	slices.Sort(missing)
+	return missing
 }

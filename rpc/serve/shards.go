@@ -210,11 +210,11 @@ func BySlot[T any](ctx context.Context, n Node, items []T, slot func(T) uint16, 
 	t := n.Topology()
 	parts := make(map[uint32][]T)
 	for _, item := range items {
-		shard, err := shardAt(t, slot(item))
+		shard, err := ShardIn(t, slot(item))
 		if err != nil {
 			return err
 		}
-		parts[shard] = append(parts[shard], item)
+		parts[shard.ID] = append(parts[shard.ID], item)
 	}
 
 	var sends errgroup.Group

@@ -10,7 +10,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Gather topics. Both have an empty request, and a pb.NodePurge as their response.
@@ -40,14 +39,10 @@ func (s *service) PurgeStatus(ctx context.Context, _ *pb.PurgeStatusRequest) (*p
 
 // gatherPurges sends a request to all members and lists their responses, including those that are missing.
 func (s *service) gatherPurges(ctx context.Context, topic string) (*pb.PurgeProgress, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
+	nodes := members(s.node.Topology())
 	responses := s.node.Gather(ctx, topic, nil)
 	progress := &pb.PurgeProgress{}
-	for _, member := range members(t) {
+	for _, member := range nodes {
 		status := &pb.NodePurge{}
 		if resp, ok := responses[member.ID]; !ok {
 			status.State = purgeUnreachable

@@ -5,7 +5,6 @@ package monitor
 import (
 	"context"
 	"runtime/trace"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,7 +13,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor/history"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -115,17 +113,5 @@ func (s *service) sample(ctx context.Context) {
 func (s *service) gather(ctx context.Context, topic string, request []byte, handle func(node string, resp []byte) error) (unresponsive []string) {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
-
-	nodes := s.node.Topology().Nodes
-	responses := s.node.Gather(ctx, topic, request)
-	for _, n := range nodes {
-		if n.State != catalog.Removed {
-			if resp, ok := responses[n.ID]; !ok || handle(n.Name, resp) != nil {
-				unresponsive = append(unresponsive, n.Name)
-			}
-		}
-	}
-
-	slices.Sort(unresponsive)
-	return unresponsive
+	return serve.GatherEach(ctx, s.node, topic, request, handle)
 }

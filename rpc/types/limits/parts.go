@@ -40,17 +40,6 @@ func (p *part) accepts(group, weight uint32) bool {
 
 var errMoved = fsm.Errorf(fsm.Moved, "the counters are no longer all in this shard")
 
-// shardAt returns the shard that owns slot in topology t. All parts of a request must be computed from the same topology, or
-// they could overlap.
-func shardAt(t *catalog.Topology, slot uint16) (uint32, error) {
-	for i := range t.Shards {
-		if s := &t.Shards[i]; s.First <= slot && slot <= s.Last {
-			return s.ID, nil
-		}
-	}
-	return 0, serve.ErrNoTopology
-}
-
 // each runs f for all parts concurrently. If f returns fsm.Moved, the part is divided, and f runs for the new parts.
 func (p *plan) each(f func(*part) error) (err error) {
 	p.parts, err = p.visit(p.parts, f)
@@ -96,16 +85,16 @@ func (p *plan) partsAfterSplit(old *part, err error) []part {
 func (p *part) divide(t *catalog.Topology) ([]part, error) {
 	var parts []part
 	for i, l := range p.limits {
-		group, err := shardAt(t, l.Home.Slot)
+		shard, err := serve.ShardIn(t, l.Home.Slot)
 		if err != nil {
 			return nil, err
 		}
 
-		at := slices.IndexFunc(parts, func(pt part) bool { return pt.group == group })
+		at := slices.IndexFunc(parts, func(pt part) bool { return pt.group == shard.ID })
 		if at < 0 {
 			at = len(parts)
 			result := limits.TakeResult{Allowed: p.result.Allowed, Hold: p.result.Hold}
-			parts = append(parts, part{group: group, weight: p.weight, ordinal: p.ordinal, result: result, time: p.time})
+			parts = append(parts, part{group: shard.ID, weight: p.weight, ordinal: p.ordinal, result: result, time: p.time})
 		}
 
 		pt := &parts[at]

@@ -167,18 +167,19 @@ func canonicalIP(given string) (string, error) {
 // groupByShard groups the matches of p into parts by shard. It validates every limit, because a command that the state machine
 // cannot decode would halt all replicas.
 func (l *service) groupByShard(p *plan) error {
+	// All parts must be computed from the same topology, or they could overlap.
 	t := l.node.Topology()
 	if t == nil {
 		return fsm.ErrNotLeader
 	}
 
-	subjectShard, err := shardAt(t, p.subjectSlot())
+	subjectShard, err := serve.ShardIn(t, p.subjectSlot())
 	if err != nil {
 		return err
 	}
 
 	p.node = l.node
-	p.parts = append(p.inline.parts[:0], part{group: subjectShard, weight: p.weight, limits: p.inline.limits[:0], matchIndexes: p.inline.at[:0]})
+	p.parts = append(p.inline.parts[:0], part{group: subjectShard.ID, weight: p.weight, limits: p.inline.limits[:0], matchIndexes: p.inline.at[:0]})
 	for i := range p.matches {
 		m := &p.matches[i]
 		if err := m.Limit.Validate(); err != nil {
@@ -196,7 +197,7 @@ func (l *service) groupByShard(p *plan) error {
 		}
 
 		m.Limit.Home = limits.Home{Slot: routing.Slot(m.RoutingKey), Known: true}
-		group, err := shardAt(t, m.Limit.Home.Slot)
+		shard, err := serve.ShardIn(t, m.Limit.Home.Slot)
 		if err != nil {
 			return err
 		}
@@ -204,14 +205,14 @@ func (l *service) groupByShard(p *plan) error {
 		// Add the limit to the first part that accepts it, or start a new one.
 		at := 0
 		ordinal := 0
-		for at < len(p.parts) && !p.parts[at].accepts(group, weight) {
-			if p.parts[at].group == group {
+		for at < len(p.parts) && !p.parts[at].accepts(shard.ID, weight) {
+			if p.parts[at].group == shard.ID {
 				ordinal++
 			}
 			at++
 		}
 		if at == len(p.parts) {
-			p.parts = append(p.parts, part{group: group, weight: weight, ordinal: ordinal})
+			p.parts = append(p.parts, part{group: shard.ID, weight: weight, ordinal: ordinal})
 		}
 
 		p.parts[at].limits = append(p.parts[at].limits, m.Limit)

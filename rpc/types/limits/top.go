@@ -113,29 +113,20 @@ func (l *service) topQuery(req *pb.LimitTopRequest) (query top.Query, after *top
 
 // gatherTop returns the sum of the reports of all nodes, and the names of the nodes that did not respond.
 func (l *service) gatherTop(ctx context.Context, query top.Query) (all top.Report, missing []string, err error) {
-	t := l.node.Topology()
-	if t == nil {
-		return all, nil, serve.ErrNoTopology
-	}
-
 	request, err := json.Marshal(query)
 	if err != nil {
 		return all, nil, err
 	}
 
-	responses := l.node.Gather(ctx, topicTop, request)
 	var reports []top.Report
-	for i := range t.Nodes {
-		n := &t.Nodes[i]
+	missing = serve.GatherEach(ctx, l.node, topicTop, request, func(_ string, resp []byte) error {
 		var r top.Report
-		if json.Unmarshal(responses[n.ID], &r) == nil {
-			reports = append(reports, r)
-		} else if n.State != catalog.Removed {
-			missing = append(missing, cmp.Or(n.Name, n.ID))
+		if err := json.Unmarshal(resp, &r); err != nil {
+			return err
 		}
-	}
-
-	slices.Sort(missing)
+		reports = append(reports, r)
+		return nil
+	})
 	return top.Merge(reports), missing, nil
 }
 

@@ -188,7 +188,7 @@ func (s *service) insertDrawn(ctx context.Context, seq *shards.Request, cmd *pb.
 	}
 
 	for attempt, numCodes := 0, 1; attempt < maxAttempts; {
-		shard, err := shards.Owner(f.topology, slot)
+		shard, err := serve.ShardIn(f.topology, slot)
 		if err != nil {
 			return nil, err
 		}

@@ -173,12 +173,7 @@ func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, e
 	if err != nil {
 		return nil, err
 	}
-
-	out, err := s.node.Do(ctx, group, []fsm.Call{call})
-	if err != nil {
-		return nil, err
-	}
-	return serve.SingleResult(out)
+	return serve.Execute(ctx, s.node, group, call)
 }
 
 // run executes a planned step for a gRPC or REST call. err is the error from planning; if it is not nil, run just returns it. The

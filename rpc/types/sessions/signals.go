@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -10,7 +9,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -67,22 +65,16 @@ func (r *recentSignals) report([]byte) ([]byte, error) {
 
 // ListSigns implements the service.
 func (s *service) ListSigns(ctx context.Context, _ *pb.ListSignsRequest) (*pb.ListSignsResponse, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
-	m, responses := &pb.ListSignsResponse{}, s.node.Gather(ctx, topicRiskSignals, nil)
+	m := &pb.ListSignsResponse{}
 	var all []*pb.SessionSign
-	for i := range t.Nodes {
-		n := &t.Nodes[i]
+	m.MissingNodes = serve.GatherEach(ctx, s.node, topicRiskSignals, nil, func(_ string, resp []byte) error {
 		var part pb.ListSignsResponse
-		if resp, ok := responses[n.ID]; ok && proto.Unmarshal(resp, &part) == nil {
-			all = append(all, part.Signs...)
-		} else if n.State != catalog.Removed {
-			m.MissingNodes = append(m.MissingNodes, cmp.Or(n.Name, n.ID))
+		if err := proto.Unmarshal(resp, &part); err != nil {
+			return err
 		}
-	}
+		all = append(all, part.Signs...)
+		return nil
+	})
 
 	slices.SortStableFunc(all, func(a, b *pb.SessionSign) int { return b.At.AsTime().Compare(a.At.AsTime()) })
 	listed := make(map[string]bool)

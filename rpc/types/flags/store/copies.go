@@ -13,7 +13,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -118,25 +117,14 @@ func (s *Store) ListCopies(ctx context.Context, req *pb.ListCopiesRequest) (*pb.
 		return nil, err
 	}
 
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-
 	ctx, cancel := context.WithTimeout(ctx, copyTimeout)
 	defer cancel()
 
-	responses := s.node.Gather(ctx, topicCopy, []byte(id.String()))
 	resp := &pb.ListCopiesResponse{}
-	for i := range t.Nodes {
-		n := &t.Nodes[i]
+	resp.Silent = serve.GatherEach(ctx, s.node, topicCopy, []byte(id.String()), func(node string, body []byte) error {
 		c := &pb.NodeCopy{}
-		if body, ok := responses[n.ID]; ok && proto.Unmarshal(body, c) == nil {
-			c.Node = n.Name
-			resp.Nodes = append(resp.Nodes, c)
-			resp.Revision = max(resp.Revision, c.Revision)
-		} else if n.State != catalog.Removed {
-			resp.Silent = append(resp.Silent, n.Name)
+		if err := proto.Unmarshal(body, c); err != nil {
+			return err
 		}
 
 		// Read-only keys are often shipped in apps, so only clients with write access see who is watching.
@@ -146,9 +134,13 @@ func (s *Store) ListCopies(ctx context.Context, req *pb.ListCopiesRequest) (*pb.
 				w.Address = ""
 			}
 		}
-	}
+
+		c.Node = node
+		resp.Nodes = append(resp.Nodes, c)
+		resp.Revision = max(resp.Revision, c.Revision)
+		return nil
+	})
 
 	slices.SortFunc(resp.Nodes, func(a, b *pb.NodeCopy) int { return cmp.Compare(a.Node, b.Node) })
-	slices.Sort(resp.Silent)
 	return resp, nil
 }

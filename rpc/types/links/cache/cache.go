@@ -155,7 +155,7 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 	}
 
 	slot := shards.HomeSlot(out.Link)
-	home, err := shards.Owner(c.node.Topology(), slot)
+	home, err := serve.ShardIn(c.node.Topology(), slot)
 	if err != nil {
 		return nil, err
 	}

@@ -196,7 +196,7 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.SlotRange][]*batch {
 
 	for i := range queue {
 		c := &queue[i]
-		if shard, err := shards.Owner(r.node.Topology(), routing.Slot(c.Link.FirstCode)); err != nil {
+		if shard, err := serve.ShardIn(r.node.Topology(), routing.Slot(c.Link.FirstCode)); err != nil {
 			r.drop("unavailable", 1)
 		} else if b := r.openBatch(shard.Slots()); b == nil {
 			r.drop("full", 1)

@@ -17,16 +17,6 @@ func HomeSlot(l *pb.Link) uint16 { return routing.Slot(links.RefOf(l).FirstCode)
 // Overlap reports whether two ranges share a slot.
 func Overlap(a, b fsm.SlotRange) bool { return a.First <= b.Last && b.First <= a.Last }
 
-// Owner returns the shard that owns a slot. It returns serve.ErrNoTopology if t is nil or has no such shard.
-func Owner(t *catalog.Topology, slot uint16) (*catalog.Shard, error) {
-	for i := 0; t != nil && i < len(t.Shards); i++ {
-		if t.Shards[i].Slots().Has(slot) {
-			return &t.Shards[i], nil
-		}
-	}
-	return nil, serve.ErrNoTopology
-}
-
 // initialShard returns the shard from which the given one descends through splits, or the shard itself if it has no parent.
 func initialShard(t *catalog.Topology, shard uint32) uint32 {
 	for t != nil {
@@ -42,7 +32,7 @@ func initialShard(t *catalog.Topology, shard uint32) uint32 {
 // InitialRange returns the slot range of the initial shard that contained slot. Splits do not change the result.
 func InitialRange(t *catalog.Topology, slot uint16) fsm.SlotRange {
 	all := fsm.OneSlot(slot)
-	if owner, err := Owner(t, slot); err == nil {
+	if owner, err := serve.ShardIn(t, slot); err == nil {
 		ancestor := initialShard(t, owner.ID)
 		for _, s := range t.Shards {
 			if initialShard(t, s.ID) == ancestor {

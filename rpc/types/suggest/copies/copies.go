@@ -13,7 +13,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/bytesize"
 	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -81,14 +80,7 @@ func (s *Set) Cap() serve.Cap {
 // Invalidate invalidates an index on all nodes, so that they see all changes made before the call. If a node does not respond within
 // two seconds, it adds a warning to the client's response.
 func (s *Set) Invalidate(ctx context.Context, x index.Index) {
-	responses := s.node.Gather(ctx, invalidateTopic, []byte(x.Name()))
-	var missing []string
-	for _, n := range s.node.Topology().Nodes {
-		if _, responded := responses[n.ID]; !responded && n.State != catalog.Removed {
-			missing = append(missing, cmp.Or(n.Name, n.ID))
-		}
-	}
-
+	missing := serve.GatherEach(ctx, s.node, invalidateTopic, []byte(x.Name()), func(string, []byte) error { return nil })
 	if len(missing) > 0 {
 		serve.Warnf(ctx, "the change is stored, but %s did not respond, and may serve results without it for %v", serve.JoinWords(missing, "and"), x.MaxStaleness())
 	}
