@@ -409,10 +409,14 @@ func (m *Machine) applyFrames(tx *Tx, frames []Frame, out *Outcome) error {
 	return nil
 }
 
-// allQuiet reports whether every call in frames belongs to a data type with Type.Quiet.
+// allQuiet reports whether every call in frames belongs to a data type with Type.Quiet, or only writes the record of an
+// idempotency key.
 func (m *Machine) allQuiet(frames []Frame) bool {
 	for i := range frames {
 		for _, call := range frames[i].Calls {
+			if frames[i].hasIdempotencyKey() && call.Type == 0 && (call.Op == 0 || call.IsEcho()) {
+				continue
+			}
 			if t := m.reg.byID[call.Type]; t == nil || !t.Quiet {
 				return false
 			}

@@ -14,7 +14,7 @@ type Outcome struct {
 	Frames []FrameOutcome
 	// Events were emitted by the entry's commands.
 	Events []Event
-	// Quiet is true if the entry has frames and all their commands belong to data types with Type.Quiet.
+	// Quiet is true if the entry has frames and none of their commands changes a row that nodes keep in memory; see Type.Quiet.
 	Quiet bool
 	// Split is true if the shard split at this entry.
 	Split bool

@@ -22,7 +22,6 @@ import (
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/api/pb/options"
-	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/exact"
 	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
@@ -193,10 +192,9 @@ func (d bodyDecoder) decode(text []byte, m proto.Message) error {
 
 func (d bodyDecoder) unmarshal(text []byte, m proto.Message) error {
 	// Some strings in a rate limit check come from the very clients that are being limited. If invalid characters made the check fail,
-	// a service that fails open would let those clients bypass the limit. Workers truncate their error messages at arbitrary positions,
-	// and rejecting a failure report would make them repeat the work.
+	// a service that fails open would let those clients bypass the limit.
 	switch m.(type) {
-	case *limitspb.CheckRequest, *limitspb.ReserveRequest, *queuespb.FailRequest:
+	case *limitspb.CheckRequest, *limitspb.ReserveRequest:
 		text = serve.SanitizeJSON(text)
 	}
 
@@ -278,6 +276,9 @@ func (d bodyDecoder) checkNested(given gjson.Result, f protoreflect.FieldDescrip
 func (d bodyDecoder) acceptsNull(m protoreflect.Message, f protoreflect.FieldDescriptor) bool {
 	if f.IsList() || f.IsMap() {
 		return false
+	}
+	if proto.GetExtension(f.Options(), options.E_Nullable).(bool) {
+		return true
 	}
 
 	switch f.Kind() {

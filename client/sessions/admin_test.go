@@ -108,15 +108,13 @@ func TestRevokeMatchingReturnsCursorOnError(t *testing.T) {
 	for name, tt := range map[string]struct {
 		code   codes.Code
 		reason string
-		dryRun bool
 		want   error
 	}{
-		"rejected":          {codes.InvalidArgument, "INVALID", false, client.ErrInvalid},
-		"without a leader":  {codes.Unavailable, "UNAVAILABLE", false, client.ErrUnavailable},
-		"too late":          {codes.DeadlineExceeded, "EXPIRED", false, client.ErrUnavailable},
-		"unknown":           {codes.DeadlineExceeded, "OUTCOME_UNKNOWN", false, client.ErrOutcomeUnknown},
-		"unknown, dry":      {codes.DeadlineExceeded, "OUTCOME_UNKNOWN", true, client.ErrUnavailable},
-		"a bound, no retry": {codes.ResourceExhausted, "EXHAUSTED", false, client.ErrExhausted},
+		"rejected":          {codes.InvalidArgument, "INVALID", client.ErrInvalid},
+		"without a leader":  {codes.Unavailable, "UNAVAILABLE", client.ErrUnavailable},
+		"too late":          {codes.DeadlineExceeded, "EXPIRED", client.ErrUnavailable},
+		"unknown":           {codes.DeadlineExceeded, "OUTCOME_UNKNOWN", client.ErrOutcomeUnknown},
+		"a bound, no retry": {codes.ResourceExhausted, "EXHAUSTED", client.ErrExhausted},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -132,7 +130,7 @@ func TestRevokeMatchingReturnsCursorOnError(t *testing.T) {
 				start := time.Now()
 
 				steps := 0
-				for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web, DryRun: tt.dryRun}) {
+				for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
 					if steps++; steps == 1 {
 						continue
 					}
@@ -178,15 +176,14 @@ func TestRevokeMatchingClearsCache(t *testing.T) {
 	})
 }
 
-// A retry could overwrite a newer policy, or fail with a conflict caused by its own first attempt.
-func TestPutPolicyIsNotRetriedAfterUnknownOutcome(t *testing.T) {
+func TestPutPolicyIsRetriedUnlessItWasRejected(t *testing.T) {
 	for name, tt := range map[string]struct {
 		code   codes.Code
 		reason string
 		want   error
 		tries  int
 	}{
-		"unknown":          {codes.DeadlineExceeded, "OUTCOME_UNKNOWN", client.ErrOutcomeUnknown, 1},
+		"unknown":          {codes.DeadlineExceeded, "OUTCOME_UNKNOWN", nil, 2},
 		"another revision": {codes.Aborted, "CONFLICT", client.ErrConflict, 1},
 		"no effect":        {codes.Unavailable, "UNAVAILABLE", nil, 2},
 	} {

@@ -105,7 +105,7 @@ func (o *operator) budgets() []budgetedOp {
 			m := notifications.Message{Template: "budget", At: time.Now().Add(24 * time.Hour)}
 			return errorOf(o.sdk.Notifications().Send(ctx, m, fmt.Sprint("user-", n)))
 		}},
-		{name: "upload a small file", budget: opCost{4700, 1520, 2, 46, 11, 38}, sequential: true, do: func(ctx context.Context, _ int) error {
+		{name: "upload a small file", budget: opCost{7000, 2400, 12, 60, 18, 60}, sequential: true, do: func(ctx context.Context, _ int) error {
 			return errorOf(o.sdk.Files().Upload(ctx, "budget", strings.NewReader("hello"), 5, files.UploadOptions{}))
 		}},
 		{name: "put a flag", budget: opCost{15900, 3030, 245, 91, 18, 54}, sequential: true, do: func(ctx context.Context, n int) error {

@@ -28,7 +28,7 @@ func TestBadInput(t *testing.T) {
 		reason             string
 		wantDetail         string
 	}{
-		"not JSON":                      {"POST", "/api/v1/ratelimit/check", `{`, 400, "INVALID", "EOF"},
+		"not JSON":                      {"POST", "/api/v1/ratelimit/check", `{`, 400, "INVALID", "unexpected end"},
 		"misspelled parameter":          {"GET", "/api/v1/ratelimit/status?client=a", "", 400, "INVALID", "takes client_id, "},
 		"duration with a unit":          {"POST", "/api/v1/policies", `{"time_window":"1m"}`, 400, "INVALID", "durations are seconds"},
 		"unknown field":                 {"POST", "/api/v1/ratelimit/check", `{"client":"a"}`, 400, "INVALID", "unknown field"},

@@ -192,6 +192,9 @@ func (g *authNode) sendWithCanaries(method, path, body, key string) (status int,
 		"Idempotency-Key": {canary + rand.Text()}, "Flagd-Selector": {"flagSetId=shop"},
 		"Traceparent": {newTraceparent()}, "Tracestate": {"user=" + canary}, "Baggage": {"user=" + canary},
 	}
+	if method == http.MethodPost && strings.HasPrefix(path, "/api/v1/keys") { // these return secrets, and reject the header
+		req.Header.Del("Idempotency-Key")
+	}
 
 	r, err := http.DefaultClient.Do(req)
 	if err != nil {

@@ -3452,11 +3452,11 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\bplatform\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\bplatform\x12 \n" +
 	"\bprovider\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\bprovider\x12\x14\n" +
 	"\x05token\x18\x05 \x01(\tR\x05token\x12O\n" +
-	"\fsubscription\x18\x06 \x01(\v2+.holdfast.notifications.v1.PushSubscriptionR\fsubscription\"\xa9\x01\n" +
+	"\fsubscription\x18\x06 \x01(\v2+.holdfast.notifications.v1.PushSubscriptionR\fsubscription\"\xaf\x01\n" +
 	"\x10PushSubscription\x12\x1a\n" +
 	"\bendpoint\x18\x01 \x01(\tR\bendpoint\x127\n" +
-	"\x04keys\x18\x02 \x01(\v2#.holdfast.notifications.v1.PushKeysR\x04keys\x12,\n" +
-	"\x0fexpiration_time\x18\x03 \x01(\x01H\x00R\x0eexpirationTime\x88\x01\x01B\x12\n" +
+	"\x04keys\x18\x02 \x01(\v2#.holdfast.notifications.v1.PushKeysR\x04keys\x122\n" +
+	"\x0fexpiration_time\x18\x03 \x01(\x01B\x04\xd8\xc3$\x01H\x00R\x0eexpirationTime\x88\x01\x01B\x12\n" +
 	"\x10_expiration_time\"6\n" +
 	"\bPushKeys\x12\x16\n" +
 	"\x06p256dh\x18\x01 \x01(\tR\x06p256dh\x12\x12\n" +

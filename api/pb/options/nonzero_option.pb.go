@@ -30,6 +30,14 @@ var file_holdfast_v1_nonzero_option_proto_extTypes = []protoimpl.ExtensionInfo{
 		Tag:           "varint,74810,opt,name=nonzero",
 		Filename:      "holdfast/v1/nonzero_option.proto",
 	},
+	{
+		ExtendedType:  (*descriptorpb.FieldOptions)(nil),
+		ExtensionType: (*bool)(nil),
+		Field:         74811,
+		Name:          "holdfast.v1.nullable",
+		Tag:           "varint,74811,opt,name=nullable",
+		Filename:      "holdfast/v1/nonzero_option.proto",
+	},
 }
 
 // Extension fields to descriptorpb.FieldOptions.
@@ -39,6 +47,10 @@ var (
 	//
 	// optional bool nonzero = 74810;
 	E_Nonzero = &file_holdfast_v1_nonzero_option_proto_extTypes[0]
+	// REST accepts null for the field as absent, because a third party writes the value that way.
+	//
+	// optional bool nullable = 74811;
+	E_Nullable = &file_holdfast_v1_nonzero_option_proto_extTypes[1]
 )
 
 var File_holdfast_v1_nonzero_option_proto protoreflect.FileDescriptor
@@ -46,17 +58,19 @@ var File_holdfast_v1_nonzero_option_proto protoreflect.FileDescriptor
 const file_holdfast_v1_nonzero_option_proto_rawDesc = "" +
 	"\n" +
 	" holdfast/v1/nonzero_option.proto\x12\vholdfast.v1\x1a google/protobuf/descriptor.proto:9\n" +
-	"\anonzero\x12\x1d.google.protobuf.FieldOptions\x18\xba\xc8\x04 \x01(\bR\anonzeroB7Z5github.com/holdfastdb/holdfast/api/pb/options;optionsb\x06proto3"
+	"\anonzero\x12\x1d.google.protobuf.FieldOptions\x18\xba\xc8\x04 \x01(\bR\anonzero:;\n" +
+	"\bnullable\x12\x1d.google.protobuf.FieldOptions\x18\xbb\xc8\x04 \x01(\bR\bnullableB7Z5github.com/holdfastdb/holdfast/api/pb/options;optionsb\x06proto3"
 
 var file_holdfast_v1_nonzero_option_proto_goTypes = []any{
 	(*descriptorpb.FieldOptions)(nil), // 0: google.protobuf.FieldOptions
 }
 var file_holdfast_v1_nonzero_option_proto_depIdxs = []int32{
 	0, // 0: holdfast.v1.nonzero:extendee -> google.protobuf.FieldOptions
-	1, // [1:1] is the sub-list for method output_type
-	1, // [1:1] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	0, // [0:1] is the sub-list for extension extendee
+	0, // 1: holdfast.v1.nullable:extendee -> google.protobuf.FieldOptions
+	2, // [2:2] is the sub-list for method output_type
+	2, // [2:2] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	0, // [0:2] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
 }
 
@@ -72,7 +86,7 @@ func file_holdfast_v1_nonzero_option_proto_init() {
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_nonzero_option_proto_rawDesc), len(file_holdfast_v1_nonzero_option_proto_rawDesc)),
 			NumEnums:      0,
 			NumMessages:   0,
-			NumExtensions: 1,
+			NumExtensions: 2,
 			NumServices:   0,
 		},
 		GoTypes:           file_holdfast_v1_nonzero_option_proto_goTypes,

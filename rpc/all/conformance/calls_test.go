@@ -59,6 +59,7 @@ func (c call) allHeaders() []string {
 type reply struct {
 	json           string
 	reason, detail string
+	skipped        bool // a warning says that an item of a batch was skipped
 }
 
 func (a reply) String() string { return fmt.Sprintf("%.600s", cmp.Or(a.json, a.reason+": "+a.detail)) }
@@ -163,7 +164,10 @@ func (r *run) send(c call) (resp reply) {
 
 	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(c.allHeaders()...))
 	if !op.Stream {
-		return replyOf(r.Conn.Table.Call(ctx, op.Method, req))
+		ctx = serve.WithWarnings(ctx)
+		resp = replyOf(r.Conn.Table.Call(ctx, op.Method, req))
+		resp.skipped = slices.ContainsFunc(serve.Warnings(ctx), func(w string) bool { return strings.HasPrefix(w, "skipped ") })
+		return resp
 	}
 
 	st := &singleResponseStream{ctx: ctx, cancel: cancel, request: req}

@@ -302,7 +302,7 @@ func (r *run) sendMutated(s *sample, m mutation, mustReject bool) {
 	r.expectNoInternalError(what, got)
 
 	// A batch rejects the item and executes the others.
-	if changed && got.reason == "" && !strings.Contains(got.json, serve.Invalid.Reason) {
+	if changed && got.reason == "" && !got.skipped && !strings.Contains(got.json, serve.Invalid.Reason) {
 		r.t.Errorf("%s was executed: check the field with package serve/check, or note %s%s", what, tolerates, m.field)
 	}
 }

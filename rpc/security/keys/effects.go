@@ -183,13 +183,13 @@ func pauseAll(ctx context.Context, effects []serve.Effect) error {
 	return err
 }
 
-// freeRecords deletes a principal's idempotency records on all shards and returns their number.
+// freeRecords stops a principal's idempotency records from counting against the limits of all groups, and returns their number.
 func (s *service) freeRecords(ctx context.Context, id string) (uint32, error) {
 	n := s.store.node
 	call := fsm.FreeRecords(serve.OwnerOf(n, &access.Principal{Name: id}))
 	var freed atomic.Uint32
-	err := serve.AllShards(ctx, n, func(ctx context.Context, shard uint32) error {
-		body, err := serve.Execute(ctx, n, shard, call)
+	free := func(ctx context.Context, group uint32) error {
+		body, err := serve.Execute(ctx, n, group, call)
 		var count fsm.Number
 		if err == nil {
 			err = count.Decode(body)
@@ -197,7 +197,8 @@ func (s *service) freeRecords(ctx context.Context, id string) (uint32, error) {
 
 		freed.Add(uint32(count))
 		return err
-	})
+	}
 
+	err := errors.Join(free(ctx, serve.CatalogGroup), serve.AllShards(ctx, n, free))
 	return freed.Load(), err
 }

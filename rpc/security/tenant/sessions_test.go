@@ -31,7 +31,7 @@ func TestSessionGrantsAreScopedByUser(t *testing.T) {
 	withTenants(t, func(shop, _, _ caller) {
 		shop.wantIsolated(
 			`POST sessions {"user_id":"@/a"}`, "GET users/@%2Fa/sessions", "GET users/@%2Fa/sessions/history", "GET sessions?user_id=@/a",
-			"DELETE users/@%2Fa/sessions", "DELETE users/@%2Fa",
+			"DELETE users/@%2Fa/sessions", "DELETE users/@%2Fa?types=sessions",
 		)
 		shop.wantEach(403, "GET sessions", "GET session-stats", `POST sessions:revoke {"type":"web"}`, "PUT session-policies/web {}")
 	})
@@ -45,7 +45,7 @@ func TestTenantRetryReturnsOriginalResult(t *testing.T) {
 			if got["revoked"] != 1.0 {
 				shop.t.Errorf("attempt %d: got %v, want 1 revoked session", attempt, got)
 			}
-			shop.want(200, "DELETE users/shop%2Fa")
+			shop.want(200, "DELETE users/shop%2Fa?types=sessions")
 		}
 	})
 }

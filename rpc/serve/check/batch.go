@@ -2,6 +2,7 @@ package check
 
 import (
 	"context"
+	"strings"
 
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -51,7 +52,7 @@ func Batch[T any](ctx context.Context, field string, items []T, unreadable map[u
 // unreadable is the request's field of that name.
 func Readable(unreadable map[uint32]string, i int) error {
 	if reason, found := unreadable[uint32(i)]; found {
-		return serve.Invalidf("%.500s", reason)
+		return serve.Invalidf("%.500s", strings.ToValidUTF8(reason, "?"))
 	}
 	return nil
 }

@@ -302,7 +302,7 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 		}
 
 		req := &pb.CreateSessionRequest{
-			UserId: text, Type: "api", Login: text, Service: text, Impersonator: text, Ip: ip, IpBinding: "subnet", DeviceBinding: true,
+			UserId: text[:256], Type: "api", Login: text, Service: text, Impersonator: text, Ip: ip, IpBinding: "subnet", DeviceBinding: true,
 			Device: large(maxDeviceBytes), Attributes: large(maxAttributeBytes), RememberMe: true, MaxSessions: proto.Uint32(sessions.MaxSessions),
 			MaxDevices: proto.Uint32(math.MaxUint32), IdleTimeout: proto.Float64(float64(sessions.MaxLife) / 1000),
 			AbsoluteTimeout: proto.Float64(float64(sessions.MaxLife) / 1000), RefreshTimeout: proto.Float64(float64(sessions.MaxLife) / 1000),

@@ -51,7 +51,6 @@ func TestInternalSessionsAreHiddenFromAPI(t *testing.T) {
 			{"PATCH", "sessions/" + id + "/attributes", `{"set":{"role":"admin"}}`, 404},
 			{"DELETE", "sessions/" + id + "/flag", "", 404},
 			{"DELETE", "sessions/" + id, "", 200},
-			{"DELETE", "users/holdfast%20console", "", 200},
 			{"POST", "sessions:revoke", `{"type":"web"}`, 200},
 		} {
 			if code, resp := h.REST(c.method, "/api/v1/"+c.path, c.body); code != c.want || strings.Contains(fmt.Sprint(resp), id) {
@@ -59,6 +58,11 @@ func TestInternalSessionsAreHiddenFromAPI(t *testing.T) {
 			}
 			onlySession()
 		}
+
+		if _, err := pb.NewSessionsClient(h.Conn).EraseUser(t.Context(), &pb.EraseUserRequest{UserId: "holdfast console"}); err != nil {
+			t.Fatal(err)
+		}
+		onlySession()
 
 		h.put("wiki", "")
 		h.expect(time.Minute)

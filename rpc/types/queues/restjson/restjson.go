@@ -18,7 +18,9 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 const suffix = "_base64"
@@ -28,6 +30,11 @@ type Codec struct{}
 
 // Decoder implements serve.JSON.
 func (Codec) Decoder(request proto.Message) func([]byte) error {
+	// Workers truncate their error messages at arbitrary positions, and rejecting a failure report would make them repeat the work.
+	if _, isFailure := request.(*pb.FailRequest); isFailure {
+		return func(body []byte) error { return Unmarshal(serve.SanitizeJSON(body), request) }
+	}
+
 	if request == nil || !hasBytes(request.ProtoReflect().Descriptor()) {
 		return nil
 	}
