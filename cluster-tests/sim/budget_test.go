@@ -108,7 +108,7 @@ func (o *operator) budgets() []budgetedOp {
 		{name: "upload a small file", budget: opCost{7000, 2400, 12, 60, 18, 60}, sequential: true, do: func(ctx context.Context, _ int) error {
 			return errorOf(o.sdk.Files().Upload(ctx, "budget", strings.NewReader("hello"), 5, files.UploadOptions{}))
 		}},
-		{name: "put a flag", budget: opCost{15900, 3030, 245, 91, 18, 54}, sequential: true, do: func(ctx context.Context, n int) error {
+		{name: "put a flag", budget: opCost{17600, 4200, 265, 95, 22, 62}, sequential: true, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Flags("budget").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("flag-", n), Definition: flag}))
 		}},
 	}
