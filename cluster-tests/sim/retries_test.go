@@ -3,9 +3,14 @@ package sim
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
@@ -14,20 +19,23 @@ import (
 func TestDelayedAttemptDoesNotOverwriteALaterWrite(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 2}, func(o *operator) {
-		ctx := t.Context()
+		ctx := o.t.Context()
 		o.ok(o.sdk.Suggest("shop").Put(ctx, nil))
 
 		var retried int
 		for i := range 60 {
-			sdk, err := o.Dial(ctx, clientIPs[1]) // a new client calls the first node
+			sdk, err := o.Dial(ctx, clientIPs[1])
 			o.must(err)
+
+			// The SDK keeps calling one node until that fails.
+			var called peer.Peer
+			o.ok(pb.NewDataClient(sdk.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{}, grpc.Peer(&called)))
+			victim := o.list()[slices.IndexFunc(o.list(), func(s *server) bool { return strings.HasPrefix(called.Addr.String(), s.ip+":") })]
 
 			index := sdk.Suggest("shop")
 			user := fmt.Sprint("user", i)
-			o.ok(index.User(ctx, user)) // to connect
-
 			healed := make(chan func(), 1)
-			time.AfterFunc(time.Duration(i)*100*time.Microsecond, func() { healed <- o.cutOff(o.list()[0], false, true) })
+			time.AfterFunc(time.Duration(i)*100*time.Microsecond, func() { healed <- o.cutOff(victim, false, true) })
 
 			begin := time.Now()
 			o.must(index.Prefer(ctx, user, "first"))
@@ -43,13 +51,13 @@ func TestDelayedAttemptDoesNotOverwriteALaterWrite(t *testing.T) {
 			got, err := index.User(ctx, user)
 			o.must(err)
 			if !slices.Equal(got.Categories, []string{"second"}) {
-				t.Errorf("round %d: got %q, want the second write", i, got.Categories)
+				o.t.Errorf("round %d: got %q, want the second write", i, got.Categories)
 			}
 			o.must(sdk.Close())
 		}
 
 		if retried < 10 {
-			t.Errorf("only %d writes were retried, so the test checks too little", retried)
+			o.t.Errorf("only %d writes were retried, so the test checks too little", retried)
 		}
 	})
 }
