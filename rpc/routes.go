@@ -18,7 +18,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -195,7 +194,7 @@ func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFun
 			b.method = r.Method
 		}
 
-		if err := cmp.Or(serve.CheckIdempotencyKey(r.Header.Get(options.HeaderKey)), checkScope(r), checkNoBody(r)); err != nil {
+		if err := cmp.Or(serve.CheckKeyHeader(r.Header), checkScope(r), checkNoBody(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}

@@ -96,6 +96,15 @@ func CheckIdempotencyKey(key string) error {
 	return nil
 }
 
+// CheckKeyHeader is like CheckIdempotencyKey for the header of an HTTP request. It also rejects an empty header, which usually comes
+// from an unset variable and would leave the request unprotected.
+func CheckKeyHeader(h http.Header) error {
+	if keys := h.Values(options.HeaderKey); len(keys) > 0 && keys[0] == "" {
+		return Invalidf("the header Idempotency-Key is empty: give it a value, or leave it out")
+	}
+	return CheckIdempotencyKey(h.Get(options.HeaderKey))
+}
+
 // checkKeyHeaders returns an Invalid error if a write has malformed idempotency headers, or has a key that the operation cannot honor.
 func (o *operation) checkKeyHeaders(ctx context.Context) error {
 	key := header(ctx, options.HeaderKey)

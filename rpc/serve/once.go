@@ -103,6 +103,7 @@ type keyRecord struct {
 	key         string // the result of IdempotencyKey, with a NUL appended for each correction
 	ttl         time.Duration
 	owner       uint64
+	grants      uint64 // a hash of the client's grants
 	fingerprint uint64
 	begun       fsm.FrameOutcome // of slotBegun; Replayed is set if another attempt came first
 }
@@ -122,6 +123,10 @@ func WithProtocolKey(ctx context.Context, t *Table, key string, req proto.Messag
 // begin records the idempotency key in ctx. It returns an fsm.Conflict error if the key was used for a different request.
 func (r *keyRecord) begin(ctx context.Context, req proto.Message) (err error) {
 	r.key = IdempotencyKey(ctx)
+	if p := access.From(ctx); p != nil {
+		r.grants = xxh3.HashString(fmt.Sprint(p.Grants))
+	}
+
 	if r.ttl, err = keyTTL(ctx); err != nil {
 		return err
 	}
@@ -194,7 +199,7 @@ func (r *keyRecord) execute(ctx context.Context, mode replayMode, handle handler
 
 	isFirst := !r.begun.Replayed
 	if !isFirst {
-		stored, err := r.claimFromFirstAttempt(ctx, mode == replayResponse)
+		stored, err := r.claimFromFirstAttempt(ctx, mode != replayCommands)
 		if err != nil {
 			return nil, err
 		}
@@ -249,8 +254,14 @@ func (r *keyRecord) claimFromFirstAttempt(ctx context.Context, wait bool) (*stor
 		}
 
 		// Shard time can be set back, so a time before the first attempt also ends the wait.
-		wait = out.Code == fsm.Expired && r.begun.Time <= out.Time && out.Time < graceEnd
-		if wait && sleep.For(ctx, responsePollInterval) != nil {
+		if out.Code != fsm.Expired || out.Time < r.begun.Time || out.Time >= graceEnd {
+			break
+		}
+
+		if stored, err := r.lookUp(ctx, slotLaterResponse); stored != nil || err != nil {
+			return stored, err
+		}
+		if sleep.For(ctx, responsePollInterval) != nil {
 			return nil, fmt.Errorf("%w: an earlier attempt is still running", fsm.ErrOutcomeUnknown)
 		}
 	}
@@ -320,8 +331,8 @@ func (r *keyRecord) runAlone(ctx context.Context, mode replayMode, handle handle
 	}
 
 	// A handler that has consulted no record may be rejecting the request because of an earlier attempt's own effect, as in "not
-	// found" after a deletion. The error would falsely promise that nothing was done.
-	if err != nil && !a.deduplicated.Load() {
+	// found" after a deletion. The error would falsely promise that nothing was done. An invalid request cannot have had an effect.
+	if err != nil && KindOf(err) != Invalid && !a.deduplicated.Load() {
 		return nil, fmt.Errorf("%w: an earlier attempt was interrupted, and this one was rejected: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 	return r.store(attemptCtx, slotLaterResponse, resp, err)

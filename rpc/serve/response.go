@@ -8,6 +8,7 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -15,14 +16,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 )
 
-// maxStoredResponse is the maximum encoded size of a stored response, in bytes. Its base64 form must fit in fsm.MaxFrameBytes.
-const maxStoredResponse = 160 << 10
+// maxStoredResponse is the maximum encoded size of a stored response, in bytes. It must fit in fsm.MaxFrameBytes together with the warnings.
+const maxStoredResponse = 232 << 10
 
-// storedResponse is the result of a request in its idempotency record. It is stored as encrypted JSON, so the names of its
-// exported fields must not change.
+// storedResponse is the result of a request in its idempotency record. It is stored encrypted, as a line of JSON followed
+// by Body, so the names of its exported fields must not change.
 type storedResponse struct {
-	Body     []byte   `json:",omitempty"` // the encoded response
+	Body     []byte   `json:"-"` // the encoded response
 	Warnings []string `json:",omitempty"`
+	Grants   uint64   // keyRecord.grants of the attempt that stored it
 
 	// The error, if Kind is not the zero value.
 	Kind    Kind   `json:",omitzero"`
@@ -120,11 +122,14 @@ func (r *keyRecord) encode(ctx context.Context, resp proto.Message, rejection er
 		}
 	}
 
-	text, err := json.Marshal(s)
+	s.Grants = r.grants
+	head, err := json.Marshal(s)
 	if err != nil {
 		return nil, err
 	}
-	return r.table.cipher.Encrypt(r.aead().Seal(nil, nil, text, nil), nil)
+
+	plaintext := slices.Concat(head, []byte("\n"), s.Body)
+	return r.table.cipher.Encrypt(r.aead().Seal(nil, nil, plaintext, nil), nil)
 }
 
 // decode returns the response that a slot holds according to out, or nil if a retry has claimed the slot.
@@ -144,8 +149,17 @@ func (r *keyRecord) decode(out fsm.FrameOutcome) (*storedResponse, error) {
 		return nil, fmt.Errorf("decrypt a stored response: %w", err)
 	}
 
-	s := new(storedResponse)
-	return s, json.Unmarshal(value, s)
+	head, body, _ := bytes.Cut(value, []byte("\n"))
+	s := &storedResponse{Body: body}
+	if err := json.Unmarshal(head, s); err != nil {
+		return nil, fmt.Errorf("decode a stored response: %w", err)
+	}
+
+	// A replay skips the checks that a handler makes itself, and a new API key can have the name of a revoked one.
+	if s.Grants != r.grants {
+		return lostResponse("belongs to a credential with other grants"), nil
+	}
+	return s, nil
 }
 
 // aead returns the cipher for the record's responses, which can contain personal data and secrets. Its key is derived from the

@@ -413,7 +413,7 @@ func (t *Table) Handlers() map[string]Handler {
 
 		handlers[o.Method] = func(w http.ResponseWriter, r *http.Request) error {
 			execute := func(ctx context.Context) (proto.Message, error) {
-				if err := cmp.Or(o.checkLevel(), o.checkKeyHeaders(ctx)); err != nil {
+				if err := cmp.Or(o.checkLevel(), CheckKeyHeader(r.Header), o.checkKeyHeaders(ctx)); err != nil {
 					return nil, err
 				}
 				return nil, o.http(w, r.WithContext(ctx))

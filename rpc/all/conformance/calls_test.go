@@ -52,6 +52,9 @@ func (c call) context(parent context.Context) context.Context {
 }
 
 func (c call) allHeaders() []string {
+	if c.key == "" {
+		return c.headers
+	}
 	return append([]string{options.HeaderKey, c.key}, c.headers...)
 }
 

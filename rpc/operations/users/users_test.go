@@ -187,18 +187,18 @@ func TestErasureRemovesTheUserFromTheReadersOfOtherFiles(t *testing.T) {
 }
 
 func TestInterruptedErasureCanBeRepeated(t *testing.T) {
-	for _, key := range []string{"", "once"} {
+	for _, headers := range [][]string{nil, {"Idempotency-Key", "once"}} {
 		withCluster(t, func(c *cluster) {
 			c.store("ann")
 
 			// The first step of a request with a key only records the key.
 			c.BeforeStep(2, func(shard uint32) { c.Shard(shard).FailNext(servetest.ResponseLost) })
-			status, resp := c.REST("DELETE", "/api/v1/users/ann?types=activity", "", "Idempotency-Key", key)
+			status, resp := c.REST("DELETE", "/api/v1/users/ann?types=activity", "", headers...)
 			if status != http.StatusGatewayTimeout || !strings.Contains(fmt.Sprint(resp["detail"]), "activity: not erased") {
 				c.t.Fatalf("got %d %v, want an unknown outcome that names the type", status, resp)
 			}
 
-			c.must("DELETE", "users/ann?types=activity", "", "Idempotency-Key", key)
+			c.must("DELETE", "users/ann?types=activity", "", headers...)
 			c.wantRecords("ann", map[string]int{"sessions": 1, "links": 1, "notifications": 1, "files": 2, "suggest": 2})
 		})
 	}

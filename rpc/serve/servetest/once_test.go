@@ -61,6 +61,7 @@ func TestRetryGetsTheStoredResult(t *testing.T) {
 		"a rejection":          {reject(serve.NotFound), "NOT_FOUND", "NOT_FOUND"},
 		"a temporary error":    {reject(serve.Exhausted), "EXHAUSTED", "second"},
 		"a denial":             {reject(serve.PermissionDenied), "PERMISSION_DENIED", "second"},
+		"a large response":     {respond(large[:200<<10]), large[:200<<10], large[:200<<10]},
 		"an oversize response": {respond(large), large, "CONFLICT"},
 	} {
 		withFixture(t, func(t *testing.T, w *fixture) {
@@ -107,6 +108,16 @@ func TestKeysOfDifferentClientsDoNotCollide(t *testing.T) {
 			own := fmt.Sprint("response ", i)
 			wantResponse(t, p.Name, w.once(access.With(t.Context(), p), "k", "request", respond(own)), own)
 		}
+	})
+}
+
+func TestResponseIsNotReplayedToAKeyOfTheSameNameWithOtherGrants(t *testing.T) {
+	withFixture(t, func(t *testing.T, w *fixture) {
+		as := func(grant string) context.Context {
+			return access.With(t.Context(), servetest.Principal(t, "app", grant))
+		}
+		w.once(as("write:files:a"), "k", "request", respond("private"))
+		wantResponse(t, "the new key", w.once(as("write:files:b"), "k", "request", respond("again")), "CONFLICT")
 	})
 }
 
