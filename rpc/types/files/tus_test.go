@@ -328,6 +328,38 @@ func TestParallelUploadWithOneKeyCreatesOneFile(t *testing.T) {
 	})
 }
 
+func TestJoinOfOtherPartsWithUsedKeyIsConflict(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.putSpace("")
+		join := func(first, second string) response {
+			concat := "final;" + n.partial([]byte(first)).url + " " + n.partial([]byte(second)).url
+			return n.tryCreate("Upload-Concat", concat, "Idempotency-Key", "k", "Idempotency-TTL", "60")
+		}
+
+		id := join("AAAA", "AAAA").upload().id
+		for range 2 { // with the key's record, and after it has expired
+			join("AAAA", "BBBB").wantStatus(http.StatusConflict)
+			join("AAAA", "AAAA").wantStatus(http.StatusCreated, "Holdfast-File-Id", id)
+			n.advance(time.Hour)
+		}
+		n.content(id).wantStatus(http.StatusOK).wantBody([]byte("AAAAAAAA"))
+	})
+}
+
+func TestRepeatedTerminationWithKeySucceeds(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.putSpace("")
+		for _, size := range []int{0, 10} { // a complete upload and an unfinished one
+			u := n.create(size)
+			for range 2 {
+				n.doPublic("DELETE", u.url, nil, "Tus-Resumable", "1.0.0", "Idempotency-Key", "k").wantStatus(http.StatusNoContent)
+			}
+			n.file(u.id).wantStatus(http.StatusNotFound)
+			n.doPublic("DELETE", u.url, nil, "Tus-Resumable", "1.0.0").wantStatus(http.StatusNotFound)
+		}
+	})
+}
+
 func TestRepeatedCreationWithBodyStoresEachByteOnce(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.putSpace("")
@@ -340,6 +372,7 @@ func TestRepeatedCreationWithBodyStoresEachByteOnce(t *testing.T) {
 		create(io.MultiReader(bytes.NewReader(data[:400]), iotest.ErrReader(io.ErrUnexpectedEOF))).wantStatus(http.StatusServiceUnavailable)
 		create(bytes.NewReader(slices.Concat([]byte{^data[0]}, data[1:600]))).wantStatus(http.StatusForbidden)
 		create(bytes.NewReader(data[:600])).wantStatus(http.StatusCreated, "Upload-Offset", "600")
+		create(bytes.NewReader(slices.Concat([]byte{^data[0]}, data[1:100]))).wantStatus(http.StatusForbidden)
 		create(bytes.NewReader(data[:100])).wantStatus(http.StatusCreated, "Upload-Offset", "600")
 		create(bytes.NewReader(data)).wantStatus(http.StatusCreated, "Upload-Offset", "1000")
 

@@ -111,7 +111,8 @@ func CheckNotRejected(f *state.File) error {
 // serve.Kind, so that they do not become the key's stored result.
 var (
 	ErrKeyReused   = rejectf(http.StatusConflict, "the idempotency key or the partial uploads were already used for another file")
-	ErrShorterBody = rejectf(http.StatusConflict, "the idempotency key was already used for a longer file")
+	errShorterBody = rejectf(http.StatusConflict, "the idempotency key was already used for a longer file")
+	ErrOtherParts  = rejectf(http.StatusConflict, "the idempotency key was already used for a file with other parts")
 )
 
 // Join creates a file by concatenating complete partial uploads of the same space and owner, without copying their content. f.Key must

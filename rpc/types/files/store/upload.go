@@ -5,9 +5,11 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding"
+	"errors"
 	"fmt"
 	"hash"
 	"io"
+	"math"
 	"net/http"
 	"slices"
 	"strings"
@@ -223,7 +225,7 @@ func (u *Upload) propose(ctx context.Context, req *state.Append) error {
 }
 
 // SkipStoredPrefix consumes the prefix of body that is already stored, and checks that it matches the stored content. If it does
-// not, the error is ErrShorterBody or ErrKeyReused.
+// not, the error is errShorterBody or ErrKeyReused.
 func (u *Upload) SkipStoredPrefix(body io.Reader) error {
 	f := u.File
 	want := f.Sha256
@@ -243,8 +245,34 @@ func (u *Upload) SkipStoredPrefix(body io.Reader) error {
 	case err != nil:
 		return serve.Errorf(serve.Unavailable, "the body has ended early: %v", err)
 	case n < f.Offset:
-		return ErrShorterBody
+		return errShorterBody
 	case !bytes.Equal(sent.Sum(nil), want):
+		return ErrKeyReused
+	}
+	return nil
+}
+
+// SkipFirstChunk is like SkipStoredPrefix, but also accepts a body that is only a prefix of the stored content.
+func (u *Upload) SkipFirstChunk(ctx context.Context, body io.Reader) error {
+	limited := &io.LimitedReader{R: body, N: math.MaxInt64} // counts the bytes
+	sent := sha256.New()
+	if err := u.SkipStoredPrefix(io.TeeReader(limited, sent)); !errors.Is(err, errShorterBody) {
+		return err
+	}
+
+	// No digest is stored for a prefix, so read it back.
+	size := math.MaxInt64 - limited.N
+	prefix, err := u.store.Open(ctx, &state.File{Size: size, Segments: u.File.Segments})
+	if err != nil {
+		return err
+	}
+	defer prefix.Close()
+
+	stored := sha256.New()
+	if _, err := io.CopyN(stored, prefix, size); err != nil {
+		return err
+	}
+	if !bytes.Equal(sent.Sum(nil), stored.Sum(nil)) {
 		return ErrKeyReused
 	}
 	return nil

@@ -1,9 +1,9 @@
 package tus
 
 import (
+	"bytes"
 	"context"
 	"encoding/hex"
-	"errors"
 	"io"
 	"maps"
 	"net/http"
@@ -51,6 +51,9 @@ func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Uplo
 		req.created, err = s.store.Create(req.ctx, f)
 	} else {
 		req.created, err = s.createOnce(req, f, info)
+	}
+	if err == nil && info.IsFinal {
+		err = s.checkParts(req, req.created.File, info.PartialUploads)
 	}
 	if err != nil {
 		return nil, toTusError(err)
@@ -109,6 +112,30 @@ func (s dataStore) join(ctx context.Context, req *request, f *state.File, tokens
 	return s.store.Join(ctx, f, partials)
 }
 
+// checkParts returns store.ErrOtherParts unless f is known to have the content of the partial uploads that tokens name. f may come
+// from an earlier request with the same idempotency key. A restarted client has uploaded its parts again, so their ids can differ.
+func (s dataStore) checkParts(req *request, f *state.File, tokens []string) error {
+	if len(f.Segments) != len(tokens) {
+		return store.ErrOtherParts
+	}
+
+	for i, segment := range f.Segments {
+		sent := req.partials[tokens[i]]
+		if bytes.Equal(sent.Id, segment.Upload) {
+			continue
+		}
+
+		joined, err := s.store.Find(req.ctx, segment.Upload)
+		if err != nil && serve.KindOf(err) != serve.NotFound {
+			return err
+		}
+		if err != nil || !bytes.Equal(sent.Sha256, joined.Sha256) {
+			return store.ErrOtherParts
+		}
+	}
+	return nil
+}
+
 // GetUpload implements tusd.DataStore.
 func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, error) {
 	req := requestOf(ctx)
@@ -123,7 +150,7 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 
 	f, err := s.store.Find(req.ctx, id)
 	if err != nil {
-		return nil, toTusError(err)
+		return nil, req.toTusError(err)
 	}
 
 	// An upload URL cannot be revoked, so it must expire. Otherwise it could delete the file at any time.
@@ -213,7 +240,7 @@ func (u *upload) WriteChunk(ctx context.Context, _ int64, body io.Reader) (int64
 		skipped = u.stored.File.Offset
 
 		// The body may be only the first chunk of an upload that has advanced since. The client continues at the returned offset.
-		if err := u.stored.SkipStoredPrefix(body); err != nil && !errors.Is(err, store.ErrShorterBody) {
+		if err := u.stored.SkipFirstChunk(req.ctx, body); err != nil {
 			return 0, toTusError(err)
 		}
 	}
@@ -230,18 +257,18 @@ func (u *upload) DeclareLength(ctx context.Context, length int64) error {
 
 // Terminate implements tusd.TerminatableUpload.
 func (u *upload) Terminate(ctx context.Context) error {
-	ctx = requestOf(ctx).ctx
+	req := requestOf(ctx)
 	f := u.stored.File
 	if !machine.IsComplete(f) {
-		return toTusError(u.stored.Delete(ctx))
+		return req.toTusError(u.stored.Delete(req.ctx))
 	}
 
 	// Delete through the API, so that the deletion appears in the audit log.
 	principal := &access.Principal{Name: "ticket:upload", Grants: []access.Grant{{Role: access.Write, Area: secret.Area, Pattern: f.Space}}}
-	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	ctx, cancel := context.WithTimeout(req.ctx, serve.RequestTimeout)
 	defer cancel()
 	_, err := u.server.table.CallAs(ctx, principal, pb.Files_DeleteFile_FullMethodName, &pb.FileRequest{FileId: idText(f)})
-	return toTusError(err)
+	return req.toTusError(err)
 }
 
 // ConcatUploads implements tusd.ConcatableUpload. It does nothing, because NewUpload has already joined the uploads.

@@ -64,6 +64,8 @@ type request struct {
 	respHeader http.Header
 	// lookups is the number of GetUpload calls in this request.
 	lookups int
+	// isKeyedDelete is set for a DELETE request with an idempotency key.
+	isKeyedDelete bool
 
 	// The remaining fields are set only for a create request. partials holds the partial uploads to concatenate, by token.
 	space      *pb.FileSpace
@@ -135,7 +137,9 @@ func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
 	if _, ok := s.signer.VerifyUploadToken(token); !ok {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the upload is incomplete, or was changed")
 	}
-	return s.serve(w, r, token, &request{})
+
+	isDelete := r.Method == http.MethodDelete || (r.Method == http.MethodPost && r.Header.Get("X-HTTP-Method-Override") == http.MethodDelete)
+	return s.serve(w, r, token, &request{isKeyedDelete: isDelete && r.Header.Get(options.HeaderKey) != ""})
 }
 
 func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, req *request) error {
@@ -217,6 +221,15 @@ func toTusError(err error) error {
 	}
 
 	return tusd.NewError("ERR_"+kind.Reason, err.Error(), status)
+}
+
+// toTusError converts the error of finding or deleting an upload. A DELETE with an idempotency key succeeds if the upload is gone,
+// because an earlier attempt may have deleted it. That needs no record, since an upload's id is never reused.
+func (req *request) toTusError(err error) error {
+	if req.isKeyedDelete && serve.KindOf(err) == serve.NotFound {
+		return tusd.Error{HTTPResponse: tusd.HTTPResponse{StatusCode: http.StatusNoContent}} // only an error ends tusd's handler early
+	}
+	return toTusError(err)
 }
 
 // holder returns the user of the request's ticket.
