@@ -150,6 +150,11 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 		}
 	}
 
+	// A retry must not retire the oldest line, which may hold the tokens that the client has received.
+	if req.FirstAttemptAt != 0 && len(r.refresh.current) >= maxLines && tx.Level() >= fsm.IdempotencyLevel {
+		return nil, errTooManyLines
+	}
+
 	r.upgradeFormat()
 	for i := range r.access.current { // pin the expiry of existing tokens, because finishRefresh extends r.until
 		if r.access.current[i].expiry == 0 {
@@ -294,7 +299,7 @@ func reissue(tx *fsm.Tx, req *ReissueRequest) (*FoundResult, error) {
 		return &FoundResult{true}, nil
 	}
 	if len(r.access.current) >= maxLines || (withRefresh && len(r.refresh.current) >= maxLines) {
-		return nil, fsm.Errorf(fsm.Exhausted, "the result was requested %d times: begin another session", maxLines)
+		return nil, errTooManyLines
 	}
 
 	r.upgradeFormat()
@@ -314,4 +319,7 @@ func reissue(tx *fsm.Tx, req *ReissueRequest) (*FoundResult, error) {
 	return &FoundResult{true}, nil
 }
 
-var errExchanged = fsm.Errorf(fsm.Conflict, "the tokens were exchanged since")
+var (
+	errExchanged    = fsm.Errorf(fsm.Conflict, "the tokens were exchanged since")
+	errTooManyLines = fsm.Errorf(fsm.Exhausted, "the result was requested %d times: begin another session", maxLines)
+)

@@ -107,6 +107,24 @@ func TestNumberOfReissuesIsLimited(t *testing.T) {
 	s.wantVerdict(l, s.secret(), UnknownToken)
 }
 
+func TestRetriedRefreshesKeepTheFirstTokensValid(t *testing.T) {
+	s := newShard(t)
+	l := s.create("ada", withRefreshTokens)
+	req := &RefreshRequest{Session: l.Key, Family: l.family, Token: l.refresh, FirstAttemptAt: s.now}
+	s.refresh(l, l.refresh)
+
+	for range maxLines - 1 {
+		req.Access, req.NextRefresh = s.secret(), s.secret()
+		must[RefreshResult](s, s.do(OpRefresh, req))
+	}
+
+	req.Access, req.NextRefresh = s.secret(), s.secret()
+	s.wantCode(s.do(OpRefresh, req), fsm.Exhausted)
+
+	s.now += fsm.Time(DefaultGrace) + 1
+	s.wantVerdict(l, l.access, Valid)
+}
+
 func TestRotateReplacesAllAccessTokens(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", withRefreshTokens)

@@ -62,35 +62,105 @@ const (
 
 // planCreate validates a create request and plans its command.
 func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.RequestIdentity) (serve.Step, error) {
+	user := userKey(req.UserId)
+	t := tokens{cluster: s.cluster(), access: secret()}
+	if req.RememberMe {
+		t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(who, user), true
+	}
+
+	respond := func(created *sessions.CreateResult) (proto.Message, error) {
+		resp := t.message(created.Session, created.Until, created.RefreshUntil)
+		resp.Evicted = created.Evicted
+		return resp, nil
+	}
+
+	command := fsm.Noop()
+	cmd, rejection := s.createCommand(req, user, &t)
+	if rejection == nil {
+		command = call(sessions.OpCreate, cmd)
+	} else if who.Key == "" || who.Frame != nil {
+		return serve.Step{}, rejection
+	}
+
+	step := stepTo(user.Slot(), command, respond)
+	step.SlowPath = func(ctx context.Context, r serve.StepResult) (_ proto.Message, err error) {
+		if rejection != nil { // an earlier attempt may have succeeded under another policy
+			if r, err = s.earlierResult(ctx, user, rejection); err != nil {
+				return nil, err
+			}
+		}
+
+		created, err := decode[sessions.CreateResult](r.Body, r.Err())
+		if err != nil {
+			return nil, err
+		}
+		if created.Session.User != user { // the request fingerprint in an idempotency record can be forged
+			return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
+		}
+
+		if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.ExecutedAt)); err != nil {
+			return nil, err
+		}
+		return respond(created)
+	}
+	return step, nil
+}
+
+// earlierResult returns the result of the command that an earlier attempt of the request in ctx has executed in the user's shard. If
+// there is none, it returns rejection.
+func (s *service) earlierResult(ctx context.Context, user sessions.UserKey, rejection error) (serve.StepResult, error) {
+	caller := serve.CallerOf(ctx, s.node)
+	if !caller.IsRetry {
+		return serve.StepResult{}, rejection
+	}
+
+	shard, err := serve.ShardAt(s.node, user.Slot())
+	if err != nil {
+		return serve.StepResult{}, err
+	}
+
+	// The no-op takes the place of a missing command, so that a delayed attempt cannot execute it after the rejection.
+	out, err := caller.Propose(ctx, shard, serve.CallID{Number: 1}, fsm.Noop())
+	if err := cmp.Or(err, out.Err()); err != nil {
+		return serve.StepResult{}, err
+	}
+	if len(out.Results) != 1 || out.Results[0].Code == fsm.Skipped {
+		return serve.StepResult{}, rejection
+	}
+	return serve.StepResult{Result: out.Results[0], ExecutedAt: out.Time, Replayed: true}, nil
+}
+
+// createCommand validates a create request against the current policy, and returns the command that issues t.
+func (s *service) createCommand(req *pb.CreateSessionRequest, user sessions.UserKey, t *tokens) (*sessions.CreateRequest, error) {
 	kind := sessions.Web
 	if req.Type != "" {
 		if kind = kindNamed(req.Type); kind == 0 {
-			return serve.Step{}, errKindName(req.Type)
+			return nil, errKindName(req.Type)
 		}
 	}
 
 	policy := s.policies.of(kind)
 	if err := check.UserID("user_id", req.UserId); err != nil {
-		return serve.Step{}, err
+		return nil, err
 	}
 
 	cmd := sessions.CreateRequest{
-		User: userKey(req.UserId), Kind: kind, MaxSessions: policy.Sessions, MaxDevices: policy.Devices,
+		User: user, Kind: kind, MaxSessions: policy.Sessions, MaxDevices: policy.Devices,
 		Device: deviceHash(req.Device), Login: nameHash(req.Login), Evict: policy.OnLimit == onLimitEvict,
 	}
 
 	var err error
 	if cmd.IdleTimeout, err = timeoutMillis("idle_timeout", req.IdleTimeout, policy.Idle, true); err != nil {
-		return serve.Step{}, err
+		return nil, err
 	}
 
 	if cmd.AccessTTL, err = timeoutMillis("absolute_timeout", req.AbsoluteTimeout, policy.Absolute, false); err != nil {
-		return serve.Step{}, err
+		return nil, err
 	}
 
 	if req.OnLimit != "" {
 		if err := checkOnLimit(req.OnLimit); err != nil {
-			return serve.Step{}, serve.Invalidf("on_limit %v", err)
+			return nil, serve.Invalidf("on_limit %v", err)
 		}
 		cmd.Evict = req.OnLimit == onLimitEvict
 	}
@@ -99,7 +169,7 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.RequestIden
 		cmd.MaxSessions = *req.MaxSessions
 	}
 	if cmd.MaxSessions > sessions.MaxSessions {
-		return serve.Step{}, errMaxSessions
+		return nil, errMaxSessions
 	}
 	if req.MaxDevices != nil {
 		cmd.MaxDevices = *req.MaxDevices
@@ -120,65 +190,41 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.RequestIden
 	}
 
 	if cmd.MaxDevices > 0 && cmd.Device == 0 {
-		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, cmd.MaxDevices)
+		return nil, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, cmd.MaxDevices)
 	}
 
 	profile, err := profileOf(req, policy)
 	if err != nil {
-		return serve.Step{}, err
+		return nil, err
 	}
 
 	if cmd.Profile, err = s.encrypt(profile, cmd.User, profilePart); err != nil {
-		return serve.Step{}, err
+		return nil, err
 	}
 	if len(cmd.Profile) > sessions.MaxProfile {
-		return serve.Step{}, serve.Invalidf("the data about the user, the device and the login has %d bytes, at most %d are allowed", len(cmd.Profile), sessions.MaxProfile)
+		return nil, serve.Invalidf("the data about the user, the device and the login has %d bytes, at most %d are allowed", len(cmd.Profile), sessions.MaxProfile)
 	}
 
 	if len(req.Attributes.GetFields()) > 0 {
 		if err := checkAttributes(req.Attributes); err != nil {
-			return serve.Step{}, err
+			return nil, err
 		}
 		if cmd.Attributes, err = s.encrypt(req.Attributes, cmd.User, attributesPart); err != nil {
-			return serve.Step{}, err
+			return nil, err
 		}
 	}
 
-	t := tokens{cluster: s.cluster(), access: secret()}
 	cmd.Access = t.access.Hash()
 
 	if req.RememberMe {
 		if cmd.RefreshTTL, err = timeoutMillis("refresh_timeout", req.RefreshTimeout, policy.Refresh, false); err != nil {
-			return serve.Step{}, err
+			return nil, err
 		}
-		t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(who, cmd.User), true
 		cmd.Refresh, cmd.Family = t.refresh.Hash(), t.family.Hash()
 	} else if req.RefreshTimeout != nil {
-		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
+		return nil, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
 	}
-
-	respond := func(created *sessions.CreateResult) (proto.Message, error) {
-		resp := t.message(created.Session, created.Until, created.RefreshUntil)
-		resp.Evicted = created.Evicted
-		return resp, nil
-	}
-
-	step := stepTo(cmd.User.Slot(), call(sessions.OpCreate, &cmd), respond)
-	step.SlowPath = func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
-		created, err := decode[sessions.CreateResult](r.Body, r.Err())
-		if err != nil {
-			return nil, err
-		}
-		if created.Session.User != cmd.User { // the request fingerprint in an idempotency record can be forged
-			return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
-		}
-
-		if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.ExecutedAt)); err != nil {
-			return nil, err
-		}
-		return respond(created)
-	}
-	return step, nil
+	return &cmd, nil
 }
 
 // checkUser validates the id of a user whose sessions are read or ended. It accepts more than check.UserID, for ids that predate that rule.

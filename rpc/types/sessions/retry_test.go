@@ -121,6 +121,30 @@ func TestRetriedLoginUnderStricterPolicyHasUnknownOutcome(t *testing.T) {
 	})
 }
 
+func TestLoginRepeatedWithKeyUnderStricterPolicyReturnsSameSession(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTestCluster(t, nil)
+		defer c.Close()
+
+		login := func(key string) (int, map[string]any) {
+			return c.REST("POST", "/api/v1/sessions", `{"user_id":"alice"}`, options.HeaderKey, key)
+		}
+
+		_, first := login("k")
+		if _, err := c.PutPolicy(t.Context(), &pb.PutSessionPolicyRequest{Type: "web", MaxDevices: new(uint32(1))}); err != nil {
+			t.Fatal(err)
+		}
+
+		_, again := login("k")
+		if token, _ := again["token"].(string); again["session_id"] != first["session_id"] || c.invalidReason(token) != "" {
+			t.Errorf("retry: got %v, want a valid token for the session of %v", again, first)
+		}
+		if status, resp := login("other"); status != 400 {
+			t.Errorf("new login: got %d %v, want 400", status, resp)
+		}
+	})
+}
+
 // A rejected login had no effect. If the same frame is sent again, the login still fails, even if the policy would now accept it.
 func TestRejectedLoginMustBeSentInNewFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

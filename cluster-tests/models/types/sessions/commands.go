@@ -277,6 +277,10 @@ func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (r
 		return nil, fsm.Conflict
 	}
 
+	if req.FirstAttemptAt != 0 && len(sess.refresh.current()) >= maxCurrentTokens {
+		return nil, fsm.Exhausted
+	}
+
 	// A refresh resets the idle timeout, but must not revive access tokens that have already timed out. Feature levels below
 	// fsm.RulesLevel lack this rule.
 	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle <= m.Now && !m.OldRules {
