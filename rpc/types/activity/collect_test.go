@@ -44,6 +44,13 @@ func TestNaNAndInfinityDoNotFailABatch(t *testing.T) {
 	})
 }
 
+func TestTooLongKeyTTLIsNotRetryable(t *testing.T) {
+	withNode(t, func(n *node) {
+		batch := batchOf(`{"type":"page","userId":"ann"}`)
+		n.post("batch", batch, "Idempotency-Key", "k", "Idempotency-TTL", "3600").wantStatus(http.StatusBadRequest)
+	})
+}
+
 func TestKeyedBatchWithoutIDsOrTimestampsCountsOnce(t *testing.T) {
 	for step := 1; step <= 5; step++ {
 		withNode(t, func(n *node) {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"html/template"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -68,10 +69,14 @@ func (s *service) unsubscribe(w http.ResponseWriter, r *http.Request) error {
 	return writeUnsubscribePage(w, optOut, true)
 }
 
-// executeOnce executes the command of an HTTP request, once for its idempotency key if it has one.
-func (s *service) executeOnce(ctx context.Context, op uint8, command proto.Message) error {
+// executeOnce executes the command of an HTTP request, once for its idempotency key if it has one. The command's errors of the
+// ignored kinds count as success.
+func (s *service) executeOnce(ctx context.Context, op uint8, command proto.Message, ignored ...serve.Kind) error {
 	_, err := serve.Once(ctx, s.table, command, func(ctx context.Context) (*pb.Accepted, error) {
 		_, err := shards.Next[state.Empty](ctx, shards.Begin(ctx, s.node), op, command)
+		if slices.Contains(ignored, serve.KindOf(err)) {
+			err = nil
+		}
 		return &pb.Accepted{}, err
 	})
 	return err
@@ -138,8 +143,8 @@ func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 		receipt.Type = state.Receipt_GONE
 	}
 
-	err = s.executeOnce(r.Context(), machine.OpReceipt, receipt)
-	if kind := serve.KindOf(err); err != nil && kind != serve.NotFound && kind != serve.Conflict { // a retry would not fix these errors
+	// A retry would not fix the ignored errors.
+	if err := s.executeOnce(r.Context(), machine.OpReceipt, receipt, serve.NotFound, serve.Conflict); err != nil {
 		return err
 	}
 

@@ -258,10 +258,6 @@ func (c *Collector) reject(w http.ResponseWriter, err error) error {
 		reason = reasonQuota
 		kind = serve.Exhausted
 		wait = time.Minute
-	case errors.Is(err, segment.ErrMalformed):
-		status = http.StatusBadRequest
-		reason = reasonUnreadable
-		kind = serve.Invalid
 	case serve.KindOf(err) == serve.Conflict: // the idempotency key was used for another request
 		status = http.StatusConflict
 		reason = reasonKey
@@ -269,6 +265,10 @@ func (c *Collector) reject(w http.ResponseWriter, err error) error {
 	case errors.Is(err, errTooLarge):
 		status = http.StatusRequestEntityTooLarge
 		reason = reasonSize
+		kind = serve.Invalid
+	case errors.Is(err, segment.ErrMalformed), serve.KindOf(err) == serve.Invalid:
+		status = http.StatusBadRequest
+		reason = reasonUnreadable
 		kind = serve.Invalid
 	case serve.KindOf(err) == serve.Unauthenticated, serve.CodeOf(err) == fsm.NotFound:
 		status = http.StatusUnauthorized
