@@ -187,7 +187,7 @@ func (d bodyDecoder) decode(text []byte, m proto.Message) error {
 	if err := d.unmarshal(text, m); err != nil {
 		return err
 	}
-	return d.checkGivenFields(gjson.ParseBytes(text), m.ProtoReflect())
+	return checkGivenFields(gjson.ParseBytes(text), m.ProtoReflect(), d.method)
 }
 
 func (d bodyDecoder) unmarshal(text []byte, m proto.Message) error {
@@ -223,9 +223,9 @@ func (d bodyDecoder) unmarshal(text []byte, m proto.Message) error {
 }
 
 // checkGivenFields compares a JSON object with m, into which it has been decoded, to find the values that decoding has turned into absent
-// fields. It rejects null, and a zero value in a field with the option nonzero. If m has a field "clear", an empty list or
-// map adds its field's name to it instead, and so does null in a PATCH.
-func (d bodyDecoder) checkGivenFields(object gjson.Result, m protoreflect.Message) error {
+// fields. It rejects null where rejectsNull says so, and a zero value in a field with the option nonzero. If m has a field "clear", an
+// empty list or map adds its field's name to it instead, and so does null in a PATCH. method is empty for a nested message.
+func checkGivenFields(object gjson.Result, m protoreflect.Message, method string) error {
 	clearField := m.Descriptor().Fields().ByName("clear")
 	for name, value := range object.ForEach {
 		f := fieldNamed(m, name.Str)
@@ -236,17 +236,17 @@ func (d bodyDecoder) checkGivenFields(object gjson.Result, m protoreflect.Messag
 		isNull := value.Type == gjson.Null
 		clears := f.IsList() || f.IsMap()
 		if isNull {
-			clears = d.method == http.MethodPatch
+			clears = method == http.MethodPatch
 		}
 
 		switch {
 		case m.Has(f):
-			if err := d.checkNested(value, f, m.Get(f)); err != nil {
+			if err := checkNested(value, f, m.Get(f)); err != nil {
 				return err
 			}
 		case clearField != nil && clears:
 			m.Mutable(clearField).List().Append(protoreflect.ValueOfString(f.TextName()))
-		case isNull && !d.acceptsNull(m, f):
+		case isNull && rejectsNull(f, method, clearField != nil):
 			return fmt.Errorf("%s is null: give it a value, or leave it out", name.Str)
 		case proto.GetExtension(f.Options(), options.E_Nonzero).(bool):
 			return fmt.Errorf("%s is empty or 0: give it another value, or leave it out", name.Str)
@@ -256,47 +256,43 @@ func (d bodyDecoder) checkGivenFields(object gjson.Result, m protoreflect.Messag
 }
 
 // checkNested calls checkGivenFields for the messages in the field f.
-func (d bodyDecoder) checkNested(given gjson.Result, f protoreflect.FieldDescriptor, decoded protoreflect.Value) error {
+func checkNested(given gjson.Result, f protoreflect.FieldDescriptor, decoded protoreflect.Value) error {
 	if !isAPIMessage(f) {
 		return nil
 	}
 	if !f.IsList() {
-		return d.checkGivenFields(given, decoded.Message())
+		return checkGivenFields(given, decoded.Message(), "")
 	}
 
 	for i, item := range given.ForEach {
-		if err := d.checkGivenFields(item, decoded.List().Get(int(i.Num)).Message()); err != nil {
+		if err := checkGivenFields(item, decoded.List().Get(int(i.Num)).Message(), ""); err != nil {
 			return fmt.Errorf("%s[%d]: %w", f.TextName(), int(i.Num), err)
 		}
 	}
 	return nil
 }
 
-// acceptsNull reports whether null is a documented way to say that the field f of m has no value.
-func (d bodyDecoder) acceptsNull(m protoreflect.Message, f protoreflect.FieldDescriptor) bool {
-	if f.IsList() || f.IsMap() {
+// rejectsNull reports whether reading null as an absent field f could change the effect of a request in a way that the client does not
+// expect. hasClear is true if the message of f has a field "clear".
+func rejectsNull(f protoreflect.FieldDescriptor, method string, hasClear bool) bool {
+	switch {
+	case method == http.MethodPatch || proto.GetExtension(f.Options(), options.E_Nonzero).(bool):
+		return true
+	case f.Message() != nil && !f.IsList() && !f.IsMap(): // responses have null for an unset time or object
+		return false
+	case method == http.MethodPut && hasClear: // a partial update: the client may expect null to remove the setting
+		return true
+	case f.Kind() == protoreflect.StringKind || f.Kind() == protoreflect.BytesKind:
 		return false
 	}
-	if proto.GetExtension(f.Options(), options.E_Nullable).(bool) {
-		return true
-	}
 
-	switch f.Kind() {
-	case protoreflect.BytesKind: // a payload or a result
-		return true
-	case protoreflect.MessageKind: // responses have null for an unset time or object, and clients PUT back what they have read
-		return d.method == http.MethodPut
-	case protoreflect.StringKind: // a limited client must not be able to make its check fail by omitting a header
-		switch m.Interface().(type) {
-		case *limitspb.CheckRequest, *limitspb.RecordRequest:
-			return true
-		}
-	}
-	return false
+	// A delta, a bound or a condition. JavaScript encodes NaN as null.
+	return f.HasPresence() && !proto.GetExtension(f.Options(), options.E_Nullable).(bool)
 }
 
 // replaceBadItems returns the JSON object of m with a placeholder for each item of a batch that cannot be decoded, and with the errors
-// of those items in the member "unreadable". A message is a batch if it has that field, and its first list holds the items.
+// of those items in the member "unreadable". A message is a batch if it has that field, and its first list holds the items. The
+// result omits the member "warnings".
 func (d bodyDecoder) replaceBadItems(object gjson.Result, m protoreflect.Message) (_ string, changed bool) {
 	if !object.IsObject() {
 		return object.Raw, false
@@ -307,6 +303,11 @@ func (d bodyDecoder) replaceBadItems(object gjson.Result, m protoreflect.Message
 		text := value.Raw
 		replaced := false
 		switch f := fieldNamed(m, name.Str); {
+		case name.Str == "warnings": // the client sends back a response
+			changed = true
+			continue
+		case name.Str == "unreadable" && batchList(m) != nil: // it would duplicate the member that is added below
+			continue
 		case f == nil || len(members) == m.Descriptor().Fields().Len(): // an unknown or duplicate member fails the request anyway
 			return object.Raw, false
 		case f == batchList(m) && value.IsArray():

@@ -35,15 +35,15 @@ func TestBodyMustBeOneJSONValue(t *testing.T) {
 	}
 }
 
-func TestNullAndZeroDoNotMeanAbsent(t *testing.T) {
-	const post, put = http.MethodPost, http.MethodPut
+func TestNullMeansAbsentUnlessThatIsDangerous(t *testing.T) {
+	const post, put, patch = http.MethodPost, http.MethodPut, http.MethodPatch
 	for _, test := range []struct {
 		method          string
 		request         proto.Message
 		rejected, valid []string
 	}{
 		{post, &counterspb.AddRequest{}, []string{`{"delta":null}`, `{"ttl":0}`, `{"ttl":"0.0"}`}, []string{`{}`, `{"delta":0,"min":0}`}},
-		{put, &counterspb.SetRequest{}, []string{`{"value":1,"ifValue":null}`}, []string{`{"value":1,"if_value":0}`}},
+		{put, &counterspb.SetRequest{}, []string{`{"value":1,"ifValue":null}`, `{"value":null}`}, []string{`{"value":1,"if_value":0}`}},
 		{post, &filespb.FileTicketRequest{}, []string{`{"max_bytes":0}`, `{"expires_in":0}`}, []string{`{"max_bytes":1}`}},
 		{post, &sessionspb.RevokeMatchingRequest{}, []string{`{"created_before":null}`, `{"ip_range":""}`}, []string{`{"next":""}`}},
 		{
@@ -57,7 +57,17 @@ func TestNullAndZeroDoNotMeanAbsent(t *testing.T) {
 			[]string{`{"result":null,"follow_ups":[{"payload":{"type":null}},{"backoff":{}}]}`},
 		},
 		{put, &flagspb.PutRequest{}, []string{`{"revision":null}`}, []string{`{"defaultVariant":null}`}},
-		{put, &suggestpb.SuggestRule{}, []string{`{"words":null}`}, []string{`{"from":null,"words":[]}`}},
+		{put, &suggestpb.SuggestRule{}, nil, []string{`{"from":null,"words":[]}`, `{"words":null}`}},
+		{post, &queuespb.NewTask{}, []string{`{"expires_in":null}`}, []string{`{"run_at":null,"delay":null,"priority":null,"type":null}`}},
+		{post, &linkspb.CreateRequest{}, []string{`{"max_clicks":null}`}, []string{`{"expires_at":null,"title":null,"tags":null}`}},
+		{patch, &linkspb.UpdateRequest{}, nil, []string{`{"utm":{"source":null}}`}},
+		{patch, &limitspb.UpdatePolicyRequest{}, []string{`{"description":null}`}, nil},
+		{put, &limitspb.AssignClientsRequest{}, []string{`{"effective_to":null}`}, []string{`{"effective_from":null}`}},
+		{
+			put, &filespb.FileSpace{},
+			[]string{`{"cdn_url":null}`, `{"steps":null}`, `{"warnings":["a"],"public":null}`},
+			[]string{`{"webhook_delivery":null}`, `{"warnings":["a"],"public":true}`},
+		},
 		{post, &activitypb.ActivityQuestion{}, []string{`{"event":""}`}, []string{`{"filters":[{"value":null}]}`}},
 		{post, &limitspb.ReserveRequest{}, []string{`{"check":{"weight":null}}`}, []string{`{"check":{"api_key":null,"ip":"\ud83d"}}`}},
 	} {
@@ -80,7 +90,7 @@ func TestUndecodableItemDoesNotFailItsBatch(t *testing.T) {
 	}
 
 	for _, bad := range []string{
-		`null`, `7`, `NaN`, `-Infinity`, `[]`, `{"nope":1}`, `{"type":NaN}`, `{"type":1}`, `{"type":null}`, `{"type":"\ud83d"}`, "{\"type\":\"\xff\"}",
+		`null`, `7`, `NaN`, `-Infinity`, `[]`, `{"nope":1}`, `{"type":NaN}`, `{"type":1}`, `{"type":"\ud83d"}`, "{\"type\":\"\xff\"}",
 	} {
 		tasks := &queuespb.EnqueueBatchRequest{}
 		check(`{"tasks":[{"payload":[1]}, `+bad+`, {"type":"NaN"}], "queue":"q"}`, tasks, tasks.GetUnreadable, 1)
@@ -90,6 +100,9 @@ func TestUndecodableItemDoesNotFailItsBatch(t *testing.T) {
 
 		links := &linkspb.CreateBatchRequest{}
 		check(`{"links":[`+bad+`,{}]}`, links, links.GetUnreadable, 0)
+
+		links = &linkspb.CreateBatchRequest{}
+		check(`{"unreadable":{"1":"x"},"links":[`+bad+`,{}]}`, links, links.GetUnreadable, 0)
 
 		events := &suggestpb.SuggestEvents{}
 		check(`{"events":[{},`+bad+`]}`, events, events.GetUnreadable, 1)
@@ -101,7 +114,7 @@ func TestUndecodableItemDoesNotFailItsBatch(t *testing.T) {
 }
 
 func TestFaultOutsideTheItemsFailsTheBatch(t *testing.T) {
-	for _, text := range []string{`{"tasks":[null]`, `{"tasks":[null],"nope":1}`, `{"tasks":[null],"queue":NaN}`, `{"tasks":{}}`, `{"tasks":null}`} {
+	for _, text := range []string{`{"tasks":[null]`, `{"tasks":[null],"nope":1}`, `{"tasks":[null],"queue":NaN}`, `{"tasks":{}}`} {
 		if err := (bodyDecoder{all.Types, http.MethodPost}).decodeRequest([]byte(text), &queuespb.EnqueueBatchRequest{}); err == nil {
 			t.Errorf("%s: got no error", text)
 		}

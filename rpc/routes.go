@@ -26,6 +26,7 @@ import (
 type route struct {
 	method            string   // full gRPC name
 	query             []string // names of the allowed query parameters
+	mayBeEmpty        []string // names of the parameters whose fields have the option nullable
 	allowsStatusParam bool     // accepts http_status, which requests status 429 when a rate limit check is denied
 }
 
@@ -93,6 +94,9 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 		inPath := strings.Contains(pattern, "{"+string(f.Name())+"=")
 		if !inPath && (rule.Body == "" || isScope) {
 			r.query = append(r.query, string(f.Name()), f.JSONName())
+		}
+		if proto.GetExtension(f.Options(), options.E_Nullable).(bool) {
+			r.mayBeEmpty = append(r.mayBeEmpty, string(f.Name()), f.JSONName())
 		}
 	}
 
@@ -284,5 +288,5 @@ func (r route) check(rawQuery string) (wantsStatus bool, err error) {
 		}
 	}
 
-	return wantsStatus, serve.CheckNoEmptyParameter(query)
+	return wantsStatus, serve.CheckNoEmptyParameter(query, r.mayBeEmpty...)
 }

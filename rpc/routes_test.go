@@ -3,6 +3,7 @@ package rpc
 import (
 	"net/http"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/holdfastdb/holdfast/rpc/all"
@@ -34,7 +35,22 @@ func TestRoutesHaveTheirQueryParameters(t *testing.T) {
 	}
 }
 
-func TestOnlyCursorsMayBeEmptyInTheQuery(t *testing.T) {
+func TestParameterMayBeEmptyUnlessThatWidensAFilter(t *testing.T) {
+	table := routes(New(Options{Types: all.Types, Metrics: NewMetrics()}).serviceNames())
+	for request, valid := range map[string]bool{
+		"DELETE /api/v1/links/{short_code=*}?domain=": true,
+		"GET /api/v1/ratelimit/status?api_key=":       true,
+		"GET /api/v1/ratelimit/status?policy_id=":     false,
+		"GET /api/v1/links?domain=":                   false,
+	} {
+		name, query, _ := strings.Cut(request, "?")
+		if _, err := table[name].check(query); (err == nil) != valid {
+			t.Errorf("%s: got error %v, want valid %t", request, err, valid)
+		}
+	}
+}
+
+func TestCursorsMayBeEmptyInTheQuery(t *testing.T) {
 	r := route{query: []string{"owner", "env", "page_token"}}
 	for query, valid := range map[string]bool{"owner=ann&page_token=": true, "owner=": false, "owner": false, "owner=a&owner=": false, "env=": false} {
 		if _, err := r.check(query); (err == nil) != valid {

@@ -40,8 +40,11 @@ type Set[T any, P pointer[T], M Message] struct {
 	CreateRole access.Role
 
 	CheckName func(name string) error
-	// Show returns a new message with the settings that the client in ctx may see.
-	Show func(ctx context.Context, stored serve.Setting[P]) M
+	// Show returns a new message with the settings.
+	Show func(stored serve.Setting[P]) M
+	// Redact, if not nil, removes the optional fields that the client in ctx may not see. They must be absent, because a put that sends
+	// back a zero would remove the setting.
+	Redact func(ctx context.Context, shown M)
 	// Deleting returns the field that DeleteWithData sets. It is nil for a kind that does not use DeleteWithData.
 	Deleting func(P) *bool
 }
@@ -91,7 +94,7 @@ func (s *Set[T, P, M]) Get(ctx context.Context, name string) (none M, _ error) {
 
 // show completes the result of Show with the revision, and with zeros for absent fields, which JSON would omit.
 func (s *Set[T, P, M]) show(ctx context.Context, stored serve.Setting[P]) M {
-	shown := s.Show(ctx, stored)
+	shown := s.Show(stored)
 	m := shown.ProtoReflect()
 	fields := m.Descriptor().Fields()
 	m.Set(fields.ByName(revisionField), protoreflect.ValueOfUint32(uint32(stored.Revision)))
@@ -100,6 +103,10 @@ func (s *Set[T, P, M]) show(ctx context.Context, stored serve.Setting[P]) M {
 		if f := fields.Get(i); f.HasOptionalKeyword() && !m.Has(f) {
 			m.Set(f, f.Default())
 		}
+	}
+
+	if s.Redact != nil {
+		s.Redact(ctx, shown)
 	}
 	return shown
 }
@@ -159,7 +166,7 @@ func (s *Set[T, P, M]) Put(ctx context.Context, name string, revision *uint32, b
 	}
 
 	shown := s.show(ctx, stored)
-	if old.Value != nil && s.Show(ctx, old).GetQuotaBytes() != 0 && shown.GetQuotaBytes() == 0 {
+	if old.Value != nil && s.Show(old).GetQuotaBytes() != 0 && shown.GetQuotaBytes() == 0 {
 		serve.Warnf(ctx, "the %s no longer has a quota, and can fill the disks", s.Noun)
 	}
 	return old.Value, shown, nil

@@ -115,11 +115,11 @@ func CheckQuery(r *http.Request, names ...string) error {
 }
 
 // CheckNoEmptyParameter returns an Invalid error if a query has a parameter without a value. An empty filter, condition or scope would
-// count as absent, so a client with an unset variable would read or change more than it intends.
-func CheckNoEmptyParameter(query url.Values) error {
+// count as absent, so a client with an unset variable would read or change more than it intends. The parameters in exempt may be empty.
+func CheckNoEmptyParameter(query url.Values, exempt ...string) error {
 	for name, values := range query {
 		isCursor := name == "page_token" || name == "pageToken" || name == "cursor" // pagination loops start with an empty one
-		if !isCursor && slices.Contains(values, "") {
+		if !isCursor && !slices.Contains(exempt, name) && slices.Contains(values, "") {
 			return Invalidf("the parameter %.64q is empty: give it a value, or leave it out", name)
 		}
 	}

@@ -59,3 +59,10 @@ func Warnings(ctx context.Context) []string {
 	defer w.mu.Unlock()
 	return slices.Clone(w.list)
 }
+
+// WarnIfResumed warns if a put has undone Effect.Pause.
+func WarnIfResumed(ctx context.Context, wasPaused, isPaused bool) {
+	if wasPaused && !isPaused {
+		Warnf(ctx, "deliveries were paused because of the key that configured them, and are now resumed: check that you trust the URL")
+	}
+}

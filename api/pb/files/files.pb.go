@@ -55,7 +55,8 @@ type FileSpace struct {
 	// The secret that signs webhook events: whsec_ followed by 24 to 64 bytes in base64. It is never returned. Without one, the stored
 	// secret is kept until webhook_url is removed.
 	WebhookSecret string `protobuf:"bytes,13,opt,name=webhook_secret,json=webhookSecret,proto3" json:"webhook_secret,omitempty"`
-	// Output only: true if `key revoke --pause` has paused the webhook. Events are queued until PutSpace sets webhook_url again.
+	// True if `key revoke --pause` has paused the webhook. Events are queued until PutSpace sets webhook_url again. In a request, true
+	// keeps an existing pause if the URL is unchanged.
 	WebhookPaused bool `protobuf:"varint,20,opt,name=webhook_paused,json=webhookPaused,proto3" json:"webhook_paused,omitempty"`
 	// Changes with every put. A put that sets it fails with CONFLICT unless the space has this revision; 0 means that it must not exist.
 	Revision *uint32 `protobuf:"varint,21,opt,name=revision,proto3,oneof" json:"revision,omitempty"`

@@ -1761,14 +1761,14 @@ const file_holdfast_v1_limit_proto_rawDesc = "" +
 	" \x01(\bR\x06shadow\x12#\n" +
 	"\rcurrent_usage\x18\v \x01(\rR\fcurrentUsage\x12\x1a\n" +
 	"\bcalendar\x18\f \x01(\tR\bcalendar\x12 \n" +
-	"\vconcurrency\x18\r \x01(\bR\vconcurrency\"\xb7\x01\n" +
-	"\x12LimitStatusRequest\x12!\n" +
-	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\bclientId\x12!\n" +
-	"\tpolicy_id\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x17\n" +
-	"\aapi_key\x18\x03 \x01(\tR\x06apiKey\x12\x1a\n" +
-	"\bresource\x18\x04 \x01(\tR\bresource\x12\x0e\n" +
-	"\x02ip\x18\x05 \x01(\tR\x02ip\x12\x16\n" +
-	"\x06region\x18\x06 \x01(\tR\x06region\"J\n" +
+	"\vconcurrency\x18\r \x01(\bR\vconcurrency\"\xd3\x01\n" +
+	"\x12LimitStatusRequest\x12%\n" +
+	"\tclient_id\x18\x01 \x01(\tB\b\x88\xc3$\x04\xd8\xc3$\x01R\bclientId\x12!\n" +
+	"\tpolicy_id\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x1d\n" +
+	"\aapi_key\x18\x03 \x01(\tB\x04\xd8\xc3$\x01R\x06apiKey\x12 \n" +
+	"\bresource\x18\x04 \x01(\tB\x04\xd8\xc3$\x01R\bresource\x12\x14\n" +
+	"\x02ip\x18\x05 \x01(\tB\x04\xd8\xc3$\x01R\x02ip\x12\x1c\n" +
+	"\x06region\x18\x06 \x01(\tB\x04\xd8\xc3$\x01R\x06region\"J\n" +
 	"\x13LimitStatusResponse\x123\n" +
 	"\bpolicies\x18\x01 \x03(\v2\x17.holdfast.v1.LimitStateR\bpolicies\"\xc2\x01\n" +
 	"\x0fLimitTopRequest\x12\x18\n" +

@@ -2437,7 +2437,7 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"_time_zone\"8\n" +
 	"\x13DeletePolicyRequest\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\"\x16\n" +
-	"\x14DeletePolicyResponse\"\x9c\x05\n" +
+	"\x14DeletePolicyResponse\"\xa0\x05\n" +
 	"\x14AssignClientsRequest\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12#\n" +
 	"\n" +
@@ -2445,8 +2445,8 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\x13override_rate_limit\x18\x03 \x01(\rB\x04\x88\xc3$\x01H\x00R\x11overrideRateLimit\x88\x01\x01\x12A\n" +
 	"\x17override_burst_capacity\x18\a \x01(\rB\x04\x88\xc3$\x01H\x01R\x15overrideBurstCapacity\x88\x01\x01\x12%\n" +
 	"\bpriority\x18\x04 \x01(\x05B\x04\x88\xc3$\x01H\x02R\bpriority\x88\x01\x01\x12G\n" +
-	"\x0eeffective_from\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\reffectiveFrom\x12C\n" +
-	"\feffective_to\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\veffectiveTo\x12\x18\n" +
+	"\x0eeffective_from\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\reffectiveFrom\x12G\n" +
+	"\feffective_to\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\b\x88\xc3$\x01\xd0\xc3$\x01R\veffectiveTo\x12\x18\n" +
 	"\ablocked\x18\b \x01(\bR\ablocked\x12\x1c\n" +
 	"\tunlimited\x18\t \x01(\bR\tunlimited\x12Q\n" +
 	"\n" +

@@ -540,11 +540,11 @@ var File_holdfast_links_v1_stats_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_stats_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/links/v1/stats.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xd7\x01\n" +
+	"\x1dholdfast/links/v1/stats.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xdb\x01\n" +
 	"\fStatsRequest\x12#\n" +
 	"\n" +
-	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1c\n" +
-	"\x06domain\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x06domain\x12\x12\n" +
+	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12 \n" +
+	"\x06domain\x18\x02 \x01(\tB\b\x88\xc3$\x06\xd8\xc3$\x01R\x06domain\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x04 \x01(\tR\x02to\x12\x1a\n" +
 	"\binterval\x18\x05 \x01(\tR\binterval\x12!\n" +
@@ -580,11 +580,11 @@ const file_holdfast_links_v1_stats_proto_rawDesc = "" +
 	"\x06clicks\x18\x02 \x01(\rR\x06clicks\"B\n" +
 	"\tStatsFile\x12!\n" +
 	"\fcontent_type\x18\x01 \x01(\tR\vcontentType\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data\"W\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\"[\n" +
 	"\x12DeleteStatsRequest\x12#\n" +
 	"\n" +
-	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1c\n" +
-	"\x06domain\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x06domain\"\x15\n" +
+	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12 \n" +
+	"\x06domain\x18\x02 \x01(\tB\b\x88\xc3$\x06\xd8\xc3$\x01R\x06domain\"\x15\n" +
 	"\x13DeleteStatsResponse2\x92\x03\n" +
 	"\n" +
 	"Statistics\x12{\n" +

@@ -1781,7 +1781,8 @@ type MetricReceiver struct {
 	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Output only: the principal that last stored the receiver.
 	Author string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
-	// Output only: true if `key revoke --pause` has paused the receiver. It gets no alerts until PutReceiver is called again.
+	// True if `key revoke --pause` has paused the receiver. It gets no alerts until PutReceiver is called again. In a request, true
+	// keeps an existing pause if the URL is unchanged.
 	Paused bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
 	// The secret that signs requests: whsec_ followed by 24 to 64 bytes in base64. It is never returned. If omitted, the stored secret is
 	// kept. Without one, requests are unsigned.

@@ -2970,8 +2970,8 @@ type Provider struct {
 	Hosts []string `protobuf:"bytes,7,rep,name=hosts,proto3" json:"hosts,omitempty"`
 	// Set by the server, for webpush: the applicationServerKey for browsers.
 	PublicKey string `protobuf:"bytes,8,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
-	// Output only: true if `key revoke --pause` has paused the provider. It gets no messages until it is stored again. This is
-	// separate from the circuit breaker.
+	// True if `key revoke --pause` has paused the provider. It gets no messages until it is stored again. This is
+	// separate from the circuit breaker. In a request, true keeps an existing pause if the URL is unchanged.
 	Paused bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
 	// Output only, for webhook: the outcome of the most recent request.
 	Delivery      *webhooks.DeliveryStatus `protobuf:"bytes,10,opt,name=delivery,proto3" json:"delivery,omitempty"`

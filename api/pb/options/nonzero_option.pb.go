@@ -43,11 +43,11 @@ var file_holdfast_v1_nonzero_option_proto_extTypes = []protoimpl.ExtensionInfo{
 // Extension fields to descriptorpb.FieldOptions.
 var (
 	// The field is a filter, a condition or a limit, and its absence means "everything" or a default. Protobuf cannot tell 0, "" or an
-	// empty list from an absent field, so the REST API rejects these values instead of dropping the restriction.
+	// empty list from an absent field, so the REST API rejects these values and null instead of dropping the restriction.
 	//
 	// optional bool nonzero = 74810;
 	E_Nonzero = &file_holdfast_v1_nonzero_option_proto_extTypes[0]
-	// REST accepts null for the field as absent, because a third party writes the value that way.
+	// Omitting the field is harmless, so REST reads null as absent even in an optional number, and accepts an empty query parameter.
 	//
 	// optional bool nullable = 74811;
 	E_Nullable = &file_holdfast_v1_nonzero_option_proto_extTypes[1]

@@ -994,12 +994,12 @@ var File_holdfast_queues_v1_task_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/queues/v1/task.proto\x12\x12holdfast.queues.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xe1\t\n" +
+	"\x1dholdfast/queues/v1/task.proto\x12\x12holdfast.queues.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"\xe5\t\n" +
 	"\aNewTask\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
 	"\x04type\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
-	"\apayload\x18\x03 \x01(\fR\apayload\x12%\n" +
-	"\bpriority\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x00R\bpriority\x88\x01\x01\x127\n" +
+	"\apayload\x18\x03 \x01(\fR\apayload\x12)\n" +
+	"\bpriority\x18\x04 \x01(\rB\b\x88\xc3$\x01\xd8\xc3$\x01H\x00R\bpriority\x88\x01\x01\x127\n" +
 	"\x06run_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\x05runAt\x12\x1a\n" +
 	"\x05delay\x18\x06 \x01(\x01B\x04\x88\xc3$\x01R\x05delay\x12,\n" +
 	"\fmax_attempts\x18\a \x01(\rB\x04\x88\xc3$\x01H\x01R\vmaxAttempts\x88\x01\x01\x125\n" +

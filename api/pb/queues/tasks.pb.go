@@ -1288,13 +1288,13 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\x06run_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\x05runAt\x12\x1f\n" +
 	"\x05delay\x18\x05 \x01(\x01B\x04\x88\xc3$\x01H\x01R\x05delay\x88\x01\x01B\v\n" +
 	"\t_priorityB\b\n" +
-	"\x06_delay\"\xac\x01\n" +
+	"\x06_delay\"\xb2\x01\n" +
 	"\x0fProgressRequest\x12\x1d\n" +
 	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\tR\n" +
-	"leaseToken\x12\x1d\n" +
-	"\apercent\x18\x04 \x01(\x01H\x00R\apercent\x88\x01\x01\x12\x12\n" +
+	"leaseToken\x12#\n" +
+	"\apercent\x18\x04 \x01(\x01B\x04\xd8\xc3$\x01H\x00R\apercent\x88\x01\x01\x12\x12\n" +
 	"\x04note\x18\x05 \x01(\tR\x04noteB\n" +
 	"\n" +
 	"\b_percent\"\xc1\x01\n" +
@@ -1305,15 +1305,15 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"leaseToken\x12\x16\n" +
 	"\x06result\x18\x04 \x01(\fR\x06result\x12:\n" +
 	"\n" +
-	"follow_ups\x18\x05 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\tfollowUps\"\xd3\x01\n" +
+	"follow_ups\x18\x05 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\tfollowUps\"\xd9\x01\n" +
 	"\vFailRequest\x12\x1d\n" +
 	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\tR\n" +
 	"leaseToken\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\x1c\n" +
-	"\tpermanent\x18\x05 \x01(\bR\tpermanent\x12$\n" +
-	"\vretry_after\x18\x06 \x01(\x01H\x00R\n" +
+	"\tpermanent\x18\x05 \x01(\bR\tpermanent\x12*\n" +
+	"\vretry_after\x18\x06 \x01(\x01B\x04\xd8\xc3$\x01H\x00R\n" +
 	"retryAfter\x88\x01\x01B\x0e\n" +
 	"\f_retry_after\"\xa7\x01\n" +
 	"\rExtendRequest\x12\x1d\n" +

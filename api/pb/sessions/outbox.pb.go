@@ -146,6 +146,7 @@ type StoredReceiver struct {
 	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`            // version of the settings that added it
 	Receiver      *Receiver              `protobuf:"bytes,2,opt,name=receiver,proto3" json:"receiver,omitempty"` // without status
 	SealedSecret  []byte                 `protobuf:"bytes,3,opt,name=sealed_secret,json=sealedSecret,proto3" json:"sealed_secret,omitempty"`
+	Revision      uint64                 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"` // version of the settings that last stored it; 0 before feature level 15
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -199,6 +200,13 @@ func (x *StoredReceiver) GetSealedSecret() []byte {
 		return x.SealedSecret
 	}
 	return nil
+}
+
+func (x *StoredReceiver) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
 }
 
 // Subscriptions is the command that gives a shard the list of receivers.
@@ -821,11 +829,12 @@ const file_holdfast_sessions_v1_outbox_proto_rawDesc = "" +
 	"\n" +
 	"sealed_key\x18\x03 \x01(\fR\tsealedKey\x12\x1f\n" +
 	"\vpublic_keys\x18\x04 \x03(\fR\n" +
-	"publicKeys\"\x81\x01\n" +
+	"publicKeys\"\x9d\x01\n" +
 	"\x0eStoredReceiver\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12:\n" +
 	"\breceiver\x18\x02 \x01(\v2\x1e.holdfast.sessions.v1.ReceiverR\breceiver\x12#\n" +
-	"\rsealed_secret\x18\x03 \x01(\fR\fsealedSecret\"a\n" +
+	"\rsealed_secret\x18\x03 \x01(\fR\fsealedSecret\x12\x1a\n" +
+	"\brevision\x18\x04 \x01(\x04R\brevision\"a\n" +
 	"\rSubscriptions\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x126\n" +
 	"\x04list\x18\x02 \x03(\v2\".holdfast.sessions.v1.SubscriptionR\x04list\"e\n" +

@@ -80,13 +80,15 @@ func TestMetadataServicesAreRejectedInEverySpelling(t *testing.T) {
 	for _, host := range []string{
 		"169.254.169.254", "169.254.169.254.", "[::ffff:a9fe:a9fe]", "[64:ff9b::a9fe:a9fe]", "[fe80::1%25eth0]", "[FD00:EC2:0::254]",
 		"100.100.100.200", "2852039166", "0xA9FEA9FE", "0251.0376.0251.0376", "169.254.43518", "Metadata.Google.Internal.",
+		"１６９.254.169.254", "169。254。169。254", "ｍetadata.goog", "[fd00:ec2::23]", "[fd00:c1::a9fe:a9fe]", "192.0.0.192",
+		"[64:ff9b:1::a9fe:a9fe]", "[64:ff9b:1:a9fe:a9:fe00::]", "[2002:a9fe:a9fe::1]", "[::169.254.169.254]",
 	} {
 		if CheckURL("http://"+host+"/") == nil {
 			t.Errorf("%s was accepted, want an error", host)
 		}
 	}
 
-	for _, host := range []string{"10.0.0.1", "127.0.0.1:9093", "[::1]", "alertmanager", "1.example", "0xide"} {
+	for _, host := range []string{"10.0.0.1", "127.0.0.1:9093", "[::1]", "alertmanager", "1.example", "0xide", "bücher.example", "[2002:a00:1::]"} {
 		if err := CheckURL("http://" + host + "/"); err != nil {
 			t.Errorf("%s: got %v, want no error", host, err)
 		}

@@ -131,7 +131,7 @@ func TestWebhookEventsAreRetriedAndIncludeCDNURLs(t *testing.T) {
 		n.putSpace(fmt.Sprintf(`"public": true, "cdn_url": "https://cdn.example", "webhook_url": "http://hook.example:80", "webhook_secret": %q`, webhook.NewSecret()))
 		n.withGrant("admin:files:s", func() {
 			n.doJSON("PUT", "/spaces/s", `{"webhook_url": "http://10.0.0.1"}`).wantStatus(http.StatusForbidden)
-			n.doJSON("PUT", "/spaces/s", `{"public": true, "cdn_url": "https://cdn.example"}`).wantFields("webhook_url", "", "webhook_secret", "")
+			n.doJSON("PUT", "/spaces/s", `{"public": true, "cdn_url": "https://cdn.example"}`).wantFields("webhook_url", "<nil>", "webhook_secret", "")
 		})
 		id := n.put("", []byte("hello"))
 		n.do("PUT", "/files/"+id+"/derived/a.txt", strings.NewReader("a")).wantStatus(http.StatusOK)

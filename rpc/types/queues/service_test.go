@@ -272,7 +272,7 @@ func TestInvalidRequestsNeverReachLog(t *testing.T) {
 				`{"group":"\u0000"}`, `{"paylod":1}`, `{"payload":1,"payload_base64":"YQ=="}`, `{} {}`, `[]`, `{"type_base64":""}`,
 				`{"payload":` + strings.Repeat("1", maxPayload+1) + `}`,
 			},
-			"POST queues/q/tasks:batch":  {`{"tasks":null}`, `{"tasks":[{}` + strings.Repeat(",{}", maxBatch) + `]}`},
+			"POST queues/q/tasks:batch":  {`{"tasks":{}}`, `{"tasks":[{}` + strings.Repeat(",{}", maxBatch) + `]}`},
 			"POST lease":                 {`{}`, `{"queues":[""]}`},
 			"POST queues/q/lease":        {`{"queues":["r"]}`, `{"max":1001}`, `{"wait_seconds":61}`, `{"lease_seconds":0.1}`},
 			"PATCH queues/q":             {`{"max_attempts":0}`, `{"timeout":0}`, `{"retention":-1}`, `{"rate_policy":"unknown"}`},

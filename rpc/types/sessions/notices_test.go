@@ -275,6 +275,29 @@ func TestCircuitBreakerLimitsRequestsAndKeepsNotices(t *testing.T) {
 	})
 }
 
+func TestStoringAReceiverKeepsTheCircuitOfAnotherOpen(t *testing.T) {
+	var failures atomic.Int32
+	status := func(string, notices.Ended) int {
+		failures.Add(1)
+		return http.StatusInternalServerError
+	}
+
+	withWebhooks(t, status, func(t *testing.T, h *hooks) {
+		h.put("chat", "")
+		for range 70 {
+			h.logInAndOut("ann")
+		}
+		h.expect(15 * time.Minute)
+
+		failures.Store(0)
+		h.put("other", "")
+		h.expect(time.Minute)
+		if n := failures.Load(); n > 3 {
+			t.Errorf("got %d requests in a minute, want only probes", n)
+		}
+	})
+}
+
 func TestLogoutIsRedeliveredIfDeliveryWasNotRecorded(t *testing.T) {
 	var shard *servetest.Shard
 	lose := sync.OnceFunc(func() { shard.Fault = servetest.Lost })

@@ -1704,13 +1704,13 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\afounder\x18\x0f \x01(\tB\x04\x88\xc3$\x01R\afounder\x129\n" +
 	"\aeffects\x18\x10 \x01(\v2\x19.holdfast.keys.v1.EffectsB\x04\x88\xc3$\aR\aeffects\x12(\n" +
 	"\raccess_key_id\x18\x11 \x01(\tB\x04\x88\xc3$\x01R\vaccessKeyId\x12*\n" +
-	"\x11secret_access_key\x18\x12 \x01(\tR\x0fsecretAccessKey\"\xcf\x01\n" +
+	"\x11secret_access_key\x18\x12 \x01(\tR\x0fsecretAccessKey\"\xd3\x01\n" +
 	"\x10CreateKeyRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x1c\n" +
 	"\x06grants\x18\x02 \x03(\tB\x04\x88\xc3$\x01R\x06grants\x12\x1a\n" +
-	"\x05owner\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x05owner\x12?\n" +
+	"\x05owner\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x05owner\x12C\n" +
 	"\n" +
-	"expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12&\n" +
+	"expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampB\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresAt\x12&\n" +
 	"\vcertificate\x18\x05 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\"H\n" +
 	"\x0fListKeysRequest\x12\x1d\n" +
 	"\n" +
@@ -1718,12 +1718,12 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"e\n" +
 	"\x10ListKeysResponse\x12)\n" +
 	"\x04keys\x18\x01 \x03(\v2\x15.holdfast.keys.v1.KeyR\x04keys\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9e\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa2\x01\n" +
 	"\x10RotateKeyRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12#\n" +
-	"\aoverlap\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x00R\aoverlap\x88\x01\x01\x12?\n" +
+	"\aoverlap\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x00R\aoverlap\x88\x01\x01\x12C\n" +
 	"\n" +
-	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAtB\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresAtB\n" +
 	"\n" +
 	"\b_overlap\"2\n" +
 	"\x16CreateAccessKeyRequest\x12\x18\n" +

@@ -1476,10 +1476,10 @@ const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\fRestoredType\x12\x18\n" +
 	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
 	"\x04held\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x04held\x12;\n" +
-	"\asources\x18\x03 \x03(\v2!.holdfast.restore.v1.ObjectSourceR\asources\"\x83\x01\n" +
+	"\asources\x18\x03 \x03(\v2!.holdfast.restore.v1.ObjectSourceR\asources\"\x87\x01\n" +
 	"\x17ResumeDeliveriesRequest\x12\x1e\n" +
-	"\x05types\x18\x01 \x03(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x05types\x12H\n" +
-	"\x0fdrop_due_before\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rdropDueBefore\"\x97\x01\n" +
+	"\x05types\x18\x01 \x03(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x05types\x12L\n" +
+	"\x0fdrop_due_before\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampB\b\x88\xc3$\x01\xd0\xc3$\x01R\rdropDueBefore\"\x97\x01\n" +
 	"\bHeldType\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x121\n" +
 	"\x04work\x18\x02 \x03(\v2\x1d.holdfast.restore.v1.HeldWorkR\x04work\x12\x14\n" +

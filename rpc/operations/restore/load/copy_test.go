@@ -232,13 +232,21 @@ func TestPausingAPIKeyEffectsStopsEveryListedEffect(t *testing.T) {
 		}
 		c.rest("GET metric-receivers/pager", `"paused":true`)
 
+		// Sending a pause back keeps it, and keeps the author.
+		c.rest(`PUT spaces/docs {"webhook_paused":true,"webhook_url":`+hookURL+`}`, `"webhook_paused":true`)
+		c.rest(`PUT metric-receivers/pager {"paused":true,"kind":"webhook","url":`+hookURL+`}`, `"paused":true`)
+		c.rest(strings.Replace(newProvider, "{", `{"paused":true,`, 1), `"paused":true`)
+		for _, name := range []string{"docs", "pager"} {
+			c.rest("GET keys/leaked/effects", `"name":"`+name+`"`)
+		}
+
 		// The paused provider no longer receives messages sent with other keys either.
 		c.upload("hello")
 		c.rest(notificationRequest("of another key", time.Second, `"eve"`), ok)
 		time.Sleep(2 * time.Hour)
 		w.expectWebhooks()
 
-		c.rest(newProvider, ok)
+		c.rest(newProvider, "now resumed")
 		time.Sleep(10 * time.Minute)
 		w.expectWebhooks("of another key")
 	})

@@ -46,7 +46,7 @@ func checkSettings(req *pb.ActivityProject) error {
 	return c.Err
 }
 
-func show(_ context.Context, stored serve.Setting[*pb.StoredActivityProject]) *pb.ActivityProject {
+func show(stored serve.Setting[*pb.StoredActivityProject]) *pb.ActivityProject {
 	return proto.CloneOf(stored.Value.Project)
 }
 

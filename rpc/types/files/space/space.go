@@ -51,7 +51,7 @@ func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	s := &Set{Webhooks: webhook.NewSender(env, "files"), env: env, settings: settings, signer: signer, hasBucket: hasBucket}
 	s.containers = container.Set[pb.StoredFileSpace, *pb.StoredFileSpace, *pb.FileSpace]{
 		Settings: settings, Noun: "space", CreateCommand: "holdfast file space put",
-		Area: secret.Area, CreateRole: serve.Admin, CheckName: CheckName, Show: s.show,
+		Area: secret.Area, CreateRole: serve.Admin, CheckName: CheckName, Show: s.show, Redact: redact,
 	}
 	return s, err
 }
@@ -149,14 +149,18 @@ func (s *Set) addDeliveryStatus(ctx context.Context, shown ...*pb.FileSpace) {
 
 func secretAssociatedData(name string) []byte { return []byte("webhook of the space " + name) }
 
-// show returns a copy of a space with its effective quota, and without the fields that the client may not see.
-func (s *Set) show(ctx context.Context, stored serve.Setting[*pb.StoredFileSpace]) *pb.FileSpace {
+// show returns a copy of a space with its effective quota.
+func (s *Set) show(stored serve.Setting[*pb.StoredFileSpace]) *pb.FileSpace {
 	shown := proto.CloneOf(stored.Value.Space)
 	shown.QuotaBytes = new(s.effectiveQuota(shown.GetQuotaBytes(), stored.Value.HasDefaultQuota))
+	return shown
+}
+
+// redact removes the fields that the client may not see.
+func redact(ctx context.Context, shown *pb.FileSpace) {
 	if !tenant.From(ctx, serve.Admin, secret.Area).All() { // the URL may contain a token
 		shown.WebhookUrl = nil
 	}
-	return shown
 }
 
 // Get implements GetSpace.
@@ -183,8 +187,8 @@ func (s *Set) List(ctx context.Context, req *pb.ListFileSpacesRequest) (*pb.List
 
 // Put implements PutSpace.
 func (s *Set) Put(ctx context.Context, req *pb.FileSpace) (*pb.FileSpace, error) {
-	// Only an admin of all spaces may set a webhook, which prevents server-side request forgery. A tenant sees an empty webhook_url,
-	// so sending that back is not a change.
+	// Only an admin of all spaces may set a webhook, which prevents server-side request forgery. Older nodes show a tenant an empty
+	// webhook_url, so sending that back is not a change.
 	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
 		if req.GetWebhookUrl() != "" || req.WebhookSecret != "" {
 			return nil, area.Allow("*")
@@ -229,13 +233,15 @@ func (s *Set) applyRequest(ctx context.Context, req *pb.FileSpace, old *pb.Store
 		stored.Space.QuotaBytes = new(cmp.Or(*req.QuotaBytes, noQuota))
 	}
 
-	// Only a request that sets the URL resumes a paused webhook, and makes its client the author.
-	stored.Space.WebhookPaused = req.WebhookUrl == nil && old.GetSpace().GetWebhookPaused()
+	// Only a request that sets the URL resumes a paused webhook, and makes its client the author. One that sends back the pause with the
+	// same URL does neither.
+	keepsPause := req.WebhookUrl == nil || (req.WebhookPaused && req.GetWebhookUrl() == old.GetSpace().GetWebhookUrl())
+	stored.Space.WebhookPaused = keepsPause && old.GetSpace().GetWebhookPaused()
 	switch {
 	case stored.Space.GetWebhookUrl() == "":
 		stored.SealedSecret = nil
 		stored.Author = ""
-	case req.WebhookUrl != nil:
+	case req.WebhookUrl != nil && !stored.Space.WebhookPaused:
 		stored.Author = serve.Author(ctx, s.env.Node)
 	}
 
@@ -263,6 +269,10 @@ func (s *Set) checkSteps(ctx context.Context, space, old *pb.FileSpace) error {
 
 // warnAboutChanges warns about changes that lose files or protection.
 func warnAboutChanges(ctx context.Context, old, space *pb.FileSpace) {
+	if space.GetWebhookUrl() != "" {
+		serve.WarnIfResumed(ctx, old.WebhookPaused, space.WebhookPaused)
+	}
+
 	switch {
 	case space.GetPublic() && !old.GetPublic():
 		serve.Warnf(ctx, "the space is public now: its files, including the existing ones, are served without a credential")

@@ -123,6 +123,7 @@ func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWe
 		w := cmp.Or(proto.CloneOf(current), &pb.StoredWebhook{})
 		old := w.Webhook
 		w.Project = req.Project
+		serve.WarnIfResumed(ctx, w.Webhook.GetPaused(), false)
 		w.Webhook = &pb.Webhook{Name: req.Name, Url: req.Url, Envs: req.Envs, Author: serve.Author(ctx, s.env.Node)}
 
 		if old == nil {

@@ -24,9 +24,10 @@ type Codec struct{}
 func (Codec) Decoder(m proto.Message) func([]byte) error {
 	switch req := m.(type) {
 	case *pb.PutRequest:
-		return envelope{req, "definition", &req.Definition, true, []string{"kind", "killed_variant", "created_at", "updated_at", "updated_by"}}.decode
+		ignored := []string{"kind", "killed_variant", "created_at", "updated_at", "updated_by", "warnings"}
+		return envelope{req, "definition", &req.Definition, true, ignored}.decode
 	case *pb.ApplyRequest:
-		return envelope{req, "document", &req.Document, true, []string{"left_out"}}.decode
+		return envelope{req, "document", &req.Document, true, []string{"left_out", "warnings"}}.decode
 	case *pb.ExplainAllRequest:
 		return envelope{req, "context", &req.Context, false, nil}.decode
 	case *pb.ExplainRequest:

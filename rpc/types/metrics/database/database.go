@@ -137,7 +137,7 @@ func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 	return s, nil
 }
 
-func show(_ context.Context, stored serve.Setting[*pb.StoredMetricDatabase]) *pb.MetricDatabase {
+func show(stored serve.Setting[*pb.StoredMetricDatabase]) *pb.MetricDatabase {
 	return &pb.MetricDatabase{Database: stored.Name, QuotaBytes: new(stored.Value.GetQuotaBytes())}
 }
 

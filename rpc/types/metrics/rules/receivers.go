@@ -129,9 +129,15 @@ func (r *Receivers) Put(ctx context.Context, req *pb.MetricReceiver) (*pb.Metric
 	next := &pb.MetricReceiver{
 		Name: req.Name, Database: req.Database, Kind: req.Kind, Url: req.Url, Labels: req.Labels, Secret: secret, Author: serve.Author(ctx, r.node),
 	}
+	if req.Paused && old.Value.GetPaused() && req.Url == old.Value.Url { // the client sends back what it has read
+		next.Paused = true
+		next.Author = old.Value.Author
+	}
 	if _, err := r.settings.Put(ctx, req.Name, next, serve.AnyRevision); err != nil {
 		return nil, err
 	}
+
+	serve.WarnIfResumed(ctx, old.Value.GetPaused(), next.Paused)
 	return show(next, nil), nil
 }
 

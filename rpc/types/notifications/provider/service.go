@@ -73,7 +73,7 @@ func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
 	}
 
 	// Store the provider even if it is unchanged, because that resets its circuit breaker on all nodes.
-	stored, err := s.store(ctx, p)
+	stored, err := s.store(ctx, p, req.Paused)
 	if err != nil {
 		return nil, err
 	}
@@ -123,8 +123,13 @@ func canKeepSecret(old, next *pb.Provider) bool {
 	return old.Kind == next.Kind && (old.Url == next.Url || next.Kind == channel.Webhook)
 }
 
-// store encrypts the secret of p and stores p. In a retry, the result is what the earlier attempt stored.
-func (s *Set) store(ctx context.Context, p *pb.Provider) (*pb.StoredProvider, error) {
+// store encrypts the secret of p and stores p. In a retry, the result is what the earlier attempt stored. If keepPause is true,
+// a paused provider with the same URL keeps its pause and its author.
+func (s *Set) store(ctx context.Context, p *pb.Provider, keepPause bool) (*pb.StoredProvider, error) {
+	if err := s.settings.CatchUp(ctx); err != nil { // this node may not know of the pause yet
+		return nil, err
+	}
+
 	encrypted, err := s.env.Cipher.Encrypt([]byte(p.Secret), secretAAD(p.Name))
 	if err != nil {
 		return nil, err
@@ -132,6 +137,15 @@ func (s *Set) store(ctx context.Context, p *pb.Provider) (*pb.StoredProvider, er
 
 	stored := &pb.StoredProvider{Provider: proto.CloneOf(p), SealedSecret: encrypted, Author: serve.Author(ctx, s.env.Node)}
 	stored.Provider.Secret = ""
+
+	old, _ := s.settings.Get(p.Name)
+	wasPaused := old.Value.GetProvider().GetPaused()
+	if keepPause && wasPaused && p.Url == old.Value.Provider.Url {
+		stored.Provider.Paused = true
+		stored.Author = old.Value.Author
+	}
+	serve.WarnIfResumed(ctx, wasPaused, stored.Provider.Paused)
+
 	setting, err := s.settings.Put(ctx, p.Name, stored, serve.AnyRevision)
 	return setting.Value, err
 }

@@ -105,7 +105,7 @@ func (s *service) deliverShard(ctx context.Context, shard uint32, replica serve.
 
 		c := &deliveryWorker{
 			service: s, shard: shard, receiver: r, encode: encodeEvent, failed: make(signal, 1), dropBefore: dropBefore,
-			endpoint: webhook.Endpoint{Name: r.Receiver.Name, URL: r.Receiver.Url, Revision: all.Version},
+			endpoint: webhook.Endpoint{Name: r.Receiver.Name, URL: r.Receiver.Url, Revision: max(r.Id, r.Revision)}, version: all.Version,
 		}
 		if r.Receiver.Protocol == protocolOIDC {
 			c.encode = s.tokenEncoder(r.Receiver, all.SealedKey)
@@ -131,7 +131,8 @@ func encodeEvent(at time.Time, e Ended) (webhook.Message, error) {
 type deliveryWorker struct {
 	*service
 	shard    uint32
-	endpoint webhook.Endpoint // its revision is the version of the settings that the worker was started with
+	version  uint64 // of the settings that the worker was started with
+	endpoint webhook.Endpoint
 	receiver *pb.StoredReceiver
 	encode   encoder
 	failed   signal // wakes deliverRetries after a failed first attempt
@@ -193,7 +194,7 @@ func (c *deliveryWorker) attempt(ctx context.Context, retries bool) (*pb.Attempt
 	if err != nil || len(batch.Notices) == 0 {
 		return attempts, err
 	}
-	if c.current().GetVersion() != c.endpoint.Revision {
+	if c.current().GetVersion() != c.version {
 		return nil, errOutdated
 	}
 

@@ -27,6 +27,9 @@ const (
 	maxBacklog     = 10_000_000
 )
 
+// revisionLevel is the feature level that added the revisions of receivers.
+const revisionLevel = 15
+
 var receiverName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
 
 // secretContext returns the fieldcrypt encryption context for a receiver's secret. It must not change.
@@ -57,7 +60,12 @@ func (s *service) PutReceiver(ctx context.Context, req *pb.PutReceiverRequest) (
 		}
 
 		entry := all.Receivers[i]
+		serve.WarnIfResumed(ctx, entry.Receiver.GetPaused(), false)
 		entry.Receiver = r
+		if serve.AllHaveLevel(s.Node, revisionLevel) {
+			entry.Revision = all.Version
+		}
+
 		if r.Protocol == protocolWebhook {
 			entry.SealedSecret, resp.Secret, err = webhook.EncryptSecret(s.Cipher, req.Secret, entry.SealedSecret, secretContext(r.Name))
 			return err

@@ -65,7 +65,7 @@ func checkSettings(x *pb.SuggestIndex) error {
 	return c.Err
 }
 
-func show(_ context.Context, stored serve.Setting[*pb.StoredSuggestIndex]) *pb.SuggestIndex {
+func show(stored serve.Setting[*pb.StoredSuggestIndex]) *pb.SuggestIndex {
 	return proto.CloneOf(stored.Value.Index)
 }
 
