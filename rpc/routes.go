@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
