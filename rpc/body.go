@@ -278,6 +278,8 @@ func rejectsNull(f protoreflect.FieldDescriptor, method string, hasClear bool) b
 	switch {
 	case method == http.MethodPatch || proto.GetExtension(f.Options(), options.E_Nonzero).(bool):
 		return true
+	case f.Name() == "dry_run": // the change would be made
+		return true
 	case f.Message() != nil && !f.IsList() && !f.IsMap(): // responses have null for an unset time or object
 		return false
 	case method == http.MethodPut && hasClear: // a partial update: the client may expect null to remove the setting

@@ -45,7 +45,7 @@ func TestNullMeansAbsentUnlessThatIsDangerous(t *testing.T) {
 		{post, &counterspb.AddRequest{}, []string{`{"delta":null}`, `{"ttl":0}`, `{"ttl":"0.0"}`}, []string{`{}`, `{"delta":0,"min":0}`}},
 		{put, &counterspb.SetRequest{}, []string{`{"value":1,"ifValue":null}`, `{"value":null}`}, []string{`{"value":1,"if_value":0}`}},
 		{post, &filespb.FileTicketRequest{}, []string{`{"max_bytes":0}`, `{"expires_in":0}`}, []string{`{"max_bytes":1}`}},
-		{post, &sessionspb.RevokeMatchingRequest{}, []string{`{"created_before":null}`, `{"ip_range":""}`}, []string{`{"next":""}`}},
+		{post, &sessionspb.RevokeMatchingRequest{}, []string{`{"dry_run":null}`, `{"created_before":null}`, `{"ip_range":""}`}, []string{`{"next":""}`}},
 		{
 			post, &queuespb.JobRequest{},
 			[]string{`{"task_ids":[]}`, `{"taskIds":[]}`, `{"task_ids":null}`, `{"type":""}`, `{"due_before":null}`, `{"ids":["1"]}`},
