@@ -9,8 +9,6 @@ import (
 	"strconv"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
@@ -102,6 +100,24 @@ func (c *call) configure(ctx context.Context, req *pb.ConfigureRequest) error {
 	return err
 }
 
+// withLookupAccess returns a context in which the client may also read the queues that it may send to, because producers such as Celery
+// look up a queue before they send. Use it only for calls that describe queues, never for one that returns messages.
+func withLookupAccess(ctx context.Context) context.Context {
+	client := access.From(ctx)
+	if client == nil {
+		return ctx
+	}
+
+	reader := *client
+	reader.Grants = slices.Clone(client.Grants)
+	for _, g := range client.Grants {
+		if g.Role == access.Send && (g.Area == access.Queues || g.Area == access.Everything) {
+			reader.Grants = append(reader.Grants, access.Grant{Role: access.Read, Area: access.Queues, Pattern: g.Pattern})
+		}
+	}
+	return access.With(ctx, &reader)
+}
+
 type listQueuesRequest struct {
 	QueueNamePrefix, NextToken string
 	MaxResults                 *int
@@ -119,7 +135,7 @@ func (c *call) listQueues(ctx context.Context, req *listQueuesRequest) (*listQue
 	}
 
 	request := &pb.ListQueuesRequest{Prefix: req.QueueNamePrefix, PageToken: req.NextToken, PageSize: uint32(size)}
-	page, err := callAPI[*pb.ListQueuesResponse](ctx, c, pb.Queues_ListQueues_FullMethodName, request)
+	page, err := callAPI[*pb.ListQueuesResponse](withLookupAccess(ctx), c, pb.Queues_ListQueues_FullMethodName, request)
 	resp := &listQueuesResult{NextToken: page.GetNextPageToken()}
 	for _, queue := range page.GetQueues() {
 		resp.QueueURLs = append(resp.QueueURLs, c.urlOf(queue.Queue))
@@ -147,18 +163,7 @@ func (c *call) getQueueURL(ctx context.Context, req *getQueueURLRequest) (*queue
 		return nil, err
 	}
 
-	// Producers look up the URL before they send. That reveals only whether the queue exists, as sending does.
-	var method string
-	var request proto.Message
-	if access.From(ctx).May(access.Send, access.Queues, req.QueueName) {
-		method = pb.Tasks_EnqueueBatch_FullMethodName
-		request = &pb.EnqueueBatchRequest{Queue: req.QueueName}
-	} else {
-		method = pb.Queues_GetQueue_FullMethodName
-		request = &pb.QueueRequest{Queue: req.QueueName}
-	}
-
-	err := c.withQueue(ctx, method, req.QueueName, request, func(*state.SQSSettings) error { return nil })
+	_, err := c.settingsOf(withLookupAccess(ctx), req.QueueName)
 	return &queueRef{c.urlOf(req.QueueName)}, err
 }
 
@@ -182,17 +187,23 @@ type getAttributesResult struct {
 }
 
 func (c *call) getQueueAttributes(ctx context.Context, req *getAttributesRequest) (*getAttributesResult, error) {
-	name, settings, err := c.resolveQueue(ctx, &req.queueRef)
+	lookupCtx := withLookupAccess(ctx)
+	name, settings, err := c.resolveQueue(lookupCtx, &req.queueRef)
 	if err != nil {
 		return nil, err
 	}
 
-	info, err := callAPI[*pb.Queue](ctx, c, pb.Queues_GetQueue_FullMethodName, &pb.QueueRequest{Queue: name})
+	info, err := callAPI[*pb.Queue](lookupCtx, c, pb.Queues_GetQueue_FullMethodName, &pb.QueueRequest{Queue: name})
 	if err != nil {
 		return nil, err
 	}
 
-	chosen, err := selectAttributes(c.allAttributes(info, settings), req.AttributeNames)
+	all := c.allAttributes(info, settings)
+	if !access.From(ctx).May(access.Read, access.Queues, name) {
+		all["RedrivePolicy"] = "" // it names another queue
+	}
+
+	chosen, err := selectAttributes(all, req.AttributeNames)
 	return &getAttributesResult{chosen}, err
 }
 

@@ -117,19 +117,28 @@ func TestTenantReachesOnlyItsQueues(t *testing.T) {
 
 func TestSenderCanOnlyLookUpItsQueueAndSend(t *testing.T) {
 	withNode(t, func(n *node) {
+		n.mustDo("CreateQueue", `"QueueName": "other"`)
+		n.mustDo("SetQueueAttributes",
+			`"QueueUrl": "q", "Attributes": {"RedrivePolicy": "{\"deadLetterTargetArn\":\"arn:aws:sqs:r:0:other\",\"maxReceiveCount\":5}"}`)
+		const attributes = `"QueueUrl": "q", "AttributeNames": ["ApproximateNumberOfMessages", "RedrivePolicy"]`
+
 		n.signAs("producer", "send:queues:q")
 		n.mustDo("GetQueueUrl", `"QueueName": "q"`)
 		n.send("q", "a", "")
 		n.mustDo("SendMessageBatch", `"QueueUrl": "q", "Entries": [{"Id": "1", "MessageBody": "b"}]`)
 
+		n.want("queues", n.mustDo("ListQueues", ""), "map[QueueUrls:[http://example.com/000000000000/q]]")
+		n.want("attributes", n.mustDo("GetQueueAttributes", attributes), "map[Attributes:map[ApproximateNumberOfMessages:2]]")
+
 		n.wantError("AccessDenied", "", "GetQueueUrl", `"QueueName": "other"`)
+		n.wantError("AccessDenied", "", "GetQueueAttributes", `"QueueUrl": "other"`)
 		n.wantError("AccessDenied", "", "CreateQueue", `"QueueName": "q"`)
-		n.wantError("AccessDenied", "", "ListQueues", "")
-		for _, action := range []string{"ReceiveMessage", "GetQueueAttributes", "PurgeQueue", "DeleteQueue"} {
+		for _, action := range []string{"ReceiveMessage", "SetQueueAttributes", "PurgeQueue", "DeleteQueue"} {
 			n.wantError("AccessDenied", "", action, `"QueueUrl": "q"`)
 		}
 
 		n.signAs("worker", "write:queues:q")
+		n.want("a reader sees the redrive policy", strings.Contains(jsonPath(n.mustDo("GetQueueAttributes", attributes), "Attributes"), "other"), "true")
 		received := n.receive("q", "", "a", "b")
 		n.newAccessKey("producer")
 		n.wantError("AccessDenied", "", "DeleteMessage", "%s", receiptFields("q", received[0]))
