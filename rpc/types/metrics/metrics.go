@@ -124,7 +124,7 @@ func (s *service) ops() []serve.Op {
 		inDatabase("PutDatabase", serve.Admin, serve.ConfigChange, s.Databases.Put).WithAuditDiff(pb.Metrics_GetDatabase_FullMethodName).Since(fsm.IsolationLevel),
 		inDatabase("GetDatabase", serve.Read, serve.Traffic, s.Databases.Get).Since(fsm.IsolationLevel),
 		inDatabase("GetUsage", serve.Read, serve.Traffic, s.usage).Since(fsm.IsolationLevel),
-		inUnresolvedDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, requireDatabase(withDatabase(s.deleteDatabase))),
+		inUnresolvedDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, requireDatabase(withDatabase(serve.Admin, s.deleteDatabase))),
 		inDatabase("ListMetrics", serve.Read, serve.Traffic, s.listMetrics),
 		inDatabase("DeleteMetric", serve.Admin, serve.DataChange, s.deleteMetric).ReplaysCommands(),
 		inDatabase("Fold", serve.Write, serve.Traffic, s.compact),
@@ -140,7 +140,7 @@ func (s *service) ops() []serve.Op {
 		inDatabase("DeleteRules", serve.Admin, serve.ConfigChange, s.Files.Delete).WithAuditDiff(getRules),
 		inDatabase("ListRules", serve.Read, serve.Traffic, s.Files.List),
 
-		serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, withDatabase(s.Receivers.Put)).WithAuditDiff(getReceiver),
+		serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, withDatabase(serve.Admin, s.Receivers.Put)).WithAuditDiff(getReceiver),
 		serve.Handled("GetReceiver", 0, serve.Admin, serve.Traffic, s.Receivers.Get),
 		serve.Handled("DeleteReceiver", 0, serve.Admin, serve.ConfigChange, s.Receivers.Delete).WithAuditDiff(getReceiver),
 		serve.Handled("ListReceivers", 0, serve.Admin, serve.Traffic, s.Receivers.List),
@@ -180,7 +180,7 @@ type response[R any] interface {
 
 // inDatabase declares an operation on one database. Before f runs, the request's database is resolved and authorized.
 func inDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
-	return inUnresolvedDatabase(method, role, class, withDatabase(f))
+	return inUnresolvedDatabase(method, role, class, withDatabase(role, f))
 }
 
 // inUnresolvedDatabase declares an operation on one database like inDatabase, but leaves it to f to resolve and authorize the database.
@@ -201,9 +201,9 @@ func requireDatabase[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, er
 }
 
 // withDatabase wraps f so that, before f runs, the database name is resolved, authorized and stored in the request's database field.
-func withDatabase[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
+func withDatabase[Q, R any, PQ request[Q]](role serve.Access, f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
 	return func(ctx context.Context, req PQ) (none R, _ error) {
-		name, err := database.Resolve(ctx, req.GetDatabase())
+		name, err := database.Resolve(ctx, role, req.GetDatabase())
 		if err != nil {
 			return none, err
 		}

@@ -338,6 +338,20 @@ func TestSenderDefaultsToItsDatabaseAndCannotQueryIt(t *testing.T) {
 	})
 }
 
+func TestSenderThatReadsAnotherDatabaseHasADefaultForEach(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.principal = servetest.Principal(t, "stager", "write:metrics:staging")
+		n.write("a 1")
+
+		n.principal = servetest.Principal(t, "agent", "send:metrics:prod", "read:metrics:staging")
+		n.write("a 2")
+		n.expect("a", 0, "1")
+
+		n.principal = servetest.Principal(t, "reader", "read:metrics:prod")
+		n.expect("a", 0, "2")
+	})
+}
+
 func TestScopedKeyDefaultsToItsDatabaseAndCannotAccessOthers(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("a 1")

@@ -77,34 +77,38 @@ func CheckName(name string) error {
 // CheckSettingName validates the name of a class, rule file or receiver.
 func CheckSettingName(name string) error { return check.Name("name", name, maxName) }
 
-// Resolve returns the name of a request's database, and checks that the client has the role that the operation requires on it. given
-// holds the database names from the request's message or HTTP headers; Resolve reads the gRPC metadata itself.
-func Resolve(ctx context.Context, given ...string) (string, error) {
+// Resolve returns the name of a request's database, and checks that the client has the role that the operation requires on it. role is
+// that role. given holds the database names from the request's message or HTTP headers; Resolve reads the gRPC metadata itself.
+func Resolve(ctx context.Context, role serve.Access, given ...string) (string, error) {
 	names := slices.Concat(given, metadata.ValueFromIncomingContext(ctx, pb.HeaderDatabase))
 	names = slices.Compact(slices.DeleteFunc(names, func(name string) bool { return name == "" }))
 	if len(names) > 1 {
 		return "", serve.Invalidf("the request names several databases: name one, for example in the header %s", pb.HeaderDatabase)
 	}
 
-	// A client with access to exactly one database uses it by default. Access is judged by the Read role, whatever the operation, so
-	// that all of the client's operations get the same default, and by Send only if the client can read no database.
-	role := serve.Read
-	if !access.From(ctx).MaySome(role, Area) {
-		role = serve.Send
-	}
-
-	name := pb.DefaultDatabase
-	switch usable := slices.Compact(tenant.From(ctx, role, Area).Patterns()); {
+	// The default follows the Read role, so that all of a client's operations get the same one, unless the client cannot send to it.
+	client := access.From(ctx)
+	name := defaultFor(client, serve.Read)
+	switch {
 	case len(names) == 1:
 		name = names[0]
-	case len(usable) == 1 && !strings.HasSuffix(usable[0], "*"):
-		name = usable[0]
+	case role == serve.Send && !client.May(role, Area, name):
+		name = defaultFor(client, role)
 	}
 
 	if err := serve.Allow(ctx, name); err != nil {
 		return "", err
 	}
 	return name, CheckName(name)
+}
+
+// defaultFor returns the only database on which p has role, or pb.DefaultDatabase if there are none or several.
+func defaultFor(p *access.Principal, role serve.Access) string {
+	usable := tenant.Of(p, role, Area).Patterns()
+	if p.MaySome(role, Area) && len(usable) == 1 && !strings.HasSuffix(usable[0], "*") {
+		return usable[0]
+	}
+	return pb.DefaultDatabase
 }
 
 // Set holds all databases and classes. It is safe for concurrent use.

@@ -88,7 +88,7 @@ type call struct {
 
 // begin authorizes a request, parses its parameters and resolves its database.
 func (a *API) begin(r *http.Request) (*call, error) {
-	name, err := database.Resolve(r.Context(), r.Header.Values(pb.HeaderDatabase)...)
+	name, err := database.Resolve(r.Context(), serve.Read, r.Header.Values(pb.HeaderDatabase)...)
 	if err != nil {
 		return nil, err
 	}

@@ -113,7 +113,7 @@ type decoder func(body []byte, b *ingest.Batch) error
 // its body.
 func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*pb.MetricWriteResult, error) {
 	ctx := r.Context()
-	name, err := database.Resolve(ctx, r.Header.Values(pb.HeaderDatabase)...)
+	name, err := database.Resolve(ctx, serve.Send, r.Header.Values(pb.HeaderDatabase)...)
 	if err != nil {
 		return nil, err
 	}
