@@ -14,11 +14,13 @@ func TestSenderCannotReachExistingTasks(t *testing.T) {
 		sender.want(200, enqueue+`{"unique_key":"other"}`)
 		sender.want(403, `POST queues/shop%2Fr/tasks {}`, "send:queues:shop/r")
 
+		unrelatedReader := shop.withGrants("send:queues:shop/q", "read:queues:shop/unrelated")
 		for task, missing := range map[string]string{
 			`{"unique_key":"k","replace":true,"payload":"forged"}`: "write:queues:shop/q",
 			`{"depends_on":["` + id + `"]}`:                        "read:queues:shop/q",
 		} {
 			sender.want(403, enqueue+task, missing)
+			unrelatedReader.want(403, enqueue+task, missing)
 			sender.want(403, batch+`{"tasks":[{},`+task+`]}`, missing)
 		}
 		shop.want(200, "GET tasks/"+id, "original")

@@ -58,8 +58,8 @@ func allowEnqueue(p *access.Principal, queue string, tasks ...*pb.NewTask) error
 			role = access.Write
 		}
 
-		// markUnknown hides the parents that p may not read. Without any read access, no dependency could ever be met.
-		if len(t.GetDependsOn()) > 0 && !p.MaySome(access.Read, access.Queues) {
+		// markUnknown hides the parents that p may not read, so a client that may only send would add a task that fails unnoticed.
+		if len(t.GetDependsOn()) > 0 && !p.May(access.Read, access.Queues, queue) {
 			return serve.Deny(p, access.Read, access.Queues, queue)
 		}
 	}
