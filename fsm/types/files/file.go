@@ -176,7 +176,6 @@ func update(tx *fsm.Tx, req *state.Update) (*state.File, error) {
 				f.Metadata = req.Changes.Metadata
 			case FieldReaders:
 				f.Readers = req.Changes.Readers
-				f.ReadersIndexed = tx.Level() >= ReadersLevel
 			case FieldExpiresAt:
 				f.ExpiresAt, f.ExpirySetAt = req.Changes.ExpiresAt, int64(tx.Now())
 			case FieldRetainUntil:

@@ -43,7 +43,7 @@ const (
 // Level is the feature level in which files were added.
 const Level = 9
 
-// ReadersLevel is the feature level from which the readers of files are indexed, so that they can be erased.
+// ReadersLevel is the feature level that added OpDropReader.
 const ReadersLevel = 15
 
 // Day is the length of a day in milliseconds.

@@ -19,7 +19,6 @@ const (
 	byType   = 'c'
 	byDigest = 'h'
 	byWord   = 'w'
-	byReader = 'r'
 )
 
 // CursorSize is the size of the result of CursorOf.
@@ -57,9 +56,6 @@ func indexKeys(f *state.File) (keys []string) {
 	add(byType, f.ContentType)
 	add(byDigest, string(f.Sha256))
 	add(byWord, f.Words...)
-	if f.ReadersIndexed {
-		add(byReader, f.Readers...)
-	}
 
 	slices.Sort(keys)
 	return slices.Compact(keys)
@@ -87,8 +83,6 @@ func prefixFor(req *state.Search) string {
 		return indexPrefix(req.Space, byDigest, string(req.Sha256))
 	case req.Owner != "":
 		return indexPrefix(req.Space, byOwner, req.Owner)
-	case req.Reader != "":
-		return indexPrefix(req.Space, byReader, req.Reader)
 	case req.Word != "":
 		return indexPrefix(req.Space, byWord, req.Word)
 	case req.Tag != "":

@@ -1,6 +1,7 @@
 package notifications
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -81,9 +82,16 @@ func unlist(tx *fsm.Tx, req *state.Unlist) (*state.Unlist, error) {
 		if err != nil {
 			return nil, err
 		}
-		if i := slices.Index(page.GetUsers(), req.User); i >= 0 {
-			page.Users = slices.Delete(page.Users, i, i+1)
-			pages.PutNoCopy(tx, key, page)
+
+		i := slices.Index(page.GetUsers(), req.User)
+		if i < 0 {
+			continue
+		}
+
+		page.Users = slices.Delete(page.Users, i, i+1)
+		pages.PutNoCopy(tx, key, page)
+		if err := cancelIfEmpty(tx, key[:min(JobIDSize, len(key))]); err != nil {
+			return nil, err
 		}
 	}
 
@@ -91,6 +99,36 @@ func unlist(tx *fsm.Tx, req *state.Unlist) (*state.Unlist, error) {
 		return &state.Unlist{}, nil
 	}
 	return &state.Unlist{User: req.User, From: []byte(keys[len(keys)-1] + "\x00")}, nil
+}
+
+// cancelIfEmpty cancels an open job whose recipient list is empty, because a recurring job would keep its variables forever.
+// It needs no tombstones, since the recipients' notifications are erased with them.
+func cancelIfEmpty(tx *fsm.Tx, id string) error {
+	j, err := openJobs.GetNoCopy(tx, id)
+	if err != nil || j.GetAudience().GetPages() == 0 {
+		return err
+	}
+
+	hasUsers, err := listsAny(tx, j, func(string) bool { return true })
+	if err == nil && !hasUsers {
+		j.Cancelled = true
+		endJob(tx, j)
+	}
+	return err
+}
+
+// listsAny reports whether any user in a job's recipient list satisfies match.
+func listsAny(r message.Reader, j *state.Job, match func(user string) bool) (bool, error) {
+	for number := range j.Audience.GetPages() {
+		page, err := pages.GetNoCopy(r, pageKey(j.Id, j.Fingerprint, number))
+		if err != nil {
+			return false, err
+		}
+		if slices.ContainsFunc(page.GetUsers(), match) {
+			return true, nil
+		}
+	}
+	return false, nil
 }
 
 // createJob stores a job, or returns the existing one for a retried request. A single-user job creates its notification and ends
@@ -273,20 +311,32 @@ func readJob(v *fsm.View, req *state.JobRef) (*state.JobState, error) {
 	return result, err
 }
 
-// maxJobsScanned is the maximum number of open jobs that one query scans.
+// maxJobsScanned is the number of rows, both open jobs and pages, after which one query stops scanning.
 const maxJobsScanned = 10_000
 
 func listJobs(v *fsm.View, req *state.ListJobs) (*state.Jobs, error) {
 	found := &state.Jobs{}
 	seen := 0
+	var pageErr error
 	err := openJobs.Each(v, string(req.After), func(_ string, j *state.Job) bool {
-		if pattern.Allows(req.Owners, j.Plan.GetTemplate()) {
-			found.Jobs = append(found.Jobs, summary(j))
+		selected := pattern.Allows(req.Owners, j.Plan.GetTemplate())
+		if selected && req.Recipient != "" {
+			selected, pageErr = listsAny(v, j, func(user string) bool { return user == req.Recipient })
+			seen += int(j.Audience.GetPages())
 		}
-		if seen++; seen == maxJobsScanned || len(found.Jobs) == int(req.Limit) {
+
+		if selected {
+			listed := summary(j)
+			if req.Recipient != "" && j.EstimatedUsers == 1 { // the count is exact for a recipient list
+				listed.Plan.Variables = j.Plan.Variables
+			}
+			found.Jobs = append(found.Jobs, listed)
+		}
+
+		if seen++; seen >= maxJobsScanned || len(found.Jobs) == int(req.Limit) {
 			found.Last = j.Id
 		}
-		return found.Last == nil
+		return found.Last == nil && pageErr == nil
 	})
-	return found, err
+	return found, cmp.Or(err, pageErr)
 }

@@ -291,7 +291,9 @@ func readLog(v *fsm.View, req *state.ReadLog) (*state.Log, error) {
 			return log, err
 		}
 
-		n.Plan.Variables = nil
+		if !req.OwnVariables || !n.Single {
+			n.Plan.Variables = nil
+		}
 		log.Notifications = append(log.Notifications, n)
 		size += n.SizeVT()
 	}

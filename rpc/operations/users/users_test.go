@@ -97,6 +97,59 @@ func (c *cluster) wantRecords(user string, want map[string]int) {
 	}
 }
 
+// export returns the data of all of a user's records.
+func (c *cluster) export(user string) (data []any) {
+	c.t.Helper()
+	for token := ""; ; {
+		page := c.must("GET", "users/"+user+"/export?page_token="+token, "")
+		for _, record := range page["records"].([]any) {
+			data = append(data, record.(map[string]any)["data"])
+		}
+
+		if token = page["next_page_token"].(string); token == "" {
+			return data
+		}
+	}
+}
+
+func TestExportHasTheAttributesOfEverySession(t *testing.T) {
+	withCluster(t, func(c *cluster) {
+		const count = 40 // several pages of sessions
+		for i := range count {
+			c.must("POST", "sessions", fmt.Sprintf(`{"user_id": "ann", "attributes": {"cart": "item-%d"}}`, i))
+		}
+
+		text := quote(c.export("ann"))
+		for i := range count {
+			if n := strings.Count(text, fmt.Sprintf(`"item-%d"`, i)); n != 1 {
+				c.t.Errorf("the export has the attributes of session %d %d times, want once", i, n)
+			}
+		}
+	})
+}
+
+func TestExportHasOnlyTheVariablesThatAreForTheUserAlone(t *testing.T) {
+	withCluster(t, func(c *cluster) {
+		c.must("PUT", "templates/note", `{"channels": ["in_app"], "content": [{"body": "{{.text}}"}]}`)
+		for _, when := range []string{`"cron": "@yearly"`, `"scheduled_at": "2000-02-01T00:00:00Z"`} {
+			for users, text := range map[string]string{`["ann"]`: "personal", `["ann", "bob"]`: "shared", `["eve"]`: "foreign"} {
+				const send = `{"template_id": "note", "user_ids": %s, "variables": {"text": %q}, %s}`
+				c.must("POST", "notifications/send", fmt.Sprintf(send, users, text, when))
+			}
+		}
+
+		c.wantRecords("ann", map[string]int{"notifications": 4})
+		text := quote(c.export("ann"))
+		if strings.Count(text, `"personal"`) != 2 || strings.Contains(text, "shared") || strings.Contains(text, "foreign") {
+			c.t.Errorf("got %s, want only the variables of the two jobs for ann alone", text)
+		}
+
+		c.must("DELETE", "users/ann?types=notifications", "")
+		c.wantRecords("ann", nil)
+		c.wantRecords("bob", map[string]int{"notifications": 2})
+	})
+}
+
 func TestErasureCoversAllTypesAndContainersOfOneUser(t *testing.T) {
 	withCluster(t, func(c *cluster) {
 		c.store("ann")
@@ -175,8 +228,8 @@ func TestErasureRemovesTheUserFromTheReadersOfOtherFiles(t *testing.T) {
 		id := c.must("POST", "spaces/shop%2Fa/files?owner=bob", "plan")["file_id"].(string)
 		c.must("PATCH", "files/"+id, `{"readers": ["ann", "eve"]}`)
 		c.wantRecords("ann", map[string]int{"files": 1})
-		if text := quote(c.must("GET", "users/ann/export", "")); strings.Contains(text, `"eve"`) {
-			c.t.Errorf("the export names another reader: %s", text)
+		if got, want := quote(c.export("ann")), `[{"file_id":"`+id+`","space":"shop/a"}]`; got != want {
+			c.t.Errorf("the export has %s, want %s", got, want)
 		}
 
 		c.must("DELETE", "users/ann?types=files", "")

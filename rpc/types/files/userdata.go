@@ -3,10 +3,13 @@ package files
 import (
 	"context"
 	"encoding/base64"
+	"encoding/hex"
+	"slices"
 	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
@@ -21,8 +24,11 @@ const userPageSize = 200
 func (s *service) userData() *serve.UserData {
 	return &serve.UserData{
 		Containers: s.spaces.Names,
-		Kinds:      []serve.UserRecords{s.userRecords("file", s.ownedBy), s.userRecords("shared_file", s.sharedWith)},
-		Erase:      s.eraseUser,
+		Kinds: []serve.UserRecords{
+			userRecords("file", s.ownedBy, func(f *state.File) proto.Message { return s.show(f, f.Owner) }),
+			userRecords("shared_file", s.sharedWith, showShared),
+		},
+		Erase: s.eraseUser,
 	}
 }
 
@@ -33,14 +39,24 @@ func (s *service) ownedBy(ctx context.Context, u serve.User, after []byte) (*sta
 	return s.search(ctx, &state.Search{Space: u.Container, Owner: u.ID, After: after, Limit: userPageSize})
 }
 
+// sharedWith scans all files of the space, because readers have no index. A page can be empty without being the last.
 func (s *service) sharedWith(ctx context.Context, u serve.User, after []byte) (*state.Found, error) {
-	if !serve.AllHaveLevel(s.node, machine.ReadersLevel) { // no readers are indexed yet
-		return &state.Found{}, nil
-	}
-	return s.search(ctx, &state.Search{Space: u.Container, Reader: u.ID, After: after, Limit: userPageSize})
+	page, err := s.search(ctx, &state.Search{Space: u.Container, Reader: u.ID, After: after, Limit: userPageSize})
+
+	// An older node ignores Search.Reader.
+	page.Files = slices.DeleteFunc(page.Files, func(f *state.File) bool { return !slices.Contains(f.Readers, u.ID) })
+	return page, err
 }
 
-func (s *service) userRecords(kind string, search userSearch) serve.UserRecords {
+// showShared only identifies a file, because everything else about it is its owner's data.
+func showShared(f *state.File) proto.Message {
+	return &structpb.Struct{Fields: map[string]*structpb.Value{
+		"space":   structpb.NewStringValue(f.Space),
+		"file_id": structpb.NewStringValue(hex.EncodeToString(f.Id)),
+	}}
+}
+
+func userRecords(kind string, search userSearch, show func(*state.File) proto.Message) serve.UserRecords {
 	return serve.UserRecords{Kind: kind, Export: func(ctx context.Context, u serve.User, cursor string) (records []proto.Message, _ string, _ error) {
 		after, err := parsePageToken(cursor)
 		if err != nil {
@@ -53,14 +69,14 @@ func (s *service) userRecords(kind string, search userSearch) serve.UserRecords 
 		}
 
 		for _, f := range page.Files {
-			records = append(records, s.show(f, u.ID))
+			records = append(records, show(f))
 		}
 		return records, base64.RawURLEncoding.EncodeToString(page.Last), nil
 	}}
 }
 
 // eraseUser deletes a user's files in a space, and removes the user from the readers of other files. It returns a Conflict error
-// if files remain because of their retain_until.
+// if files remain because of their retain_until, or if readers remain because of the feature level.
 func (s *service) eraseUser(ctx context.Context, u serve.User) error {
 	retained, err := s.executeOnEach(ctx, u, s.ownedBy, machine.OpDelete)
 	if err != nil {
@@ -81,6 +97,10 @@ func (s *service) eraseUser(ctx context.Context, u serve.User) error {
 func (s *service) executeOnEach(ctx context.Context, u serve.User, search userSearch, op uint8) (int64, error) {
 	var conflicts atomic.Int64
 	execute := func(f *state.File) error {
+		if op == machine.OpDropReader && !serve.AllHaveLevel(s.node, machine.ReadersLevel) {
+			return serve.Errorf(serve.Conflict, "removing the user from the readers of files needs feature level %d", machine.ReadersLevel)
+		}
+
 		_, err := store.Do[state.Empty](ctx, s.node, op, &state.Ref{File: f.Id, User: u.ID})
 		switch serve.KindOf(err) {
 		case serve.Conflict:

@@ -195,7 +195,7 @@ func (s *service) openJobs(ctx context.Context, req *state.ListJobs) (jobs []*st
 			return nil, nil, err
 		}
 
-		rest := &state.ListJobs{After: req.After, Owners: req.Owners, Limit: req.Limit - uint32(len(jobs))}
+		rest := &state.ListJobs{After: req.After, Owners: req.Owners, Recipient: req.Recipient, Limit: req.Limit - uint32(len(jobs))}
 		body, covered, err := serve.QueryShard(ctx, s.node, shard, shards.Call(machine.OpJobs, rest))
 		if err != nil {
 			return nil, nil, err

@@ -207,6 +207,8 @@ func TestEraseLeavesNoRowsWithUserData(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 
+		n.send("note", user, "canary", `"cron": "@yearly"`)
+
 		n.settle()
 		n.call("DELETE", "/users/"+user+"/notifications", "")
 
@@ -247,9 +249,10 @@ func TestErasedUserGetsNothingFromEarlierJobs(t *testing.T) {
 		const toBoth = `{"template_id": "note", "user_ids": ["ann", "bob"], "variables": {"text": %q}%s}`
 		n.call("POST", "/notifications/send", toBoth, "recurring", `, "cron": "@every 10m"`)
 		n.call("POST", "/notifications/send", toBoth, "scheduled", `, "scheduled_at": "2000-01-01T00:15:00Z"`)
-		n.send("note", "ann", "alone", `"cron": "@every 10m"`)
+		alone := n.send("note", "ann", "alone", `"cron": "@every 10m"`)
 
 		n.call("DELETE", "/users/ann/notifications", "")
+		n.want("the job without recipients", at(n.call("GET", "/notifications/"+alone+"/status", ""), "status"), "cancelled")
 		n.call("POST", "/notifications/send", toBoth, "later", "")
 		n.advance(21 * time.Minute)
 

@@ -3,8 +3,10 @@ package notifications
 import (
 	"cmp"
 	"context"
+	"encoding/base64"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
@@ -24,6 +26,7 @@ func (s *service) userData() *serve.UserData {
 			{Kind: "preferences", Export: s.exportPreferences},
 			{Kind: "notification", Export: s.exportLog},
 			{Kind: "inbox_item", Export: s.exportInbox},
+			{Kind: "job", Export: s.exportJobs},
 		},
 		Erase: s.eraseUser,
 	}
@@ -55,13 +58,53 @@ func (s *service) exportLog(ctx context.Context, u serve.User, cursor string) ([
 		return nil, "", err
 	}
 
-	stored, err := shards.Do[state.Log](ctx, s.node, machine.OpLog, &state.ReadLog{User: u.ID, From: from, Limit: exportPageSize})
+	query := &state.ReadLog{User: u.ID, From: from, Limit: exportPageSize, OwnVariables: true}
+	stored, err := shards.Do[state.Log](ctx, s.node, machine.OpLog, query)
 	if err != nil {
 		return nil, "", err
 	}
 
 	page := showLog(stored).(*pb.NotificationLog)
+	for i, n := range stored.Notifications {
+		if page.Notifications[i].Variables, err = variablesOf(n.Plan); err != nil {
+			return nil, "", err
+		}
+	}
 	return serve.Records(page.Notifications), page.NextPageToken, nil
+}
+
+// exportJobs returns the recurring and scheduled jobs that have the user in their recipient lists.
+func (s *service) exportJobs(ctx context.Context, u serve.User, cursor string) (records []proto.Message, _ string, _ error) {
+	after, err := decodePageToken(cursor)
+	if err != nil || !serve.AllHaveLevel(s.node, machine.UnlistLevel) { // an older node would return the jobs of all users
+		return nil, "", err
+	}
+
+	const pageSize = 16 // each job can have maxVariablesBytes of variables
+	jobs, last, err := s.openJobs(ctx, &state.ListJobs{After: after, Recipient: u.ID, Limit: pageSize})
+	if err != nil {
+		return nil, "", err
+	}
+
+	for _, j := range jobs {
+		status := showJob(j, nil)
+		status.Deliveries = nil
+		if status.Variables, err = variablesOf(j.Plan); err != nil {
+			return nil, "", err
+		}
+		records = append(records, status)
+	}
+	return records, base64.RawURLEncoding.EncodeToString(last), nil
+}
+
+// variablesOf returns the variables of a plan, or nil if it has none.
+func variablesOf(plan *state.Plan) (*structpb.Struct, error) {
+	if len(plan.Variables) == 0 {
+		return nil, nil
+	}
+
+	variables := &structpb.Struct{}
+	return variables, variables.UnmarshalJSON(plan.Variables)
 }
 
 func (s *service) exportInbox(ctx context.Context, u serve.User, cursor string) ([]proto.Message, string, error) {
@@ -87,7 +130,7 @@ func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Acce
 	return &pb.Accepted{}, s.eraseUser(ctx, serve.User{ID: req.UserId})
 }
 
-// unlist removes a user from the recipient lists of all jobs. It is idempotent.
+// unlist removes a user from the recipient lists of all jobs, and cancels those that have no other recipient. It is idempotent.
 func (s *service) unlist(ctx context.Context, user string) error {
 	if !serve.AllHaveLevel(s.node, machine.UnlistLevel) {
 		return nil

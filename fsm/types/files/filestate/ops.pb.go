@@ -800,7 +800,7 @@ type Search struct {
 	// The cursor of the last file of the previous page.
 	After []byte `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
 	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
-	// A user in the file's readers. From feature level 15 on.
+	// A user in the file's readers, which have no index. Older nodes ignore it.
 	Reader        string `protobuf:"bytes,9,opt,name=reader,proto3" json:"reader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

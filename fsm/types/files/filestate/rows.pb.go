@@ -195,10 +195,8 @@ type File struct {
 	SingleRequest bool `protobuf:"varint,44,opt,name=single_request,json=singleRequest,proto3" json:"single_request,omitempty"`
 	// True if the file's remaining parts count toward its space's pending deletions. Set from feature level 14 on.
 	CountsAsPending bool `protobuf:"varint,45,opt,name=counts_as_pending,json=countsAsPending,proto3" json:"counts_as_pending,omitempty"`
-	// True if the file's readers have index keys. Set when the readers are changed at feature level 15 or later.
-	ReadersIndexed bool `protobuf:"varint,46,opt,name=readers_indexed,json=readersIndexed,proto3" json:"readers_indexed,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *File) Reset() {
@@ -542,13 +540,6 @@ func (x *File) GetSingleRequest() bool {
 func (x *File) GetCountsAsPending() bool {
 	if x != nil {
 		return x.CountsAsPending
-	}
-	return false
-}
-
-func (x *File) GetReadersIndexed() bool {
-	if x != nil {
-		return x.ReadersIndexed
 	}
 	return false
 }
@@ -1288,7 +1279,7 @@ var File_holdfast_filestate_v1_rows_proto protoreflect.FileDescriptor
 
 const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xb9\v\n" +
+	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\x90\v\n" +
 	"\x04File\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x14\n" +
 	"\x05space\x18\x02 \x01(\tR\x05space\x12\x14\n" +
@@ -1339,8 +1330,7 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\x03key\x18* \x01(\fR\x03key\x12 \n" +
 	"\vfingerprint\x18+ \x01(\fR\vfingerprint\x12%\n" +
 	"\x0esingle_request\x18, \x01(\bR\rsingleRequest\x12*\n" +
-	"\x11counts_as_pending\x18- \x01(\bR\x0fcountsAsPending\x12'\n" +
-	"\x0freaders_indexed\x18. \x01(\bR\x0ereadersIndexed\"/\n" +
+	"\x11counts_as_pending\x18- \x01(\bR\x0fcountsAsPending\"/\n" +
 	"\x05Entry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\"K\n" +

@@ -48,18 +48,6 @@ func (m *File) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
-	if m.ReadersIndexed {
-		i--
-		if m.ReadersIndexed {
-			dAtA[i] = 1
-		} else {
-			dAtA[i] = 0
-		}
-		i--
-		dAtA[i] = 0x2
-		i--
-		dAtA[i] = 0xf0
-	}
 	if m.CountsAsPending {
 		i--
 		if m.CountsAsPending {
@@ -1279,9 +1267,6 @@ func (m *File) SizeVT() (n int) {
 		n += 3
 	}
 	if m.CountsAsPending {
-		n += 3
-	}
-	if m.ReadersIndexed {
 		n += 3
 	}
 	n += len(m.unknownFields)
@@ -2758,26 +2743,6 @@ func (m *File) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.CountsAsPending = bool(v != 0)
-		case 46:
-			if wireType != 0 {
-				return fmt.Errorf("proto: wrong wireType = %d for field ReadersIndexed", wireType)
-			}
-			var v int
-			for shift := uint(0); ; shift += 7 {
-				if shift >= 64 {
-					return protohelpers.ErrIntOverflow
-				}
-				if iNdEx >= l {
-					return io.ErrUnexpectedEOF
-				}
-				b := dAtA[iNdEx]
-				iNdEx++
-				v |= int(b&0x7F) << shift
-				if b < 0x80 {
-					break
-				}
-			}
-			m.ReadersIndexed = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -1432,8 +1432,11 @@ type ListJobs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	After []byte                 `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"`
 	// Patterns that a job's template id must match. Empty matches all templates.
-	Owners        []string `protobuf:"bytes,2,rep,name=owners,proto3" json:"owners,omitempty"`
-	Limit         uint32   `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	Owners []string `protobuf:"bytes,2,rep,name=owners,proto3" json:"owners,omitempty"`
+	Limit  uint32   `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Selects the jobs whose recipient list has this user. A job that was created for this user alone is returned with its variables.
+	// From feature level 15 on.
+	Recipient     string `protobuf:"bytes,4,opt,name=recipient,proto3" json:"recipient,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1487,6 +1490,13 @@ func (x *ListJobs) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *ListJobs) GetRecipient() string {
+	if x != nil {
+		return x.Recipient
+	}
+	return ""
 }
 
 type Jobs struct {
@@ -2395,10 +2405,12 @@ func (x *Receipt) GetAttempt() uint64 {
 }
 
 type ReadLog struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	From          []byte                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`
-	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	From  []byte                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`
+	Limit uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Return the variables of single-user jobs. Older nodes ignore it.
+	OwnVariables  bool `protobuf:"varint,4,opt,name=own_variables,json=ownVariables,proto3" json:"own_variables,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2454,9 +2466,16 @@ func (x *ReadLog) GetLimit() uint32 {
 	return 0
 }
 
+func (x *ReadLog) GetOwnVariables() bool {
+	if x != nil {
+		return x.OwnVariables
+	}
+	return false
+}
+
 type Log struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Without their variables.
+	// Without their variables, except as ReadLog.own_variables requests.
 	Notifications []*Notification `protobuf:"bytes,1,rep,name=notifications,proto3" json:"notifications,omitempty"`
 	Next          []byte          `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2893,11 +2912,12 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\tforbidden\x18\a \x01(\bR\tforbidden\x12\x16\n" +
 	"\x06capped\x18\b \x01(\bR\x06capped\"\x1d\n" +
 	"\x05Lanes\x12\x14\n" +
-	"\x05lanes\x18\x01 \x03(\tR\x05lanes\"N\n" +
+	"\x05lanes\x18\x01 \x03(\tR\x05lanes\"l\n" +
 	"\bListJobs\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\fR\x05after\x12\x16\n" +
 	"\x06owners\x18\x02 \x03(\tR\x06owners\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\rR\x05limit\"R\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\x12\x1c\n" +
+	"\trecipient\x18\x04 \x01(\tR\trecipient\"R\n" +
 	"\x04Jobs\x126\n" +
 	"\x04jobs\x18\x01 \x03(\v2\".holdfast.notificationstate.v1.JobR\x04jobs\x12\x12\n" +
 	"\x04last\x18\x02 \x01(\fR\x04last\"!\n" +
@@ -2972,11 +2992,12 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\n" +
 	"COMPLAINED\x10\x06\x12\x0f\n" +
 	"\vUNDELIVERED\x10\a\x12\b\n" +
-	"\x04GONE\x10\b\"G\n" +
+	"\x04GONE\x10\b\"l\n" +
 	"\aReadLog\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\fR\x04from\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\rR\x05limit\"l\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\x12#\n" +
+	"\rown_variables\x18\x04 \x01(\bR\fownVariables\"l\n" +
 	"\x03Log\x12Q\n" +
 	"\rnotifications\x18\x01 \x03(\v2+.holdfast.notificationstate.v1.NotificationR\rnotifications\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\fR\x04next\"[\n" +
