@@ -27,7 +27,7 @@ func TestSDKAndNodesEnforceSameSizeLimits(t *testing.T) {
 		maxBytes int
 		login    func(text string) sessions.Login
 	}{
-		"user":   {512, func(text string) sessions.Login { return sessions.Login{UserID: text} }},
+		"user":   {256, func(text string) sessions.Login { return sessions.Login{UserID: text} }},
 		"device": {2048 - encodingOverhead, func(text string) sessions.Login { return sessions.Login{Device: map[string]any{"a": text}} }},
 		"attributes": {16384 - encodingOverhead, func(text string) sessions.Login {
 			return sessions.Login{Attributes: map[string]any{"a": text}}

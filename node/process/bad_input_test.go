@@ -97,9 +97,9 @@ func TestBadInput(t *testing.T) {
 	}
 
 	// The gateway forwards only ASCII headers. Unless these requests are rejected, they would run without their idempotency keys.
-	for _, key := range []string{"a\xff", "schlüssel", "a\tb", ""} {
+	for key, want := range map[string]string{"a\xff": "printable ASCII", "schlüssel": "printable ASCII", "a\tb": "printable ASCII", "": "is empty"} {
 		code, _, problem := r.do("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", key)
-		if code != http.StatusBadRequest || problem["reason"] != "INVALID" || !strings.Contains(fmt.Sprint(problem["detail"]), "printable ASCII") {
+		if code != http.StatusBadRequest || problem["reason"] != "INVALID" || !strings.Contains(fmt.Sprint(problem["detail"]), want) {
 			t.Errorf("with key %q: got %d %v, want INVALID", key, code, problem)
 		}
 	}

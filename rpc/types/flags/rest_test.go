@@ -38,7 +38,9 @@ func (a restAPI) expect(status int, request, body string, parts ...string) strin
 	req := httptest.NewRequest(method, "/api/v1/"+path, strings.NewReader(body))
 	w := httptest.NewRecorder()
 	req.Header.Set("Holdfast-Actor", "ann")
-	req.Header.Set("Idempotency-Key", a.idempotencyKey)
+	if a.idempotencyKey != "" {
+		req.Header.Set("Idempotency-Key", a.idempotencyKey)
+	}
 	a.Server.HTTP.ServeHTTP(w, req)
 
 	var got bytes.Buffer

@@ -77,7 +77,8 @@ func listedAudience(ctx context.Context, field string, ids []string, unreadable 
 
 // segmentAudience validates a segment and returns its audience. A segment includes only users that the client has write access to.
 func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, error) {
-	hasList, hasCriteria := len(segment.GetUserList()) > 0, len(segment.GetCriteria()) > 0
+	hasList := len(segment.GetUserList()) > 0 || len(segment.GetUnreadable()) > 0
+	hasCriteria := len(segment.GetCriteria()) > 0
 	switch filter := segment.GetFilterType(); {
 	case filter != "all_users" && filter != "user_list" && filter != "criteria":
 		return nil, serve.Invalidf("user_segment.filter_type %.64q: use all_users, user_list or criteria", filter)
