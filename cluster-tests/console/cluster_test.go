@@ -141,11 +141,16 @@ func (c *cluster) try(t *testing.T, route, body string) (r reply, retried bool) 
 	t.Helper()
 	method, path, _ := strings.Cut(route, " ")
 
-	idempotencyKey := rand.Text()
+	// Calls that return the secret of an API key reject the header, and so does a leader transfer.
+	headers := []string{"Idempotency-Key", rand.Text()}
+	if method == http.MethodPost && (strings.HasPrefix(path, "keys") || strings.HasSuffix(path, "/transfer")) {
+		headers = nil
+	}
+
 	attempts := 0
 	eventually(t, route, func() (err error) {
 		attempts++
-		r, err = c.send(method, "/api/v1/"+path, body, "Idempotency-Key", idempotencyKey)
+		r, err = c.send(method, "/api/v1/"+path, body, headers...)
 		return errors.Join(err, expect(!isTransient(r.status), "status %d: %s", r.status, r.body))
 	})
 	return r, attempts > 1
