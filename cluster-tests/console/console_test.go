@@ -27,6 +27,7 @@ var (
 
 // crawlEntryPoints lists the crawler's entry points: the home page, and the pages that are reachable only through a form.
 var crawlEntryPoints = []string{
+	"users?id=ann",
 	"", "login", "search?q=a", "search?q=ann", "search?q=" + url.QueryEscape(xssPayload),
 	"flag?project=shop&key=checkout&user=carol", "flag-test-all?project=shop&user=carol", "session-search?type=web",
 }
@@ -100,7 +101,7 @@ func (s *site) everyView(t *testing.T) {
 	for _, section := range console.Sections() {
 		for _, v := range section.Views {
 			if !s.paths[v.Path] && !v.Public { // the steps of an OIDC login look like the login page
-				t.Errorf("no link leads to the view %q: add data to seed, or a URL to starts", v.Path)
+				t.Errorf("no link leads to the view %q: add data to seed, or a URL to crawlEntryPoints", v.Path)
 			}
 		}
 	}

@@ -33,7 +33,7 @@ func (l Loop) Run(ctx context.Context, r serve.Replica) {
 	visits := NewQueue(ctx, func(_ context.Context, key string) (time.Duration, error) {
 		delay, err := l.Visit(ctx, key)
 		if ctx.Err() != nil || serve.CodeOf(err) == fsm.Moved {
-			return NoRequeue, nil
+			return NoRequeue, nil //nolint:nilerr // the key is no longer this leader's work
 		}
 		return delay, err
 	})

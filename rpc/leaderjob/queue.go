@@ -9,11 +9,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-const (
-	// NoRequeue is the delay to return for a key that needs no more work until it is added again.
-	NoRequeue  time.Duration = -1
-	maxWorkers               = 128
-)
+// NoRequeue is the delay to return for a key that needs no more work until it is added again.
+const NoRequeue time.Duration = -1
+
+// maxWorkers is how many keys a Queue processes concurrently.
+const maxWorkers = 128
 
 // Queue is a keyed work queue. It never processes the same key concurrently, and runs no goroutines while idle.
 type Queue struct {

@@ -400,7 +400,7 @@ func (r *keyRecord) slotFrame(slot uint64, call fsm.Call) fsm.Frame {
 func (r *keyRecord) propose(ctx context.Context, group uint32, f fsm.Frame, replayOnly bool) (fsm.FrameOutcome, error) {
 	n := r.table.node
 	f.Deadline = CallID{ReplayOnly: replayOnly}.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds()))
-	f.Retention = fsm.Millis(r.ttl.Milliseconds())
+	f.Retention = r.ttl.Milliseconds()
 	f.Owner = r.owner
 	return n.Propose(ctx, group, &f)
 }

@@ -143,7 +143,7 @@ func (r *keyRecord) decode(out fsm.FrameOutcome) (*storedResponse, error) {
 	}
 
 	if value, err = r.table.cipher.Decrypt(value, nil); err != nil {
-		return lostResponse("is " + err.Error()), nil
+		return lostResponse("is " + err.Error()), nil //nolint:nilerr // the request was still executed
 	}
 	if value, err = r.aead().Open(nil, nil, value, nil); err != nil {
 		return nil, fmt.Errorf("decrypt a stored response: %w", err)
