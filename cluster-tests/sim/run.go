@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Report is the result of a run.
@@ -271,7 +272,12 @@ func (c *Cluster) checkFinalState(l *load, r *Report) error {
 
 	time.Sleep(settleDelay)
 	judged := l.workloads.Finish(ctx, l.process("end", l.clients[0], c.random())) // must precede checkAgreement, because watches keep appending to the logs
-	agreed, err := c.checkAgreement(ctx)
+
+	// While the SDK's idempotency records expire, leaders keep appending sweeps, and followers can stay one entry behind.
+	quietCtx, cancelQuiet := context.WithTimeout(context.Background(), serve.ShortKeyTTL+2*time.Minute)
+	defer cancelQuiet()
+
+	agreed, err := c.checkAgreement(quietCtx)
 	r.addViolations(check.KindAgreement, err)
 	r.addViolations(check.KindRows, c.checkInvariants())
 	c.replay(l, agreed, r, &judged)
