@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// ErrDiskStalled is passed to Config.OnFatal when a write to a Raft log has been stalled for too long.
+// ErrDiskStalled means that a write to a Raft log is stalled. Node.Serving returns it, and Config.OnFatal gets it if the stall lasts too long.
 var ErrDiskStalled = errors.New("the disk of the Raft log has not finished a write")
 
 const (
@@ -23,6 +23,9 @@ const (
 	// diskEvery is the interval between checks of the disk.
 	diskEvery = time.Second
 )
+
+// diskStalled reports whether a synced write to a Raft log has been pending for longer than diskStall.
+func (n *Node) diskStalled() bool { return n.stores.syncPending() > diskStall }
 
 // diskWatch reacts to a stalled disk, which the Raft library does not do (hashicorp/raft #503).
 type diskWatch struct {

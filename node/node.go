@@ -218,7 +218,7 @@ func (n *Node) openNetwork() (err error) {
 		NodeID: n.ID(), ClusterID: n.ClusterID, Resolve: n.members.peerAddr, Dial: n.cfg.Dial,
 		Addr: n.cfg.PeerAddr, Key: n.dir.PrivateKey(), KeyOf: n.members.keyOf,
 		OnExpelled: n.identity.expelled, OnPeerExit: n.balancer.peerGone, Lineage: n.lineage,
-		DiskStalled: func() bool { return n.stores.syncPending() > diskStall },
+		DiskStalled: n.diskStalled,
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
 		InjectFaults: n.cfg.InjectFaults, Clock: n.cfg.Clock, OnFetch: n.replicas.serveFetchState,
 	})

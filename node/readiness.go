@@ -33,6 +33,7 @@ type readiness struct {
 	quorumLossReason   func(group uint32) string
 	refusesConnections func(ctx context.Context, nodeID string) bool
 	certificateExpired func() bool
+	diskStalled        func() bool
 
 	hasServed  atomic.Bool  // serving has returned nil at least once
 	notRunning atomic.Int64 // how many absent members refused connections at the last probe
@@ -92,6 +93,11 @@ func (rd *readiness) readyExcept(excused func(group uint32) bool) error {
 func (rd *readiness) serving() error {
 	if rd.certificateExpired() {
 		return errors.New("the certificate of this node has expired, so clients cannot connect: replace the file that its log names")
+	}
+
+	// The replicas of this node stand still, so a write would commit elsewhere and then wait here for its own effect.
+	if rd.diskStalled() {
+		return ErrDiskStalled
 	}
 
 	if !rd.hasServed.Load() {

@@ -15,6 +15,7 @@ func newTestReadiness(t *testing.T, open ...*localReplica) *readiness {
 		alive:              func(string) bool { return true },
 		quorumLossReason:   func(uint32) string { return "" },
 		certificateExpired: func() bool { return false },
+		diskStalled:        func() bool { return false },
 	}
 }
 

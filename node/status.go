@@ -60,7 +60,7 @@ func (n *Node) statusWithoutGroups() Status {
 	s := Status{
 		NodeID: n.ID(), Version: n.cfg.Version, Level: fsm.Level, Settings: n.cfg.Settings, Silent: n.UnresponsivePeers(),
 		DiskFull: n.space.full.Load(), DiskLow: n.space.low.Load(), DiskTight: n.space.tight.Load(), DiskSpare: n.space.spare.Load(),
-		DiskHangs: n.stores.syncPending() > diskStall, SyncTime: n.syncs.Typical(),
+		DiskHangs: n.diskStalled(), SyncTime: n.syncs.Typical(),
 		ClockAhead: -n.clock.correction(), ClockDisputed: n.clockMonitor.disputed.Load(),
 	}
 

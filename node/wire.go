@@ -105,7 +105,7 @@ func wireHealth(n *Node) {
 	}
 	n.readiness = readiness{
 		ctx: n.ctx, self: n.ID(), heartbeat: n.cfg.heartbeat(), certificateExpired: n.cfg.certificateExpired,
-		topology: n.topology.current, group: n.replicas.group,
+		topology: n.topology.current, group: n.replicas.group, diskStalled: n.diskStalled,
 		alive: n.members.alive, quorumLossReason: n.members.quorumLossReason, refusesConnections: n.net.ConnectionRefused,
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -258,6 +259,24 @@ func TestExpensiveReadFailsOverFromPartitionedNode(t *testing.T) {
 			})
 		}
 	}
+}
+
+// A node waits for its own copy of the flags before it responds to a write, which it cannot do while its disk is stalled.
+func TestSlowWriteFailsOverFromNodeWithStalledDisk(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 3, Shards: 2}, func(o *operator) {
+		o.awaitReady()
+		first, other := o.preferredServer()
+		leader := other.running().Node
+		o.must(leader.Transfer(o.t.Context(), serve.CatalogGroup, leader.ID()))
+
+		resume := first.currentDisk().Stall()
+		defer resume()
+
+		document := `{"flags": {"beta": {"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}}}`
+		_, err := o.sdk.Flags("shop").Apply(o.t.Context(), &flags.ApplyRequest{Document: document})
+		o.must(err)
+	})
 }
 
 // expectThoroughCheckPasses fails the test unless the SDK's preferred node passes a health check with pb.HeaderThorough set.
