@@ -124,12 +124,16 @@ func TestDeletionCoversEventsFromNodeWhoseClockIsAhead(t *testing.T) {
 	}
 }
 
-// In any arrival order, a device belongs to the user of its earliest link. If that user is erased, the device either has a
-// tombstone or belongs to another user.
-func TestDeviceIsLinkedToEarliestUser(t *testing.T) {
+// A device belongs to the user of its first link: by arrival, or by time below firstLinkLevel. If that user is erased, the device
+// either has a tombstone or belongs to another user.
+func TestDeviceIsLinkedToFirstUser(t *testing.T) {
 	const devices = 6
-	for seed := range uint64(30) {
+	for seed := range uint64(60) {
 		fx := newFixture(t)
+		byTime := seed < 30
+		if byTime {
+			fx.Cluster[0].Level = firstLinkLevel - 1
+		}
 		rng := rand.New(rand.NewPCG(seed, 0))
 
 		first := make(map[string]*state.Link)
@@ -140,7 +144,7 @@ func TestDeviceIsLinkedToEarliestUser(t *testing.T) {
 			}
 
 			l := linkOf(fmt.Sprint("d", rng.IntN(devices)), fmt.Sprint("u", rng.IntN(3)), int64(time))
-			if old := first[l.AnonymousId]; old == nil || l.Time < old.Time {
+			if old := first[l.AnonymousId]; old == nil || (byTime && l.Time < old.Time) {
 				first[l.AnonymousId] = l
 			}
 			fx.append(l)

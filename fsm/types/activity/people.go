@@ -39,11 +39,18 @@ func ErasureEffectOf(m *state.Marker, time, deviceTime, received int64) ErasureE
 	return Anonymized
 }
 
-// applyLink assigns an anonymous id to the user with the earliest login, regardless of the order in which logins arrive.
+// firstLinkLevel is the feature level from which a link never moves to another user.
+const firstLinkLevel = 15
+
+// applyLink assigns an anonymous id to the user whose login arrives first, because the sender of a login chooses its time. Below
+// firstLinkLevel, the login with the earliest time wins.
 func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error {
 	old, err := links.GetNoCopy(tx, partition+string(l.AnonymousHash))
 	if err != nil {
 		return err
+	}
+	if old != nil && old.UserId != l.UserId && tx.Level() >= firstLinkLevel {
+		return nil
 	}
 	if old != nil && cmp.Or(cmp.Compare(l.Time, old.Time), cmp.Compare(l.UserId, old.UserId)) >= 0 {
 		return nil

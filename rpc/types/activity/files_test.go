@@ -137,6 +137,18 @@ func TestForgedIdentifyCannotExtendErasureToOtherUsers(t *testing.T) {
 	})
 }
 
+func TestBackdatedIdentifyCannotMoveDeviceToAnotherUser(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.send(n.event("/", "/phone", ago(time.Hour)), n.event("identify", "ann/phone", ago(time.Minute)))
+		n.send(n.event("identify", "mal/phone", ago(oneDay)))
+		n.call("GET", "/people/ann", "").wantJSON("events.#.message_id", `["m1","m2"]`, "anonymous_ids", `["phone"]`)
+		n.call("GET", "/people/mal", "").wantJSON("events.#.message_id", `["m3"]`, "anonymous_ids", "[]")
+
+		n.call("DELETE", "/people/ann", "").wantStatus(http.StatusOK)
+		n.call("GET", "/people/phone?kind=anonymous", "").wantJSON("events", "[]")
+	})
+}
+
 func TestForgedIdentifyCannotChangeWhatAUserIDMeans(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("Booked", "ann", ago(time.Hour)), n.event("Paid", "eve", ago(time.Hour)))

@@ -278,7 +278,7 @@ func (x *File) GetMaxDeviceTime() int64 {
 	return 0
 }
 
-// Link records that a user identified with an anonymous id. Only the earliest link of each anonymous id is stored.
+// Link records that a user identified with an anonymous id. Only one link of each anonymous id is stored.
 type Link struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	AnonymousHash []byte                 `protobuf:"bytes,1,opt,name=anonymous_hash,json=anonymousHash,proto3" json:"anonymous_hash,omitempty"`
