@@ -31,7 +31,7 @@ func sweeperOf(key []byte) func(*fsm.Tx, []byte) error {
 		return openDigests.Sweep
 	case jobTotals.Prefix, dayTotals.Prefix:
 		return jobTotals.Sweep
-	case tombstones.Prefix:
+	case tombstones.Prefix, erasures.Prefix:
 		return tombstones.Sweep
 	}
 
@@ -120,6 +120,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		jobTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) }),
 		dayTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) }),
 		tombstones.Rewind(tx, key, func(m *state.Marker) { fsm.RewindTimes(r.Deadline, &m.KeepUntil) }),
+		erasures.Rewind(tx, key, func(m *state.Marker) { fsm.RewindTimes(r.Deadline, &m.KeepUntil) }),
 	)
 }
 

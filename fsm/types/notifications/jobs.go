@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/zeebo/xxh3"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
@@ -192,18 +194,33 @@ func endJob(tx *fsm.Tx, j *state.Job) {
 }
 
 // fanOut creates a job's notifications for a batch of users, unless the job was cancelled. It is idempotent.
-func fanOut(tx *fsm.Tx, req *state.FanOut) (*state.Empty, error) {
+//
+// The leader may have read the batch before one of its users was erased. fanOut therefore skips a recently erased user and returns
+// the erasure's id, unless req already has that id, which proves that the batch was read after the erasure.
+func fanOut(tx *fsm.Tx, req *state.FanOut) (*state.FannedOut, error) {
+	result := &state.FannedOut{}
 	if tombstone, err := tombstones.GetNoCopy(tx, string(req.Job)); err != nil || tombstone != nil {
-		return &state.Empty{}, err
+		return result, err
 	}
 
 	id := notificationID(req.Job, req.Run)
 	for _, user := range req.Users {
+		tombstone, err := erasures.GetNoCopy(tx, erasureKey(user))
+		if err != nil {
+			return nil, err
+		}
+
+		erasure := xxh3.HashStringSeed(user, uint64(tombstone.GetKeepUntil()))
+		if tombstone != nil && !slices.Contains(req.Erasures, erasure) {
+			result.Erasures = append(result.Erasures, erasure)
+			continue
+		}
+
 		if err := addNotification(tx, user, id, req.Plan, false); err != nil {
 			return nil, err
 		}
 	}
-	return &state.Empty{}, nil
+	return result, nil
 }
 
 // advance records the progress of a job's fan-out. A nil cursor ends the current run; the job then ends too, unless req.Start

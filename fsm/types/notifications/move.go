@@ -100,7 +100,7 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	}
 
 	return message.LoadInto(tx, key, value,
-		logEntries, inboxes, items, owners, templates, versions, pages, histories, digests, openDigests, tombstones)
+		logEntries, inboxes, items, owners, templates, versions, pages, histories, digests, openDigests, tombstones, erasures)
 }
 
 // isValidNotification reports whether n has a plan, a well-formed id, and at least one delivery, each on a different known

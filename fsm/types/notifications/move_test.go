@@ -41,7 +41,7 @@ func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 
 				plan := &state.Plan{Template: "t", Channels: []string{pb.InApp}, Priority: 3, Lifetime: Day}
 				for _, id := range [][]byte{job, cancelled} {
-					mustDo[state.Empty](t, c, OpFanOut, &state.FanOut{Job: id, Run: runs, Plan: plan, Users: []string{user}})
+					mustDo[state.FannedOut](t, c, OpFanOut, &state.FanOut{Job: id, Run: runs, Plan: plan, Users: []string{user}})
 				}
 
 				if runs > 0 { // send the previous run's delivery, so that a split or restore occurs between its creation and its send
@@ -73,6 +73,38 @@ func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 	})
 }
 
+func TestFanOutSkipsErasedUserUnlessItKnowsTheLatestErasure(t *testing.T) {
+	c := messagetest.NewCluster(t, Type(), 1)
+	plan := &state.Plan{Template: "t", Channels: []string{pb.InApp}, Priority: 3, Lifetime: Day}
+	erase := func() { mustDo[state.Dropped](t, c, OpErase, &state.UserRef{User: "ann"}) }
+	fanOut := func(when string, known []uint64, want int) (unknown []uint64) {
+		t.Helper()
+		result := mustDo[state.FannedOut](t, c, OpFanOut, &state.FanOut{Job: jobID("job", 1), Plan: plan, Users: []string{"ann"}, Erasures: known})
+		if got := len(mustDo[state.Log](t, c, OpLog, &state.ReadLog{User: "ann", Limit: 10}).Notifications); got != want {
+			t.Fatalf("%s: got %d notifications, want %d", when, got, want)
+		}
+		return result.Erasures
+	}
+
+	c[0].Level = UnlistLevel - 1
+	erase()
+	fanOut("below the feature level", nil, 1)
+
+	c[0].Level = UnlistLevel
+	erase()
+	first := fanOut("after an erasure", nil, 0)
+	fanOut("with the erasure's id", first, 1)
+
+	erase()
+	fanOut("after another erasure in the same millisecond", first, 0)
+	c = c.Split().Restore(3)
+	fanOut("after a split and a restore", first, 0)
+
+	if rows := c.Advance(2 * dayTotalsTTL); rows != 0 {
+		t.Errorf("got %d rows after everything has expired, want 0", rows)
+	}
+}
+
 // Raft logs and rows must stay readable, so no field may change its number or its type.
 func TestStoredFieldNumbersAndTypesAreStable(t *testing.T) {
 	messagetest.GoldenFields(t,
@@ -88,7 +120,7 @@ func TestKeysAndRowsStayTheSame(t *testing.T) {
 	mustDo[state.Empty](t, c, OpStorePages, &state.StorePages{Job: jobID("job", 2), Pages: []*state.Page{{Users: []string{"bob"}}}})
 	mustDo[state.Job](t, c, OpCreateJob, &state.CreateJob{Job: &state.Job{Id: jobID("job", 2), Plan: plan, Audience: &state.Audience{Pages: 1}}})
 	mustDo[state.Job](t, c, OpCreateJob, &state.CreateJob{Job: &state.Job{Id: jobID("ann", 1), Plan: plan, User: "ann"}})
-	mustDo[state.Empty](t, c, OpFanOut, &state.FanOut{Job: jobID("job", 2), Plan: plan, Users: []string{"bob"}})
+	mustDo[state.FannedOut](t, c, OpFanOut, &state.FanOut{Job: jobID("job", 2), Plan: plan, Users: []string{"bob"}})
 	mustDo[state.Empty](t, c, OpMarkCancelled, &state.JobRef{Job: jobID("job", 3)})
 	c[0].Now += 1000
 	target := &state.Target{User: "ann", Notifications: [][]byte{notificationID(jobID("ann", 1), 0)}, Channel: pb.InApp}

@@ -27,7 +27,7 @@ const (
 	OpErase          = 9  // UserRef → Dropped
 	OpStorePages     = 10 // StorePages → Empty
 	OpCreateJob      = 11 // CreateJob → Job
-	OpFanOut         = 12 // FanOut → Empty
+	OpFanOut         = 12 // FanOut → FannedOut
 	OpAdvance        = 13 // Advance → Empty
 	OpCancelJob      = 14 // JobRef → Empty
 	OpMarkCancelled  = 15 // JobRef → Empty
@@ -53,7 +53,7 @@ const (
 	OpWaiting   = 77 // FindWaiting → Waiting
 )
 
-// UnlistLevel is the feature level that added OpUnlist.
+// UnlistLevel is the feature level that added OpUnlist and the tombstones of erased users.
 const UnlistLevel = 15
 
 // Durations in milliseconds.

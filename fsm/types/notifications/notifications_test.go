@@ -109,7 +109,7 @@ func (w *model) processDue(t *rapid.T) {
 // process acts as the shard leader for one work item. It treats an in-flight attempt as lost.
 func (w *model) process(t *rapid.T, work *state.Work) {
 	if j := work.Job; j != nil {
-		do[state.Empty](t, w.s, OpFanOut, &state.FanOut{Job: j.Id, Plan: j.Plan, Users: []string{"ann", "bob"}})
+		do[state.FannedOut](t, w.s, OpFanOut, &state.FanOut{Job: j.Id, Plan: j.Plan, Users: []string{"ann", "bob"}})
 		do[state.Empty](t, w.s, OpAdvance, &state.Advance{Job: j.Id, Steps: j.Steps})
 		return
 	}

@@ -3,6 +3,8 @@ package notifications
 import (
 	"encoding/binary"
 
+	"github.com/zeebo/xxh3"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
@@ -26,6 +28,7 @@ var (
 	endedJobs   = message.Table[state.Job, *state.Job]{Prefix: 'j', ExpiresAt: keptUntil[*state.Job]}             // id
 	histories   = message.Table[state.History, *state.History]{Prefix: 'c', ExpiresAt: keptUntil[*state.History]} // USER
 	digests     = message.Table[state.Digest, *state.Digest]{Prefix: 'g', ExpiresAt: keptUntil[*state.Digest]}    // USER, id
+	erasures    = message.Table[state.Marker, *state.Marker]{Prefix: 'e', ExpiresAt: keptUntil[*state.Marker]}    // see erasureKey
 	openDigests = message.Table[state.OpenDigest, *state.OpenDigest]{                                             // USER, hash of the plan
 		Prefix: 'o', ExpiresAt: func(d *state.OpenDigest) fsm.Time { return fsm.Time(d.ClosesAt) },
 	}
@@ -56,6 +59,11 @@ const (
 
 // userKey returns a key that consists of the name's hash slot, the name and a NUL, so that users are stored in slot order.
 func userKey(name string) string { return slotKey(routing.Slot(name)) + name + "\x00" }
+
+// erasureKey returns the key of an erased user's tombstone, which must not contain the user's id.
+func erasureKey(user string) string {
+	return slotKey(routing.Slot(user)) + numberKey(xxh3.HashString(user))
+}
 
 func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
 

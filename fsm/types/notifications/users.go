@@ -174,6 +174,10 @@ func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
 		return nil, err
 	}
 
+	if err := markErased(tx, req.User); err != nil {
+		return nil, err
+	}
+
 	result := &state.Dropped{Devices: u.Devices}
 	key := userKey(req.User)
 	ids, err := keysOf(tx, notifications.Prefix, key, "", maxErasedPerTable)
@@ -209,6 +213,24 @@ func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
 	}
 
 	return result, nil
+}
+
+// erasureTTL is how long an erased user's tombstone is kept, in milliseconds. It is far longer than a fan-out can be in flight.
+const erasureTTL = Day
+
+// markErased stores the tombstone that makes fanOut skip a user. Every call changes KeepUntil, from which the erasure's id is derived.
+func markErased(tx *fsm.Tx, user string) error {
+	if tx.Level() < UnlistLevel {
+		return nil
+	}
+
+	old, err := erasures.GetNoCopy(tx, erasureKey(user))
+	if err != nil {
+		return err
+	}
+
+	erasures.Put(tx, erasureKey(user), &state.Marker{KeepUntil: max(old.GetKeepUntil()+1, int64(tx.Now())+erasureTTL)})
+	return nil
 }
 
 // eraseNotification deletes a notification. A single-user job is kept with its user id cleared, so that a retried send is still

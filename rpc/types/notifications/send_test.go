@@ -261,6 +261,42 @@ func TestErasedUserGetsNothingFromEarlierJobs(t *testing.T) {
 	})
 }
 
+func TestErasureAtAnyStepOfFanOutIsFinal(t *testing.T) {
+	const request = `{"template_id": "note", "variables": {"text": %q}, "scheduled_at": %q, "user_segment": %s}`
+	for _, segment := range []string{`{"filter_type": "user_list", "user_list": ["ann", "bob"]}`, `{"filter_type": "all_users"}`} {
+		for step, reached := 1, true; reached; step++ {
+			withInbox(t, func(n *node) {
+				sendInOneSecond := func(text string) {
+					n.call("POST", "/notifications/bulk", request, text, time.Now().Add(time.Second).Format(time.RFC3339Nano), segment)
+				}
+
+				n.profile("ann", `"language": "en"`)
+				n.profile("bob", `"language": "en"`)
+				sendInOneSecond("before")
+				n.settle()
+
+				fired := n.BeforeStep(step, func(uint32) {
+					status, _ := n.REST("DELETE", "/api/v1/users/ann/notifications", "")
+					n.want("the status of the erasure", status, 200)
+				})
+				n.advance(2 * time.Second)
+				if reached = fired(); !reached {
+					n.BeforeStep(0, nil)
+					n.want("the fan-out has steps", step > 3, true)
+					return
+				}
+				n.wantStates("ann")
+
+				n.profile("ann", `"language": "en"`)
+				sendInOneSecond("after")
+				n.advance(2 * time.Second)
+				n.want(fmt.Sprintf("ann's inbox with %s and an erasure before step %d", segment, step), n.inbox("ann"), []string{"after"})
+				n.want("bob's inbox", n.inbox("bob"), []string{"before", "after"})
+			})
+		}
+	}
+}
+
 func TestErasureReadsAllPagesOfRecipientLists(t *testing.T) {
 	withInbox(t, func(n *node) {
 		// Lists are sorted by hash slot, so the user with the highest one is on the last of 600 pages.

@@ -146,7 +146,8 @@ func (s *service) unlist(ctx context.Context, user string) error {
 
 // eraseUser deletes a user's data in batches, and releases the addresses of the user's devices.
 func (s *service) eraseUser(ctx context.Context, u serve.User) error {
-	// This comes first, because a job that still lists the user would recreate the data.
+	// This comes first, because a job that still lists the user would recreate the data. The tombstone that OpErase stores
+	// only makes a running fan-out read its list again.
 	if err := s.unlist(ctx, u.ID); err != nil {
 		return err
 	}

@@ -89,7 +89,7 @@ func (x Receipt_Type) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Receipt_Type.Descriptor instead.
 func (Receipt_Type) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36, 0}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37, 0}
 }
 
 type PutTemplate struct {
@@ -843,11 +843,13 @@ func (x *JobState) GetTotals() *Totals {
 
 // FanOut creates the notification of a job's run for each listed user, skipping users who already have it.
 type FanOut struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Job           []byte                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
-	Run           uint64                 `protobuf:"varint,2,opt,name=run,proto3" json:"run,omitempty"`
-	Plan          *Plan                  `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
-	Users         []string               `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Job   []byte                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
+	Run   uint64                 `protobuf:"varint,2,opt,name=run,proto3" json:"run,omitempty"`
+	Plan  *Plan                  `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
+	Users []string               `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`
+	// The erasures that were applied before users was read; see Cursor.erasures.
+	Erasures      []uint64 `protobuf:"fixed64,5,rep,packed,name=erasures,proto3" json:"erasures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -910,6 +912,58 @@ func (x *FanOut) GetUsers() []string {
 	return nil
 }
 
+func (x *FanOut) GetErasures() []uint64 {
+	if x != nil {
+		return x.Erasures
+	}
+	return nil
+}
+
+type FannedOut struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ids of the erasures that FanOut.erasures lacked. Their users were skipped.
+	Erasures      []uint64 `protobuf:"fixed64,1,rep,packed,name=erasures,proto3" json:"erasures,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FannedOut) Reset() {
+	*x = FannedOut{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FannedOut) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FannedOut) ProtoMessage() {}
+
+func (x *FannedOut) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FannedOut.ProtoReflect.Descriptor instead.
+func (*FannedOut) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *FannedOut) GetErasures() []uint64 {
+	if x != nil {
+		return x.Erasures
+	}
+	return nil
+}
+
 // Unlist removes a user from a batch of a shard's recipient lists. Its result is the command for the next batch, or is empty.
 type Unlist struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -922,7 +976,7 @@ type Unlist struct {
 
 func (x *Unlist) Reset() {
 	*x = Unlist{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -934,7 +988,7 @@ func (x *Unlist) String() string {
 func (*Unlist) ProtoMessage() {}
 
 func (x *Unlist) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -947,7 +1001,7 @@ func (x *Unlist) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unlist.ProtoReflect.Descriptor instead.
 func (*Unlist) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Unlist) GetUser() string {
@@ -980,7 +1034,7 @@ type Advance struct {
 
 func (x *Advance) Reset() {
 	*x = Advance{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -992,7 +1046,7 @@ func (x *Advance) String() string {
 func (*Advance) ProtoMessage() {}
 
 func (x *Advance) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1005,7 +1059,7 @@ func (x *Advance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Advance.ProtoReflect.Descriptor instead.
 func (*Advance) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Advance) GetJob() []byte {
@@ -1048,7 +1102,7 @@ type FindUsers struct {
 
 func (x *FindUsers) Reset() {
 	*x = FindUsers{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1060,7 +1114,7 @@ func (x *FindUsers) String() string {
 func (*FindUsers) ProtoMessage() {}
 
 func (x *FindUsers) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1073,7 +1127,7 @@ func (x *FindUsers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindUsers.ProtoReflect.Descriptor instead.
 func (*FindUsers) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FindUsers) GetAudience() *Audience {
@@ -1108,7 +1162,7 @@ type FoundUsers struct {
 
 func (x *FoundUsers) Reset() {
 	*x = FoundUsers{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1120,7 +1174,7 @@ func (x *FoundUsers) String() string {
 func (*FoundUsers) ProtoMessage() {}
 
 func (x *FoundUsers) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1133,7 +1187,7 @@ func (x *FoundUsers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundUsers.ProtoReflect.Descriptor instead.
 func (*FoundUsers) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FoundUsers) GetUsers() []string {
@@ -1163,7 +1217,7 @@ type FindWork struct {
 
 func (x *FindWork) Reset() {
 	*x = FindWork{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1229,7 @@ func (x *FindWork) String() string {
 func (*FindWork) ProtoMessage() {}
 
 func (x *FindWork) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1242,7 @@ func (x *FindWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWork.ProtoReflect.Descriptor instead.
 func (*FindWork) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FindWork) GetLane() string {
@@ -1231,7 +1285,7 @@ type FoundWork struct {
 
 func (x *FoundWork) Reset() {
 	*x = FoundWork{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1243,7 +1297,7 @@ func (x *FoundWork) String() string {
 func (*FoundWork) ProtoMessage() {}
 
 func (x *FoundWork) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1256,7 +1310,7 @@ func (x *FoundWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundWork.ProtoReflect.Descriptor instead.
 func (*FoundWork) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FoundWork) GetWork() []*Work {
@@ -1299,7 +1353,7 @@ type Work struct {
 
 func (x *Work) Reset() {
 	*x = Work{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1311,7 +1365,7 @@ func (x *Work) String() string {
 func (*Work) ProtoMessage() {}
 
 func (x *Work) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1324,7 +1378,7 @@ func (x *Work) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Work.ProtoReflect.Descriptor instead.
 func (*Work) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Work) GetPosition() []byte {
@@ -1392,7 +1446,7 @@ type Lanes struct {
 
 func (x *Lanes) Reset() {
 	*x = Lanes{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1404,7 +1458,7 @@ func (x *Lanes) String() string {
 func (*Lanes) ProtoMessage() {}
 
 func (x *Lanes) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1417,7 +1471,7 @@ func (x *Lanes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lanes.ProtoReflect.Descriptor instead.
 func (*Lanes) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Lanes) GetLanes() []string {
@@ -1443,7 +1497,7 @@ type ListJobs struct {
 
 func (x *ListJobs) Reset() {
 	*x = ListJobs{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1455,7 +1509,7 @@ func (x *ListJobs) String() string {
 func (*ListJobs) ProtoMessage() {}
 
 func (x *ListJobs) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1468,7 +1522,7 @@ func (x *ListJobs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobs.ProtoReflect.Descriptor instead.
 func (*ListJobs) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListJobs) GetAfter() []byte {
@@ -1510,7 +1564,7 @@ type Jobs struct {
 
 func (x *Jobs) Reset() {
 	*x = Jobs{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1522,7 +1576,7 @@ func (x *Jobs) String() string {
 func (*Jobs) ProtoMessage() {}
 
 func (x *Jobs) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1535,7 +1589,7 @@ func (x *Jobs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Jobs.ProtoReflect.Descriptor instead.
 func (*Jobs) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Jobs) GetJobs() []*Job {
@@ -1563,7 +1617,7 @@ type FindWaiting struct {
 
 func (x *FindWaiting) Reset() {
 	*x = FindWaiting{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1575,7 +1629,7 @@ func (x *FindWaiting) String() string {
 func (*FindWaiting) ProtoMessage() {}
 
 func (x *FindWaiting) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1588,7 +1642,7 @@ func (x *FindWaiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWaiting.ProtoReflect.Descriptor instead.
 func (*FindWaiting) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FindWaiting) GetFrom() []byte {
@@ -1610,7 +1664,7 @@ type Waiting struct {
 
 func (x *Waiting) Reset() {
 	*x = Waiting{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1622,7 +1676,7 @@ func (x *Waiting) String() string {
 func (*Waiting) ProtoMessage() {}
 
 func (x *Waiting) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1635,7 +1689,7 @@ func (x *Waiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Waiting.ProtoReflect.Descriptor instead.
 func (*Waiting) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Waiting) GetJobs() []*WaitingJob {
@@ -1666,7 +1720,7 @@ type WaitingJob struct {
 
 func (x *WaitingJob) Reset() {
 	*x = WaitingJob{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1678,7 +1732,7 @@ func (x *WaitingJob) String() string {
 func (*WaitingJob) ProtoMessage() {}
 
 func (x *WaitingJob) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1691,7 +1745,7 @@ func (x *WaitingJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitingJob.ProtoReflect.Descriptor instead.
 func (*WaitingJob) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *WaitingJob) GetId() []byte {
@@ -1734,7 +1788,7 @@ type Target struct {
 
 func (x *Target) Reset() {
 	*x = Target{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1746,7 +1800,7 @@ func (x *Target) String() string {
 func (*Target) ProtoMessage() {}
 
 func (x *Target) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1759,7 +1813,7 @@ func (x *Target) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Target.ProtoReflect.Descriptor instead.
 func (*Target) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Target) GetUser() string {
@@ -1804,7 +1858,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1816,7 +1870,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1829,7 +1883,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Step) GetTarget() *Target {
@@ -1945,7 +1999,7 @@ type Postpone struct {
 
 func (x *Postpone) Reset() {
 	*x = Postpone{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1957,7 +2011,7 @@ func (x *Postpone) String() string {
 func (*Postpone) ProtoMessage() {}
 
 func (x *Postpone) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1970,7 +2024,7 @@ func (x *Postpone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Postpone.ProtoReflect.Descriptor instead.
 func (*Postpone) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Postpone) GetUntil() int64 {
@@ -2004,7 +2058,7 @@ type Begin struct {
 
 func (x *Begin) Reset() {
 	*x = Begin{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2016,7 +2070,7 @@ func (x *Begin) String() string {
 func (*Begin) ProtoMessage() {}
 
 func (x *Begin) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2029,7 +2083,7 @@ func (x *Begin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Begin.ProtoReflect.Descriptor instead.
 func (*Begin) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Begin) GetAttempt() uint64 {
@@ -2057,7 +2111,7 @@ type End struct {
 
 func (x *End) Reset() {
 	*x = End{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +2123,7 @@ func (x *End) String() string {
 func (*End) ProtoMessage() {}
 
 func (x *End) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2082,7 +2136,7 @@ func (x *End) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use End.ProtoReflect.Descriptor instead.
 func (*End) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *End) GetState() State {
@@ -2118,7 +2172,7 @@ type Stepped struct {
 
 func (x *Stepped) Reset() {
 	*x = Stepped{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2130,7 +2184,7 @@ func (x *Stepped) String() string {
 func (*Stepped) ProtoMessage() {}
 
 func (x *Stepped) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2143,7 +2197,7 @@ func (x *Stepped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stepped.ProtoReflect.Descriptor instead.
 func (*Stepped) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Stepped) GetDone() bool {
@@ -2179,7 +2233,7 @@ type Report struct {
 
 func (x *Report) Reset() {
 	*x = Report{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2191,7 +2245,7 @@ func (x *Report) String() string {
 func (*Report) ProtoMessage() {}
 
 func (x *Report) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2204,7 +2258,7 @@ func (x *Report) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Report.ProtoReflect.Descriptor instead.
 func (*Report) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Report) GetTarget() *Target {
@@ -2275,7 +2329,7 @@ type Gone struct {
 
 func (x *Gone) Reset() {
 	*x = Gone{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2287,7 +2341,7 @@ func (x *Gone) String() string {
 func (*Gone) ProtoMessage() {}
 
 func (x *Gone) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2300,7 +2354,7 @@ func (x *Gone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gone.ProtoReflect.Descriptor instead.
 func (*Gone) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Gone) GetAddress() string {
@@ -2334,7 +2388,7 @@ type Receipt struct {
 
 func (x *Receipt) Reset() {
 	*x = Receipt{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2346,7 +2400,7 @@ func (x *Receipt) String() string {
 func (*Receipt) ProtoMessage() {}
 
 func (x *Receipt) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2359,7 +2413,7 @@ func (x *Receipt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Receipt.ProtoReflect.Descriptor instead.
 func (*Receipt) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Receipt) GetUser() string {
@@ -2417,7 +2471,7 @@ type ReadLog struct {
 
 func (x *ReadLog) Reset() {
 	*x = ReadLog{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2429,7 +2483,7 @@ func (x *ReadLog) String() string {
 func (*ReadLog) ProtoMessage() {}
 
 func (x *ReadLog) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2442,7 +2496,7 @@ func (x *ReadLog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLog.ProtoReflect.Descriptor instead.
 func (*ReadLog) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReadLog) GetUser() string {
@@ -2484,7 +2538,7 @@ type Log struct {
 
 func (x *Log) Reset() {
 	*x = Log{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2496,7 +2550,7 @@ func (x *Log) String() string {
 func (*Log) ProtoMessage() {}
 
 func (x *Log) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2509,7 +2563,7 @@ func (x *Log) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Log.ProtoReflect.Descriptor instead.
 func (*Log) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Log) GetNotifications() []*Notification {
@@ -2540,7 +2594,7 @@ type ReadInbox struct {
 
 func (x *ReadInbox) Reset() {
 	*x = ReadInbox{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2552,7 +2606,7 @@ func (x *ReadInbox) String() string {
 func (*ReadInbox) ProtoMessage() {}
 
 func (x *ReadInbox) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2565,7 +2619,7 @@ func (x *ReadInbox) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadInbox.ProtoReflect.Descriptor instead.
 func (*ReadInbox) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ReadInbox) GetUser() string {
@@ -2607,7 +2661,7 @@ type InboxPage struct {
 
 func (x *InboxPage) Reset() {
 	*x = InboxPage{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2619,7 +2673,7 @@ func (x *InboxPage) String() string {
 func (*InboxPage) ProtoMessage() {}
 
 func (x *InboxPage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2632,7 +2686,7 @@ func (x *InboxPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxPage.ProtoReflect.Descriptor instead.
 func (*InboxPage) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{40}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *InboxPage) GetItems() []*InboxEntry {
@@ -2668,7 +2722,7 @@ type MarkRead struct {
 
 func (x *MarkRead) Reset() {
 	*x = MarkRead{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2680,7 +2734,7 @@ func (x *MarkRead) String() string {
 func (*MarkRead) ProtoMessage() {}
 
 func (x *MarkRead) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2693,7 +2747,7 @@ func (x *MarkRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkRead.ProtoReflect.Descriptor instead.
 func (*MarkRead) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MarkRead) GetUser() string {
@@ -2727,7 +2781,7 @@ type ReadDays struct {
 
 func (x *ReadDays) Reset() {
 	*x = ReadDays{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2739,7 +2793,7 @@ func (x *ReadDays) String() string {
 func (*ReadDays) ProtoMessage() {}
 
 func (x *ReadDays) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2752,7 +2806,7 @@ func (x *ReadDays) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDays.ProtoReflect.Descriptor instead.
 func (*ReadDays) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ReadDays) GetTemplate() string {
@@ -2780,7 +2834,7 @@ type Days struct {
 
 func (x *Days) Reset() {
 	*x = Days{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2792,7 +2846,7 @@ func (x *Days) String() string {
 func (*Days) ProtoMessage() {}
 
 func (x *Days) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2805,7 +2859,7 @@ func (x *Days) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Days.ProtoReflect.Descriptor instead.
 func (*Days) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Days) GetDays() []*Totals {
@@ -2871,12 +2925,15 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\fR\x03job\"\x7f\n" +
 	"\bJobState\x124\n" +
 	"\x03job\x18\x01 \x01(\v2\".holdfast.notificationstate.v1.JobR\x03job\x12=\n" +
-	"\x06totals\x18\x02 \x01(\v2%.holdfast.notificationstate.v1.TotalsR\x06totals\"{\n" +
+	"\x06totals\x18\x02 \x01(\v2%.holdfast.notificationstate.v1.TotalsR\x06totals\"\x97\x01\n" +
 	"\x06FanOut\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\fR\x03job\x12\x10\n" +
 	"\x03run\x18\x02 \x01(\x04R\x03run\x127\n" +
 	"\x04plan\x18\x03 \x01(\v2#.holdfast.notificationstate.v1.PlanR\x04plan\x12\x14\n" +
-	"\x05users\x18\x04 \x03(\tR\x05users\"0\n" +
+	"\x05users\x18\x04 \x03(\tR\x05users\x12\x1a\n" +
+	"\berasures\x18\x05 \x03(\x06R\berasures\"'\n" +
+	"\tFannedOut\x12\x1a\n" +
+	"\berasures\x18\x01 \x03(\x06R\berasures\"0\n" +
 	"\x06Unlist\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\fR\x04from\"\x86\x01\n" +
@@ -3034,7 +3091,7 @@ func file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_notificationstate_v1_ops_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(Receipt_Type)(0),                // 0: holdfast.notificationstate.v1.Receipt.Type
 	(*PutTemplate)(nil),              // 1: holdfast.notificationstate.v1.PutTemplate
@@ -3052,91 +3109,92 @@ var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(*JobRef)(nil),                   // 13: holdfast.notificationstate.v1.JobRef
 	(*JobState)(nil),                 // 14: holdfast.notificationstate.v1.JobState
 	(*FanOut)(nil),                   // 15: holdfast.notificationstate.v1.FanOut
-	(*Unlist)(nil),                   // 16: holdfast.notificationstate.v1.Unlist
-	(*Advance)(nil),                  // 17: holdfast.notificationstate.v1.Advance
-	(*FindUsers)(nil),                // 18: holdfast.notificationstate.v1.FindUsers
-	(*FoundUsers)(nil),               // 19: holdfast.notificationstate.v1.FoundUsers
-	(*FindWork)(nil),                 // 20: holdfast.notificationstate.v1.FindWork
-	(*FoundWork)(nil),                // 21: holdfast.notificationstate.v1.FoundWork
-	(*Work)(nil),                     // 22: holdfast.notificationstate.v1.Work
-	(*Lanes)(nil),                    // 23: holdfast.notificationstate.v1.Lanes
-	(*ListJobs)(nil),                 // 24: holdfast.notificationstate.v1.ListJobs
-	(*Jobs)(nil),                     // 25: holdfast.notificationstate.v1.Jobs
-	(*FindWaiting)(nil),              // 26: holdfast.notificationstate.v1.FindWaiting
-	(*Waiting)(nil),                  // 27: holdfast.notificationstate.v1.Waiting
-	(*WaitingJob)(nil),               // 28: holdfast.notificationstate.v1.WaitingJob
-	(*Target)(nil),                   // 29: holdfast.notificationstate.v1.Target
-	(*Step)(nil),                     // 30: holdfast.notificationstate.v1.Step
-	(*Postpone)(nil),                 // 31: holdfast.notificationstate.v1.Postpone
-	(*Begin)(nil),                    // 32: holdfast.notificationstate.v1.Begin
-	(*End)(nil),                      // 33: holdfast.notificationstate.v1.End
-	(*Stepped)(nil),                  // 34: holdfast.notificationstate.v1.Stepped
-	(*Report)(nil),                   // 35: holdfast.notificationstate.v1.Report
-	(*Gone)(nil),                     // 36: holdfast.notificationstate.v1.Gone
-	(*Receipt)(nil),                  // 37: holdfast.notificationstate.v1.Receipt
-	(*ReadLog)(nil),                  // 38: holdfast.notificationstate.v1.ReadLog
-	(*Log)(nil),                      // 39: holdfast.notificationstate.v1.Log
-	(*ReadInbox)(nil),                // 40: holdfast.notificationstate.v1.ReadInbox
-	(*InboxPage)(nil),                // 41: holdfast.notificationstate.v1.InboxPage
-	(*MarkRead)(nil),                 // 42: holdfast.notificationstate.v1.MarkRead
-	(*ReadDays)(nil),                 // 43: holdfast.notificationstate.v1.ReadDays
-	(*Days)(nil),                     // 44: holdfast.notificationstate.v1.Days
-	(*notifications.Template)(nil),   // 45: holdfast.notifications.v1.Template
-	(*Contact)(nil),                  // 46: holdfast.notificationstate.v1.Contact
-	(*notifications.Preference)(nil), // 47: holdfast.notifications.v1.Preference
-	(*Device)(nil),                   // 48: holdfast.notificationstate.v1.Device
-	(*Owner)(nil),                    // 49: holdfast.notificationstate.v1.Owner
-	(*Job)(nil),                      // 50: holdfast.notificationstate.v1.Job
-	(*Page)(nil),                     // 51: holdfast.notificationstate.v1.Page
-	(*Totals)(nil),                   // 52: holdfast.notificationstate.v1.Totals
-	(*Plan)(nil),                     // 53: holdfast.notificationstate.v1.Plan
-	(*Cursor)(nil),                   // 54: holdfast.notificationstate.v1.Cursor
-	(*Audience)(nil),                 // 55: holdfast.notificationstate.v1.Audience
-	(*Notification)(nil),             // 56: holdfast.notificationstate.v1.Notification
-	(*User)(nil),                     // 57: holdfast.notificationstate.v1.User
-	(*InboxEntry)(nil),               // 58: holdfast.notificationstate.v1.InboxEntry
-	(State)(0),                       // 59: holdfast.notificationstate.v1.State
-	(*InboxHead)(nil),                // 60: holdfast.notificationstate.v1.InboxHead
+	(*FannedOut)(nil),                // 16: holdfast.notificationstate.v1.FannedOut
+	(*Unlist)(nil),                   // 17: holdfast.notificationstate.v1.Unlist
+	(*Advance)(nil),                  // 18: holdfast.notificationstate.v1.Advance
+	(*FindUsers)(nil),                // 19: holdfast.notificationstate.v1.FindUsers
+	(*FoundUsers)(nil),               // 20: holdfast.notificationstate.v1.FoundUsers
+	(*FindWork)(nil),                 // 21: holdfast.notificationstate.v1.FindWork
+	(*FoundWork)(nil),                // 22: holdfast.notificationstate.v1.FoundWork
+	(*Work)(nil),                     // 23: holdfast.notificationstate.v1.Work
+	(*Lanes)(nil),                    // 24: holdfast.notificationstate.v1.Lanes
+	(*ListJobs)(nil),                 // 25: holdfast.notificationstate.v1.ListJobs
+	(*Jobs)(nil),                     // 26: holdfast.notificationstate.v1.Jobs
+	(*FindWaiting)(nil),              // 27: holdfast.notificationstate.v1.FindWaiting
+	(*Waiting)(nil),                  // 28: holdfast.notificationstate.v1.Waiting
+	(*WaitingJob)(nil),               // 29: holdfast.notificationstate.v1.WaitingJob
+	(*Target)(nil),                   // 30: holdfast.notificationstate.v1.Target
+	(*Step)(nil),                     // 31: holdfast.notificationstate.v1.Step
+	(*Postpone)(nil),                 // 32: holdfast.notificationstate.v1.Postpone
+	(*Begin)(nil),                    // 33: holdfast.notificationstate.v1.Begin
+	(*End)(nil),                      // 34: holdfast.notificationstate.v1.End
+	(*Stepped)(nil),                  // 35: holdfast.notificationstate.v1.Stepped
+	(*Report)(nil),                   // 36: holdfast.notificationstate.v1.Report
+	(*Gone)(nil),                     // 37: holdfast.notificationstate.v1.Gone
+	(*Receipt)(nil),                  // 38: holdfast.notificationstate.v1.Receipt
+	(*ReadLog)(nil),                  // 39: holdfast.notificationstate.v1.ReadLog
+	(*Log)(nil),                      // 40: holdfast.notificationstate.v1.Log
+	(*ReadInbox)(nil),                // 41: holdfast.notificationstate.v1.ReadInbox
+	(*InboxPage)(nil),                // 42: holdfast.notificationstate.v1.InboxPage
+	(*MarkRead)(nil),                 // 43: holdfast.notificationstate.v1.MarkRead
+	(*ReadDays)(nil),                 // 44: holdfast.notificationstate.v1.ReadDays
+	(*Days)(nil),                     // 45: holdfast.notificationstate.v1.Days
+	(*notifications.Template)(nil),   // 46: holdfast.notifications.v1.Template
+	(*Contact)(nil),                  // 47: holdfast.notificationstate.v1.Contact
+	(*notifications.Preference)(nil), // 48: holdfast.notifications.v1.Preference
+	(*Device)(nil),                   // 49: holdfast.notificationstate.v1.Device
+	(*Owner)(nil),                    // 50: holdfast.notificationstate.v1.Owner
+	(*Job)(nil),                      // 51: holdfast.notificationstate.v1.Job
+	(*Page)(nil),                     // 52: holdfast.notificationstate.v1.Page
+	(*Totals)(nil),                   // 53: holdfast.notificationstate.v1.Totals
+	(*Plan)(nil),                     // 54: holdfast.notificationstate.v1.Plan
+	(*Cursor)(nil),                   // 55: holdfast.notificationstate.v1.Cursor
+	(*Audience)(nil),                 // 56: holdfast.notificationstate.v1.Audience
+	(*Notification)(nil),             // 57: holdfast.notificationstate.v1.Notification
+	(*User)(nil),                     // 58: holdfast.notificationstate.v1.User
+	(*InboxEntry)(nil),               // 59: holdfast.notificationstate.v1.InboxEntry
+	(State)(0),                       // 60: holdfast.notificationstate.v1.State
+	(*InboxHead)(nil),                // 61: holdfast.notificationstate.v1.InboxHead
 }
 var file_holdfast_notificationstate_v1_ops_proto_depIdxs = []int32{
-	45, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
-	46, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
-	47, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
-	48, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
-	48, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
-	48, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
-	49, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
-	50, // 7: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
-	51, // 8: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
-	50, // 9: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
-	52, // 10: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
-	53, // 11: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
-	54, // 12: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	55, // 13: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
-	54, // 14: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	54, // 15: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
-	22, // 16: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
-	50, // 17: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
-	51, // 18: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
-	56, // 19: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	57, // 20: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
-	50, // 21: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
-	28, // 22: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
-	50, // 23: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
-	29, // 24: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
-	31, // 25: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
-	32, // 26: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
-	58, // 27: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
-	33, // 28: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
-	59, // 29: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
-	29, // 30: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
-	33, // 31: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
-	36, // 32: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
+	46, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
+	47, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
+	48, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
+	49, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
+	49, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
+	49, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
+	50, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
+	51, // 7: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
+	52, // 8: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
+	51, // 9: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
+	53, // 10: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
+	54, // 11: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
+	55, // 12: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	56, // 13: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
+	55, // 14: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	55, // 15: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
+	23, // 16: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
+	51, // 17: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
+	52, // 18: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
+	57, // 19: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	58, // 20: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
+	51, // 21: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
+	29, // 22: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
+	51, // 23: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
+	30, // 24: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
+	32, // 25: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
+	33, // 26: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
+	59, // 27: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
+	34, // 28: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
+	60, // 29: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
+	30, // 30: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
+	34, // 31: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
+	37, // 32: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
 	0,  // 33: holdfast.notificationstate.v1.Receipt.type:type_name -> holdfast.notificationstate.v1.Receipt.Type
-	56, // 34: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	58, // 35: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
-	60, // 36: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
-	52, // 37: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
+	57, // 34: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	59, // 35: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
+	61, // 36: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
+	53, // 37: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
 	38, // [38:38] is the sub-list for method output_type
 	38, // [38:38] is the sub-list for method input_type
 	38, // [38:38] is the sub-list for extension type_name
@@ -3150,7 +3208,7 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 		return
 	}
 	file_holdfast_notificationstate_v1_rows_proto_init()
-	file_holdfast_notificationstate_v1_ops_proto_msgTypes[29].OneofWrappers = []any{
+	file_holdfast_notificationstate_v1_ops_proto_msgTypes[30].OneofWrappers = []any{
 		(*Step_Schedule)(nil),
 		(*Step_Postpone)(nil),
 		(*Step_Begin)(nil),
@@ -3163,7 +3221,7 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notificationstate_v1_ops_proto_rawDesc), len(file_holdfast_notificationstate_v1_ops_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   44,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

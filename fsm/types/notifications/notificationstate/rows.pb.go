@@ -1821,8 +1821,10 @@ type Cursor struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Page  uint32                 `protobuf:"varint,1,opt,name=page,proto3" json:"page,omitempty"`
 	// The run continues in this slot, after this user.
-	Slot          uint32 `protobuf:"varint,2,opt,name=slot,proto3" json:"slot,omitempty"`
-	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	Slot uint32 `protobuf:"varint,2,opt,name=slot,proto3" json:"slot,omitempty"`
+	User string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	// The ids of the erasures that earlier attempts at this position ran into. From feature level 15 on.
+	Erasures      []uint64 `protobuf:"fixed64,4,rep,packed,name=erasures,proto3" json:"erasures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1876,6 +1878,13 @@ func (x *Cursor) GetUser() string {
 		return x.User
 	}
 	return ""
+}
+
+func (x *Cursor) GetErasures() []uint64 {
+	if x != nil {
+		return x.Erasures
+	}
+	return nil
 }
 
 // Page is a part of the list of a job's users.
@@ -2110,7 +2119,7 @@ func (x *Tally) GetClicked() int64 {
 	return 0
 }
 
-// Marker is the tombstone of a cancelled job. Every shard stores a copy.
+// Marker is the tombstone of a cancelled job, of which every shard stores a copy, or of an erased user.
 type Marker struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	KeepUntil     int64                  `protobuf:"varint,1,opt,name=keep_until,json=keepUntil,proto3" json:"keep_until,omitempty"`
@@ -2323,11 +2332,12 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x06owners\x18\x03 \x03(\tR\x06owners\"A\n" +
 	"\tCriterion\x12\x1c\n" +
 	"\tattribute\x18\x01 \x01(\tR\tattribute\x12\x16\n" +
-	"\x06values\x18\x02 \x03(\tR\x06values\"D\n" +
+	"\x06values\x18\x02 \x03(\tR\x06values\"`\n" +
 	"\x06Cursor\x12\x12\n" +
 	"\x04page\x18\x01 \x01(\rR\x04page\x12\x12\n" +
 	"\x04slot\x18\x02 \x01(\rR\x04slot\x12\x12\n" +
-	"\x04user\x18\x03 \x01(\tR\x04user\"\x1c\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12\x1a\n" +
+	"\berasures\x18\x04 \x03(\x06R\berasures\"\x1c\n" +
 	"\x04Page\x12\x14\n" +
 	"\x05users\x18\x01 \x03(\tR\x05users\"\x97\x01\n" +
 	"\x06Totals\x12\x1e\n" +

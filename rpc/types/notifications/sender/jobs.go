@@ -1,10 +1,12 @@
 package sender
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"math"
+	"sync"
 	"time"
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
@@ -60,10 +62,27 @@ func (t *term) fanOut(ctx context.Context, w *state.Work) (next *state.Cursor, _
 		return nil, err
 	}
 
-	return next, serve.BySlot(ctx, t.Node, users, routing.Slot, func(ctx context.Context, shard uint32, part []string) error {
-		_, err := shards.DoInShard[state.Empty](ctx, t.Node, shard, machine.OpFanOut, &state.FanOut{Job: j.Id, Run: j.Run, Plan: j.Plan, Users: part})
+	var mu sync.Mutex
+	var erasures []uint64
+	err = serve.BySlot(ctx, t.Node, users, routing.Slot, func(ctx context.Context, shard uint32, part []string) error {
+		req := &state.FanOut{Job: j.Id, Run: j.Run, Plan: j.Plan, Users: part, Erasures: j.Cursor.GetErasures()}
+		result, err := shards.DoInShard[state.FannedOut](ctx, t.Node, shard, machine.OpFanOut, req)
+
+		mu.Lock()
+		defer mu.Unlock()
+		erasures = append(erasures, result.GetErasures()...)
 		return err
 	})
+	if err != nil {
+		return nil, err
+	}
+
+	// Erased users were skipped, so repeat this page. It is then read after their erasures, and has them only if they were added since.
+	if len(erasures) > 0 {
+		next = cmp.Or(j.Cursor, &state.Cursor{})
+		next.Erasures = append(next.Erasures, erasures...)
+	}
+	return next, nil
 }
 
 // latestRun returns the schedule's most recent run time up to now. Runs missed during an outage are coalesced into one.
