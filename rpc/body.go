@@ -9,6 +9,7 @@ import (
 	"io"
 	"math"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/go-json-experiment/json/jsontext"
@@ -33,7 +34,7 @@ import (
 // URL's fields to the decoder, which receives nothing but the reader. Only the handler's goroutine uses it.
 type body struct {
 	io.ReadCloser
-	ctx       context.Context // carries the request's budget.Reservation
+	ctx       context.Context // carries the request's budget.Reservation and collects its warnings
 	estimator jsonSizeEstimator
 	reserved  int64 // bytes reserved so far
 	rejection error // set when a reservation fails; every later Read returns it
@@ -41,6 +42,8 @@ type body struct {
 	path   map[string]string // fields from the URL path
 	query  map[string]string // the scopeFields that are present in the URL query
 	method string            // the HTTP method
+
+	resource protoreflect.MessageDescriptor // see routeTable.resource; nil unless the method is PUT
 }
 
 // mergeURLFields copies the query's scope fields into m. It returns an error if the body and the URL give a field different
@@ -150,11 +153,52 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 		if !ok {
 			b = &body{}
 		}
-		if err := (bodyDecoder{j.types, b.method}).decodeRequest(text, m); err != nil {
+		decoder := bodyDecoder{j.types, b.method}
+		err = decoder.decodeRequest(text, m)
+		if err != nil && b.resource != nil && json.Valid(text) {
+			err = decoder.decodeRequest(b.responseAsRequest(text, m.ProtoReflect()), m)
+		}
+		if err != nil {
 			return err
 		}
 		return b.mergeURLFields(m.ProtoReflect())
 	})
+}
+
+// neverIgnored lists the fields of responses that a PUT cannot take, and whose value would be lost if it ignored them.
+var neverIgnored = []protoreflect.Name{
+	"Counter.expires_at", "Webhook.paused", "Receiver.paused", "ExperimentResults.experiment", "ListClientsResponse.clients",
+}
+
+// responseAsRequest converts the JSON of b.resource, which a client has read and sends back, to the JSON of the request m. It drops
+// output-only members with a warning, and leaves unknown ones for the decoder to reject.
+func (b *body) responseAsRequest(text []byte, m protoreflect.Message) []byte {
+	var members, ignored []string
+	for name, value := range gjson.ParseBytes(text).ForEach {
+		f := cmp.Or(b.resource.Fields().ByTextName(name.Str), b.resource.Fields().ByJSONName(name.Str))
+		isSet := value.Type != gjson.Null && value.Type != gjson.False
+		switch {
+		case f == nil || fieldNamed(m, name.Str) != nil, isSet && slices.Contains(neverIgnored, b.resource.Name()+"."+f.Name()):
+			members = append(members, name.Raw+":"+value.Raw)
+		case f.Message() == m.Descriptor(): // the response wraps the request, as a queue wraps its settings
+			for name, value := range value.ForEach {
+				members = append(members, name.Raw+":"+value.Raw)
+			}
+		case name.Str == "revision" && value.Raw != "0": // the put is conditional, as for resources whose request has a revision
+			members = append(members, `"expected_revision":`+value.Raw)
+		default:
+			ignored = append(ignored, name.Str)
+		}
+	}
+
+	// Without any other output-only member, paused does not come from a response: the client is trying to set it.
+	if len(ignored) == 0 || slices.Equal(ignored, []string{"paused"}) {
+		return text
+	}
+
+	serve.Warnf(b.ctx, "these fields are output-only and were ignored: %s", strings.Join(ignored, ", "))
+	slices.Sort(members) // the wrapper and the request both have the resource's name
+	return []byte("{" + strings.Join(slices.Compact(members), ",") + "}")
 }
 
 // bodyDecoder decodes the JSON of one request.

@@ -28,6 +28,7 @@ type route struct {
 	query             []string // names of the allowed query parameters
 	mayBeEmpty        []string // names of the parameters whose fields have the option nullable
 	allowsStatusParam bool     // accepts http_status, which requests status 429 when a rate limit check is denied
+	response          protoreflect.MessageDescriptor
 }
 
 // routeTable maps "METHOD pattern" to a route, with the pattern in the gateway's syntax.
@@ -84,7 +85,7 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 
 	// In the gateway's patterns, {key} is {key=*}. {key=**} also matches slashes.
 	pattern := strings.ReplaceAll(strings.ReplaceAll(path, "}", "=*}"), "=**=*}", "=**}")
-	r := route{allowsStatusParam: m.Output() == (&limitspb.CheckResponse{}).ProtoReflect().Descriptor()}
+	r := route{response: m.Output(), allowsStatusParam: m.Output() == (&limitspb.CheckResponse{}).ProtoReflect().Descriptor()}
 	r.method = "/" + string(m.Parent().FullName()) + "/" + string(m.Name())
 
 	// A field that is not in the path may be a query parameter if the route has no body, or if it is a scope field.
@@ -101,6 +102,16 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 	}
 
 	t[method+" "+pattern] = r
+}
+
+// resource returns the message that a client reads before a PUT with this pattern: the response of the GET with the same pattern,
+// or else an item of the list one level up. It returns nil if there is neither.
+func (t routeTable) resource(pattern string) protoreflect.MessageDescriptor {
+	list, isListed := t["GET "+pattern[:strings.LastIndex(pattern, "/")]]
+	if get, ok := t["GET "+pattern]; ok || !isListed {
+		return get.response
+	}
+	return list.response.Fields().Get(0).Message()
 }
 
 // notFound responds to requests that match no route. With status 405, it adds the Allow header that HTTP requires.
@@ -194,9 +205,14 @@ func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFun
 		}
 
 		// The decoder compares the body with the URL; see body.mergeURLFields.
+		pattern, _ := runtime.HTTPPattern(r.Context())
 		if b, ok := r.Body.(*body); ok {
+			b.ctx = r.Context()
 			b.path = path
 			b.method = r.Method
+			if r.Method == http.MethodPut {
+				b.resource = t.resource(pattern.String())
+			}
 		}
 
 		if err := cmp.Or(serve.CheckKeyHeader(r.Header), checkScope(r), checkNoBody(r)); err != nil {
@@ -205,7 +221,6 @@ func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFun
 		}
 
 		if r.URL.RawQuery != "" {
-			pattern, _ := runtime.HTTPPattern(r.Context())
 			wantsStatus, err := t[r.Method+" "+pattern.String()].check(r.URL.RawQuery)
 			if err != nil {
 				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
