@@ -56,7 +56,7 @@ func (a *autoSplitter) run() {
 				continue
 			}
 
-			s, ok := shardOf(t, id)
+			s, ok := t.Shard(id)
 			if !ok {
 				continue
 			}
@@ -121,7 +121,7 @@ func (a *autoSplitter) splitIfNeeded(t *catalog.Topology, s *catalog.Shard, h *g
 
 	a.log.Info("began to split a shard", "shard", s.ID, "reason", reason)
 	return a.awaitTopology(ctx, func() bool { // the next decision must see this split
-		now, _ := shardOf(a.recorded(), s.ID)
+		now, _ := a.recorded().Shard(s.ID)
 		return now.Epoch > s.Epoch
 	})
 }

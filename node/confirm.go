@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
@@ -93,7 +94,7 @@ func (c *confirmer) confirm(ctx context.Context, check shard.TermCheck) error {
 			continue
 		}
 		pending++
-		c.enqueue(nodeOf(voter), raftnet.TermQuery{Group: check.Group, Replica: voter}, results)
+		c.enqueue(catalog.NodeOf(voter), raftnet.TermQuery{Group: check.Group, Replica: voter}, results)
 	}
 
 	var failure error

@@ -11,6 +11,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
@@ -64,7 +65,7 @@ func (h *repairHandler) serveSkip(ctx context.Context, request []byte) ([]byte, 
 	err := errNoLeader
 	if g, ok := h.group(req.Group); ok {
 		err = g.Skip(ctx, req.Index, func(replicaID string) bool {
-			node := nodeOf(replicaID)
+			node := catalog.NodeOf(replicaID)
 			return isRemoved(h.topology(), node) || slices.Contains(req.Gone, node)
 		})
 	}

@@ -62,7 +62,7 @@ func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leader
 	replicas := make(map[string]string) // the voters' replica IDs, by node ID
 	for _, m := range g.Members() {
 		if m.Voter {
-			replicas[nodeOf(m.ReplicaID)] = m.ReplicaID
+			replicas[catalog.NodeOf(m.ReplicaID)] = m.ReplicaID
 		}
 	}
 
@@ -105,7 +105,7 @@ func (b *leaderBalancer) canLead(ctx context.Context, group uint32, replicaID st
 // checkCanLead returns an error that says why a peer's replica cannot lead the group now. If it can, checkCanLead returns the typical duration
 // of that peer's log syncs.
 func (b *leaderBalancer) checkCanLead(ctx context.Context, g *shard.Group, replicaID string) (time.Duration, error) {
-	nodeID := nodeOf(replicaID)
+	nodeID := catalog.NodeOf(replicaID)
 	if !b.alive(nodeID) {
 		return 0, errors.New("it is down")
 	}
@@ -144,7 +144,7 @@ func (b *leaderBalancer) sortByRank(group uint32, replicaIDs []string) {
 	first := int(group) % len(replicaIDs)
 	copy(replicaIDs, slices.Concat(replicaIDs[first:], replicaIDs[:first]))
 	slices.SortStableFunc(replicaIDs, func(a, b string) int {
-		return cmp.Compare(placement.RankOf(t, group, nodeOf(a)), placement.RankOf(t, group, nodeOf(b)))
+		return cmp.Compare(placement.RankOf(t, group, catalog.NodeOf(a)), placement.RankOf(t, group, catalog.NodeOf(b)))
 	})
 }
 
@@ -153,7 +153,7 @@ func (b *leaderBalancer) preferLeaders(group uint32, replicaIDs []string) {
 	b.sortByRank(group, replicaIDs)
 	var steady, away []string
 	for _, id := range replicaIDs {
-		if b.recentlyUnreachable(nodeOf(id)) {
+		if b.recentlyUnreachable(catalog.NodeOf(id)) {
 			away = append(away, id)
 		} else {
 			steady = append(steady, id)
@@ -167,7 +167,7 @@ func (b *leaderBalancer) preferLeaders(group uint32, replicaIDs []string) {
 func (b *leaderBalancer) peerGone(nodeID string) {
 	for group, m := range b.replicas() {
 		leader, _ := m.Leader()
-		if nodeOf(leader) != nodeID {
+		if catalog.NodeOf(leader) != nodeID {
 			continue
 		}
 
@@ -218,7 +218,7 @@ func (b *leaderBalancer) requestTransfer(ctx context.Context, group uint32, node
 		return nil
 	}
 	if t := b.topology(); t != nil && !slices.Contains(b.voters(group, t), nodeID) {
-		return fmt.Errorf("node %s has no vote in shard %d: see holdfast cluster shards", nameOf(b.topology(), nodeID), group)
+		return fmt.Errorf("node %s has no vote in shard %d: see holdfast cluster shards", b.topology().NodeName(nodeID), group)
 	}
 
 	request, err := json.Marshal(transferRequest{group, nodeID})
@@ -249,17 +249,17 @@ func (b *leaderBalancer) serveTransfer(ctx context.Context, request []byte) ([]b
 	}
 
 	for _, m := range g.Members() {
-		if nodeOf(m.ReplicaID) == req.NodeID && m.Voter {
+		if catalog.NodeOf(m.ReplicaID) == req.NodeID && m.Voter {
 			theirs, err := b.checkCanLead(ctx, g, m.ReplicaID)
 			if err == nil && latency.IsSlower(theirs, b.syncTime()) {
 				err = fmt.Errorf("its disk takes %v for a write: repair it first", theirs.Round(time.Millisecond))
 			}
 			if err != nil {
-				return nil, fmt.Errorf("node %s cannot lead, because %w", nameOf(b.topology(), req.NodeID), err)
+				return nil, fmt.Errorf("node %s cannot lead, because %w", b.topology().NodeName(req.NodeID), err)
 			}
 			return nil, g.TransferLeadership(ctx, m.ReplicaID)
 		}
 	}
 
-	return nil, fmt.Errorf("node %s has no vote in shard %d", nameOf(b.topology(), req.NodeID), req.Group)
+	return nil, fmt.Errorf("node %s has no vote in shard %d", b.topology().NodeName(req.NodeID), req.Group)
 }

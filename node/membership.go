@@ -59,7 +59,7 @@ func (ms *membership) alive(id string) bool {
 func (ms *membership) leader(group uint32) (nodeID string, term uint64, ok bool) {
 	if g, here := ms.group(group); here {
 		if id, term := g.Leader(); id != "" {
-			return nodeOf(id), term, true
+			return catalog.NodeOf(id), term, true
 		}
 	}
 
@@ -130,7 +130,7 @@ func (ms *membership) view() placement.View {
 
 	if g, ok := ms.group(catalogGroup); ok {
 		for _, m := range g.Members() {
-			v.Catalog[nodeOf(m.ReplicaID)] = m.Voter
+			v.Catalog[catalog.NodeOf(m.ReplicaID)] = m.Voter
 		}
 	}
 	return v
@@ -141,7 +141,7 @@ func (ms *membership) voters(group uint32, t *catalog.Topology) (nodeIDs []strin
 	if g, ok := ms.group(group); ok {
 		for _, m := range g.Members() {
 			if m.Voter {
-				nodeIDs = append(nodeIDs, nodeOf(m.ReplicaID))
+				nodeIDs = append(nodeIDs, catalog.NodeOf(m.ReplicaID))
 			}
 		}
 		return nodeIDs
@@ -165,7 +165,7 @@ func (ms *membership) quorumLossReason(group uint32) string {
 
 	var up, down []string
 	for _, id := range ms.voters(group, t) {
-		name := nameOf(ms.topology(), id)
+		name := ms.topology().NodeName(id)
 		if ms.alive(id) {
 			up = append(up, name)
 		} else {

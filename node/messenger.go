@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
@@ -125,7 +126,7 @@ func (m *messenger) nodeStatus(ctx context.Context, nodeID string, group uint32)
 // replicaStatuses returns the status of each given replica that responds. It implements shard.Config.FetchStatus.
 func (m *messenger) replicaStatuses(ctx context.Context, group uint32, replicaIDs []string) map[string]shard.Status {
 	return fanOut(replicaIDs, func(id string) (shard.Status, bool) {
-		status, _ := m.nodeStatus(ctx, nodeOf(id), group) // after an error, the status lists no replicas
+		status, _ := m.nodeStatus(ctx, catalog.NodeOf(id), group) // after an error, the status lists no replicas
 		for _, s := range status.Groups {
 			if s.Group == group && s.ReplicaID == id {
 				return s, true
@@ -150,5 +151,5 @@ func (m *messenger) fetchState(ctx context.Context, replicaID string, req shard.
 	if err != nil {
 		return fmt.Errorf("fetch a state: %w", err)
 	}
-	return m.fetch(ctx, nodeOf(replicaID), request, w)
+	return m.fetch(ctx, catalog.NodeOf(replicaID), request, w)
 }

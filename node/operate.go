@@ -49,7 +49,7 @@ func (n *Node) Configure(ctx context.Context, settings catalog.SetCluster) error
 
 // DryRun returns the placement steps that would follow from change, which is applied to a copy of the topology. If change is nil, it
 // returns the steps that are currently outstanding.
-func (n *Node) DryRun(change func(*catalog.Topology)) []placement.Step {
+func (n *Node) DryRun(change func(*catalog.Topology)) []catalog.Step {
 	t := n.topology.current()
 	if t == nil {
 		return nil

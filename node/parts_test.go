@@ -69,10 +69,10 @@ func TestTopologyCacheRoutesToAChildBeforeTheCatalogRecordsIt(t *testing.T) {
 	cache.observeSplit(half)
 	cache.observeSplit(half)
 
-	if child, ok := shardOf(cache.current(), 2); !ok || child.First != 50 || child.Last != 99 {
+	if child, ok := cache.current().Shard(2); !ok || child.First != 50 || child.Last != 99 {
 		t.Errorf("the child is %+v, want slots 50 to 99", child)
 	}
-	if hasShard(cache.recorded(), 2) {
+	if cache.recorded().HasShard(2) {
 		t.Error("the recorded topology has the child")
 	}
 	if changes != 1 {

@@ -139,7 +139,7 @@ func (r *reconciler) reconcileGroups(t *catalog.Topology, ledSince map[uint32]ti
 			if mayHandOver {
 				r.balanceLeadership(m.Group, leadership)
 			}
-		} else if s, ok := shardOf(t, group); ok {
+		} else if s, ok := t.Shard(group); ok {
 			r.reconcileShard(m.Group, &s, leadership, mayHandOver)
 		} else {
 			r.finishSplit(t, group)
@@ -157,7 +157,7 @@ func (r *reconciler) asGroup(g *shard.Group) placement.Group {
 	return placement.Group{
 		Self: g.ReplicaID(), Members: members, Alive: r.members.alive,
 		CaughtUp: func(replica string) bool {
-			node := nodeOf(replica)
+			node := catalog.NodeOf(replica)
 			return r.members.alive(node) && r.slow.check(node, func() bool { return r.caughtUp(r.ctx, g, replica) })
 		},
 	}
@@ -251,7 +251,7 @@ func (r *reconciler) balanceLeadership(g *shard.Group, leadership *placement.Lea
 	r.change("hand leadership to the preferred node", func(ctx context.Context) error {
 		err := g.TransferLeadership(ctx, successor)
 		if err == nil && g.ID() != catalogGroup {
-			leadership.RecordTransfer(nodeOf(successor))
+			leadership.RecordTransfer(catalog.NodeOf(successor))
 		}
 		return err
 	})

@@ -144,12 +144,11 @@ func (r *replicaSet) openAssigned(t *catalog.Topology) {
 }
 
 func (r *replicaSet) openShard(s *catalog.Shard) error {
-	for _, assigned := range s.Replicas {
-		if assigned.Node == r.self && !r.awaitsParent(s, assigned.ID()) {
-			return r.locks.ifFree(s.ID, func() error { return r.open(s.ID, assigned.Gen, mayBootstrap(s)) })
-		}
+	assigned, ok := s.ReplicaOn(r.self)
+	if !ok || r.awaitsParent(s, assigned.ID()) {
+		return nil
 	}
-	return nil
+	return r.locks.ifFree(s.ID, func() error { return r.open(s.ID, assigned.Gen, mayBootstrap(s)) })
 }
 
 // open starts a replica of generation gen, unless the group is already open or being deleted. For a shard, the caller must hold the
@@ -208,10 +207,8 @@ func mayBootstrap(s *catalog.Shard) bool {
 
 // assignedReplica returns the ID of the replica of s that the catalog assigns to a node, or "".
 func assignedReplica(nodeID string, s *catalog.Shard) string {
-	for _, r := range s.Replicas {
-		if r.Node == nodeID {
-			return r.ID()
-		}
+	if r, ok := s.ReplicaOn(nodeID); ok {
+		return r.ID()
 	}
 	return ""
 }

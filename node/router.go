@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/fence"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
@@ -270,7 +271,7 @@ func (r *router) presumedLeader(group uint32) string {
 func (r *router) replicaLeader(group uint32) string {
 	if g, here := r.local(group); here {
 		if id, _ := g.Leader(); id != "" {
-			return nodeOf(id)
+			return catalog.NodeOf(id)
 		}
 	}
 	return ""

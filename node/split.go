@@ -42,7 +42,7 @@ func (sp *splitter) split(ctx context.Context, id uint32, slots fsm.SlotRange, r
 		return 0, err
 	}
 
-	s, _ := shardOf(&t, id) // the catalog rejects an unknown shard
+	s, _ := t.Shard(id) // the catalog rejects an unknown shard
 	if slots != (fsm.SlotRange{}) && slots != s.Slots() {
 		return 0, fsm.Errorf(fsm.Conflict, "shard %d has just been split: see holdfast cluster shards", id)
 	}
@@ -59,7 +59,7 @@ func (sp *splitter) split(ctx context.Context, id uint32, slots fsm.SlotRange, r
 	child = s.Split.Child
 	err = sp.awaitTopology(ctx, func() bool {
 		t := sp.recorded()
-		return t != nil && hasShard(t, child)
+		return t != nil && t.HasShard(child)
 	})
 	if err != nil {
 		return child, fmt.Errorf("the split of shard %d has begun, but has not finished yet: %w", id, err)
@@ -143,7 +143,7 @@ func (c children) OnSplit(h fsm.SplitState) { c.set.observeSplit(h) }
 
 func (c children) Replicated(h fsm.SplitState) bool {
 	g, ok := c.set.group(h.Child)
-	return (ok && g.Applied().Index > h.Index) || hasShard(c.set.recorded(), h.Child)
+	return (ok && g.Applied().Index > h.Index) || c.set.recorded().HasShard(h.Child)
 }
 
 // Reserve takes the child's lock so that the parent can write the child's state. release is nil if the parent must not write it,
@@ -151,7 +151,7 @@ func (c children) Replicated(h fsm.SplitState) bool {
 func (c children) Reserve(child uint32) (release func(), _ error) {
 	unlock := c.set.locks.lock(child)
 
-	s, recorded := shardOf(c.set.recorded(), child)
+	s, recorded := c.set.recorded().Shard(child)
 	if recorded && assignedReplica(c.set.self, &s) != catalog.ReplicaID(c.set.self, c.gen) {
 		unlock()
 		return nil, nil

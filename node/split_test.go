@@ -211,7 +211,7 @@ func TestANodeWithAStaleCatalogServesChildren(t *testing.T) {
 		c.split(1)
 		time.Sleep(3 * time.Second)
 		c.increment(stale, counterKeys-1)
-		if g, ok := stale.Group(2); !ok || g.Applied().Index == 0 || hasShard(stale.topology.recorded(), 2) {
+		if g, ok := stale.Group(2); !ok || g.Applied().Index == 0 || stale.topology.recorded().HasShard(2) {
 			t.Error("want a replica of a child that the node's catalog does not have")
 		}
 	})

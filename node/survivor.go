@@ -123,10 +123,8 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 		Members: make(map[string]string), Replicas: make(map[uint32]recovery.Replica),
 	}
 
-	for _, n := range t.Nodes {
-		if n.State != catalog.Removed {
-			r.Members[n.ID] = n.Name
-		}
+	for _, n := range t.Members() {
+		r.Members[n.ID] = n.Name
 	}
 
 	for _, listed := range t.Shards {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -114,7 +113,7 @@ func (c *topologyCache) refresh() bool {
 	defer c.mu.Unlock()
 
 	c.recordedTopology.Store(&t)
-	c.unrecorded = slices.DeleteFunc(c.unrecorded, func(d fsm.SplitSpec) bool { return hasShard(&t, d.Child) })
+	c.unrecorded = slices.DeleteFunc(c.unrecorded, func(d fsm.SplitSpec) bool { return t.HasShard(d.Child) })
 	c.currentTopology.Store(withSplits(&t, c.unrecorded))
 	return true
 }
@@ -138,7 +137,7 @@ func (c *topologyCache) observeSplit(h fsm.SplitState) {
 	defer c.mu.Unlock()
 
 	t := c.recorded()
-	if t == nil || hasShard(t, h.Child) || slices.Contains(c.unrecorded, h.SplitSpec) {
+	if t == nil || t.HasShard(h.Child) || slices.Contains(c.unrecorded, h.SplitSpec) {
 		return
 	}
 
@@ -204,7 +203,7 @@ func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
 	n.topology.observeSplit(lastSplit)
 	current := func() bool {
 		t := n.topology.current()
-		return lastSplit.Index == 0 || (t != nil && hasShard(t, lastSplit.Child))
+		return lastSplit.Index == 0 || (t != nil && t.HasShard(lastSplit.Child))
 	}
 	if err := n.topology.await(ctx, current); err != nil {
 		return fmt.Errorf("shard %d has split, and this node's catalog is behind: %w", shard, errors.Join(fsm.ErrNotLeader, err))
@@ -239,35 +238,6 @@ func withSplits(t *catalog.Topology, splits []fsm.SplitSpec) *catalog.Topology {
 	return &next
 }
 
-func shardOf(t *catalog.Topology, id uint32) (catalog.Shard, bool) {
-	i := slices.IndexFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == id })
-	if i < 0 {
-		return catalog.Shard{}, false
-	}
-	return t.Shards[i], true
-}
-
-func hasShard(t *catalog.Topology, id uint32) bool {
-	_, ok := shardOf(t, id)
-	return ok
-}
-
-// nodeOf returns the ID of the node that hosts a replica.
-func nodeOf(replicaID string) string {
-	node, _, _ := strings.Cut(replicaID, "/")
-	return node
-}
-
-// nameOf returns the name of a member, or its ID if the name is unknown. t may be nil.
-func nameOf(t *catalog.Topology, id string) string {
-	if t != nil {
-		if node, ok := t.Node(id); ok {
-			return node.Name
-		}
-	}
-	return id
-}
-
 // isRemoved reports whether a node was removed from the cluster. t may be nil.
 func isRemoved(t *catalog.Topology, id string) bool {
 	if t == nil {
@@ -295,7 +265,7 @@ func replicasOf(t *catalog.Topology, group uint32) []catalog.Replica {
 	if t == nil {
 		return nil
 	}
-	s, _ := shardOf(t, group)
+	s, _ := t.Shard(group)
 	return s.Replicas
 }
 
@@ -305,17 +275,15 @@ func replicaNodes(t *catalog.Topology, group uint32) (nodes []string) {
 		return nil
 	}
 
-	if s, ok := shardOf(t, group); ok {
+	if s, ok := t.Shard(group); ok {
 		for _, r := range s.Replicas {
 			nodes = append(nodes, r.Node)
 		}
 		return nodes
 	}
 
-	for _, node := range t.Nodes { // all members have a replica of the catalog
-		if node.State != catalog.Removed {
-			nodes = append(nodes, node.ID)
-		}
+	for _, node := range t.Members() { // all members have a replica of the catalog
+		nodes = append(nodes, node.ID)
 	}
 	return nodes
 }

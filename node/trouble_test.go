@@ -221,7 +221,7 @@ func TestSingleSkipResumesShardDespiteClientRetries(t *testing.T) {
 		}
 
 		raftLeader, _ := group.Leader()
-		c.must(leader.Skip(c.ctx, nodeOf(raftLeader), 1, group.Halted().Index, nil))
+		c.must(leader.Skip(c.ctx, catalog.NodeOf(raftLeader), 1, group.Halted().Index, nil))
 		time.Sleep(10 * time.Second)
 		if err := leader.do(opBroken, 0); err == nil || !strings.Contains(err.Error(), "blocked") {
 			t.Fatalf("the same command after the skip: got %v, want it blocked", err)

@@ -101,10 +101,6 @@ func (t *Topology) PinnedLeader(group uint32) string {
 		return t.Cluster.CatalogLeader
 	}
 
-	for i := range t.Shards {
-		if t.Shards[i].ID == group {
-			return t.Shards[i].Leader
-		}
-	}
-	return ""
+	s, _ := t.Shard(group)
+	return s.Leader
 }

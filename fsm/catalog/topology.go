@@ -2,8 +2,10 @@ package catalog
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -102,6 +104,12 @@ func (r Replica) ID() string { return ReplicaID(r.Node, r.Gen) }
 // ReplicaID returns the id of a replica in its Raft group.
 func ReplicaID(node string, gen uint32) string { return fmt.Sprintf("%s/%d", node, gen) }
 
+// NodeOf returns the id of the node that hosts a replica.
+func NodeOf(replicaID string) string {
+	node, _, _ := strings.Cut(replicaID, "/")
+	return node
+}
+
 // Shard is a range of hash slots with its replicas.
 type Shard struct {
 	ID          uint32
@@ -115,6 +123,28 @@ type Shard struct {
 	Split  *Split `json:",omitempty"`
 	// Leader is the id of the node that an operator has chosen to lead the shard, or "".
 	Leader string `json:",omitempty"`
+}
+
+// ReplicaOn returns the shard's replica on the node with the given id.
+func (s *Shard) ReplicaOn(node string) (Replica, bool) {
+	for _, r := range s.Replicas {
+		if r.Node == node {
+			return r, true
+		}
+	}
+	return Replica{}, false
+}
+
+// Step is one planned change of a shard's replicas.
+type Step struct {
+	Shard uint32
+	Epoch uint64 // the shard's epoch when the step was planned
+	Node  string // id of the node that gains or loses a replica
+	// Remove is true if the node's replica is removed, and false if a replica is added to the node.
+	Remove bool
+	// Replaces is the dead node whose replica is replaced, if there is one.
+	Replaces string
+	Reason   string
 }
 
 // NumSlots is the number of hash slots.
@@ -372,6 +402,36 @@ func (t *Topology) Node(id string) (Node, bool) {
 		}
 	}
 	return Node{}, false
+}
+
+// NodeName returns the name of a node, or its id if the name is unknown. t may be nil.
+func (t *Topology) NodeName(id string) string {
+	if t == nil {
+		return id
+	}
+	n, _ := t.Node(id)
+	return cmp.Or(n.Name, id)
+}
+
+// Members returns a copy of the nodes that were not removed.
+func (t *Topology) Members() []Node {
+	return slices.DeleteFunc(slices.Clone(t.Nodes), func(n Node) bool { return n.State == Removed })
+}
+
+// Shard returns the shard with the given id.
+func (t *Topology) Shard(id uint32) (Shard, bool) {
+	for i := range t.Shards {
+		if t.Shards[i].ID == id {
+			return t.Shards[i], true
+		}
+	}
+	return Shard{}, false
+}
+
+// HasShard reports whether the shard exists.
+func (t *Topology) HasShard(id uint32) bool {
+	_, ok := t.Shard(id)
+	return ok
 }
 
 // Level returns the lowest feature level of all members.

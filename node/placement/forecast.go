@@ -9,7 +9,7 @@ import (
 
 // DryRun applies change to a copy of the topology and returns all the steps that Plan would then produce, assuming that
 // every step succeeds.
-func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step {
+func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []catalog.Step {
 	next := *t
 	next.Nodes = slices.Clone(t.Nodes)
 
@@ -27,7 +27,7 @@ func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step 
 		change(&next)
 	}
 
-	var all []Step
+	var all []catalog.Step
 	for len(all) < maxDryRunSteps {
 		steps := Plan(&next, v)
 		if len(steps) == 0 {
@@ -47,7 +47,7 @@ func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step 
 const maxDryRunSteps = 3 * catalog.MaxShards * catalog.MaxReplicas
 
 // applyStep changes t as if the step had completed.
-func applyStep(t *catalog.Topology, step Step) {
+func applyStep(t *catalog.Topology, step catalog.Step) {
 	for i := range t.Shards {
 		s := &t.Shards[i]
 		if s.ID != step.Shard {
@@ -79,20 +79,20 @@ func CheckRemove(t *catalog.Topology, v View, node string, force bool) error {
 	case !hasReplicas(t, v, node):
 		return nil
 	case v.alive(node):
-		return fmt.Errorf("%s is alive, holds %d replicas and may vote in the catalog: drain it first. If it has just stopped, repeat this in a few seconds", nodeName(t, node), replicas)
+		return fmt.Errorf("%s is alive, holds %d replicas and may vote in the catalog: drain it first. If it has just stopped, repeat this in a few seconds", t.NodeName(node), replicas)
 	case !force:
-		return fmt.Errorf("%s is down and still holds %d replicas: if the machine is gone for good, use --force", nodeName(t, node), replicas)
+		return fmt.Errorf("%s is down and still holds %d replicas: if the machine is gone for good, use --force", t.NodeName(node), replicas)
 	}
 
 	// Each group needs a majority to remove the dead replica.
 	for i := range t.Shards {
-		if _, has := findReplica(&t.Shards[i], node); has && !shardHasQuorum(&t.Shards[i], v) {
-			return fmt.Errorf("shard %d has no majority without %s: start that node, or others that hold the shard; if that is impossible, see holdfast cluster recover --help", t.Shards[i].ID, nodeName(t, node))
+		if _, has := t.Shards[i].ReplicaOn(node); has && !shardHasQuorum(&t.Shards[i], v) {
+			return fmt.Errorf("shard %d has no majority without %s: start that node, or others that hold the shard; if that is impossible, see holdfast cluster recover --help", t.Shards[i].ID, t.NodeName(node))
 		}
 	}
 
 	if !catalogHasQuorum(v) {
-		return fmt.Errorf("the catalog has no majority without %s: start that node, or others that are down; if that is impossible, see holdfast cluster recover --help", nodeName(t, node))
+		return fmt.Errorf("the catalog has no majority without %s: start that node, or others that are down; if that is impossible, see holdfast cluster recover --help", t.NodeName(node))
 	}
 	return nil
 }

@@ -65,7 +65,7 @@ func (g Group) reconcileReplica(s *catalog.Shard, r catalog.Replica) (Change, bo
 	}
 
 	// The learner has caught up. If it replaces a dead replica, remove that replica first; see catalog.Replica.Instead.
-	if dead, ok := findReplica(s, r.Instead); ok && !g.Alive(dead.Node) {
+	if dead, ok := s.ReplicaOn(r.Instead); ok && !g.Alive(dead.Node) {
 		return g.nextRemovalStep(dead)
 	}
 	return Change{Action: Promote, Replica: r.ID(), Node: r.Node}, true
@@ -105,7 +105,7 @@ func (g Group) keepsMajority(without string) bool {
 	for id, votes := range g.Members {
 		if votes && id != without {
 			voters++
-			if g.Alive(nodeOf(id)) {
+			if g.Alive(catalog.NodeOf(id)) {
 				alive++
 			}
 		}
@@ -120,15 +120,10 @@ func (g Group) removeStray(s *catalog.Shard) (Change, bool) {
 	for id := range g.Members {
 		known := id == g.Self || slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.ID() == id })
 		if !known && generation(id) <= s.Gens {
-			return g.nextRemovalStep(catalog.Replica{Node: nodeOf(id), Gen: generation(id)})
+			return g.nextRemovalStep(catalog.Replica{Node: catalog.NodeOf(id), Gen: generation(id)})
 		}
 	}
 	return Change{}, false
-}
-
-func nodeOf(replica string) string {
-	node, _, _ := strings.Cut(replica, "/")
-	return node
 }
 
 func generation(replica string) uint32 {

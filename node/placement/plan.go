@@ -8,18 +8,6 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Step is one change of a shard's replicas.
-type Step struct {
-	Shard uint32
-	Epoch uint64 // the shard's epoch when the step was planned
-	Node  string // id of the node that gains or loses a replica
-	// Remove is true if the node's replica is removed, and false if a replica is added to the node.
-	Remove bool
-	// Replaces is the dead node whose replica is replaced, if there is one.
-	Replaces string
-	Reason   string
-}
-
 // planner holds the state of one planning round.
 type planner struct {
 	topology     *catalog.Topology
@@ -30,7 +18,7 @@ type planner struct {
 	incoming     map[string]int      // number of learners on each node
 	eligible     map[string][]string // nodes that can receive replicas, by zone
 	sorted       bool                // eligible is ordered by load, then by id
-	steps        []Step
+	steps        []catalog.Step
 	changeBudget int  // how many more shards may begin to change
 	moving       int  // number of shards whose replicas are changing
 	allAlive     bool // all nodes with replicas are alive
@@ -38,7 +26,7 @@ type planner struct {
 
 // Plan returns the next steps, at most one for each shard. A shard's next step waits until the previous one is
 // complete.
-func Plan(t *catalog.Topology, v View) []Step {
+func Plan(t *catalog.Topology, v View) []catalog.Step {
 	p := planner{topology: t, view: v, dispositions: dispositions(t, v), load: make(map[string]int), allAlive: true}
 	p.nodes = nodesByID(t)
 	p.incoming = make(map[string]int)
@@ -114,7 +102,7 @@ func (p *planner) planRemoval(s *catalog.Shard, node, format string, args ...any
 		return
 	}
 	p.addLoad(node, -1)
-	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Remove: true, Reason: fmt.Sprintf(format, args...)})
+	p.steps = append(p.steps, catalog.Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Remove: true, Reason: fmt.Sprintf(format, args...)})
 }
 
 // planAddition plans a new replica on a node. instead is the dead node whose replica it replaces, or "".
@@ -122,7 +110,7 @@ func (p *planner) planAddition(s *catalog.Shard, node, instead, format string, a
 	p.changeBudget--
 	p.incoming[node]++
 	p.addLoad(node, 1)
-	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Replaces: instead, Reason: fmt.Sprintf(format, args...)})
+	p.steps = append(p.steps, catalog.Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Replaces: instead, Reason: fmt.Sprintf(format, args...)})
 }
 
 // hasQuorumWithout reports whether a majority of the shard's voters is alive, not counting the replica on the given node.
@@ -141,14 +129,7 @@ func hasQuorumWithout(s *catalog.Shard, v View, without string) bool {
 	return alive*2 > voters
 }
 
-func (p *planner) name(node string) string { return nodeName(p.topology, node) }
-
-func nodeName(t *catalog.Topology, node string) string {
-	if n, ok := t.Node(node); ok && n.Name != "" {
-		return n.Name
-	}
-	return node
-}
+func (p *planner) name(node string) string { return p.topology.NodeName(node) }
 
 // planShard plans the next step for a shard. It removes an unreachable learner, replaces a lost replica, adds a missing
 // replica or removes a surplus one.
@@ -277,7 +258,7 @@ func (p *planner) pickTarget(s *catalog.Shard, without string) (string, bool) {
 		}
 
 		i := slices.IndexFunc(nodes, func(node string) bool {
-			_, has := findReplica(s, node)
+			_, has := s.ReplicaOn(node)
 			return !has
 		})
 		if i < 0 {

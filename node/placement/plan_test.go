@@ -70,7 +70,7 @@ func viewWithFullDisk(node string) placement.View {
 }
 
 // formatSteps formats a plan as "1+b 2-c 3+d(instead of a)".
-func formatSteps(steps []placement.Step) string {
+func formatSteps(steps []catalog.Step) string {
 	var list []string
 	for _, s := range steps {
 		sign := "+"

@@ -5,7 +5,6 @@
 package placement
 
 import (
-	"slices"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -79,19 +78,11 @@ func hasReplicas(t *catalog.Topology, v View, node string) bool {
 func ReplicaCount(t *catalog.Topology, node string) int {
 	count := 0
 	for i := range t.Shards {
-		if _, ok := findReplica(&t.Shards[i], node); ok {
+		if _, ok := t.Shards[i].ReplicaOn(node); ok {
 			count++
 		}
 	}
 	return count
-}
-
-func findReplica(s *catalog.Shard, node string) (catalog.Replica, bool) {
-	i := slices.IndexFunc(s.Replicas, func(r catalog.Replica) bool { return r.Node == node })
-	if i < 0 {
-		return catalog.Replica{}, false
-	}
-	return s.Replicas[i], true
 }
 
 // disposition says whether a node's replicas stay, must be moved, or must be replaced. Higher values are more urgent.

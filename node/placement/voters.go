@@ -138,7 +138,7 @@ func NextCatalogChange(t *catalog.Topology, v View, g Group) (Change, bool) {
 
 // leaderLast is a sort key: 1 for the group's leader, and 0 for all other nodes.
 func leaderLast(g Group, node string) int {
-	if nodeOf(g.Self) == node {
+	if catalog.NodeOf(g.Self) == node {
 		return 1
 	}
 	return 0
@@ -146,7 +146,7 @@ func leaderLast(g Group, node string) int {
 
 // demote returns the change that demotes a voter. The replica stays a member of the group.
 func (g Group) demote(id string) (Change, bool) {
-	c := Change{Action: Demote, Replica: id, Node: nodeOf(id)}
+	c := Change{Action: Demote, Replica: id, Node: catalog.NodeOf(id)}
 	switch {
 	case !g.keepsMajority(id):
 		return Change{}, false

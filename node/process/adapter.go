@@ -4,7 +4,6 @@ import (
 	"context"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/latency"
 	"github.com/holdfastdb/holdfast/node/shard"
@@ -120,15 +119,6 @@ func replicaStatuses(groups []shard.Status) []cluster.ReplicaStatus {
 		}
 	}
 	return list
-}
-
-// DryRun implements rpc.Placement.
-func (a adapter) DryRun(change func(*catalog.Topology)) []cluster.Step {
-	var steps []cluster.Step
-	for _, s := range a.Node.DryRun(change) {
-		steps = append(steps, cluster.Step{Shard: s.Shard, Node: s.Node, Remove: s.Remove, Replaces: s.Replaces, Reason: s.Reason})
-	}
-	return steps
 }
 
 // RepairStatus implements rpc.Placement.

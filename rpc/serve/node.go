@@ -167,11 +167,6 @@ func (ops *Operations) CheckPublicWrite(ctx context.Context, c fsm.Call) error {
 	return err
 }
 
-// HasShard reports whether the shard exists.
-func HasShard(t *catalog.Topology, group uint32) bool {
-	return slices.ContainsFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == group })
-}
-
 // ShardAt returns the shard that owns a slot according to the node's topology, or ErrNoTopology.
 func ShardAt(n Groups, slot uint16) (group uint32, err error) {
 	shard, err := ShardIn(n.Topology(), slot)
@@ -195,13 +190,9 @@ func ShardIn(t *catalog.Topology, slot uint16) (*catalog.Shard, error) {
 // GatherEach sends a request to all members (see Node.Gather), and passes each response to handle with the name of its node. It
 // returns the sorted names of the members that did not respond, or whose response handle rejected. The topology must be known.
 func GatherEach(ctx context.Context, n Node, topic string, request []byte, handle func(node string, resp []byte) error) (missing []string) {
-	members := n.Topology().Nodes
+	members := n.Topology().Members()
 	responses := n.Gather(ctx, topic, request)
 	for _, member := range members {
-		if member.State == catalog.Removed {
-			continue
-		}
-
 		name := cmp.Or(member.Name, member.ID)
 		if resp, ok := responses[member.ID]; !ok || handle(name, resp) != nil {
 			missing = append(missing, name)

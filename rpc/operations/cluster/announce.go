@@ -36,7 +36,7 @@ func (a *announcer) update() {
 	}
 
 	var addrs []string
-	for _, n := range members(t) {
+	for _, n := range t.Members() {
 		addrs = append(addrs, n.GRPC)
 	}
 

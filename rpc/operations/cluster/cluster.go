@@ -85,7 +85,7 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 	}
 
 	resp.Healthy = resp.Health.Healthy
-	for _, n := range members(t) {
+	for _, n := range t.Members() {
 		info := nodeInfo(s.node, &n)
 		switch {
 		case !state.up(n.ID):
@@ -179,7 +179,7 @@ func (s *service) Events(ctx context.Context, req *pb.ClusterEventsRequest) (*pb
 	for _, e := range list {
 		event := &pb.ClusterEvent{Number: uint32(e.Number), At: serve.Timestamp(e.At), Shard: e.Shard, NodeId: e.Node, What: e.What, Reason: e.Reason}
 		if e.Node != "" {
-			event.Node = nodeName(s.node.Topology(), e.Node)
+			event.Node = s.node.Topology().NodeName(e.Node)
 		}
 		resp.Events = append(resp.Events, event)
 	}

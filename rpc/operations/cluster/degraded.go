@@ -93,7 +93,7 @@ func (s *survey) differentSettings() (list []string) {
 
 // zones returns the distinct zones of all members, sorted.
 func (s *survey) zones() (zones []string) {
-	for _, n := range members(s.topology) {
+	for _, n := range s.topology.Members() {
 		zones = append(zones, n.Zone)
 	}
 

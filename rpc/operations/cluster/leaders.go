@@ -17,7 +17,7 @@ import (
 func (s *service) TransferLeader(ctx context.Context, req *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
 	t := s.node.Topology()
 	switch {
-	case req.Shard != serve.CatalogGroup && !serve.HasShard(t, req.Shard):
+	case req.Shard != serve.CatalogGroup && !t.HasShard(req.Shard):
 		return nil, fsm.Errorf(fsm.NotFound, "no shard %d", req.Shard)
 	case req.Release && req.Node != "":
 		return nil, serve.Invalidf("release cannot be combined with a node")

@@ -11,7 +11,7 @@ import (
 func (s *service) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, error) {
 	t := s.node.Topology()
 	resp := &pb.ClusterMapResponse{ClusterId: t.Cluster.ID, Epoch: t.Cluster.Epoch}
-	for _, n := range members(t) {
+	for _, n := range t.Members() {
 		resp.Nodes = append(resp.Nodes, nodeInfo(s.node, &n))
 	}
 

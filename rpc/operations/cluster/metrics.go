@@ -60,8 +60,8 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	gauge("cluster_shards", "Number of shards, without the catalog. It grows with each split.", float64(len(t.Shards)), nil)
 	gauge("cluster_splits_unfinished", "Splits that have begun and not finished.", float64(len(unfinishedSplits(t))), nil)
 
-	alive := slices.DeleteFunc(members(t), func(n catalog.Node) bool { return !c.node.Alive(n.ID) })
-	gauge("cluster_members", "Number of nodes in the cluster.", float64(len(members(t))), nil)
+	alive := slices.DeleteFunc(t.Members(), func(n catalog.Node) bool { return !c.node.Alive(n.ID) })
+	gauge("cluster_members", "Number of nodes in the cluster.", float64(len(t.Members())), nil)
 	gauge("cluster_members_alive", "Number of nodes in the cluster that this node sees alive, including itself.", float64(len(alive)), nil)
 
 	catalogVoters, silent := c.node.RepairStatus().CatalogVoters, c.node.UnresponsivePeers()
@@ -85,7 +85,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 func (c *collector) aliveVoters(members []Member, silent map[string]time.Duration) int {
 	count := 0
 	for _, m := range members {
-		if node := nodeOf(m.ReplicaID); m.Voter && c.node.Alive(node) && silent[node] < cutOffAfter {
+		if node := catalog.NodeOf(m.ReplicaID); m.Voter && c.node.Alive(node) && silent[node] < cutOffAfter {
 			count++
 		}
 	}

@@ -46,7 +46,7 @@ type Placement interface {
 	SplitSlots(ctx context.Context, shard uint32, slots fsm.SlotRange, reason string) (child uint32, err error)
 	// DryRun returns the placement steps that a change of the topology would cause. It calls change with a copy of the
 	// topology. If change is nil, it returns the steps that are still pending for the current topology.
-	DryRun(change func(*catalog.Topology)) []Step
+	DryRun(change func(*catalog.Topology)) []catalog.Step
 	RepairStatus() RepairStatus
 }
 
@@ -59,16 +59,6 @@ type Machine interface {
 	// ClockOffset returns how far the node's clock is ahead of the other nodes' clocks. ok is false until they have
 	// been compared.
 	ClockOffset() (ahead time.Duration, ok bool)
-}
-
-// Step is one step of a placement plan: it adds a replica of a shard to a node, or removes one.
-type Step struct {
-	Shard  uint32
-	Node   string // id
-	Remove bool
-	// Replaces is the id of the dead node whose replica is being replaced, if any.
-	Replaces string
-	Reason   string
 }
 
 // RepairStatus describes which nodes are down, and whether they will be replaced.

@@ -56,14 +56,14 @@ func (s *service) Drain(ctx context.Context, req *pb.DrainRequest) (*pb.Placemen
 		return err != nil || n.State != catalog.Joining
 	})
 
-	return s.setNode(ctx, req.Node, catalog.Draining, req.DryRun, func(t *catalog.Topology, n catalog.Node, steps []Step) error {
+	return s.setNode(ctx, req.Node, catalog.Draining, req.DryRun, func(t *catalog.Topology, n catalog.Node, steps []catalog.Step) error {
 		if n.State == catalog.Joining { // the catalog's leader is about to activate the node, which would undo the drain
 			return fsm.Errorf(fsm.Conflict, "%s is still joining: try again in a few seconds", n.Name)
 		}
 
 		unmovable := 0
 		for i := range t.Shards {
-			if hasReplicaOn(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(step Step) bool {
+			if hasReplicaOn(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(step catalog.Step) bool {
 				return step.Shard == t.Shards[i].ID && ((step.Remove && step.Node == n.ID) || step.Replaces == n.ID)
 			}) {
 				unmovable++
@@ -91,7 +91,7 @@ func (s *service) Undrain(ctx context.Context, req *pb.UndrainRequest) (*pb.Plac
 		}
 	}
 
-	return s.setNode(ctx, req.Node, catalog.Active, req.DryRun, func(_ *catalog.Topology, n catalog.Node, _ []Step) error {
+	return s.setNode(ctx, req.Node, catalog.Active, req.DryRun, func(_ *catalog.Topology, n catalog.Node, _ []catalog.Step) error {
 		if n.State == catalog.Joining {
 			return fsm.Errorf(fsm.Conflict, "%s is still joining: it can get replicas when it has the catalog", n.Name)
 		}
@@ -111,7 +111,7 @@ func (s *service) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*p
 }
 
 // setNode changes the state of a node, unless check rejects the resulting placement steps.
-func (s *service) setNode(ctx context.Context, node string, to catalog.NodeState, dryRun bool, check func(*catalog.Topology, catalog.Node, []Step) error) (*pb.PlacementPlan, error) {
+func (s *service) setNode(ctx context.Context, node string, to catalog.NodeState, dryRun bool, check func(*catalog.Topology, catalog.Node, []catalog.Step) error) (*pb.PlacementPlan, error) {
 	var n catalog.Node
 	return s.change(ctx, dryRun, func(t *catalog.Topology) (_ operation, err error) {
 		if n, err = findMember(t, node); err == nil && n.State == catalog.Removed {
@@ -120,7 +120,7 @@ func (s *service) setNode(ctx context.Context, node string, to catalog.NodeState
 		op := s.nodeChange(n.ID, to, false)
 		op.undo = func(ctx context.Context) error { return s.node.SetNode(ctx, n.ID, n.State, false, reasonConflict) }
 		return op, err
-	}, func(t *catalog.Topology, steps []Step) error { return check(t, n, steps) })
+	}, func(t *catalog.Topology, steps []catalog.Step) error { return check(t, n, steps) })
 }
 
 // operation is a change to the cluster's configuration that can be simulated, executed and rolled back.
@@ -156,7 +156,7 @@ func (s *service) nodeChange(id string, to catalog.NodeState, force bool) operat
 //
 // check, if not nil, validates the plan. It runs again after the change, because another operator may have made a conflicting change
 // concurrently. If the second check fails, the operation is rolled back, so at least one of the two changes is undone.
-func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog.Topology) (operation, error), check func(*catalog.Topology, []Step) error) (*pb.PlacementPlan, error) {
+func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog.Topology) (operation, error), check func(*catalog.Topology, []catalog.Step) error) (*pb.PlacementPlan, error) {
 	t := s.node.Topology()
 	op, err := prepare(t)
 	if err != nil {
@@ -206,7 +206,7 @@ func (s *service) waitForChange(ctx context.Context, isApplied func(*catalog.Top
 }
 
 // placementPlan converts steps to their API form and counts the replica moves that are already in progress.
-func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
+func placementPlan(t *catalog.Topology, steps []catalog.Step) *pb.PlacementPlan {
 	plan := &pb.PlacementPlan{}
 	for i := range t.Shards {
 		for _, x := range t.Shards[i].Replicas {
@@ -221,7 +221,7 @@ func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
 		if x.Remove {
 			action = "remove"
 		}
-		plan.Steps = append(plan.Steps, &pb.PlacementStep{Shard: x.Shard, Node: nodeName(t, x.Node), NodeId: x.Node, Action: action, Reason: x.Reason})
+		plan.Steps = append(plan.Steps, &pb.PlacementStep{Shard: x.Shard, Node: t.NodeName(x.Node), NodeId: x.Node, Action: action, Reason: x.Reason})
 	}
 	return plan
 }
@@ -268,7 +268,7 @@ func (s *service) Configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.
 			},
 			undo: func(ctx context.Context) error { return s.node.Configure(ctx, before) },
 		}, err
-	}, func(t *catalog.Topology, _ []Step) error {
+	}, func(t *catalog.Topology, _ []catalog.Step) error {
 		if req.Replicas == nil {
 			return nil
 		}

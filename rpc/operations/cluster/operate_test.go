@@ -22,9 +22,9 @@ func (c *fakeCluster) view() placement.View {
 	return placement.View{DownFor: c.outlook.DownFor, Catalog: map[string]bool{"id-n1": true, "id-n2": true, "id-n3": true}}
 }
 
-func (c *fakeCluster) DryRun(change func(*catalog.Topology)) (steps []Step) {
+func (c *fakeCluster) DryRun(change func(*catalog.Topology)) (steps []catalog.Step) {
 	for _, s := range placement.DryRun(&c.topology, c.view(), change) {
-		steps = append(steps, Step{Shard: s.Shard, Node: s.Node, Remove: s.Remove, Replaces: s.Replaces, Reason: s.Reason})
+		steps = append(steps, catalog.Step{Shard: s.Shard, Node: s.Node, Remove: s.Remove, Replaces: s.Replaces, Reason: s.Reason})
 	}
 	return steps
 }

@@ -39,7 +39,7 @@ func (s *service) PurgeStatus(ctx context.Context, _ *pb.PurgeStatusRequest) (*p
 
 // gatherPurges sends a request to all members and lists their responses, including those that are missing.
 func (s *service) gatherPurges(ctx context.Context, topic string) (*pb.PurgeProgress, error) {
-	nodes := members(s.node.Topology())
+	nodes := s.node.Topology().Members()
 	responses := s.node.Gather(ctx, topic, nil)
 	progress := &pb.PurgeProgress{}
 	for _, member := range nodes {

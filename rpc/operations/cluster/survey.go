@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -108,7 +107,7 @@ func (s *survey) group(id uint32, wantVoters int, placed []catalog.Replica, repo
 
 	members := mostCommitted.Members
 	if leaderStatus.ReplicaID != "" {
-		g.leader = nodeOf(leaderStatus.ReplicaID)
+		g.leader = catalog.NodeOf(leaderStatus.ReplicaID)
 		g.term = leaderStatus.Term
 		members = leaderStatus.Members
 		g.halted = leaderStatus.Halted != nil
@@ -169,7 +168,7 @@ func (s *survey) group(id uint32, wantVoters int, placed []catalog.Replica, repo
 
 // add adds a replica, with its status if its node responded.
 func (g *groupSurvey) add(replicaID, role string, reported map[string]ReplicaStatus, leaderStatus ReplicaStatus) *replicaSurvey {
-	r := replicaSurvey{id: replicaID, node: nodeOf(replicaID), role: role}
+	r := replicaSurvey{id: replicaID, node: catalog.NodeOf(replicaID), role: role}
 	if r.ReplicaStatus, r.responded = reported[replicaID]; r.responded && leaderStatus.Commit > r.Applied {
 		r.lag = leaderStatus.Commit - r.Applied
 	}
@@ -206,16 +205,4 @@ func (s *survey) up(node string) bool {
 }
 
 // name returns the name of a node.
-func (s *survey) name(node string) string { return nodeName(s.topology, node) }
-
-func nodeName(t *catalog.Topology, id string) string {
-	if n, ok := t.Node(id); ok && n.Name != "" {
-		return n.Name
-	}
-	return id
-}
-
-func nodeOf(replicaID string) string {
-	node, _, _ := strings.Cut(replicaID, "/")
-	return node
-}
+func (s *survey) name(node string) string { return s.topology.NodeName(node) }

@@ -21,7 +21,7 @@ func (s *service) FinalizeUpgrade(ctx context.Context, _ *pb.FinalizeUpgradeRequ
 	}
 
 	// Check all members first, so that a rejected request changes nothing.
-	held := slices.DeleteFunc(members(&t), func(n catalog.Node) bool { return n.Level >= fsm.Level })
+	held := slices.DeleteFunc(t.Members(), func(n catalog.Node) bool { return n.Level >= fsm.Level })
 	for _, n := range held {
 		status, responded := statuses[n.ID]
 		switch {
@@ -41,16 +41,11 @@ func (s *service) FinalizeUpgrade(ctx context.Context, _ *pb.FinalizeUpgradeRequ
 	return &pb.FinalizeUpgradeResponse{PreviousLevel: uint32(t.Level()), Level: fsm.Level}, nil
 }
 
-// members returns a copy of the nodes that were not removed.
-func members(t *catalog.Topology) []catalog.Node {
-	return slices.DeleteFunc(slices.Clone(t.Nodes), func(n catalog.Node) bool { return n.State == catalog.Removed })
-}
-
 // buildLevel returns the feature level of a member's binary. The catalog records a lower level while the node runs with --hold-upgrade.
 func (s *survey) buildLevel(n catalog.Node) int { return max(n.Level, s.statuses[n.ID].Level) }
 
 func (s *survey) newestLevel() (level int) {
-	for _, n := range members(s.topology) {
+	for _, n := range s.topology.Members() {
 		level = max(level, s.buildLevel(n))
 	}
 	return level
@@ -60,7 +55,7 @@ func (s *survey) newestLevel() (level int) {
 func (s *survey) olderNodes() []string {
 	var names []string
 	newest := s.newestLevel()
-	for _, n := range members(s.topology) {
+	for _, n := range s.topology.Members() {
 		if s.buildLevel(n) < newest {
 			names = append(names, n.Name)
 		}

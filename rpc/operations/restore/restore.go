@@ -211,13 +211,13 @@ func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.R
 
 // checkGroup returns an error if the group does not exist. It refreshes a stale topology before it rejects a shard.
 func (s *service) checkGroup(ctx context.Context, group uint32) error {
-	if group == serve.CatalogGroup || serve.HasShard(s.Node.Topology(), group) {
+	if group == serve.CatalogGroup || s.Node.Topology().HasShard(group) {
 		return nil
 	}
 	if err := s.awaitTopology(ctx, lacksShards); err != nil {
 		return err
 	}
-	if !serve.HasShard(s.Node.Topology(), group) {
+	if !s.Node.Topology().HasShard(group) {
 		return serve.Invalidf("no shard %d", group)
 	}
 	return nil
