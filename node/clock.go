@@ -82,7 +82,7 @@ type clockMonitor struct {
 	load  func() (time.Duration, error)
 	store func(time.Duration) error
 
-	compared wakeup // wakes persistLoop
+	compared sleep.Wakeup // wakes persistLoop
 	// medianOffset is how far the local clock was ahead of the peers' median at the last comparison; nil before the first.
 	medianOffset atomic.Pointer[time.Duration]
 	// confirmedOrigin is the earlier of the local clock's origin and the latest origin of any peer; nil until confirm sets it.
@@ -116,7 +116,7 @@ func (m *clockMonitor) run() {
 		if known || alone { // otherwise keep the previous correction
 			m.clock.lastOrigin.Store(origin)
 			m.clock.lastCorrection.Store(int64(ahead))
-			m.compared.signal()
+			m.compared.Signal()
 		}
 
 		switch wrong := m.clock.wrong(); {

@@ -65,7 +65,7 @@ type Node struct {
 	replicas     replicaSet
 	balancer     leaderBalancer
 	splitter     splitter
-	reconcileNow wakeup // starts a round of the reconciler
+	reconcileNow sleep.Wakeup // starts a round of the reconciler
 
 	// Health.
 	clock        *localClock
@@ -87,7 +87,7 @@ type Node struct {
 func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	cfg.setDefaults()
 
-	n := &Node{cfg: cfg, log: cfg.Logger, memory: divideMemory(cfg.Memory), clock: newLocalClock(cfg.Clock), reconcileNow: newWakeup()}
+	n := &Node{cfg: cfg, log: cfg.Logger, memory: divideMemory(cfg.Memory), clock: newLocalClock(cfg.Clock), reconcileNow: sleep.NewWakeup()}
 	n.cfg.OnFatal = func(err error) { cfg.OnFatal(datadir.WithAdvice(cfg.Dir, err)) }
 	n.ctx, n.stop = context.WithCancel(context.Background())
 	defer func() {
@@ -233,7 +233,7 @@ func (n *Node) openNetwork() (err error) {
 	n.gossip, err = gossip.Start(gossip.Config{
 		NodeID: n.ID(), Bind: n.cfg.Gossip, Advertise: n.cfg.Advertise, Transport: n.cfg.GossipTransport, Key: key,
 		Join: n.cfg.Join, Identity: n.dir.PrivateKey(), KeyOf: n.topology.keyOf, Meta: n.meta(),
-		OnChange: n.reconcileNow.signal, OnMissingMember: n.identity.handleMissingMember, Logger: n.log,
+		OnChange: n.reconcileNow.Signal, OnMissingMember: n.identity.handleMissingMember, Logger: n.log,
 	})
 	if err != nil {
 		return err

@@ -14,6 +14,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/storage"
@@ -133,7 +134,7 @@ func TestSplitterRejectsStaleSlots(t *testing.T) {
 func TestClockMonitorAdoptsTheMajoritysTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := &clockMonitor{
-			ctx: t.Context(), log: slog.New(slog.DiscardHandler), self: "a", topology: threeNodes, compared: newWakeup(),
+			ctx: t.Context(), log: slog.New(slog.DiscardHandler), self: "a", topology: threeNodes, compared: sleep.NewWakeup(),
 			clock:    newLocalClock(func() time.Time { return time.Now().Add(time.Hour) }),
 			alive:    func(string) bool { return true },
 			ping:     func(context.Context, string) error { return nil },

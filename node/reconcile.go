@@ -46,7 +46,7 @@ type reconciler struct {
 	log       *slog.Logger
 	self      string // node ID
 	heartbeat time.Duration
-	wakeups   wakeup
+	wakeups   sleep.Wakeup
 
 	members interface {
 		alive(nodeID string) bool
@@ -311,7 +311,7 @@ func (r *reconciler) change(what string, do func(ctx context.Context) error) {
 	err := do(ctx)
 	switch {
 	case err == nil:
-		r.wakeups.signal() // there may be another step
+		r.wakeups.Signal() // there may be another step
 	case r.ctx.Err() == nil:
 		r.log.Info("a change failed and will be tried again", "change", what, "error", err)
 	}

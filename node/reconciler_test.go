@@ -12,6 +12,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/placement"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
@@ -35,7 +36,7 @@ func (s *fakeReplicaSet) handOver(context.Context)      { s.calls = append(s.cal
 func newTestReconciler(t *testing.T, replicas *fakeReplicaSet, topology *catalog.Topology) *reconciler {
 	return &reconciler{
 		ctx: t.Context(), log: slog.New(slog.DiscardHandler), self: "a", heartbeat: time.Second,
-		wakeups: newWakeup(), slow: make(slowPeers), members: liveMembers{}, replicas: replicas,
+		wakeups: sleep.NewWakeup(), slow: make(slowPeers), members: liveMembers{}, replicas: replicas,
 		refreshTopology: func() bool { return false },
 		recorded:        func() *catalog.Topology { return topology },
 		leaderOf:        func(uint32) string { return "a" },

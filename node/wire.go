@@ -9,6 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -34,7 +35,7 @@ func wireTopology(n *Node) {
 
 // catalogChanged wakes everything that reacts to the catalog or the topology. It does not block.
 func (n *Node) catalogChanged() {
-	n.reconcileNow.signal()
+	n.reconcileNow.Signal()
 	n.watchers.Notify()
 }
 
@@ -42,7 +43,7 @@ func (n *Node) catalogChanged() {
 func wireClockMonitor(n *Node) {
 	n.clockMonitor = clockMonitor{
 		ctx: n.ctx, log: n.log, self: n.ID(), clock: n.clock, topology: n.topology.current, alive: n.members.alive,
-		load: n.dir.LoadClockOffset, store: n.dir.SaveClockOffset, compared: newWakeup(),
+		load: n.dir.LoadClockOffset, store: n.dir.SaveClockOffset, compared: sleep.NewWakeup(),
 		ping: func(ctx context.Context, nodeID string) error {
 			_, err := n.net.ConfirmTerms(ctx, nodeID, nil)
 			return err
@@ -84,7 +85,7 @@ func wireReplicas(n *Node) {
 		ctx: n.ctx, log: n.log, self: n.ID(), stores: &n.stores, boltLog: n.cfg.BoltLog, heartbeat: n.cfg.heartbeat(),
 		start: n.startGroup, budget: n.budget,
 		recorded: n.topology.recorded, shardCount: n.topology.shardCount, observeSplit: n.topology.observeSplit,
-		spawn: n.work.Go, wake: n.reconcileNow.signal, fatal: n.cfg.OnFatal,
+		spawn: n.work.Go, wake: n.reconcileNow.Signal, fatal: n.cfg.OnFatal,
 		groups: make(map[uint32]*localReplica), withoutData: make(map[uint32]bool), awaitedSince: make(map[uint32]time.Time),
 	}
 	n.balancer = leaderBalancer{
@@ -144,7 +145,7 @@ func newJoiner(n *Node) *joiner {
 		ctx: n.ctx, log: n.log, self: n.ID(), publicKey: n.dir.PublicKey(), cfg: &n.cfg,
 		identity: &n.identity, storeClusterID: n.dir.SetClusterID, gossip: n.gossip, meta: n.meta,
 		call: n.net.Call, keyOf: n.members.keyOf, leader: n.members.leader, command: n.catalog.command,
-		topology: n.topology.current, refreshTopology: n.topology.refresh, spawn: n.work.Go, wake: n.reconcileNow.signal,
+		topology: n.topology.current, refreshTopology: n.topology.refresh, spawn: n.work.Go, wake: n.reconcileNow.Signal,
 		openCatalog: func(bootstrap bool) error { return n.replicas.open(catalogGroup, 1, bootstrap) },
 	}
 }
@@ -232,7 +233,7 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 			if leading {
 				n.gossip.AnnounceLeader(group, term)
 			}
-			n.reconcileNow.signal()
+			n.reconcileNow.Signal()
 		},
 	}
 
@@ -267,15 +268,3 @@ type (
 	// statusFunc is messenger.nodeStatus.
 	statusFunc func(ctx context.Context, nodeID string, group uint32) (Status, error)
 )
-
-// wakeup wakes a loop that receives from it. Signals that arrive while the loop is busy are coalesced into one.
-type wakeup chan struct{}
-
-func newWakeup() wakeup { return make(wakeup, 1) }
-
-func (w wakeup) signal() {
-	select {
-	case w <- struct{}{}:
-	default:
-	}
-}

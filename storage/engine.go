@@ -17,6 +17,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/bloom"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/internal/fatal"
 	"github.com/holdfastdb/holdfast/storage/internal/opening"
@@ -72,7 +73,7 @@ type Engine struct {
 	// Inputs of the value separation policy; see large.go.
 	lastReclaim atomic.Pointer[time.Time] // when Reclaim was last called
 	smallBlobs  atomic.Bool               // the mean blob file size is below smallBlobBytes
-	flushed     chan struct{}             // wakes watchBlobs
+	flushed     sleep.Wakeup              // wakes watchBlobs
 
 	moves  sync.Map      // group ID -> the *move that the group takes part in
 	splits atomic.Uint64 // incremented after each addition to moves, so that View can detect a concurrent split
@@ -100,7 +101,7 @@ func Open(opts Options) (*Engine, error) {
 	opts.MemTableBytes = cmp.Or(opts.MemTableBytes, 32<<20)
 	opts.LargeValueBytes = cmp.Or(opts.LargeValueBytes, 4<<10)
 
-	e := &Engine{opts: opts, files: opts.FS, exportSem: make(chan struct{}, 1), flushed: make(chan struct{}, 1), closing: make(chan struct{})}
+	e := &Engine{opts: opts, files: opts.FS, exportSem: make(chan struct{}, 1), flushed: sleep.NewWakeup(), closing: make(chan struct{})}
 	if e.files == nil {
 		e.files = vfs.Default
 	}
@@ -213,10 +214,7 @@ func (e *Engine) afterFlush(info pebble.FlushInfo) {
 	}
 
 	e.sealManifest()
-	select {
-	case e.flushed <- struct{}{}:
-	default:
-	}
+	e.flushed.Signal()
 }
 
 // sealManifest records the current length and checksum of Pebble's manifest; see package manifest. A failure is only

@@ -1,4 +1,4 @@
-// Package sleep provides sleeps that a context can cancel, and exponential backoff.
+// Package sleep provides sleeps that can be ended early, and exponential backoff.
 package sleep
 
 import (
@@ -27,6 +27,33 @@ func For(ctx context.Context, d time.Duration) error {
 // together.
 func Jittered(ctx context.Context, d time.Duration) error {
 	return For(ctx, d-rand.N(d/2+1))
+}
+
+// ClosedWithin waits up to d for done to be closed, and reports whether it was.
+func ClosedWithin(d time.Duration, done <-chan struct{}) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+
+	select {
+	case <-done:
+		return true
+	case <-timer.C:
+		return false
+	}
+}
+
+// Wakeup wakes a loop that receives from it. Signals that arrive while the loop is busy are coalesced into one.
+type Wakeup chan struct{}
+
+// NewWakeup returns a Wakeup without a pending signal.
+func NewWakeup() Wakeup { return make(Wakeup, 1) }
+
+// Signal wakes the loop. It does not block.
+func (w Wakeup) Signal() {
+	select {
+	case w <- struct{}{}:
+	default:
+	}
 }
 
 // UntilTick returns the time until the next multiple of period on the wall clock. Loops that sleep this way have aligned

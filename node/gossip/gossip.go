@@ -22,6 +22,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Member is gossip's view of a node.
@@ -77,8 +79,8 @@ type Gossip struct {
 	foreign   atomic.Pointer[ClusterMismatchError] // the most recently seen other cluster
 	fullNodes atomic.Int64                         // number of live nodes with Meta.DiskFull or Meta.DiskLow set
 
-	changed    chan struct{} // wakes notify
-	knownAdded chan struct{} // wakes rejoin when known has new addresses
+	changed    sleep.Wakeup // wakes notify
+	knownAdded sleep.Wakeup // wakes rejoin when known has new addresses
 	stop       context.CancelFunc
 	wg         sync.WaitGroup
 	close      func() error
@@ -140,8 +142,8 @@ func Start(cfg Config) (*Gossip, error) {
 
 	g := &Gossip{
 		cfg: cfg, meta: cfg.Meta,
-		members: make(map[string]Member), leads: make(map[uint32]LeaderAnnouncement), changed: make(chan struct{}, 1),
-		knownAdded: make(chan struct{}, 1),
+		members: make(map[string]Member), leads: make(map[uint32]LeaderAnnouncement), changed: sleep.NewWakeup(),
+		knownAdded: sleep.NewWakeup(),
 	}
 
 	mc.Name = cfg.NodeID
@@ -222,10 +224,7 @@ func (g *Gossip) SetKnownPeers(addrs []string) {
 
 	g.known = slices.Clone(addrs)
 	if slices.ContainsFunc(addrs, func(addr string) bool { return !slices.Contains(old, addr) }) {
-		select {
-		case g.knownAdded <- struct{}{}:
-		default:
-		}
+		g.knownAdded.Signal()
 	}
 }
 
@@ -410,10 +409,7 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 	}
 	g.mu.Unlock()
 
-	select {
-	case g.changed <- struct{}{}:
-	default: // a notification is already pending
-	}
+	g.changed.Signal()
 }
 
 // events implements memberlist.EventDelegate.

@@ -8,6 +8,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Record is the lineage state that a node persists.
@@ -28,8 +30,8 @@ type Tracker struct {
 	runID   string // Mark.RunID of this process
 	cluster func() string
 	store   func(Record) error
-	written atomic.Bool   // the directory has changed since the last mark
-	saveNow chan struct{} // asks Run to save now, after a peer's restart or a Retract
+	written atomic.Bool  // the directory has changed since the last mark
+	saveNow sleep.Wakeup // asks Run to save now, after a peer's restart or a Retract
 
 	mu        sync.Mutex
 	record    Record // Own is always durable, so that no peer sees a mark that a power failure could undo
@@ -46,7 +48,7 @@ func Open(r Record, cluster func() string, store func(Record) error) *Tracker {
 	}
 
 	const startLength = 8
-	b := &Tracker{runID: rand.Text()[:startLength], cluster: cluster, store: store, record: r, saveNow: make(chan struct{}, 1)}
+	b := &Tracker{runID: rand.Text()[:startLength], cluster: cluster, store: store, record: r, saveNow: sleep.NewWakeup()}
 	b.save(true)
 	return b
 }
@@ -88,10 +90,7 @@ func (b *Tracker) Accept(nodeID string, h History) bool {
 	case !h.Includes(seen):
 		return false
 	case last.RunID != seen.RunID:
-		select {
-		case b.saveNow <- struct{}{}:
-		default:
-		}
+		b.saveNow.Signal()
 	}
 
 	b.record.Seen[nodeID], b.unsaved = last, true
@@ -108,10 +107,7 @@ func (b *Tracker) Retract() {
 	b.retracted = true
 	b.unsaved = true
 
-	select {
-	case b.saveNow <- struct{}{}:
-	default:
-	}
+	b.saveNow.Signal()
 }
 
 // RecordWrite records that the directory has changed, so that Run adds a new mark at its next tick. It does not block.

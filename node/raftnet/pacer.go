@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // pacer is a rate limiter that several senders share. It allows no bursts: idle time earns no credit.
@@ -26,14 +28,10 @@ func (p *pacer) wait(ctx context.Context, n int) {
 		p.nextFree = now
 	}
 	p.nextFree = p.nextFree.Add(time.Duration(n) * time.Second / time.Duration(p.rate))
-	t := time.NewTimer(p.nextFree.Sub(now))
+	until := p.nextFree
 	p.mu.Unlock()
-	defer t.Stop()
 
-	select {
-	case <-t.C:
-	case <-ctx.Done():
-	}
+	sleep.ClosedWithin(until.Sub(now), ctx.Done())
 }
 
 // minChunksPerSecond limits the size of a chunk to the bytes that the rate allows in 1/minChunksPerSecond seconds.

@@ -16,7 +16,7 @@ var errQueueFull = errors.New("the send queue is full")
 // queue is the bounded send buffer of a stream. Its single writer sends all buffered frames as one gRPC message, so
 // batches grow with the load.
 type queue struct {
-	wake chan struct{} // signals the writer; capacity 1
+	wake sleep.Wakeup // signals the writer
 	// tick is the maximum delay of a deferred frame. Even in an idle group, Raft sends heartbeats and empty appends at
 	// random times, several times a second per replica. Sent one by one, they would dominate the load of an idle node.
 	tick time.Duration
@@ -42,7 +42,7 @@ const (
 const ticksPerHeartbeat = 4
 
 func newQueue(tick time.Duration) *queue {
-	return &queue{wake: make(chan struct{}, 1), tick: tick}
+	return &queue{wake: sleep.NewWakeup(), tick: tick}
 }
 
 // push enqueues a frame and wakes the writer.
@@ -54,7 +54,7 @@ func (q *queue) push(f *frame) error {
 		return err
 	}
 
-	q.wakeWriter()
+	q.wake.Signal()
 	return nil
 }
 
@@ -70,16 +70,9 @@ func (q *queue) pushDeferred(f *frame) error {
 
 	if !q.timerSet {
 		q.timerSet = true
-		time.AfterFunc(sleep.UntilTick(q.tick), q.wakeWriter)
+		time.AfterFunc(sleep.UntilTick(q.tick), q.wake.Signal)
 	}
 	return nil
-}
-
-func (q *queue) wakeWriter() {
-	select {
-	case q.wake <- struct{}{}:
-	default:
-	}
 }
 
 func (q *queue) addLocked(f *frame) error {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -171,16 +172,11 @@ func (p *pacer) pause(bytes int) error {
 	}
 
 	p.bytes = 0
-	t := time.NewTimer((hashSlowdown - 1) * time.Since(p.since))
-	defer t.Stop()
-
-	select {
-	case <-t.C:
-		p.since = time.Now()
-		return nil
-	case <-p.ctx.Done():
+	if sleep.ClosedWithin((hashSlowdown-1)*time.Since(p.since), p.ctx.Done()) {
 		return p.ctx.Err()
 	}
+	p.since = time.Now()
+	return nil
 }
 
 // checksumLoop proposes Checksum entries while this replica leads.
@@ -193,11 +189,8 @@ func (g *Group) checksumLoop() {
 		every := g.checksummer.nextInterval(g.cfg.Timing.Checksum)
 
 		// Spread the checksums of a node's groups over time.
-		t := time.NewTimer(every - time.Duration(rand.Int64N(int64(every)/4+1)))
-		select {
-		case <-t.C:
-		case <-g.ctx.Done():
-			t.Stop()
+		jitter := time.Duration(rand.Int64N(int64(every)/4 + 1))
+		if sleep.ClosedWithin(every-jitter, g.ctx.Done()) {
 			return
 		}
 

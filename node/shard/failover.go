@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Fast failover. When the leader's process has exited, followers need not wait for their heartbeat timeouts. The Raft library
@@ -53,7 +55,7 @@ func (g *Group) ReportLeaderExit(replicaID string, order []string) {
 	firstWait := step/4 + time.Duration(rank)*step
 	round := time.Duration(len(order)) * step
 
-	for wait := firstWait; !within(wait, ctx.Done()) && undecided(); wait = round {
+	for wait := firstWait; !sleep.ClosedWithin(wait, ctx.Done()) && undecided(); wait = round {
 		if g.preVote(ctx, term+1, order) && undecided() {
 			g.log.Info("the leader's process has exited: starting an election", "leader", replicaID, "term", term+1)
 			g.earlyTerm.Store(term + 1)

@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/storage"
 )
@@ -149,7 +150,7 @@ type Group struct {
 	wg     sync.WaitGroup
 
 	// Signals to the supervise goroutine.
-	wakeCh    chan struct{}     // Raft's state may have changed
+	wakeCh    sleep.Wakeup      // Raft's state may have changed
 	restartCh chan string       // restart the Raft instance, for the given reason
 	installCh chan fetchedState // install a fetched state
 
@@ -204,7 +205,7 @@ func Open(cfg Config) (*Group, error) {
 		machine:    m,
 		clock:      clock{wall: cfg.Clock},
 		queue:      newFrameQueue(),
-		wakeCh:     make(chan struct{}, 1),
+		wakeCh:     sleep.NewWakeup(),
 		restartCh:  make(chan string, 1),
 		membersSem: make(chan struct{}, 1),
 		installCh:  make(chan fetchedState),
@@ -317,12 +318,7 @@ func (g *Group) raftConfig() *raft.Config {
 }
 
 // wake makes supervise check Raft's state. It does not block.
-func (g *Group) wake() {
-	select {
-	case g.wakeCh <- struct{}{}:
-	default:
-	}
-}
+func (g *Group) wake() { g.wakeCh.Signal() }
 
 // fatal stops the node, unless the group is already closing.
 func (g *Group) fatal(err error) {
@@ -366,12 +362,12 @@ func (g *Group) close() error {
 
 	// Wait for the group's goroutines before stopping Raft: they may be waiting for Raft futures, and supervise may be
 	// replacing the instance.
-	within(stopTimeout, ended)
+	sleep.ClosedWithin(stopTimeout, ended)
 	var errs []error
 	if err := g.current.Load().stop(); err != nil {
 		errs = append(errs, fmt.Errorf("stop Raft of group %d: %w", g.cfg.Group, err))
 	}
-	if !within(time.Second, ended) {
+	if !sleep.ClosedWithin(time.Second, ended) {
 		errs = append(errs, fmt.Errorf("stop group %d: %w", g.cfg.Group, errAbandoned))
 	}
 

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // instance is a reference-counted Raft instance. When the library shuts down, it never completes the futures that are still in
@@ -79,7 +80,7 @@ var errAbandoned = errors.New("some callers are still waiting for entries and wi
 // stop waits up to stopTimeout for outstanding futures, and then shuts the instance down.
 func (in *instance) stop() error {
 	in.close()
-	within(stopTimeout, in.idle)
+	sleep.ClosedWithin(stopTimeout, in.idle)
 	if in.observer != nil {
 		in.raft.DeregisterObserver(in.observer)
 	}
@@ -87,23 +88,10 @@ func (in *instance) stop() error {
 	if err := in.raft.Shutdown().Error(); err != nil {
 		return err
 	}
-	if !within(time.Second, in.idle) { // the shutdown fails most of the remaining futures
+	if !sleep.ClosedWithin(time.Second, in.idle) { // the shutdown fails most of the remaining futures
 		return errAbandoned
 	}
 	return nil
-}
-
-// within waits up to d for done to be closed, and reports whether it was.
-func within(d time.Duration, done <-chan struct{}) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-
-	select {
-	case <-done:
-		return true
-	case <-t.C:
-		return false
-	}
 }
 
 // wait blocks until future completes or ctx is done. The caller must have called acquire. wait calls release when the future

@@ -199,13 +199,7 @@ func (g *Group) yieldToCommands(took time.Duration) {
 		return
 	}
 
-	t := time.NewTimer(min(took, sweepEvery/10))
-	defer t.Stop()
-
-	select {
-	case <-t.C:
-	case <-g.ctx.Done():
-	}
+	sleep.ClosedWithin(min(took, sweepEvery/10), g.ctx.Done())
 }
 
 func (g *Group) sweepDue() bool {

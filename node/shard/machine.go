@@ -16,6 +16,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/inject"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -37,7 +38,7 @@ type machine struct {
 	onRestored   func() error                                // called after a snapshot was installed
 	reserveChild func(*raft.Log) (release func(), err error) // called before a split
 	timed        bool                                        // wrap outcomes in a timedOutcome
-	truncateCh   chan struct{}                               // wakes truncateLoop
+	truncateCh   sleep.Wakeup                                // wakes truncateLoop
 
 	// These fields are safe for concurrent use.
 	halted   atomic.Pointer[fsm.Fault] // see halt.go
@@ -81,7 +82,7 @@ func openMachine(cfg Config) (*machine, error) {
 		onCommit:   cfg.OnCommit,
 		onFatal:    cfg.OnFatal,
 		timed:      cfg.Tracer != nil,
-		truncateCh: make(chan struct{}, 1),
+		truncateCh: sleep.NewWakeup(),
 	}, nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
@@ -48,7 +49,7 @@ func frameSize(f *fsm.Frame) int {
 // bulk frames wait in separate lists, so that large uploads do not delay small requests. The frames of one client always
 // leave in the order in which they arrived. Its methods are safe for concurrent use.
 type frameQueue struct {
-	wake chan struct{} // signals that next may have frames to return
+	wake sleep.Wakeup // signals that next may have frames to return
 
 	mu       sync.Mutex // guards the fields below
 	small    proposalList
@@ -61,7 +62,7 @@ type frameQueue struct {
 
 func newFrameQueue() *frameQueue {
 	return &frameQueue{
-		wake: make(chan struct{}, 1),
+		wake: sleep.NewWakeup(),
 		bulk: bulkQueue{clients: make(map[[16]byte]int)},
 	}
 }
@@ -76,7 +77,7 @@ func (q *frameQueue) submit(f *fsm.Frame, step tracing.Step, done func(fsm.Frame
 	if q.closed {
 		return fsm.ErrClosed
 	}
-	defer q.signal()
+	defer q.wake.Signal()
 
 	q.arrivals++
 	p := proposal{frame: f, arrival: q.arrivals, size: size, step: step, done: done}
@@ -129,15 +130,8 @@ func (q *frameQueue) bulkDone(took time.Duration) {
 		defer q.mu.Unlock()
 
 		q.bulk.inflight--
-		q.signal()
+		q.wake.Signal()
 	})
-}
-
-func (q *frameQueue) signal() {
-	select {
-	case q.wake <- struct{}{}:
-	default:
-	}
 }
 
 // overloaded reports whether another small frame would wait too long.
@@ -164,7 +158,7 @@ func (q *frameQueue) addPauses(delta int) {
 
 	q.pauses += delta
 	q.overload.discardInterval()
-	q.signal()
+	q.wake.Signal()
 }
 
 func (q *frameQueue) paused() bool {

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage"
 )
 
@@ -50,7 +51,7 @@ func (g *Group) handleHalt(fault *fsm.Fault) {
 		if err := g.fetchState(fault); err != nil && g.ctx.Err() == nil {
 			g.log.Info("could not rebuild a halted replica, trying again", "error", err)
 		}
-		within(rebuildRetryInterval, g.ctx.Done())
+		sleep.ClosedWithin(rebuildRetryInterval, g.ctx.Done())
 	})
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -153,7 +154,7 @@ func (g *Group) awaitChild(h fsm.SplitState) error {
 	end := time.Now().Add(2 * g.cfg.Timing.Heartbeat)
 	isParent := h.Index != 0 && !h.Upper
 	for isParent && !g.cfg.SplitHooks.Replicated(h) {
-		if time.Now().After(end) || within(10*childPoll, g.ctx.Done()) {
+		if time.Now().After(end) || sleep.ClosedWithin(10*childPoll, g.ctx.Done()) {
 			return errChildNotReplicated
 		}
 	}
@@ -182,7 +183,7 @@ func (g *Group) retryPreVote() bool {
 		return false
 	}
 
-	closing := within(childPoll, g.ctx.Done())
+	closing := sleep.ClosedWithin(childPoll, g.ctx.Done())
 	return !closing && g.raft().State() == raft.Candidate
 }
 

@@ -40,10 +40,7 @@ func (m *machine) countLargeEntries(logs []*raft.Log) {
 	}
 
 	m.largeBytes = 0
-	select {
-	case m.truncateCh <- struct{}{}:
-	default:
-	}
+	m.truncateCh.Signal()
 }
 
 // truncateLoop compacts the log each time it is signaled on truncateCh, until the group closes.

@@ -7,6 +7,8 @@ import (
 	"maps"
 	"slices"
 	"sync"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Set holds the watchers of a node. The zero value is empty. It is safe for concurrent use.
@@ -16,7 +18,7 @@ type Set struct {
 }
 
 type watcher struct {
-	wake    chan struct{}
+	wake    sleep.Wakeup
 	stopped chan struct{}
 }
 
@@ -24,7 +26,7 @@ type watcher struct {
 // stop waits for a call in progress.
 func (s *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
-	w := &watcher{wake: make(chan struct{}, 1), stopped: make(chan struct{})}
+	w := &watcher{wake: sleep.NewWakeup(), stopped: make(chan struct{})}
 	s.beginCall(w)
 
 	group.Go(func() {
@@ -77,10 +79,7 @@ func (s *Set) Notify() []chan struct{} {
 	defer s.mu.Unlock()
 
 	for w := range s.next {
-		select {
-		case w.wake <- struct{}{}:
-		default:
-		}
+		w.wake.Signal()
 	}
 	return slices.Collect(maps.Values(s.next))
 }

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // prewriter is a file system that gives Pebble write-ahead logs (WALs) whose blocks have already been written with
@@ -135,7 +137,7 @@ func (p *prewriter) fill() (err error) {
 	zeros := make([]byte, min(fillBytes, p.size))
 	for written := int64(0); written < p.size; written += int64(len(zeros)) {
 		// Pause even after a slow write: the slower the disk, the more the WAL syncs need it to be idle.
-		if written > 0 && p.closedWithin(fillPause) {
+		if written > 0 && sleep.ClosedWithin(fillPause, p.stop) {
 			return errors.New("closed")
 		}
 		if _, err := f.Write(zeros); err != nil {
@@ -147,19 +149,6 @@ func (p *prewriter) fill() (err error) {
 	}
 
 	return f.Sync()
-}
-
-// closedWithin sleeps for the given duration and returns false. If the prewriter is closed first, it returns true immediately.
-func (p *prewriter) closedWithin(wait time.Duration) bool {
-	t := time.NewTimer(wait)
-	defer t.Stop()
-
-	select {
-	case <-p.stop:
-		return true
-	case <-t.C:
-		return false
-	}
 }
 
 // close stops the goroutine that writes the spare and waits for it to exit.

@@ -9,6 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/holdfastdb/holdfast/internal/inject"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // syncer implements group commit across all Raft groups of a Store. Groups append their batches to the write-ahead log
@@ -20,7 +21,7 @@ type syncer struct {
 	beforeSync func()
 	onSync     func(time.Duration)
 
-	wake    chan struct{} // wakes the sync goroutine after a write
+	wake    sleep.Wakeup  // wakes the sync goroutine after a write
 	stop    chan struct{} // closed by close
 	stopped chan struct{} // closed when run has returned
 
@@ -50,7 +51,7 @@ var errClosed = errors.New("raftlog: closed")
 func newSyncer(db *pebble.DB, opts Options) *syncer {
 	s := &syncer{
 		db: db, beforeSync: opts.BeforeSync, onSync: opts.OnSync, appending: make(map[uint64]time.Time),
-		wake: make(chan struct{}, 1), stop: make(chan struct{}), stopped: make(chan struct{}),
+		wake: sleep.NewWakeup(), stop: make(chan struct{}), stopped: make(chan struct{}),
 	}
 	go s.run() // exits in close
 	return s
@@ -82,10 +83,7 @@ func (s *syncer) finishWrite(id uint64) uint64 {
 		*oldest = start
 	}
 
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
+	s.wake.Signal()
 	return s.written
 }
 

@@ -13,6 +13,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Flush is the write category of the tables that Pebble creates from memtables.
@@ -121,12 +123,7 @@ type pacedFile struct {
 // Write implements vfs.File.
 func (f *pacedFile) Write(b []byte) (int, error) {
 	if delay, suspended := f.p.reserve(len(b)); delay > 0 {
-		t := time.NewTimer(delay)
-		defer t.Stop()
-		select {
-		case <-suspended:
-		case <-t.C:
-		}
+		sleep.ClosedWithin(delay, suspended)
 	}
 	return f.File.Write(b)
 }
