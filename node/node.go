@@ -23,7 +23,6 @@ import (
 	"github.com/holdfastdb/holdfast/node/watchers"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
-	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
 // catalogGroup is the ID of the catalog's Raft group. Every node has a replica of it.
@@ -183,19 +182,14 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	return err
 }
 
-func (n *Node) openLogs(where datadir.Database, slow func(time.Duration, string)) (p raftlog.Provider, err error) {
-	if where.Bolt {
-		p, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: n.dir.Keys(), OnSync: n.synced, OnFatal: n.cfg.OnFatal})
-	} else {
-		p, err = raftlog.Open(raftlog.Options{
-			FS: n.cfg.FS, Dir: where.Path, Logger: n.log, OnSync: n.synced, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
-			LogBytes:   cmp.Or(n.cfg.LogBytes, n.disk.logBytes()),
-			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.dir.Keys(),
-		})
-	}
-
+func (n *Node) openLogs(where datadir.Database, slow func(time.Duration, string)) (raftlog.Provider, error) {
+	p, err := where.OpenLogs(raftlog.Options{
+		FS: n.cfg.FS, Logger: n.log, OnSync: n.synced, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
+		LogBytes:   cmp.Or(n.cfg.LogBytes, n.disk.logBytes()),
+		BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.dir.Keys(),
+	})
 	if err != nil {
-		return nil, err // p would be a non-nil interface with a nil pointer
+		return nil, err
 	}
 	if n.cfg.WrapLog != nil {
 		p = n.cfg.WrapLog(p)

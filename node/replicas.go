@@ -284,7 +284,7 @@ func (r *replicaSet) removeLeftovers(group uint32) error {
 	}
 
 	last, lastErr := log.LastIndex()
-	term, termErr := log.GetUint64([]byte(keyCurrentTerm))
+	term, termErr := log.GetUint64([]byte(raftlog.KeyCurrentTerm))
 	view := r.stores.state.Shard(group).View()
 	applied, appliedErr := fsm.ReadApplied(view)
 	_ = view.Close()
@@ -304,7 +304,7 @@ func (r *replicaSet) removeLeftovers(group uint32) error {
 // deletes that replica's log and state first. This is safe because the new replica has not voted or acknowledged anything yet.
 func (r *replicaSet) takeOverLog(group uint32, id string, log raftlog.Log) (raftlog.Log, error) {
 	owner, err := log.Get([]byte(keyReplica))
-	if err != nil && !isKeyNotFound(err) {
+	if err != nil && !errors.Is(err, raftlog.ErrKeyNotFound) {
 		return log, fmt.Errorf("read the owner of the log of shard %d: %w", group, err)
 	}
 	if string(owner) == id {

@@ -13,10 +13,7 @@ import (
 )
 
 // Keys in the stable store of a group's Raft log.
-const (
-	keyReplica     = "Replica"     // the ID of the replica that owns the log
-	keyCurrentTerm = "CurrentTerm" // defined by hashicorp/raft
-)
+const keyReplica = "Replica" // the ID of the replica that owns the log
 
 // stores holds a node's databases and the data types stored in them. The fields are set once, when the storage is opened.
 type stores struct {
@@ -89,7 +86,7 @@ func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
 		return fmt.Errorf("group %d: %w", group, err)
 	}
 
-	term, err := log.GetUint64([]byte(keyCurrentTerm))
+	term, err := log.GetUint64([]byte(raftlog.KeyCurrentTerm))
 	if err != nil {
 		return fmt.Errorf("read the term of group %d: %w", group, err)
 	}
@@ -97,7 +94,7 @@ func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
 	// A child that was just split off has state but no log yet. It starts in the term of the split entry.
 	justSplitOff := applied.LastSplit.Upper && applied.Index == applied.LastSplit.Index
 	if justSplitOff && term < applied.Term {
-		return log.SetUint64([]byte(keyCurrentTerm), applied.Term)
+		return log.SetUint64([]byte(raftlog.KeyCurrentTerm), applied.Term)
 	}
 
 	if term == 0 && applied.Index > 0 {
@@ -105,9 +102,4 @@ func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
 	}
 
 	return nil
-}
-
-// isKeyNotFound reports whether a stable store lacks a key. hashicorp/raft defines only the text of that error.
-func isKeyNotFound(err error) bool {
-	return err != nil && err.Error() == raftlog.ErrKeyNotFound.Error()
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/holdfastdb/holdfast/node/recovery"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
-	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
 // survivor is a stopped node during a disaster recovery. Only its storage is open.
@@ -79,28 +78,14 @@ func withSurvivor(ctx context.Context, cfg Config, readOnly bool, f func(survivo
 		return err
 	}
 
-	if s.shardLogs, err = s.openLogs(s.dir.ShardLogs(), readOnly); err != nil {
+	logOptions := raftlog.Options{FS: cfg.FS, Keys: s.dir.Keys(), ReadOnly: readOnly, Logger: s.log}
+	if s.shardLogs, err = s.dir.ShardLogs().OpenLogs(logOptions); err != nil {
 		return err
 	}
-	if s.catalogLog, err = s.openLogs(s.dir.CatalogLog(), readOnly); err != nil {
+	if s.catalogLog, err = s.dir.CatalogLog().OpenLogs(logOptions); err != nil {
 		return err
 	}
 	return f(s)
-}
-
-func (s survivor) openLogs(where datadir.Database, readOnly bool) (logs raftlog.Provider, err error) {
-	if where.Bolt {
-		logs, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: s.dir.Keys(), ReadOnly: readOnly})
-	} else {
-		logs, err = raftlog.Open(raftlog.Options{
-			FS: s.cfg.FS, Dir: where.Path, Keys: s.dir.Keys(), ReadOnly: readOnly, Logger: s.log, OnFatal: datadir.ExitUnreadable,
-		})
-	}
-
-	if err != nil {
-		return nil, err // logs would be a non-nil interface with a nil pointer
-	}
-	return logs, nil
 }
 
 // report describes the directory. During an interrupted recovery, it returns the report that the plan was made from.
@@ -167,7 +152,7 @@ func (s survivor) describe(ctx context.Context, group uint32) (r recovery.Replic
 	owner, err := log.Get([]byte(keyReplica))
 	if err == nil {
 		_, err = fmt.Sscanf(string(owner), s.dir.NodeID()+"/%d", &r.Gen)
-	} else if isKeyNotFound(err) {
+	} else if errors.Is(err, raftlog.ErrKeyNotFound) {
 		err = nil
 	}
 	return r, err
@@ -257,12 +242,12 @@ func resetLog(log raftlog.Log, term uint64) error {
 	first, firstErr := log.FirstIndex()
 	last, lastErr := log.LastIndex()
 
-	current, err := log.GetUint64([]byte(keyCurrentTerm))
+	current, err := log.GetUint64([]byte(raftlog.KeyCurrentTerm))
 	if err = errors.Join(firstErr, lastErr, err); err == nil && last > 0 {
 		err = log.DeleteRange(first, last)
 	}
 	if err != nil {
 		return err
 	}
-	return log.SetUint64([]byte(keyCurrentTerm), max(term, current+1))
+	return log.SetUint64([]byte(raftlog.KeyCurrentTerm), max(term, current+1))
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
-	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
 // StoredLog is the Raft log of one group in the data directory of a stopped node.
@@ -96,15 +95,13 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 
 // openStoredLogs opens the logs in the format that the node uses for the group.
 func openStoredLogs(dir string, group uint32, keys *crypt.Keys) (raftlog.Provider, error) {
-	dir = filepath.Join(dir, "raft")
+	path := filepath.Join(dir, raftDir)
 	if group == catalogGroup {
-		dir = filepath.Join(filepath.Dir(dir), "catalog")
+		path = filepath.Join(dir, catalogDir)
 	}
 
-	if _, err := os.Stat(filepath.Join(dir, boltFile(group))); err == nil {
-		return bolt.Open(bolt.Options{Dir: dir, Keys: keys, ReadOnly: true})
-	}
-	return raftlog.Open(raftlog.Options{Dir: dir, Keys: keys, ReadOnly: true, OnFatal: ExitUnreadable})
+	_, err := os.Stat(filepath.Join(path, boltFile(group)))
+	return Database{Path: path, Bolt: err == nil}.OpenLogs(raftlog.Options{Keys: keys, ReadOnly: true})
 }
 
 // ExitUnreadable reports that the stored data cannot be read, and exits the process.

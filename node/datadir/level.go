@@ -14,7 +14,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
-	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
 // upgradedSuffix is appended to the Raft log format in the identity file. It locks out binaries below fsm.MinLevel, which
@@ -93,12 +92,7 @@ func (d *Dir) hasOldEntries(ctx context.Context, id identity, t *catalog.Topolog
 // anyStartsBelowMinLevel opens the given log database read-only, and reports whether startsBelowMinLevel is true for any of the
 // groups.
 func (d *Dir) anyStartsBelowMinLevel(where Database, keys *crypt.Keys, groups []uint32) (found bool, err error) {
-	var logs raftlog.Provider
-	if where.Bolt {
-		logs, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: keys, ReadOnly: true})
-	} else {
-		logs, err = raftlog.Open(raftlog.Options{FS: noLockFS{d.disk}, Dir: where.Path, Keys: keys, ReadOnly: true, OnFatal: ExitUnreadable})
-	}
+	logs, err := where.OpenLogs(raftlog.Options{FS: noLockFS{d.disk}, Keys: keys, ReadOnly: true})
 	if err != nil {
 		return false, err
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/manifest"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
+	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
 // The identity file and the databases are only valid together: the Raft logs contain the votes and entries that this node id has
@@ -25,6 +26,24 @@ type Database struct {
 	Path string
 	// Bolt is true for a folder of BoltDB files, and false for a Pebble database.
 	Bolt bool
+}
+
+// OpenLogs opens the database as Raft logs. It sets o.Dir itself. If o.OnFatal is nil, a failure of Pebble calls ExitUnreadable.
+func (p Database) OpenLogs(o raftlog.Options) (logs raftlog.Provider, err error) {
+	if p.Bolt {
+		logs, err = bolt.Open(bolt.Options{Dir: p.Path, Keys: o.Keys, ReadOnly: o.ReadOnly, OnSync: o.OnSync, OnFatal: o.OnFatal})
+	} else {
+		o.Dir = p.Path
+		if o.OnFatal == nil {
+			o.OnFatal = ExitUnreadable
+		}
+		logs, err = raftlog.Open(o)
+	}
+
+	if err != nil {
+		return nil, err // logs would be a non-nil interface with a nil pointer
+	}
+	return logs, nil
 }
 
 const stateDir, raftDir, catalogDir = "state", "raft", "catalog"

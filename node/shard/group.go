@@ -17,20 +17,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
 // Log stores a group's Raft log and its vote.
 type Log interface {
 	raft.LogStore
 	raft.StableStore
-}
-
-// Durability reports which entries of the log are on disk; see raftlog.Log.
-type Durability interface {
-	// Durable returns an index up to which all entries are on disk.
-	Durable() uint64
-	// When calls done once the entry at index is on disk, or with an error if it never will be. done must not block.
-	When(index uint64, done func(error))
 }
 
 // Raft is the library's Raft instance. Transports query it directly.
@@ -67,7 +60,7 @@ type Config struct {
 	Log  Log
 	// Durability may be nil if entries are on disk when Log.StoreLogs returns. If it is set, Transport must also use it, to
 	// acknowledge entries only once they are on disk.
-	Durability Durability
+	Durability raftlog.Durability
 	Transport  Transport
 	// DeliverLocal delivers a Raft request to this replica as if it had arrived through Transport. Only ReportLeaderExit uses it.
 	DeliverLocal func(ctx context.Context, request any) error
@@ -270,10 +263,10 @@ func (g *Group) bootstrap() error {
 	only := raft.Configuration{Servers: []raft.Server{{
 		Suffrage: raft.Voter, ID: raft.ServerID(g.cfg.ReplicaID), Address: raft.ServerAddress(g.cfg.ReplicaID),
 	}}}
-	term, err := g.cfg.Log.GetUint64([]byte(keyCurrentTerm))
+	term, err := g.cfg.Log.GetUint64([]byte(raftlog.KeyCurrentTerm))
 	if err == nil && term == 0 {
 		term = 1
-		err = g.cfg.Log.SetUint64([]byte(keyCurrentTerm), term)
+		err = g.cfg.Log.SetUint64([]byte(raftlog.KeyCurrentTerm), term)
 	}
 
 	if err == nil {
@@ -287,9 +280,6 @@ func (g *Group) bootstrap() error {
 	}
 	return nil
 }
-
-// keyCurrentTerm is the key under which the Raft library stores the term.
-const keyCurrentTerm = "CurrentTerm"
 
 // MaxAppendEntries is the maximum number of entries in one AppendEntries request.
 const MaxAppendEntries = 128

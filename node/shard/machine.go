@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/kv"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
 // machine adapts fsm.Machine to raft.BatchingFSM. Raft calls it from a single goroutine, the apply goroutine.
@@ -28,7 +29,7 @@ type machine struct {
 	// These fields are set by Open.
 	state        *store
 	splitHooks   SplitHooks
-	durability   Durability
+	durability   raftlog.Durability
 	logStore     raft.LogStore
 	sync         func() error
 	onApplied    func(fsm.Applied)

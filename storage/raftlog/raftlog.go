@@ -56,6 +56,9 @@ type Provider interface {
 	Close() error
 }
 
+// KeyCurrentTerm is the key under which hashicorp/raft stores the current term.
+const KeyCurrentTerm = "CurrentTerm"
+
 // The keys under which hashicorp/raft stores a vote. It writes them in this order.
 const (
 	KeyVoteTerm      = "LastVoteTerm"

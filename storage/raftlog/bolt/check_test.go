@@ -97,7 +97,7 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 				err = l.DeleteRange(from, next-1)
 				next = from
 			case 4:
-				err = errors.Join(l.SetUint64([]byte(keyTerm), next), l.SetUint64([]byte(raftlog.KeyVoteTerm), next), l.Set([]byte(raftlog.KeyVoteCandidate), make([]byte, rapid.IntRange(0, 40).Draw(t, "candidate"))))
+				err = errors.Join(l.SetUint64([]byte(raftlog.KeyCurrentTerm), next), l.SetUint64([]byte(raftlog.KeyVoteTerm), next), l.Set([]byte(raftlog.KeyVoteCandidate), make([]byte, rapid.IntRange(0, 40).Draw(t, "candidate"))))
 			case 5:
 				if err = l.Close(); err == nil {
 					l, err = p.Open(group)
@@ -125,7 +125,7 @@ func TestAFlippedBitIsFound(t *testing.T) {
 		t.Fatal("the file is rejected without damage")
 	}
 
-	for _, stored := range [][]byte{entries[3].Data, []byte("vote of node"), binary.BigEndian.AppendUint64(nil, currentTerm), []byte("Vote"), []byte(keyTerm)} {
+	for _, stored := range [][]byte{entries[3].Data, []byte("vote of node"), binary.BigEndian.AppendUint64(nil, currentTerm), []byte("Vote"), []byte(raftlog.KeyCurrentTerm)} {
 		if !bytes.Contains(good, stored) {
 			t.Fatalf("%.20q is not in the file", stored)
 		}
@@ -363,7 +363,7 @@ func writeSampleLog(t *testing.T, path string) (file []byte, entries []*raft.Log
 		entries = append(entries, two...)
 	}
 
-	if err := errors.Join(l.SetUint64([]byte(keyTerm), currentTerm), l.SetUint64([]byte(raftlog.KeyVoteTerm), 1),
+	if err := errors.Join(l.SetUint64([]byte(raftlog.KeyCurrentTerm), currentTerm), l.SetUint64([]byte(raftlog.KeyVoteTerm), 1),
 		l.Set([]byte(raftlog.KeyVoteCandidate), []byte("vote of node")), l.Close()); err != nil {
 		t.Fatal(err)
 	}
@@ -405,7 +405,7 @@ func openAndVerify(t *testing.T, path, name string, file []byte, entries []*raft
 		}
 	}
 
-	if term, err := l.GetUint64([]byte(keyTerm)); err != nil || term != currentTerm {
+	if term, err := l.GetUint64([]byte(raftlog.KeyCurrentTerm)); err != nil || term != currentTerm {
 		t.Errorf("%s: the term is %x, %v", name, term, err)
 	}
 	if vote, err := l.Get([]byte(raftlog.KeyVoteCandidate)); err != nil || string(vote) != "vote of node" {

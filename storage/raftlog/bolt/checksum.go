@@ -78,6 +78,3 @@ func (l *log) verifyEntries(entries []uint64) error {
 	}
 	return nil
 }
-
-// keyTerm is the key under which hashicorp/raft stores the current term.
-const keyTerm = "CurrentTerm"

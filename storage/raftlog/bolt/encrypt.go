@@ -64,7 +64,7 @@ func EncryptCopy(keys *crypt.Keys, group uint32, from, to string) (err error) {
 	}
 	defer func() { err = errors.Join(err, target.Close()) }()
 
-	for _, key := range []string{keyTerm, keyVote} {
+	for _, key := range []string{raftlog.KeyCurrentTerm, keyVote} {
 		value, err := source.get([]byte(key))
 		if err == nil {
 			err = target.set([]byte(key), value)

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
 func TestPurgeRemovesDeletedEntriesAndKeepsConcurrentWrites(t *testing.T) {
@@ -28,7 +29,7 @@ func TestPurgeRemovesDeletedEntriesAndKeepsConcurrentWrites(t *testing.T) {
 	l, err := p.Open(1)
 	check(err)
 
-	check(l.SetUint64([]byte(keyTerm), 7))
+	check(l.SetUint64([]byte(raftlog.KeyCurrentTerm), 7))
 	check(l.StoreLog(&raft.Log{Index: 1, Term: 7, Data: []byte(strings.Repeat(secret, 100_000))}))
 	check(l.StoreLog(&raft.Log{Index: 2, Term: 7}))
 	check(l.DeleteRange(1, 1))
@@ -62,7 +63,7 @@ func TestPurgeRemovesDeletedEntriesAndKeepsConcurrentWrites(t *testing.T) {
 	if found := testenv.Grep(t, dir, secret); len(found) > 0 {
 		t.Errorf("after a restart, %v still exists", found)
 	}
-	if term, err := l.GetUint64([]byte(keyTerm)); term != 7 {
+	if term, err := l.GetUint64([]byte(raftlog.KeyCurrentTerm)); term != 7 {
 		t.Errorf("got term %d (error %v), want 7", term, err)
 	}
 	for index := uint64(2); index <= last; index++ {
