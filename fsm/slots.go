@@ -114,9 +114,6 @@ func (o Op) WholeShard() Op {
 	return o
 }
 
-// IsWholeShard reports whether the operation is marked with WholeShard.
-func (o Op) IsWholeShard() bool { return o.wholeShard }
-
 // checkRouting returns an error if there is no way to determine the slots of an operation. If the slots were unknown, the
 // parent of a split would acknowledge writes to keys whose reads go to the child.
 func (t *Type) checkRouting(op *Op) error {

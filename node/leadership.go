@@ -60,10 +60,8 @@ func (b *leaderBalancer) recentlyUnreachable(nodeID string) bool {
 // also either have a clearly faster disk, or be a preferred leader whose disk is not clearly slower.
 func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.LeaderBalancer, slow slowPeers) (string, bool) {
 	replicas := make(map[string]string) // the voters' replica IDs, by node ID
-	for _, m := range g.Members() {
-		if m.Voter {
-			replicas[catalog.NodeOf(m.ReplicaID)] = m.ReplicaID
-		}
+	for _, id := range g.Voters() {
+		replicas[catalog.NodeOf(id)] = id
 	}
 
 	voters := slices.Sorted(maps.Keys(replicas))
@@ -171,13 +169,7 @@ func (b *leaderBalancer) peerGone(nodeID string) {
 			continue
 		}
 
-		var others []string
-		for _, member := range m.Members() {
-			if member.Voter && member.ReplicaID != leader {
-				others = append(others, member.ReplicaID)
-			}
-		}
-
+		others := slices.DeleteFunc(m.Voters(), func(id string) bool { return id == leader })
 		b.sortByRank(group, others)
 		b.spawn(func() { m.ReportLeaderExit(leader, others) })
 	}

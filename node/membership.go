@@ -139,10 +139,8 @@ func (ms *membership) view() placement.View {
 // voters returns the nodes that vote in a group, according to this node's replica or, if it has none, the catalog.
 func (ms *membership) voters(group uint32, t *catalog.Topology) (nodeIDs []string) {
 	if g, ok := ms.group(group); ok {
-		for _, m := range g.Members() {
-			if m.Voter {
-				nodeIDs = append(nodeIDs, catalog.NodeOf(m.ReplicaID))
-			}
+		for _, id := range g.Voters() {
+			nodeIDs = append(nodeIDs, catalog.NodeOf(id))
 		}
 		return nodeIDs
 	}

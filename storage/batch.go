@@ -91,14 +91,9 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 		return value, b.shard.engine.exitIfCorrupt(err)
 	}
 
-	value, closer, err := get(b.shard.engine.db, full)
-	if err != nil {
-		return nil, b.shard.engine.exitIfCorrupt(err)
-	}
-
-	// An open closer keeps Pebble from deleting any table that exists now, and the batch of an idle shard lives indefinitely.
-	defer closer.Close()
-	return slices.Clone(value), nil
+	// Copy the value: an open closer keeps Pebble from deleting any table that exists now, and an idle shard's batch lives indefinitely.
+	value, err := getCopy(b.shard.engine.db, full)
+	return value, b.shard.engine.exitIfCorrupt(err)
 }
 
 // uncommittedPrev returns the previous batch if its writes may not have reached the database yet, and nil otherwise. It

@@ -19,15 +19,15 @@ type ListRequest struct {
 // Append appends the encoding.
 func (r ListRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(r.Limit))
-	return appendText(appendText(dst, r.Lower), r.Upper)
+	return wire.AppendText(wire.AppendText(dst, r.Lower), r.Upper)
 }
 
 // Decode decodes what Append encoded.
 func (r *ListRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.Limit = int(d.Uint32())
-	r.Lower = decodeText(&d)
-	r.Upper = decodeText(&d)
+	r.Lower = d.Text()
+	r.Upper = d.Text()
 	return d.Finish("range of keys")
 }
 
@@ -50,7 +50,7 @@ func (l ListResponse) Append(dst []byte) []byte {
 
 	dst = binary.AppendUvarint(append(dst, more), uint64(len(l.Rows)))
 	for _, row := range l.Rows {
-		dst = appendText(appendText(dst, row.Key), row.Value)
+		dst = wire.AppendText(wire.AppendText(dst, row.Key), row.Value)
 	}
 	return dst
 }
@@ -62,17 +62,11 @@ func (l *ListResponse) Decode(b []byte) error {
 
 	l.Rows = make([]ListRow, d.Count(2))
 	for i := range l.Rows {
-		l.Rows[i].Key = decodeText(&d)
-		l.Rows[i].Value = decodeText(&d)
+		l.Rows[i].Key = d.Text()
+		l.Rows[i].Value = d.Text()
 	}
 	return d.Finish("listed rows")
 }
-
-func appendText(dst []byte, text string) []byte {
-	return append(binary.AppendUvarint(dst, uint64(len(text))), text...)
-}
-
-func decodeText(d *wire.Decoder) string { return string(d.Bytes(d.Count(1))) }
 
 // ListQuery declares the query that returns a range of a table's rows. serve.List sends it to every shard to list the whole
 // table. It skips expired rows.

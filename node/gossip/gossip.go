@@ -32,7 +32,6 @@ type Member struct {
 	Gossip string // gossip address, as host:port
 	Meta   Meta
 	Alive  bool
-	Since  time.Time // when Alive last changed, by the local clock
 }
 
 // Config configures gossip.
@@ -178,9 +177,8 @@ func Start(cfg Config) (*Gossip, error) {
 	ctx, stop := context.WithCancel(context.Background())
 	g.stop = stop
 	g.close = sync.OnceValue(g.shutdown)
-	g.wg.Add(2)
-	go g.notify(ctx)
-	go g.rejoin(ctx)
+	g.wg.Go(func() { g.notify(ctx) })
+	g.wg.Go(func() { g.rejoin(ctx) })
 	return g, nil
 }
 
@@ -329,7 +327,6 @@ func (g *Gossip) aliveCount() int {
 
 // notify calls OnChange from its own goroutine, because memberlist's callbacks must not block.
 func (g *Gossip) notify(ctx context.Context) {
-	defer g.wg.Done()
 	for {
 		select {
 		case <-ctx.Done():
@@ -344,7 +341,6 @@ func (g *Gossip) notify(ctx context.Context) {
 
 // rejoin contacts missing nodes every rejoinInterval, and whenever SetKnownPeers adds an address.
 func (g *Gossip) rejoin(ctx context.Context) {
-	defer g.wg.Done()
 	ticker := time.NewTicker(rejoinInterval)
 	defer ticker.Stop()
 
@@ -391,11 +387,8 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 	}
 
 	g.mu.Lock()
-	old, ok := g.members[n.Name]
-	m := Member{NodeID: n.Name, Gossip: n.Address(), Meta: meta, Alive: alive, Since: old.Since}
-	if !ok || old.Alive != alive {
-		m.Since = time.Now()
-	}
+	old := g.members[n.Name]
+	m := Member{NodeID: n.Name, Gossip: n.Address(), Meta: meta, Alive: alive}
 
 	g.members[n.Name] = m
 	if m.Alive && (m.Meta.DiskFull || m.Meta.DiskLow) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -227,14 +228,8 @@ func (g *Group) majorityHash(own fsm.StateHash) (agreed fsm.StateHash, differ ui
 		return fsm.StateHash{}, 0
 	}
 
-	var others []string
-	voters := g.voters(g.raft())
-	for _, id := range voters {
-		if id != g.cfg.ReplicaID {
-			others = append(others, id)
-		}
-	}
-
+	voters := g.Voters()
+	others := slices.DeleteFunc(slices.Clone(voters), func(id string) bool { return id == g.cfg.ReplicaID })
 	votes := map[uint64]int{own.Hash: 1}
 	responses := 1
 

@@ -186,8 +186,8 @@ func (in *instance) suspectStuck() {
 	}
 }
 
-// currentVoters returns the voters that the current instance knows, or nil before the first instance has started.
-func (g *Group) currentVoters() []string {
+// Voters returns the replica IDs of the voters that the current instance knows, or nil before the first instance has started.
+func (g *Group) Voters() []string {
 	in := g.current.Load()
 	if in == nil {
 		return nil
@@ -197,7 +197,7 @@ func (g *Group) currentVoters() []string {
 
 func (g *Group) startRaft() error {
 	logs := guardedLog{childLog{g.cfg.Log, g.Applied}, g}
-	transport := voteTransport{Transport: g.cfg.Transport, voters: g.currentVoters, retry: g.retryPreVote, earlyTerm: &g.earlyTerm}
+	transport := voteTransport{Transport: g.cfg.Transport, voters: g.Voters, retry: g.retryPreVote, earlyTerm: &g.earlyTerm}
 	r, err := raft.NewRaft(g.raftConfig(), g.machine, logs, g.cfg.Log, g.snaps, transport)
 	if err != nil {
 		return fmt.Errorf("start Raft of group %d: %w", g.cfg.Group, err)

@@ -119,7 +119,7 @@ func (g *Group) startTerm(term uint64) {
 // false if this replica must lead anyway: there is no other voter, or the search has taken so long that a leader with a wrong
 // clock is better than none.
 func (g *Group) declineLeadership(term uint64) bool {
-	if len(g.voters(g.raft())) < 2 {
+	if len(g.Voters()) < 2 {
 		return false
 	}
 

@@ -99,7 +99,7 @@ func (g *Group) TransferToBestVoter(ctx context.Context) (alreadyTried bool) {
 	}
 
 	defer g.unlockMembers()
-	voters := g.voters(g.raft())
+	voters := g.Voters()
 	if g.cfg.RankLeaders != nil {
 		g.cfg.RankLeaders(voters)
 	}

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
 // A stored Raft log entry has these fields:
@@ -68,35 +70,22 @@ func decodeEntry(b []byte, group uint32, index uint64, out *raft.Log) error {
 		return fmt.Errorf("%w: checksum does not match", ErrCorrupt)
 	}
 
-	l := raft.Log{Index: index, Type: raft.LogType(rest[0])}
-	rest = rest[1:]
-
-	var n int
-	if l.Term, n = binary.Uvarint(rest); n <= 0 {
-		return fmt.Errorf("%w: invalid term", ErrCorrupt)
+	d := wire.NewDecoder(rest)
+	l := raft.Log{Index: index, Type: raft.LogType(d.Byte()), Term: d.Uvarint()}
+	at := d.Varint()
+	extensions := d.Bytes(d.Count(1))
+	if d.Failed() {
+		return fmt.Errorf("%w: invalid term, time or extensions", ErrCorrupt)
 	}
-	rest = rest[n:]
-
-	at, n := binary.Varint(rest)
-	if n <= 0 {
-		return fmt.Errorf("%w: invalid time", ErrCorrupt)
-	}
-	rest = rest[n:]
-
-	size, n := binary.Uvarint(rest)
-	if n <= 0 || size > uint64(len(rest)-n) {
-		return fmt.Errorf("%w: invalid extensions", ErrCorrupt)
-	}
-	rest = rest[n:]
 
 	if at != 0 {
 		l.AppendedAt = time.Unix(0, at)
 	}
-	if size > 0 {
-		l.Extensions = rest[:size:size]
+	if len(extensions) > 0 {
+		l.Extensions = extensions
 	}
 
-	l.Data = rest[size:]
+	l.Data = d.Rest()
 	*out = l
 	return nil
 }

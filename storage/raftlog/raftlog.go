@@ -1,6 +1,7 @@
 package raftlog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -125,9 +126,7 @@ func (s *Store) cacheShare() int {
 
 // Open opens or creates the database.
 func Open(opts Options) (*Store, error) {
-	if opts.Logger == nil {
-		opts.Logger = slog.New(slog.DiscardHandler)
-	}
+	opts.Logger = cmp.Or(opts.Logger, slog.New(slog.DiscardHandler))
 
 	if opts.OnFatal == nil {
 		opts.OnFatal = func(err error) {
@@ -136,12 +135,8 @@ func Open(opts Options) (*Store, error) {
 		}
 	}
 
-	if opts.CacheBytes == 0 {
-		opts.CacheBytes = 32 << 20
-	}
-	if opts.LogBytes == 0 {
-		opts.LogBytes = 32 << 20
-	}
+	opts.CacheBytes = cmp.Or(opts.CacheBytes, 32<<20)
+	opts.LogBytes = cmp.Or(opts.LogBytes, 32<<20)
 
 	guard := fatal.New(opts.Logger, "raft log", opts.OnFatal)
 	cache := pebble.NewCache(8 << 20)
