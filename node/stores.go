@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// Keys in the stable store of a group's Raft log.
-const keyReplica = "Replica" // the ID of the replica that owns the log
+// keyReplica is the key in the stable store of a Raft log that has the ID of the replica that owns the log.
+const keyReplica = "Replica"
 
 // stores holds a node's databases and the data types stored in them. The fields are set once, when the storage is opened.
 type stores struct {
