@@ -145,7 +145,9 @@ func New(cfg Config) *Net {
 	cfg.Heartbeat = cmp.Or(cfg.Heartbeat, time.Second)
 	cfg.Election = cmp.Or(cfg.Election, cfg.Heartbeat)
 	cfg.MaxAppendEntries = cmp.Or(cfg.MaxAppendEntries, 64)
-	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	if cfg.Logger == nil {
+		cfg.Logger = slog.New(slog.DiscardHandler)
+	}
 	if cfg.Clock == nil {
 		cfg.Clock = time.Now
 	}
