@@ -23,7 +23,6 @@ import (
 	"github.com/holdfastdb/holdfast/node/watchers"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
-	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
 // catalogGroup is the ID of the catalog's Raft group. Every node has a replica of it.
@@ -65,7 +64,7 @@ type Node struct {
 	replicas     replicaSet
 	balancer     leaderBalancer
 	splitter     splitter
-	reconcileNow wakeup // starts a round of the reconciler
+	reconcileNow sleep.Wakeup // starts a round of the reconciler
 
 	// Health.
 	clock        *localClock
@@ -87,7 +86,7 @@ type Node struct {
 func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	cfg.setDefaults()
 
-	n := &Node{cfg: cfg, log: cfg.Logger, memory: divideMemory(cfg.Memory), clock: newLocalClock(cfg.Clock), reconcileNow: newWakeup()}
+	n := &Node{cfg: cfg, log: cfg.Logger, memory: divideMemory(cfg.Memory), clock: newLocalClock(cfg.Clock), reconcileNow: sleep.NewWakeup()}
 	n.cfg.OnFatal = func(err error) { cfg.OnFatal(datadir.WithAdvice(cfg.Dir, err)) }
 	n.ctx, n.stop = context.WithCancel(context.Background())
 	defer func() {
@@ -183,19 +182,14 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	return err
 }
 
-func (n *Node) openLogs(where datadir.Database, slow func(time.Duration, string)) (p raftlog.Provider, err error) {
-	if where.Bolt {
-		p, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: n.dir.Keys(), OnSync: n.synced, OnFatal: n.cfg.OnFatal})
-	} else {
-		p, err = raftlog.Open(raftlog.Options{
-			FS: n.cfg.FS, Dir: where.Path, Logger: n.log, OnSync: n.synced, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
-			LogBytes:   cmp.Or(n.cfg.LogBytes, n.disk.logBytes()),
-			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.dir.Keys(),
-		})
-	}
-
+func (n *Node) openLogs(where datadir.Database, slow func(time.Duration, string)) (raftlog.Provider, error) {
+	p, err := where.OpenLogs(raftlog.Options{
+		FS: n.cfg.FS, Logger: n.log, OnSync: n.synced, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
+		LogBytes:   cmp.Or(n.cfg.LogBytes, n.disk.logBytes()),
+		BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.dir.Keys(),
+	})
 	if err != nil {
-		return nil, err // p would be a non-nil interface with a nil pointer
+		return nil, err
 	}
 	if n.cfg.WrapLog != nil {
 		p = n.cfg.WrapLog(p)
@@ -233,7 +227,7 @@ func (n *Node) openNetwork() (err error) {
 	n.gossip, err = gossip.Start(gossip.Config{
 		NodeID: n.ID(), Bind: n.cfg.Gossip, Advertise: n.cfg.Advertise, Transport: n.cfg.GossipTransport, Key: key,
 		Join: n.cfg.Join, Identity: n.dir.PrivateKey(), KeyOf: n.topology.keyOf, Meta: n.meta(),
-		OnChange: n.reconcileNow.signal, OnMissingMember: n.identity.handleMissingMember, Logger: n.log,
+		OnChange: n.reconcileNow.Signal, OnMissingMember: n.identity.handleMissingMember, Logger: n.log,
 	})
 	if err != nil {
 		return err

@@ -14,6 +14,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/storage"
@@ -69,10 +70,10 @@ func TestTopologyCacheRoutesToAChildBeforeTheCatalogRecordsIt(t *testing.T) {
 	cache.observeSplit(half)
 	cache.observeSplit(half)
 
-	if child, ok := shardOf(cache.current(), 2); !ok || child.First != 50 || child.Last != 99 {
+	if child, ok := cache.current().Shard(2); !ok || child.First != 50 || child.Last != 99 {
 		t.Errorf("the child is %+v, want slots 50 to 99", child)
 	}
-	if hasShard(cache.recorded(), 2) {
+	if cache.recorded().HasShard(2) {
 		t.Error("the recorded topology has the child")
 	}
 	if changes != 1 {
@@ -133,7 +134,7 @@ func TestSplitterRejectsStaleSlots(t *testing.T) {
 func TestClockMonitorAdoptsTheMajoritysTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := &clockMonitor{
-			ctx: t.Context(), log: slog.New(slog.DiscardHandler), self: "a", topology: threeNodes, compared: newWakeup(),
+			ctx: t.Context(), log: slog.New(slog.DiscardHandler), self: "a", topology: threeNodes, compared: sleep.NewWakeup(),
 			clock:    newLocalClock(func() time.Time { return time.Now().Add(time.Hour) }),
 			alive:    func(string) bool { return true },
 			ping:     func(context.Context, string) error { return nil },

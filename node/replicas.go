@@ -144,12 +144,11 @@ func (r *replicaSet) openAssigned(t *catalog.Topology) {
 }
 
 func (r *replicaSet) openShard(s *catalog.Shard) error {
-	for _, assigned := range s.Replicas {
-		if assigned.Node == r.self && !r.awaitsParent(s, assigned.ID()) {
-			return r.locks.ifFree(s.ID, func() error { return r.open(s.ID, assigned.Gen, mayBootstrap(s)) })
-		}
+	assigned, ok := s.ReplicaOn(r.self)
+	if !ok || r.awaitsParent(s, assigned.ID()) {
+		return nil
 	}
-	return nil
+	return r.locks.ifFree(s.ID, func() error { return r.open(s.ID, assigned.Gen, mayBootstrap(s)) })
 }
 
 // open starts a replica of generation gen, unless the group is already open or being deleted. For a shard, the caller must hold the
@@ -208,10 +207,8 @@ func mayBootstrap(s *catalog.Shard) bool {
 
 // assignedReplica returns the ID of the replica of s that the catalog assigns to a node, or "".
 func assignedReplica(nodeID string, s *catalog.Shard) string {
-	for _, r := range s.Replicas {
-		if r.Node == nodeID {
-			return r.ID()
-		}
+	if r, ok := s.ReplicaOn(nodeID); ok {
+		return r.ID()
 	}
 	return ""
 }
@@ -287,7 +284,7 @@ func (r *replicaSet) removeLeftovers(group uint32) error {
 	}
 
 	last, lastErr := log.LastIndex()
-	term, termErr := log.GetUint64([]byte(keyCurrentTerm))
+	term, termErr := log.GetUint64([]byte(raftlog.KeyCurrentTerm))
 	view := r.stores.state.Shard(group).View()
 	applied, appliedErr := fsm.ReadApplied(view)
 	_ = view.Close()
@@ -307,7 +304,7 @@ func (r *replicaSet) removeLeftovers(group uint32) error {
 // deletes that replica's log and state first. This is safe because the new replica has not voted or acknowledged anything yet.
 func (r *replicaSet) takeOverLog(group uint32, id string, log raftlog.Log) (raftlog.Log, error) {
 	owner, err := log.Get([]byte(keyReplica))
-	if err != nil && !isKeyNotFound(err) {
+	if err != nil && !errors.Is(err, raftlog.ErrKeyNotFound) {
 		return log, fmt.Errorf("read the owner of the log of shard %d: %w", group, err)
 	}
 	if string(owner) == id {

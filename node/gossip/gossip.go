@@ -22,6 +22,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Member is gossip's view of a node.
@@ -30,7 +32,6 @@ type Member struct {
 	Gossip string // gossip address, as host:port
 	Meta   Meta
 	Alive  bool
-	Since  time.Time // when Alive last changed, by the local clock
 }
 
 // Config configures gossip.
@@ -77,8 +78,8 @@ type Gossip struct {
 	foreign   atomic.Pointer[ClusterMismatchError] // the most recently seen other cluster
 	fullNodes atomic.Int64                         // number of live nodes with Meta.DiskFull or Meta.DiskLow set
 
-	changed    chan struct{} // wakes notify
-	knownAdded chan struct{} // wakes rejoin when known has new addresses
+	changed    sleep.Wakeup // wakes notify
+	knownAdded sleep.Wakeup // wakes rejoin when known has new addresses
 	stop       context.CancelFunc
 	wg         sync.WaitGroup
 	close      func() error
@@ -140,8 +141,8 @@ func Start(cfg Config) (*Gossip, error) {
 
 	g := &Gossip{
 		cfg: cfg, meta: cfg.Meta,
-		members: make(map[string]Member), leads: make(map[uint32]LeaderAnnouncement), changed: make(chan struct{}, 1),
-		knownAdded: make(chan struct{}, 1),
+		members: make(map[string]Member), leads: make(map[uint32]LeaderAnnouncement), changed: sleep.NewWakeup(),
+		knownAdded: sleep.NewWakeup(),
 	}
 
 	mc.Name = cfg.NodeID
@@ -176,9 +177,8 @@ func Start(cfg Config) (*Gossip, error) {
 	ctx, stop := context.WithCancel(context.Background())
 	g.stop = stop
 	g.close = sync.OnceValue(g.shutdown)
-	g.wg.Add(2)
-	go g.notify(ctx)
-	go g.rejoin(ctx)
+	g.wg.Go(func() { g.notify(ctx) })
+	g.wg.Go(func() { g.rejoin(ctx) })
 	return g, nil
 }
 
@@ -222,10 +222,7 @@ func (g *Gossip) SetKnownPeers(addrs []string) {
 
 	g.known = slices.Clone(addrs)
 	if slices.ContainsFunc(addrs, func(addr string) bool { return !slices.Contains(old, addr) }) {
-		select {
-		case g.knownAdded <- struct{}{}:
-		default:
-		}
+		g.knownAdded.Signal()
 	}
 }
 
@@ -330,7 +327,6 @@ func (g *Gossip) aliveCount() int {
 
 // notify calls OnChange from its own goroutine, because memberlist's callbacks must not block.
 func (g *Gossip) notify(ctx context.Context) {
-	defer g.wg.Done()
 	for {
 		select {
 		case <-ctx.Done():
@@ -345,7 +341,6 @@ func (g *Gossip) notify(ctx context.Context) {
 
 // rejoin contacts missing nodes every rejoinInterval, and whenever SetKnownPeers adds an address.
 func (g *Gossip) rejoin(ctx context.Context) {
-	defer g.wg.Done()
 	ticker := time.NewTicker(rejoinInterval)
 	defer ticker.Stop()
 
@@ -392,11 +387,8 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 	}
 
 	g.mu.Lock()
-	old, ok := g.members[n.Name]
-	m := Member{NodeID: n.Name, Gossip: n.Address(), Meta: meta, Alive: alive, Since: old.Since}
-	if !ok || old.Alive != alive {
-		m.Since = time.Now()
-	}
+	old := g.members[n.Name]
+	m := Member{NodeID: n.Name, Gossip: n.Address(), Meta: meta, Alive: alive}
 
 	g.members[n.Name] = m
 	if m.Alive && (m.Meta.DiskFull || m.Meta.DiskLow) {
@@ -410,10 +402,7 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 	}
 	g.mu.Unlock()
 
-	select {
-	case g.changed <- struct{}{}:
-	default: // a notification is already pending
-	}
+	g.changed.Signal()
 }
 
 // events implements memberlist.EventDelegate.

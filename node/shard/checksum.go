@@ -4,11 +4,13 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -171,16 +173,11 @@ func (p *pacer) pause(bytes int) error {
 	}
 
 	p.bytes = 0
-	t := time.NewTimer((hashSlowdown - 1) * time.Since(p.since))
-	defer t.Stop()
-
-	select {
-	case <-t.C:
-		p.since = time.Now()
-		return nil
-	case <-p.ctx.Done():
+	if sleep.ClosedWithin((hashSlowdown-1)*time.Since(p.since), p.ctx.Done()) {
 		return p.ctx.Err()
 	}
+	p.since = time.Now()
+	return nil
 }
 
 // checksumLoop proposes Checksum entries while this replica leads.
@@ -193,11 +190,8 @@ func (g *Group) checksumLoop() {
 		every := g.checksummer.nextInterval(g.cfg.Timing.Checksum)
 
 		// Spread the checksums of a node's groups over time.
-		t := time.NewTimer(every - time.Duration(rand.Int64N(int64(every)/4+1)))
-		select {
-		case <-t.C:
-		case <-g.ctx.Done():
-			t.Stop()
+		jitter := time.Duration(rand.Int64N(int64(every)/4 + 1))
+		if sleep.ClosedWithin(every-jitter, g.ctx.Done()) {
 			return
 		}
 
@@ -234,14 +228,8 @@ func (g *Group) majorityHash(own fsm.StateHash) (agreed fsm.StateHash, differ ui
 		return fsm.StateHash{}, 0
 	}
 
-	var others []string
-	voters := g.voters(g.raft())
-	for _, id := range voters {
-		if id != g.cfg.ReplicaID {
-			others = append(others, id)
-		}
-	}
-
+	voters := g.Voters()
+	others := slices.DeleteFunc(slices.Clone(voters), func(id string) bool { return id == g.cfg.ReplicaID })
 	votes := map[uint64]int{own.Hash: 1}
 	responses := 1
 

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,22 +15,16 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
 // Log stores a group's Raft log and its vote.
 type Log interface {
 	raft.LogStore
 	raft.StableStore
-}
-
-// Durability reports which entries of the log are on disk; see raftlog.Log.
-type Durability interface {
-	// Durable returns an index up to which all entries are on disk.
-	Durable() uint64
-	// When calls done once the entry at index is on disk, or with an error if it never will be. done must not block.
-	When(index uint64, done func(error))
 }
 
 // Raft is the library's Raft instance. Transports query it directly.
@@ -66,7 +61,7 @@ type Config struct {
 	Log  Log
 	// Durability may be nil if entries are on disk when Log.StoreLogs returns. If it is set, Transport must also use it, to
 	// acknowledge entries only once they are on disk.
-	Durability Durability
+	Durability raftlog.Durability
 	Transport  Transport
 	// DeliverLocal delivers a Raft request to this replica as if it had arrived through Transport. Only ReportLeaderExit uses it.
 	DeliverLocal func(ctx context.Context, request any) error
@@ -149,7 +144,7 @@ type Group struct {
 	wg     sync.WaitGroup
 
 	// Signals to the supervise goroutine.
-	wakeCh    chan struct{}     // Raft's state may have changed
+	wakeCh    sleep.Wakeup      // Raft's state may have changed
 	restartCh chan string       // restart the Raft instance, for the given reason
 	installCh chan fetchedState // install a fetched state
 
@@ -173,18 +168,10 @@ type Group struct {
 
 // Open starts the replica from the state and the log on disk. It does not wait for an election. The caller must call Close.
 func Open(cfg Config) (*Group, error) {
-	if cfg.Timing.Heartbeat == 0 {
-		cfg.Timing.Heartbeat = time.Second
-	}
-	if cfg.Timing.Commit == 0 {
-		cfg.Timing.Commit = 200 * time.Millisecond
-	}
-	if cfg.Timing.Checksum == 0 {
-		cfg.Timing.Checksum = checksumEvery
-	}
-	if cfg.TrailingEntries == 0 {
-		cfg.TrailingEntries = 4096
-	}
+	cfg.Timing.Heartbeat = cmp.Or(cfg.Timing.Heartbeat, time.Second)
+	cfg.Timing.Commit = cmp.Or(cfg.Timing.Commit, 200*time.Millisecond)
+	cfg.Timing.Checksum = cmp.Or(cfg.Timing.Checksum, checksumEvery)
+	cfg.TrailingEntries = cmp.Or(cfg.TrailingEntries, 4096)
 
 	if cfg.Clock == nil {
 		cfg.Clock = time.Now
@@ -204,7 +191,7 @@ func Open(cfg Config) (*Group, error) {
 		machine:    m,
 		clock:      clock{wall: cfg.Clock},
 		queue:      newFrameQueue(),
-		wakeCh:     make(chan struct{}, 1),
+		wakeCh:     sleep.NewWakeup(),
 		restartCh:  make(chan string, 1),
 		membersSem: make(chan struct{}, 1),
 		installCh:  make(chan fetchedState),
@@ -269,10 +256,10 @@ func (g *Group) bootstrap() error {
 	only := raft.Configuration{Servers: []raft.Server{{
 		Suffrage: raft.Voter, ID: raft.ServerID(g.cfg.ReplicaID), Address: raft.ServerAddress(g.cfg.ReplicaID),
 	}}}
-	term, err := g.cfg.Log.GetUint64([]byte(keyCurrentTerm))
+	term, err := g.cfg.Log.GetUint64([]byte(raftlog.KeyCurrentTerm))
 	if err == nil && term == 0 {
 		term = 1
-		err = g.cfg.Log.SetUint64([]byte(keyCurrentTerm), term)
+		err = g.cfg.Log.SetUint64([]byte(raftlog.KeyCurrentTerm), term)
 	}
 
 	if err == nil {
@@ -286,9 +273,6 @@ func (g *Group) bootstrap() error {
 	}
 	return nil
 }
-
-// keyCurrentTerm is the key under which the Raft library stores the term.
-const keyCurrentTerm = "CurrentTerm"
 
 // MaxAppendEntries is the maximum number of entries in one AppendEntries request.
 const MaxAppendEntries = 128
@@ -317,12 +301,7 @@ func (g *Group) raftConfig() *raft.Config {
 }
 
 // wake makes supervise check Raft's state. It does not block.
-func (g *Group) wake() {
-	select {
-	case g.wakeCh <- struct{}{}:
-	default:
-	}
-}
+func (g *Group) wake() { g.wakeCh.Signal() }
 
 // fatal stops the node, unless the group is already closing.
 func (g *Group) fatal(err error) {
@@ -366,12 +345,12 @@ func (g *Group) close() error {
 
 	// Wait for the group's goroutines before stopping Raft: they may be waiting for Raft futures, and supervise may be
 	// replacing the instance.
-	within(stopTimeout, ended)
+	sleep.ClosedWithin(stopTimeout, ended)
 	var errs []error
 	if err := g.current.Load().stop(); err != nil {
 		errs = append(errs, fmt.Errorf("stop Raft of group %d: %w", g.cfg.Group, err))
 	}
-	if !within(time.Second, ended) {
+	if !sleep.ClosedWithin(time.Second, ended) {
 		errs = append(errs, fmt.Errorf("stop group %d: %w", g.cfg.Group, errAbandoned))
 	}
 

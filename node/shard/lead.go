@@ -119,7 +119,7 @@ func (g *Group) startTerm(term uint64) {
 // false if this replica must lead anyway: there is no other voter, or the search has taken so long that a leader with a wrong
 // clock is better than none.
 func (g *Group) declineLeadership(term uint64) bool {
-	if len(g.voters(g.raft())) < 2 {
+	if len(g.Voters()) < 2 {
 		return false
 	}
 
@@ -199,13 +199,7 @@ func (g *Group) yieldToCommands(took time.Duration) {
 		return
 	}
 
-	t := time.NewTimer(min(took, sweepEvery/10))
-	defer t.Stop()
-
-	select {
-	case <-t.C:
-	case <-g.ctx.Done():
-	}
+	sleep.ClosedWithin(min(took, sweepEvery/10), g.ctx.Done())
 }
 
 func (g *Group) sweepDue() bool {
