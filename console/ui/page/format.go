@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/go-json-experiment/json/jsontext"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 )
@@ -155,18 +156,9 @@ func JSON(value any) string {
 
 // depth returns how deeply JSON text is nested.
 func depth(text []byte) (deepest int) {
-	d := json.NewDecoder(bytes.NewReader(text))
-	open := 0
-	d.UseNumber()
-
-	for token, err := d.Token(); err == nil; token, err = d.Token() {
-		switch token {
-		case json.Delim('['), json.Delim('{'):
-			open++
-		case json.Delim(']'), json.Delim('}'):
-			open--
-		}
-		deepest = max(deepest, open)
+	d := jsontext.NewDecoder(bytes.NewBuffer(text), jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
+	for _, err := d.ReadToken(); err == nil; _, err = d.ReadToken() {
+		deepest = max(deepest, d.StackDepth())
 	}
 	return deepest
 }

@@ -109,7 +109,7 @@ func fromBase64(name string, value []byte) (string, []byte, error) {
 	switch err := json.Unmarshal(value, &raw); {
 	case len(raw) == 0:
 		return name, []byte("null"), err
-	case utf8.Valid(raw) && json.Valid(raw) && portable(raw):
+	case json.Valid(raw) && portable(raw):
 		return name, raw, nil
 	}
 	return name + suffix, value, nil
