@@ -3,13 +3,13 @@
 package jsonerror
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/json"
 	"fmt"
 	"strings"
 	"time"
 
+	"github.com/tidwall/gjson"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -27,7 +27,7 @@ func Explain(err error, text []byte, m proto.Message) error {
 	if err == nil || len(text) > maxTextBytes || !json.Valid(text) {
 		return err
 	}
-	return cmp.Or(checkMessage(text, m.ProtoReflect(), nil), err)
+	return cmp.Or(checkMessage(gjson.ParseBytes(text), m.ProtoReflect(), nil), err)
 }
 
 // UnknownField returns the error for a name that is not a field of d.
@@ -35,21 +35,14 @@ func UnknownField(name string, d protoreflect.MessageDescriptor) error {
 	return fmt.Errorf("unknown field %.100q: use %s", name, describeMessage(d))
 }
 
-func checkMessage(text []byte, m protoreflect.Message, path []string) error {
+func checkMessage(object gjson.Result, m protoreflect.Message, path []string) error {
 	d := m.Descriptor()
-	in := json.NewDecoder(bytes.NewReader(text))
-	if first, _ := in.Token(); first != json.Delim('{') {
+	if !object.IsObject() {
 		return fmt.Errorf("invalid value for %s: use %s", cmp.Or(strings.Join(path, "."), "the request"), describeMessage(d))
 	}
 
-	for in.More() {
-		key, err := in.Token()
-		var value json.RawMessage
-		if err = cmp.Or(err, in.Decode(&value)); err != nil {
-			return err
-		}
-
-		name, _ := key.(string)
+	for key, value := range object.ForEach {
+		name := key.Str
 		at := append(path[:len(path):len(path)], name)
 
 		f := cmp.Or(d.Fields().ByTextName(name), d.Fields().ByJSONName(name))
@@ -65,24 +58,24 @@ func checkMessage(text []byte, m protoreflect.Message, path []string) error {
 	return nil
 }
 
-func checkField(value []byte, m protoreflect.Message, f protoreflect.FieldDescriptor, path []string) error {
+func checkField(value gjson.Result, m protoreflect.Message, f protoreflect.FieldDescriptor, path []string) error {
 	nested := f.Message() != nil && !f.IsMap() && f.Message().ParentFile().Package() != "google.protobuf"
 	switch {
-	case string(value) == "null" || len(path) > maxDepth:
+	case value.Type == gjson.Null || len(path) > maxDepth:
 		return nil
 	case nested && !f.IsList():
 		return checkMessage(value, m.NewField(f).Message(), path)
-	case nested && value[0] == '[':
+	case nested && value.IsArray():
 		return checkList(value, m.NewField(f).List().NewElement().Message(), path)
 	}
 
 	want := describeField(f)
-	err := protojson.Unmarshal(fmt.Appendf(nil, "{%q:%s}", f.TextName(), value), m.New().Interface())
+	err := protojson.Unmarshal(fmt.Appendf(nil, "{%q:%s}", f.TextName(), value.Raw), m.New().Interface())
 	if err == nil || want == "" || !isTypeError(err) {
 		return nil
 	}
 
-	if _, err := time.ParseDuration(strings.Trim(string(value), `"`)); err == nil && f.Kind() == protoreflect.DoubleKind {
+	if _, err := time.ParseDuration(strings.Trim(value.Raw, `"`)); err == nil && f.Kind() == protoreflect.DoubleKind {
 		want += ", without a unit (durations are seconds)"
 	}
 	return fmt.Errorf("invalid value for %s: use %s", strings.Join(path, "."), want)
@@ -94,18 +87,15 @@ func isTypeError(err error) bool {
 	return strings.Contains(err.Error(), "unexpected token") || strings.Contains(err.Error(), " value")
 }
 
-func checkList(text []byte, item protoreflect.Message, path []string) error {
-	in := json.NewDecoder(bytes.NewReader(text))
+func checkList(list gjson.Result, item protoreflect.Message, path []string) error {
 	name := path[len(path)-1]
-	_, err := in.Token()
-	for i := 0; err == nil && in.More(); i++ {
-		var value json.RawMessage
-		if err = in.Decode(&value); err == nil {
-			path[len(path)-1] = fmt.Sprintf("%s[%d]", name, i)
-			err = checkMessage(value, item, path)
+	for i, value := range list.ForEach {
+		path[len(path)-1] = fmt.Sprintf("%s[%d]", name, i.Int())
+		if err := checkMessage(value, item, path); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
 // describeField describes the values that a field accepts. It returns "" for types without a short description.
