@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -198,9 +199,7 @@ func (c *Conn) setLeader(shard uint32, addr string) {
 
 		r := *old
 		r.leaders = make(map[uint32]string, len(old.leaders))
-		for s, a := range old.leaders {
-			r.leaders[s] = a
-		}
+		maps.Copy(r.leaders, old.leaders)
 
 		r.leaders[shard] = addr
 		if c.routes.CompareAndSwap(old, &r) {

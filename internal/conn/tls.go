@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -40,9 +41,7 @@ func (cfg *Config) transport() (_ credentials.TransportCredentials, err error) {
 	if cfg.TLS != nil {
 		t.base = cfg.TLS.Clone()
 	}
-	if t.base.MinVersion == 0 {
-		t.base.MinVersion = tls.VersionTLS13
-	}
+	t.base.MinVersion = cmp.Or(t.base.MinVersion, tls.VersionTLS13)
 
 	if files.CA != "" {
 		if t.roots, err = certs.LoadBundle(files.CA); err != nil {

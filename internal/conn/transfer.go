@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -71,9 +72,7 @@ func statusError(resp *http.Response) error {
 	problem := struct{ Detail string }{strings.TrimSpace(string(text))}
 	_ = json.Unmarshal(text, &problem) // fails for tus endpoints, which respond with plain text
 
-	if problem.Detail == "" {
-		problem.Detail = resp.Status
-	}
+	problem.Detail = cmp.Or(problem.Detail, resp.Status)
 	return &StatusError{resp.StatusCode, problem.Detail, resp.Header.Get("Retry-After") != "", resp.Header}
 }
 

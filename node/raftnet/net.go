@@ -1,6 +1,7 @@
 package raftnet
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
@@ -141,15 +142,9 @@ const callTimeout = 30 * time.Second
 
 // New returns a Net. Call Register to serve requests from peers, and Close to release its resources.
 func New(cfg Config) *Net {
-	if cfg.Heartbeat == 0 {
-		cfg.Heartbeat = time.Second
-	}
-	if cfg.Election == 0 {
-		cfg.Election = cfg.Heartbeat
-	}
-	if cfg.MaxAppendEntries == 0 {
-		cfg.MaxAppendEntries = 64
-	}
+	cfg.Heartbeat = cmp.Or(cfg.Heartbeat, time.Second)
+	cfg.Election = cmp.Or(cfg.Election, cfg.Heartbeat)
+	cfg.MaxAppendEntries = cmp.Or(cfg.MaxAppendEntries, 64)
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}

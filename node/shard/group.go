@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -173,18 +174,10 @@ type Group struct {
 
 // Open starts the replica from the state and the log on disk. It does not wait for an election. The caller must call Close.
 func Open(cfg Config) (*Group, error) {
-	if cfg.Timing.Heartbeat == 0 {
-		cfg.Timing.Heartbeat = time.Second
-	}
-	if cfg.Timing.Commit == 0 {
-		cfg.Timing.Commit = 200 * time.Millisecond
-	}
-	if cfg.Timing.Checksum == 0 {
-		cfg.Timing.Checksum = checksumEvery
-	}
-	if cfg.TrailingEntries == 0 {
-		cfg.TrailingEntries = 4096
-	}
+	cfg.Timing.Heartbeat = cmp.Or(cfg.Timing.Heartbeat, time.Second)
+	cfg.Timing.Commit = cmp.Or(cfg.Timing.Commit, 200*time.Millisecond)
+	cfg.Timing.Checksum = cmp.Or(cfg.Timing.Checksum, checksumEvery)
+	cfg.TrailingEntries = cmp.Or(cfg.TrailingEntries, 4096)
 
 	if cfg.Clock == nil {
 		cfg.Clock = time.Now

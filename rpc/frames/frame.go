@@ -2,6 +2,7 @@ package frames
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -125,10 +126,7 @@ func validateFrame(req *pb.PackedFrame) error {
 func (s *stream) admit(req *pb.PackedFrame, replica serve.Replica) bool {
 	now := int64(replica.Now())
 	if req.DeadlineMs == 0 {
-		timeout := req.TimeoutMs
-		if timeout == 0 {
-			timeout = defaultFrameTimeout
-		}
+		timeout := cmp.Or(req.TimeoutMs, defaultFrameTimeout)
 		req.DeadlineMs = now + int64(timeout)
 	}
 

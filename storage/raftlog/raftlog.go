@@ -1,6 +1,7 @@
 package raftlog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -133,12 +134,8 @@ func Open(opts Options) (*Store, error) {
 		}
 	}
 
-	if opts.CacheBytes == 0 {
-		opts.CacheBytes = 32 << 20
-	}
-	if opts.LogBytes == 0 {
-		opts.LogBytes = 32 << 20
-	}
+	opts.CacheBytes = cmp.Or(opts.CacheBytes, 32<<20)
+	opts.LogBytes = cmp.Or(opts.LogBytes, 32<<20)
 
 	guard := fatal.New(opts.Logger, "raft log", opts.OnFatal)
 	cache := pebble.NewCache(8 << 20)

@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -151,10 +152,7 @@ func (r *round) run(ctx context.Context) (decision, error) {
 
 // reserve executes the first step for one part: it reserves the tokens and stores the result in the part.
 func (r *round) reserve(ctx context.Context, pt *part) error {
-	ttl := r.ttl
-	if ttl == 0 {
-		ttl = reserveTTL
-	}
+	ttl := cmp.Or(r.ttl, reserveTTL)
 
 	pt.result = limits.TakeResult{}
 	req := limits.ReserveRequest{

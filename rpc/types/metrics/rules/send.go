@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/url"
 	"slices"
 	"strings"
@@ -224,11 +225,7 @@ func webhookBody(receiver, externalURL string, alerts []Alert) map[string]any {
 			status = pb.Firing
 		}
 
-		for name, value := range common {
-			if m.Labels[name] != value {
-				delete(common, name)
-			}
-		}
+		maps.DeleteFunc(common, func(name, value string) bool { return m.Labels[name] != value })
 		messages = append(messages, m)
 	}
 
