@@ -51,6 +51,13 @@ func (c *CLI) Connected(run func(ctx context.Context, cl *client.Client, args []
 	}
 }
 
+// ConnectedWithTimeout returns the RunE of a command that does all its work within WithClient.
+func (c *CLI) ConnectedWithTimeout(run func(context.Context, *client.Client, []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error { return run(ctx, cl, args) })
+	}
+}
+
 // Dial connects to the cluster. The caller must close the client, and pass its errors through WithExitCode.
 func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	if len(c.Addrs) == 0 {

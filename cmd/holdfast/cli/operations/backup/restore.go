@@ -177,29 +177,27 @@ It takes only what the cluster of the backup wrote or still owns. Without --yes,
 	cmd.Flags().BoolVar(&yes, "yes", false, "take the objects over")
 	cmd.Flags().BoolVar(&allFolders, "all", false, "if the backup is from a copy, also take the objects of that copy's original")
 
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return c.WithClient(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
-			resp, err := pb.NewRestoreClient(cluster.Conn()).TakeOverObjects(ctx, &pb.TakeOverObjectsRequest{DryRun: !yes, All: allFolders})
-			if err != nil {
-				return err
-			}
+	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cluster *client.Client, _ []string) error {
+		resp, err := pb.NewRestoreClient(cluster.Conn()).TakeOverObjects(ctx, &pb.TakeOverObjectsRequest{DryRun: !yes, All: allFolders})
+		if err != nil {
+			return err
+		}
 
-			for _, folder := range resp.Skipped {
-				c.Warnf("%s stays with its owner, which is not the cluster of the backup: if that owner is gone for good too, pass --all", folder)
-			}
-			if len(resp.Folders) == 0 {
-				return c.Print(resp, cli.TextTable("There is nothing to take over."))
-			}
+		for _, folder := range resp.Skipped {
+			c.Warnf("%s stays with its owner, which is not the cluster of the backup: if that owner is gone for good too, pass --all", folder)
+		}
+		if len(resp.Folders) == 0 {
+			return c.Print(resp, cli.TextTable("There is nothing to take over."))
+		}
 
-			t := &cli.Table{Header: []string{"folder"}}
-			for _, folder := range resp.Folders {
-				t.Add(folder)
-			}
-			if !yes {
-				return errors.Join(c.Print(resp, t), errors.New("nothing was changed: if no other cluster needs these objects any more, repeat this with --yes"))
-			}
-			return c.Print(resp, t)
-		})
-	}
+		t := &cli.Table{Header: []string{"folder"}}
+		for _, folder := range resp.Folders {
+			t.Add(folder)
+		}
+		if !yes {
+			return errors.Join(c.Print(resp, t), errors.New("nothing was changed: if no other cluster needs these objects any more, repeat this with --yes"))
+		}
+		return c.Print(resp, t)
+	})
 	return cmd
 }

@@ -150,24 +150,20 @@ func (r *resumeFlags) run(ctx context.Context, c *cli.CLI, isFlagSet func(flag s
 	if err != nil {
 		return err
 	}
-	cluster, err := c.Dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer cluster.Close()
+	return c.Connect(ctx, func(cluster *client.Client) error {
+		result, err := resume(ctx, cluster, req)
+		if err != nil {
+			return err
+		}
 
-	result, err := resume(ctx, cluster, req)
-	if err != nil {
-		return cli.WithExitCode(err)
-	}
-
-	deliveries := "-"
-	if len(result.Types) > 0 {
-		deliveries = strings.Join(result.Types, ",")
-	}
-	t := &cli.Table{Header: []string{"deliveries", "queues", "schedules", "cancelled tasks"}}
-	t.Add(deliveries, fmt.Sprint(result.Queues), fmt.Sprint(result.Schedules), fmt.Sprint(result.CancelledTasks))
-	return c.PrintValue(result, t)
+		deliveries := "-"
+		if len(result.Types) > 0 {
+			deliveries = strings.Join(result.Types, ",")
+		}
+		t := &cli.Table{Header: []string{"deliveries", "queues", "schedules", "cancelled tasks"}}
+		t.Add(deliveries, fmt.Sprint(result.Queues), fmt.Sprint(result.Schedules), fmt.Sprint(result.CancelledTasks))
+		return c.PrintValue(result, t)
+	})
 }
 
 // resume restarts the paused deliveries of the requested data types. If those include queues, it also cancels the tasks that

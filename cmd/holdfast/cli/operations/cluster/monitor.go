@@ -34,12 +34,8 @@ func newMetric(c *cli.CLI) *cobra.Command {
 		}
 
 		query.Metric, query.Where, query.Seconds = args[0], args[1:], uint32(last.Seconds())
-		return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-			resp, err := pb.NewMonitorClient(cl.Conn()).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{query}})
-			if err != nil {
-				return err
-			}
-
+		req := &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{query}}
+		return cli.Call(c, cmd, pb.NewMonitorClient, pb.MonitorClient.QueryMetrics, req, func(resp *pb.QueryMetricsResponse) *cli.Table {
 			t := &cli.Table{}
 			for _, s := range resp.Results[0].Series {
 				row := []string{s.Name}
@@ -57,7 +53,7 @@ func newMetric(c *cli.CLI) *cobra.Command {
 			}
 
 			warnUnresponsive(c, resp.Silent)
-			return c.Print(resp, t)
+			return t
 		})
 	}
 
@@ -75,12 +71,7 @@ func newDiagnostics(c *cli.CLI) *cobra.Command {
 		Use: "diagnostics", Short: "List the slow calls of all nodes; with -o json, also their settings and builds",
 		Example: "  holdfast cluster diagnostics\n  holdfast cluster diagnostics -o json > report.json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewMonitorClient(cl.Conn()).Inspect(ctx, &pb.InspectRequest{})
-				if err != nil {
-					return err
-				}
-
+			return cli.Call(c, cmd, pb.NewMonitorClient, pb.MonitorClient.Inspect, &pb.InspectRequest{}, func(resp *pb.InspectResponse) *cli.Table {
 				t := &cli.Table{Header: []string{"NODE", "TIME", "AREA", "OPERATION", "SLOW CALLS", "SLOWEST"}}
 				for _, n := range resp.Nodes {
 					for _, s := range n.SlowCalls {
@@ -89,7 +80,7 @@ func newDiagnostics(c *cli.CLI) *cobra.Command {
 				}
 
 				warnUnresponsive(c, resp.Silent)
-				return c.Print(resp, t)
+				return t
 			})
 		},
 	}
@@ -104,21 +95,19 @@ flight for the last seconds of a node that runs with --flight-recorder.`,
 	}
 
 	seconds := cmd.Flags().Uint32("seconds", 5, "how long to record cpu and trace, 1 to 5")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-			resp, err := pb.NewMonitorClient(cl.Conn()).Profile(ctx, &pb.ProfileRequest{Node: args[0], Kind: args[1], Seconds: *seconds})
-			if err != nil {
-				return err
-			}
+	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
+		resp, err := pb.NewMonitorClient(cl.Conn()).Profile(ctx, &pb.ProfileRequest{Node: args[0], Kind: args[1], Seconds: *seconds})
+		if err != nil {
+			return err
+		}
 
-			if err := os.WriteFile(args[2], resp.Data, 0o600); err != nil {
-				return err
-			}
+		if err := os.WriteFile(args[2], resp.Data, 0o600); err != nil {
+			return err
+		}
 
-			t := cli.TextTable(fmt.Sprintf("wrote %d bytes to %s", len(resp.Data), args[2]))
-			return c.PrintValue(map[string]any{"file": args[2], "bytes": len(resp.Data)}, t)
-		})
-	}
+		t := cli.TextTable(fmt.Sprintf("wrote %d bytes to %s", len(resp.Data), args[2]))
+		return c.PrintValue(map[string]any{"file": args[2], "bytes": len(resp.Data)}, t)
+	})
 
 	return cmd
 }

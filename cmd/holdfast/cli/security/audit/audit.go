@@ -79,30 +79,28 @@ func newRetention(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "retention", Short: "Show or set how long records are kept", Args: cobra.NoArgs,
 		Example: "  holdfast audit retention\n  holdfast audit retention --days 90",
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) (err error) {
-				var r *audit.Retention
-				if cmd.Flags().Changed("days") {
-					r, err = cl.Audit().SetRetention(ctx, days)
-				} else {
-					r, err = cl.Audit().Retention(ctx)
-				}
-
-				if err != nil {
-					return err
-				}
-
-				t := &cli.Table{}
-				t.Add("retention", fmt.Sprintf("%d days", r.Days))
-
-				for _, p := range r.Partitions {
-					t.Add(p.Area+" "+p.Kind, fmt.Sprintf("%d records, %d of %d KiB, %d evicted", p.Records, p.Bytes>>10, p.MaxBytes>>10, p.Evicted))
-				}
-				return c.Print(r, t)
-			})
-		},
 	}
-
 	cmd.Flags().Uint32Var(&days, "days", 0, "keep records for this many days, 7 to 3650")
+
+	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) (err error) {
+		var r *audit.Retention
+		if cmd.Flags().Changed("days") {
+			r, err = cl.Audit().SetRetention(ctx, days)
+		} else {
+			r, err = cl.Audit().Retention(ctx)
+		}
+
+		if err != nil {
+			return err
+		}
+
+		t := &cli.Table{}
+		t.Add("retention", fmt.Sprintf("%d days", r.Days))
+
+		for _, p := range r.Partitions {
+			t.Add(p.Area+" "+p.Kind, fmt.Sprintf("%d records, %d of %d KiB, %d evicted", p.Records, p.Bytes>>10, p.MaxBytes>>10, p.Evicted))
+		}
+		return c.Print(r, t)
+	})
 	return cmd
 }

@@ -144,17 +144,15 @@ func newRotate(c *cli.CLI) *cobra.Command {
 		Use: "rotate NAME", Short: "Print a new secret for an API key; the old one stays valid for a while",
 		Example: "  holdfast key rotate shop --overlap 1h > shop.key.new\n  holdfast key rotate shop --overlap 0     # after a leak",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
-		RunE: func(cmd *cobra.Command, args []string) error {
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
 			req.Name = args[0]
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				key, err := cl.Keys().Rotate(ctx, req)
-				if err != nil {
-					return err
-				}
-				fmt.Fprintf(c.Stderr, "The previous secret expires at %s.\n", cli.FormatTime(key.OverlapEndsAt))
-				return printSecret(c, key)
-			})
-		},
+			key, err := cl.Keys().Rotate(ctx, req)
+			if err != nil {
+				return err
+			}
+			fmt.Fprintf(c.Stderr, "The previous secret expires at %s.\n", cli.FormatTime(key.OverlapEndsAt))
+			return printSecret(c, key)
+		}),
 	}
 
 	cli.AddFlags(cmd, req, map[string]string{
@@ -171,16 +169,14 @@ func newAccessKey(c *cli.CLI) *cobra.Command {
 and expire with its current secret. A second call replaces them at once; to replace them without a gap, rotate the key first.`,
 		Example: "  holdfast key access-key shop > shop.env",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				key, err := cl.Keys().CreateAccessKey(ctx, args[0])
-				if err != nil {
-					return err
-				}
-				fmt.Fprintln(c.Stderr, "Save the secret now. It cannot be shown again.")
-				return c.Print(key, &cli.Table{Rows: [][]string{{"AWS_ACCESS_KEY_ID=" + key.AccessKeyId}, {"AWS_SECRET_ACCESS_KEY=" + key.SecretAccessKey}}})
-			})
-		},
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
+			key, err := cl.Keys().CreateAccessKey(ctx, args[0])
+			if err != nil {
+				return err
+			}
+			fmt.Fprintln(c.Stderr, "Save the secret now. It cannot be shown again.")
+			return c.Print(key, &cli.Table{Rows: [][]string{{"AWS_ACCESS_KEY_ID=" + key.AccessKeyId}, {"AWS_SECRET_ACCESS_KEY=" + key.SecretAccessKey}}})
+		}),
 	}
 }
 
@@ -197,15 +193,13 @@ func printSecret(c *cli.CLI, key *pb.Key) error {
 func newList(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List API keys and the names of certificates", Example: "  holdfast key list\n  holdfast key list -o json", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				list, err := cl.Keys().List(ctx)
-				if err != nil {
-					return err
-				}
-				return c.Print(&pb.ListKeysResponse{Keys: list}, keysTable(list...))
-			})
-		},
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
+			list, err := cl.Keys().List(ctx)
+			if err != nil {
+				return err
+			}
+			return c.Print(&pb.ListKeysResponse{Keys: list}, keysTable(list...))
+		}),
 	}
 }
 

@@ -119,9 +119,9 @@ func newGet(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "get ID [PATH]", Short: "Download a file to PATH, or to standard output", Args: cobra.RangeArgs(1, 2),
 		Example: "  holdfast file get " + exampleID + " cat.jpg\n  holdfast file get " + exampleID + " --derived thumbnail.jpg > small.jpg",
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return cli.WithExitCode(get(cmd.Context(), c, args[0], strings.Join(args[1:], ""), derived, unscanned))
-		},
+		RunE: c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
+			return get(ctx, c, cl, args[0], strings.Join(args[1:], ""), derived, unscanned)
+		}),
 	}
 
 	cmd.Flags().StringVar(&derived, "derived", "", "download the derived file with this name instead")
@@ -129,16 +129,10 @@ func newGet(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bool) error {
+func get(ctx context.Context, c *cli.CLI, cl *client.Client, id, path, derived string, unscanned bool) error {
 	if path == "-" {
 		path = ""
 	}
-
-	cl, err := c.Dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer cl.Close()
 
 	f, err := cl.Files().Get(ctx, id)
 	if err != nil {

@@ -35,13 +35,6 @@ func NewPolicy(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// withPolicies connects to the cluster and calls f with a client for the Policies service.
-func withPolicies(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.PoliciesClient) error) error {
-	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-		return f(ctx, pb.NewPoliciesClient(cl.Conn()))
-	})
-}
-
 // policyFlags contains the flags that set the fields of a policy.
 type policyFlags struct {
 	name, algorithm, scope, resource, calendar, timeZone, onUnavailable, description string
@@ -134,15 +127,13 @@ func newPolicyList(c *cli.CLI) *cobra.Command {
 	req := &pb.ListPoliciesRequest{}
 	cmd := &cobra.Command{
 		Use: "list", Short: "List all policies", Example: "  holdfast policy list", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				list, err := allPolicies(ctx, api, req)
-				if err != nil {
-					return err
-				}
-				return c.Print(&pb.ListPoliciesResponse{Policies: list}, policiesTable(list))
-			})
-		},
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
+			list, err := allPolicies(ctx, pb.NewPoliciesClient(cl.Conn()), req)
+			if err != nil {
+				return err
+			}
+			return c.Print(&pb.ListPoliciesResponse{Policies: list}, policiesTable(list))
+		}),
 	}
 
 	cmd.Flags().StringVar(&req.Contains, "text", "", "only policies whose name contains this text")

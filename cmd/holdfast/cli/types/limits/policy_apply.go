@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/yamljson"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
@@ -50,11 +51,11 @@ unless you use --prune. Policies without clients in the file keep all their clie
 				return cli.UsageErrorf("%s has no policies: with --prune, this would delete all policies of the cluster", file)
 			}
 
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				// The server stops applying changes when its time budget runs out. Repeat the request until all are applied.
 				all := &pb.ApplyPoliciesResponse{}
 				for more := true; more; {
-					resp, err := api.ApplyPolicies(ctx, req)
+					resp, err := pb.NewPoliciesClient(cl.Conn()).ApplyPolicies(ctx, req)
 					if err != nil {
 						return err
 					}
@@ -119,33 +120,32 @@ func newPolicyExport(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "export [FILE]", Short: "Write all policies and their clients as a file for apply",
 		Example: "  holdfast policy export policies.yaml\n  holdfast policy export -o json", Args: cobra.MaximumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				policies, err := allPolicies(ctx, api, &pb.ListPoliciesRequest{})
-				if err != nil {
-					return err
-				}
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
+			api := pb.NewPoliciesClient(cl.Conn())
+			policies, err := allPolicies(ctx, api, &pb.ListPoliciesRequest{})
+			if err != nil {
+				return err
+			}
 
-				export := &pb.ApplyPoliciesRequest{}
-				for _, p := range policies {
-					spec := specOf(p)
-					for token := ""; ; {
-						resp, err := api.ListClients(ctx, &pb.ListClientsRequest{PolicyId: p.PolicyId, PageSize: maxPageSize, PageToken: token})
-						if err != nil {
-							return err
-						}
-
-						spec.Clients = append(spec.Clients, resp.Clients...)
-						if token = resp.NextPageToken; token == "" {
-							break
-						}
+			export := &pb.ApplyPoliciesRequest{}
+			for _, p := range policies {
+				spec := specOf(p)
+				for token := ""; ; {
+					resp, err := api.ListClients(ctx, &pb.ListClientsRequest{PolicyId: p.PolicyId, PageSize: maxPageSize, PageToken: token})
+					if err != nil {
+						return err
 					}
-					export.Policies = append(export.Policies, spec)
-				}
 
-				return writePolicies(c, export, append(args, "-")[0])
-			})
-		},
+					spec.Clients = append(spec.Clients, resp.Clients...)
+					if token = resp.NextPageToken; token == "" {
+						break
+					}
+				}
+				export.Policies = append(export.Policies, spec)
+			}
+
+			return writePolicies(c, export, append(args, "-")[0])
+		}),
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -52,28 +53,26 @@ the command reads standard input. For the files of policy export, use policy app
 func newPolicyDomains(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "domains", Short: "List the domains imported for Envoy", Example: "  holdfast policy domains\n  holdfast policy domains -o yaml", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp := &pb.ListEnvoyResponse{}
-				for more := true; more; more = resp.NextPageToken != "" {
-					page, err := api.ListEnvoy(ctx, &pb.ListEnvoyRequest{PageToken: resp.NextPageToken})
-					if err != nil {
-						return err
-					}
-					resp.Domains = append(resp.Domains, page.Domains...)
-					resp.NextPageToken = page.NextPageToken
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
+			resp := &pb.ListEnvoyResponse{}
+			for more := true; more; more = resp.NextPageToken != "" {
+				page, err := pb.NewPoliciesClient(cl.Conn()).ListEnvoy(ctx, &pb.ListEnvoyRequest{PageToken: resp.NextPageToken})
+				if err != nil {
+					return err
 				}
+				resp.Domains = append(resp.Domains, page.Domains...)
+				resp.NextPageToken = page.NextPageToken
+			}
 
-				total := uint32(len(resp.Domains))
-				resp.Total = &total
+			total := uint32(len(resp.Domains))
+			resp.Total = &total
 
-				t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
-				for _, d := range resp.Domains {
-					t.Add(d.Domain, cli.FormatBytes(float64(len(d.Yaml))), cli.FormatTime(d.UpdatedAt), d.Actor)
-				}
-				return c.Print(resp, t)
-			})
-		},
+			t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
+			for _, d := range resp.Domains {
+				t.Add(d.Domain, cli.FormatBytes(float64(len(d.Yaml))), cli.FormatTime(d.UpdatedAt), d.Actor)
+			}
+			return c.Print(resp, t)
+		}),
 	}
 }
 

@@ -22,15 +22,13 @@ func newTop(c *cli.CLI) *cobra.Command {
   holdfast limit top --policy api --minutes 60
   holdfast limit top --domain edge --prefix remote_address=10. -o json`,
 		Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewLimitsClient(cl.Conn()).Top(ctx, &req)
-				if err != nil {
-					return err
-				}
-				return printTop(c, resp)
-			})
-		},
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
+			resp, err := pb.NewLimitsClient(cl.Conn()).Top(ctx, &req)
+			if err != nil {
+				return err
+			}
+			return printTop(c, resp)
+		}),
 	}
 
 	f := cmd.Flags()

@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links/linkfile"
@@ -33,33 +34,29 @@ func newExport(c *cli.CLI) *cobra.Command {
 				return cli.UsageErrorf("cannot export as %q: use --format csv or --format json", format)
 			}
 
-			cl, err := c.Dial(cmd.Context())
-			if err != nil {
-				return err
-			}
-			defer cl.Close()
+			return c.Connect(cmd.Context(), func(cl *client.Client) error {
+				all := cl.Links().Export(cmd.Context(), req)
+				if file == "" {
+					return write(c.Stdout, all)
+				}
 
-			all := cl.Links().Export(cmd.Context(), req)
-			if file == "" {
-				return cli.WithExitCode(write(c.Stdout, all))
-			}
+				n := 0
+				progress := c.Progress("exporting", 0)
+				counted := func(yield func(*links.CreateRequest, error) bool) {
+					all(func(l *links.CreateRequest, err error) bool {
+						n++
+						progress.Add(1)
+						return yield(l, err)
+					})
+				}
 
-			n := 0
-			progress := c.Progress("exporting", 0)
-			counted := func(yield func(*links.CreateRequest, error) bool) {
-				all(func(l *links.CreateRequest, err error) bool {
-					n++
-					progress.Add(1)
-					return yield(l, err)
-				})
-			}
-
-			err = replaceFile(file, func(w io.Writer) error { return write(w, counted) })
-			progress.Done()
-			if err != nil {
-				return cli.WithExitCode(err)
-			}
-			return c.PrintValue(map[string]int{"exported": n}, cli.TextTable(fmt.Sprintf("exported %d to %s", n, file)))
+				err := replaceFile(file, func(w io.Writer) error { return write(w, counted) })
+				progress.Done()
+				if err != nil {
+					return err
+				}
+				return c.PrintValue(map[string]int{"exported": n}, cli.TextTable(fmt.Sprintf("exported %d to %s", n, file)))
+			})
 		},
 	}
 

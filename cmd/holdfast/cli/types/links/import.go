@@ -53,24 +53,20 @@ exit code is then 1. Existing links are never changed, so it is safe to import a
 				return err
 			}
 
-			cl, err := c.Dial(cmd.Context())
-			if err != nil {
-				return err
-			}
-			defer cl.Close()
+			return c.Connect(cmd.Context(), func(cl *client.Client) error {
+				im := &importer{links: cl.Links(), user: user, DryRun: dryRun, IgnoredColumns: []string{}, Errors: []lineNote{}, Warnings: []lineNote{}}
+				if cmd.Flags().Changed("domain") {
+					im.domain = &domain
+				}
 
-			im := &importer{links: cl.Links(), user: user, DryRun: dryRun, IgnoredColumns: []string{}, Errors: []lineNote{}, Warnings: []lineNote{}}
-			if cmd.Flags().Changed("domain") {
-				im.domain = &domain
-			}
-
-			err = im.run(cmd.Context(), data, c.Progress("importing", 0))
-			if errors.Is(err, client.ErrPermission) {
-				err = cli.WithExitCode(fmt.Errorf("the import stopped at a link whose owner or domain you may not use; --user sets an owner for links without one: %w", err))
-			} else if err != nil {
-				err = cli.WithExitCode(fmt.Errorf("the import stopped, and continues if you run it again: %w", err))
-			}
-			return cmp.Or(err, im.print(c))
+				err := im.run(cmd.Context(), data, c.Progress("importing", 0))
+				if errors.Is(err, client.ErrPermission) {
+					err = fmt.Errorf("the import stopped at a link whose owner or domain you may not use; --user sets an owner for links without one: %w", err)
+				} else if err != nil {
+					err = fmt.Errorf("the import stopped, and continues if you run it again: %w", err)
+				}
+				return cmp.Or(err, im.print(c))
+			})
 		},
 	}
 

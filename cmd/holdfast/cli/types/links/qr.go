@@ -21,25 +21,23 @@ func newQR(c *cli.CLI) *cobra.Command {
 		Use: "qr CODE [FILE]", Short: "Draw the QR code of a link in the terminal, or save it as PNG or SVG",
 		Example: "  holdfast link qr home\n  holdfast link qr home home.png --size 1000 --error-correction H\n  holdfast link qr home --format svg",
 		Args:    cobra.RangeArgs(1, 2),
-		RunE: func(cmd *cobra.Command, args []string) error {
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
 			file := fileOf(args[1:])
 			req.ShortCode = args[0]
 			req.Format = cmp.Or(req.Format, extension(file), "text")
 
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				image, err := pb.NewLinksClient(cl.Conn()).QRCode(ctx, req)
-				if err != nil {
-					return err
-				}
-				if file == "" {
-					return printImage(c, image)
-				}
-				if err := os.WriteFile(file, image.Data, 0o666); err != nil {
-					return err
-				}
-				return c.PrintValue(map[string]string{"file": file}, cli.TextTable("wrote "+file))
-			})
-		},
+			image, err := pb.NewLinksClient(cl.Conn()).QRCode(ctx, req)
+			if err != nil {
+				return err
+			}
+			if file == "" {
+				return printImage(c, image)
+			}
+			if err := os.WriteFile(file, image.Data, 0o666); err != nil {
+				return err
+			}
+			return c.PrintValue(map[string]string{"file": file}, cli.TextTable("wrote "+file))
+		}),
 	}
 
 	cli.AddFlags(cmd, req, flags{

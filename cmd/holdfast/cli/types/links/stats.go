@@ -23,7 +23,7 @@ func newStats(c *cli.CLI) *cobra.Command {
 		Example: `  holdfast link stats home
   holdfast link stats home --from 2026-03-01 --to 2026-03-31 --time-zone Europe/Zurich --exclude-bots
   holdfast link stats home --interval hour --csv > clicks.csv`,
-		RunE: func(cmd *cobra.Command, args []string) error {
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
 			for _, bound := range []*string{&req.From, &req.To} {
 				if age, err := cli.ParseDuration(*bound); err == nil {
 					*bound = time.Now().Add(-age).Format(time.RFC3339)
@@ -31,23 +31,21 @@ func newStats(c *cli.CLI) *cobra.Command {
 			}
 
 			req.ShortCode = args[0]
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				api := pb.NewStatisticsClient(cl.Conn())
-				if asCSV {
-					file, err := api.StatsCSV(ctx, req)
-					if err == nil {
-						_, err = c.Stdout.Write(file.Data)
-					}
-					return err
+			api := pb.NewStatisticsClient(cl.Conn())
+			if asCSV {
+				file, err := api.StatsCSV(ctx, req)
+				if err == nil {
+					_, err = c.Stdout.Write(file.Data)
 				}
+				return err
+			}
 
-				resp, err := api.Stats(ctx, req)
-				if err != nil {
-					return err
-				}
-				return c.Print(resp, statsTable(resp))
-			})
-		},
+			resp, err := api.Stats(ctx, req)
+			if err != nil {
+				return err
+			}
+			return c.Print(resp, statsTable(resp))
+		}),
 	}
 
 	cli.AddFlags(cmd, req, map[string]string{

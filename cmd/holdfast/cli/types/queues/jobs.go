@@ -79,22 +79,20 @@ func asJobCommand(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra
 	noWait := cmd.Flags().Bool("no-wait", false, "return when the job has started")
 	cmd.ValidArgsFunction = cobra.NoFileCompletions
 
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
 		request.Queue = args[0]
-		return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-			job, err := pb.NewQueuesClient(cl.Conn()).StartJob(ctx, request)
-			if err != nil {
-				return err
-			}
-			if !*noWait {
-				job, err = waitForJob(cmd.Context(), c, cl, job) // not ctx, whose timeout is meant for a single call
-			}
-			if job.Refused > 0 {
-				c.Warnf("%d matching tasks were left as they are, for example because they are running, not due yet, past their deadline or finished; queue retry or queue cancel of one says why", job.Refused)
-			}
-			return errors.Join(err, c.Print(job, jobTable(job)))
-		})
-	}
+		job, err := pb.NewQueuesClient(cl.Conn()).StartJob(ctx, request)
+		if err != nil {
+			return err
+		}
+		if !*noWait {
+			job, err = waitForJob(cmd.Context(), c, cl, job) // not ctx, whose timeout is meant for a single call
+		}
+		if job.Refused > 0 {
+			c.Warnf("%d matching tasks were left as they are, for example because they are running, not due yet, past their deadline or finished; queue retry or queue cancel of one says why", job.Refused)
+		}
+		return errors.Join(err, c.Print(job, jobTable(job)))
+	})
 
 	return cmd
 }

@@ -38,22 +38,14 @@ func newClearFlag(c *cli.CLI) *cobra.Command {
 }
 
 func newRevokeUser(c *cli.CLI) *cobra.Command {
-	req := &pb.RevokeUserRequest{}
-	cmd := &cobra.Command{
+	return c.Command(cli.RPCCommand{
 		Use: "revoke-user USER", Short: "End the sessions of a user: all, all but one, or those of one login",
 		Example: `  holdfast session revoke-user ann
   holdfast session revoke-user ann --except ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB
   holdfast session revoke-user ann --login sso-7`,
-		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			req.UserId = args[0]
-			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.RevokeUser, req, revokedTable)
-		},
-	}
-
-	cmd.Flags().StringVar(&req.Except, "except", "", "id of a session to keep")
-	cmd.Flags().StringVar(&req.Login, "login", "", "end only the sessions of this login")
-	return cmd
+		Method: sessionsService + "RevokeUser", Args: []string{"user_id"}, Table: cli.TableOf(revokedTable),
+		Flags: map[string]string{"except": "id of a session to keep", "login": "end only the sessions of this login"},
+	})
 }
 
 func newEraseUser(c *cli.CLI) *cobra.Command {

@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"context"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -24,12 +23,7 @@ func newSearch(c *cli.CLI) *cobra.Command {
 				return err
 			}
 
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.Search(ctx, req)
-				if err != nil {
-					return err
-				}
-
+			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Search, req, func(resp *pb.SearchSessionsResponse) *cli.Table {
 				t := &cli.Table{Header: []string{"session", "user", "type", "state", "device", "ip", "created"}}
 				for _, session := range resp.Sessions {
 					t.Add(session.SessionId, session.UserId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt))
@@ -43,7 +37,7 @@ func newSearch(c *cli.CLI) *cobra.Command {
 				if resp.Unreadable > 0 {
 					fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", resp.Unreadable)
 				}
-				return c.Print(resp, t)
+				return t
 			})
 		},
 	}

@@ -42,13 +42,6 @@ the shell history and the process list.`,
 	return cmd
 }
 
-// withSessions connects and calls f with the client of the Sessions service.
-func withSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) error) error {
-	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-		return f(ctx, pb.NewSessionsClient(cl.Conn()))
-	})
-}
-
 // maxTokenBytes bounds the read from standard input. Every token is shorter.
 const maxTokenBytes = 4 << 10
 
@@ -214,8 +207,8 @@ func newValidate(c *cli.CLI) *cobra.Command {
 				return err
 			}
 
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.Validate(ctx, req)
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				resp, err := pb.NewSessionsClient(cl.Conn()).Validate(ctx, req)
 				if err != nil {
 					return err
 				}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -152,7 +153,8 @@ With --version, the change fails if the attributes have changed since that versi
 				return cli.UsageErrorf("--version needs --set or --remove")
 			}
 
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				s := pb.NewSessionsClient(cl.Conn())
 				var resp *pb.SetAttributesResponse
 				if show {
 					session, err := s.Get(ctx, &pb.GetSessionRequest{SessionId: args[0]})

@@ -124,16 +124,14 @@ func newBan(c *cli.CLI) *cobra.Command {
 		Use: "ban INDEX WORD", Short: "Hide all phrases that contain a word, on all nodes at once", Args: cobra.ExactArgs(2),
 		Long:    "It creates a rule, whose name it prints. To ban many words, use one rule: holdfast suggest rule put.",
 		Example: "  holdfast suggest ban shop counterfeit",
-		RunE: func(cmd *cobra.Command, args []string) error {
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
 			hash := sha256.Sum256([]byte(args[1])) // the audit log shows names, and a word may be personal
 			rule := &suggest.Rule{Index: args[0], Name: fmt.Sprintf("ban-%x", hash[:6]), Action: suggest.Ban, Words: args[1:]}
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				if err := cl.Suggest(args[0]).PutRule(ctx, rule); err != nil {
-					return err
-				}
-				return c.Print(rule, rulesTable(rule))
-			})
-		},
+			if err := cl.Suggest(args[0]).PutRule(ctx, rule); err != nil {
+				return err
+			}
+			return c.Print(rule, rulesTable(rule))
+		}),
 	}
 }
 
