@@ -16,9 +16,7 @@ func newFinalize(c *cli.CLI) *cobra.Command {
 		Long: `finalize raises the cluster's feature level to that of the new version, which turns on its new features. All nodes must
 be up and run that version. This cannot be undone: afterwards, the previous version cannot start on the data.`,
 		Example: "  holdfast cluster finalize", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.finalize(ctx) })
-		},
+		RunE: operationRunE(c, func(ctx context.Context, o *operation, _ []string) error { return o.finalize(ctx) }),
 	}
 }
 

@@ -25,21 +25,19 @@ only stops leading, which also works with three nodes. To put the node back into
 
 	dryRun := dryRunFlag(cmd)
 	leaders := cmd.Flags().Bool("leaders", false, "move only the leadership")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := callWithTimeout(ctx, o.cluster.Drain, &pb.DrainRequest{Node: args[0], DryRun: *dryRun, Leaders: *leaders})
-			if err != nil || *dryRun {
-				return o.printPlan(plan, err)
-			}
-			if *leaders {
-				return o.waitUntilLeadershipDrained(ctx, args[0], plan)
-			}
-			if err := o.waitUntilDrained(ctx, args[0]); err != nil {
-				return err
-			}
-			return o.printOutcome(ctx, plan, fmt.Sprintf("%[1]s is empty: stop it, or remove it with holdfast cluster remove %[1]s; to use it again, run holdfast cluster undrain %[1]s", args[0]))
-		})
-	}
+	cmd.RunE = operationRunE(c, func(ctx context.Context, o *operation, args []string) error {
+		plan, err := callWithTimeout(ctx, o.cluster.Drain, &pb.DrainRequest{Node: args[0], DryRun: *dryRun, Leaders: *leaders})
+		if err != nil || *dryRun {
+			return o.printPlan(plan, err)
+		}
+		if *leaders {
+			return o.waitUntilLeadershipDrained(ctx, args[0], plan)
+		}
+		if err := o.waitUntilDrained(ctx, args[0]); err != nil {
+			return err
+		}
+		return o.printOutcome(ctx, plan, fmt.Sprintf("%[1]s is empty: stop it, or remove it with holdfast cluster remove %[1]s; to use it again, run holdfast cluster undrain %[1]s", args[0]))
+	})
 
 	return cmd
 }
@@ -79,20 +77,18 @@ func newUndrain(c *cli.CLI) *cobra.Command {
 	}
 
 	dryRun := dryRunFlag(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := callWithTimeout(ctx, o.cluster.Undrain, &pb.UndrainRequest{Node: args[0], DryRun: *dryRun})
-			if err != nil || *dryRun {
-				return o.printPlan(plan, err)
-			}
+	cmd.RunE = operationRunE(c, func(ctx context.Context, o *operation, args []string) error {
+		plan, err := callWithTimeout(ctx, o.cluster.Undrain, &pb.UndrainRequest{Node: args[0], DryRun: *dryRun})
+		if err != nil || *dryRun {
+			return o.printPlan(plan, err)
+		}
 
-			o.interruptedHint = hintReplicasMoving
-			if err := o.waitForSteps(ctx, "undrain "+args[0], remainingSteps); err != nil {
-				return err
-			}
-			return o.printOutcome(ctx, plan, args[0]+" takes replicas again")
-		})
-	}
+		o.interruptedHint = hintReplicasMoving
+		if err := o.waitForSteps(ctx, "undrain "+args[0], remainingSteps); err != nil {
+			return err
+		}
+		return o.printOutcome(ctx, plan, args[0]+" takes replicas again")
+	})
 
 	return cmd
 }
@@ -110,9 +106,9 @@ directory and --join.`,
 
 	dryRun := dryRunFlag(cmd)
 	cmd.Flags().BoolVar(&force, "force", false, "the machine is lost: replace its replicas without draining it")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.remove(ctx, args[0], force, *dryRun) })
-	}
+	cmd.RunE = operationRunE(c, func(ctx context.Context, o *operation, args []string) error {
+		return o.remove(ctx, args[0], force, *dryRun)
+	})
 	return cmd
 }
 

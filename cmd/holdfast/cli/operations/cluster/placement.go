@@ -51,6 +51,13 @@ func runOperation(c *cli.CLI, cmd *cobra.Command, do func(context.Context, *oper
 	return err
 }
 
+// operationRunE returns the RunE of a command that does all its work within runOperation.
+func operationRunE(c *cli.CLI, do func(ctx context.Context, o *operation, args []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return do(ctx, o, args) })
+	}
+}
+
 // callWithTimeout invokes the RPC f with a timeout of cli.CallTimeout.
 func callWithTimeout[Q, R any](ctx context.Context, f func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
 	ctx, cancel := context.WithTimeout(ctx, cli.CallTimeout)
@@ -147,20 +154,18 @@ rebalance waits until no replica needs to move.`,
 	}
 
 	dryRun := dryRunFlag(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := callWithTimeout(ctx, o.cluster.Plan, &pb.PlanRequest{})
-			if err != nil || *dryRun {
-				return o.printPlan(plan, err)
-			}
+	cmd.RunE = operationRunE(c, func(ctx context.Context, o *operation, _ []string) error {
+		plan, err := callWithTimeout(ctx, o.cluster.Plan, &pb.PlanRequest{})
+		if err != nil || *dryRun {
+			return o.printPlan(plan, err)
+		}
 
-			o.interruptedHint = hintReplicasMoving
-			if err := o.waitForSteps(ctx, "rebalance", remainingSteps); err != nil {
-				return err
-			}
-			return o.printOutcome(ctx, plan, "the cluster is balanced")
-		})
-	}
+		o.interruptedHint = hintReplicasMoving
+		if err := o.waitForSteps(ctx, "rebalance", remainingSteps); err != nil {
+			return err
+		}
+		return o.printOutcome(ctx, plan, "the cluster is balanced")
+	})
 
 	return cmd
 }

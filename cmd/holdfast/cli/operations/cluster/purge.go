@@ -26,9 +26,7 @@ Some copies outlive an erasure: the stored results of commands for up to an hour
 events until their deletion is no longer pending, plus ten minutes. Purge after that time. Backups and buckets are not changed.
 See docs/personal-data.md.`,
 		Example: "  holdfast cluster purge", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.purge(ctx) })
-		},
+		RunE: operationRunE(c, func(ctx context.Context, o *operation, _ []string) error { return o.purge(ctx) }),
 	}
 }
 

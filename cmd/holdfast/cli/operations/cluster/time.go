@@ -27,9 +27,7 @@ Correct the clocks first. Without --yes, reset-time only shows what it would do.
 	}
 
 	yes := cmd.Flags().Bool("yes", false, "set the time")
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.resetTime(ctx, *yes) })
-	}
+	cmd.RunE = operationRunE(c, func(ctx context.Context, o *operation, _ []string) error { return o.resetTime(ctx, *yes) })
 	return cmd
 }
 
