@@ -49,3 +49,11 @@ func isEmpty(value pflag.Value) bool {
 	}
 	return value.Type() == "string" && value.String() == ""
 }
+
+// IfSet returns a pointer to value if the named flag is on the command line, and otherwise nil. It is for optional request fields.
+func IfSet[T any](cmd *cobra.Command, flag string, value T) *T {
+	if !cmd.Flags().Changed(flag) {
+		return nil
+	}
+	return &value
+}

@@ -35,37 +35,29 @@ func NewPolicy(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// policyFlags contains the flags that set the fields of a policy.
-type policyFlags struct {
-	name, algorithm, scope, resource, calendar, timeZone, onUnavailable, description string
-	rate, burst, rollout                                                             uint32
-	window                                                                           float64
-	priority                                                                         int32
-	active, shadow                                                                   bool
-}
-
-func (p *policyFlags) add(cmd *cobra.Command) {
+// addPolicyFlags adds the flags that set the fields of p.
+func addPolicyFlags(cmd *cobra.Command, p *pb.CreatePolicyRequest) {
 	f := cmd.Flags()
-	f.StringVar(&p.name, "name", "", "unique name")
-	f.StringVar(&p.algorithm, "algorithm", "token_bucket", strings.Join(limits.Algorithms(), ", "))
-	f.Uint32Var(&p.rate, "rate", 0, "tokens per window; for concurrency, the number of concurrent requests")
-	f.Var((*cli.Seconds)(&p.window), "window", "length of the window; for concurrency, the time after which an unreleased slot becomes free")
-	f.Uint32Var(&p.burst, "burst", 0, "tokens that can be taken at once, for token_bucket (default: the rate) and leaky_bucket (default: 1)")
-	f.StringVar(&p.scope, "scope", "", "what has its own quota: client (default), api_key, ip, region, resource, or several joined with +")
-	f.StringVar(&p.resource, "resource", "", `resource that the policy applies to: an exact name, or a prefix followed by "*" (default: all)`)
-	f.StringVar(&p.calendar, "calendar", "", "for fixed_window, instead of --window: minute, hour, day, week, month or year")
-	f.StringVar(&p.timeZone, "time-zone", "", "time zone of --calendar, such as Europe/Zurich (default UTC)")
-	f.StringVar(&p.onUnavailable, "on-unavailable", "", "how SDKs decide lease-based checks while the cluster is unreachable: allow, deny or local (default local)")
-	f.StringVar(&p.description, "description", "", "free text")
-	f.Uint32Var(&p.rollout, "rollout", 100, "percentage of clients that the policy applies to")
-	f.Int32Var(&p.priority, "priority", 0, "of several policies with the same scope, those with the highest priority apply")
-	f.BoolVar(&p.active, "active", true, "apply the policy")
-	f.BoolVar(&p.shadow, "shadow", false, "count and report requests, but never deny them")
+	f.StringVar(&p.Name, "name", "", "unique name")
+	f.StringVar(&p.Algorithm, "algorithm", "token_bucket", strings.Join(limits.Algorithms(), ", "))
+	f.Uint32Var(&p.RateLimit, "rate", 0, "tokens per window; for concurrency, the number of concurrent requests")
+	f.Var((*cli.Seconds)(&p.TimeWindow), "window", "length of the window; for concurrency, the time after which an unreleased slot becomes free")
+	f.Uint32Var(&p.BurstCapacity, "burst", 0, "tokens that can be taken at once, for token_bucket (default: the rate) and leaky_bucket (default: 1)")
+	f.StringVar(&p.Scope, "scope", "", "what has its own quota: client (default), api_key, ip, region, resource, or several joined with +")
+	f.StringVar(&p.Resource, "resource", "", `resource that the policy applies to: an exact name, or a prefix followed by "*" (default: all)`)
+	f.StringVar(&p.Calendar, "calendar", "", "for fixed_window, instead of --window: minute, hour, day, week, month or year")
+	f.StringVar(&p.TimeZone, "time-zone", "", "time zone of --calendar, such as Europe/Zurich (default UTC)")
+	f.StringVar(&p.OnUnavailable, "on-unavailable", "", "how SDKs decide lease-based checks while the cluster is unreachable: allow, deny or local (default local)")
+	f.StringVar(&p.Description, "description", "", "free text")
+	p.RolloutPercent = f.Uint32("rollout", 100, "percentage of clients that the policy applies to")
+	f.Int32Var(&p.Priority, "priority", 0, "of several policies with the same scope, those with the highest priority apply")
+	p.Active = f.Bool("active", true, "apply the policy")
+	f.BoolVar(&p.Shadow, "shadow", false, "count and report requests, but never deny them")
 	_ = cmd.RegisterFlagCompletionFunc("algorithm", cobra.FixedCompletions(limits.Algorithms(), cobra.ShellCompDirectiveNoFileComp))
 }
 
 func newPolicyCreate(c *cli.CLI) *cobra.Command {
-	var p policyFlags
+	req := &pb.CreatePolicyRequest{}
 	cmd := &cobra.Command{
 		Use:   "create NAME --rate N --window DURATION",
 		Short: "Create a policy",
@@ -74,16 +66,11 @@ func newPolicyCreate(c *cli.CLI) *cobra.Command {
   holdfast policy create quota --algorithm fixed_window --rate 100000 --calendar month`,
 		Args: cli.ArgOrFlag("name"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			req := &pb.CreatePolicyRequest{
-				Name: p.name, Algorithm: p.algorithm, RateLimit: p.rate, TimeWindow: p.window, BurstCapacity: p.burst,
-				Active: &p.active, Shadow: p.shadow, RolloutPercent: &p.rollout, Priority: p.priority, Scope: p.scope,
-				Resource: p.resource, Calendar: p.calendar, TimeZone: p.timeZone, OnUnavailable: p.onUnavailable, Description: p.description,
-			}
 			return cli.Call(c, cmd, pb.NewPoliciesClient, pb.PoliciesClient.CreatePolicy, req, policyTable)
 		},
 	}
 
-	p.add(cmd)
+	addPolicyFlags(cmd, req)
 	_ = cmd.MarkFlagRequired("name")
 	_ = cmd.MarkFlagRequired("rate")
 	return cmd
@@ -161,49 +148,41 @@ func allPolicies(ctx context.Context, api pb.PoliciesClient, req *pb.ListPolicie
 }
 
 func newPolicyUpdate(c *cli.CLI) *cobra.Command {
-	var p policyFlags
+	var p pb.CreatePolicyRequest
 	var revision uint32
 	cmd := &cobra.Command{
 		Use: "update POLICY", Short: "Change a policy; fields without a flag stay as they are",
 		Example: "  holdfast policy update api --rate 200\n  holdfast policy update api --active=false", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &pb.UpdatePolicyRequest{PolicyId: args[0], ExpectedRevision: revision}
-			given := func(name string) bool { return cmd.Flags().Changed(name) }
-			if given("expected-revision") && revision == 0 {
+			if cmd.Flags().Changed("expected-revision") && revision == 0 {
 				return cli.UsageErrorf("--expected-revision must be at least 1, the revision of a new policy")
 			}
 
-			setIfGiven(given("name"), &req.Name, &p.name)
-			setIfGiven(given("algorithm"), &req.Algorithm, &p.algorithm)
-			setIfGiven(given("rate"), &req.RateLimit, &p.rate)
-			setIfGiven(given("window"), &req.TimeWindow, &p.window)
-			setIfGiven(given("burst"), &req.BurstCapacity, &p.burst)
-			setIfGiven(given("scope"), &req.Scope, &p.scope)
-			setIfGiven(given("resource"), &req.Resource, &p.resource)
-			setIfGiven(given("calendar"), &req.Calendar, &p.calendar)
-			setIfGiven(given("time-zone"), &req.TimeZone, &p.timeZone)
-			setIfGiven(given("on-unavailable"), &req.OnUnavailable, &p.onUnavailable)
-			setIfGiven(given("description"), &req.Description, &p.description)
-			setIfGiven(given("rollout"), &req.RolloutPercent, &p.rollout)
-			setIfGiven(given("priority"), &req.Priority, &p.priority)
-			setIfGiven(given("active"), &req.Active, &p.active)
-			setIfGiven(given("shadow"), &req.Shadow, &p.shadow)
+			req.Name = cli.IfSet(cmd, "name", p.Name)
+			req.Algorithm = cli.IfSet(cmd, "algorithm", p.Algorithm)
+			req.RateLimit = cli.IfSet(cmd, "rate", p.RateLimit)
+			req.TimeWindow = cli.IfSet(cmd, "window", p.TimeWindow)
+			req.BurstCapacity = cli.IfSet(cmd, "burst", p.BurstCapacity)
+			req.Scope = cli.IfSet(cmd, "scope", p.Scope)
+			req.Resource = cli.IfSet(cmd, "resource", p.Resource)
+			req.Calendar = cli.IfSet(cmd, "calendar", p.Calendar)
+			req.TimeZone = cli.IfSet(cmd, "time-zone", p.TimeZone)
+			req.OnUnavailable = cli.IfSet(cmd, "on-unavailable", p.OnUnavailable)
+			req.Description = cli.IfSet(cmd, "description", p.Description)
+			req.RolloutPercent = cli.IfSet(cmd, "rollout", *p.RolloutPercent)
+			req.Priority = cli.IfSet(cmd, "priority", p.Priority)
+			req.Active = cli.IfSet(cmd, "active", *p.Active)
+			req.Shadow = cli.IfSet(cmd, "shadow", p.Shadow)
 
 			return cli.Call(c, cmd, pb.NewPoliciesClient, pb.PoliciesClient.UpdatePolicy, req, policyTable)
 		},
 	}
 
-	p.add(cmd)
+	addPolicyFlags(cmd, &p)
 	cmd.Flags().Uint32Var(&revision, "expected-revision", 0, "fail if the policy has another revision")
 	cli.AllowEmpty(cmd, "scope", "resource", "calendar", "time-zone", "on-unavailable")
 	return cmd
-}
-
-// setIfGiven sets an optional request field to value if the field's flag was given.
-func setIfGiven[T any](given bool, field **T, value *T) {
-	if given {
-		*field = value
-	}
 }
 
 func newPolicyDelete(c *cli.CLI) *cobra.Command {
@@ -225,9 +204,9 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
   holdfast policy assign api mallory --block`, Args: cobra.MinimumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &pb.AssignClientsRequest{PolicyId: args[0], ClientIds: args[1:], Blocked: block, Unlimited: unlimited}
-			setIfGiven(cmd.Flags().Changed("rate"), &req.OverrideRateLimit, &rate)
-			setIfGiven(cmd.Flags().Changed("burst"), &req.OverrideBurstCapacity, &burst)
-			setIfGiven(cmd.Flags().Changed("priority"), &req.Priority, &priority)
+			req.OverrideRateLimit = cli.IfSet(cmd, "rate", rate)
+			req.OverrideBurstCapacity = cli.IfSet(cmd, "burst", burst)
+			req.Priority = cli.IfSet(cmd, "priority", priority)
 
 			var err error
 			if req.EffectiveFrom, err = parseTimeFlag("from", from); err != nil {

@@ -55,9 +55,7 @@ exit code is then 1. Existing links are never changed, so it is safe to import a
 
 			return c.Connect(cmd.Context(), func(cl *client.Client) error {
 				im := &importer{links: cl.Links(), user: user, DryRun: dryRun, IgnoredColumns: []string{}, Errors: []lineNote{}, Warnings: []lineNote{}}
-				if cmd.Flags().Changed("domain") {
-					im.domain = &domain
-				}
+				im.domain = cli.IfSet(cmd, "domain", domain)
 
 				err := im.run(cmd.Context(), data, c.Progress("importing", 0))
 				if errors.Is(err, client.ErrPermission) {

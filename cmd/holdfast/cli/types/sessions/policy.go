@@ -42,7 +42,7 @@ func policyTable(list ...*pb.SessionPolicy) *cli.Table {
 
 func newSetPolicy(c *cli.CLI) *cobra.Command {
 	req := &pb.PutSessionPolicyRequest{}
-	var idle, absolute, refresh, grace time.Duration
+	var idle, absolute, refresh, grace float64
 	var maxSessions, maxDevices, burst uint32
 	cmd := &cobra.Command{
 		Use:   "set-policy TYPE",
@@ -60,10 +60,10 @@ sessions, too.`,
 			}
 
 			req.Type = args[0]
-			req.IdleTimeout, req.AbsoluteTimeout = secondsIfSet(cmd, "idle-timeout", idle), secondsIfSet(cmd, "absolute-timeout", absolute)
-			req.RefreshTimeout, req.RefreshGrace = secondsIfSet(cmd, "refresh-timeout", refresh), secondsIfSet(cmd, "refresh-grace", grace)
-			req.MaxSessions, req.MaxDevices = uint32IfSet(cmd, "max-sessions", &maxSessions), uint32IfSet(cmd, "max-devices", &maxDevices)
-			req.Burst = uint32IfSet(cmd, "burst", &burst)
+			req.IdleTimeout, req.AbsoluteTimeout = cli.IfSet(cmd, "idle-timeout", idle), cli.IfSet(cmd, "absolute-timeout", absolute)
+			req.RefreshTimeout, req.RefreshGrace = cli.IfSet(cmd, "refresh-timeout", refresh), cli.IfSet(cmd, "refresh-grace", grace)
+			req.MaxSessions, req.MaxDevices = cli.IfSet(cmd, "max-sessions", maxSessions), cli.IfSet(cmd, "max-devices", maxDevices)
+			req.Burst = cli.IfSet(cmd, "burst", burst)
 
 			table := func(p *pb.SessionPolicy) *cli.Table { return policyTable(p) }
 			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.PutPolicy, req, table)
@@ -71,10 +71,10 @@ sessions, too.`,
 	}
 
 	f := cmd.Flags()
-	f.Var((*cli.Duration)(&idle), "idle-timeout", "end a session that was not used for this long; 0 for never")
-	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end a session this long after the login")
-	f.Var((*cli.Duration)(&refresh), "refresh-timeout", "how long refresh tokens are valid")
-	f.Var((*cli.Duration)(&grace), "refresh-grace", "how long an exchanged token stays valid for other browser tabs, 10s to 2m")
+	f.Var((*cli.Seconds)(&idle), "idle-timeout", "end a session that was not used for this long; 0 for never")
+	f.Var((*cli.Seconds)(&absolute), "absolute-timeout", "end a session this long after the login")
+	f.Var((*cli.Seconds)(&refresh), "refresh-timeout", "how long refresh tokens are valid")
+	f.Var((*cli.Seconds)(&grace), "refresh-grace", "how long an exchanged token stays valid for other browser tabs, 10s to 2m")
 	f.Uint32Var(&maxSessions, "max-sessions", 0, "maximum number of sessions per user; 0 for the built-in maximum")
 	f.Uint32Var(&maxDevices, "max-devices", 0, "maximum number of devices per user; 0 for unlimited")
 	f.StringVar(&req.OnLimit, "on-limit", "", "what to do when a login exceeds a maximum: refuse or evict_oldest")

@@ -7,7 +7,6 @@ import (
 	"io"
 	"os"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/structpb"
@@ -104,28 +103,11 @@ func typedValue(text string) any {
 	return v
 }
 
-// secondsIfSet returns the value of a duration flag in seconds, or nil if it was not given.
-func secondsIfSet(cmd *cobra.Command, flag string, d time.Duration) *float64 {
-	if !cmd.Flags().Changed(flag) {
-		return nil
-	}
-	s := d.Seconds()
-	return &s
-}
-
-// uint32IfSet returns the value of a flag, or nil if it was not given.
-func uint32IfSet(cmd *cobra.Command, flag string, n *uint32) *uint32 {
-	if !cmd.Flags().Changed(flag) {
-		return nil
-	}
-	return n
-}
-
 func newCreate(c *cli.CLI) *cobra.Command {
 	req := &pb.CreateSessionRequest{}
 	var device, attributes []string
 
-	var idle, absolute, refresh time.Duration
+	var idle, absolute, refresh float64
 	var sessions, devices uint32
 	cmd := &cobra.Command{
 		Use:   "create USER",
@@ -137,9 +119,9 @@ func newCreate(c *cli.CLI) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			req.UserId = args[0]
-			req.IdleTimeout, req.AbsoluteTimeout = secondsIfSet(cmd, "idle-timeout", idle), secondsIfSet(cmd, "absolute-timeout", absolute)
-			req.RefreshTimeout = secondsIfSet(cmd, "refresh-timeout", refresh)
-			req.MaxSessions, req.MaxDevices = uint32IfSet(cmd, "max-sessions", &sessions), uint32IfSet(cmd, "max-devices", &devices)
+			req.IdleTimeout, req.AbsoluteTimeout = cli.IfSet(cmd, "idle-timeout", idle), cli.IfSet(cmd, "absolute-timeout", absolute)
+			req.RefreshTimeout = cli.IfSet(cmd, "refresh-timeout", refresh)
+			req.MaxSessions, req.MaxDevices = cli.IfSet(cmd, "max-sessions", sessions), cli.IfSet(cmd, "max-devices", devices)
 
 			if req.Device, err = parsePairs("device", device, false); err != nil {
 				return err
@@ -157,9 +139,9 @@ func newCreate(c *cli.CLI) *cobra.Command {
 	f.StringArrayVar(&device, "device", nil, "NAME=VALUE that describes the device; fingerprint or id identifies it")
 	f.StringVar(&req.Ip, "ip", "", "IP address of the login")
 	f.BoolVar(&req.RememberMe, "remember-me", false, "also create a refresh token")
-	f.Var((*cli.Duration)(&idle), "idle-timeout", "end the session if it was not used for this long; 0 for never (default: the type's)")
-	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end the session after this time, even if it is in use (default: the type's)")
-	f.Var((*cli.Duration)(&refresh), "refresh-timeout", "how long the refresh token is valid (default: the type's)")
+	f.Var((*cli.Seconds)(&idle), "idle-timeout", "end the session if it was not used for this long; 0 for never (default: the type's)")
+	f.Var((*cli.Seconds)(&absolute), "absolute-timeout", "end the session after this time, even if it is in use (default: the type's)")
+	f.Var((*cli.Seconds)(&refresh), "refresh-timeout", "how long the refresh token is valid (default: the type's)")
 	f.StringArrayVar(&attributes, "attribute", nil, "NAME=VALUE to store with the session; a value that is not JSON is stored as text")
 	f.StringVar(&req.IpBinding, "ip-binding", "", "bind the session to --ip: off, subnet or exact (default: the type's)")
 	f.BoolVar(&req.DeviceBinding, "device-binding", false, "the session is only valid on its device")

@@ -144,9 +144,7 @@ With --version, the change fails if the attributes have changed since that versi
 			if req.Set, err = parsePairs("set", set, true); err != nil {
 				return err
 			}
-			if cmd.Flags().Changed("version") {
-				req.Version = &version
-			}
+			req.Version = cli.IfSet(cmd, "version", version)
 
 			show := len(set)+len(req.Remove) == 0
 			if show && req.Version != nil {
