@@ -4,6 +4,8 @@ import (
 	"errors"
 	"strconv"
 	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
 var errInvalidDuration = errors.New("use a duration such as 500ms, 24h or 7d, or a number of seconds")
@@ -51,3 +53,20 @@ func (s *Seconds) String() string { return new(Duration(float64(*s) * float64(ti
 
 // Type implements pflag.Value.
 func (*Seconds) Type() string { return "duration" }
+
+// ParseTimeFlag parses the value of the named flag as ParseTime does, and returns a usage error if it is invalid. It returns nil for
+// an empty value. If past is true, it also accepts the age 0.
+func ParseTimeFlag(name, text string, past bool) (*timestamppb.Timestamp, error) {
+	if text == "" {
+		return nil, nil
+	}
+	if age, err := ParseDuration(text); err == nil && age == 0 && past {
+		return timestamppb.Now(), nil
+	}
+
+	at, err := ParseTime(text, past)
+	if err != nil {
+		return nil, UsageErrorf("--%s %q: %w", name, text, err)
+	}
+	return timestamppb.New(at), nil
+}

@@ -33,8 +33,11 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// addRequestFlags adds the flags that describe the request to be rate limited. The client id is a positional argument instead.
+// addRequestFlags makes cmd fill req, the request to be rate limited, from flags and from the optional CLIENT argument.
 func addRequestFlags(cmd *cobra.Command, req *limits.Request) {
+	cmd.Args = cobra.MaximumNArgs(1)
+	cmd.PreRunE = func(_ *cobra.Command, args []string) error { return applyClientArg(req, args) }
+
 	f := cmd.Flags()
 	f.StringVar(&req.APIKey, "api-key", "", "API key of the request")
 	f.StringVar(&req.Resource, "resource", "", "requested resource, for example a path")
@@ -75,12 +78,7 @@ func newCheck(c *cli.CLI) *cobra.Command {
 		Example: `  holdfast limit check alice
   holdfast limit check alice --weight 5 -o json
   holdfast limit check alice --peek         # check without taking tokens`,
-		Args: cobra.MaximumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := applyClientArg(&req, args); err != nil {
-				return err
-			}
-
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			msg := &pb.CheckRequest{
 				ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region,
 				Weight: &req.Weight, Policies: req.Policies, Async: lease,
@@ -175,12 +173,7 @@ func newStatus(c *cli.CLI) *cobra.Command {
 		Use:     "status [CLIENT]",
 		Short:   "Show the used and the remaining quota of a client",
 		Example: "  holdfast limit status alice\n  holdfast limit status alice --policy api -o json",
-		Args:    cobra.MaximumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := applyClientArg(&req, args); err != nil {
-				return err
-			}
-
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			policy, err := policyArg(&req)
 			if err != nil {
 				return err
@@ -214,11 +207,7 @@ func newRecord(c *cli.CLI) *cobra.Command {
 		Short: "Charge tokens that were used without a check, even beyond the limit",
 		Example: `  holdfast limit record alice --tokens 250
   holdfast limit record alice --tokens -50     # return tokens`,
-		Args: cobra.MaximumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := applyClientArg(&req, args); err != nil {
-				return err
-			}
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			if tokens == 0 {
 				return cli.UsageErrorf("--tokens: give the number of tokens to charge")
 			}
@@ -243,12 +232,7 @@ func newReset(c *cli.CLI) *cobra.Command {
 		Use:     "reset [CLIENT]",
 		Short:   "Restore the full quota of a client: all its counters, unless flags select some",
 		Example: "  holdfast limit reset alice\n  holdfast limit reset alice --policy api",
-		Args:    cobra.MaximumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := applyClientArg(&req, args); err != nil {
-				return err
-			}
-
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			policy, err := policyArg(&req)
 			if err != nil {
 				return err

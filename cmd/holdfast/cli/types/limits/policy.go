@@ -7,7 +7,6 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
@@ -209,11 +208,11 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 			req.Priority = cli.IfSet(cmd, "priority", priority)
 
 			var err error
-			if req.EffectiveFrom, err = parseTimeFlag("from", from); err != nil {
+			if req.EffectiveFrom, err = cli.ParseTimeFlag("from", from, false); err != nil {
 				return err
 			}
 
-			if req.EffectiveTo, err = parseTimeFlag("to", to); err != nil {
+			if req.EffectiveTo, err = cli.ParseTimeFlag("to", to, false); err != nil {
 				return err
 			}
 
@@ -231,19 +230,6 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 	cmd.Flags().StringVar(&from, "from", "", "start of the assignment: a time, a date, or a duration from now (default: now)")
 	cmd.Flags().StringVar(&to, "to", "", "end of the assignment (default: never)")
 	return cmd
-}
-
-// parseTimeFlag parses the value of a time flag. It returns nil for an empty value.
-func parseTimeFlag(name, value string) (*timestamppb.Timestamp, error) {
-	if value == "" {
-		return nil, nil
-	}
-
-	t, err := cli.ParseTime(value, false)
-	if err != nil {
-		return nil, cli.UsageErrorf("--%s %q: %w", name, value, err)
-	}
-	return timestamppb.New(t), nil
 }
 
 func newPolicyUnassign(c *cli.CLI) *cobra.Command {

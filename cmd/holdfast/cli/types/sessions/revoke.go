@@ -4,11 +4,9 @@ import (
 	"context"
 	"fmt"
 	"strconv"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
@@ -83,7 +81,7 @@ prints the value of --next from which you can continue. It may miss sessions tha
   holdfast session sweep --ip-range 198.51.100.0/24 --device android`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			if req.CreatedBefore, err = timeArg("created-before", before); err != nil {
+			if req.CreatedBefore, err = cli.ParseTimeFlag("created-before", before, true); err != nil {
 				return err
 			}
 			return c.Connect(cmd.Context(), func(cl *client.Client) error { return sweepAll(cmd.Context(), c, cl, req) })
@@ -98,22 +96,6 @@ prints the value of --next from which you can continue. It may miss sessions tha
 	f.StringVar(&req.Next, "next", "", "continue an interrupted sweep with the same conditions")
 	f.BoolVar(&req.DryRun, "dry-run", false, "only count the sessions")
 	return cmd
-}
-
-// timeArg parses a flag value that is a timestamp or an age such as 24h. It returns nil for an empty value.
-func timeArg(flag, text string) (*timestamppb.Timestamp, error) {
-	if text == "" {
-		return nil, nil
-	}
-	if age, err := cli.ParseDuration(text); err == nil && age >= 0 {
-		return timestamppb.New(time.Now().Add(-age)), nil
-	}
-
-	at, err := cli.ParseTime(text, true)
-	if err != nil {
-		return nil, cli.UsageErrorf("--%s %q: %w", flag, text, err)
-	}
-	return timestamppb.New(at), nil
 }
 
 // percentScale converts a percentage to the integer unit of the progress bar.

@@ -16,10 +16,10 @@ func newSearch(c *cli.CLI) *cobra.Command {
 		Use: "search", Short: "List the active sessions of all users that meet the given conditions", Args: cobra.NoArgs,
 		Example: "  holdfast session search --suspicious --created-after 1h\n  holdfast session search --ip-range 198.51.100.0/24 -o json",
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			if req.CreatedBefore, err = timeArg("created-before", before); err != nil {
+			if req.CreatedBefore, err = cli.ParseTimeFlag("created-before", before, true); err != nil {
 				return err
 			}
-			if req.CreatedAfter, err = timeArg("created-after", after); err != nil {
+			if req.CreatedAfter, err = cli.ParseTimeFlag("created-after", after, true); err != nil {
 				return err
 			}
 

@@ -174,21 +174,13 @@ func tokensTable(resp *pb.SessionTokens) *cli.Table {
 
 func newValidate(c *cli.CLI) *cobra.Command {
 	req := &pb.ValidateSessionRequest{}
-	var device []string
 	cmd := &cobra.Command{
 		Use:   "validate TOKEN",
 		Short: "Check an access token and show its session; exit code 1 if it is not valid",
 		Example: `  holdfast session validate - < token.txt
   holdfast session validate - --ip 192.0.2.7 --device os=iOS -o json`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if req.Token, err = tokenArg(args[0]); err != nil {
-				return err
-			}
-			if req.Device, err = parsePairs("device", device, false); err != nil {
-				return err
-			}
-
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewSessionsClient(cl.Conn()).Validate(ctx, req)
 				if err != nil {
@@ -199,13 +191,22 @@ func newValidate(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	addOriginFlags(cmd, &req.Ip, &device)
+	addTokenInput(cmd, &req.Token, &req.Ip, &req.Device)
 	return cmd
 }
 
-func addOriginFlags(cmd *cobra.Command, ip *string, device *[]string) {
+// addTokenInput makes cmd read a token from its argument, and from flags where that token was presented.
+func addTokenInput(cmd *cobra.Command, token, ip *string, device **structpb.Struct) {
 	cmd.Flags().StringVar(ip, "ip", "", "IP address from which the token was presented")
-	cmd.Flags().StringArrayVar(device, "device", nil, "NAME=VALUE of the device on which it was presented")
+	pairs := cmd.Flags().StringArray("device", nil, "NAME=VALUE of the device on which it was presented")
+
+	cmd.PreRunE = func(_ *cobra.Command, args []string) (err error) {
+		if *token, err = tokenArg(args[0]); err != nil {
+			return err
+		}
+		*device, err = parsePairs("device", *pairs, false)
+		return err
+	}
 }
 
 func printValidation(c *cli.CLI, resp *pb.ValidateSessionResponse) error {
@@ -235,51 +236,35 @@ func printValidation(c *cli.CLI, resp *pb.ValidateSessionResponse) error {
 
 func newRefresh(c *cli.CLI) *cobra.Command {
 	req := &pb.RefreshSessionRequest{}
-	var device []string
 	cmd := &cobra.Command{
 		Use: "refresh REFRESH_TOKEN", Short: "Exchange a refresh token for a new pair of tokens",
 		Long: `refresh exchanges a refresh token for new tokens. The old refresh token stays valid for the refresh grace of the session's
 type (10 seconds by default), because other browser tabs may still use it. If it is used after that, it was probably
 stolen, and the session ends.`,
 		Example: "  holdfast session refresh - < refresh-token.txt", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if req.RefreshToken, err = tokenArg(args[0]); err != nil {
-				return err
-			}
-			if req.Device, err = parsePairs("device", device, false); err != nil {
-				return err
-			}
-
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Refresh, req, tokensTable)
 		},
 	}
 
-	addOriginFlags(cmd, &req.Ip, &device)
+	addTokenInput(cmd, &req.RefreshToken, &req.Ip, &req.Device)
 	return cmd
 }
 
 func newRotate(c *cli.CLI) *cobra.Command {
 	req := &pb.RotateSessionRequest{}
-	var device []string
 	cmd := &cobra.Command{
 		Use: "rotate TOKEN", Short: "Replace all tokens of a session at once, for example when privileges change",
 		Example: `  holdfast session rotate - < token.txt
   holdfast session rotate - --step-up-done --ip 192.0.2.7 --device id=laptop`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if req.Token, err = tokenArg(args[0]); err != nil {
-				return err
-			}
-			if req.Device, err = parsePairs("device", device, false); err != nil {
-				return err
-			}
-
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Rotate, req, tokensTable)
 		},
 	}
 
 	cmd.Flags().BoolVar(&req.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag, and adopt --ip and --device")
-	addOriginFlags(cmd, &req.Ip, &device)
+	addTokenInput(cmd, &req.Token, &req.Ip, &req.Device)
 	return cmd
 }
 
