@@ -36,7 +36,7 @@ type RPCCommand struct {
 	//     _before, the duration is subtracted from now.
 	//   - A field that ends in _bytes takes a size, such as 2GiB. A field of type bytes takes text or @FILE.
 	//   - A list takes comma-separated values. A list of messages takes NAME=VALUE,NAME=VALUE for each message.
-	Flags map[string]string
+	Flags Help
 	// Inherited maps request fields to the variables of a parent command's flags. Their values are copied into the request.
 	Inherited map[string]*string
 	// Columns are the fields to print in the table. They are either fields of the response, or fields of the messages in one of its
@@ -54,6 +54,9 @@ type RPCCommand struct {
 	// Wait is how long the method may block, in addition to CallTimeout.
 	Wait time.Duration
 }
+
+// Help maps request fields to the help texts of their flags; see RPCCommand.Flags.
+type Help = map[string]string
 
 // RevisionHelp is the help text of a flag that makes a change conditional.
 const RevisionHelp = "fail unless the settings have this revision"

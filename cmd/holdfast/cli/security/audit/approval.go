@@ -20,7 +20,7 @@ func NewApproval(c *cli.CLI) *cobra.Command {
 	idArg := []string{"id"}
 
 	columns := []string{"id", "state", "target", "person", "created_at", "decided_by"}
-	reasonFlag := flagHelp{"reason": "the reason for the decision"}
+	reasonFlag := cli.Help{"reason": "the reason for the decision"}
 	return c.CommandGroup("approval", "Require a second person for changes to flags and policies",
 		cli.RPCCommand{
 			Use: "protect KIND PATTERN", Short: "Protect a name or a prefix; KIND is flag, policy, envoy or session-policy",
@@ -34,7 +34,7 @@ func NewApproval(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{Use: "protections", Short: "List the protections", Example: example + "protections", Method: service + "ListProtections", Columns: protectionFields},
 		cli.RPCCommand{
 			Use: "list", Short: "List the requests, newest first", Example: example + "list --state pending",
-			Method: service + "ListApprovals", Flags: flagHelp{"state": "pending, applying, applied, rejected, expired, failed or unknown"}, Columns: columns,
+			Method: service + "ListApprovals", Flags: cli.Help{"state": "pending, applying, applied, rejected, expired, failed or unknown"}, Columns: columns,
 		},
 		cli.RPCCommand{
 			Use: "get ID", Short: "Show what a request changes; -o json includes the whole request", Example: example + "get 7",

@@ -17,10 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// flagHelp maps the request fields that become command-line flags to their help texts.
-type flagHelp = map[string]string
-
-var filterFlags = flagHelp{
+var filterFlags = cli.Help{
 	"kind": "config, data, read, denial or eviction", "who": "a principal such as key:deploy, or a person",
 	"area": serve.JoinWords(all.Types.Areas(), "or"), "operation": "an operation such as Kill",
 	"target": "a part of the target", "subject": "the id of a user, client or session", "outcome": "OK, STARTED or the reason of an error",
@@ -30,7 +27,7 @@ var filterFlags = flagHelp{
 
 // New returns the "holdfast audit" command.
 func New(c *cli.CLI) *cobra.Command {
-	flags := cli.MergeFlags(filterFlags, flagHelp{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"})
+	flags := cli.MergeFlags(filterFlags, cli.Help{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"})
 
 	cmd := c.CommandGroup("audit", "Show who changed or read what", cli.RPCCommand{
 		Use: "list", Short: "List records, newest first; -o json includes their differences",

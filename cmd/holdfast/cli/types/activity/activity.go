@@ -20,9 +20,6 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// flagHelp maps request fields to the help text of their flags; see cli.RPCCommand.
-type flagHelp = map[string]string
-
 const service = "holdfast.activity.v1.Activity/"
 
 // New returns the "activity" command.
@@ -33,7 +30,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "create PROJECT", Short: "Create a project, or change the given settings", Example: "  holdfast activity create shop --drop-property email",
 			Method: service + "PutProject", Args: name, Columns: columns, Vertical: true,
-			Flags: flagHelp{
+			Flags: cli.Help{
 				"partitions": "1 to 256; it cannot change later (default 4)", "retention_days": "delete older events; 0 keeps all (default 365)",
 				"drop_properties as drop-property": "property to remove from new events; repeatable", "drop_no_properties": "remove no properties from now on",
 				"events_per_second": "rate limit of the write key, per node (default 200000)", "new_write_key": "replace the write key",
@@ -44,7 +41,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{Use: "get PROJECT", Short: "Show a project with its write key", Example: "  holdfast activity get shop", Method: service + "GetProject", Args: name, Columns: columns, Vertical: true},
 		cli.RPCCommand{
 			Use: "list", Short: "List projects", Example: "  holdfast activity list", Method: service + "ListProjects", Columns: columns[:4],
-			Flags: flagHelp{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
+			Flags: cli.Help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.RPCCommand{
 			Use: "usage PROJECT", Short: "Show how much of its quota a project uses", Example: "  holdfast activity usage shop",
@@ -52,7 +49,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "delete PROJECT", Short: "Delete a project with all its events", Example: "  holdfast activity delete shop",
-			Method: service + "DeleteProject", Args: name, Flags: flagHelp{"revision": cli.RevisionHelp},
+			Method: service + "DeleteProject", Args: name, Flags: cli.Help{"revision": cli.RevisionHelp},
 		},
 		cli.RPCCommand{
 			Use: "rejected PROJECT", Short: "List rejected events with their reasons", Example: "  holdfast activity rejected shop",

@@ -9,9 +9,6 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// help maps request fields to the help text of their flags; see cli.RPCCommand.Flags.
-type help = map[string]string
-
 // New returns the "counter" command and its subcommands.
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.counters.v1.Counters/"
@@ -25,7 +22,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "add KEY", Short: "Add to a counter; the exit code is 1 if the sum is out of bounds",
 			Example: "  holdfast counter add visits\n  holdfast counter add stock/lamp --delta -1 --min 0\n  holdfast counter add attempts/alice --ttl 15m --max 5",
 			Method:  service + "Add", Args: keyArg, Columns: changeColumns, Rejected: notApplied,
-			Flags: help{
+			Flags: cli.Help{
 				"delta": "the amount, which may be negative (default 1)", "ttl in seconds": "if this creates the counter: when it expires, such as 15m",
 				"min": "add only if the sum is at least this", "max": "add only if the sum is at most this",
 			},
@@ -38,7 +35,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "set KEY VALUE", Short: "Replace a counter; the exit code is 1 if --if-value does not match",
 			Example: "  holdfast counter set stock/lamp 1000\n  holdfast counter set stock/lamp 50 --if-value 0\n  holdfast counter set -- balance -20",
 			Method:  service + "Set", Args: []string{"key", "value"}, Columns: changeColumns, Rejected: notApplied,
-			Flags: help{"ttl in seconds": "when the counter expires, such as 24h (default never)", "if_value": "set only if the counter has this value"},
+			Flags: cli.Help{"ttl in seconds": "when the counter expires, such as 24h (default never)", "if_value": "set only if the counter has this value"},
 		},
 		cli.RPCCommand{
 			Use: "delete KEY", Short: "Delete a counter", Example: "  holdfast counter delete stock/lamp",
@@ -47,7 +44,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "list", Short: "List counters by key", Example: "  holdfast counter list --prefix stock/",
 			Method: service + "List", Columns: counterColumns,
-			Flags: help{"prefix": "only keys that begin with this text", "page_size": "counters per page (default 100)", "page_token": "continue an earlier list"},
+			Flags: cli.Help{"prefix": "only keys that begin with this text", "page_size": "counters per page (default 100)", "page_token": "continue an earlier list"},
 		},
 	)
 }

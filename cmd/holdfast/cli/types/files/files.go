@@ -14,9 +14,6 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// help maps request fields to the help text of their flags; see cli.RPCCommand.Flags.
-type help = map[string]string
-
 const (
 	service   = "holdfast.files.v1.Files/"
 	exampleID = "6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b"
@@ -30,7 +27,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "list SPACE", Short: "List the files of a space, newest first", Example: "  holdfast file list photos --type 'image/*' --owner ann",
 			Method: service + "ListFiles", Args: []string{"space"}, Columns: []string{"file_id", "name", "size", "content_type", "state", "owner", "created_at"},
-			Flags: help{
+			Flags: cli.Help{
 				"owner": "only this user's files", "tag": "only files with this tag", "type": "only this type, such as image/png or image/*",
 				"sha256": "only files with this digest", "word": "only documents with this word",
 				"page_size": "entries per page (default 100)", "page_token": "continue an earlier list",
@@ -39,7 +36,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "update ID", Short: "Replace fields of a file", Example: "  holdfast file update " + exampleID + " --tag invoice --retain-until 3650d",
 			Method: service + "UpdateFile", Args: id, Table: infoTable,
-			Flags: help{
+			Flags: cli.Help{
 				"name": "name for downloads", "tags as tag": "tag; repeatable", "metadata": "NAME=VALUE; repeatable",
 				"readers as reader": "user who may read it with a ticket; repeatable", "expires_at": "delete it after this duration, or at this time",
 				"retain_until as retain-until": "prevent its deletion for this duration, or until this time", "clear": "field to remove, such as expires_at; repeatable",
@@ -49,7 +46,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "share ID", Short: "Create a share link for a file, like a presigned URL", Example: "  holdfast file share " + exampleID + " --expires-in 1h --max-downloads 3",
 			Method: service + "CreateShare", Args: id, Columns: []string{"url", "share_id", "expires_at"}, Vertical: true,
-			Flags: help{"expires_in in seconds": "validity period (default 24h)", "max_downloads": "maximum number of downloads (default unlimited)"},
+			Flags: cli.Help{"expires_in in seconds": "validity period (default 24h)", "max_downloads": "maximum number of downloads (default unlimited)"},
 		},
 		cli.RPCCommand{
 			Use: "unshare ID SHARE", Short: "Revoke a share", Example: "  holdfast file unshare " + exampleID + " 9b7e4c3d8a5b1e0f",
@@ -58,7 +55,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "ticket SPACE USER", Short: "Create a short-lived token for one user's browser", Example: "  holdfast file ticket photos ann --expires-in 10m",
 			Method: service + "CreateTicket", Args: []string{"space", "user_id"}, Columns: []string{"ticket", "expires_at", "read_only"}, Vertical: true,
-			Flags: help{
+			Flags: cli.Help{
 				"expires_in in seconds": "validity period (default 1h)", "max_bytes": "maximum file size in bytes",
 				"read_only": "allow only listing and downloading, for use in URLs",
 			},
@@ -86,7 +83,7 @@ func newSpace(c *cli.CLI) *cobra.Command {
 			Use: "put SPACE", Short: "Create a space, or change the given settings",
 			Example: "  holdfast file space put photos --type 'image/*' --step scan --step image --image name=medium.jpg,width=1200",
 			Method:  service + "PutSpace", Args: name, Columns: columns, Vertical: true,
-			Flags: help{
+			Flags: cli.Help{
 				"max_bytes": "maximum file size in bytes (default 10 GiB)", "quota_bytes": "maximum total size in bytes; 0 for no limit (default 20 GiB; 1 TiB with a bucket)",
 				"types as type": "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or the name of a custom step; repeatable",
 				"images as image": "derived image, as name=NAME,width=PIXELS,height=PIXELS; repeatable", "serve_unscanned": "serve files that the scanner could not check",
@@ -98,12 +95,12 @@ func newSpace(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: allColumns, Vertical: true},
 		cli.RPCCommand{
 			Use: "list", Short: "List spaces", Example: "  holdfast file space list", Method: service + "ListSpaces", Columns: columns,
-			Flags: help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
+			Flags: cli.Help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.RPCCommand{Use: "usage SPACE", Short: "Show what a space stores", Example: "  holdfast file space usage photos", Method: service + "GetUsage", Args: name, Table: usageTable},
 		cli.RPCCommand{
 			Use: "delete SPACE", Short: "Delete a space that has no files", Example: "  holdfast file space delete photos",
-			Method: service + "DeleteSpace", Args: name, Flags: help{"revision": cli.RevisionHelp},
+			Method: service + "DeleteSpace", Args: name, Flags: cli.Help{"revision": cli.RevisionHelp},
 		},
 	)
 }

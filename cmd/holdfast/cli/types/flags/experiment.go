@@ -19,7 +19,7 @@ func (s *scope) experiment() *cobra.Command {
 		cli.RPCCommand{
 			Use: "start KEY", Short: "Start an experiment, or resume a stopped one", Example: example + "start new-checkout --control off --metric paid",
 			Method: service + "StartExperiment", Inherited: flagSetFields, Args: []string{"key"}, Columns: columns,
-			Flags: help{"control": "the variant to compare with", "metrics as metric": "name of a goal, repeatable", "restart": "discard all exposures and conversions"},
+			Flags: cli.Help{"control": "the variant to compare with", "metrics as metric": "name of a goal, repeatable", "restart": "discard all exposures and conversions"},
 		},
 		cli.RPCCommand{
 			Use: "stop KEY", Short: "Stop counting and keep the results", Example: example + "stop new-checkout",

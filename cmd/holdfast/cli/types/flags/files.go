@@ -50,7 +50,7 @@ func (s *scope) writeCommand(use, short, example string, req *pb.ApplyRequest, r
 		return err
 	})
 	cmd.Long = short + fileHelp
-	return bindOptions(cmd, req, help{"reason": reasonHelp, "revision": "write only if the set has this revision", "prune": pruneHelp, "dry_run": dryRunHelp})
+	return bindOptions(cmd, req, cli.Help{"reason": reasonHelp, "revision": "write only if the set has this revision", "prune": pruneHelp, "dry_run": dryRunHelp})
 }
 
 func (s *scope) diff() *cobra.Command {
@@ -64,7 +64,7 @@ func (s *scope) diff() *cobra.Command {
 	})
 
 	cmd.Long = cmd.Short + fileHelp
-	return bindOptions(cmd, req, help{"prune": "also show the flags and segments that the file does not have"})
+	return bindOptions(cmd, req, cli.Help{"prune": "also show the flags and segments that the file does not have"})
 }
 
 // applyFile applies the file given as the command's argument, prints the changes, and returns how many there are.
@@ -121,7 +121,7 @@ func (s *scope) export() *cobra.Command {
 
 			_, err = s.Stdout.Write(text)
 			return err
-		}), req, help{"flagd": "inline kills, prerequisites, rollouts and segments, so that flagd can read the file"})
+		}), req, cli.Help{"flagd": "inline kills, prerequisites, rollouts and segments, so that flagd can read the file"})
 }
 
 func isYAML(path string) bool {

@@ -95,20 +95,17 @@ func actor() string {
 	return quoted[1 : len(quoted)-1]
 }
 
-// help maps request fields to help texts, see cli.RPCCommand.
-type help = map[string]string
-
 const reasonHelp = "why the change is made, for the history"
 
 // Command-line options that several commands share. This package says "option" for a command-line flag, to avoid confusion with
 // feature flags.
 var (
-	writeHelp = help{"reason": reasonHelp, "revision": "write only if this is the current revision; 0 means that there must be none"}
-	pageHelp  = help{"page_size": "rows to show", "page_token": "continue an earlier list"}
+	writeHelp = cli.Help{"reason": reasonHelp, "revision": "write only if this is the current revision; 0 means that there must be none"}
+	pageHelp  = cli.Help{"page_size": "rows to show", "page_token": "continue an earlier list"}
 )
 
 // bindOptions adds a command-line option to cmd for each request field that is listed in groups, and returns cmd.
-func bindOptions(cmd *cobra.Command, request proto.Message, groups ...help) *cobra.Command {
+func bindOptions(cmd *cobra.Command, request proto.Message, groups ...cli.Help) *cobra.Command {
 	cli.AddFlags(cmd, request, cli.MergeFlags(groups...))
 	return cmd
 }

@@ -16,8 +16,8 @@ import (
 // kind describes one kind of item, flags or segments, for the commands that exist for both.
 type kind struct {
 	name                       string
-	path, key, definition      string // command path, sample key and sample definition for the examples in the help
-	listOptions, deleteOptions help   // extra options of the list and delete commands, respectively
+	path, key, definition      string   // command path, sample key and sample definition for the examples in the help
+	listOptions, deleteOptions cli.Help // extra options of the list and delete commands, respectively
 
 	put     func(*flags.Flags, context.Context, *pb.PutRequest) (*pb.Item, error)
 	get     func(*flags.Flags, context.Context, string) (*pb.Item, error)
@@ -30,7 +30,7 @@ type kind struct {
 func flagKind() kind {
 	return kind{
 		name: "flag", path: "flag", key: "banner", definition: `{"state":"ENABLED","variants":{"red":"#f00","off":""},"defaultVariant":"red"}`,
-		listOptions:   help{"text": "only flags with this text in their key or description", "owner": "only flags of this owner", "state": "enabled, disabled or killed"},
+		listOptions:   cli.Help{"text": "only flags with this text in their key or description", "owner": "only flags of this owner", "state": "enabled, disabled or killed"},
 		deleteOptions: liftHelp,
 		put:           (*flags.Flags).Put, get: (*flags.Flags).Get, delete: (*flags.Flags).Delete, revert: (*flags.Flags).Revert,
 		list: pb.FlagsClient.List, history: pb.FlagsClient.History,
@@ -40,7 +40,7 @@ func flagKind() kind {
 func segmentKind() kind {
 	return kind{
 		name: "segment", path: "flag segment", key: "testers", definition: `{"keys":["ann","bob"]}`,
-		listOptions: help{"text": "only segments with this text in their key"},
+		listOptions: cli.Help{"text": "only segments with this text in their key"},
 		put:         (*flags.Flags).PutSegment, get: (*flags.Flags).GetSegment, delete: (*flags.Flags).DeleteSegment, revert: (*flags.Flags).RevertSegment,
 		list: pb.FlagsClient.ListSegments, history: pb.FlagsClient.SegmentHistory,
 	}
@@ -117,7 +117,7 @@ func (s *scope) delete(k kind) *cobra.Command {
 	}), req, writeHelp, k.deleteOptions)
 }
 
-var liftHelp = help{"lift": "also delete a killed flag; clients then use their own default"}
+var liftHelp = cli.Help{"lift": "also delete a killed flag; clients then use their own default"}
 
 func (s *scope) deleteSet() (cmd *cobra.Command) {
 	req := &pb.DeleteSetRequest{}
@@ -132,7 +132,7 @@ func (s *scope) deleteSet() (cmd *cobra.Command) {
 				return err
 			}
 			return s.printChanges(resp, req.DryRun)
-		}), req, liftHelp, help{"reason": reasonHelp, "dry_run": dryRunHelp})
+		}), req, liftHelp, cli.Help{"reason": reasonHelp, "dry_run": dryRunHelp})
 }
 
 func (s *scope) history(k kind) *cobra.Command {
@@ -167,7 +167,7 @@ func (s *scope) revert(k kind) *cobra.Command {
 		func(ctx context.Context, c invocation) error {
 			req.Key = c.args[0]
 			return s.printItem(k.revert(c.flags, ctx, req))
-		}), req, writeHelp, help{"to_revision": "revision to go back to (default: the previous definition)"})
+		}), req, writeHelp, cli.Help{"to_revision": "revision to go back to (default: the previous definition)"})
 }
 
 func (s *scope) promote() *cobra.Command {
@@ -180,7 +180,7 @@ func (s *scope) promote() *cobra.Command {
 				return err
 			}
 			return s.printChanges(resp, req.DryRun)
-		}), req, writeHelp, help{"to_env": "environment to copy to", "dry_run": dryRunHelp})
+		}), req, writeHelp, cli.Help{"to_env": "environment to copy to", "dry_run": dryRunHelp})
 
 	_ = cmd.MarkFlagRequired("to-env") // fails only for an unknown name
 	return cmd
@@ -215,7 +215,7 @@ func (s *scope) explain() *cobra.Command {
 		}), req, explainHelp)
 }
 
-var explainHelp = help{"context": "attributes, as a JSON object", "at": "evaluate at another time: a duration from now, or RFC 3339"}
+var explainHelp = cli.Help{"context": "attributes, as a JSON object", "at": "evaluate at another time: a duration from now, or RFC 3339"}
 
 func (s *scope) explainAll() *cobra.Command {
 	req := &pb.ExplainAllRequest{}
@@ -233,7 +233,7 @@ func (s *scope) explainAll() *cobra.Command {
 				t.Add(x.Key, x.Variant, x.Value, strings.TrimSpace(x.Reason+" "+x.ErrorCode), strings.TrimSuffix(fmt.Sprint(x.DecidedBy, " ", x.Position), " 0"))
 			}
 			return s.Print(resp, withPageHint(t, resp.NextPageToken))
-		}), req, explainHelp, pageHelp, help{"text": flagKind().listOptions["text"]})
+		}), req, explainHelp, pageHelp, cli.Help{"text": flagKind().listOptions["text"]})
 }
 
 func (s *scope) copies() *cobra.Command {
@@ -289,5 +289,5 @@ func (s *scope) split() *cobra.Command {
 
 			t := cli.TextTable(fmt.Sprintf("project %s has no flags yet; they will use %s", s.project, req.Split))
 			return s.Print(resp, t)
-		}), req, help{"reason": reasonHelp})
+		}), req, cli.Help{"reason": reasonHelp})
 }

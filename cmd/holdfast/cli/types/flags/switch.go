@@ -12,6 +12,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
 func (s *scope) create() *cobra.Command {
@@ -43,7 +44,7 @@ func (s *scope) create() *cobra.Command {
 	cmd.Flags().BoolVar(&on, "on", false, "switch the flag on at once")
 	cmd.Flags().StringVar(&description, "description", "", "what the flag is for")
 	cmd.Flags().StringSliceVar(&owners, "owner", nil, "people or teams that own the flag")
-	return bindOptions(cmd, req, help{"reason": reasonHelp})
+	return bindOptions(cmd, req, cli.Help{"reason": reasonHelp})
 }
 
 // putDefinition stores definition as the flag whose key is the command's first argument, and prints that flag.
@@ -108,5 +109,5 @@ func (s *scope) kill() *cobra.Command {
 		func(ctx context.Context, c invocation) error {
 			req.Key = c.args[0]
 			return s.printItem(c.flags.Kill(ctx, req))
-		}), req, writeHelp, help{"variant": "variant to serve (default: the off variant)", "lift": "end the kill"})
+		}), req, writeHelp, cli.Help{"variant": "variant to serve (default: the off variant)", "lift": "end the kill"})
 }

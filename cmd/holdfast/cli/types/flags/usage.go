@@ -27,7 +27,7 @@ func (s *scope) usage() *cobra.Command {
 			}
 		}
 		return s.Print(resp, t)
-	}), req, help{"days": "days to show, up to 90 (default 30)"})
+	}), req, cli.Help{"days": "days to show, up to 90 (default 30)"})
 }
 
 func (s *scope) stale() *cobra.Command {
@@ -46,5 +46,5 @@ func (s *scope) stale() *cobra.Command {
 	})
 
 	cmd.Long = cmd.Short + ".\n\nClients of flagd.sync report no usage: flags that only they evaluate are listed as unused."
-	return bindOptions(cmd, req, help{"days": "how long a flag must have been stale, up to 90 (default 30)"})
+	return bindOptions(cmd, req, cli.Help{"days": "how long a flag must have been stale, up to 90 (default 30)"})
 }

@@ -14,7 +14,7 @@ func (s *scope) webhook() *cobra.Command {
 			Use: "put NAME URL", Short: "Create or replace a webhook; a generated secret is shown only once",
 			Example: example + "put audit https://audit.example.com/in --project shop --env production",
 			Method:  service + "PutWebhook", Inherited: project, Args: []string{"name", "url"}, Columns: []string{"name", "secret"},
-			Flags: help{"envs as env": "only this environment, repeatable (default: all)", "secret": "`file` with the secret (default: keep it, or generate one)"},
+			Flags: cli.Help{"envs as env": "only this environment, repeatable (default: all)", "secret": "`file` with the secret (default: keep it, or generate one)"},
 		},
 		cli.RPCCommand{
 			Use: "list", Short: "List the webhooks with their backlog and error", Example: example + "list --project shop",

@@ -16,7 +16,7 @@ func newDomain(c *cli.CLI) *cobra.Command {
 		"min_alias_length", "max_alias_length",
 	}
 
-	settings := flags{
+	settings := cli.Help{
 		"base_url":         "prefix of short URLs (default: https://NAME)",
 		"root_url":         "where visitors of / are sent",
 		"not_found_url":    "where visitors of unknown codes are sent",
@@ -30,7 +30,7 @@ func newDomain(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "add NAME", Short: "Add a domain that can be used at once", Example: "  holdfast link domain add go.example.com --default",
 			Method: service + "AddDomain", Args: name, Columns: columns,
-			Flags: cli.MergeFlags(settings, flags{"default": "use this name for all links that were created without a domain"}),
+			Flags: cli.MergeFlags(settings, cli.Help{"default": "use this name for all links that were created without a domain"}),
 		},
 		cli.RPCCommand{
 			Use: "claim NAME", Short: "Add a domain, and show the TXT record that verifies it", Example: "  holdfast link domain claim s.example.org",
@@ -51,7 +51,7 @@ func newDomain(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "list", Short: "List domains", Example: "  holdfast link domain list",
-			Method: service + "ListDomains", Columns: columns, Flags: cli.MergeFlags(pageFlags, flags{"text": "only names with this text"}),
+			Method: service + "ListDomains", Columns: columns, Flags: cli.MergeFlags(pageFlags, cli.Help{"text": "only names with this text"}),
 		},
 		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a domain that has no links", Example: "  holdfast link domain delete s.example.org",

@@ -13,12 +13,9 @@ import (
 
 const domainHelp = "domain of the link (default: the default domain)"
 
-// flags maps request fields to the help text of their command-line flags; see cli.RPCCommand.Flags.
-type flags = map[string]string
-
 // Flags that several commands share.
 var (
-	settingFlags = flags{
+	settingFlags = cli.Help{
 		"domain":          domainHelp,
 		"expires_at":      "when the link expires: a duration such as 24h or 7d, or a time such as 2026-01-31T00:00:00Z",
 		"user_id as user": "owner",
@@ -36,7 +33,7 @@ var (
 		"utm.term":        "utm_term for the target",
 		"utm.content":     "utm_content for the target",
 	}
-	filterFlags = flags{
+	filterFlags = cli.Help{
 		"user_id as user": "only links of this owner",
 		"tag":             "only links with this tag; repeat the flag to require more",
 		"domain":          "only links of this domain",
@@ -44,7 +41,7 @@ var (
 		"created_after":   "only newer links: an age such as 24h or 7d, a date in UTC, or a time such as 2026-01-31T00:00:00Z",
 		"created_before":  "only older links: an age, a date or a time",
 	}
-	pageFlags = flags{"page_size": "rows to show, 1 to 1000 (default 100)", "page_token": "continue an earlier list"}
+	pageFlags = cli.Help{"page_size": "rows to show, 1 to 1000 (default 100)", "page_token": "continue an earlier list"}
 )
 
 // New returns the command "link".
@@ -64,7 +61,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast link create https://example.com/sale --max-clicks 100 --tag spring --utm-source poster
   holdfast link create https://example.com/app --rule device=ios,long_url=https://example.com/ios -o json`,
 			Method: service + "Create", Args: []string{"long_url"}, Columns: []string{"short_code", "short_url", "long_url", "expires_at"},
-			Flags: cli.MergeFlags(settingFlags, flags{
+			Flags: cli.MergeFlags(settingFlags, cli.Help{
 				"alias":       "short code, 3 to 20 letters, digits, _ or - (default: random)",
 				"code_length": "length of a random code, 2 to 20 (default: the setting of the domain)",
 				"reuse":       "return the owner's existing link if it has the same target and settings",
@@ -72,7 +69,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "get CODE", Short: "Show a short link", Example: "  holdfast link get home",
-			Method: service + "Resolve", Args: code, Columns: details, Vertical: true, Flags: flags{"domain": domainHelp},
+			Method: service + "Resolve", Args: code, Columns: details, Vertical: true, Flags: cli.Help{"domain": domainHelp},
 		},
 		cli.RPCCommand{
 			Use: "update CODE", Short: "Change a short link; tags, rules and UTM parameters are each replaced as a whole",
@@ -80,7 +77,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast link update home --alias start --clear password
   holdfast link update start --active=false`,
 			Method: service + "Update", Args: code, Columns: details, Vertical: true,
-			Flags: cli.MergeFlags(settingFlags, flags{
+			Flags: cli.MergeFlags(settingFlags, cli.Help{
 				"long_url": "new target", "alias": "new short code", "permanent": "remove the expiry",
 				"clear": "field to remove: expires_at, max_clicks, password, rules, tags, title, user_id or utm; repeat the flag for more",
 			}),
@@ -95,11 +92,11 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "takedown CODE", Short: "Stop a short link in a way that update cannot undo",
 			Example: "  holdfast link takedown home --reason phishing\n  holdfast link takedown home --lift",
 			Method:  service + "TakeDown", Args: code, Columns: []string{"short_url", "long_url", "takedown_reason"},
-			Flags: flags{"domain": domainHelp, "reason": "reason, which visitors do not see", "lift": "end the takedown"},
+			Flags: cli.Help{"domain": domainHelp, "reason": "reason, which visitors do not see", "lift": "end the takedown"},
 		},
 		cli.RPCCommand{
 			Use: "delete CODE", Short: "Delete a short link; its code can be used again", Example: "  holdfast link delete home",
-			Method: service + "Delete", Args: code, Flags: flags{"domain": domainHelp},
+			Method: service + "Delete", Args: code, Flags: cli.Help{"domain": domainHelp},
 		},
 		deleteStatsCommand(),
 	)

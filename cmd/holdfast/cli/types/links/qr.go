@@ -40,7 +40,7 @@ func newQR(c *cli.CLI) *cobra.Command {
 		}),
 	}
 
-	cli.AddFlags(cmd, req, flags{
+	cli.AddFlags(cmd, req, cli.Help{
 		"domain":           domainHelp,
 		"format":           "png, svg or text (default: the extension of FILE, or text)",
 		"size":             "width and height in pixels, 50 to 2048 (default 300)",

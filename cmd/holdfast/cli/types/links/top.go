@@ -28,7 +28,7 @@ func newTop(c *cli.CLI) *cobra.Command {
 		}),
 	}
 
-	cli.AddFlags(cmd, req, cli.MergeFlags(filterFlags, flags{"page_size as limit": "links, tags and domains to show, 1 to 100 (default 10)"}))
+	cli.AddFlags(cmd, req, cli.MergeFlags(filterFlags, cli.Help{"page_size as limit": "links, tags and domains to show, 1 to 100 (default 10)"}))
 	return cmd
 }
 

@@ -17,9 +17,6 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// flagHelp maps request fields to the help text of their flags; see cli.RPCCommand.
-type flagHelp = map[string]string
-
 const service = "holdfast.metrics.v1.Metrics/"
 
 // commands holds the state shared by all subcommands.
@@ -36,13 +33,13 @@ func New(root *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "list", Short: "List metrics", Example: "  holdfast metric list --prefix node_", Method: "ListMetrics",
 			Columns: []string{"name", "type", "active_series", "class", "last_hour"},
-			Flags:   flagHelp{"prefix": "only names that begin with this text", "page_size": "metrics per page (default 100)", "page_token": "continue an earlier list"},
+			Flags:   cli.Help{"prefix": "only names that begin with this text", "page_size": "metrics per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.RPCCommand{Use: "delete METRIC", Short: "Delete all samples of a metric", Example: "  holdfast metric delete old_total", Method: "DeleteMetric", Args: metric},
 		cli.RPCCommand{
 			Use: "describe METRIC", Short: "Override the metadata from senders", Example: "  holdfast metric describe sent_bytes --type counter",
 			Method: "PutMetadata", Args: metric, Columns: []string{"metric", "type", "unit", "help"},
-			Flags: flagHelp{"type": "counter, gauge, histogram or summary", "unit": "such as seconds", "help as description": "what it measures"},
+			Flags: cli.Help{"type": "counter, gauge, histogram or summary", "unit": "such as seconds", "help as description": "what it measures"},
 		},
 	)
 
@@ -92,7 +89,7 @@ func (c *commands) newDatabase() *cobra.Command {
 	return c.newGroup("database", "Manage databases and their quotas; the first write creates one",
 		cli.RPCCommand{
 			Use: "list", Short: "List databases", Example: "  holdfast metric database list", Method: service + "ListDatabases",
-			Flags: flagHelp{"page_size": "databases per page (default 100)", "page_token": "continue an earlier list"},
+			Flags: cli.Help{"page_size": "databases per page (default 100)", "page_token": "continue an earlier list"},
 			Table: func(resp proto.Message) *cli.Table {
 				t := &cli.Table{Header: []string{"database"}}
 				for _, name := range resp.(*pb.MetricDatabases).Databases {
@@ -105,7 +102,7 @@ func (c *commands) newDatabase() *cobra.Command {
 		cli.RPCCommand{
 			Use: "put NAME", Short: "Set the quota of a database", Example: "  holdfast metric database put staging --quota-bytes 5000000000",
 			Method: service + "PutDatabase", Args: []string{"database"}, Columns: []string{"database", "quota_bytes", "revision"},
-			Flags: flagHelp{"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)", "revision": cli.RevisionHelp},
+			Flags: cli.Help{"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)", "revision": cli.RevisionHelp},
 		},
 		cli.RPCCommand{
 			Use: "get NAME", Short: "Show the settings of a database", Example: "  holdfast metric database get staging",
@@ -117,7 +114,7 @@ func (c *commands) newDatabase() *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a database with its samples, rules and classes", Example: "  holdfast metric database delete staging",
-			Method: service + "DeleteDatabase", Args: []string{"database"}, Flags: flagHelp{"revision": cli.RevisionHelp},
+			Method: service + "DeleteDatabase", Args: []string{"database"}, Flags: cli.Help{"revision": cli.RevisionHelp},
 		},
 	)
 }
@@ -141,7 +138,7 @@ func (c *commands) newClass() *cobra.Command {
 			Use: "put NAME", Short: "Create or replace a class", Method: "PutClass", Args: name,
 			Example: "  holdfast metric class put debug --match 'go_*' --priority low --keep-raw 2 --keep-1m 0",
 			Table:   func(resp proto.Message) *cli.Table { return classTable(resp.(*pb.MetricClass)) },
-			Flags: flagHelp{
+			Flags: cli.Help{
 				"match": "a name, or a prefix with * at its end; repeatable", "priority": "normal, or low to keep one sample per minute under load (default normal)",
 				"max_series": "maximum active series per metric (default 100000)", "keep_days.raw as keep-raw": "retention in days for raw samples (default 15)",
 				"keep_days.m1 as keep-1m": "retention in days for rollups of a minute (default 15)", "keep_days.m5 as keep-5m": "retention in days for rollups of five minutes (default 90)",
@@ -163,7 +160,7 @@ func (c *commands) newReceiver() *cobra.Command {
 		cli.RPCCommand{
 			Use: "put NAME KIND URL", Short: "Create or replace a receiver; KIND is alertmanager or webhook", Method: "PutReceiver",
 			Example: "  holdfast metric receiver put pager alertmanager http://alertmanager:9093", Args: []string{"name", "kind", "url"}, Columns: columns,
-			Flags: flagHelp{"labels as label": "NAME=VALUE that each alert gets; repeatable", "secret": "`file` with the secret that signs requests (default: keep it)"},
+			Flags: cli.Help{"labels as label": "NAME=VALUE that each alert gets; repeatable", "secret": "`file` with the secret that signs requests (default: keep it)"},
 		},
 		cli.RPCCommand{
 			Use: "list", Short: "List the receivers of all databases", Example: "  holdfast metric receiver list", Method: service + "ListReceivers",

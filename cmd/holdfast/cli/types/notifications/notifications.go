@@ -12,12 +12,9 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// help maps request fields to the help text of their flags; see cli.RPCCommand.Flags.
-type help = map[string]string
-
 const service = "holdfast.notifications.v1.Notifications/"
 
-var paging = help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"}
+var paging = cli.Help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"}
 
 // New returns the "notify" command.
 func New(c *cli.CLI) *cobra.Command {
@@ -65,7 +62,7 @@ func newProfile(c *cli.CLI) *cobra.Command {
 			Use: "put USER", Short: "Replace a profile; fields that are left out become empty",
 			Example: "  holdfast notify profile put ann --email ann@example.com --timezone Europe/Berlin --attribute plan=pro",
 			Method:  service + "PutProfile", Args: []string{"user_id"}, Columns: columns, Vertical: true,
-			Flags: help{
+			Flags: cli.Help{
 				"email": "e-mail address", "phone": "number such as +4930123456", "voice_phone": "number for voice calls, if it differs from --phone",
 				"timezone": "zone such as Europe/Berlin (default UTC)",
 				"language": "language such as de-AT", "attributes as attribute": "NAME=VALUE, for segments and templates; repeatable",

@@ -22,7 +22,7 @@ func newTemplate(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "list", Short: "List templates", Example: "  holdfast notify template list --category offers",
 			Method: service + "ListTemplates", Columns: columns,
-			Flags: help{"category": "only this category", "prefix": "only ids that begin with this text", "page_size": paging["page_size"], "page_token": paging["page_token"]},
+			Flags: cli.Help{"category": "only this category", "prefix": "only ids that begin with this text", "page_size": paging["page_size"], "page_token": paging["page_token"]},
 		},
 		cli.RPCCommand{
 			Use: "get TEMPLATE", Short: "Show a template; -o json prints what put --file reads", Example: "  holdfast notify template get welcome -o json",
@@ -31,7 +31,7 @@ func newTemplate(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "stats TEMPLATE", Short: "Show daily counts, and compare variants", Example: "  holdfast notify template stats offer --days 7",
-			Method: service + "Stats", Args: id, Table: statsTable, Flags: help{"days": "how many days to look back (default 30)"},
+			Method: service + "Stats", Args: id, Table: statsTable, Flags: cli.Help{"days": "how many days to look back (default 30)"},
 		},
 		cli.RPCCommand{
 			Use: "delete TEMPLATE", Short: "Delete a template; existing jobs are not affected", Example: "  holdfast notify template delete welcome",
@@ -74,13 +74,13 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 	}
 
 	cmd.Flags().StringVarP(&file, "file", "f", "", "JSON file with the whole template, as for the REST API; - for standard input")
-	cli.AddFlags(cmd, template, help{
+	cli.AddFlags(cmd, template, cli.Help{
 		"category": "category that user preferences apply to (default general)", "channels as channel": "push, email, sms, voice, in_app or webhook; repeatable",
 		"priority": "1 to 5 (default 3)", "mandatory": "ignore preferences, quiet hours and caps", "route": "all (default), or first to stop at the first channel that succeeds",
 		"digest_seconds in seconds as digest": "combine a user's notifications within this window into one message", "escalate_seconds in seconds as escalate": "with priority 5: time until the next channel (default 1m)",
 	})
 
-	cli.AddFlags(cmd, content, help{"language": "language of the texts", "title": "title or subject", "body": "text", "html": "HTML for mail"})
+	cli.AddFlags(cmd, content, cli.Help{"language": "language of the texts", "title": "title or subject", "body": "text", "html": "HTML for mail"})
 	return cmd
 }
 
@@ -128,7 +128,7 @@ func newProvider(c *cli.CLI) *cobra.Command {
   holdfast notify provider put hook --kind webhook --url https://chat.example.com/notify
   holdfast notify provider put web --kind webpush --from mailto:ops@example.com`,
 			Method: service + "PutProvider", Args: []string{"name"}, Columns: slices.Concat(columns, []string{"secret"}), Vertical: true,
-			Flags: help{
+			Flags: cli.Help{
 				"kind": "smtp, webpush, fcm, apns, twilio or webhook", "url": "where to send", "from": "sender: an address, a number or a bundle id",
 				"secret": "file with the password or key; without it, the stored one is kept", "rate_policy": "rate limit policy for its messages",
 				"hosts as host": "for webpush: an allowed host for subscription endpoints; repeatable",

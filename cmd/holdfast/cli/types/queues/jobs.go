@@ -47,7 +47,7 @@ func newJob(c *cli.CLI) *cobra.Command {
 		},
 	})
 
-	cli.AddFlags(start, &request, cli.MergeFlags(stateFlag, flags{"force": "end the leases of running tasks first"}))
+	cli.AddFlags(start, &request, cli.MergeFlags(stateFlag, cli.Help{"force": "end the leases of running tasks first"}))
 	start.Flags().BoolVar(&all, "all", false, "allow a job without a filter")
 	cmd.AddCommand(start)
 	cmd.Example = start.Example + "\n" + cmd.Example
@@ -71,7 +71,7 @@ func newDiscard(c *cli.CLI) *cobra.Command {
 // asJobCommand adds the filter flags and a RunE to cmd. The command starts a bulk job on the queue named by its first argument
 // and, unless --no-wait is set, waits for the job to finish.
 func asJobCommand(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Command {
-	cli.AddFlags(cmd, request, cli.MergeFlags(filterFlags, flags{
+	cli.AddFlags(cmd, request, cli.MergeFlags(filterFlags, cli.Help{
 		"task_ids as task": "only the task with this id; repeat the flag for more",
 		"limit":            "change at most this many tasks",
 	}))

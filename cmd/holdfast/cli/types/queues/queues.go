@@ -8,12 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues/restjson"
 )
 
-// flags maps request fields to the help text of their command-line flags; see cli.RPCCommand.Flags.
-type flags = map[string]string
-
 // Groups of flags that several commands share.
 var (
-	retryFlags = flags{
+	retryFlags = cli.Help{
 		"max_attempts":               "failures and expired leases after which a task is dead (default 25, or as configured)",
 		"timeout in seconds":         "maximum duration of one attempt, 1s to 24h",
 		"backoff.initial in seconds": "delay after the first failure",
@@ -21,7 +18,7 @@ var (
 		"backoff.max in seconds":     "longest delay after a failure",
 		"backoff.jitter":             "largest fraction added at random to the delay, 0 to 1",
 	}
-	taskFlags = cli.MergeFlags(retryFlags, flags{
+	taskFlags = cli.MergeFlags(retryFlags, cli.Help{
 		"type":                     "type of the task, which selects the worker's handler",
 		"payload":                  "input of the task, usually JSON; @FILE reads a file and @- standard input",
 		"priority":                 "1, the most urgent, to 10 (default 5)",
@@ -33,17 +30,17 @@ var (
 		"requires":                 "label that the worker must have; repeat the flag for more",
 		"expires_in in seconds":    "start no attempt later than this after the enqueue, or after the time of a recurring task",
 	})
-	filterFlags = flags{
+	filterFlags = cli.Help{
 		"type":           "only tasks of this type",
 		"group":          "only tasks of this group",
 		"error_contains": "only tasks with this text in their last error",
 		"created_after":  "only newer tasks: an age such as 24h or 7d, a date in UTC, or a time such as 2026-01-31T00:00:00Z",
 		"created_before": "only older tasks: an age, a date or a time",
 	}
-	stateFlag  = flags{"state": "only tasks that are waiting, scheduled, ready, running, retrying, completed, dead, cancelled, expired, failed or skipped"}
-	listFlags  = flags{"newest_first": "begin with the newest task", "omit_payload": "leave out payloads and results"}
-	prefixFlag = flags{"prefix": "only names that begin with this text"}
-	pageFlags  = flags{"page_size": "rows to show", "page_token": "continue an earlier list"}
+	stateFlag  = cli.Help{"state": "only tasks that are waiting, scheduled, ready, running, retrying, completed, dead, cancelled, expired, failed or skipped"}
+	listFlags  = cli.Help{"newest_first": "begin with the newest task", "omit_payload": "leave out payloads and results"}
+	prefixFlag = cli.Help{"prefix": "only names that begin with this text"}
+	pageFlags  = cli.Help{"page_size": "rows to show", "page_token": "continue an earlier list"}
 )
 
 // newGroup returns a command group whose subcommands call the queue services. Their output renders payloads as the REST API does.
@@ -69,7 +66,7 @@ func New(c *cli.CLI) *cobra.Command {
 
 func queueCommands() []cli.RPCCommand {
 	queue, details := []string{"queue"}, cli.TableOf(queueTable)
-	oneType := flags{"type": "only this type of tasks"}
+	oneType := cli.Help{"type": "only this type of tasks"}
 	return []cli.RPCCommand{
 		{
 			Use: "list", Short: "List queues", Example: "  holdfast queue list --prefix shop/",
@@ -83,7 +80,7 @@ func queueCommands() []cli.RPCCommand {
 			Use: "configure QUEUE", Short: "Change the limits of a queue, and its defaults for new tasks",
 			Example: "  holdfast queue configure mail --max-running 20 --max-attempts 5 --retention 7d",
 			Method:  "Queues/Configure", Args: queue, Table: details,
-			Flags: cli.MergeFlags(retryFlags, flags{
+			Flags: cli.MergeFlags(retryFlags, cli.Help{
 				"max_running":               "maximum running tasks across all workers; 0 for none",
 				"max_running_by_type":       "maximum running tasks of one type, such as welcome=5; repeat the flag for more",
 				"max_running_per_key":       "maximum running tasks per fairness key; 0 for none",
@@ -103,7 +100,7 @@ func queueCommands() []cli.RPCCommand {
 			Use: "set-default-quota", Short: "Change the default quota, for queues without their own",
 			Example: "  holdfast queue set-default-quota --max-tasks 1000000 --max-bytes 1000000000", Method: "Queues/SetDefaultQuota",
 			Columns: []string{"max_tasks", "max_bytes"},
-			Flags:   flags{"max_tasks": "unfinished tasks in each queue; 0 for no limit", "max_bytes": "bytes in all stored tasks of each queue; 0 for no limit"},
+			Flags:   cli.Help{"max_tasks": "unfinished tasks in each queue; 0 for no limit", "max_bytes": "bytes in all stored tasks of each queue; 0 for no limit"},
 		},
 		{
 			Use: "pause QUEUE", Short: "Stop leases from a queue", Example: "  holdfast queue pause mail --type newsletter",
@@ -115,7 +112,7 @@ func queueCommands() []cli.RPCCommand {
 		},
 		{
 			Use: "remove QUEUE", Short: "Delete the settings and statistics of a queue without tasks", Example: "  holdfast queue remove mail",
-			Method: "Queues/DeleteQueue", Args: queue, Flags: flags{"force": "delete all its tasks first, including running ones"},
+			Method: "Queues/DeleteQueue", Args: queue, Flags: cli.Help{"force": "delete all its tasks first, including running ones"},
 		},
 		{
 			Use: "tasks QUEUE", Short: "List tasks, oldest first", Example: "  holdfast queue tasks mail --state retrying --created-after 1h",

@@ -80,8 +80,8 @@ Hourly tasks run in every real hour. To list, pause or delete recurring tasks, s
 		},
 	}
 
-	cli.AddFlags(cmd, r.request.Task, cli.MergeFlags(taskFlags, flags{"queue": `queue of the tasks (default "default")`}))
-	cli.AddFlags(cmd, &r.request, flags{
+	cli.AddFlags(cmd, r.request.Task, cli.MergeFlags(taskFlags, cli.Help{"queue": `queue of the tasks (default "default")`}))
+	cli.AddFlags(cmd, &r.request, cli.Help{
 		"cron as schedule": `five fields as in crontab, a name such as @daily, or an interval such as "@every 90s"`,
 		"zone":             "IANA time zone (default UTC)",
 		"catch_up":         "how many of the runs that the cluster missed while it was down still get a task (default 1)",

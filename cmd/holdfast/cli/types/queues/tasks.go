@@ -25,14 +25,14 @@ func taskCommands() []cli.RPCCommand {
 		"workflow_id", "name", "dependencies", "schedule", "occurrence",
 	}
 
-	force := flags{"force": "end the task's lease first, for a worker that is known to be dead; needs the role admin"}
+	force := cli.Help{"force": "end the task's lease first, for a worker that is known to be dead; needs the role admin"}
 	return []cli.RPCCommand{
 		{
 			Use: "enqueue QUEUE", Short: "Add a task",
 			Example: `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
   holdfast queue enqueue mail --type reminder --delay 24h --unique-key reminder-ann`,
 			Method: "Tasks/Enqueue", Args: []string{"queue"}, Columns: []string{"task_id", "state"},
-			Flags: cli.MergeFlags(taskFlags, flags{
+			Flags: cli.MergeFlags(taskFlags, cli.Help{
 				"delay in seconds":         "do not start before this much time has passed",
 				"run_at as run-at":         "do not start before this time, such as 2026-01-31T00:00:00Z",
 				"expires_at as expires-at": "start no attempt from this time on",
@@ -46,7 +46,7 @@ func taskCommands() []cli.RPCCommand {
 			Use: "lease QUEUE...", Short: "Lease ready tasks, as a worker does", Example: "  holdfast queue lease mail reports --max 10 --lease 5m --wait 30s",
 			Method: "Tasks/Lease", Args: []string{"queues"}, Wait: time.Minute,
 			Columns: []string{"task_id", "lease_token", "queue", "type", "attempt", "payload"},
-			Flags: flags{
+			Flags: cli.Help{
 				"types as type":                     "only tasks of this type; repeat the flag for more",
 				"labels as label":                   "label of the worker; repeat the flag for more",
 				"worker_id as worker":               "name of the worker, for the timeline",
@@ -59,16 +59,16 @@ func taskCommands() []cli.RPCCommand {
 		{
 			Use: "fail ID TOKEN", Short: "Report that an attempt has failed", Example: "  holdfast queue fail 81234 TOKEN --error timeout --retry-after 10m",
 			Method: "Tasks/Fail", Args: lease, Columns: outcome,
-			Flags: flags{"error": "what went wrong", "permanent": "do not retry: the task is dead at once", "retry_after in seconds": "replaces the backoff"},
+			Flags: cli.Help{"error": "what went wrong", "permanent": "do not retry: the task is dead at once", "retry_after in seconds": "replaces the backoff"},
 		},
 		{
 			Use: "extend ID TOKEN", Short: "Renew a lease", Example: "  holdfast queue extend 81234 TOKEN --lease 5m",
 			Method: "Tasks/Extend", Args: lease, Columns: []string{"lease_expires_at", "lease_seconds", "cancelled"},
-			Flags: flags{"lease_seconds in seconds as lease": "length from now on (default: as when it was granted)"},
+			Flags: cli.Help{"lease_seconds in seconds as lease": "length from now on (default: as when it was granted)"},
 		},
 		{
 			Use: "release ID TOKEN", Short: "Release a leased task without using up an attempt", Example: "  holdfast queue release 81234 TOKEN --delay 1m",
-			Method: "Tasks/Release", Args: lease, Columns: outcome, Flags: flags{"delay in seconds": "postpone the task"},
+			Method: "Tasks/Release", Args: lease, Columns: outcome, Flags: cli.Help{"delay in seconds": "postpone the task"},
 		},
 		{
 			Use: "task ID", Short: "Show a task", Example: "  holdfast queue task 81234",
@@ -77,13 +77,13 @@ func taskCommands() []cli.RPCCommand {
 		{
 			Use: "wait ID", Short: "Show a task when it is finished; the exit code is 1 unless it is completed", Example: "  holdfast queue wait 81234 --wait 1m",
 			Method: "Tasks/AwaitTask", Args: id, Vertical: true, Columns: details, Wait: time.Minute,
-			Flags:    flags{"wait_seconds in seconds as wait": "how long to wait, at most 1m (default 20s)"},
+			Flags:    cli.Help{"wait_seconds in seconds as wait": "how long to wait, at most 1m (default 20s)"},
 			Rejected: func(m proto.Message) bool { return m.(*pb.Task).State != "completed" },
 		},
 		{
 			Use: "update ID", Short: "Change the priority or the time of a task that is not running", Example: "  holdfast queue update 81234 --priority 1 --delay 0",
 			Method: "Tasks/UpdateTask", Args: id, Columns: outcome,
-			Flags: flags{
+			Flags: cli.Help{
 				"priority":         "1, the most urgent, to 10",
 				"delay in seconds": "do not start before this much time has passed from now",
 				"run_at as run-at": "do not start before this time, such as 2026-01-31T00:00:00Z",
@@ -91,7 +91,7 @@ func taskCommands() []cli.RPCCommand {
 		},
 		{
 			Use: "progress ID TOKEN", Short: "Report the progress of a leased task", Example: "  holdfast queue progress 81234 TOKEN --percent 40 --note 'page 2 of 5'",
-			Method: "Tasks/ReportProgress", Args: lease, Columns: outcome[:2], Flags: flags{"percent": "0 to 100", "note": "what the worker is doing"},
+			Method: "Tasks/ReportProgress", Args: lease, Columns: outcome[:2], Flags: cli.Help{"percent": "0 to 100", "note": "what the worker is doing"},
 		},
 		{
 			Use: "timeline ID", Short: "Show what happened to a task, when and by whom", Example: "  holdfast queue timeline 81234",
@@ -138,7 +138,7 @@ func newComplete(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	cli.AddFlags(cmd, &request, flags{"result": "result to store, usually JSON; @FILE reads a file and @- standard input"})
+	cli.AddFlags(cmd, &request, cli.Help{"result": "result to store, usually JSON; @FILE reads a file and @- standard input"})
 	cmd.Flags().StringVar(&followUps, "follow-ups", "", "`file` with tasks to enqueue in the same step, as for batch")
 	return cmd
 }

@@ -15,7 +15,7 @@ func newWorkflow(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "list", Short: "List workflows, until a week after their end", Example: "  holdfast queue workflow list --state failed",
 			Method: "Workflows/ListWorkflows", Columns: []string{"workflow_id", "state", "completed", "tasks", "created_at"},
-			Flags: cli.MergeFlags(prefixFlag, pageFlags, flags{"state": "only workflows that are running, completed, failed or cancelled"}),
+			Flags: cli.MergeFlags(prefixFlag, pageFlags, cli.Help{"state": "only workflows that are running, completed, failed or cancelled"}),
 		},
 		cli.RPCCommand{
 			Use: "get ID", Short: "Show a workflow and the states of its tasks", Example: "  holdfast queue workflow get order-17",

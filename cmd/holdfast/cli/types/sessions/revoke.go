@@ -42,7 +42,7 @@ func newRevokeUser(c *cli.CLI) *cobra.Command {
   holdfast session revoke-user ann --except ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB
   holdfast session revoke-user ann --login sso-7`,
 		Method: sessionsService + "RevokeUser", Args: []string{"user_id"}, Table: cli.TableOf(revokedTable),
-		Flags: map[string]string{"except": "id of a session to keep", "login": "end only the sessions of this login"},
+		Flags: cli.Help{"except": "id of a session to keep", "login": "end only the sessions of this login"},
 	})
 }
 

@@ -16,9 +16,6 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// flagHelp maps request fields to the help text of their flags; see cli.RPCCommand.
-type flagHelp = map[string]string
-
 const service = "holdfast.suggest.v1.Suggest/"
 
 // New returns the "suggest" command.
@@ -29,7 +26,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "create INDEX", Short: "Create an index, or change the given settings", Method: service + "PutIndex", Args: index, Columns: settings,
 			Example: "  holdfast suggest create shop/de-AT --language de-AT --public\n  holdfast suggest create shop --profile name=usual --profile name=calm,trending=0",
-			Flags: flagHelp{
+			Flags: cli.Help{
 				"language": "a tag such as de or de-AT (default en)", "public": "let anyone get suggestions, from pages of any origin",
 				"min_users":            "how many users must search for a new phrase before others see it (default 20)",
 				"max_stale in seconds": "how long a node serves from a cached copy that it cannot revalidate (default 10s)",
@@ -42,16 +39,16 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{Use: "get INDEX", Short: "Show the settings of an index", Example: "  holdfast suggest get shop -o yaml", Method: service + "GetIndex", Args: index, Columns: settings},
 		cli.RPCCommand{
 			Use: "list", Short: "List indexes", Example: "  holdfast suggest list", Method: service + "ListIndexes", Columns: settings,
-			Flags: flagHelp{"page_size": "indexes per page (default 100)", "page_token": "continue an earlier list"},
+			Flags: cli.Help{"page_size": "indexes per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.RPCCommand{
 			Use: "delete INDEX", Short: "Delete an index with its phrases, rules and users", Example: "  holdfast suggest delete shop",
-			Method: service + "DeleteIndex", Args: index, Flags: flagHelp{"revision": cli.RevisionHelp},
+			Method: service + "DeleteIndex", Args: index, Flags: cli.Help{"revision": cli.RevisionHelp},
 		},
 		cli.RPCCommand{
 			Use: "try INDEX TEXT", Short: "Show the suggestions for a text", Method: service + "Complete", Args: []string{"index", "q"}, Table: suggestionsTable,
 			Example: "  holdfast suggest try shop macbok --explain\n  holdfast suggest try shop nite --input voice --alt night",
-			Flags: flagHelp{
+			Flags: cli.Help{
 				"explain": "explain the ranking of each phrase", "user": "rank for this user", "limit": "the number of suggestions (default 10)",
 				"input": "text or voice (default text)", "alt": "an alternative transcription of voice input; repeatable",
 			},
@@ -63,7 +60,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "stats INDEX", Short: "Show searches, clicks and conversions, and compare the profiles", Method: service + "GetStats", Args: index, Table: statsTable,
 			Example: "  holdfast suggest stats shop --days 7\n  holdfast suggest stats shop --text MacBook",
-			Flags:   flagHelp{"text": "show the totals of one phrase", "days": "up to 90 (default 30)"},
+			Flags:   cli.Help{"text": "show the totals of one phrase", "days": "up to 90 (default 30)"},
 		},
 	)
 
@@ -157,7 +154,7 @@ func newRule(c *cli.CLI) *cobra.Command {
 			Example: "  holdfast suggest rule put shop rude ban --word damn --word heck\n  holdfast suggest rule put shop launch pin --prefix mac --text MacBook --until 7d\n" +
 				"  holdfast suggest rule put shop old boost --text Walkman --factor 0.01",
 			Table: func(r proto.Message) *cli.Table { return rulesTable(r.(*pb.SuggestRule)) },
-			Flags: flagHelp{
+			Flags: cli.Help{
 				"words as word": "for ban: a word; repeatable", "prefix": "for pin: the query", "text": "for pin and boost: the phrase",
 				"factor": "for boost: multiplies the score; below 1 it demotes", "from": "when it begins: a time, or a duration from now", "until": "when it ends",
 			},
@@ -179,13 +176,13 @@ func newUser(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "put INDEX USER", Short: "Replace the categories that a user prefers", Example: "  holdfast suggest user put shop ann --category books",
-			Method: service + "PutUser", Args: args, Columns: []string{"user", "categories"}, Flags: flagHelp{"categories as category": "a category; repeatable"},
+			Method: service + "PutUser", Args: args, Columns: []string{"user", "categories"}, Flags: cli.Help{"categories as category": "a category; repeatable"},
 		},
 		cli.RPCCommand{Use: "delete INDEX USER", Short: "Delete a user's categories and searches", Example: "  holdfast suggest user delete shop ann", Method: service + "DeleteUser", Args: args},
 		cli.RPCCommand{
 			Use: "ticket INDEX USER", Short: "Let a browser act as one user", Example: "  holdfast suggest user ticket shop ann --ttl 30m",
 			Method: service + "CreateTicket", Args: args, Columns: []string{"ticket", "expires_at", "read_only"},
-			Flags: flagHelp{"ttl in seconds": "how long it lasts, up to 24h (default 1h)", "read_only": "do not allow reporting events"},
+			Flags: cli.Help{"ttl in seconds": "how long it lasts, up to 24h (default 1h)", "read_only": "do not allow reporting events"},
 		},
 	)
 }
