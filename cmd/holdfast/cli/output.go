@@ -2,8 +2,11 @@ package cli
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"text/tabwriter"
@@ -21,6 +24,13 @@ type Table struct {
 
 // Add adds a row.
 func (t *Table) Add(cells ...string) { t.Rows = append(t.Rows, cells) }
+
+// AddField adds a row with a name and a value, unless the value is empty.
+func (t *Table) AddField(name, value string) {
+	if value != "" {
+		t.Add(name, value)
+	}
+}
 
 // Print prints a response in the format selected by --output. For the table format it prints t. For JSON and YAML it prints m, with
 // the field names of the REST API.
@@ -163,4 +173,19 @@ func TextTable(lines ...string) *Table {
 		t.Add(line)
 	}
 	return t
+}
+
+// ReplaceFile atomically writes a file that only its owner can read, unless write changes its mode. If write fails, an existing file
+// is left unchanged.
+func ReplaceFile(path string, write func(*os.File) error) error {
+	f, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.Remove(f.Name()) }() // fails harmlessly after a successful rename
+
+	if err := cmp.Or(write(f), f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	return os.Rename(f.Name(), path)
 }

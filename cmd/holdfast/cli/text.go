@@ -65,3 +65,11 @@ func FormatBytes(n float64) string {
 	}
 	return fmt.Sprintf("%.3g %s", n, units[0])
 }
+
+// FormatSize is like FormatBytes for a size that is known, so it formats zero as "0 B".
+func FormatSize(n int64) string {
+	if n == 0 {
+		return "0 B"
+	}
+	return FormatBytes(float64(n))
+}

@@ -66,15 +66,7 @@ func (s summary) addTo(t *cli.Table, extraColumns ...string) {
 	if s.Encrypted {
 		key = fmt.Sprint("key ", s.Key)
 	}
-	t.Add(append([]string{s.ID, fmt.Sprint(s.Shards), fmt.Sprint(s.Rows), sizeText(s.Bytes), key}, extraColumns...)...)
-}
-
-// sizeText formats a number of bytes. Unlike cli.FormatBytes, it prints zero as "0 B" rather than as a dash.
-func sizeText(n int64) string {
-	if n == 0 {
-		return "0 B"
-	}
-	return cli.FormatBytes(float64(n))
+	t.Add(append([]string{s.ID, fmt.Sprint(s.Shards), fmt.Sprint(s.Rows), cli.FormatSize(s.Bytes), key}, extraColumns...)...)
 }
 
 func rateText(bytes int64, d time.Duration) string {
@@ -119,7 +111,7 @@ func (w *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
 	result, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
 		Ring: ring, AllowUnencrypted: w.plain, Rate: int64(w.rate),
 		Progress: func(shard, shards int, bytes int64) {
-			bar.SetMessage(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, sizeText(bytes), rateText(bytes, time.Since(begin))))
+			bar.SetMessage(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, cli.FormatSize(bytes), rateText(bytes, time.Since(begin))))
 		},
 	})
 	bar.Done()
@@ -130,7 +122,7 @@ func (w *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
 	s := summarize(result.Manifest)
 	took := time.Since(begin)
 	table := summaryTable("written", "took", "rate")
-	s.addTo(table, sizeText(result.BytesWritten), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
+	s.addTo(table, cli.FormatSize(result.BytesWritten), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
 
 	return c.PrintValue(struct {
 		summary
@@ -197,7 +189,7 @@ func newPrune(c *cli.CLI) *cobra.Command {
 				t.Add(removed, id)
 			}
 
-			t.Add(freed, sizeText(pruned.FreedBytes))
+			t.Add(freed, cli.FormatSize(pruned.FreedBytes))
 			return c.PrintValue(pruned, t)
 		},
 	}

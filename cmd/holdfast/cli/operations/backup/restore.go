@@ -112,7 +112,7 @@ func restoreProgress(c *cli.CLI, bar *cli.Progress) func(step string, done, tota
 			report(fmt.Sprintf("%s %d of %d", step, done, total))
 			return
 		}
-		report(fmt.Sprintf("%s %s of %s, %s", step, sizeText(done), sizeText(total), rateText(done, time.Since(begin))))
+		report(fmt.Sprintf("%s %s of %s, %s", step, cli.FormatSize(done), cli.FormatSize(total), rateText(done, time.Since(begin))))
 	}
 }
 
@@ -121,7 +121,7 @@ func printRestored(c *cli.CLI, result load.Result, took time.Duration) error {
 	var bytes int64
 	paused := result.DeliveriesHeld
 	for _, size := range result.Types {
-		t.Add(size.Type, fmt.Sprint(size.Rows), sizeText(size.Bytes))
+		t.Add(size.Type, fmt.Sprint(size.Rows), cli.FormatSize(size.Bytes))
 		bytes += size.Bytes
 		paused = paused || (size.Type == "queues" && size.Rows > 0)
 	}

@@ -93,7 +93,7 @@ func (v *verifier) verifyAll(ctx context.Context, c *cli.CLI, dir string) (faile
 		}
 
 		results = append(results, result)
-		t.Add(id, result.state(), fmt.Sprint(result.Rows), sizeText(result.Bytes), rateText(result.Bytes, time.Since(begin)))
+		t.Add(id, result.state(), fmt.Sprint(result.Rows), cli.FormatSize(result.Bytes), rateText(result.Bytes, time.Since(begin)))
 	}
 
 	v.warnUnchecked(c, results)

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/certs/authority"
 )
 
@@ -101,19 +102,14 @@ func write(dir string, files ...file) error {
 	}
 
 	for _, f := range files {
-		temp, err := os.CreateTemp(dir, ".new-*")
+		err := cli.ReplaceFile(filepath.Join(dir, f.name), func(temp *os.File) error {
+			if _, err := temp.Write(f.text); err != nil || filepath.Ext(f.name) != ".crt" {
+				return err
+			}
+			return temp.Chmod(0o644)
+		})
 		if err != nil {
 			return err
-		}
-
-		if _, err = temp.Write(f.text); err == nil && filepath.Ext(f.name) == ".crt" {
-			err = temp.Chmod(0o644)
-		}
-		if err = errors.Join(err, temp.Sync(), temp.Close()); err == nil {
-			err = os.Rename(temp.Name(), filepath.Join(dir, f.name))
-		}
-		if err != nil {
-			return errors.Join(err, os.Remove(temp.Name()))
 		}
 	}
 

@@ -222,15 +222,8 @@ func downloadFile(ctx context.Context, api *activity.Activity, f *activity.File,
 	}
 	defer content.Close()
 
-	out, err := os.CreateTemp(filepath.Dir(path), ".part-")
-	if err != nil {
+	return cli.ReplaceFile(path, func(out *os.File) error {
+		_, err := io.Copy(out, progressReader{content, progress})
 		return err
-	}
-	defer func() { _ = os.Remove(out.Name()) }() // fails harmlessly after a successful rename
-
-	_, err = io.Copy(out, progressReader{content, progress})
-	if err := errors.Join(err, out.Close()); err != nil {
-		return err
-	}
-	return os.Rename(out.Name(), path)
+	})
 }

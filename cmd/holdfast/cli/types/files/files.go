@@ -105,59 +105,46 @@ func newSpace(c *cli.CLI) *cobra.Command {
 	)
 }
 
-func sizeText(bytes int64) string {
-	if bytes == 0 {
-		return "0 B"
-	}
-	return cli.FormatBytes(float64(bytes))
-}
-
 func infoTable(response proto.Message) *cli.Table {
 	f := response.(*pb.FileInfo)
 	t := &cli.Table{}
-	add := func(name string, value string) {
-		if value != "" {
-			t.Add(name, value)
-		}
-	}
-
-	add("id", f.FileId)
-	add("name", f.Name)
-	add("space", f.Space)
-	add("owner", f.Owner)
-	add("state", f.State)
-	add("reason", f.Reason)
-	add("size", sizeText(f.Size))
+	t.AddField("id", f.FileId)
+	t.AddField("name", f.Name)
+	t.AddField("space", f.Space)
+	t.AddField("owner", f.Owner)
+	t.AddField("state", f.State)
+	t.AddField("reason", f.Reason)
+	t.AddField("size", cli.FormatSize(f.Size))
 
 	if f.State == pb.Uploading {
-		add("arrived", sizeText(f.Offset))
+		t.AddField("arrived", cli.FormatSize(f.Offset))
 	}
 
-	add("type", f.ContentType)
-	add("sha256", f.Sha256)
-	add("scan", f.Scan)
-	add("tags", strings.Join(f.Tags, ", "))
-	add("readers", strings.Join(f.Readers, ", "))
-	add("expires", cli.FormatTime(f.ExpiresAt))
-	add("retained until", cli.FormatTime(f.RetainUntil))
+	t.AddField("type", f.ContentType)
+	t.AddField("sha256", f.Sha256)
+	t.AddField("scan", f.Scan)
+	t.AddField("tags", strings.Join(f.Tags, ", "))
+	t.AddField("readers", strings.Join(f.Readers, ", "))
+	t.AddField("expires", cli.FormatTime(f.ExpiresAt))
+	t.AddField("retained until", cli.FormatTime(f.RetainUntil))
 
 	for _, s := range f.Steps {
-		add("step "+s.Name, strings.TrimSpace(s.State+" "+s.Reason))
+		t.AddField("step "+s.Name, strings.TrimSpace(s.State+" "+s.Reason))
 	}
 
 	for _, d := range f.Derived {
-		add("derived "+d.Name, sizeText(d.Size))
+		t.AddField("derived "+d.Name, cli.FormatSize(d.Size))
 	}
 
 	for _, s := range f.Shares {
-		add("share "+s.ShareId, "until "+cli.FormatTime(s.ExpiresAt))
+		t.AddField("share "+s.ShareId, "until "+cli.FormatTime(s.ExpiresAt))
 	}
 
 	for _, key := range slices.Sorted(maps.Keys(f.Metadata)) {
-		add("metadata "+key, f.Metadata[key])
+		t.AddField("metadata "+key, f.Metadata[key])
 	}
 
-	add("url", f.Url)
+	t.AddField("url", f.Url)
 	return t
 }
 
@@ -165,12 +152,12 @@ func usageTable(response proto.Message) *cli.Table {
 	u := response.(*pb.FileUsage)
 	t := &cli.Table{Header: []string{"what", "files", "size"}}
 	for _, byType := range u.Types {
-		t.Add(byType.Type, fmt.Sprint(byType.Files), sizeText(byType.Bytes))
+		t.Add(byType.Type, fmt.Sprint(byType.Files), cli.FormatSize(byType.Bytes))
 	}
 
-	t.Add("unfinished and derived", fmt.Sprint(u.Uploading), sizeText(u.UsedBytes-u.Bytes))
-	t.Add("all", fmt.Sprint(u.Files+u.Uploading), sizeText(u.UsedBytes))
-	t.Add("deleted, still stored", "", sizeText(u.PendingDeletionBytes))
+	t.Add("unfinished and derived", fmt.Sprint(u.Uploading), cli.FormatSize(u.UsedBytes-u.Bytes))
+	t.Add("all", fmt.Sprint(u.Files+u.Uploading), cli.FormatSize(u.UsedBytes))
+	t.Add("deleted, still stored", "", cli.FormatSize(u.PendingDeletionBytes))
 	t.Add("quota", "", cli.FormatBytes(float64(u.QuotaBytes)))
 	return t
 }

@@ -39,9 +39,9 @@ unless you use --prune. Policies without clients in the file keep all their clie
   holdfast policy apply policies.yaml`,
 		Args: cli.ArgOrFlag("file"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			text, err := readFile(file)
+			text, err := cli.ReadFile(file)
 			if err != nil {
-				return err
+				return cli.UsageErrorf("%w", err)
 			}
 
 			if req.Policies, err = parsePolicies(text); err != nil {

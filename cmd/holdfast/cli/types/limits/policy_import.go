@@ -11,15 +11,6 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// readFile reads a file, or standard input if path is "-".
-func readFile(path string) ([]byte, error) {
-	text, err := cli.ReadFile(path)
-	if err != nil {
-		return nil, cli.UsageErrorf("%w", err)
-	}
-	return text, nil
-}
-
 func newPolicyImport(c *cli.CLI) *cobra.Command {
 	var dryRun bool
 	cmd := &cobra.Command{
@@ -32,9 +23,9 @@ the command reads standard input. For the files of policy export, use policy app
   holdfast policy import edge.yaml`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			text, err := readFile(args[0])
+			text, err := cli.ReadFile(args[0])
 			if err != nil {
-				return err
+				return cli.UsageErrorf("%w", err)
 			}
 
 			req := &pb.ImportEnvoyRequest{Yaml: string(text), DryRun: dryRun}

@@ -3,9 +3,7 @@ package links
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"os"
-	"path/filepath"
 
 	"github.com/spf13/cobra"
 
@@ -50,7 +48,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 					})
 				}
 
-				err := replaceFile(file, func(w io.Writer) error { return write(w, counted) })
+				err := replaceFile(file, func(w *os.File) error { return write(w, counted) })
 				progress.Done()
 				if err != nil {
 					return err
@@ -65,20 +63,11 @@ func newExport(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// replaceFile atomically writes a file that only its owner can read. If write fails, an existing file is left unchanged.
-func replaceFile(name string, write func(io.Writer) error) error {
+// replaceFile is like cli.ReplaceFile, but rejects anything other than a regular file.
+func replaceFile(name string, write func(*os.File) error) error {
 	if info, err := os.Lstat(name); err == nil && !info.Mode().IsRegular() {
 		return cli.UsageErrorf("%s is not a regular file: leave it out to write to standard output", name)
 	}
 
-	f, err := os.CreateTemp(filepath.Dir(name), filepath.Base(name)+".*")
-	if err != nil {
-		return err
-	}
-	defer func() { _ = os.Remove(f.Name()) }()
-
-	if err := cmp.Or(write(f), f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	return os.Rename(f.Name(), name)
+	return cli.ReplaceFile(name, write)
 }

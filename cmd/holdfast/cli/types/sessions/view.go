@@ -28,42 +28,36 @@ func newGet(c *cli.CLI) *cobra.Command {
 // detailsTable returns a table of the non-empty fields of a session.
 func detailsTable(s *pb.Session) *cli.Table {
 	t := &cli.Table{}
-	row := func(name, value string) {
-		if value != "" {
-			t.Add(name, value)
-		}
-	}
-
-	row("session", s.SessionId)
-	row("user", s.UserId)
-	row("type", s.Type)
-	row("state", stateText(s))
-	row("created", cli.FormatTime(s.CreatedAt))
-	row("last seen", cli.FormatTime(s.LastSeenAt))
-	row("expires", cli.FormatTime(s.ExpiresAt))
-	row("refresh expires", cli.FormatTime(s.RefreshExpiresAt))
-	row("ended", cli.FormatTime(s.EndedAt))
+	t.AddField("session", s.SessionId)
+	t.AddField("user", s.UserId)
+	t.AddField("type", s.Type)
+	t.AddField("state", stateText(s))
+	t.AddField("created", cli.FormatTime(s.CreatedAt))
+	t.AddField("last seen", cli.FormatTime(s.LastSeenAt))
+	t.AddField("expires", cli.FormatTime(s.ExpiresAt))
+	t.AddField("refresh expires", cli.FormatTime(s.RefreshExpiresAt))
+	t.AddField("ended", cli.FormatTime(s.EndedAt))
 
 	if s.IdleTimeout > 0 {
-		row("idle timeout", cli.FormatDuration(time.Duration(s.IdleTimeout*float64(time.Second))))
+		t.AddField("idle timeout", cli.FormatDuration(time.Duration(s.IdleTimeout*float64(time.Second))))
 	}
 
-	row("device", structText(s.Device))
-	row("ip", s.Ip)
-	row("other ip", s.OtherIp)
-	row("ip at login", s.LoginIp)
-	row("device at login", structText(s.LoginDevice))
-	row("ip binding", s.IpBinding)
+	t.AddField("device", structText(s.Device))
+	t.AddField("ip", s.Ip)
+	t.AddField("other ip", s.OtherIp)
+	t.AddField("ip at login", s.LoginIp)
+	t.AddField("device at login", structText(s.LoginDevice))
+	t.AddField("ip binding", s.IpBinding)
 
 	if s.DeviceBinding {
-		row("device binding", "on")
+		t.AddField("device binding", "on")
 	}
 
-	row("login", s.Login)
-	row("service", s.Service)
-	row("impersonator", s.Impersonator)
+	t.AddField("login", s.Login)
+	t.AddField("service", s.Service)
+	t.AddField("impersonator", s.Impersonator)
 	if s.AttributesVersion > 0 {
-		row("attributes", fmt.Sprintf("%s (version %d)", structText(s.Attributes), s.AttributesVersion))
+		t.AddField("attributes", fmt.Sprintf("%s (version %d)", structText(s.Attributes), s.AttributesVersion))
 	}
 	return t
 }
