@@ -25,7 +25,11 @@ func Section() page.Section {
 		Funcs: map[string]any{"activityPages": projectPages},
 		Views: []page.View{
 			{Path: "activity", Title: "Projects", Template: "activity-projects", Tab: true, Load: listProjects},
-			{Path: "activity-traffic", Title: "Traffic", Template: "activity-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
+			graph.TrafficView("activity-traffic", "activity-traffic",
+				graph.Chart{Title: "Events per second", Query: &graph.Query{Metric: "holdfast_activity_events_total", By: "outcome"}},
+				graph.Chart{Title: "Rejected batches per second", Query: &graph.Query{Metric: "holdfast_activity_refused_batches_total", By: "reason"}},
+				graph.Chart{Title: "Bytes of new files per second", Query: &graph.Query{Metric: "holdfast_activity_written_bytes_total", By: "cause"}},
+			),
 			{Path: "activity-trend", Title: "Trend", Template: "activity-trend", Load: showTrend},
 			{Path: "activity-funnel", Title: "Funnel", Template: "activity-funnel", Load: showFunnel},
 			{Path: "activity-live", Title: "Live events", Template: "activity-live", Live: page.EverySecond, Load: showLive},
@@ -84,15 +88,6 @@ func showPerson(r *page.Request) (any, error) {
 	r.Title = "Person " + r.Text("id")
 	// Call the service directly, because a query may take longer than the timeout of page.Load.
 	return api(r).GetPerson(r.Context(), &pb.ActivityPersonRequest{Project: r.Text("project"), Id: r.Text("id"), PageSize: 4 * pageSize, PageToken: r.Get("cursor")})
-}
-
-func traffic(r *page.Request) (any, error) {
-	charts := graph.Draw(r,
-		graph.Chart{Title: "Events per second", Query: &graph.Query{Metric: "holdfast_activity_events_total", By: "outcome"}},
-		graph.Chart{Title: "Rejected batches per second", Query: &graph.Query{Metric: "holdfast_activity_refused_batches_total", By: "reason"}},
-		graph.Chart{Title: "Bytes of new files per second", Query: &graph.Query{Metric: "holdfast_activity_written_bytes_total", By: "cause"}},
-	)
-	return charts, r.Wait()
 }
 
 func search(r *page.Request, text string) ([]page.Hit, error) {

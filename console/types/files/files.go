@@ -26,7 +26,11 @@ func Section() page.Section {
 		Funcs: map[string]any{"fileTone": badgeClass, "hasPreview": hasPreview},
 		Views: []page.View{
 			{Path: "files", Title: "Spaces", Template: "file-spaces", Tab: true, Load: listSpaces},
-			{Path: "file-traffic", Title: "Traffic", Template: "file-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
+			graph.TrafficView("file-traffic", "file-traffic",
+				graph.Chart{Title: "Bytes per second", Query: &graph.Query{Metric: "holdfast_files_bytes_total", By: "direction"}},
+				graph.Chart{Title: "Uploads per second", Query: &graph.Query{Metric: "holdfast_files_uploads_total", By: "event"}},
+				graph.Chart{Title: "Failures of the store per second", Query: &graph.Query{Metric: "holdfast_files_blob_failures_total", By: "cause"}},
+			),
 			{Path: "file-space", Title: "Space", Template: "file-space", Load: listFiles},
 			{Path: "file-usage", Title: "Usage", Template: "file-usage", Live: page.EverySecond, Load: showUsage},
 			{Path: "file", Title: "File", Template: "file", Live: page.EverySecond, Load: showFile},
@@ -98,15 +102,6 @@ func showFile(r *page.Request) (any, error) {
 func preview(r *page.Request) (any, error) {
 	thumbnail, err := api(r).GetThumbnail(r.Context(), &pb.FileRequest{FileId: r.Get("id")})
 	return page.File{Type: "image/jpeg", Data: thumbnail.GetJpeg()}, err
-}
-
-func traffic(r *page.Request) (any, error) {
-	charts := graph.Draw(r,
-		graph.Chart{Title: "Bytes per second", Query: &graph.Query{Metric: "holdfast_files_bytes_total", By: "direction"}},
-		graph.Chart{Title: "Uploads per second", Query: &graph.Query{Metric: "holdfast_files_uploads_total", By: "event"}},
-		graph.Chart{Title: "Failures of the store per second", Query: &graph.Query{Metric: "holdfast_files_blob_failures_total", By: "cause"}},
-	)
-	return charts, r.Wait()
 }
 
 func search(r *page.Request, text string) ([]page.Hit, error) {

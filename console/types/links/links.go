@@ -32,7 +32,10 @@ func Section() page.Section {
 		Views: []page.View{
 			{Path: "links", Title: "Links", Template: "links", Tab: true, Live: page.EverySecond, Load: list},
 			{Path: "link-top", Title: "Most visited", Template: "top", Tab: true, Load: mostVisited},
-			{Path: "link-traffic", Title: "Traffic", Template: "traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
+			graph.TrafficView("link-traffic", "traffic",
+				graph.Chart{Title: "Visits per second", Query: &graph.Query{Metric: "holdfast_link_visits_total", By: "result"}},
+				graph.Chart{Title: "Clicks waiting to be stored", Query: &graph.Query{Metric: "holdfast_link_clicks_waiting"}},
+			),
 			{Path: "domains", Title: "Domains", Template: "domains", Tab: true, Live: page.Catalog, Load: listDomains},
 			{Path: "domain", Title: "Domain", Template: "domain", Load: showDomain},
 			{Path: "link", Title: "Link", Template: "link", Live: page.EverySecond, Load: show},
@@ -139,14 +142,6 @@ func mostVisited(r *page.Request) (any, error) {
 	summary.Tags = summary.Tags[:min(len(summary.Tags), pageSize)]
 	summary.Domains = summary.Domains[:min(len(summary.Domains), pageSize)]
 	return summary, nil
-}
-
-func traffic(r *page.Request) (any, error) {
-	charts := graph.Draw(r,
-		graph.Chart{Title: "Visits per second", Query: &graph.Query{Metric: "holdfast_link_visits_total", By: "result"}},
-		graph.Chart{Title: "Clicks waiting to be stored", Query: &graph.Query{Metric: "holdfast_link_clicks_waiting"}},
-	)
-	return charts, r.Wait()
 }
 
 // search finds links by code, short URL, text or owner, and domains by a part of their names.

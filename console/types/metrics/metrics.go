@@ -32,7 +32,11 @@ func Section() page.Section {
 		Views: []page.View{
 			{Path: "metric-query", Title: "Query", Template: "metric-query", Tab: true, Load: showQuery},
 			{Path: "metric-alerts", Title: "Alerts", Template: "metric-alerts", Tab: true, Live: page.EverySecond, Load: showAlerts},
-			{Path: "metric-traffic", Title: "Traffic", Template: "metric-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
+			graph.TrafficView("metric-traffic", "metric-traffic",
+				graph.Chart{Title: "Samples per second", Query: &graph.Query{Metric: "holdfast_metrics_samples_total", By: "outcome"}},
+				graph.Chart{Title: "Rule evaluations per second", Query: &graph.Query{Metric: "holdfast_metrics_rule_evaluations_total", By: "outcome"}},
+				graph.Chart{Title: "Bytes of new segments per second", Query: &graph.Query{Metric: "holdfast_metrics_written_bytes_total", By: "cause"}},
+			),
 		},
 	}
 }
@@ -189,13 +193,4 @@ func showAlerts(r *page.Request) (_ any, err error) {
 		rule.Alerts = rule.Alerts[:min(len(rule.Alerts), maxAlerts)]
 	}
 	return v, err
-}
-
-func traffic(r *page.Request) (any, error) {
-	charts := graph.Draw(r,
-		graph.Chart{Title: "Samples per second", Query: &graph.Query{Metric: "holdfast_metrics_samples_total", By: "outcome"}},
-		graph.Chart{Title: "Rule evaluations per second", Query: &graph.Query{Metric: "holdfast_metrics_rule_evaluations_total", By: "outcome"}},
-		graph.Chart{Title: "Bytes of new segments per second", Query: &graph.Query{Metric: "holdfast_metrics_written_bytes_total", By: "cause"}},
-	)
-	return charts, r.Wait()
 }

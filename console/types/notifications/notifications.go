@@ -19,6 +19,8 @@ var templates embed.FS
 // pageSize is the number of rows in a list. maxHits is the maximum number of templates in a search result.
 const pageSize, maxHits = 50, 4
 
+const attemptsMetric = "holdfast_notifications_attempts_total"
+
 // Section returns the console pages and actions for notifications.
 func Section() page.Section {
 	return page.Section{
@@ -28,7 +30,11 @@ func Section() page.Section {
 			{Path: "notifications", Title: "Templates", Template: "notification-templates", Tab: true, Load: listTemplates},
 			{Path: "notification-jobs", Title: "Jobs", Template: "notification-jobs", Tab: true, Live: page.EverySecond, Load: listJobs},
 			{Path: "notification-log", Title: "A user's log", Template: "notification-log", Tab: true, Load: showLog},
-			{Path: "notification-traffic", Title: "Traffic", Template: "notification-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
+			graph.TrafficView("notification-traffic", "notification-traffic",
+				graph.Chart{Title: "Messages sent per second", Query: &graph.Query{Metric: attemptsMetric, Where: []string{"outcome=sent"}, By: "channel"}},
+				graph.Chart{Title: "Attempts per second", Query: &graph.Query{Metric: attemptsMetric, By: "outcome"}},
+				graph.Chart{Title: "Deliveries given up per second", Query: &graph.Query{Metric: "holdfast_notifications_unsent_total", By: "reason"}},
+			),
 			{Path: "notification-template", Title: "Template", Template: "notification-template", Load: showTemplate},
 			{Path: "notification-job", Title: "Job", Template: "notification-job", Live: page.EverySecond, Load: showJob},
 		},
@@ -91,16 +97,6 @@ func showLog(r *page.Request) (any, error) {
 		return nil, nil
 	}
 	return page.Load(r, api(r).Log, &pb.RecipientPageRequest{UserId: r.Text("user"), PageSize: pageSize, PageToken: r.Get("cursor")})
-}
-
-func traffic(r *page.Request) (any, error) {
-	const attempts = "holdfast_notifications_attempts_total"
-	charts := graph.Draw(r,
-		graph.Chart{Title: "Messages sent per second", Query: &graph.Query{Metric: attempts, Where: []string{"outcome=sent"}, By: "channel"}},
-		graph.Chart{Title: "Attempts per second", Query: &graph.Query{Metric: attempts, By: "outcome"}},
-		graph.Chart{Title: "Deliveries given up per second", Query: &graph.Query{Metric: "holdfast_notifications_unsent_total", By: "reason"}},
-	)
-	return charts, r.Wait()
 }
 
 // search returns the job whose id is text or, if there is none, the templates whose ids start with text.

@@ -28,7 +28,10 @@ func Section() page.Section {
 			{Path: "suggest-try", Title: "Try", Template: "suggest-try", Tab: true, Load: tryQuery},
 			{Path: "suggest-top", Title: "Searches", Template: "suggest-top", Tab: true, Live: page.EverySecond, Load: showStats},
 			{Path: "suggest-rules", Title: "Rules", Template: "suggest-rules", Tab: true, Load: showRules},
-			{Path: "suggest-traffic", Title: "Traffic", Template: "suggest-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
+			graph.TrafficView("suggest-traffic", "suggest-traffic",
+				graph.Chart{Title: "Queries per second", Query: &graph.Query{Metric: "holdfast_suggest_queries_total", By: "outcome"}},
+				graph.Chart{Title: "Events per second", Query: &graph.Query{Metric: "holdfast_suggest_events_total", By: "event"}},
+			),
 		},
 		Actions: []page.Action{
 			{Path: "suggest-rule-put", Do: putRule},
@@ -155,12 +158,4 @@ func planDeleteRule(r *page.Request) (page.Plan, error) {
 func deleteRule(r *page.Request) (page.Done, error) {
 	_, err := api(r).DeleteRule(r.Context(), ruleOf(r))
 	return page.Done{Message: "Deleted the rule " + r.Text("name")}, err
-}
-
-func traffic(r *page.Request) (any, error) {
-	charts := graph.Draw(r,
-		graph.Chart{Title: "Queries per second", Query: &graph.Query{Metric: "holdfast_suggest_queries_total", By: "outcome"}},
-		graph.Chart{Title: "Events per second", Query: &graph.Query{Metric: "holdfast_suggest_events_total", By: "event"}},
-	)
-	return charts, r.Wait()
 }

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 	"github.com/holdfastdb/holdfast/console/ui/chart"
 	"github.com/holdfastdb/holdfast/console/ui/page"
@@ -24,7 +26,7 @@ const (
 // Query selects the series of a metric.
 type Query = pb.MetricQuery
 
-// Chart is a line chart of the maxLines series of a query that have the largest values. Draw sets the query's Seconds and Limit.
+// Chart is a line chart of the maxLines series of a query that have the largest values. Draw ignores the query's Seconds and Limit.
 type Chart struct {
 	Title string
 	// Format formats the values. It defaults to page.Short.
@@ -63,9 +65,9 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 	c := &Charts{span: spans[max(slices.IndexFunc(spans, func(s span) bool { return s.Value == r.Get("range") }), 0)]}
 	queries := make([]*Query, len(charts))
 	for i, x := range charts {
-		x.Query.Seconds = c.span.seconds
-		x.Query.Limit = maxLines
-		queries[i] = x.Query
+		queries[i] = proto.CloneOf(x.Query) // requests may share their charts
+		queries[i].Seconds = c.span.seconds
+		queries[i].Limit = maxLines
 	}
 
 	r.Go("the charts", func(ctx context.Context) error {
@@ -81,6 +83,15 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 	})
 
 	return c
+}
+
+// TrafficView returns a section's tab "Traffic", whose template gets the Charts as its data.
+func TrafficView(path, templateName string, charts ...Chart) page.View {
+	load := func(r *page.Request) (any, error) {
+		drawn := Draw(r, charts...)
+		return drawn, r.Wait()
+	}
+	return page.View{Path: path, Title: "Traffic", Template: templateName, Tab: true, Live: page.EverySecond, Shared: true, Load: load}
 }
 
 // trim drops the leading points at which no series has a value, so that the lines of a new cluster fill their charts.
