@@ -132,6 +132,17 @@ func (p itemRef) get(ctx context.Context, r *page.Request, revision uint32) (*pb
 	return flagOrSegment(p, c.Get, c.GetSegment)(ctx, &pb.GetRequest{Project: p.Project, Env: p.Env, Key: p.Key, AtRevision: revision})
 }
 
+// loadIfFound fetches the newest revision of the item in the background, and stores it in *into if it exists.
+func (p itemRef) loadIfFound(r *page.Request, into **item) {
+	r.GoRequired(func(ctx context.Context) error {
+		found, err := p.get(ctx, r, 0)
+		if err == nil {
+			*into = decode(found)
+		}
+		return ignoreNotFound(err)
+	})
+}
+
 func (p itemRef) list(ctx context.Context, r *page.Request, req *pb.ListRequest) (*pb.ListResponse, error) {
 	c := pb.NewFlagsClient(r.Conn)
 	req.Project = p.Project

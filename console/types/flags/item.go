@@ -106,13 +106,7 @@ func showItem(r *page.Request, p itemRef) (any, error) {
 		d.Outcomes = append(d.Outcomes, o)
 	})
 
-	r.GoRequired(func(ctx context.Context) error {
-		found, err := p.get(ctx, r, 0)
-		if err == nil {
-			d.Item = decode(found)
-		}
-		return ignoreNotFound(err)
-	})
+	p.loadIfFound(r, &d.Item)
 
 	err := r.Wait()
 	if d.Here.Delivery != nil && len(d.Here.Delivery.Problems) > 0 {
@@ -161,12 +155,9 @@ func testAll(r *page.Request, p itemRef) (any, error) {
 
 	d.load(r, p, nil)
 	if d.Trial = readTestInput(r); d.Trial.Context != "" {
-		r.GoRequired(func(ctx context.Context) (err error) {
-			d.Found, err = pb.NewFlagsClient(r.Conn).ExplainAll(ctx, &pb.ExplainAllRequest{
-				Project: p.Project, Env: p.Env, Context: d.Trial.Context, At: d.Trial.at, Text: r.Get("q"), PageSize: 2 * pageSize, PageToken: r.Get("cursor"),
-			})
-			return err
-		})
+		r.GoRequired(page.Into(&d.Found, pb.NewFlagsClient(r.Conn).ExplainAll, &pb.ExplainAllRequest{
+			Project: p.Project, Env: p.Env, Context: d.Trial.Context, At: d.Trial.at, Text: r.Get("q"), PageSize: 2 * pageSize, PageToken: r.Get("cursor"),
+		}))
 	}
 
 	return &d, r.Wait()

@@ -26,13 +26,7 @@ func showUsage(r *page.Request, p itemRef) (any, error) {
 	d := &usagePage{}
 	d.load(r, p, nil)
 
-	r.GoRequired(func(ctx context.Context) error {
-		found, err := p.get(ctx, r, 0)
-		if err == nil {
-			d.Item = decode(found)
-		}
-		return ignoreNotFound(err) // the flag may have been deleted while its experiment still exists
-	})
+	p.loadIfFound(r, &d.Item) // the flag may have been deleted while its experiment still exists
 
 	r.Go("the usage", func(ctx context.Context) (err error) {
 		d.Usage, err = pb.NewFlagUsageClient(r.Conn).GetUsage(ctx, &pb.UsageRequest{Project: p.Project, Env: p.Env, Key: p.Key, Days: usageDays})

@@ -71,13 +71,9 @@ type policyData struct {
 }
 
 // load fetches the policy in the "policy" parameter, and waits for the page's other calls.
-func (d *policyData) load(r *page.Request) error {
-	r.GoRequired(func(ctx context.Context) (err error) {
-		d.Policy, err = getPolicy(ctx, r, r.Get("policy"))
-		return err
-	})
-
-	if err := r.Wait(); err != nil {
+func (d *policyData) load(r *page.Request) (err error) {
+	d.Policy, err = page.Load(r, pb.NewPoliciesClient(r.Conn).GetPolicy, &pb.GetPolicyRequest{PolicyId: r.Get("policy")})
+	if err != nil {
 		return err
 	}
 
@@ -241,19 +237,16 @@ func showHistory(r *page.Request) (any, error) {
 		return nil, err
 	}
 
-	var all []*pb.PolicyChange
-	r.GoRequired(func(ctx context.Context) error {
-		resp, err := pb.NewPoliciesClient(r.Conn).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: r.Get("policy")})
-		all = resp.GetChanges()
-		return err
-	})
+	var history *pb.PolicyHistoryResponse
+	r.GoRequired(page.Into(&history, pb.NewPoliciesClient(r.Conn).PolicyHistory, &pb.PolicyHistoryRequest{PolicyId: r.Get("policy")}))
 
 	d := &policyData{}
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
 
-	if all = all[min(skip, uint64(len(all))):]; len(all) > pageSize {
+	all := history.Changes[min(skip, uint64(len(history.Changes))):]
+	if len(all) > pageSize {
 		d.Changes.Next = strconv.FormatUint(skip+pageSize, 10)
 	}
 

@@ -98,7 +98,7 @@ func updateRequest(r *page.Request, l *pb.Link) (*pb.UpdateRequest, error) {
 }
 
 func update(r *page.Request) (page.Done, error) {
-	l, err := resolve(r.Context(), r)
+	l, err := pb.NewLinksClient(r.Conn).Resolve(r.Context(), resolveRequest(r))
 	if err != nil {
 		return page.Done{}, err
 	}

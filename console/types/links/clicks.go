@@ -2,7 +2,6 @@ package links
 
 import (
 	"cmp"
-	"context"
 	"slices"
 	"time"
 
@@ -55,18 +54,14 @@ type linkView struct {
 	Periods []period
 }
 
-func resolve(ctx context.Context, r *page.Request) (*pb.Link, error) {
-	return pb.NewLinksClient(r.Conn).Resolve(ctx, &pb.ResolveRequest{ShortCode: r.Text("code"), Domain: r.Get("domain")})
+func resolveRequest(r *page.Request) *pb.ResolveRequest {
+	return &pb.ResolveRequest{ShortCode: r.Text("code"), Domain: r.Get("domain")}
 }
 
 // load reads the link, and waits for the request's other calls.
-func (d *linkView) load(r *page.Request) (any, error) {
-	r.GoRequired(func(ctx context.Context) (err error) {
-		d.Link, err = resolve(ctx, r)
-		return err
-	})
-
-	if err := r.Wait(); err != nil {
+func (d *linkView) load(r *page.Request) (_ any, err error) {
+	d.Link, err = page.Load(r, pb.NewLinksClient(r.Conn).Resolve, resolveRequest(r))
+	if err != nil {
 		return nil, err
 	}
 

@@ -93,14 +93,10 @@ func loadSession(r *page.Request) (any, error) {
 	}
 
 	d := &listing{}
-	r.GoRequired(func(ctx context.Context) error {
-		s, err := pb.NewSessionsClient(r.Conn).Get(ctx, &pb.GetSessionRequest{SessionId: r.Get("id")})
-		d.Sessions = []*pb.Session{s}
-		return err
-	})
-
 	d.addSignals(r)
-	return d, r.Wait()
+	s, err := page.Load(r, pb.NewSessionsClient(r.Conn).Get, &pb.GetSessionRequest{SessionId: r.Get("id")})
+	d.Sessions = []*pb.Session{s}
+	return d, err
 }
 
 // formatSessionCount returns "1 session" or "n sessions".
