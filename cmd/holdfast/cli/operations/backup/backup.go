@@ -28,7 +28,7 @@ holdfast start --backup-dir.`,
 	}
 
 	cmd.AddCommand(newCreate(c), newVerify(c), newList(c), newPrune(c))
-	cmd.AddCommand(restoreCommands(c)...)
+	cmd.AddCommand(newRestore(c), newStatus(c), newAbort(c), newResume(c), newTakeOver(c))
 	return cmd
 }
 

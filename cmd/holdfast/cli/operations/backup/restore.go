@@ -17,11 +17,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// restoreCommands returns the restore command, and the commands used after a restore: status, abort, resume and take-over.
-func restoreCommands(c *cli.CLI) []*cobra.Command {
-	return []*cobra.Command{newRestore(c), newStatus(c), newAbort(c), newResume(c), newTakeOver(c)}
-}
-
 func newRestore(c *cli.CLI) *cobra.Command {
 	var flags readFlags
 	var opts load.Options

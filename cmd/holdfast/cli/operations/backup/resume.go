@@ -105,7 +105,7 @@ The old cluster has probably done the work that was due while it still ran. To a
 that cluster stopped to --drop-due-before. Such tasks are cancelled, and such messages and webhook calls are skipped.`,
 		Example: "  holdfast backup resume\n  holdfast backup resume --type notifications --drop-due-before 2026-01-31T09:30:00Z",
 		Args:    cobra.NoArgs,
-		RunE:    func(cmd *cobra.Command, _ []string) error { return r.run(cmd.Context(), c, cmd.Flags().Changed) },
+		RunE:    func(cmd *cobra.Command, _ []string) error { return r.run(cmd.Context(), c) },
 	}
 
 	cmd.Flags().StringSliceVar(&r.types, "type", nil, "resume only these data types, such as queues,notifications (default all)")
@@ -113,20 +113,16 @@ that cluster stopped to --drop-due-before. Such tasks are cancelled, and such me
 	return cmd
 }
 
-// request validates the flags and builds the request. isFlagSet reports whether a flag was on the command line.
-func (r *resumeFlags) request(isFlagSet func(flag string) bool) (*pb.ResumeDeliveriesRequest, error) {
+// request validates the flags and builds the request.
+func (r *resumeFlags) request() (*pb.ResumeDeliveriesRequest, error) {
 	if _, err := all.Types.BackupParts().IDs(r.types); err != nil {
 		return nil, cli.UsageErrorf("--type: %v", err)
 	}
-	if isFlagSet("type") && len(r.types) == 0 {
-		return nil, cli.UsageErrorf("--type is empty: name a data type, or leave it out to resume all")
-	}
-
 	req := &pb.ResumeDeliveriesRequest{Types: r.types}
 	switch {
 	case r.dropBefore == "now":
 		req.DropDueBefore = timestamppb.Now()
-	case isFlagSet("drop-due-before"):
+	case r.dropBefore != "":
 		at, err := cli.ParseTime(r.dropBefore, true)
 		if err != nil {
 			return nil, cli.UsageErrorf("--drop-due-before: %w", err)
@@ -145,8 +141,8 @@ type resumeResult struct {
 	CancelledTasks int      `json:"cancelledTasks"`
 }
 
-func (r *resumeFlags) run(ctx context.Context, c *cli.CLI, isFlagSet func(flag string) bool) error {
-	req, err := r.request(isFlagSet)
+func (r *resumeFlags) run(ctx context.Context, c *cli.CLI) error {
+	req, err := r.request()
 	if err != nil {
 		return err
 	}
