@@ -27,10 +27,7 @@ func Change(c *cli.CLI, path string, change func(*keyring.Ring) (*keyring.Ring, 
 	if err == nil {
 		err = ring.Replace(path)
 	}
-	if err != nil {
-		return keysError(err)
-	}
-	return printKeys(c, ring)
+	return printKeys(c, ring, err)
 }
 
 func newCreate(c *cli.CLI, parent string) *cobra.Command {
@@ -41,10 +38,7 @@ func newCreate(c *cli.CLI, parent string) *cobra.Command {
 			if err == nil {
 				err = ring.Create(args[0])
 			}
-			if err != nil {
-				return keysError(err)
-			}
-			return printKeys(c, ring)
+			return printKeys(c, ring, err)
 		},
 	}
 }
@@ -74,10 +68,7 @@ func newList(c *cli.CLI, parent string) *cobra.Command {
 		Use: "list FILE", Short: "List the ids of the keys in a file and what they are used for", Example: "  " + parent + " list keys.json", Args: cobra.ExactArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {
 			ring, err := keyring.Read(args[0])
-			if err != nil {
-				return keysError(err)
-			}
-			return printKeys(c, ring)
+			return printKeys(c, ring, err)
 		},
 	}
 }
@@ -92,7 +83,12 @@ func keysError(err error) error {
 	return err
 }
 
-func printKeys(c *cli.CLI, ring *keyring.Ring) error {
+// printKeys prints the id and use of each key in ring, or fails if err, the result of reading or writing the ring, is not nil.
+func printKeys(c *cli.CLI, ring *keyring.Ring, err error) error {
+	if err != nil {
+		return keysError(err)
+	}
+
 	type key struct {
 		ID  uint32 `json:"id"`
 		Use string `json:"use"`

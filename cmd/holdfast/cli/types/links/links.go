@@ -98,7 +98,10 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "delete CODE", Short: "Delete a short link; its code can be used again", Example: "  holdfast link delete home",
 			Method: service + "Delete", Args: code, Flags: cli.Help{"domain": domainHelp},
 		},
-		deleteStatsCommand(),
+		cli.RPCCommand{
+			Use: "delete-stats CODE", Short: "Delete the statistics of a short link", Example: "  holdfast link delete-stats home",
+			Method: "holdfast.links.v1.Statistics/DeleteStats", Args: code, Flags: cli.Help{"domain": "domain of the link"},
+		},
 	)
 
 	cmd.AddCommand(newQR(c), newStats(c), newTop(c), newImport(c), newExport(c), newErase(c), newDomain(c))

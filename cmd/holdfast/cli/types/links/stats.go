@@ -95,11 +95,3 @@ func statsTable(resp *pb.StatsResponse) *cli.Table {
 
 	return t
 }
-
-func deleteStatsCommand() cli.RPCCommand {
-	return cli.RPCCommand{
-		Use: "delete-stats CODE", Short: "Delete the statistics of a short link", Example: "  holdfast link delete-stats home",
-		Method: "holdfast.links.v1.Statistics/DeleteStats", Args: []string{"short_code"},
-		Flags: map[string]string{"domain": "domain of the link"},
-	}
-}
