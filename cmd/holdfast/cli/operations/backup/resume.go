@@ -118,6 +118,7 @@ func (r *resumeFlags) request() (*pb.ResumeDeliveriesRequest, error) {
 	if _, err := all.Types.BackupParts().IDs(r.types); err != nil {
 		return nil, cli.UsageErrorf("--type: %v", err)
 	}
+
 	req := &pb.ResumeDeliveriesRequest{Types: r.types}
 	switch {
 	case r.dropBefore == "now":
@@ -146,6 +147,7 @@ func (r *resumeFlags) run(ctx context.Context, c *cli.CLI) error {
 	if err != nil {
 		return err
 	}
+
 	return c.Connect(ctx, func(cluster *client.Client) error {
 		result, err := resume(ctx, cluster, req)
 		if err != nil {

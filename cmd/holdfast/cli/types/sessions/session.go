@@ -180,22 +180,20 @@ func newValidate(c *cli.CLI) *cobra.Command {
 		Example: `  holdfast session validate - < token.txt
   holdfast session validate - --ip 192.0.2.7 --device os=iOS -o json`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				resp, err := pb.NewSessionsClient(cl.Conn()).Validate(ctx, req)
-				if err != nil {
-					return err
-				}
-				return printValidation(c, resp)
-			})
-		},
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
+			resp, err := pb.NewSessionsClient(cl.Conn()).Validate(ctx, req)
+			if err != nil {
+				return err
+			}
+			return printValidation(c, resp)
+		}),
 	}
 
 	addTokenInput(cmd, &req.Token, &req.Ip, &req.Device)
 	return cmd
 }
 
-// addTokenInput makes cmd read a token from its argument, and from flags where that token was presented.
+// addTokenInput makes cmd read a token from its argument, and adds the flags that say where the token was presented.
 func addTokenInput(cmd *cobra.Command, token, ip *string, device **structpb.Struct) {
 	cmd.Flags().StringVar(ip, "ip", "", "IP address from which the token was presented")
 	pairs := cmd.Flags().StringArray("device", nil, "NAME=VALUE of the device on which it was presented")
