@@ -17,11 +17,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// restoreCommands returns the restore command, and the commands used after a restore: status, abort, resume and take-over.
-func restoreCommands(c *cli.CLI) []*cobra.Command {
-	return []*cobra.Command{newRestore(c), newStatus(c), newAbort(c), newResume(c), newTakeOver(c)}
-}
-
 func newRestore(c *cli.CLI) *cobra.Command {
 	var flags readFlags
 	var opts load.Options
@@ -112,7 +107,7 @@ func restoreProgress(c *cli.CLI, bar *cli.Progress) func(step string, done, tota
 			report(fmt.Sprintf("%s %d of %d", step, done, total))
 			return
 		}
-		report(fmt.Sprintf("%s %s of %s, %s", step, sizeText(done), sizeText(total), rateText(done, time.Since(begin))))
+		report(fmt.Sprintf("%s %s of %s, %s", step, cli.FormatSize(done), cli.FormatSize(total), rateText(done, time.Since(begin))))
 	}
 }
 
@@ -121,7 +116,7 @@ func printRestored(c *cli.CLI, result load.Result, took time.Duration) error {
 	var bytes int64
 	paused := result.DeliveriesHeld
 	for _, size := range result.Types {
-		t.Add(size.Type, fmt.Sprint(size.Rows), sizeText(size.Bytes))
+		t.Add(size.Type, fmt.Sprint(size.Rows), cli.FormatSize(size.Bytes))
 		bytes += size.Bytes
 		paused = paused || (size.Type == "queues" && size.Rows > 0)
 	}
@@ -177,29 +172,27 @@ It takes only what the cluster of the backup wrote or still owns. Without --yes,
 	cmd.Flags().BoolVar(&yes, "yes", false, "take the objects over")
 	cmd.Flags().BoolVar(&allFolders, "all", false, "if the backup is from a copy, also take the objects of that copy's original")
 
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return c.WithClient(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
-			resp, err := pb.NewRestoreClient(cluster.Conn()).TakeOverObjects(ctx, &pb.TakeOverObjectsRequest{DryRun: !yes, All: allFolders})
-			if err != nil {
-				return err
-			}
+	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cluster *client.Client, _ []string) error {
+		resp, err := pb.NewRestoreClient(cluster.Conn()).TakeOverObjects(ctx, &pb.TakeOverObjectsRequest{DryRun: !yes, All: allFolders})
+		if err != nil {
+			return err
+		}
 
-			for _, folder := range resp.Skipped {
-				c.Warnf("%s stays with its owner, which is not the cluster of the backup: if that owner is gone for good too, pass --all", folder)
-			}
-			if len(resp.Folders) == 0 {
-				return c.Print(resp, cli.TextTable("There is nothing to take over."))
-			}
+		for _, folder := range resp.Skipped {
+			c.Warnf("%s stays with its owner, which is not the cluster of the backup: if that owner is gone for good too, pass --all", folder)
+		}
+		if len(resp.Folders) == 0 {
+			return c.Print(resp, cli.TextTable("There is nothing to take over."))
+		}
 
-			t := &cli.Table{Header: []string{"folder"}}
-			for _, folder := range resp.Folders {
-				t.Add(folder)
-			}
-			if !yes {
-				return errors.Join(c.Print(resp, t), errors.New("nothing was changed: if no other cluster needs these objects any more, repeat this with --yes"))
-			}
-			return c.Print(resp, t)
-		})
-	}
+		t := &cli.Table{Header: []string{"folder"}}
+		for _, folder := range resp.Folders {
+			t.Add(folder)
+		}
+		if !yes {
+			return errors.Join(c.Print(resp, t), errors.New("nothing was changed: if no other cluster needs these objects any more, repeat this with --yes"))
+		}
+		return c.Print(resp, t)
+	})
 	return cmd
 }

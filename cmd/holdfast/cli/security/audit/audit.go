@@ -17,10 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// flagHelp maps the request fields that become command-line flags to their help texts.
-type flagHelp = map[string]string
-
-var filterFlags = flagHelp{
+var filterFlags = cli.Help{
 	"kind": "config, data, read, denial or eviction", "who": "a principal such as key:deploy, or a person",
 	"area": serve.JoinWords(all.Types.Areas(), "or"), "operation": "an operation such as Kill",
 	"target": "a part of the target", "subject": "the id of a user, client or session", "outcome": "OK, STARTED or the reason of an error",
@@ -30,7 +27,7 @@ var filterFlags = flagHelp{
 
 // New returns the "holdfast audit" command.
 func New(c *cli.CLI) *cobra.Command {
-	flags := cli.MergeFlags(filterFlags, flagHelp{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"})
+	flags := cli.MergeFlags(filterFlags, cli.Help{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"})
 
 	cmd := c.CommandGroup("audit", "Show who changed or read what", cli.RPCCommand{
 		Use: "list", Short: "List records, newest first; -o json includes their differences",
@@ -79,30 +76,28 @@ func newRetention(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "retention", Short: "Show or set how long records are kept", Args: cobra.NoArgs,
 		Example: "  holdfast audit retention\n  holdfast audit retention --days 90",
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) (err error) {
-				var r *audit.Retention
-				if cmd.Flags().Changed("days") {
-					r, err = cl.Audit().SetRetention(ctx, days)
-				} else {
-					r, err = cl.Audit().Retention(ctx)
-				}
-
-				if err != nil {
-					return err
-				}
-
-				t := &cli.Table{}
-				t.Add("retention", fmt.Sprintf("%d days", r.Days))
-
-				for _, p := range r.Partitions {
-					t.Add(p.Area+" "+p.Kind, fmt.Sprintf("%d records, %d of %d KiB, %d evicted", p.Records, p.Bytes>>10, p.MaxBytes>>10, p.Evicted))
-				}
-				return c.Print(r, t)
-			})
-		},
 	}
-
 	cmd.Flags().Uint32Var(&days, "days", 0, "keep records for this many days, 7 to 3650")
+
+	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) (err error) {
+		var r *audit.Retention
+		if cmd.Flags().Changed("days") {
+			r, err = cl.Audit().SetRetention(ctx, days)
+		} else {
+			r, err = cl.Audit().Retention(ctx)
+		}
+
+		if err != nil {
+			return err
+		}
+
+		t := &cli.Table{}
+		t.Add("retention", fmt.Sprintf("%d days", r.Days))
+
+		for _, p := range r.Partitions {
+			t.Add(p.Area+" "+p.Kind, fmt.Sprintf("%d records, %d of %d KiB, %d evicted", p.Records, p.Bytes>>10, p.MaxBytes>>10, p.Evicted))
+		}
+		return c.Print(r, t)
+	})
 	return cmd
 }

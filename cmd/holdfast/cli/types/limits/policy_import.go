@@ -7,17 +7,9 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
-
-// readFile reads a file, or standard input if path is "-".
-func readFile(path string) ([]byte, error) {
-	text, err := cli.ReadFile(path)
-	if err != nil {
-		return nil, cli.UsageErrorf("%w", err)
-	}
-	return text, nil
-}
 
 func newPolicyImport(c *cli.CLI) *cobra.Command {
 	var dryRun bool
@@ -31,9 +23,9 @@ the command reads standard input. For the files of policy export, use policy app
   holdfast policy import edge.yaml`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			text, err := readFile(args[0])
+			text, err := cli.ReadFile(args[0])
 			if err != nil {
-				return err
+				return cli.UsageErrorf("%w", err)
 			}
 
 			req := &pb.ImportEnvoyRequest{Yaml: string(text), DryRun: dryRun}
@@ -52,28 +44,26 @@ the command reads standard input. For the files of policy export, use policy app
 func newPolicyDomains(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "domains", Short: "List the domains imported for Envoy", Example: "  holdfast policy domains\n  holdfast policy domains -o yaml", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
-				resp := &pb.ListEnvoyResponse{}
-				for more := true; more; more = resp.NextPageToken != "" {
-					page, err := api.ListEnvoy(ctx, &pb.ListEnvoyRequest{PageToken: resp.NextPageToken})
-					if err != nil {
-						return err
-					}
-					resp.Domains = append(resp.Domains, page.Domains...)
-					resp.NextPageToken = page.NextPageToken
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
+			resp := &pb.ListEnvoyResponse{}
+			for more := true; more; more = resp.NextPageToken != "" {
+				page, err := pb.NewPoliciesClient(cl.Conn()).ListEnvoy(ctx, &pb.ListEnvoyRequest{PageToken: resp.NextPageToken})
+				if err != nil {
+					return err
 				}
+				resp.Domains = append(resp.Domains, page.Domains...)
+				resp.NextPageToken = page.NextPageToken
+			}
 
-				total := uint32(len(resp.Domains))
-				resp.Total = &total
+			total := uint32(len(resp.Domains))
+			resp.Total = &total
 
-				t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
-				for _, d := range resp.Domains {
-					t.Add(d.Domain, cli.FormatBytes(float64(len(d.Yaml))), cli.FormatTime(d.UpdatedAt), d.Actor)
-				}
-				return c.Print(resp, t)
-			})
-		},
+			t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
+			for _, d := range resp.Domains {
+				t.Add(d.Domain, cli.FormatBytes(float64(len(d.Yaml))), cli.FormatTime(d.UpdatedAt), d.Actor)
+			}
+			return c.Print(resp, t)
+		}),
 	}
 }
 

@@ -47,7 +47,7 @@ func newJob(c *cli.CLI) *cobra.Command {
 		},
 	})
 
-	cli.AddFlags(start, &request, cli.MergeFlags(stateFlag, flags{"force": "end the leases of running tasks first"}))
+	cli.AddFlags(start, &request, cli.MergeFlags(stateFlag, cli.Help{"force": "end the leases of running tasks first"}))
 	start.Flags().BoolVar(&all, "all", false, "allow a job without a filter")
 	cmd.AddCommand(start)
 	cmd.Example = start.Example + "\n" + cmd.Example
@@ -71,7 +71,7 @@ func newDiscard(c *cli.CLI) *cobra.Command {
 // asJobCommand adds the filter flags and a RunE to cmd. The command starts a bulk job on the queue named by its first argument
 // and, unless --no-wait is set, waits for the job to finish.
 func asJobCommand(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Command {
-	cli.AddFlags(cmd, request, cli.MergeFlags(filterFlags, flags{
+	cli.AddFlags(cmd, request, cli.MergeFlags(filterFlags, cli.Help{
 		"task_ids as task": "only the task with this id; repeat the flag for more",
 		"limit":            "change at most this many tasks",
 	}))
@@ -79,22 +79,20 @@ func asJobCommand(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra
 	noWait := cmd.Flags().Bool("no-wait", false, "return when the job has started")
 	cmd.ValidArgsFunction = cobra.NoFileCompletions
 
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
 		request.Queue = args[0]
-		return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-			job, err := pb.NewQueuesClient(cl.Conn()).StartJob(ctx, request)
-			if err != nil {
-				return err
-			}
-			if !*noWait {
-				job, err = waitForJob(cmd.Context(), c, cl, job) // not ctx, whose timeout is meant for a single call
-			}
-			if job.Refused > 0 {
-				c.Warnf("%d matching tasks were left as they are, for example because they are running, not due yet, past their deadline or finished; queue retry or queue cancel of one says why", job.Refused)
-			}
-			return errors.Join(err, c.Print(job, jobTable(job)))
-		})
-	}
+		job, err := pb.NewQueuesClient(cl.Conn()).StartJob(ctx, request)
+		if err != nil {
+			return err
+		}
+		if !*noWait {
+			job, err = waitForJob(cmd.Context(), c, cl, job) // not ctx, whose timeout is meant for a single call
+		}
+		if job.Refused > 0 {
+			c.Warnf("%d matching tasks were left as they are, for example because they are running, not due yet, past their deadline or finished; queue retry or queue cancel of one says why", job.Refused)
+		}
+		return errors.Join(err, c.Print(job, jobTable(job)))
+	})
 
 	return cmd
 }

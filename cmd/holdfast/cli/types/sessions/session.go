@@ -7,7 +7,6 @@ import (
 	"io"
 	"os"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/structpb"
@@ -40,13 +39,6 @@ the shell history and the process list.`,
 		newRevokeUser(c), newEraseUser(c), newClearFlag(c), newSearch(c), newSweep(c), newStats(c), newPolicies(c), newSetPolicy(c), newWatch(c),
 		newRiskSignals(c), newRequireStepUp(c), newKeys(c), newReceiver(c))
 	return cmd
-}
-
-// withSessions connects and calls f with the client of the Sessions service.
-func withSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) error) error {
-	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-		return f(ctx, pb.NewSessionsClient(cl.Conn()))
-	})
 }
 
 // maxTokenBytes bounds the read from standard input. Every token is shorter.
@@ -111,28 +103,11 @@ func typedValue(text string) any {
 	return v
 }
 
-// secondsIfSet returns the value of a duration flag in seconds, or nil if it was not given.
-func secondsIfSet(cmd *cobra.Command, flag string, d time.Duration) *float64 {
-	if !cmd.Flags().Changed(flag) {
-		return nil
-	}
-	s := d.Seconds()
-	return &s
-}
-
-// uint32IfSet returns the value of a flag, or nil if it was not given.
-func uint32IfSet(cmd *cobra.Command, flag string, n *uint32) *uint32 {
-	if !cmd.Flags().Changed(flag) {
-		return nil
-	}
-	return n
-}
-
 func newCreate(c *cli.CLI) *cobra.Command {
 	req := &pb.CreateSessionRequest{}
 	var device, attributes []string
 
-	var idle, absolute, refresh time.Duration
+	var idle, absolute, refresh float64
 	var sessions, devices uint32
 	cmd := &cobra.Command{
 		Use:   "create USER",
@@ -144,9 +119,9 @@ func newCreate(c *cli.CLI) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			req.UserId = args[0]
-			req.IdleTimeout, req.AbsoluteTimeout = secondsIfSet(cmd, "idle-timeout", idle), secondsIfSet(cmd, "absolute-timeout", absolute)
-			req.RefreshTimeout = secondsIfSet(cmd, "refresh-timeout", refresh)
-			req.MaxSessions, req.MaxDevices = uint32IfSet(cmd, "max-sessions", &sessions), uint32IfSet(cmd, "max-devices", &devices)
+			req.IdleTimeout, req.AbsoluteTimeout = cli.IfSet(cmd, "idle-timeout", idle), cli.IfSet(cmd, "absolute-timeout", absolute)
+			req.RefreshTimeout = cli.IfSet(cmd, "refresh-timeout", refresh)
+			req.MaxSessions, req.MaxDevices = cli.IfSet(cmd, "max-sessions", sessions), cli.IfSet(cmd, "max-devices", devices)
 
 			if req.Device, err = parsePairs("device", device, false); err != nil {
 				return err
@@ -164,9 +139,9 @@ func newCreate(c *cli.CLI) *cobra.Command {
 	f.StringArrayVar(&device, "device", nil, "NAME=VALUE that describes the device; fingerprint or id identifies it")
 	f.StringVar(&req.Ip, "ip", "", "IP address of the login")
 	f.BoolVar(&req.RememberMe, "remember-me", false, "also create a refresh token")
-	f.Var((*cli.Duration)(&idle), "idle-timeout", "end the session if it was not used for this long; 0 for never (default: the type's)")
-	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end the session after this time, even if it is in use (default: the type's)")
-	f.Var((*cli.Duration)(&refresh), "refresh-timeout", "how long the refresh token is valid (default: the type's)")
+	f.Var((*cli.Seconds)(&idle), "idle-timeout", "end the session if it was not used for this long; 0 for never (default: the type's)")
+	f.Var((*cli.Seconds)(&absolute), "absolute-timeout", "end the session after this time, even if it is in use (default: the type's)")
+	f.Var((*cli.Seconds)(&refresh), "refresh-timeout", "how long the refresh token is valid (default: the type's)")
 	f.StringArrayVar(&attributes, "attribute", nil, "NAME=VALUE to store with the session; a value that is not JSON is stored as text")
 	f.StringVar(&req.IpBinding, "ip-binding", "", "bind the session to --ip: off, subnet or exact (default: the type's)")
 	f.BoolVar(&req.DeviceBinding, "device-binding", false, "the session is only valid on its device")
@@ -199,38 +174,37 @@ func tokensTable(resp *pb.SessionTokens) *cli.Table {
 
 func newValidate(c *cli.CLI) *cobra.Command {
 	req := &pb.ValidateSessionRequest{}
-	var device []string
 	cmd := &cobra.Command{
 		Use:   "validate TOKEN",
 		Short: "Check an access token and show its session; exit code 1 if it is not valid",
 		Example: `  holdfast session validate - < token.txt
   holdfast session validate - --ip 192.0.2.7 --device os=iOS -o json`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if req.Token, err = tokenArg(args[0]); err != nil {
+		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
+			resp, err := pb.NewSessionsClient(cl.Conn()).Validate(ctx, req)
+			if err != nil {
 				return err
 			}
-			if req.Device, err = parsePairs("device", device, false); err != nil {
-				return err
-			}
-
-			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				resp, err := s.Validate(ctx, req)
-				if err != nil {
-					return err
-				}
-				return printValidation(c, resp)
-			})
-		},
+			return printValidation(c, resp)
+		}),
 	}
 
-	addOriginFlags(cmd, &req.Ip, &device)
+	addTokenInput(cmd, &req.Token, &req.Ip, &req.Device)
 	return cmd
 }
 
-func addOriginFlags(cmd *cobra.Command, ip *string, device *[]string) {
+// addTokenInput makes cmd read a token from its argument, and adds the flags that say where the token was presented.
+func addTokenInput(cmd *cobra.Command, token, ip *string, device **structpb.Struct) {
 	cmd.Flags().StringVar(ip, "ip", "", "IP address from which the token was presented")
-	cmd.Flags().StringArrayVar(device, "device", nil, "NAME=VALUE of the device on which it was presented")
+	pairs := cmd.Flags().StringArray("device", nil, "NAME=VALUE of the device on which it was presented")
+
+	cmd.PreRunE = func(_ *cobra.Command, args []string) (err error) {
+		if *token, err = tokenArg(args[0]); err != nil {
+			return err
+		}
+		*device, err = parsePairs("device", *pairs, false)
+		return err
+	}
 }
 
 func printValidation(c *cli.CLI, resp *pb.ValidateSessionResponse) error {
@@ -260,51 +234,35 @@ func printValidation(c *cli.CLI, resp *pb.ValidateSessionResponse) error {
 
 func newRefresh(c *cli.CLI) *cobra.Command {
 	req := &pb.RefreshSessionRequest{}
-	var device []string
 	cmd := &cobra.Command{
 		Use: "refresh REFRESH_TOKEN", Short: "Exchange a refresh token for a new pair of tokens",
 		Long: `refresh exchanges a refresh token for new tokens. The old refresh token stays valid for the refresh grace of the session's
 type (10 seconds by default), because other browser tabs may still use it. If it is used after that, it was probably
 stolen, and the session ends.`,
 		Example: "  holdfast session refresh - < refresh-token.txt", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if req.RefreshToken, err = tokenArg(args[0]); err != nil {
-				return err
-			}
-			if req.Device, err = parsePairs("device", device, false); err != nil {
-				return err
-			}
-
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Refresh, req, tokensTable)
 		},
 	}
 
-	addOriginFlags(cmd, &req.Ip, &device)
+	addTokenInput(cmd, &req.RefreshToken, &req.Ip, &req.Device)
 	return cmd
 }
 
 func newRotate(c *cli.CLI) *cobra.Command {
 	req := &pb.RotateSessionRequest{}
-	var device []string
 	cmd := &cobra.Command{
 		Use: "rotate TOKEN", Short: "Replace all tokens of a session at once, for example when privileges change",
 		Example: `  holdfast session rotate - < token.txt
   holdfast session rotate - --step-up-done --ip 192.0.2.7 --device id=laptop`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if req.Token, err = tokenArg(args[0]); err != nil {
-				return err
-			}
-			if req.Device, err = parsePairs("device", device, false); err != nil {
-				return err
-			}
-
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Rotate, req, tokensTable)
 		},
 	}
 
 	cmd.Flags().BoolVar(&req.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag, and adopt --ip and --device")
-	addOriginFlags(cmd, &req.Ip, &device)
+	addTokenInput(cmd, &req.Token, &req.Ip, &req.Device)
 	return cmd
 }
 
