@@ -142,8 +142,9 @@ func (r *round) run(ctx context.Context) (decision, error) {
 	// Report the holds (capacity set aside for the client) that remain: all of them for a reservation, and only the concurrency
 	// slots for a check.
 	for _, pt := range r.parts {
-		if keys := pt.reservedKeys(r.ttl == 0); len(keys) > 0 {
-			d.holds = append(d.holds, hold{group: pt.group, id: r.ID, keys: keys})
+		remains := func(i int) bool { return pt.isReserved(i) && (r.ttl != 0 || pt.isSlot(i)) }
+		if h := pt.holdOn(r.ID, remains); len(h.keys) > 0 {
+			d.holds = append(d.holds, *h)
 		}
 	}
 	return d, nil
@@ -175,27 +176,14 @@ func (r *round) reserve(ctx context.Context, pt *part) error {
 	return err
 }
 
-// reservedKeys returns the keys of the counters on which the part holds a reservation, which excludes shadow limits that
-// had too few tokens. If onlySlots is true, it returns only concurrency limits, whose slots stay held after a check.
-func (p *part) reservedKeys(onlySlots bool) []limits.Key {
-	all := p.limits
-	results := p.result.Limits
-
+// isReserved reports whether the part holds a reservation on its limit i. A shadow limit that had too few tokens has none.
+func (p *part) isReserved(i int) bool {
 	// If the lengths differ, the results come from an earlier attempt under other policies.
-	resultsMatch := len(results) == len(all)
-
-	var keys []limits.Key
-	for j := range all {
-		if onlySlots && all[j].Algorithm != limits.Concurrency {
-			continue
-		}
-		if resultsMatch && results[j].Denied {
-			continue
-		}
-		keys = append(keys, all[j].Key)
-	}
-	return keys
+	return len(p.result.Limits) != len(p.limits) || !p.result.Limits[i].Denied
 }
+
+// reservedAny reports whether the part holds a reservation on any of its limits.
+func (p *part) reservedAny() bool { return len(p.holdOn(0, p.isReserved).keys) > 0 }
 
 // deciderFirst runs f for all parts. contested means that another node may be executing the same request. In that case f runs
 // for the decider first, and for the other parts only if that succeeds.
@@ -248,18 +236,16 @@ func (r *round) keep(ctx context.Context) error {
 	}
 
 	err := r.deciderFirst(r.Idempotent, func(pt *part) error {
-		if len(pt.reservedKeys(false)) == 0 {
+		if !pt.reservedAny() {
 			return nil
 		}
 
-		call := fsm.Noop()
-		if r.ttl == 0 {
-			call = pt.hold(r.ID).settle(limits.Confirm, 0)
-		} else if pt.limits[0].Home.Known {
-			call = pt.hold(0).settle(limits.Confirm, 0) // matches no hold, but unlike a no-op it detects moved counters
+		id := r.ID
+		if r.ttl != 0 {
+			id = 0 // matches no hold, but unlike a no-op the command detects moved counters
 		}
 
-		err := r.proposeSecondStep(ctx, pt, choiceKeep, call)
+		err := r.proposeSecondStep(ctx, pt, choiceKeep, pt.hold(id).settle(limits.Confirm, 0))
 		switch code := serve.CodeOf(err); {
 		case code == fsm.Skipped, code == fsm.NotFound && r.ttl != 0:
 			return nil
@@ -322,13 +308,13 @@ func (r *round) abort(ctx context.Context, err error) error {
 // separated the parts. That is ruled out once any part's shard has responded, because the shard would have returned the stored
 // result.
 func (r *round) mayHaveTaken() bool {
-	return r.ttl == 0 && r.matches[0].Limit.Home.Known && !slices.ContainsFunc(r.parts, func(p part) bool { return p.time != 0 })
+	return r.ttl == 0 && !slices.ContainsFunc(r.parts, func(p part) bool { return p.time != 0 })
 }
 
 // leavesLongHold reports whether a first step that is executed after the refund would leave a long-lived hold: a reservation with
 // the client's TTL, or a concurrency slot.
 func (r *round) leavesLongHold() bool {
-	return r.ttl != 0 || slices.ContainsFunc(r.parts, func(p part) bool { return len(p.concurrencyHolds(r.ID)) > 0 })
+	return r.ttl != 0 || slices.ContainsFunc(r.parts, func(p part) bool { return len(p.holdOn(r.ID, p.isSlot).keys) > 0 })
 }
 
 // refund executes the second step when not all groups have reserved. decided reports whether a group with an enforced
@@ -338,7 +324,7 @@ func (r *round) refund(ctx context.Context, contested bool) (decided bool) {
 	var recorded atomic.Bool
 	_ = r.deciderFirst(contested, func(pt *part) error {
 		// A group that has responded without reserving has nothing to refund.
-		if t := &pt.result; len(t.Limits) > 0 && (!t.Allowed || len(pt.reservedKeys(false)) == 0) {
+		if t := &pt.result; len(t.Limits) > 0 && (!t.Allowed || !pt.reservedAny()) {
 			recorded.CompareAndSwap(false, !t.Allowed)
 			return nil
 		}
@@ -370,17 +356,5 @@ func (p *part) canDeny() bool {
 	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return !l.Shadow })
 }
 
-// concurrencyHolds returns a hold, with the given id, on the part's concurrency limits. It returns nil if the part has none.
-func (p *part) concurrencyHolds(id uint64) []hold {
-	var keys []limits.Key
-	for i := range p.limits {
-		if l := &p.limits[i]; l.Algorithm == limits.Concurrency {
-			keys = append(keys, l.Key)
-		}
-	}
-
-	if len(keys) == 0 {
-		return nil
-	}
-	return []hold{{group: p.group, id: id, keys: keys}}
-}
+// isSlot reports whether the part's limit i is a concurrency limit, whose slots stay held after a check.
+func (p *part) isSlot(i int) bool { return p.limits[i].Algorithm == limits.Concurrency }

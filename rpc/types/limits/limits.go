@@ -197,7 +197,9 @@ func decisionFromTake(p *plan, group uint32, t *limits.TakeResult, now fsm.Time)
 		// Since the take, a split may have moved some of its limits to other groups.
 		pt := &p.parts[i]
 		if t.Hold != 0 && (pt.group == group || slices.ContainsFunc(pt.limits, inResult)) {
-			d.holds = append(d.holds, pt.concurrencyHolds(t.Hold)...)
+			if h := pt.holdOn(t.Hold, pt.isSlot); len(h.keys) > 0 {
+				d.holds = append(d.holds, *h)
+			}
 		}
 	}
 	return d

@@ -22,7 +22,6 @@ import (
 func TestLateMarkChangesNoCountersOrResponses(t *testing.T) {
 	const ttl = time.Minute
 	limit := limitIn(1)
-	limit.Home.Known = true // otherwise the mark is a Noop
 	reserve := func(c serve.Caller) (decision, error) {
 		return coordinate(servetest.Context(t), planOf(weight, limit), ttl, c)
 	}

@@ -98,8 +98,6 @@ func (p *part) divide(t *catalog.Topology) ([]part, error) {
 		}
 
 		pt := &parts[at]
-		l.Home.Known = true
-
 		pt.limits = append(pt.limits, l)
 		pt.matchIndexes = append(pt.matchIndexes, p.matchIndexes[i])
 		if len(p.result.Limits) == len(p.limits) {
@@ -112,7 +110,7 @@ func (p *part) divide(t *catalog.Topology) ([]part, error) {
 
 // divisible reports whether a split could separate the part's limits, because they are in different hash slots.
 func (p *part) divisible() bool {
-	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return l.Home.Known && l.Home != p.limits[0].Home })
+	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return l.Home != p.limits[0].Home })
 }
 
 // propose executes one step of a part. A shard returns a stored result by call id without looking at the call, so after a
@@ -189,13 +187,15 @@ func (p *plan) merge() decision {
 }
 
 // hold returns the hold with the given id on all counters of the part.
-func (p *part) hold(id uint64) *hold {
+func (p *part) hold(id uint64) *hold { return p.holdOn(id, func(int) bool { return true }) }
+
+// holdOn returns the hold with the given id on those counters that include selects by their index in p.limits.
+func (p *part) holdOn(id uint64, include func(i int) bool) *hold {
 	h := &hold{group: p.group, id: id}
 	for i := range p.limits {
-		l := &p.limits[i]
-		h.keys = append(h.keys, l.Key)
-		if l.Home.Known {
-			h.homes = append(h.homes, l.Home.Slot)
+		if include(i) {
+			h.keys = append(h.keys, p.limits[i].Key)
+			h.homes = append(h.homes, p.limits[i].Home.Slot)
 		}
 	}
 	return h

@@ -39,18 +39,12 @@ func (l *service) Reset(ctx context.Context, req *pb.LimitResetRequest) (*pb.Lim
 func resetMatches(ctx context.Context, p *plan, c serve.Caller) (uint32, error) {
 	// Send one command per hash slot. If a command covered several slots and their shard then split, both resulting shards would
 	// return its stored result to a retry, and the number of reset counters would be doubled.
-	perSlot := len(p.parts) > 0 && p.matches[0].Limit.Home.Known
-	if perSlot {
-		p.parts = p.bySlot()
-	}
+	p.parts = p.bySlot()
 
 	var count atomic.Uint32
 	err := p.each(func(pt *part) error {
-		id, h := serve.CallID{Number: 1}, pt.hold(0)
-		if perSlot {
-			id.Number += uint64(pt.matchIndexes[0])
-		}
-
+		id := serve.CallID{Number: 1 + uint64(pt.matchIndexes[0])}
+		h := pt.hold(0)
 		reset := limits.ResetRequest{Keys: h.keys, Homes: h.homes}
 		body, _, err := p.propose(ctx, c, pt, id, fsm.Call{Type: limits.TypeID, Op: limits.OpReset, Body: reset.Append(nil)})
 		if err != nil {

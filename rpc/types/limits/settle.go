@@ -56,12 +56,8 @@ func (l *service) planHold(h *hold) (*plan, error) {
 
 	whole := part{group: h.group}
 	for i, key := range h.keys {
-		whole.limits = append(whole.limits, limits.Limit{Key: key})
+		whole.limits = append(whole.limits, limits.Limit{Key: key, Home: limits.Home{Slot: h.homes[i], Known: true}})
 		whole.matchIndexes = append(whole.matchIndexes, i)
-	}
-
-	for i, home := range h.homes {
-		whole.limits[i].Home.Slot = home
 	}
 
 	parts, err := whole.divide(t)

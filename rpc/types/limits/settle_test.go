@@ -22,7 +22,6 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	p.addHomes(d.holds)
 	token := encodeToken(reservation, d.holds)
 	g.fault = func(_ int, group uint32) fault { return map[bool]fault{true: rejected}[group == 2] }
 	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.Overloaded {

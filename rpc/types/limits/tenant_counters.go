@@ -76,7 +76,6 @@ func (l *service) coversPolicy(granted tenant.Names, number uint32) bool {
 // tenant's token also lists the names of its counters, each after a dot. A key is the hash of its counter's name, so the
 // names prove which client the keys belong to.
 func (p *plan) token(kind tokenKind, holds []hold) string {
-	p.addHomes(holds)
 	token := encodeToken(kind, holds)
 	if token == "" || !p.forTenant {
 		return token

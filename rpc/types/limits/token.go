@@ -118,19 +118,3 @@ func (h *hold) settle(mode limits.SettleMode, actual uint32) fsm.Call {
 	req := limits.SettleRequest{ID: h.id, Mode: mode, Actual: actual, Keys: h.keys, Homes: h.homes}
 	return fsm.Call{Type: limits.TypeID, Op: limits.OpSettle, Body: req.Append(nil)}
 }
-
-// addHomes fills in the hash slot of each key in holds, from the plan's limits.
-func (p *plan) addHomes(holds []hold) {
-	for i := range holds {
-		h := &holds[i]
-		h.homes = nil
-		for _, key := range h.keys {
-			for j := range p.matches {
-				if l := &p.matches[j].Limit; l.Key == key {
-					h.homes = append(h.homes, l.Home.Slot)
-					break
-				}
-			}
-		}
-	}
-}
