@@ -15,7 +15,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
@@ -27,13 +26,13 @@ import (
 // Limits checks rate limits. It is safe for concurrent use.
 type Limits struct {
 	c      *conn.Conn
-	leases *lease.Table[leaseKey]
+	leases *lease.Table[lease.Key]
 }
 
 // New is used by package client. Applications call client.Client.Limits instead.
 func New(c *conn.Conn) *Limits {
 	l := &Limits{c: c}
-	l.leases = lease.New(l.requestLease, leaseKey.hash)
+	l.leases = lease.New(l.requestLease, lease.Key.Hash)
 	return l
 }
 
@@ -195,7 +194,7 @@ func (l *Limits) Async(ctx context.Context, req Request) (Decision, error) {
 		return Decision{}, err
 	}
 
-	key := leaseKey{req.Client, req.APIKey, req.Resource, req.IP, req.Region}
+	key := lease.Key{Client: req.Client, APIKey: req.APIKey, Resource: req.Resource, IP: req.IP, Region: req.Region}
 	d, err := l.leases.Take(ctx, key, max(req.Weight, 1))
 	if err == lease.ErrNotLeasable { //nolint:errorlint // never wrapped, and this path is hot
 		decision, err := l.Check(ctx, req)
@@ -391,19 +390,6 @@ func statesFromProto(rows []*pb.LimitState) []State {
 	return list
 }
 
-// leaseKey contains the request fields that select limits. Requests with the same key share leases.
-type leaseKey struct{ client, apiKey, resource, ip, region string }
-
-func (k leaseKey) hash() uint64 {
-	h := xxh3.HashString(k.client)
-	for _, s := range [...]string{k.apiKey, k.resource, k.ip, k.region} {
-		if s != "" {
-			h = h*31 + xxh3.HashString(s)
-		}
-	}
-	return h
-}
-
 // fallbackModes maps a policy's on_unavailable setting to the lease table's equivalent.
 var fallbackModes = map[pb.OnUnavailable]lease.Mode{
 	pb.OnUnavailable_ON_UNAVAILABLE_ALLOW: lease.Allow, pb.OnUnavailable_ON_UNAVAILABLE_DENY: lease.Deny,
@@ -411,15 +397,10 @@ var fallbackModes = map[pb.OnUnavailable]lease.Mode{
 }
 
 // requestLease requests a lease of tokens. The same call gives the unused tokens of earlier leases back to the cluster.
-func (l *Limits) requestLease(ctx context.Context, k leaseKey, req lease.Request) (lease.Grant, error) {
-	check := Request{Client: k.client, APIKey: k.apiKey, Resource: k.resource, IP: k.ip, Region: k.region}
-	m := &pb.LeaseRequest{Check: check.toProto(), Want: req.Want, TtlMs: uint32(req.TTL.Milliseconds())}
-	for _, r := range req.Returns {
-		m.Returns = append(m.Returns, &pb.LeaseReturn{LeaseId: r.ID, Unused: r.Unused})
-	}
-
+func (l *Limits) requestLease(ctx context.Context, k lease.Key, req lease.Request) (lease.Grant, error) {
+	check := Request{Client: k.Client, APIKey: k.APIKey, Resource: k.Resource, IP: k.IP, Region: k.Region}
 	var resp pb.LeaseResponse
-	if err := l.call(ctx, check.routingKey(), methodLease, m, &resp); err != nil {
+	if err := l.call(ctx, check.routingKey(), methodLease, req.Message(k), &resp); err != nil {
 		return lease.Grant{}, err
 	}
 

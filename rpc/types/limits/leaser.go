@@ -5,7 +5,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
@@ -23,31 +22,21 @@ import (
 type leaser struct {
 	limits *service
 	node   *access.Principal // identity under which leases are requested; each check is authorized separately
-	table  *lease.Table[leaseKey]
-}
-
-// leaseKey identifies a lease by the request fields that determine which counters apply.
-type leaseKey struct{ client, apiKey, resource, ip, region string }
-
-func (k leaseKey) hash() uint64 {
-	h := xxh3.HashString(k.client)
-	h = h*31 + xxh3.HashString(k.apiKey)
-	h = h*31 + xxh3.HashString(k.resource)
-	h = h*31 + xxh3.HashString(k.ip)
-	return h*31 + xxh3.HashString(k.region)
+	table  *lease.Table[lease.Key]
 }
 
 // leaseKeyOf returns the lease key of a request. It copies the strings, because the table retains the key, which would
 // otherwise pin the whole request in memory.
-func leaseKeyOf(req *policy.Request) leaseKey {
-	return leaseKey{
-		strings.Clone(req.Client), strings.Clone(req.APIKey), strings.Clone(req.Resource), strings.Clone(req.IP), strings.Clone(req.Region),
+func leaseKeyOf(req *policy.Request) lease.Key {
+	return lease.Key{
+		Client: strings.Clone(req.Client), APIKey: strings.Clone(req.APIKey), Resource: strings.Clone(req.Resource),
+		IP: strings.Clone(req.IP), Region: strings.Clone(req.Region),
 	}
 }
 
 func newLeaser(l *service) *leaser {
 	ls := &leaser{limits: l, node: access.Unrestricted(access.NodeName)}
-	ls.table = lease.New(ls.requestLease, leaseKey.hash)
+	ls.table = lease.New(ls.requestLease, lease.Key.Hash)
 	return ls
 }
 
@@ -75,17 +64,8 @@ func (ls *leaser) check(p *plan) *pb.CheckResponse {
 
 // requestLease is the callback with which the lease table requests a lease from the shard. An empty Grant means that the limits
 // cannot be leased.
-func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Request) (lease.Grant, error) {
-	request := &pb.LeaseRequest{
-		Check: &pb.CheckRequest{ClientId: key.client, ApiKey: key.apiKey, Resource: key.resource, Ip: key.ip, Region: key.region},
-		Want:  req.Want, TtlMs: uint32(req.TTL.Milliseconds()),
-	}
-
-	for _, ret := range req.Returns {
-		request.Returns = append(request.Returns, &pb.LeaseReturn{LeaseId: ret.ID, Unused: ret.Unused})
-	}
-
-	p, call, err := ls.limits.planLease(ls.node, request)
+func (ls *leaser) requestLease(ctx context.Context, key lease.Key, req lease.Request) (lease.Grant, error) {
+	p, call, err := ls.limits.planLease(ls.node, req.Message(key))
 	if err != nil {
 		return lease.Grant{}, err
 	}
@@ -93,12 +73,7 @@ func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Requ
 		return lease.Grant{}, nil
 	}
 
-	out, err := ls.limits.node.Do(ctx, p.parts[0].group, []fsm.Call{call})
-	if err != nil {
-		return lease.Grant{}, err
-	}
-
-	body, err := serve.SingleResult(out)
+	body, err := serve.Execute(ctx, ls.limits.node, p.parts[0].group, call)
 	if serve.CodeOf(err) == fsm.Moved { // a split has separated the limits
 		return lease.Grant{}, nil
 	}

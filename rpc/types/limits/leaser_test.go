@@ -33,7 +33,7 @@ func TestLeaseKeysAreShort(t *testing.T) {
 	}
 
 	k := leaseKeyOf(&p.request)
-	for _, v := range []string{k.client, k.apiKey, k.resource, k.region, k.ip} {
+	for _, v := range []string{k.Client, k.APIKey, k.Resource, k.Region, k.IP} {
 		if v == "" || len(v) > subject.MaxBytes {
 			t.Errorf("got a value of %d bytes, want 1 to %d", len(v), subject.MaxBytes)
 		}
