@@ -68,71 +68,59 @@ const maxDecodeDepth = 64
 
 var errDepth = errors.New("values are nested too deeply")
 
-// The field numbers of google.protobuf.Struct, its map entries, Value and ListValue; see struct.proto.
+// The tags of the fields of google.protobuf.Struct, its map entries, Value and ListValue; see struct.proto. A tag combines the field's
+// number with its wire type, so a field that has the wrong type matches no tag, and is skipped like an unknown one.
 const (
-	structEntry = 1
-	entryName   = 1
-	entryValue  = 2
-	listElement = 1
+	structEntry = 1<<3 | uint64(protowire.BytesType)
+	entryName   = 1<<3 | uint64(protowire.BytesType)
+	entryValue  = 2<<3 | uint64(protowire.BytesType)
+	listElement = 1<<3 | uint64(protowire.BytesType)
 
-	valueNull   = 1
-	valueNumber = 2
-	valueText   = 3
-	valueBool   = 4
-	valueStruct = 5
-	valueList   = 6
+	valueNull   = 1<<3 | uint64(protowire.VarintType)
+	valueNumber = 2<<3 | uint64(protowire.Fixed64Type)
+	valueText   = 3<<3 | uint64(protowire.BytesType)
+	valueBool   = 4<<3 | uint64(protowire.VarintType)
+	valueStruct = 5<<3 | uint64(protowire.BytesType)
+	valueList   = 6<<3 | uint64(protowire.BytesType)
 )
-
-// valueTypes contains the wire type of each field of a Value.
-var valueTypes = [...]protowire.Type{
-	valueNull: protowire.VarintType, valueNumber: protowire.Fixed64Type, valueText: protowire.BytesType,
-	valueBool: protowire.VarintType, valueStruct: protowire.BytesType, valueList: protowire.BytesType,
-}
 
 // field is a field of an encoded message. A length-delimited value is stored in v, and a numeric value in n.
 type field struct {
-	number protowire.Number
-	typ    protowire.Type
-	v      []byte
-	n      uint64
+	tag uint64
+	v   []byte
+	n   uint64
 }
 
-// nextField decodes the first field of the encoded message b and returns the remaining bytes. A field whose wire type is not bytes,
-// varint or fixed64 gets the number 0, so that callers skip it.
-func nextField(b []byte) (f field, rest []byte, err error) {
-	number, typ, n := protowire.ConsumeTag(b)
-	if n < 0 {
-		return f, nil, protowire.ParseError(n)
-	}
+// eachField calls visit for each field of the encoded message b. It stops at the first error.
+func eachField(b []byte, visit func(field) error) error {
+	for len(b) > 0 {
+		number, typ, n := protowire.ConsumeTag(b)
+		if n < 0 {
+			return protowire.ParseError(n)
+		}
+		b = b[n:]
 
-	f.number = number
-	f.typ = typ
-	b = b[n:]
+		f := field{tag: protowire.EncodeTag(number, typ)}
+		switch typ {
+		case protowire.BytesType:
+			f.v, n = protowire.ConsumeBytes(b)
+		case protowire.VarintType:
+			f.n, n = protowire.ConsumeVarint(b)
+		case protowire.Fixed64Type:
+			f.n, n = protowire.ConsumeFixed64(b)
+		default:
+			n = protowire.ConsumeFieldValue(number, typ, b)
+		}
+		if n < 0 {
+			return protowire.ParseError(n)
+		}
+		b = b[n:]
 
-	switch typ {
-	case protowire.BytesType:
-		f.v, n = protowire.ConsumeBytes(b)
-	case protowire.VarintType:
-		f.n, n = protowire.ConsumeVarint(b)
-	case protowire.Fixed64Type:
-		f.n, n = protowire.ConsumeFixed64(b)
-	default:
-		f.number, n = 0, protowire.ConsumeFieldValue(number, typ, b)
+		if err := visit(f); err != nil {
+			return err
+		}
 	}
-
-	if n < 0 {
-		return f, nil, protowire.ParseError(n)
-	}
-	return f, b[n:], nil
-}
-
-// nextBytesField decodes the first field of b, and sets its number to 0 unless its wire type is bytes. Use it for messages whose
-// known fields are all length-delimited.
-func nextBytesField(b []byte) (f field, rest []byte, err error) {
-	if f, rest, err = nextField(b); f.typ != protowire.BytesType {
-		f.number = 0
-	}
-	return f, rest, err
+	return nil
 }
 
 // unsafeString converts b to a string without copying it.
@@ -140,44 +128,29 @@ func unsafeString(b []byte) string { return unsafe.String(unsafe.SliceData(b), l
 
 func decodeFields(b []byte, depth int) (map[string]any, error) {
 	m := make(map[string]any)
-	for len(b) > 0 {
-		f, rest, err := nextBytesField(b)
-		if err != nil {
-			return nil, err
-		}
-
-		if b = rest; f.number != structEntry {
-			continue
+	err := eachField(b, func(f field) error {
+		if f.tag != structEntry {
+			return nil
 		}
 
 		name, value, err := decodeEntry(f.v, depth)
-		if err != nil {
-			return nil, err
-		}
 		m[name] = value
-	}
-
-	return m, nil
+		return err
+	})
+	return m, err
 }
 
 func decodeEntry(b []byte, depth int) (name string, value any, err error) {
-	for len(b) > 0 {
-		f, rest, err := nextBytesField(b)
-		if err != nil {
-			return "", nil, err
-		}
-
-		switch b = rest; f.number {
+	err = eachField(b, func(f field) (err error) {
+		switch f.tag {
 		case entryName:
 			name = unsafeString(f.v)
 		case entryValue:
-			if value, err = decodeValue(f.v, depth); err != nil {
-				return "", nil, err
-			}
+			value, err = decodeValue(f.v, depth)
 		}
-	}
-
-	return name, value, nil
+		return err
+	})
+	return name, value, err
 }
 
 func decodeValue(b []byte, depth int) (value any, err error) {
@@ -185,17 +158,8 @@ func decodeValue(b []byte, depth int) (value any, err error) {
 		return nil, errDepth
 	}
 
-	for len(b) > 0 {
-		f, rest, err := nextField(b)
-		if err != nil {
-			return nil, err
-		}
-
-		if b = rest; int(f.number) >= len(valueTypes) || f.typ != valueTypes[f.number] {
-			continue
-		}
-
-		switch f.number {
+	err = eachField(b, func(f field) (err error) {
+		switch f.tag {
 		case valueNull:
 			value = nil
 		case valueNumber:
@@ -209,33 +173,21 @@ func decodeValue(b []byte, depth int) (value any, err error) {
 		case valueList:
 			value, err = decodeList(f.v, depth-1)
 		}
-
-		if err != nil {
-			return nil, err
-		}
-	}
-
-	return value, nil
+		return err
+	})
+	return value, err
 }
 
 func decodeList(b []byte, depth int) ([]any, error) {
 	list := []any{}
-	for len(b) > 0 {
-		f, rest, err := nextBytesField(b)
-		if err != nil {
-			return nil, err
-		}
-
-		if b = rest; f.number != listElement {
-			continue
+	err := eachField(b, func(f field) error {
+		if f.tag != listElement {
+			return nil
 		}
 
 		v, err := decodeValue(f.v, depth)
-		if err != nil {
-			return nil, err
-		}
 		list = append(list, v)
-	}
-
-	return list, nil
+		return err
+	})
+	return list, err
 }
