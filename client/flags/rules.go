@@ -144,11 +144,8 @@ func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 	return set.With(u.Revision, put, removed), append(changed, removed...)
 }
 
-func itemsOf(set *eval.Set) (items []*eval.Item) {
-	for _, kind := range []eval.Kind{eval.Settings, eval.Segment, eval.Flag} {
-		items = slices.AppendSeq(items, set.All(kind, ""))
-	}
-	return items
+func itemsOf(set *eval.Set) []*eval.Item {
+	return slices.Collect(set.Items(eval.Settings, eval.Segment, eval.Flag))
 }
 
 // publish replaces the rules and calls the observers. The caller holds f.publishMu.
@@ -166,34 +163,10 @@ func (f *Flags) publish(r *rules, changed []eval.Name) {
 		return
 	}
 
-	u := Update{Status: r.Status, Previous: old.Status, Flags: affectedFlags(r.set, changed)}
+	affected := r.set.AffectedFlags(changed)
+	slices.Sort(affected)
+	u := Update{Status: r.Status, Previous: old.Status, Flags: slices.Compact(affected)}
 	for _, observe := range observers {
 		(*observe)(u)
 	}
-}
-
-// affectedFlags returns the keys of the flags that have changed, or that depend on a changed flag, segment or setting.
-func affectedFlags(set *eval.Set, changed []eval.Name) (keys []string) {
-	seen := make(map[eval.Name]bool)
-	for i := 0; i < len(changed); i++ {
-		name := changed[i]
-		if seen[name] {
-			continue
-		}
-
-		seen[name] = true
-		changed = append(changed, set.Dependents(name)...)
-
-		switch name.Kind {
-		case eval.Flag:
-			keys = append(keys, name.Key)
-		case eval.Settings:
-			for item := range set.All(eval.Flag, "") {
-				changed = append(changed, item.Name)
-			}
-		}
-	}
-
-	slices.Sort(keys)
-	return keys
 }

@@ -123,6 +123,19 @@ func (s *Set) All(kind Kind, after string) iter.Seq[*Item] {
 	}
 }
 
+// Items returns the items of the given kinds, kind by kind, in the order of their keys.
+func (s *Set) Items(kinds ...Kind) iter.Seq[*Item] {
+	return func(yield func(*Item) bool) {
+		for _, kind := range kinds {
+			for item := range s.All(kind, "") {
+				if !yield(item) {
+					return
+				}
+			}
+		}
+	}
+}
+
 // Dependents returns the items that refer to an item directly, sorted by kind and key.
 func (s *Set) Dependents(name Name) (users []Name) {
 	if s == nil {
@@ -148,6 +161,35 @@ func (s *Set) oldSplit() bool {
 	return settings != nil && settings.oldSplit
 }
 
+// Reachable does a breadth-first search from the given names, following next. It returns each name once.
+func Reachable(names []Name, next func(Name) []Name) (found []Name) {
+	seen := make(map[Name]bool)
+	for queue := slices.Clone(names); len(queue) > 0; queue = queue[1:] {
+		if name := queue[0]; !seen[name] {
+			seen[name] = true
+			found = append(found, name)
+			queue = append(queue, next(name)...)
+		}
+	}
+	return found
+}
+
+// AffectedFlags returns the keys of the changed flags, and of those that depend on a changed item. All flags depend on the settings;
+// if they have changed, a key can appear twice.
+func (s *Set) AffectedFlags(changed []Name) (keys []string) {
+	for _, name := range Reachable(changed, s.Dependents) {
+		switch name.Kind {
+		case Flag:
+			keys = append(keys, name.Key)
+		case Settings:
+			for item := range s.All(Flag, "") {
+				keys = append(keys, item.Key)
+			}
+		}
+	}
+	return keys
+}
+
 // WithDependencies returns the given items and their transitive dependencies. Items that do not exist are omitted.
 func (s *Set) WithDependencies(names ...Name) map[Name]bool {
 	needed := make(map[Name]bool)
@@ -171,11 +213,9 @@ func (s *Set) Prunable(inDocument func(Name) bool) (deleted []*Item, killed []Na
 	}
 
 	needed := s.WithDependencies(killed...)
-	for _, kind := range []Kind{Segment, Flag} {
-		for item := range s.All(kind, "") {
-			if !inDocument(item.Name) && !needed[item.Name] {
-				deleted = append(deleted, item)
-			}
+	for item := range s.Items(Segment, Flag) {
+		if !inDocument(item.Name) && !needed[item.Name] {
+			deleted = append(deleted, item)
 		}
 	}
 	return deleted, killed

@@ -132,7 +132,7 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 
 	changes := make(map[string]*structpb.Value)
 	kept := after.Len(eval.Flag)
-	for name := range affectedItems(before, after) {
+	for _, name := range affectedItems(before, after) {
 		switch {
 		case name.Kind != eval.Flag:
 		case before.Get(name) == nil:
@@ -156,25 +156,16 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 
 // affectedItems returns the items that were written between before and after, and their direct and indirect dependents. If the
 // settings have changed, it returns all flags and segments.
-func affectedItems(before, after *eval.Set) map[eval.Name]bool {
+func affectedItems(before, after *eval.Set) []eval.Name {
 	settingsChanged := settingsOf(before) != settingsOf(after)
-	var queue []eval.Name
-	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
-		for item := range after.All(kind, "") {
-			if settingsChanged || item.Revision > before.Revision() {
-				queue = append(queue, item.Name)
-			}
+	var written []eval.Name
+	for item := range after.Items(eval.Flag, eval.Segment) {
+		if settingsChanged || item.Revision > before.Revision() {
+			written = append(written, item.Name)
 		}
 	}
 
-	found := make(map[eval.Name]bool)
-	for i := 0; i < len(queue); i++ {
-		if name := queue[i]; !found[name] {
-			found[name] = true
-			queue = append(queue, after.Dependents(name)...)
-		}
-	}
-	return found
+	return eval.Reachable(written, after.Dependents)
 }
 
 func settingsOf(set *eval.Set) string {

@@ -45,10 +45,8 @@ func countItems(set *eval.Set) int64 { return int64(set.Len(eval.Flag) + set.Len
 
 // definitionBytes returns the total size of the flag and segment definitions in a set.
 func definitionBytes(set *eval.Set) (n int64) {
-	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
-		for item := range set.All(kind, "") {
-			n += int64(len(item.JSON))
-		}
+	for item := range set.Items(eval.Flag, eval.Segment) {
+		n += int64(len(item.JSON))
 	}
 	return n
 }

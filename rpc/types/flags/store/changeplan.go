@@ -51,20 +51,19 @@ func switchesOff(flag *eval.Item, variant string) bool {
 // killState encodes a kill state as JSON, so that it can be diffed like a definition.
 func killState(variant string) string { return change.JSON(&pb.Item{KilledVariant: variant}) }
 
-// affected returns the edited flags, and those that depend on an edited item.
-func (d *draft) affected() (flags []string) {
+// affectedKeys returns the keys of the edited flags, and of those that depend on an edited item.
+func (d *draft) affectedKeys() []string {
 	var edited []eval.Name
 	for _, e := range d.commit.Edits {
 		edited = append(edited, nameOf(e.Item))
 	}
+	return d.base.AffectedFlags(edited)
+}
 
-	for _, name := range reachable(edited, d.base.Dependents) {
-		switch name.Kind {
-		case eval.Flag:
-			flags = append(flags, d.commit.Set+"/"+name.Key)
-		case eval.Settings:
-			flags = appendFlags(flags, d.commit.Set, d.base)
-		}
+// affected implements change.Plan.Affects.
+func (d *draft) affected() (flags []string) {
+	for _, key := range d.affectedKeys() {
+		flags = append(flags, d.commit.Set+"/"+key)
 	}
 	return flags
 }
@@ -78,7 +77,7 @@ func (d *draft) basis() string {
 	}
 
 	var b strings.Builder
-	reachable(used, func(name eval.Name) []eval.Name {
+	eval.Reachable(used, func(name eval.Name) []eval.Name {
 		item := d.base.Get(name)
 		if item == nil {
 			return nil
@@ -88,18 +87,6 @@ func (d *draft) basis() string {
 	})
 
 	return b.String()
-}
-
-// reachable does a breadth-first search from the names in queue, following next. It returns each name once.
-func reachable(queue []eval.Name, next func(eval.Name) []eval.Name) (found []eval.Name) {
-	for seen := make(map[eval.Name]bool); len(queue) > 0; queue = queue[1:] {
-		if name := queue[0]; !seen[name] {
-			seen[name] = true
-			found = append(found, name)
-			queue = append(queue, next(name)...)
-		}
-	}
-	return found
 }
 
 func appendFlags(names []string, id string, set *eval.Set) []string {

@@ -191,11 +191,9 @@ func (s *Store) containsText(id ID, text string) bool {
 		return true
 	}
 
-	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
-		for item := range s.published(id).set.All(kind, "") {
-			if strings.Contains(strings.ToLower(item.Key), text) {
-				return true
-			}
+	for item := range s.published(id).set.Items(eval.Flag, eval.Segment) {
+		if strings.Contains(strings.ToLower(item.Key), text) {
+			return true
 		}
 	}
 	return false

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
@@ -35,11 +34,7 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 	}
 
 	// Warn about affected flags that must be omitted from the document that flagd.sync serves.
-	keys := d.affected()
-	for i := range keys {
-		keys[i] = strings.TrimPrefix(keys[i], d.commit.Set+"/")
-	}
-
+	keys := d.affectedKeys()
 	for _, key := range next.OmittedByFlagd(slices.Compact(slices.Sorted(slices.Values(keys)))) {
 		leftOut = append(leftOut, eval.Name{Kind: eval.Flag, Key: key})
 	}

@@ -220,11 +220,9 @@ func delta(set *eval.Set, from uint32, names []eval.Name) []*pb.Item {
 
 func allItems(set *eval.Set) iter.Seq[*pb.Item] {
 	return func(yield func(*pb.Item) bool) {
-		for _, kind := range []eval.Kind{eval.Settings, eval.Segment, eval.Flag} {
-			for item := range set.All(kind, "") {
-				if !yield(itemWithoutTimes(item)) {
-					return
-				}
+		for item := range set.Items(eval.Settings, eval.Segment, eval.Flag) {
+			if !yield(itemWithoutTimes(item)) {
+				return
 			}
 		}
 	}

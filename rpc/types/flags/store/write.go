@@ -81,13 +81,11 @@ func (s *Store) DeleteSet(ctx context.Context, req *pb.DeleteSetRequest) (*pb.Wr
 		}
 
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET
-		for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
-			for item := range d.base.All(kind, "") {
-				if err := checkNotKilled(item, req.Lift); err != nil {
-					return err
-				}
-				d.remove(item)
+		for item := range d.base.Items(eval.Flag, eval.Segment) {
+			if err := checkNotKilled(item, req.Lift); err != nil {
+				return err
 			}
+			d.remove(item)
 		}
 		return d.configure(settings{}, true)
 	}})
