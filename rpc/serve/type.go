@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"sync"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"github.com/prometheus/client_golang/prometheus"
@@ -163,6 +164,16 @@ type Env struct {
 // OnClose registers f to run when the Table closes, even if Type.Open fails later. The functions run after every Service.Close, in
 // reverse order of registration. OnClose is for use during Type.Open, and is not safe for concurrent use.
 func (e Env) OnClose(f func()) { e.Table.cleanups = append(e.Table.cleanups, f) }
+
+// Go runs f on a goroutine. When the Table closes, it cancels f's context and waits for f to return. The rules of OnClose apply.
+func (e Env) Go(f func(ctx context.Context)) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() { f(ctx) })
+
+	e.OnClose(running.Wait)
+	e.OnClose(cancel)
+}
 
 // Service is the part of a data type that runs on each node. Simple types only need Ops.
 type Service struct {

@@ -8,7 +8,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -60,54 +59,48 @@ type service struct {
 }
 
 func open(env serve.Env) (*service, error) {
-	policies, err := newPolicies(env.Node)
+	policies, err := newPolicies(env)
 	if err != nil {
 		return nil, err
 	}
-	return &service{node: env.Node, cipher: env.Cipher, policies: policies, activity: newActivityBatcher(env.Node, policies, env.Log), closing: env.Closing}, nil
+
+	s := &service{node: env.Node, cipher: env.Cipher, policies: policies, closing: env.Closing}
+	s.activity = newActivityBatcher(env.Node, policies, env.Log)
+	env.OnClose(s.activity.close)
+	env.OnClose(s.streams.Wait)
+	return s, nil
 }
 
-// service returns the service's operations. The numbers are their frame opcodes, which differ from the opcodes in the Raft log.
-// Only the hashes of tokens may be stored, so a retry of an operation that returns tokens issues new ones.
-func (s *service) service() *serve.Service {
-	return &serve.Service{
-		Ops: append([]serve.Op{
-			serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate).WithoutStoredResponse(), (*pb.CreateSessionRequest).GetUserId),
-			serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered().WithoutStoredResponse(),
-			serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered().WithoutStoredResponse(),
-			serve.Planned("Logout", 4, serve.Write, serve.Traffic, s.planLogout).Filtered(),
-			serve.Planned("Revoke", 5, serve.Write, serve.DataChange, s.planRevoke).Filtered(),
-			serve.Handled("SetAttributes", 6, serve.Write, serve.Traffic, s.SetAttributes).Filtered(),
-			serve.On(serve.Planned("RevokeUser", 7, serve.Write, serve.DataChange, planRevokeUser), (*pb.RevokeUserRequest).GetUserId),
-			serve.On(serve.Planned("EraseUser", 8, serve.Write, serve.DataChange, planErase), (*pb.EraseUserRequest).GetUserId),
-			serve.Planned("Save", 9, serve.Write, serve.Traffic, s.planSave),
-			serve.Planned("Drop", 10, serve.Write, serve.Traffic, planDrop),
-			serve.InFrames(serve.Handled("Validate", 0, serve.Read, serve.Traffic, s.Validate), 64, s.planValidate).Filtered(),
-			serve.InFrames(serve.Handled("Get", 0, serve.Read, serve.DataRead, s.Get), 65, s.planGet).Filtered(),
-			serve.On(serve.InFrames(serve.Handled("List", 0, serve.Read, serve.DataRead, s.List), 66, s.planList), (*pb.ListSessionsRequest).GetUserId),
-			serve.On(serve.InFrames(serve.Handled("History", 0, serve.Read, serve.DataRead, s.History), 67, s.planHistory), (*pb.ListSessionsRequest).GetUserId),
-			serve.Planned("FindSaved", 68, serve.Read, serve.Traffic, s.planFindSaved),
-			serve.Planned("ScanSaved", 69, serve.Read, serve.DataRead, s.planScanSaved),
+// ops returns the operations on sessions and saved sessions.
+func (s *service) ops() []serve.Op {
+	return append([]serve.Op{
+		serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate).WithoutStoredResponse(), (*pb.CreateSessionRequest).GetUserId),
+		serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered().WithoutStoredResponse(),
+		serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered().WithoutStoredResponse(),
+		serve.Planned("Logout", 4, serve.Write, serve.Traffic, s.planLogout).Filtered(),
+		serve.Planned("Revoke", 5, serve.Write, serve.DataChange, s.planRevoke).Filtered(),
+		serve.Handled("SetAttributes", 6, serve.Write, serve.Traffic, s.SetAttributes).Filtered(),
+		serve.On(serve.Planned("RevokeUser", 7, serve.Write, serve.DataChange, planRevokeUser), (*pb.RevokeUserRequest).GetUserId),
+		serve.On(serve.Planned("EraseUser", 8, serve.Write, serve.DataChange, planErase), (*pb.EraseUserRequest).GetUserId),
+		serve.Planned("Save", 9, serve.Write, serve.Traffic, s.planSave),
+		serve.Planned("Drop", 10, serve.Write, serve.Traffic, planDrop),
+		serve.InFrames(serve.Handled("Validate", 0, serve.Read, serve.Traffic, s.Validate), 64, s.planValidate).Filtered(),
+		serve.InFrames(serve.Handled("Get", 0, serve.Read, serve.DataRead, s.Get), 65, s.planGet).Filtered(),
+		serve.On(serve.InFrames(serve.Handled("List", 0, serve.Read, serve.DataRead, s.List), 66, s.planList), (*pb.ListSessionsRequest).GetUserId),
+		serve.On(serve.InFrames(serve.Handled("History", 0, serve.Read, serve.DataRead, s.History), 67, s.planHistory), (*pb.ListSessionsRequest).GetUserId),
+		serve.Planned("FindSaved", 68, serve.Read, serve.Traffic, s.planFindSaved),
+		serve.Planned("ScanSaved", 69, serve.Read, serve.DataRead, s.planScanSaved),
 
-			serve.Planned("ClearFlag", 0, serve.Write, serve.DataChange, s.planClearFlag).Filtered().ReplaysCommands(),
-			serve.Planned("RequireStepUp", 0, serve.Write, serve.DataChange, s.planRequireStepUp).Filtered().ReplaysCommands(),
-			serve.Handled("ListSigns", 0, serve.Read, serve.Traffic, s.ListSigns),
-			serve.OnAll(serve.Handled("Search", 0, serve.Admin, serve.DataRead, s.Search), searchNames),
-			serve.Handled("RevokeMatching", 0, serve.Admin, serve.ConfigChange, s.RevokeMatching),
-			serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.Stats),
-			serve.Handled("ListPolicies", 0, serve.Read, serve.Traffic, s.ListPolicies).Filtered(),
-			serve.Handled("PutPolicy", 0, serve.Admin, serve.ConfigChange, s.PutPolicy),
-			serve.Stream("Follow", serve.Read, serve.DataRead, s.Follow).Filtered(),
-		}, s.savedOps()...),
-		Engine:   s,
-		UserData: s.userData(),
-		Metrics:  []prometheus.Collector{newCollector(s.node), s.activity.signalsTotal},
-		Close: func() {
-			s.streams.Wait()
-			s.activity.close()
-			s.policies.stop()
-		},
-	}
+		serve.Planned("ClearFlag", 0, serve.Write, serve.DataChange, s.planClearFlag).Filtered().ReplaysCommands(),
+		serve.Planned("RequireStepUp", 0, serve.Write, serve.DataChange, s.planRequireStepUp).Filtered().ReplaysCommands(),
+		serve.Handled("ListSigns", 0, serve.Read, serve.Traffic, s.ListSigns),
+		serve.OnAll(serve.Handled("Search", 0, serve.Admin, serve.DataRead, s.Search), searchNames),
+		serve.Handled("RevokeMatching", 0, serve.Admin, serve.ConfigChange, s.RevokeMatching),
+		serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.Stats),
+		serve.Handled("ListPolicies", 0, serve.Read, serve.Traffic, s.ListPolicies).Filtered(),
+		serve.Handled("PutPolicy", 0, serve.Admin, serve.ConfigChange, s.PutPolicy),
+		serve.Stream("Follow", serve.Read, serve.DataRead, s.Follow).Filtered(),
+	}, s.savedOps()...)
 }
 
 // clusterTag caches the cluster tag that tokens carry. The tag is a hash of the cluster id, and is cached because every token is

@@ -32,11 +32,13 @@ func TestGuardBoundsHistoryReadsAndKillsIfClusterIsFull(t *testing.T) {
 		c := servetest.New(t, nil, serve.Type{Catalog: flags.Definitions(), Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{}, nil }})
 		defer c.Close()
 
-		s, err := store.Open(serve.Env{Node: fullNode{c}, Log: slog.New(slog.DiscardHandler)})
+		table := new(serve.Table)
+		defer table.Close()
+
+		s, err := store.Open(serve.Env{Table: table, Node: fullNode{c}, Log: slog.New(slog.DiscardHandler)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer s.Close()
 
 		for _, value := range []string{"1", "2", "3"} {
 			req := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"off":` + value + `}}`}

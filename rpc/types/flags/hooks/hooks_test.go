@@ -107,11 +107,13 @@ func run(t *testing.T, test func(*fixture)) {
 		}})
 		defer c.Close()
 
+		env.Table = new(serve.Table)
+		defer env.Table.Close()
+
 		sets, err := store.Open(env)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer sets.Close()
 
 		s := &fixture{t: t, events: make(map[string][]*pb.ChangedFlags), ids: make(map[string]bool)}
 		for i := range s.nodes {
@@ -121,7 +123,6 @@ func run(t *testing.T, test func(*fixture)) {
 			if s.Service, err = Open(env, sets); err != nil {
 				t.Fatal(err)
 			}
-			t.Cleanup(s.Close)
 		}
 
 		s.nodes[0].isLeader.Store(true)

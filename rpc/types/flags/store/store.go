@@ -69,7 +69,6 @@ type Store struct {
 	node      serve.Node
 	log       *slog.Logger
 	closing   <-chan struct{}
-	stop      func()
 	metrics   metrics
 	memoryCap int64
 	watches   watches
@@ -95,7 +94,7 @@ type publishedSet struct {
 	deltaBase uint32
 }
 
-// Open loads the node's copy, and keeps it current until Close is called.
+// Open loads the node's copy, and keeps it current until env.Table is closed.
 func Open(env serve.Env) (*Store, error) {
 	s := &Store{
 		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), memoryCap: memoryCap(env.Memory), sets: make(map[ID]*publishedSet),
@@ -114,22 +113,15 @@ func Open(env serve.Env) (*Store, error) {
 		default:
 		}
 	})
+	env.OnClose(unwatch)
 
 	if err := s.refresh(); err != nil {
-		unwatch()
 		return nil, fmt.Errorf("load the feature flags: %w", err)
 	}
+	env.Go(func(ctx context.Context) { s.follow(ctx, notify) })
 
 	ctx, cancel := context.WithCancel(context.Background())
-	var wg sync.WaitGroup
-	wg.Go(func() { s.follow(ctx, notify) })
-
-	s.stop = func() {
-		unwatch()
-		cancel()
-		wg.Wait()
-	}
-
+	env.OnClose(cancel)
 	s.node.HandleGather(topicCopy, s.describeCopy)
 	s.node.HandleGather(topicAwait, func(request []byte) ([]byte, error) {
 		sequence, n := binary.Uvarint(request)
@@ -144,9 +136,6 @@ func Open(env serve.Env) (*Store, error) {
 
 	return s, nil
 }
-
-// Close stops following the catalog.
-func (s *Store) Close() { s.stop() }
 
 // Set returns the node's copy of a set, and a channel that is closed when the set next changes. If the set does not exist, the
 // result is nil, which is a valid empty set, and the channel is closed when any set is created.

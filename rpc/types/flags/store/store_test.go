@@ -52,11 +52,13 @@ func withStores(t *testing.T, test func(t *testing.T, fast, slow testStore)) {
 
 		open := func(delay time.Duration) testStore {
 			leave := make(chan struct{})
-			s, err := Open(serve.Env{Node: slowNode{c, delay}, Log: slog.New(slog.DiscardHandler), Closing: leave})
+			table := new(serve.Table)
+			t.Cleanup(table.Close)
+
+			s, err := Open(serve.Env{Table: table, Node: slowNode{c, delay}, Log: slog.New(slog.DiscardHandler), Closing: leave})
 			if err != nil {
 				t.Fatal(err)
 			}
-			t.Cleanup(s.Close)
 			return testStore{s, t, leave}
 		}
 
