@@ -111,3 +111,17 @@ func Decode[R any, P message.Pointer[R]](body []byte, err error) (P, error) {
 	result := P(new(R))
 	return result, result.UnmarshalVT(body)
 }
+
+// Run executes a step outside a frame (see serve.Run), and returns its response, which must be an M. err is the error from planning
+// the step; if it is not nil, Run returns it instead.
+func Run[M proto.Message](ctx context.Context, n serve.Node, typeID uint8, step serve.Step, err error) (none M, _ error) {
+	if err != nil {
+		return none, err
+	}
+
+	resp, err := serve.Run(ctx, n, step, typeID)
+	if err != nil {
+		return none, err
+	}
+	return resp.(M), nil
+}

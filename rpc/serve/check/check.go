@@ -42,6 +42,14 @@ func UserID(field, id string) error {
 	return Name(field, id, maxUserIDBytes)
 }
 
+// StoredUserID validates the user_id of a request that reads or erases. It accepts more than UserID, for ids that predate that rule.
+func StoredUserID(id string) error {
+	if id == "" {
+		return serve.Invalidf("user_id is missing")
+	}
+	return serve.CheckText("user_id", id)
+}
+
 // Fields validates a sequence of fields and keeps the first error. The zero value is ready to use.
 type Fields struct {
 	// Err is the first error.

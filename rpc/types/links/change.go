@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
@@ -153,7 +154,7 @@ const eraseTimeLimit = 3 * time.Second
 
 // eraseUser deletes a user's links in all shards. If time runs out, the response sets More and the client calls again.
 func (s *service) eraseUser(ctx context.Context, req *pb.EraseUserRequest) (*pb.EraseUserResponse, error) {
-	if err := checkUser(req.UserId); err != nil {
+	if err := check.StoredUserID(req.UserId); err != nil {
 		return nil, err
 	}
 
@@ -202,11 +203,4 @@ func (s *service) eraseInShard(ctx context.Context, shard uint32, user string, s
 	}
 
 	return deleted, more, nil
-}
-
-func checkUser(id string) error {
-	if id == "" {
-		return serve.Invalidf("user_id is missing")
-	}
-	return serve.CheckText("user_id", id)
 }

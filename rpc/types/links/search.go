@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
@@ -29,7 +30,7 @@ const (
 )
 
 func (s *service) listUser(ctx context.Context, req *pb.SearchRequest) (*pb.SearchResponse, error) {
-	if err := checkUser(req.UserId); err != nil {
+	if err := check.StoredUserID(req.UserId); err != nil {
 		return nil, err
 	}
 	return s.search(ctx, req)

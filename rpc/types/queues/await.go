@@ -11,6 +11,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // topicFinished is the CallLeader topic for waiting on a task. The shard's leader responds when a task is finished or deleted. The request
@@ -58,13 +59,7 @@ func (e *Engine) awaitTask(ctx context.Context, req *pb.AwaitTaskRequest) (*pb.T
 
 func (e *Engine) getTask(ctx context.Context, req *pb.TaskRequest) (*pb.Task, error) {
 	s, err := e.planGetTask(req, serve.IdentityOf(ctx))
-	if err != nil {
-		return nil, err
-	}
-
-	resp, err := serve.Run(ctx, e.node, s, queues.TypeID)
-	t, _ := resp.(*pb.Task)
-	return t, err
+	return calls.Run[*pb.Task](ctx, e.node, queues.TypeID, s, err)
 }
 
 // pollUntilFinished long-polls the leader of the task's shard until the task is finished or deleted.

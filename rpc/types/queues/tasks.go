@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 func (e *Engine) taskOps() []serve.Op {
@@ -66,13 +67,7 @@ func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
 ) serve.Op {
 	plain := serve.Handled(method, 0, role, class, func(ctx context.Context, req PQ) (PR, error) {
 		s, err := plan(req, serve.IdentityOf(ctx), actor(ctx))
-		if err != nil {
-			return nil, err
-		}
-
-		m, err := serve.Run(ctx, e.node, s, queues.TypeID)
-		r, _ := m.(PR)
-		return r, err
+		return calls.Run[PR](ctx, e.node, queues.TypeID, s, err)
 	})
 	return serve.InFrames(plain, number, func(req PQ, w serve.RequestIdentity) (serve.Step, error) { return plan(req, w, anonymousActor) })
 }

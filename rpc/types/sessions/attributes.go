@@ -2,7 +2,6 @@ package sessions
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"time"
@@ -134,20 +133,15 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 }
 
 // attributesOf reads a session with its attributes. If the session does not exist, the result has the verdict Ended.
-func (s *service) attributesOf(ctx context.Context, k sessions.Key) (info sessions.Info, err error) {
-	group, err := serve.ShardAt(s.node, k.User.Slot())
-	if err != nil {
-		return info, err
-	}
-
-	results, _, err := s.node.Query(ctx, group, []fsm.Call{call(sessions.OpGet, &sessions.GetRequest{Session: k})})
-	if err != nil {
-		return info, err
-	}
-
-	r := results[0]
-	if r.Code == fsm.NotFound {
+func (s *service) attributesOf(ctx context.Context, k sessions.Key) (info sessions.Info, _ error) {
+	body, err := s.do(ctx, k.User.Slot(), call(sessions.OpGet, &sessions.GetRequest{Session: k}))
+	if serve.CodeOf(err) == fsm.NotFound {
 		return sessions.Info{Verdict: sessions.Ended}, nil
 	}
-	return info, errors.Join(r.Err(), info.Decode(r.Body))
+	if err != nil {
+		return info, err
+	}
+
+	err = info.Decode(body)
+	return info, err
 }

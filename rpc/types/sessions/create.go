@@ -227,14 +227,6 @@ func (s *service) createCommand(req *pb.CreateSessionRequest, user sessions.User
 	return &cmd, nil
 }
 
-// checkUser validates the id of a user whose sessions are read or ended. It accepts more than check.UserID, for ids that predate that rule.
-func checkUser(user string) error {
-	if user == "" {
-		return serve.Invalidf("user_id is missing")
-	}
-	return serve.CheckText("user_id", user)
-}
-
 // timeoutMillis converts a timeout to milliseconds, or returns fallback if it is not set. If allowZero is true, 0 is accepted and
 // means no timeout.
 func timeoutMillis(name string, seconds *float64, fallback fsm.Millis, allowZero bool) (fsm.Millis, error) {

@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // Internal sessions (the "Own" methods) are the console's logins. Package keys accesses them through serve.Service.Engine. They
@@ -41,7 +42,7 @@ func (s *service) CreateOwn(ctx context.Context, profile []byte, idle, life time
 
 // ListOwn returns the internal sessions. A profile is empty if this node cannot decrypt it.
 func (s *service) ListOwn(ctx context.Context) ([]*pb.HeldSession, error) {
-	list, err := run[*pb.HeldSessions](ctx, s, s.listStep(internalUser, sessions.OpList), nil)
+	list, err := calls.Run[*pb.HeldSessions](ctx, s.node, sessions.TypeID, s.listStep(internalUser, sessions.OpList), nil)
 	return list.GetSessions(), err
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
 const (
@@ -33,7 +34,7 @@ func parseSearch(req *pb.SearchSessionsRequest) (*filter, error) {
 	}
 
 	if req.UserId != "" {
-		err = checkUser(req.UserId)
+		err = check.StoredUserID(req.UserId)
 	}
 	return f, err
 }

@@ -18,6 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
 )
 
@@ -86,8 +88,8 @@ func (s *service) ops() []serve.Op {
 		serve.Planned("Drop", 10, serve.Write, serve.Traffic, planDrop),
 		serve.InFrames(serve.Handled("Validate", 0, serve.Read, serve.Traffic, s.Validate), 64, s.planValidate).Filtered(),
 		serve.InFrames(serve.Handled("Get", 0, serve.Read, serve.DataRead, s.Get), 65, s.planGet).Filtered(),
-		serve.On(serve.InFrames(serve.Handled("List", 0, serve.Read, serve.DataRead, s.List), 66, s.planList), (*pb.ListSessionsRequest).GetUserId),
-		serve.On(serve.InFrames(serve.Handled("History", 0, serve.Read, serve.DataRead, s.History), 67, s.planHistory), (*pb.ListSessionsRequest).GetUserId),
+		s.listOp("List", 66, sessions.OpList),
+		s.listOp("History", 67, sessions.OpHistory),
 		serve.Planned("FindSaved", 68, serve.Read, serve.Traffic, s.planFindSaved),
 		serve.Planned("ScanSaved", 69, serve.Read, serve.DataRead, s.planScanSaved),
 
@@ -160,28 +162,13 @@ func stepTo[R any, P resultPointer[R]](slot uint16, call fsm.Call, respond func(
 	}}
 }
 
-// do executes a command in the shard of a slot, and returns the body of its result.
+// do executes a command or a query in the shard of a slot, and returns the body of its result.
 func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, error) {
 	group, err := serve.ShardAt(s.node, slot)
 	if err != nil {
 		return nil, err
 	}
 	return serve.Execute(ctx, s.node, group, call)
-}
-
-// run executes a planned step for a gRPC or REST call. err is the error from planning; if it is not nil, run just returns it. The
-// response is in the form that frames use, and the caller converts it to the API form.
-func run[M proto.Message](ctx context.Context, s *service, step serve.Step, err error) (M, error) {
-	var none M
-	if err != nil {
-		return none, err
-	}
-
-	m, err := serve.Run(ctx, s.node, step, sessions.TypeID)
-	if err != nil {
-		return none, err
-	}
-	return m.(M), nil
 }
 
 // Validate implements the service.
@@ -192,7 +179,7 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 	}
 
 	step, err := s.planValidate(&pb.PresentedToken{Token: req.Token, Ip: req.Ip, Device: device, WithoutAttributes: req.WithoutAttributes}, serve.IdentityOf(ctx))
-	framed, err := run[*pb.HeldValidation](ctx, s, step, err)
+	framed, err := calls.Run[*pb.HeldValidation](ctx, s.node, sessions.TypeID, step, err)
 	if err != nil {
 		return nil, err
 	}
@@ -204,27 +191,34 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 // Get implements the service.
 func (s *service) Get(ctx context.Context, req *pb.GetSessionRequest) (*pb.Session, error) {
 	step, err := s.planGet(req, serve.IdentityOf(ctx))
-	framed, err := run[*pb.HeldSession](ctx, s, step, err)
+	framed, err := calls.Run[*pb.HeldSession](ctx, s.node, sessions.TypeID, step, err)
 	if err != nil {
 		return nil, err
 	}
 	return apiSession(framed)
 }
 
-// List implements the service.
-func (s *service) List(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planList(req, serve.IdentityOf(ctx))
-	return s.runList(ctx, step, err)
-}
+// listOp returns an operation that lists the sessions of a user. query is sessions.OpList for the active ones, or sessions.OpHistory
+// for those that have ended.
+func (s *service) listOp(method string, number, query uint8) serve.Op {
+	plan := func(req *pb.ListSessionsRequest, _ serve.RequestIdentity) (serve.Step, error) {
+		if err := check.StoredUserID(req.UserId); err != nil {
+			return serve.Step{}, err
+		}
+		return s.listStep(userKey(req.UserId), query), nil
+	}
 
-// History implements the service.
-func (s *service) History(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planHistory(req, serve.IdentityOf(ctx))
-	return s.runList(ctx, step, err)
+	handle := func(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
+		step, err := plan(req, serve.IdentityOf(ctx))
+		return s.runList(ctx, step, err)
+	}
+
+	op := serve.Handled(method, 0, serve.Read, serve.DataRead, handle)
+	return serve.On(serve.InFrames(op, number, plan), (*pb.ListSessionsRequest).GetUserId)
 }
 
 func (s *service) runList(ctx context.Context, step serve.Step, err error) (*pb.ListSessionsResponse, error) {
-	framed, err := run[*pb.HeldSessions](ctx, s, step, err)
+	framed, err := calls.Run[*pb.HeldSessions](ctx, s.node, sessions.TypeID, step, err)
 	if err != nil {
 		return nil, err
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
 var errSessionID = serve.Invalidf("session_id is not the id of a session")
@@ -252,23 +253,6 @@ func (s *service) planGet(req *pb.GetSessionRequest, w serve.RequestIdentity) (s
 	}), nil
 }
 
-// planList plans the query for the active sessions of a user.
-func (s *service) planList(req *pb.ListSessionsRequest, _ serve.RequestIdentity) (serve.Step, error) {
-	return s.list(req, sessions.OpList)
-}
-
-// planHistory plans the query for the ended sessions of a user.
-func (s *service) planHistory(req *pb.ListSessionsRequest, _ serve.RequestIdentity) (serve.Step, error) {
-	return s.list(req, sessions.OpHistory)
-}
-
-func (s *service) list(req *pb.ListSessionsRequest, op uint8) (serve.Step, error) {
-	if err := checkUser(req.UserId); err != nil {
-		return serve.Step{}, err
-	}
-	return s.listStep(userKey(req.UserId), op), nil
-}
-
 func (s *service) listStep(user sessions.UserKey, op uint8) serve.Step {
 	return stepTo(user.Slot(), call(op, &sessions.ListRequest{User: user}), func(list *sessions.InfoPage) (_ proto.Message, err error) {
 		m := &pb.HeldSessions{Sessions: make([]*pb.HeldSession, len(list.List))}
@@ -311,7 +295,7 @@ func (s *service) planRevoke(req *pb.RevokeSessionRequest, w serve.RequestIdenti
 }
 
 func planRevokeUser(req *pb.RevokeUserRequest, _ serve.RequestIdentity) (serve.Step, error) {
-	if err := checkUser(req.UserId); err != nil {
+	if err := check.StoredUserID(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
 
@@ -333,7 +317,7 @@ func planRevokeUser(req *pb.RevokeUserRequest, _ serve.RequestIdentity) (serve.S
 }
 
 func planErase(req *pb.EraseUserRequest, _ serve.RequestIdentity) (serve.Step, error) {
-	if err := checkUser(req.UserId); err != nil {
+	if err := check.StoredUserID(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
 	return eraseStep(userKey(req.UserId)), nil
