@@ -73,7 +73,8 @@ func open(env serve.Env) (*service, error) {
 	return s, nil
 }
 
-// ops returns the operations on sessions and saved sessions.
+// ops returns the service's operations. The numbers are their frame opcodes, which differ from the opcodes in the Raft log.
+// Only the hashes of tokens may be stored, so a retry of an operation that returns tokens issues new ones.
 func (s *service) ops() []serve.Op {
 	return append([]serve.Op{
 		serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate).WithoutStoredResponse(), (*pb.CreateSessionRequest).GetUserId),
