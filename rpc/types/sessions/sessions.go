@@ -8,7 +8,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -19,6 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
 )
 
@@ -60,54 +61,49 @@ type service struct {
 }
 
 func open(env serve.Env) (*service, error) {
-	policies, err := newPolicies(env.Node)
+	policies, err := newPolicies(env)
 	if err != nil {
 		return nil, err
 	}
-	return &service{node: env.Node, cipher: env.Cipher, policies: policies, activity: newActivityBatcher(env.Node, policies, env.Log), closing: env.Closing}, nil
+
+	s := &service{node: env.Node, cipher: env.Cipher, policies: policies, closing: env.Closing}
+	s.activity = newActivityBatcher(env.Node, policies, env.Log)
+	env.OnClose(s.activity.close)
+	env.OnClose(s.streams.Wait)
+	return s, nil
 }
 
-// service returns the service's operations. The numbers are their frame opcodes, which differ from the opcodes in the Raft log.
+// ops returns the service's operations. The numbers are their frame opcodes, which differ from the opcodes in the Raft log.
 // Only the hashes of tokens may be stored, so a retry of an operation that returns tokens issues new ones.
-func (s *service) service() *serve.Service {
-	return &serve.Service{
-		Ops: append([]serve.Op{
-			serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate).WithoutStoredResponse(), (*pb.CreateSessionRequest).GetUserId),
-			serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered().WithoutStoredResponse(),
-			serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered().WithoutStoredResponse(),
-			serve.Planned("Logout", 4, serve.Write, serve.Traffic, s.planLogout).Filtered(),
-			serve.Planned("Revoke", 5, serve.Write, serve.DataChange, s.planRevoke).Filtered(),
-			serve.Handled("SetAttributes", 6, serve.Write, serve.Traffic, s.SetAttributes).Filtered(),
-			serve.On(serve.Planned("RevokeUser", 7, serve.Write, serve.DataChange, planRevokeUser), (*pb.RevokeUserRequest).GetUserId),
-			serve.On(serve.Planned("EraseUser", 8, serve.Write, serve.DataChange, planErase), (*pb.EraseUserRequest).GetUserId),
-			serve.Planned("Save", 9, serve.Write, serve.Traffic, s.planSave),
-			serve.Planned("Drop", 10, serve.Write, serve.Traffic, planDrop),
-			serve.InFrames(serve.Handled("Validate", 0, serve.Read, serve.Traffic, s.Validate), 64, s.planValidate).Filtered(),
-			serve.InFrames(serve.Handled("Get", 0, serve.Read, serve.DataRead, s.Get), 65, s.planGet).Filtered(),
-			serve.On(serve.InFrames(serve.Handled("List", 0, serve.Read, serve.DataRead, s.List), 66, s.planList), (*pb.ListSessionsRequest).GetUserId),
-			serve.On(serve.InFrames(serve.Handled("History", 0, serve.Read, serve.DataRead, s.History), 67, s.planHistory), (*pb.ListSessionsRequest).GetUserId),
-			serve.Planned("FindSaved", 68, serve.Read, serve.Traffic, s.planFindSaved),
-			serve.Planned("ScanSaved", 69, serve.Read, serve.DataRead, s.planScanSaved),
+func (s *service) ops() []serve.Op {
+	return append([]serve.Op{
+		serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate).WithoutStoredResponse(), (*pb.CreateSessionRequest).GetUserId),
+		serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered().WithoutStoredResponse(),
+		serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered().WithoutStoredResponse(),
+		serve.Planned("Logout", 4, serve.Write, serve.Traffic, s.planLogout).Filtered(),
+		serve.Planned("Revoke", 5, serve.Write, serve.DataChange, s.planRevoke).Filtered(),
+		serve.Handled("SetAttributes", 6, serve.Write, serve.Traffic, s.SetAttributes).Filtered(),
+		serve.On(serve.Planned("RevokeUser", 7, serve.Write, serve.DataChange, planRevokeUser), (*pb.RevokeUserRequest).GetUserId),
+		serve.On(serve.Planned("EraseUser", 8, serve.Write, serve.DataChange, planErase), (*pb.EraseUserRequest).GetUserId),
+		serve.Planned("Save", 9, serve.Write, serve.Traffic, s.planSave),
+		serve.Planned("Drop", 10, serve.Write, serve.Traffic, planDrop),
+		serve.InFrames(serve.Handled("Validate", 0, serve.Read, serve.Traffic, s.Validate), 64, s.planValidate).Filtered(),
+		serve.InFrames(serve.Handled("Get", 0, serve.Read, serve.DataRead, s.Get), 65, s.planGet).Filtered(),
+		s.listOp("List", 66, sessions.OpList),
+		s.listOp("History", 67, sessions.OpHistory),
+		serve.Planned("FindSaved", 68, serve.Read, serve.Traffic, s.planFindSaved),
+		serve.Planned("ScanSaved", 69, serve.Read, serve.DataRead, s.planScanSaved),
 
-			serve.Planned("ClearFlag", 0, serve.Write, serve.DataChange, s.planClearFlag).Filtered().ReplaysCommands(),
-			serve.Planned("RequireStepUp", 0, serve.Write, serve.DataChange, s.planRequireStepUp).Filtered().ReplaysCommands(),
-			serve.Handled("ListSigns", 0, serve.Read, serve.Traffic, s.ListSigns),
-			serve.OnAll(serve.Handled("Search", 0, serve.Admin, serve.DataRead, s.Search), searchNames),
-			serve.Handled("RevokeMatching", 0, serve.Admin, serve.ConfigChange, s.RevokeMatching),
-			serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.Stats),
-			serve.Handled("ListPolicies", 0, serve.Read, serve.Traffic, s.ListPolicies).Filtered(),
-			serve.Handled("PutPolicy", 0, serve.Admin, serve.ConfigChange, s.PutPolicy),
-			serve.Stream("Follow", serve.Read, serve.DataRead, s.Follow).Filtered(),
-		}, s.savedOps()...),
-		Engine:   s,
-		UserData: s.userData(),
-		Metrics:  []prometheus.Collector{newCollector(s.node), s.activity.signalsTotal},
-		Close: func() {
-			s.streams.Wait()
-			s.activity.close()
-			s.policies.stop()
-		},
-	}
+		serve.Planned("ClearFlag", 0, serve.Write, serve.DataChange, s.planClearFlag).Filtered().ReplaysCommands(),
+		serve.Planned("RequireStepUp", 0, serve.Write, serve.DataChange, s.planRequireStepUp).Filtered().ReplaysCommands(),
+		serve.Handled("ListSigns", 0, serve.Read, serve.Traffic, s.ListSigns),
+		serve.OnAll(serve.Handled("Search", 0, serve.Admin, serve.DataRead, s.Search), searchNames),
+		serve.Handled("RevokeMatching", 0, serve.Admin, serve.ConfigChange, s.RevokeMatching),
+		serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.Stats),
+		serve.Handled("ListPolicies", 0, serve.Read, serve.Traffic, s.ListPolicies).Filtered(),
+		serve.Handled("PutPolicy", 0, serve.Admin, serve.ConfigChange, s.PutPolicy),
+		serve.Stream("Follow", serve.Read, serve.DataRead, s.Follow).Filtered(),
+	}, s.savedOps()...)
 }
 
 // clusterTag caches the cluster tag that tokens carry. The tag is a hash of the cluster id, and is cached because every token is
@@ -167,28 +163,13 @@ func stepTo[R any, P resultPointer[R]](slot uint16, call fsm.Call, respond func(
 	}}
 }
 
-// do executes a command in the shard of a slot, and returns the body of its result.
+// do executes a command or a query in the shard of a slot, and returns the body of its result.
 func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, error) {
 	group, err := serve.ShardAt(s.node, slot)
 	if err != nil {
 		return nil, err
 	}
 	return serve.Execute(ctx, s.node, group, call)
-}
-
-// run executes a planned step for a gRPC or REST call. err is the error from planning; if it is not nil, run just returns it. The
-// response is in the form that frames use, and the caller converts it to the API form.
-func run[M proto.Message](ctx context.Context, s *service, step serve.Step, err error) (M, error) {
-	var none M
-	if err != nil {
-		return none, err
-	}
-
-	m, err := serve.Run(ctx, s.node, step, sessions.TypeID)
-	if err != nil {
-		return none, err
-	}
-	return m.(M), nil
 }
 
 // Validate implements the service.
@@ -199,7 +180,7 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 	}
 
 	step, err := s.planValidate(&pb.PresentedToken{Token: req.Token, Ip: req.Ip, Device: device, WithoutAttributes: req.WithoutAttributes}, serve.IdentityOf(ctx))
-	framed, err := run[*pb.HeldValidation](ctx, s, step, err)
+	framed, err := calls.Run[*pb.HeldValidation](ctx, s.node, sessions.TypeID, step, err)
 	if err != nil {
 		return nil, err
 	}
@@ -211,27 +192,34 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 // Get implements the service.
 func (s *service) Get(ctx context.Context, req *pb.GetSessionRequest) (*pb.Session, error) {
 	step, err := s.planGet(req, serve.IdentityOf(ctx))
-	framed, err := run[*pb.HeldSession](ctx, s, step, err)
+	framed, err := calls.Run[*pb.HeldSession](ctx, s.node, sessions.TypeID, step, err)
 	if err != nil {
 		return nil, err
 	}
 	return apiSession(framed)
 }
 
-// List implements the service.
-func (s *service) List(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planList(req, serve.IdentityOf(ctx))
-	return s.runList(ctx, step, err)
-}
+// listOp returns an operation that lists the sessions of a user. query is sessions.OpList for the active ones, or sessions.OpHistory
+// for those that have ended.
+func (s *service) listOp(method string, number, query uint8) serve.Op {
+	plan := func(req *pb.ListSessionsRequest, _ serve.RequestIdentity) (serve.Step, error) {
+		if err := check.StoredUserID(req.UserId); err != nil {
+			return serve.Step{}, err
+		}
+		return s.listStep(userKey(req.UserId), query), nil
+	}
 
-// History implements the service.
-func (s *service) History(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planHistory(req, serve.IdentityOf(ctx))
-	return s.runList(ctx, step, err)
+	handle := func(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
+		step, err := plan(req, serve.IdentityOf(ctx))
+		return s.runList(ctx, step, err)
+	}
+
+	op := serve.Handled(method, 0, serve.Read, serve.DataRead, handle)
+	return serve.On(serve.InFrames(op, number, plan), (*pb.ListSessionsRequest).GetUserId)
 }
 
 func (s *service) runList(ctx context.Context, step serve.Step, err error) (*pb.ListSessionsResponse, error) {
-	framed, err := run[*pb.HeldSessions](ctx, s, step, err)
+	framed, err := calls.Run[*pb.HeldSessions](ctx, s.node, sessions.TypeID, step, err)
 	if err != nil {
 		return nil, err
 	}
