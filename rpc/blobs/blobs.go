@@ -49,14 +49,14 @@ type Store struct {
 	loggedAt    atomic.Int64 // when a failure was last logged, in seconds since 1970
 }
 
-// Open returns the blob store of a data type. The type's state machine must include the operations of package fsm/blobs. The caller
-// must call Close.
+// Open returns the blob store of a data type. The type's state machine must include the operations of package fsm/blobs.
 func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	flags := OptionsOf(env)
 	s := &Store{
 		node: env.Node, log: env.Log, keys: env.Cipher,
 		typeID: owner.ID, typeName: owner.Name, buckets: NewBuckets(flags.Bucket, env.Dial), retention: flags.Keep,
 	}
+	env.OnClose(s.buckets.Close)
 	env.Node.HandleGather(owner.Name+takeoverTopic, s.onTakeover)
 
 	s.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -71,9 +71,6 @@ func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	}
 	return s, err
 }
-
-// Close closes the connections to the bucket.
-func (s *Store) Close() { s.buckets.Close() }
 
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() prometheus.Collector { return s.failures }

@@ -58,12 +58,22 @@ type service struct {
 	runner   *rules.Runner
 }
 
-func open(env serve.Env) (*serve.Service, error) {
+func open(env serve.Env) (_ *serve.Service, err error) {
 	s := &service{node: env.Node}
-	if err := s.openParts(env); err != nil {
+	if s.Store, err = store.Open(env); err != nil {
+		return nil, err
+	}
+	if s.Databases, err = database.Open(env, s.Store.Blobs.HasBucket()); err != nil {
+		return nil, err
+	}
+	if s.Files, err = rules.OpenFiles(env, s.Databases); err != nil {
+		return nil, err
+	}
+	if s.Receivers, err = rules.OpenReceivers(env); err != nil {
 		return nil, err
 	}
 
+	s.Writer = ingest.New(env, s.Databases, s.Store)
 	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", maxConcurrentQueries), receive.New(env, s.Databases, s.Writer)
 	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Deps)
 
@@ -74,35 +84,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Effects:      s.effects,
 		PausedWork:   s.Receivers.PausedWork,
 		HealthIssues: s.healthIssues,
-		Close: func() {
-			s.runner.Close()
-			s.leader.Close()
-		},
 	}, nil
-}
-
-func (s *service) openParts(env serve.Env) (err error) {
-	if s.Store, err = store.Open(env); err != nil {
-		return err
-	}
-	env.OnClose(s.Store.Close)
-
-	if s.Databases, err = database.Open(env, s.Store.Blobs.HasBucket()); err != nil {
-		return err
-	}
-
-	if s.Files, err = rules.OpenFiles(env, s.Databases); err != nil {
-		return err
-	}
-
-	if s.Receivers, err = rules.OpenReceivers(env); err != nil {
-		return err
-	}
-	env.OnClose(s.Receivers.Close)
-
-	s.Writer = ingest.New(env, s.Databases, s.Store)
-	env.OnClose(s.Writer.Close)
-	return nil
 }
 
 func (s *service) healthIssues() []serve.HealthIssue {

@@ -93,6 +93,8 @@ type service struct {
 func open(env serve.Env) (_ *serve.Service, err error) {
 	const memoryInTests = 1 << 30
 	s := &service{env: env, collector: pages.New(env.Node, encodeReports)}
+	env.OnClose(s.collector.Close)
+
 	if s.indexes, err = index.Open(env); err != nil {
 		return nil, err
 	}
@@ -108,11 +110,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.redeem, Metrics: []prometheus.Collector{s.queries, s.events, s.copies.Metrics()},
 		HealthIssues: s.copies.HealthIssues, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
-		UserData: s.userData(),
-		Close: func() {
-			s.collector.Close()
-			s.copies.Close()
-		},
+		UserData: s.userData(), Close: s.copies.Close,
 	}, nil
 }
 

@@ -37,7 +37,6 @@ const (
 
 // Leader runs the job for all shards that its node leads. It starts no goroutines until a project exists.
 type Leader struct {
-	node     serve.Node
 	log      *slog.Logger
 	projects *project.Set
 	store    *store.Store
@@ -46,13 +45,11 @@ type Leader struct {
 
 	written *prometheus.CounterVec
 	failed  prometheus.Counter
-
-	stop func()
 }
 
-// Start returns a Leader. The caller must call Close.
+// Start runs the job until the node closes.
 func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
-	l := &Leader{node: env.Node, log: env.Log, projects: projects, store: s, fileSem: make(chan struct{}, 1)}
+	l := &Leader{log: env.Log, projects: projects, store: s, fileSem: make(chan struct{}, 1)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_written_bytes_total", Help: "Bytes of the Parquet files that this node has made, by flushing or rewriting.",
 	}, []string{"cause"})
@@ -60,16 +57,13 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 		Name: "holdfast_activity_file_failures_total", Help: "Attempts to flush or rewrite a partition that have failed.",
 	})
 
-	l.stop = leaderjob.Start(context.Background(), env.Node, project.Settings.Name, leadershipCheckInterval,
-		l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
+	env.OnClose(leaderjob.Start(context.Background(), env.Node, project.Settings.Name, leadershipCheckInterval,
+		l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace))
 	return l
 }
 
 // Metrics returns the leader's metrics.
 func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
-
-// Close stops all jobs and waits for them to exit.
-func (l *Leader) Close() { l.stop() }
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {

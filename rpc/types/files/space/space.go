@@ -45,19 +45,18 @@ type Set struct {
 	hasBucket  bool
 }
 
-// Open watches the spaces in the catalog. The caller must call Close.
+// Open watches the spaces in the catalog.
 func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
 	s := &Set{Webhooks: webhook.NewSender(env, "files"), env: env, settings: settings, signer: signer, hasBucket: hasBucket}
+	env.OnClose(s.Webhooks.Close)
+
 	s.containers = container.Set[pb.StoredFileSpace, *pb.StoredFileSpace, *pb.FileSpace]{
 		Settings: settings, Noun: "space", CreateCommand: "holdfast file space put",
 		Area: secret.Area, CreateRole: serve.Admin, CheckName: CheckName, Show: s.show, Redact: redact,
 	}
 	return s, err
 }
-
-// Close closes the webhook sender.
-func (s *Set) Close() { s.Webhooks.Close() }
 
 // Cap returns the cap on the number of spaces.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("file_spaces", catalog.MaxSettings) }

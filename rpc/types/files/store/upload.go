@@ -286,7 +286,7 @@ func (u *Upload) Delete(ctx context.Context) error {
 	return err
 }
 
-// detach returns a context that survives a client disconnect, but is cancelled when the store is closed.
+// detach returns a context that survives a client disconnect, but is cancelled when the node closes.
 func (s *Store) detach(ctx context.Context) (_ context.Context, release func()) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(s.closeCtx, cancel)

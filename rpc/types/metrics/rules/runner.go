@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"log/slog"
 	"net/url"
 	"time"
 
@@ -36,21 +35,18 @@ type Deps struct {
 type Runner struct {
 	Deps
 	node serve.Node
-	log  *slog.Logger
 	// engine has its own concurrency slots, so that dashboards cannot delay alerts.
 	engine      *query.Engine
 	externalURL *url.URL
 
 	evaluations, messages *prometheus.CounterVec
 	skipped               prometheus.Counter
-
-	stop func()
 }
 
-// Start returns a Runner. The caller must call Close.
+// Start returns a Runner, which runs until the node closes.
 func Start(env serve.Env, parts Deps) *Runner {
 	const concurrency = 2
-	r := &Runner{Deps: parts, node: env.Node, log: env.Log}
+	r := &Runner{Deps: parts, node: env.Node}
 	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", concurrency)
 	base, _ := url.Parse(env.Web.PublicURL) // validated at startup
 	r.externalURL = cmp.Or(base, new(url.URL))
@@ -68,7 +64,7 @@ func Start(env serve.Env, parts Deps) *Runner {
 		Name: "holdfast_metrics_skipped_ticks_total", Help: "Evaluations of groups that were left out, because they were more than ten minutes late.",
 	})
 
-	r.stop = leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader)
+	env.OnClose(leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader))
 	return r
 }
 
@@ -79,11 +75,6 @@ func (r *Runner) Metrics() []prometheus.Collector {
 
 // HealthIssues implements serve.Service.HealthIssues.
 func (r *Runner) HealthIssues() []serve.HealthIssue { return r.engine.Limiter.HealthIssues() }
-
-// Close stops all background work and waits for it.
-func (r *Runner) Close() {
-	r.stop()
-}
 
 // read loads the stored state of a group. It returns an empty state if there is none.
 func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {
