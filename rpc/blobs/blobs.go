@@ -59,21 +59,15 @@ func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	env.OnClose(s.buckets.Close)
 	env.Node.HandleGather(owner.Name+takeoverTopic, s.onTakeover)
 
-	s.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_" + owner.Name + "_blob_failures_total", Help: "Calls to the bucket that failed, and reads that found damaged bytes.",
-	}, []string{"cause"})
-	for _, cause := range []string{causePut, causeGet, causeDelete, causeDamaged} {
-		s.failures.WithLabelValues(cause)
-	}
+	s.failures = env.NewCounterVec("holdfast_"+owner.Name+"_blob_failures_total",
+		"Calls to the bucket that failed, and reads that found damaged bytes.",
+		"cause", causePut, causeGet, causeDelete, causeDamaged)
 
 	if s.HasBucket() {
 		_, err = s.buckets.open(Dir{})
 	}
 	return s, err
 }
-
-// Metrics returns the store's metrics.
-func (s *Store) Metrics() prometheus.Collector { return s.failures }
 
 // HealthIssues implements serve.Service.HealthIssues.
 func (s *Store) HealthIssues() (issues []serve.HealthIssue) {

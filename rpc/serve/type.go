@@ -164,6 +164,24 @@ type Env struct {
 // reverse order of registration. OnClose is for use during Type.Open, and is not safe for concurrent use.
 func (e Env) OnClose(f func()) { e.Table.cleanups = append(e.Table.cleanups, f) }
 
+// NewCounter returns a counter that is added to the Metrics of the type's Service. Like OnClose, it is for use during Type.Open.
+func (e Env) NewCounter(name, help string) prometheus.Counter {
+	c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
+	e.Table.newCounters = append(e.Table.newCounters, c)
+	return c
+}
+
+// NewCounterVec is like NewCounter, for a counter with one label. The series for values start at 0, so that alerts see their first increase.
+func (e Env) NewCounterVec(name, help, label string, values ...string) *prometheus.CounterVec {
+	c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{label})
+	for _, value := range values {
+		c.WithLabelValues(value)
+	}
+
+	e.Table.newCounters = append(e.Table.newCounters, c)
+	return c
+}
+
 // Service is the part of a data type that runs on each node. Simple types only need Ops.
 type Service struct {
 	// Ops are the type's operations, in any order: one for each method of its gRPC services, plus those that are only

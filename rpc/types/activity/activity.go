@@ -4,7 +4,6 @@ package activity
 
 import (
 	"context"
-	"slices"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -73,9 +72,9 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	s.collector, s.queries = collect.New(env, s.projects, s.store), query.New(env, s.store)
 	s.downloads = blobs.NewDownloads(s.store.Blobs, env.Memory)
 
-	leaderJob := leader.Start(env, s.projects, s.store)
+	leader.Start(env, s.projects, s.store)
 	return &serve.Service{
-		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), leaderJob.Metrics()), s.store.Blobs.Metrics()),
+		Ops:              s.ops(),
 		Caps:             []serve.Cap{s.projects.Cap(), s.queries.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
 		HealthIssues:     func() []serve.HealthIssue { return append(s.store.Blobs.HealthIssues(), s.queries.HealthIssues()...) },
 		RotateSigningKey: s.rotateSigningKey,

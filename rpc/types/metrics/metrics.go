@@ -79,7 +79,6 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 
 	return &serve.Service{
 		Ops:          slices.Concat(s.ops(), s.httpOps()),
-		Metrics:      append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
 		Caps:         append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Limiter.Cap("metric_queries")),
 		Effects:      s.effects,
 		PausedWork:   s.Receivers.PausedWork,

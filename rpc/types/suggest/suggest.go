@@ -84,8 +84,7 @@ type service struct {
 	collector *pages.Batcher[*state.Report]
 	users     userCache
 
-	queries *prometheus.CounterVec
-	// byOutcome caches the Prometheus counter in queries for each outcome.
+	// byOutcome counts the queries with each outcome.
 	byOutcome [numOutcomes]prometheus.Counter
 	events    *prometheus.CounterVec
 }
@@ -108,7 +107,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	s.declareMetrics()
 
 	return &serve.Service{
-		Ops: s.ops(), Redeem: s.redeem, Metrics: []prometheus.Collector{s.queries, s.events, s.copies.Metrics()},
+		Ops: s.ops(), Redeem: s.redeem,
 		HealthIssues: s.copies.HealthIssues, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
 		UserData: s.userData(), Close: s.copies.Close,
 	}, nil
@@ -124,15 +123,13 @@ const (
 )
 
 func (s *service) declareMetrics() {
-	s.queries = prometheus.NewCounterVec(prometheus.CounterOpts{Name: "holdfast_suggest_queries_total", Help: "Queries for suggestions on this node."}, []string{"outcome"})
+	queries := s.env.NewCounterVec("holdfast_suggest_queries_total", "Queries for suggestions on this node.", "outcome")
 	for i, outcome := range [numOutcomes]string{"found", "empty", "partial", "unavailable"} {
-		s.byOutcome[i] = s.queries.WithLabelValues(outcome)
+		s.byOutcome[i] = queries.WithLabelValues(outcome)
 	}
 
-	s.events = prometheus.NewCounterVec(prometheus.CounterOpts{Name: "holdfast_suggest_events_total", Help: "Events that this node has stored, including repetitions."}, []string{"event"})
-	for _, event := range eventTypes {
-		s.events.WithLabelValues(event)
-	}
+	s.events = s.env.NewCounterVec("holdfast_suggest_events_total",
+		"Events that this node has stored, including repetitions.", "event", eventTypes...)
 }
 
 func (s *service) ops() []serve.Op {

@@ -59,22 +59,13 @@ const (
 // New returns a Collector.
 func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
 	c := &Collector{table: env.Table, projects: projects, store: s, web: env.Web}
-	c.events = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_activity_events_total", Help: "Events that this node has stored, including duplicates, or has rejected.",
-	}, []string{"outcome"})
+	c.events = env.NewCounterVec("holdfast_activity_events_total",
+		"Events that this node has stored, including duplicates, or has rejected.", "outcome")
 
-	c.rejectedBatches = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_activity_refused_batches_total", Help: "Requests with events that this node has rejected as a whole.",
-	}, []string{"reason"})
-	for _, reason := range []string{reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonQuota, reasonUnavailable} {
-		c.rejectedBatches.WithLabelValues(reason)
-	}
+	c.rejectedBatches = env.NewCounterVec("holdfast_activity_refused_batches_total",
+		"Requests with events that this node has rejected as a whole.",
+		"reason", reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonQuota, reasonUnavailable)
 	return c
-}
-
-// Metrics returns the collector's metrics.
-func (c *Collector) Metrics() []prometheus.Collector {
-	return []prometheus.Collector{c.events, c.rejectedBatches}
 }
 
 // typeOf returns the event type for a tracking call, or "" for a batch. Browsers abbreviate the call to its first letter.

@@ -48,22 +48,16 @@ type Leader struct {
 }
 
 // Start runs the job until the node closes.
-func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
+func Start(env serve.Env, projects *project.Set, s *store.Store) {
 	l := &Leader{log: env.Log, projects: projects, store: s, fileSem: make(chan struct{}, 1)}
-	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_activity_written_bytes_total", Help: "Bytes of the Parquet files that this node has made, by flushing or rewriting.",
-	}, []string{"cause"})
-	l.failed = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "holdfast_activity_file_failures_total", Help: "Attempts to flush or rewrite a partition that have failed.",
-	})
+	l.written = env.NewCounterVec("holdfast_activity_written_bytes_total",
+		"Bytes of the Parquet files that this node has made, by flushing or rewriting.", "cause")
+	l.failed = env.NewCounter("holdfast_activity_file_failures_total",
+		"Attempts to flush or rewrite a partition that have failed.")
 
 	env.OnClose(leaderjob.Start(context.Background(), env.Node, project.Settings.Name, leadershipCheckInterval,
 		l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace))
-	return l
 }
-
-// Metrics returns the leader's metrics.
-func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {

@@ -47,20 +47,15 @@ func New(env serve.Env, blobStore *blobs.Store, spaces *space.Set) *Store {
 	s := &Store{node: env.Node, blobs: blobStore, spaces: spaces, closeCtx: closeCtx}
 	s.apiKeyBuffers, s.publicBuffers = newBufferLimits(env.Memory)
 	s.downloads = blobs.NewDownloads(blobStore, env.Memory)
-	s.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_files_bytes_total", Help: "Bytes of files that this node has stored (in) and sent (out).",
-	}, []string{"direction"})
-	s.uploads = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_files_uploads_total", Help: "Uploads that this node has started, finished, rejected by a check, or rejected as too large or over the quota.",
-	}, []string{"event"})
+	s.bytes = env.NewCounterVec("holdfast_files_bytes_total",
+		"Bytes of files that this node has stored (in) and sent (out).", "direction")
+	s.uploads = env.NewCounterVec("holdfast_files_uploads_total",
+		"Uploads that this node has started, finished, rejected by a check, or rejected as too large or over the quota.", "event")
 	return s
 }
 
 // Values of the metric label "event".
 const eventStarted, eventFinished, eventRejected, eventTooLarge, eventOverQuota = "started", "finished", "refused", "too_large", "over_quota"
-
-// Metrics returns the store's metrics.
-func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector{s.bytes, s.uploads} }
 
 // RejectedError is the rejection of an upload or a download, with the HTTP status to respond with.
 type RejectedError struct {

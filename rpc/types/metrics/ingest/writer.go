@@ -54,17 +54,11 @@ func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	}
 	env.OnClose(w.batcher.Close)
 
-	w.samples = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_metrics_samples_total", Help: "Samples that this node has stored, has rejected permanently, or has shed under load because of their low priority.",
-	}, []string{"outcome"})
-	for _, outcome := range []string{outcomeStored, outcomeRejected, outcomeShed} {
-		w.samples.WithLabelValues(outcome)
-	}
+	w.samples = env.NewCounterVec("holdfast_metrics_samples_total",
+		"Samples that this node has stored, has rejected permanently, or has shed under load because of their low priority.",
+		"outcome", outcomeStored, outcomeRejected, outcomeShed)
 	return w
 }
-
-// Metrics returns the writer's metrics.
-func (w *Writer) Metrics() prometheus.Collector { return w.samples }
 
 // Cap returns the limit on the number of samples in flight.
 func (w *Writer) Cap() serve.Cap {

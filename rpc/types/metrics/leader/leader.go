@@ -53,20 +53,15 @@ type Leader struct {
 // Start returns a Leader, whose job runs until the node closes.
 func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 	l := &Leader{node: env.Node, log: env.Log, databases: databases, store: s, memory: semaphore.NewWeighted(machine.CompactionThreshold)}
-	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_metrics_written_bytes_total", Help: "Bytes of the segments that this node has made, by compaction or downsampling.",
-	}, []string{"cause"})
-	l.failed = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "holdfast_metrics_segment_failures_total", Help: "Attempts to compact, downsample, expire or move the samples of a metric that have failed.",
-	})
+	l.written = env.NewCounterVec("holdfast_metrics_written_bytes_total",
+		"Bytes of the segments that this node has made, by compaction or downsampling.", "cause")
+	l.failed = env.NewCounter("holdfast_metrics_segment_failures_total",
+		"Attempts to compact, downsample, expire or move the samples of a metric that have failed.")
 
 	env.OnClose(leaderjob.Start(context.Background(), env.Node, database.Settings.Name, leadershipCheckInterval,
 		l.runAsLeader, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace))
 	return l
 }
-
-// Metrics returns the leader job's Prometheus collectors.
-func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {

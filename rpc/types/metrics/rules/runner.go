@@ -51,26 +51,14 @@ func Start(env serve.Env, parts Deps) *Runner {
 	base, _ := url.Parse(env.Web.PublicURL) // validated at startup
 	r.externalURL = cmp.Or(base, new(url.URL))
 
-	counter := func(name, help string) *prometheus.CounterVec {
-		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"outcome"})
-		c.WithLabelValues("ok")
-		c.WithLabelValues("failed")
-		return c
-	}
-
-	r.evaluations = counter("holdfast_metrics_rule_evaluations_total", "Evaluations of rules on this node.")
-	r.messages = counter("holdfast_metrics_alert_messages_total", "Attempts of this node to send alerts to a receiver.")
-	r.skipped = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "holdfast_metrics_skipped_ticks_total", Help: "Evaluations of groups that were left out, because they were more than ten minutes late.",
-	})
+	r.evaluations = env.NewCounterVec("holdfast_metrics_rule_evaluations_total", "Evaluations of rules on this node.", "outcome", "ok", "failed")
+	r.messages = env.NewCounterVec("holdfast_metrics_alert_messages_total",
+		"Attempts of this node to send alerts to a receiver.", "outcome", "ok", "failed")
+	r.skipped = env.NewCounter("holdfast_metrics_skipped_ticks_total",
+		"Evaluations of groups that were left out, because they were more than ten minutes late.")
 
 	env.OnClose(leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader))
 	return r
-}
-
-// Metrics returns the runner's Prometheus collectors.
-func (r *Runner) Metrics() []prometheus.Collector {
-	return []prometheus.Collector{r.evaluations, r.messages, r.skipped}
 }
 
 // HealthIssues implements serve.Service.HealthIssues.

@@ -50,7 +50,7 @@ type Set struct {
 func New(env serve.Env, indexes *index.Set, memory int64) *Set {
 	s := &Set{Memory: memory, node: env.Node, log: env.Log, indexes: indexes, buildSem: make(chan struct{}, 1), byName: make(map[string]*entry)}
 	s.closeCtx, s.cancel = context.WithCancel(context.Background())
-	s.loads = prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_suggest_loads_total", Help: "Indexes that this node has loaded as a whole."})
+	s.loads = env.NewCounter("holdfast_suggest_loads_total", "Indexes that this node has loaded as a whole.")
 
 	env.Node.HandleGather(invalidateTopic, func(name []byte) ([]byte, error) {
 		if e := s.find(string(name)); e != nil && !inject.On(inject.IgnoreAnnouncement) {
@@ -68,9 +68,6 @@ func (s *Set) Close() {
 	s.mu.Unlock()
 	s.followers.Wait()
 }
-
-// Metrics returns the metrics of the copies.
-func (s *Set) Metrics() prometheus.Collector { return s.loads }
 
 // Cap returns the cap on the memory of all copies.
 func (s *Set) Cap() serve.Cap {
