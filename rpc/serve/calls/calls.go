@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -110,4 +111,19 @@ func Decode[R any, P message.Pointer[R]](body []byte, err error) (P, error) {
 	}
 	result := P(new(R))
 	return result, result.UnmarshalVT(body)
+}
+
+// Map calls f for the items, at most limit at a time, and returns the results in the same order. The first error cancels the context
+// of the other calls. Map returns it once they have all returned, together with what each has returned.
+func Map[T, R any](ctx context.Context, limit int, items []T, f func(context.Context, T) (R, error)) ([]R, error) {
+	results := make([]R, len(items))
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(limit)
+	for i, item := range items {
+		group.Go(func() (err error) {
+			results[i], err = f(ctx, item)
+			return err
+		})
+	}
+	return results, group.Wait()
 }

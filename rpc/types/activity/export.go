@@ -59,11 +59,9 @@ func (s *service) export(ctx context.Context, p *project.Project, req *pb.Activi
 	}
 	defer release()
 
-	lists := make([]*state.Listed, len(p.Partitions))
 	deadline := time.Now().Add(exportTimeout)
-	err = store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) (err error) {
-		lists[i], err = s.flush(ctx, p, partition, deadline)
-		return err
+	lists, err := calls.Map(ctx, store.PartitionConcurrency, p.Partitions, func(ctx context.Context, partition []byte) (*state.Listed, error) {
+		return s.flush(ctx, p, partition, deadline)
 	})
 	if err != nil {
 		return nil, err

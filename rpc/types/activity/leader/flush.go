@@ -9,13 +9,12 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
@@ -159,18 +158,7 @@ func monthOf(ms int64) int64 {
 // the files that were already written. kind is the value of the "cause" label in the metric of written bytes.
 func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, req *state.Replace) error {
 	const concurrency = 4
-	staged := make([][]*state.File, len(lists))
-	writers, writeCtx := errgroup.WithContext(ctx)
-	writers.SetLimit(concurrency)
-
-	for i, events := range lists {
-		writers.Go(func() (err error) {
-			staged[i], err = j.write(writeCtx, events)
-			return err
-		})
-	}
-
-	failure := writers.Wait()
+	staged, failure := calls.Map(ctx, concurrency, lists, j.write)
 	req.Partition = j.partition
 	req.Version = j.row.Version
 	req.Abandons = failure != nil

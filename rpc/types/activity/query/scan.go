@@ -10,6 +10,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/columnar"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
@@ -39,11 +40,7 @@ const weightCost, tombstoneCost = 3, 160
 
 func (s *scan) run(ctx context.Context) error {
 	s.From = max(s.From, s.project.RetentionCutoff(time.Now().UnixMilli()))
-	lists := make([]*state.Listed, len(s.project.Partitions))
-	err := store.EachPartition(ctx, s.project, func(ctx context.Context, i int, partition []byte) (err error) {
-		lists[i], err = s.store.List(ctx, partition)
-		return err
-	})
+	lists, err := calls.Map(ctx, store.PartitionConcurrency, s.project.Partitions, s.store.List)
 	if err != nil {
 		return err
 	}

@@ -75,11 +75,13 @@ func DoOnce[R any, P message.Pointer[R]](ctx context.Context, s *Store, step str
 	return calls.DoOnce[R, P](ctx, s.node, serve.StepCaller(ctx, s.node, step), 1, pagesfsm.SlotOf(req.GetPartition()), Call(op, req))
 }
 
+// PartitionConcurrency is how many partitions of a project one request accesses at a time.
+const PartitionConcurrency = 16
+
 // EachPartition calls f for the partitions of a project, several at a time, until one call fails.
 func EachPartition(ctx context.Context, p *project.Project, f func(ctx context.Context, i int, partition []byte) error) error {
-	const atOnce = 16
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(atOnce)
+	group.SetLimit(PartitionConcurrency)
 
 	for i, partition := range p.Partitions {
 		group.Go(func() error { return f(ctx, i, partition) })

@@ -10,12 +10,12 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
-	"golang.org/x/sync/errgroup"
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
@@ -174,19 +174,12 @@ func eachMetric[R any](ctx context.Context, s *Source, matchers []*labels.Matche
 		return nil, err
 	}
 
-	results := make([]R, len(names))
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(concurrency)
-
-	for i, name := range names {
-		group.Go(func() (err error) {
-			if err = ctx.Err(); err == nil {
-				results[i], err = f(ctx, name)
-			}
-			return err
-		})
-	}
-	return results, group.Wait()
+	return calls.Map(ctx, concurrency, names, func(ctx context.Context, name string) (none R, _ error) {
+		if err := ctx.Err(); err != nil {
+			return none, err
+		}
+		return f(ctx, name)
+	})
 }
 
 // EachSeries calls f once per metric with the series that match a selector and had samples in [from, to], rounded to hours. Calls to

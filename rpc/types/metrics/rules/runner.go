@@ -8,13 +8,13 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/sync/errgroup"
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/container"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
@@ -87,22 +87,15 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 
 	const concurrency, copies = 8, 4
 	groups := r.Files.groupsIn(container.Children(r.Files.settings.All(), d.Name))
-	states := make([]*State, len(groups))
-	reads, ctx := errgroup.WithContext(ctx)
-	reads.SetLimit(concurrency)
+	states, err := calls.Map(ctx, concurrency, groups, func(ctx context.Context, g *Group) (*State, error) {
+		s, err := r.read(ctx, d.GroupPartition(g.stored.Id, g.Name))
+		s.addGroupErrors(g, time.Now().UnixMilli())
 
-	for i, g := range groups {
-		reads.Go(func() (err error) {
-			states[i], err = r.read(ctx, d.GroupPartition(g.stored.Id, g.Name))
-			states[i].addGroupErrors(g, time.Now().UnixMilli())
-
-			size := 0
-			for _, a := range states[i].Alerts {
-				size += copies * a.size()
-			}
-			return cmp.Or(err, meter(size))
-		})
-	}
-
-	return groups, states, reads.Wait()
+		size := 0
+		for _, a := range s.Alerts {
+			size += copies * a.size()
+		}
+		return s, cmp.Or(err, meter(size))
+	})
+	return groups, states, err
 }

@@ -7,11 +7,10 @@ import (
 	"math"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/rollup"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
@@ -115,16 +114,8 @@ func (r *SeriesData) addSegments(ctx context.Context, isWanted func(*state.Segme
 
 	const concurrency, chunkCost = 8, 80
 	for batch := range slices.Chunk(rows, concurrency) {
-		contents := make([][]byte, len(batch))
-		fetches, fetchCtx := errgroup.WithContext(ctx)
-		for i, row := range batch {
-			fetches.Go(func() (err error) {
-				contents[i], err = fetch(fetchCtx, row)
-				return err
-			})
-		}
-
-		if err := cmp.Or(fetches.Wait(), ctx.Err()); err != nil {
+		contents, err := calls.Map(ctx, concurrency, batch, fetch)
+		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return err
 		}
 
