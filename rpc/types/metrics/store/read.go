@@ -92,13 +92,13 @@ func (s *Store) segment(ctx context.Context, row *state.Segment) ([]byte, error)
 }
 
 func (s *Store) cachedSegment(ctx context.Context, row *state.Segment) ([]byte, error) {
-	if data, ok := s.cache.get(string(row.Blob)).([]byte); ok {
+	if data, ok := s.cache.Get(string(row.Blob)).([]byte); ok {
 		return data, nil
 	}
 
 	data, err := s.segment(ctx, row)
 	if err == nil {
-		s.cache.put(string(row.Blob), data, cap(data))
+		s.cache.Put(string(row.Blob), data, cap(data))
 	}
 	return data, err
 }

@@ -68,7 +68,7 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 	}
 
 	key := fmt.Sprint(string(partition), " ", req.From, req.To)
-	if known, ok := s.cache.get(key).(*seriesList); ok && known.epoch == m.Epoch && known.version == m.SeriesVersion {
+	if known, ok := s.cache.Get(key).(*seriesList); ok && known.epoch == m.Epoch && known.version == m.SeriesVersion {
 		return wanted.appendMatching(ctx, nil, known.series)
 	}
 
@@ -104,7 +104,7 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 
 	if size <= s.maxCachedListBytes {
 		slices.SortFunc(all.series, byLabels)
-		s.cache.put(key, all, size)
+		s.cache.Put(key, all, size)
 	}
 
 	slices.SortFunc(found, byLabels)

@@ -19,6 +19,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
@@ -33,7 +34,7 @@ type Store struct {
 	node    serve.Node
 	encoder *zstd.Encoder
 	decoder *zstd.Decoder
-	cache   *cache
+	cache   *budget.Cache[string, any]
 	// maxCachedListBytes is the size of the largest series list that is cached.
 	maxCachedListBytes int
 }
@@ -47,7 +48,7 @@ func MemoryOf(env serve.Env) int {
 // Open returns a store.
 func Open(env serve.Env) (_ *Store, err error) {
 	const concurrency, window = 2, 256 << 10 // each concurrent encoder or decoder allocates its own tables
-	s := &Store{node: env.Node, cache: newCache(MemoryOf(env) / 16), maxCachedListBytes: MemoryOf(env) / 32}
+	s := &Store{node: env.Node, cache: budget.NewCache[string, any](MemoryOf(env) / 16), maxCachedListBytes: MemoryOf(env) / 32}
 	s.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(concurrency), zstd.WithWindowSize(window), zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err

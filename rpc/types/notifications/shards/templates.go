@@ -8,6 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
 )
@@ -19,10 +20,9 @@ const maxCachedBytes = 8 << 20
 type Templates struct {
 	node      serve.Node
 	scheduler *render.Scheduler
+	versions  *budget.Cache[[2]string, *render.Template] // by id and version
 
 	mu             sync.Mutex
-	versions       map[[2]string]*render.Template // by id and version
-	size           int
 	versionLookups map[string]*versionLookup // by id
 }
 
@@ -38,7 +38,8 @@ type versionLookup struct {
 
 // NewTemplates returns an empty cache.
 func NewTemplates(n serve.Node) *Templates {
-	return &Templates{node: n, scheduler: render.NewScheduler(), versions: make(map[[2]string]*render.Template), versionLookups: make(map[string]*versionLookup)}
+	versions := budget.NewCache[[2]string, *render.Template](maxCachedBytes)
+	return &Templates{node: n, scheduler: render.NewScheduler(), versions: versions, versionLookups: make(map[string]*versionLookup)}
 }
 
 // Current returns the latest version of a template. The read is linearizable.
@@ -99,11 +100,7 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 // Version returns the given version of a template. On a cache miss, it fetches and compiles it.
 func (t *Templates) Version(ctx context.Context, id, version string) (*render.Template, error) {
 	key := [2]string{id, version}
-	t.mu.Lock()
-	compiled := t.versions[key]
-	t.mu.Unlock()
-
-	if compiled != nil {
+	if compiled := t.versions.Get(key); compiled != nil {
 		return compiled, nil
 	}
 
@@ -112,11 +109,13 @@ func (t *Templates) Version(ctx context.Context, id, version string) (*render.Te
 		return nil, err
 	}
 
-	if compiled, err = t.scheduler.Compile(ctx, source); err != nil {
+	compiled, err := t.scheduler.Compile(ctx, source)
+	if err != nil {
 		return nil, RenderError(ctx, fmt.Errorf("the stored template cannot be used: %w", err))
 	}
 
-	t.addToCache(key, compiled)
+	const overhead = 4 << 10 // the approximate size of a compiled template's function tables
+	t.versions.Put(key, compiled, compiled.Source.SizeVT()+overhead)
 	return compiled, nil
 }
 
@@ -134,25 +133,4 @@ func RenderError(ctx context.Context, err error) error {
 		return serve.Errorf(serve.Unavailable, "the template was not rendered in time: retry, or simplify the template")
 	}
 	return serve.Invalidf("%v", err)
-}
-
-func (t *Templates) addToCache(key [2]string, compiled *render.Template) {
-	const overhead = 4 << 10 // the approximate size of a compiled template's function tables
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	if t.versions[key] != nil {
-		return
-	}
-
-	t.size += compiled.Source.SizeVT() + overhead
-	for other, old := range t.versions { // evict in random order
-		if t.size <= maxCachedBytes {
-			break
-		}
-		t.size -= old.Source.SizeVT() + overhead
-		delete(t.versions, other)
-	}
-
-	t.versions[key] = compiled
 }
