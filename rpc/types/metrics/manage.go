@@ -60,6 +60,14 @@ func (s *service) usage(ctx context.Context, req *pb.MetricDatabaseRequest) (*pb
 }
 
 func (s *service) deleteDatabase(ctx context.Context, req *pb.DeleteMetricDatabaseRequest) (*pb.DeletedMetricItem, error) {
+	// An unset variable in a script must not select the default database.
+	if req.Database == "" {
+		return nil, serve.Invalidf("database is required")
+	}
+	if _, err := database.Resolve(ctx, serve.Admin, req.Database); err != nil {
+		return nil, err
+	}
+
 	d, err := s.Databases.Delete(ctx, req, s.Files.DeleteAll)
 	if err != nil {
 		return nil, err

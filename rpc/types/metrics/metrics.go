@@ -105,7 +105,7 @@ func (s *service) ops() []serve.Op {
 		inDatabase("PutDatabase", serve.Admin, serve.ConfigChange, s.Databases.Put).WithAuditDiff(pb.Metrics_GetDatabase_FullMethodName).Since(fsm.IsolationLevel),
 		inDatabase("GetDatabase", serve.Read, serve.Traffic, s.Databases.Get).Since(fsm.IsolationLevel),
 		inDatabase("GetUsage", serve.Read, serve.Traffic, s.usage).Since(fsm.IsolationLevel),
-		inUnresolvedDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, requireDatabase(withDatabase(serve.Admin, s.deleteDatabase))),
+		serve.OnAll(serve.Handled("DeleteDatabase", 0, serve.Admin, serve.ConfigChange, s.deleteDatabase), namedDatabase[pb.DeleteMetricDatabaseRequest]).Filtered(),
 		inDatabase("ListMetrics", serve.Read, serve.Traffic, s.listMetrics),
 		inDatabase("DeleteMetric", serve.Admin, serve.DataChange, s.deleteMetric).ReplaysCommands(),
 		inDatabase("Fold", serve.Write, serve.Traffic, s.compact),
@@ -161,24 +161,12 @@ type response[R any] interface {
 
 // inDatabase declares an operation on one database. Before f runs, the request's database is resolved and authorized.
 func inDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
-	return inUnresolvedDatabase(method, role, class, withDatabase(role, f))
+	return serve.OnAll(serve.Handled(method, 0, role, class, withDatabase(role, f)), namedDatabase[Q, PQ]).Filtered()
 }
 
-// inUnresolvedDatabase declares an operation on one database like inDatabase, but leaves it to f to resolve and authorize the database.
-func inUnresolvedDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
-	named := func(req *Q) []string { return tenant.NonEmpty(PQ(req).GetDatabase()) }
-	return serve.OnAll(serve.Handled(method, 0, role, class, f), named).Filtered()
-}
-
-// requireDatabase rejects a request without a database, so that an unset variable in a script cannot accidentally select the default
-// database.
-func requireDatabase[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
-	return func(ctx context.Context, req PQ) (none R, _ error) {
-		if req.GetDatabase() == "" {
-			return none, serve.Invalidf("database is required")
-		}
-		return f(ctx, req)
-	}
+// namedDatabase returns the database in a request, if it names one.
+func namedDatabase[Q any, PQ request[Q]](req *Q) []string {
+	return tenant.NonEmpty(PQ(req).GetDatabase())
 }
 
 // withDatabase wraps f so that, before f runs, the database name is resolved, authorized and stored in the request's database field.

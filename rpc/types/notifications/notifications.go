@@ -76,6 +76,8 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 
+	env.OnClose(providers.Close)
+
 	s := &service{
 		node: env.Node, table: env.Table, templates: shards.NewTemplates(env.Node), providers: providers, tickets: signer,
 		zones: new(walltime.Zones), streams: newStreams(env),
@@ -87,10 +89,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
 		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
 		PausedWork: s.pausedWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave, UserData: s.userData(),
-		Close: func() {
-			s.sender.Close()
-			providers.Close()
-		},
+		Close: s.sender.Close,
 	}, nil
 }
 

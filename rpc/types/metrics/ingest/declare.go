@@ -161,8 +161,6 @@ type declarationCache struct {
 	metrics map[string]*knownMetric // by partition
 }
 
-func newDeclarationCache(memory int) *declarationCache { return &declarationCache{maxBytes: memory} }
-
 // metric returns the cache entry of a metric. The whole cache is cleared every hour, and when it exceeds its memory limit.
 func (d *declarationCache) metric(partition []byte, hour int32) *knownMetric {
 	const metricCost = 300

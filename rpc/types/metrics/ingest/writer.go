@@ -50,7 +50,7 @@ const outcomeStored, outcomeRejected, outcomeShed = "stored", "refused", "thinne
 func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	w := &Writer{
 		node: env.Node, databases: databases, store: s, batcher: pages.New(env.Node, encode),
-		declared: newDeclarationCache(store.MemoryOf(env) / 8), names: newNames(s), queue: newQueue(),
+		declared: &declarationCache{maxBytes: store.MemoryOf(env) / 8}, names: newNames(s), queue: newQueue(),
 	}
 	env.OnClose(w.batcher.Close)
 

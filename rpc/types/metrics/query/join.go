@@ -127,7 +127,12 @@ func (j *join) observe(side int, vector promql.Vector) error {
 
 func (j *join) groupOf(series labels.Labels) *matchGroup {
 	var signature uint64
-	signature, j.buffer = hashOfGroup(series, j.names, !j.matching.On, j.buffer)
+	if j.matching.On {
+		signature, j.buffer = series.HashForLabels(j.buffer, j.names...)
+	} else {
+		signature, j.buffer = series.HashWithoutLabels(j.buffer, j.names...)
+	}
+
 	if j.groups[signature] == nil {
 		j.groups[signature] = new(matchGroup)
 	}
@@ -143,12 +148,4 @@ func (j *join) keptSize(side int, series labels.Labels) (size int) {
 		size += len(name) + len(series.Get(name))
 	}
 	return size
-}
-
-// hashOfGroup hashes the named labels or, if without is set, all other labels. names must be sorted. It returns buffer for reuse.
-func hashOfGroup(series labels.Labels, names []string, without bool, buffer []byte) (uint64, []byte) {
-	if without {
-		return series.HashWithoutLabels(buffer, names...)
-	}
-	return series.HashForLabels(buffer, names...)
 }

@@ -192,6 +192,3 @@ func (s *Set) Find(ctx context.Context, name string) (Index, error) {
 	stored, err := s.containers.Find(ctx, name)
 	return Index{stored.Value}, err
 }
-
-// ErrNotFound returns the error for an index that does not exist.
-func (s *Set) ErrNotFound(name string) error { return s.containers.ErrNotFound(name) }

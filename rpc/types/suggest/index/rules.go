@@ -116,7 +116,7 @@ func (s *Set) PutRule(ctx context.Context, req *pb.SuggestRule) error {
 		return err
 	}
 	if _, exists := s.Cached(req.Index); !exists {
-		return s.ErrNotFound(req.Index)
+		return s.containers.ErrNotFound(req.Index)
 	}
 
 	key := container.ChildKey(req.Index, req.Name)
