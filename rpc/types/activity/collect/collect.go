@@ -230,50 +230,45 @@ func isSmallFromBrowser(r *http.Request) bool {
 	return r.ContentLength >= 0 && r.ContentLength < small && r.Header.Get("Origin") != ""
 }
 
-// reject maps an error to an HTTP status. Clients discard their events after 400, 401 and 413, and retry after 429 and 503.
-func (c *Collector) reject(w http.ResponseWriter, err error) error {
-	status := http.StatusServiceUnavailable
-	reason := reasonUnavailable
-	kind := serve.Unavailable
-	wait := time.Second
+// rejection is the response to a batch that is rejected as a whole.
+type rejection struct {
+	status     int
+	reason     string // the label in the metric of rejected batches
+	kind       serve.Kind
+	retryAfter time.Duration // only for a kind that is retryable
+}
 
-	rate, isRate := errors.AsType[rateError](err)
-	switch {
+// rejectionFor classifies an error. Clients discard their events after 400, 401 and 413, and retry after 429 and 503.
+func rejectionFor(err error) rejection {
+	switch rate, isRate := errors.AsType[rateError](err); {
 	case isRate:
-		status = http.StatusTooManyRequests
-		reason = reasonRate
-		kind = serve.Exhausted
-		wait = rate.wait
+		return rejection{http.StatusTooManyRequests, reasonRate, serve.Exhausted, rate.wait}
 	case errors.As(err, new(quota.ExceededError)):
-		status = http.StatusTooManyRequests
-		reason = reasonQuota
-		kind = serve.Exhausted
-		wait = time.Minute
+		return rejection{http.StatusTooManyRequests, reasonQuota, serve.Exhausted, time.Minute}
 	case serve.KindOf(err) == serve.Conflict: // the idempotency key was used for another request
-		status = http.StatusConflict
-		reason = reasonKey
-		kind = serve.Conflict
+		return rejection{http.StatusConflict, reasonKey, serve.Conflict, 0}
 	case errors.Is(err, errTooLarge):
-		status = http.StatusRequestEntityTooLarge
-		reason = reasonSize
-		kind = serve.Invalid
+		return rejection{http.StatusRequestEntityTooLarge, reasonSize, serve.Invalid, 0}
 	case errors.Is(err, segment.ErrMalformed), serve.KindOf(err) == serve.Invalid:
-		status = http.StatusBadRequest
-		reason = reasonUnreadable
-		kind = serve.Invalid
+		return rejection{http.StatusBadRequest, reasonUnreadable, serve.Invalid, 0}
 	case serve.KindOf(err) == serve.Unauthenticated, serve.CodeOf(err) == fsm.NotFound:
-		status = http.StatusUnauthorized
-		reason = reasonKey
-		kind = serve.Unauthenticated
-	default:
+		return rejection{http.StatusUnauthorized, reasonKey, serve.Unauthenticated, 0}
+	}
+	return rejection{http.StatusServiceUnavailable, reasonUnavailable, serve.Unavailable, time.Second}
+}
+
+// reject counts a rejected batch, and returns err with its HTTP status.
+func (c *Collector) reject(w http.ResponseWriter, err error) error {
+	r := rejectionFor(err)
+	if r.reason == reasonUnavailable {
 		err = fmt.Errorf("retry the batch; duplicates are ignored: %w", err)
 	}
 
-	c.rejectedBatches.WithLabelValues(reason).Inc()
-	if kind.Retryable {
-		w.Header().Set("Retry-After", strconv.Itoa(int((wait+time.Second-1)/time.Second)))
+	c.rejectedBatches.WithLabelValues(r.reason).Inc()
+	if r.kind.Retryable {
+		w.Header().Set("Retry-After", strconv.Itoa(int((r.retryAfter+time.Second-1)/time.Second)))
 	}
-	return &runtime.HTTPStatusError{HTTPStatus: status, Err: serve.StatusOf(serve.Errorf(kind, "%v", err))}
+	return &runtime.HTTPStatusError{HTTPStatus: r.status, Err: serve.StatusOf(serve.Errorf(r.kind, "%v", err))}
 }
 
 // Settings serves SettingsRoute, from which Segment's browser library learns where to send its events.
