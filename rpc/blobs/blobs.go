@@ -49,34 +49,25 @@ type Store struct {
 	loggedAt    atomic.Int64 // when a failure was last logged, in seconds since 1970
 }
 
-// Open returns the blob store of a data type. The type's state machine must include the operations of package fsm/blobs. The caller
-// must call Close.
+// Open returns the blob store of a data type. The type's state machine must include the operations of package fsm/blobs.
 func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	flags := OptionsOf(env)
 	s := &Store{
 		node: env.Node, log: env.Log, keys: env.Cipher,
 		typeID: owner.ID, typeName: owner.Name, buckets: NewBuckets(flags.Bucket, env.Dial), retention: flags.Keep,
 	}
+	env.OnClose(s.buckets.Close)
 	env.Node.HandleGather(owner.Name+takeoverTopic, s.onTakeover)
 
-	s.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_" + owner.Name + "_blob_failures_total", Help: "Calls to the bucket that failed, and reads that found damaged bytes.",
-	}, []string{"cause"})
-	for _, cause := range []string{causePut, causeGet, causeDelete, causeDamaged} {
-		s.failures.WithLabelValues(cause)
-	}
+	s.failures = env.NewCounterVec("holdfast_"+owner.Name+"_blob_failures_total",
+		"Calls to the bucket that failed, and reads that found damaged bytes.",
+		"cause", causePut, causeGet, causeDelete, causeDamaged)
 
 	if s.HasBucket() {
 		_, err = s.buckets.open(Dir{})
 	}
 	return s, err
 }
-
-// Close closes the connections to the bucket.
-func (s *Store) Close() { s.buckets.Close() }
-
-// Metrics returns the store's metrics.
-func (s *Store) Metrics() prometheus.Collector { return s.failures }
 
 // HealthIssues implements serve.Service.HealthIssues.
 func (s *Store) HealthIssues() (issues []serve.HealthIssue) {

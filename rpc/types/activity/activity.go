@@ -4,7 +4,6 @@ package activity
 
 import (
 	"context"
-	"slices"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -61,7 +60,6 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	if s.store, err = store.Open(env); err != nil {
 		return nil, err
 	}
-	env.OnClose(s.store.Close)
 
 	if s.projects, err = project.Open(env, s.store.Blobs.HasBucket()); err != nil {
 		return nil, err
@@ -74,14 +72,13 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	s.collector, s.queries = collect.New(env, s.projects, s.store), query.New(env, s.store)
 	s.downloads = blobs.NewDownloads(s.store.Blobs, env.Memory)
 
-	leaderJob := leader.Start(env, s.projects, s.store)
+	leader.Start(env, s.projects, s.store)
 	return &serve.Service{
-		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), leaderJob.Metrics()), s.store.Blobs.Metrics()),
+		Ops:              s.ops(),
 		Caps:             []serve.Cap{s.projects.Cap(), s.queries.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
 		HealthIssues:     func() []serve.HealthIssue { return append(s.store.Blobs.HealthIssues(), s.queries.HealthIssues()...) },
 		RotateSigningKey: s.rotateSigningKey,
 		UserData:         s.userData(),
-		Close:            leaderJob.Close,
 	}, nil
 }
 

@@ -58,51 +58,32 @@ type service struct {
 	runner   *rules.Runner
 }
 
-func open(env serve.Env) (*serve.Service, error) {
+func open(env serve.Env) (_ *serve.Service, err error) {
 	s := &service{node: env.Node}
-	if err := s.openParts(env); err != nil {
+	if s.Store, err = store.Open(env); err != nil {
+		return nil, err
+	}
+	if s.Databases, err = database.Open(env, s.Store.Blobs.HasBucket()); err != nil {
+		return nil, err
+	}
+	if s.Files, err = rules.OpenFiles(env, s.Databases); err != nil {
+		return nil, err
+	}
+	if s.Receivers, err = rules.OpenReceivers(env); err != nil {
 		return nil, err
 	}
 
+	s.Writer = ingest.New(env, s.Databases, s.Store)
 	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", maxConcurrentQueries), receive.New(env, s.Databases, s.Writer)
 	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Deps)
 
 	return &serve.Service{
 		Ops:          slices.Concat(s.ops(), s.httpOps()),
-		Metrics:      append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
 		Caps:         append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Limiter.Cap("metric_queries")),
 		Effects:      s.effects,
 		PausedWork:   s.Receivers.PausedWork,
 		HealthIssues: s.healthIssues,
-		Close: func() {
-			s.runner.Close()
-			s.leader.Close()
-		},
 	}, nil
-}
-
-func (s *service) openParts(env serve.Env) (err error) {
-	if s.Store, err = store.Open(env); err != nil {
-		return err
-	}
-	env.OnClose(s.Store.Close)
-
-	if s.Databases, err = database.Open(env, s.Store.Blobs.HasBucket()); err != nil {
-		return err
-	}
-
-	if s.Files, err = rules.OpenFiles(env, s.Databases); err != nil {
-		return err
-	}
-
-	if s.Receivers, err = rules.OpenReceivers(env); err != nil {
-		return err
-	}
-	env.OnClose(s.Receivers.Close)
-
-	s.Writer = ingest.New(env, s.Databases, s.Store)
-	env.OnClose(s.Writer.Close)
-	return nil
 }
 
 func (s *service) healthIssues() []serve.HealthIssue {
@@ -124,7 +105,7 @@ func (s *service) ops() []serve.Op {
 		inDatabase("PutDatabase", serve.Admin, serve.ConfigChange, s.Databases.Put).WithAuditDiff(pb.Metrics_GetDatabase_FullMethodName).Since(fsm.IsolationLevel),
 		inDatabase("GetDatabase", serve.Read, serve.Traffic, s.Databases.Get).Since(fsm.IsolationLevel),
 		inDatabase("GetUsage", serve.Read, serve.Traffic, s.usage).Since(fsm.IsolationLevel),
-		inUnresolvedDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, requireDatabase(withDatabase(serve.Admin, s.deleteDatabase))),
+		serve.OnAll(serve.Handled("DeleteDatabase", 0, serve.Admin, serve.ConfigChange, s.deleteDatabase), namedDatabase[pb.DeleteMetricDatabaseRequest]).Filtered(),
 		inDatabase("ListMetrics", serve.Read, serve.Traffic, s.listMetrics),
 		inDatabase("DeleteMetric", serve.Admin, serve.DataChange, s.deleteMetric).ReplaysCommands(),
 		inDatabase("Fold", serve.Write, serve.Traffic, s.compact),
@@ -180,24 +161,12 @@ type response[R any] interface {
 
 // inDatabase declares an operation on one database. Before f runs, the request's database is resolved and authorized.
 func inDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
-	return inUnresolvedDatabase(method, role, class, withDatabase(role, f))
+	return serve.OnAll(serve.Handled(method, 0, role, class, withDatabase(role, f)), namedDatabase[Q, PQ]).Filtered()
 }
 
-// inUnresolvedDatabase declares an operation on one database like inDatabase, but leaves it to f to resolve and authorize the database.
-func inUnresolvedDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
-	named := func(req *Q) []string { return tenant.NonEmpty(PQ(req).GetDatabase()) }
-	return serve.OnAll(serve.Handled(method, 0, role, class, f), named).Filtered()
-}
-
-// requireDatabase rejects a request without a database, so that an unset variable in a script cannot accidentally select the default
-// database.
-func requireDatabase[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
-	return func(ctx context.Context, req PQ) (none R, _ error) {
-		if req.GetDatabase() == "" {
-			return none, serve.Invalidf("database is required")
-		}
-		return f(ctx, req)
-	}
+// namedDatabase returns the database in a request, if it names one.
+func namedDatabase[Q any, PQ request[Q]](req *Q) []string {
+	return tenant.NonEmpty(PQ(req).GetDatabase())
 }
 
 // withDatabase wraps f so that, before f runs, the database name is resolved, authorized and stored in the request's database field.

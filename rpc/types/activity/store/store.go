@@ -36,7 +36,7 @@ type Store struct {
 	quotas  quota.Tracker
 }
 
-// Open returns a store. The caller must call Close.
+// Open returns a store.
 func Open(env serve.Env) (_ *Store, err error) {
 	s := &Store{node: env.Node, Writer: columnar.NewWriter()}
 	if s.codec, err = event.NewCodec(); err != nil {
@@ -50,13 +50,8 @@ func Open(env serve.Env) (_ *Store, err error) {
 	s.batcher = pages.New(env.Node, func(partition string, chunks []*chunk) fsm.Call {
 		return Call(machine.OpAppend, s.pageOf([]byte(partition), chunks...))
 	})
+	env.OnClose(s.batcher.Close)
 	return s, nil
-}
-
-// Close stops the page batcher and closes the blob store.
-func (s *Store) Close() {
-	s.batcher.Close()
-	s.Blobs.Close()
 }
 
 // Call encodes a request for an operation of the activity state machine.
@@ -80,11 +75,13 @@ func DoOnce[R any, P message.Pointer[R]](ctx context.Context, s *Store, step str
 	return calls.DoOnce[R, P](ctx, s.node, serve.StepCaller(ctx, s.node, step), 1, pagesfsm.SlotOf(req.GetPartition()), Call(op, req))
 }
 
+// PartitionConcurrency is how many partitions of a project one request accesses at a time.
+const PartitionConcurrency = 16
+
 // EachPartition calls f for the partitions of a project, several at a time, until one call fails.
 func EachPartition(ctx context.Context, p *project.Project, f func(ctx context.Context, i int, partition []byte) error) error {
-	const atOnce = 16
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(atOnce)
+	group.SetLimit(PartitionConcurrency)
 
 	for i, partition := range p.Partitions {
 		group.Go(func() error { return f(ctx, i, partition) })

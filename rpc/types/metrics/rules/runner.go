@@ -4,18 +4,17 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"log/slog"
 	"net/url"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/sync/errgroup"
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/container"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
@@ -36,54 +35,34 @@ type Deps struct {
 type Runner struct {
 	Deps
 	node serve.Node
-	log  *slog.Logger
 	// engine has its own concurrency slots, so that dashboards cannot delay alerts.
 	engine      *query.Engine
 	externalURL *url.URL
 
 	evaluations, messages *prometheus.CounterVec
 	skipped               prometheus.Counter
-
-	stop func()
 }
 
-// Start returns a Runner. The caller must call Close.
+// Start returns a Runner, which runs until the node closes.
 func Start(env serve.Env, parts Deps) *Runner {
 	const concurrency = 2
-	r := &Runner{Deps: parts, node: env.Node, log: env.Log}
+	r := &Runner{Deps: parts, node: env.Node}
 	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", concurrency)
 	base, _ := url.Parse(env.Web.PublicURL) // validated at startup
 	r.externalURL = cmp.Or(base, new(url.URL))
 
-	counter := func(name, help string) *prometheus.CounterVec {
-		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"outcome"})
-		c.WithLabelValues("ok")
-		c.WithLabelValues("failed")
-		return c
-	}
+	r.evaluations = env.NewCounterVec("holdfast_metrics_rule_evaluations_total", "Evaluations of rules on this node.", "outcome", "ok", "failed")
+	r.messages = env.NewCounterVec("holdfast_metrics_alert_messages_total",
+		"Attempts of this node to send alerts to a receiver.", "outcome", "ok", "failed")
+	r.skipped = env.NewCounter("holdfast_metrics_skipped_ticks_total",
+		"Evaluations of groups that were left out, because they were more than ten minutes late.")
 
-	r.evaluations = counter("holdfast_metrics_rule_evaluations_total", "Evaluations of rules on this node.")
-	r.messages = counter("holdfast_metrics_alert_messages_total", "Attempts of this node to send alerts to a receiver.")
-	r.skipped = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "holdfast_metrics_skipped_ticks_total", Help: "Evaluations of groups that were left out, because they were more than ten minutes late.",
-	})
-
-	r.stop = leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader)
+	env.OnClose(leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader))
 	return r
-}
-
-// Metrics returns the runner's Prometheus collectors.
-func (r *Runner) Metrics() []prometheus.Collector {
-	return []prometheus.Collector{r.evaluations, r.messages, r.skipped}
 }
 
 // HealthIssues implements serve.Service.HealthIssues.
 func (r *Runner) HealthIssues() []serve.HealthIssue { return r.engine.Limiter.HealthIssues() }
-
-// Close stops all background work and waits for it.
-func (r *Runner) Close() {
-	r.stop()
-}
 
 // read loads the stored state of a group. It returns an empty state if there is none.
 func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {
@@ -108,22 +87,15 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 
 	const concurrency, copies = 8, 4
 	groups := r.Files.groupsIn(container.Children(r.Files.settings.All(), d.Name))
-	states := make([]*State, len(groups))
-	reads, ctx := errgroup.WithContext(ctx)
-	reads.SetLimit(concurrency)
+	states, err := calls.Map(ctx, concurrency, groups, func(ctx context.Context, g *Group) (*State, error) {
+		s, err := r.read(ctx, d.GroupPartition(g.stored.Id, g.Name))
+		s.addGroupErrors(g, time.Now().UnixMilli())
 
-	for i, g := range groups {
-		reads.Go(func() (err error) {
-			states[i], err = r.read(ctx, d.GroupPartition(g.stored.Id, g.Name))
-			states[i].addGroupErrors(g, time.Now().UnixMilli())
-
-			size := 0
-			for _, a := range states[i].Alerts {
-				size += copies * a.size()
-			}
-			return cmp.Or(err, meter(size))
-		})
-	}
-
-	return groups, states, reads.Wait()
+		size := 0
+		for _, a := range s.Alerts {
+			size += copies * a.size()
+		}
+		return s, cmp.Or(err, meter(size))
+	})
+	return groups, states, err
 }

@@ -7,11 +7,10 @@ import (
 	"math"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/rollup"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
@@ -93,13 +92,13 @@ func (s *Store) segment(ctx context.Context, row *state.Segment) ([]byte, error)
 }
 
 func (s *Store) cachedSegment(ctx context.Context, row *state.Segment) ([]byte, error) {
-	if data, ok := s.cache.get(string(row.Blob)).([]byte); ok {
+	if data, ok := s.cache.Get(string(row.Blob)).([]byte); ok {
 		return data, nil
 	}
 
 	data, err := s.segment(ctx, row)
 	if err == nil {
-		s.cache.put(string(row.Blob), data, cap(data))
+		s.cache.Put(string(row.Blob), data, cap(data))
 	}
 	return data, err
 }
@@ -115,16 +114,8 @@ func (r *SeriesData) addSegments(ctx context.Context, isWanted func(*state.Segme
 
 	const concurrency, chunkCost = 8, 80
 	for batch := range slices.Chunk(rows, concurrency) {
-		contents := make([][]byte, len(batch))
-		fetches, fetchCtx := errgroup.WithContext(ctx)
-		for i, row := range batch {
-			fetches.Go(func() (err error) {
-				contents[i], err = fetch(fetchCtx, row)
-				return err
-			})
-		}
-
-		if err := cmp.Or(fetches.Wait(), ctx.Err()); err != nil {
+		contents, err := calls.Map(ctx, concurrency, batch, fetch)
+		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return err
 		}
 

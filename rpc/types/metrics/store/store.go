@@ -19,6 +19,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
@@ -33,7 +34,7 @@ type Store struct {
 	node    serve.Node
 	encoder *zstd.Encoder
 	decoder *zstd.Decoder
-	cache   *cache
+	cache   *budget.Cache[string, any]
 	// maxCachedListBytes is the size of the largest series list that is cached.
 	maxCachedListBytes int
 }
@@ -44,10 +45,10 @@ func MemoryOf(env serve.Env) int {
 	return cmp.Or(env.Memory, inTests)
 }
 
-// Open returns a store. The caller must call Close.
+// Open returns a store.
 func Open(env serve.Env) (_ *Store, err error) {
 	const concurrency, window = 2, 256 << 10 // each concurrent encoder or decoder allocates its own tables
-	s := &Store{node: env.Node, cache: newCache(MemoryOf(env) / 16), maxCachedListBytes: MemoryOf(env) / 32}
+	s := &Store{node: env.Node, cache: budget.NewCache[string, any](MemoryOf(env) / 16), maxCachedListBytes: MemoryOf(env) / 32}
 	s.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(concurrency), zstd.WithWindowSize(window), zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err
@@ -60,9 +61,6 @@ func Open(env serve.Env) (_ *Store, err error) {
 	s.Blobs, err = blobs.Open(env, new(machine.Type()))
 	return s, err
 }
-
-// Close closes the connections to the bucket.
-func (s *Store) Close() { s.Blobs.Close() }
 
 // Compress compresses a segment with zstd.
 func (s *Store) Compress(raw []byte) []byte { return s.encoder.EncodeAll(raw, nil) }
