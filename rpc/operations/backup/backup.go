@@ -104,11 +104,11 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 		wg.Go(func() { j.run(ctx) })
 	}
 
-	svc.Close = func() {
+	env.OnClose(func() {
 		stop()
 		wg.Wait()
 		pins.wait()
-	}
+	})
 	return svc
 }
 

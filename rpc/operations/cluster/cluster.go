@@ -34,21 +34,16 @@ func Type(n Node, f *frames.Server) *serve.Type {
 	s := &service{n}
 	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(env serve.Env) (*serve.Service, error) {
 		registerWarningsHandler(n, env.Table.Services())
-		healthWatcher := s.watch()
+		healthWatcher := s.watch(env)
 		addrAnnouncer := newAnnouncer(n.Topology, env.Closing)
+		env.OnClose(n.WatchCatalog(addrAnnouncer.update))
 
 		purges := newPurger(n.Purge)
 		n.HandleGather(topicStartPurge, purges.serveStart)
 		n.HandleGather(topicPurgeStatus, purges.serveStatus)
+		env.OnClose(purges.close)
 
-		stopAnnouncing := n.WatchCatalog(addrAnnouncer.update)
-		stop := func() {
-			stopAnnouncing()
-			healthWatcher.close()
-			purges.close()
-		}
-
-		return &serve.Service{Metrics: []prometheus.Collector{healthWatcher}, Close: stop, Ops: []serve.Op{
+		return &serve.Service{Metrics: []prometheus.Collector{healthWatcher}, Ops: []serve.Op{
 			serve.Handled("Status", 0, serve.Read, serve.Traffic, s.Status),
 			serve.Handled("Health", 0, serve.Read, serve.Traffic, s.Health),
 			serve.Handled("Events", 0, serve.Read, serve.Traffic, s.Events),

@@ -7,7 +7,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -79,23 +78,16 @@ const watchInterval = 15 * time.Second
 type watcher struct {
 	last                     atomic.Pointer[pb.ClusterHealth]
 	healthy, mayFail, issues *prometheus.Desc
-	close                    func()
 }
 
-func (s *service) watch() *watcher {
-	ctx, stop := context.WithCancel(context.Background())
-	var work sync.WaitGroup
+func (s *service) watch(env serve.Env) *watcher {
 	w := &watcher{
 		healthy: prometheus.NewDesc("holdfast_cluster_healthy", "1 if the cluster is healthy. Only on the leader of the catalog, if it has one.", nil, nil),
 		mayFail: prometheus.NewDesc("holdfast_cluster_may_fail", "How many more nodes may fail without an outage. Only on the leader of the catalog, if it has one.", nil, nil),
 		issues:  prometheus.NewDesc("holdfast_cluster_findings", "Health issues of the cluster. Only on the leader of the catalog, if it has one.", []string{"kind", "level"}, nil),
-		close: func() {
-			stop()
-			work.Wait()
-		},
 	}
 
-	work.Go(func() {
+	env.Go(func(ctx context.Context) {
 		for sleep.For(ctx, watchInterval) == nil {
 			var health *pb.ClusterHealth
 			if s.reportsHealth() {

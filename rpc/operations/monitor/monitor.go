@@ -83,6 +83,7 @@ func open(env serve.Env, o Options, from Sources) *serve.Service {
 		cancel()
 		work.Wait()
 	}
+	env.OnClose(stop)
 
 	return &serve.Service{
 		Ops: []serve.Op{
@@ -91,7 +92,6 @@ func open(env serve.Env, o Options, from Sources) *serve.Service {
 			serve.Handled("Profile", 0, serve.Admin, serve.DataRead, s.Profile),
 		},
 		BeforeShutdown: func(context.Context) { stop() }, // stop sampling before the sampled services are closed
-		Close:          stop,
 	}
 }
 

@@ -39,7 +39,9 @@ var Type = serve.Type{
 	REST:     []serve.Gateway{serve.REST(pb.RegisterRestoreHandlerClient, pb.NewRestoreClient)},
 	Open: func(env serve.Env) (*serve.Service, error) {
 		s := &service{env, blobs.NewBuckets(blobs.OptionsOf(env).Bucket, env.Dial)}
-		return &serve.Service{Close: s.buckets.Close, Ops: []serve.Op{
+		env.OnClose(s.buckets.Close)
+
+		return &serve.Service{Ops: []serve.Op{
 			serve.Handled("CheckObjects", 0, serve.Admin, serve.Traffic, s.checkObjects),
 			serve.Handled("BeginRestore", 0, serve.Admin, serve.ConfigChange, s.begin),
 			serve.Handled("ClearGroup", 0, serve.Admin, serve.Traffic, s.clear),

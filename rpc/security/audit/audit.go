@@ -37,7 +37,7 @@ type service struct {
 }
 
 func open(env serve.Env) (*serve.Service, error) {
-	s := &service{Env: env, buffer: startBuffer(env.Node, env.Log)}
+	s := &service{Env: env, buffer: startBuffer(env)}
 	return &serve.Service{
 		Ops: []serve.Op{
 			serve.Handled("ListRecords", 0, serve.Read, serve.DataRead, s.list),
@@ -46,7 +46,6 @@ func open(env serve.Env) (*serve.Service, error) {
 		},
 		Hook:           s,
 		BeforeShutdown: func(ctx context.Context) { s.buffer.flush(ctx, true) },
-		Close:          s.buffer.stop,
 	}, nil
 }
 

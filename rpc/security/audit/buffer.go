@@ -31,7 +31,6 @@ const (
 type buffer struct {
 	node serve.Node
 	log  *slog.Logger
-	stop func()
 	// flushing serializes flushes, so that a flush also waits for the records that an earlier flush has dequeued.
 	flushing  chan struct{}
 	refreshes refreshes
@@ -53,15 +52,9 @@ type source struct {
 // callCounts counts a source's calls in the current window: those with their own record, and those left for the summary record.
 type callCounts struct{ detailed, summarized uint32 }
 
-func startBuffer(n serve.Node, log *slog.Logger) *buffer {
-	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	b := &buffer{node: n, log: log, flushing: make(chan struct{}, 1), sources: make(map[source]callCounts), stop: func() {
-		cancel()
-		running.Wait()
-	}}
-
-	running.Go(func() {
+func startBuffer(env serve.Env) *buffer {
+	b := &buffer{node: env.Node, log: env.Log, flushing: make(chan struct{}, 1), sources: make(map[source]callCounts)}
+	env.Go(func(ctx context.Context) {
 		for age := flushInterval; sleep.For(ctx, sleep.UntilTick(flushInterval)) == nil; age += flushInterval {
 			b.flush(ctx, age%summaryWindow == 0)
 		}

@@ -45,9 +45,10 @@ func (m *testNode) addNode(o Options) *testNode {
 	m.t.Helper()
 	other := &testNode{Cluster: m.Cluster, t: m.t}
 	types := serve.Types{{Area: access.Limits}, {Area: access.Sessions}, {Area: access.Links}, {Area: access.Flags}, {Area: access.Queues}}
-	s, err := open(serve.Env{Types: types, Table: new(serve.Table), Node: other, Log: slog.New(slog.DiscardHandler)}, o)
+	table := new(serve.Table)
+	s, err := open(serve.Env{Types: types, Table: table, Node: other, Log: slog.New(slog.DiscardHandler)}, o)
 	want(m.t, "open", err, ok)
-	m.t.Cleanup(s.Close)
+	m.t.Cleanup(table.Close)
 	other.service = s.Engine.(*service)
 	return other
 }

@@ -13,7 +13,6 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -92,19 +91,18 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	}
 
 	s.logins = newLogins(s)
-	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	running.Go(func() { s.store.revisionCheck.run(ctx) })
-	running.Go(func() { s.store.diskSync.run(ctx) })
-	running.Go(func() { s.store.saveLastUsedLoop(ctx) })
-	running.Go(func() { s.logins.reloader.run(ctx) })
+	env.Go(s.store.revisionCheck.run)
+	env.Go(s.store.diskSync.run)
+	env.Go(s.store.saveLastUsedLoop)
+	env.Go(s.logins.reloader.run)
 
 	if s.provider != nil {
-		running.Go(func() { s.provider.run(ctx) })
+		env.Go(s.provider.fetch.run)
+		env.Go(s.provider.requestKeys)
 	}
 
 	if o.AdminKey != "" {
-		running.Go(func() { s.installAdminKey(ctx) })
+		env.Go(s.installAdminKey)
 	} else {
 		close(s.adminKeyStored)
 	}
@@ -131,11 +129,6 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 		Caps: []serve.Cap{
 			{Name: "keys", Max: maxKeys, Used: func() int64 { return int64(len(s.store.current.Load().list)) }},
 			{Name: "console_logins", Max: maxAllLogins, Used: func() int64 { return int64(len(s.logins.current.Load().list)) }},
-		},
-		Close: func() {
-			s.store.unwatch()
-			cancel()
-			running.Wait()
 		},
 	}, nil
 }

@@ -78,16 +78,12 @@ func newProvider(o OIDC, log *slog.Logger) (*provider, error) {
 	return p, nil
 }
 
-// run keeps the signing keys up to date until ctx is done.
-func (p *provider) run(ctx context.Context) {
-	var running sync.WaitGroup
-	running.Go(func() { p.fetch.run(ctx) })
+// requestKeys keeps the signing keys up to date until ctx is done.
+func (p *provider) requestKeys(ctx context.Context) {
 	p.fetch.request()
-
 	for sleep.For(ctx, fetchInterval) == nil {
 		p.fetch.request()
 	}
-	running.Wait()
 }
 
 func (p *provider) fetchKeys(ctx context.Context) error {

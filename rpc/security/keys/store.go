@@ -47,7 +47,6 @@ const (
 type store struct {
 	table         *serve.Table
 	node          serve.Node
-	unwatch       func()
 	revisionCheck *refresher    // asks the catalog leader for its revision and updates latest
 	diskSync      *refresher    // syncs the catalog, so that a crash does not bring a revoked key back
 	writeSem      chan struct{} // serializes calls of the change method on this node
@@ -109,14 +108,13 @@ func openStore(env serve.Env) (*store, error) {
 	s.revisionCheck = newRefresher(minRevisionCheckInterval, s.fetchLeaderRevision)
 	s.diskSync = newRefresher(0, func(context.Context) error { return s.node.SyncCatalog() })
 
-	s.unwatch = s.node.WatchCatalog(func() {
+	env.OnClose(s.node.WatchCatalog(func() {
 		if err := s.load(); err != nil {
 			env.Log.Error("cannot read the keys; clients with API keys or certificates cannot use this node", "error", err)
 		}
-	})
+	}))
 
 	if err := s.load(); err != nil {
-		s.unwatch()
 		return nil, err
 	}
 

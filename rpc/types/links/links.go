@@ -116,6 +116,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err := s.openParts(env); err != nil {
 		return nil, err
 	}
+	env.OnClose(s.site.Close)
 
 	return &serve.Service{
 		Caps: []serve.Cap{s.domains.Cap()},
@@ -140,7 +141,6 @@ func open(env serve.Env) (*serve.Service, error) {
 		Site:     s.site,
 		UserData: s.userData(),
 		Metrics:  append(s.site.Metrics(), s.clicks.Metrics()...),
-		Close:    s.site.Close,
 	}, nil
 }
 

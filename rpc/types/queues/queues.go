@@ -102,13 +102,13 @@ func open(env serve.Env) (*serve.Service, error) {
 	e.work.Go(func() {
 		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheckInterval, Wake: e.checkLeadership}, e.wakeWaiters, deliveries.Run)
 	})
+	env.OnClose(func() {
+		cancel()
+		e.work.Wait()
+	})
 
 	return &serve.Service{
 		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues,
 		PausedWork: e.pausedWork,
-		Close: func() {
-			cancel()
-			e.work.Wait()
-		},
 	}, nil
 }

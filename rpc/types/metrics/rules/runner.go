@@ -43,11 +43,9 @@ type Runner struct {
 
 	evaluations, messages *prometheus.CounterVec
 	skipped               prometheus.Counter
-
-	stop func()
 }
 
-// Start returns a Runner. The caller must call Close.
+// Start returns a Runner, which runs until env.Table is closed.
 func Start(env serve.Env, parts Deps) *Runner {
 	const concurrency = 2
 	r := &Runner{Deps: parts, node: env.Node, log: env.Log}
@@ -68,7 +66,7 @@ func Start(env serve.Env, parts Deps) *Runner {
 		Name: "holdfast_metrics_skipped_ticks_total", Help: "Evaluations of groups that were left out, because they were more than ten minutes late.",
 	})
 
-	r.stop = leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader)
+	env.OnClose(leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader))
 	return r
 }
 
@@ -79,11 +77,6 @@ func (r *Runner) Metrics() []prometheus.Collector {
 
 // HealthIssues implements serve.Service.HealthIssues.
 func (r *Runner) HealthIssues() []serve.HealthIssue { return r.engine.Limiter.HealthIssues() }
-
-// Close stops all background work and waits for it.
-func (r *Runner) Close() {
-	r.stop()
-}
 
 // read loads the stored state of a group. It returns an empty state if there is none.
 func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {
