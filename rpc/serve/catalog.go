@@ -49,36 +49,41 @@ func Actor(ctx context.Context) string {
 	return strings.Join(parts, " ")
 }
 
-// ChangeCatalog executes a catalog command, waits until all live nodes have applied it, and decodes its result. The command
-// is a step of the request in ctx (see StepCaller), named after its operation.
-func ChangeCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
-	body, err := changeCatalog(ctx, n, callerForCommand(ctx, n, call), CallID{Number: 1}, call)
-	if err != nil {
-		var none R
-		return none, err
-	}
-	return catalog.Decode[R](body)
+// CatalogChange is a step of a request (see StepCaller) that reads the catalog and then executes one command in it. A retry must
+// skip the read if the command has been executed, because it could reject the request for its own effect, as in "not found" after a deletion.
+type CatalogChange struct {
+	// Executed is true if an earlier attempt has executed the command. Commit then ignores its argument.
+	Executed bool
+
+	node    Node
+	caller  Caller
+	outcome fsm.FrameOutcome
 }
 
-// callerForCommand returns the Caller for a step that consists of one command.
-func callerForCommand(ctx context.Context, n Node, call fsm.Call) Caller {
-	return StepCaller(ctx, n, fmt.Sprint(call.Type, ".", call.Op))
+// BeginChange starts the next step with the given name, and looks for the result of an earlier attempt.
+func BeginChange(ctx context.Context, n Node, name string) (c *CatalogChange, err error) {
+	c = &CatalogChange{node: n, caller: StepCaller(ctx, n, name)}
+	if !c.caller.IsRetry {
+		return c, nil
+	}
+
+	c.outcome, err = proposeInCatalog(ctx, c.caller, CallID{Number: 1, ReplayOnly: true}, fsm.Noop())
+	c.Executed = c.outcome.Code != fsm.Expired
+	return c, err
 }
 
-// changeCatalog proposes a catalog command through c, waits until all live nodes have applied it, and returns its result.
-func changeCatalog(ctx context.Context, n Node, c Caller, id CallID, call fsm.Call) ([]byte, error) {
-	out, err := proposeInCatalog(ctx, c, id, call)
-	if err != nil {
-		return nil, err
+// Commit executes the command, waits until all live nodes have applied it, and returns its result.
+func (c *CatalogChange) Commit(ctx context.Context, call fsm.Call) (body []byte, err error) {
+	if !c.Executed {
+		if c.outcome, err = proposeInCatalog(ctx, c.caller, CallID{Number: 1}, call); err != nil {
+			return nil, err
+		}
 	}
 
-	body, err := SingleResult(out)
-	if err != nil {
-		return nil, err
+	if body, err = SingleResult(c.outcome); err == nil {
+		c.node.AwaitCatalogPropagation(ctx, c.outcome.Index)
 	}
-
-	n.AwaitCatalogPropagation(ctx, out.Index)
-	return body, nil
+	return body, err
 }
 
 // proposeInCatalog proposes a catalog command through c. It gives up after RequestTimeout.
@@ -101,8 +106,8 @@ func QueryCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) 
 	return catalog.Decode[R](body)
 }
 
-// ExecuteInCatalog executes a command or query on a data type's state machine in the catalog group (Type.Catalog). Unlike
-// ChangeCatalog, it does not wait for all nodes to apply a command.
+// ExecuteInCatalog executes a command or query on a data type's state machine in the catalog group (Type.Catalog). A command
+// is a step of the request in ctx, named after its operation. Unlike a CatalogChange, it does not wait for all nodes to apply it.
 func ExecuteInCatalog[R any, P message.Pointer[R]](ctx context.Context, n Node, typeID, op uint8, req proto.Message) (P, error) {
 	if message.HasUnknownFields(req.ProtoReflect()) { // replicas would halt on an unknown field
 		return nil, Invalidf("the request has a field that this node does not know")
@@ -118,7 +123,7 @@ func ExecuteInCatalog[R any, P message.Pointer[R]](ctx context.Context, n Node, 
 	if op >= FirstQuery {
 		out.Results, _, err = n.Query(ctx, CatalogGroup, calls)
 	} else {
-		out, err = proposeInCatalog(ctx, callerForCommand(ctx, n, calls[0]), CallID{Number: 1}, calls[0])
+		out, err = proposeInCatalog(ctx, StepCaller(ctx, n, fmt.Sprint(typeID, ".", op)), CallID{Number: 1}, calls[0])
 	}
 	if err != nil {
 		return nil, err

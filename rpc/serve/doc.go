@@ -40,7 +40,7 @@
 //   - A plain call without a key has no identity that outlasts the attempt. If the client sends it again, it is executed again
 //     ([NonIdempotentCaller]).
 //
-// Direct and planned operations get all of this automatically, and so do writes through [Settings], [ChangeCatalog] and
+// Direct and planned operations get all of this automatically, and so do writes through [Settings], [CatalogChange] and
 // [ExecuteDirect]. For any other command that must not be repeated, a handler obtains a [Caller] from [CallerOf] or [StepCaller],
 // and gives the command the same [CallID] on every attempt.
 //

@@ -262,13 +262,16 @@ func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected
 		edit.Expected = &expected
 	}
 
-	_, stored, err := s.edit(ctx, s.step(ctx, name), CallID{Number: 1}, edit)
+	_, stored, err := s.edit(ctx, s.newChange(ctx, name), edit)
 	return stored, err
 }
 
-// step returns the Caller for the request's next write of the named setting.
-func (s *Settings[T, P]) step(ctx context.Context, name string) Caller {
-	return StepCaller(ctx, s.node, s.kind+"\x00"+name)
+// stepName returns the name of the steps that write the named setting.
+func (s *Settings[T, P]) stepName(name string) string { return s.kind + "\x00" + name }
+
+// newChange is like BeginChange for a write that reads nothing first, and so need not look for an earlier attempt.
+func (s *Settings[T, P]) newChange(ctx context.Context, name string) *CatalogChange {
+	return &CatalogChange{node: s.node, caller: StepCaller(ctx, s.node, s.stepName(name))}
 }
 
 // Update performs an optimistic read-modify-write and returns the stored value. It passes the current value, or nil if
@@ -293,15 +296,15 @@ func (s *Settings[T, P]) swap(ctx context.Context, name string, recordOld bool, 
 
 	for {
 		// Look for the result of an earlier attempt first, because next could reject the value which that attempt has stored.
-		c := s.step(ctx, name)
-		if c.IsRetry {
-			old, stored, err := s.edit(ctx, c, CallID{Number: 1, ReplayOnly: true}, catalog.SettingEdit{Name: name})
-			if CodeOf(err) == fsm.Conflict {
-				continue
-			}
-			if CodeOf(err) != fsm.Expired {
+		c, err := BeginChange(ctx, s.node, s.stepName(name))
+		if err != nil {
+			return old, stored, err
+		}
+		if c.Executed {
+			if old, stored, err := s.edit(ctx, c, catalog.SettingEdit{Name: name}); CodeOf(err) != fsm.Conflict {
 				return old, stored, err
 			}
+			continue
 		}
 
 		if err := s.CatchUp(ctx); err != nil {
@@ -321,7 +324,7 @@ func (s *Settings[T, P]) swap(ctx context.Context, name string, recordOld bool, 
 			}
 		}
 
-		if old, stored, err := s.edit(ctx, c, CallID{Number: 1}, edit); CodeOf(err) != fsm.Conflict {
+		if old, stored, err := s.edit(ctx, c, edit); CodeOf(err) != fsm.Conflict {
 			if !recordOld {
 				old = current
 			}
@@ -351,7 +354,7 @@ func (s *Settings[T, P]) Pause(ctx context.Context, name string, mark func(P)) e
 
 // Delete deletes a setting. It returns a NotFound error if there is none, unless an earlier attempt of the request has deleted it.
 func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
-	_, _, err := s.edit(ctx, s.step(ctx, name), CallID{Number: 1}, catalog.SettingEdit{Name: name, Delete: true})
+	_, _, err := s.edit(ctx, s.newChange(ctx, name), catalog.SettingEdit{Name: name, Delete: true})
 	return err
 }
 
@@ -375,15 +378,15 @@ func (s *Settings[T, P]) encode(value P) ([]byte, error) {
 	return b, nil
 }
 
-// edit executes an edit through c, and returns the setting as it was stored. old is the zero value unless the edit has WantPrevious.
-func (s *Settings[T, P]) edit(ctx context.Context, c Caller, id CallID, edit catalog.SettingEdit) (old, stored Setting[P], _ error) {
+// edit commits an edit as the command of c, and returns the setting as it was stored. old is the zero value unless the edit has WantPrevious.
+func (s *Settings[T, P]) edit(ctx context.Context, c *CatalogChange, edit catalog.SettingEdit) (old, stored Setting[P], _ error) {
 	if err := CheckText("the name of the "+s.kind, edit.Name); err != nil {
 		return old, stored, err
 	}
 
 	edit.Kind = s.kind
 	edit.Actor = Actor(ctx)
-	body, err := changeCatalog(ctx, s.node, c, id, catalog.Call(catalog.OpEditSetting, edit))
+	body, err := c.Commit(ctx, catalog.Call(catalog.OpEditSetting, edit))
 	if err != nil {
 		return old, stored, err
 	}

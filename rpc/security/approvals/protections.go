@@ -100,7 +100,7 @@ func (s service) unprotect(ctx context.Context, req *pb.Protection) (*pb.Protect
 		return nil, err
 	}
 
-	c, err := calls.BeginChange(ctx, s.Node, "unprotect")
+	c, err := serve.BeginChange(ctx, s.Node, "unprotect")
 	if err == nil && !c.Executed {
 		err = s.announceUnprotect(ctx, req)
 	}

@@ -20,7 +20,6 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // kind is the catalog setting kind under which keys are stored. It must not change.
@@ -324,7 +323,7 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 	}
 
 	for {
-		step, err := calls.BeginChange(ctx, s.node, kind)
+		step, err := serve.BeginChange(ctx, s.node, kind)
 		if err != nil {
 			return err
 		}
@@ -362,7 +361,7 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 
 // commitAudited commits an edit. If the node is installing a key on its own, without a client request, it also writes an audit
 // record.
-func (s *store) commitAudited(ctx context.Context, step *calls.CatalogChange, e edit, v *keySnapshot) error {
+func (s *store) commitAudited(ctx context.Context, step *serve.CatalogChange, e edit, v *keySnapshot) error {
 	if access.From(ctx) != nil || v.records[e.id] != nil || len(e.value.GetSecrets()) == 0 {
 		return s.commit(ctx, step, e, v.revision)
 	}
@@ -371,7 +370,7 @@ func (s *store) commitAudited(ctx context.Context, step *calls.CatalogChange, e 
 }
 
 // commit writes an edit to the catalog. It fails with fsm.Conflict unless the keys are still at revision base.
-func (s *store) commit(ctx context.Context, step *calls.CatalogChange, e edit, base uint64) error {
+func (s *store) commit(ctx context.Context, step *serve.CatalogChange, e edit, base uint64) error {
 	value, err := proto.Marshal(e.value)
 	if err != nil {
 		return err

@@ -13,14 +13,14 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // commit applies the catalog command that plan returns, after submitting it for auditing and approval (see announce). If an earlier
 // attempt of the request has applied it, commit returns that result without calling plan. If plan returns the zero Call, nothing changes.
 func commit[R any](ctx context.Context, s *policies, plan func() (fsm.Call, error)) (none R, _ error) {
-	c, err := calls.BeginChange(ctx, s.node, "policy")
+	c, err := serve.BeginChange(ctx, s.node, "policy")
 	if err != nil {
 		return none, err
 	}

@@ -20,7 +20,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -71,7 +70,7 @@ func (s *policies) execute(ctx context.Context, st step) error {
 		name += " " + st.change.Detail
 	}
 
-	c, err := calls.BeginChange(ctx, s.node, name)
+	c, err := serve.BeginChange(ctx, s.node, name)
 	if err == nil {
 		_, err = c.Commit(ctx, st.call)
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // kind is a session type's name and default policy. The timeouts comply with NIST SP 800-63B-4. Web and api sessions meet assurance
@@ -149,7 +148,7 @@ func (s *service) ListPolicies(context.Context, *pb.ListSessionPoliciesRequest) 
 // PutPolicy implements the service.
 func (s *service) PutPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
 	for {
-		c, err := calls.BeginChange(ctx, s.node, "session policy")
+		c, err := serve.BeginChange(ctx, s.node, "session policy")
 		if err != nil {
 			return nil, err
 		}
