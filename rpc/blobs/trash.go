@@ -2,13 +2,11 @@ package blobs
 
 import (
 	"context"
-	"slices"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
@@ -46,10 +44,8 @@ func (s *Store) EmptyTrash(ctx context.Context, _ uint32, r serve.Replica) {
 	s.collectors.Store(c, nil)
 	defer s.collectors.Delete(c)
 
-	isTrash := func(e fsm.Event) bool { return e.Type == s.typeID && string(e.Body) == machine.TrashEvent }
-	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		// An empty list means that events were lost.
-		if len(events) == 0 || slices.ContainsFunc(events, isTrash) {
+	stop := leaderjob.WatchEvents(r, s.typeID, func() { c.queue.Add(trashKey) }, func(body []byte) {
+		if string(body) == machine.TrashEvent {
 			c.queue.Add(trashKey)
 		}
 	})

@@ -44,15 +44,9 @@ func (l Loop) Run(ctx context.Context, r serve.Replica) {
 	scans := NewQueue(ctx, func(ctx context.Context, _ string) (time.Duration, error) { return NoRequeue, l.Scan(ctx, visits.Add) })
 
 	// Watch before the first scan, so that no key falls between the two.
-	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 { // events were missed
-			scans.Add("")
-		}
-
-		for _, e := range events {
-			if key, ok := bytes.CutPrefix(e.Body, []byte(l.EventPrefix)); ok && e.Type == l.TypeID {
-				visits.Add(string(key))
-			}
+	stop := WatchEvents(r, l.TypeID, func() { scans.Add("") }, func(body []byte) {
+		if key, ok := bytes.CutPrefix(body, []byte(l.EventPrefix)); ok {
+			visits.Add(string(key))
 		}
 	})
 	defer stop()
@@ -60,4 +54,20 @@ func (l Loop) Run(ctx context.Context, r serve.Replica) {
 	scans.Add("")
 	scans.Wait()
 	visits.Wait()
+}
+
+// WatchEvents calls onEvent with the body of each event of a data type that r applies from now on, and onMissed whenever events
+// were missed, as in a split. Neither may block.
+func WatchEvents(r serve.Replica, typeID uint8, onMissed func(), onEvent func(body []byte)) (stop func()) {
+	return r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		if len(events) == 0 {
+			onMissed()
+		}
+
+		for _, e := range events {
+			if e.Type == typeID {
+				onEvent(e.Body)
+			}
+		}
+	})
 }

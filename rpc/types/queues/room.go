@@ -14,6 +14,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/waiters"
 )
@@ -38,17 +39,7 @@ func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica)
 		})
 
 		watchCtx, cancelWatch := context.WithCancel(ctx)
-		stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-			if len(events) == 0 {
-				cancelWatch()
-			}
-
-			for _, event := range events {
-				if event.Type == queues.TypeID {
-					waiterSet.Notify(string(event.Body))
-				}
-			}
-		})
+		stop := leaderjob.WatchEvents(r, queues.TypeID, cancelWatch, func(queue []byte) { waiterSet.Notify(string(queue)) })
 
 		e.waiterSets.Store(shard, waiterSet)
 		<-watchCtx.Done()

@@ -13,7 +13,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
@@ -144,18 +143,8 @@ func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
 	t := &term{Sender: s, replica: r, cursors: make(map[string]*queueCursor)}
 	t.workQueue = leaderjob.NewQueue(ctx, t.processKey)
 
-	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		// An empty batch means that events were missed, so the cursors must be rebuilt in a new term.
-		if len(events) == 0 {
-			cancel()
-		}
-
-		for _, e := range events {
-			if e.Type == pb.TypeID {
-				t.handleEvent(e.Body)
-			}
-		}
-	})
+	// After missed events, the cursors must be rebuilt in a new term.
+	stop := leaderjob.WatchEvents(r, pb.TypeID, cancel, t.handleEvent)
 	defer stop()
 
 	s.InboxChanged("")

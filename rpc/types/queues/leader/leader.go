@@ -65,21 +65,11 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 	t.schedules = leaderjob.NewQueue(ctx, t.fire)
 	scans := leaderjob.NewQueue(ctx, t.scan)
 
-	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 {
-			cancel()
-		}
-
-		for _, e := range events {
-			if e.Type != pb.TypeID {
-				continue
-			}
-
-			if key, ok := bytes.CutPrefix(e.Body, []byte(outbox.EventPrefix)); ok {
-				t.addChannel(string(key))
-			} else if key, ok := bytes.CutPrefix(e.Body, []byte(schedules.EventPrefix)); ok {
-				t.schedules.Add(string(key))
-			}
+	stop := leaderjob.WatchEvents(r, pb.TypeID, cancel, func(body []byte) {
+		if key, ok := bytes.CutPrefix(body, []byte(outbox.EventPrefix)); ok {
+			t.addChannel(string(key))
+		} else if key, ok := bytes.CutPrefix(body, []byte(schedules.EventPrefix)); ok {
+			t.schedules.Add(string(key))
 		}
 	})
 
