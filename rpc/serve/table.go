@@ -67,7 +67,6 @@ type Operations struct {
 	names       map[uint32]string
 	levels      [256]int // feature levels of the commands, by their number in the log
 	customBatch func(int, Batch) Batch
-	redeem      func(context.Context, string) (*access.Principal, error)
 	batchPool   sync.Pool // of *stepBatch
 }
 
@@ -121,7 +120,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 
 	ops := &Operations{
 		Name: typ.State.Name, Area: typ.Area, table: t, id: typ.State.ID, state: typ.State,
-		byNumber: make(map[uint32]*operation), names: make(map[uint32]string), customBatch: s.Batch, redeem: s.Redeem,
+		byNumber: make(map[uint32]*operation), names: make(map[uint32]string), customBatch: s.Batch,
 	}
 
 	for i := range typ.State.Ops {
@@ -268,6 +267,16 @@ func (t *Table) Services() []*Service { return t.services }
 
 // ServiceOf returns the service of a data type, or nil.
 func (t *Table) ServiceOf(area access.Area) *Service { return t.byArea[area] }
+
+// EngineOf returns the first Service.Engine in t that has type T.
+func EngineOf[T any](t *Table) (none T, found bool) {
+	for _, s := range t.services {
+		if e, ok := s.Engine.(T); ok {
+			return e, true
+		}
+	}
+	return none, false
+}
 
 // Caps returns the shared capacity limits of all services.
 func (t *Table) Caps() (caps []Cap) {
@@ -431,10 +440,8 @@ func (t *Table) IsPublic(pattern string) bool {
 // Redeem verifies a ticket with the Service.Redeem function of an area and returns its principal. It returns
 // ErrNoCredential if the area does not accept tickets.
 func (t *Table) Redeem(ctx context.Context, area access.Area, ticket string) (*access.Principal, error) {
-	for _, typ := range t.types {
-		if typ.Area == area && typ.redeem != nil {
-			return typ.redeem(ctx, ticket)
-		}
+	if s := t.ServiceOf(area); s != nil && s.Redeem != nil {
+		return s.Redeem(ctx, ticket)
 	}
 	return nil, ErrNoCredential
 }

@@ -37,7 +37,7 @@ func (v *keySnapshot) isLastAdmin(r *record) bool {
 // FirstAdminKey creates the cluster's initial admin key and returns its secret. It returns "" if the cluster has ever had an
 // admin key. It blocks until the cluster can store keys.
 func FirstAdminKey(ctx context.Context, local serve.Local) (string, error) {
-	if s, found := engine[*service](local.Table); found {
+	if s, found := serve.EngineOf[*service](local.Table); found {
 		return s.firstAdminKey(ctx)
 	}
 	return "", errors.New("the node has no service for keys")

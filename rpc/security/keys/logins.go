@@ -110,7 +110,7 @@ func newLogins(s *service) *Logins {
 
 // LoginsOf returns the logins of a node whose services are all open.
 func LoginsOf(table *serve.Table) (*Logins, error) {
-	s, found := engine[*service](table)
+	s, found := serve.EngineOf[*service](table)
 	if !found {
 		return nil, errors.New("the node has no service for keys")
 	}
@@ -118,20 +118,10 @@ func LoginsOf(table *serve.Table) (*Logins, error) {
 	return s.logins, nil
 }
 
-// engine returns the first service engine in table that has type T.
-func engine[T any](table *serve.Table) (none T, found bool) {
-	for _, opened := range table.Services() {
-		if e, ok := opened.Engine.(T); ok {
-			return e, true
-		}
-	}
-	return none, false
-}
-
 // connect looks up the sessions engine. The broadcast handler cannot do this, because a broadcast may arrive while the service
 // table is still being built.
 func (l *Logins) connect() {
-	if own, found := engine[sessionStore](l.keys.store.table); found {
+	if own, found := serve.EngineOf[sessionStore](l.keys.store.table); found {
 		l.sessions.Store(&own)
 	}
 }

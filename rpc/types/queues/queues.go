@@ -74,12 +74,8 @@ type Engine struct {
 
 // EngineOf returns the engine of a node, or nil if the node does not serve task queues.
 func EngineOf(local serve.Local) *Engine {
-	for _, s := range local.Services() {
-		if e, ok := s.Engine.(*Engine); ok {
-			return e
-		}
-	}
-	return nil
+	e, _ := serve.EngineOf[*Engine](local.Table)
+	return e
 }
 
 func open(env serve.Env) (*serve.Service, error) {
