@@ -49,7 +49,8 @@ type Store struct {
 	loggedAt    atomic.Int64 // when a failure was last logged, in seconds since 1970
 }
 
-// Open returns the blob store of a data type. The type's state machine must include the operations of package fsm/blobs.
+// Open returns the blob store of a data type. The type's state machine must include the operations of package fsm/blobs. The caller
+// must call Close.
 func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	flags := OptionsOf(env)
 	s := &Store{
@@ -57,7 +58,6 @@ func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 		typeID: owner.ID, typeName: owner.Name, buckets: NewBuckets(flags.Bucket, env.Dial), retention: flags.Keep,
 	}
 	env.Node.HandleGather(owner.Name+takeoverTopic, s.onTakeover)
-	env.OnClose(s.buckets.Close)
 
 	s.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_" + owner.Name + "_blob_failures_total", Help: "Calls to the bucket that failed, and reads that found damaged bytes.",
@@ -71,6 +71,9 @@ func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	}
 	return s, err
 }
+
+// Close closes the connections to the bucket.
+func (s *Store) Close() { s.buckets.Close() }
 
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() prometheus.Collector { return s.failures }

@@ -79,7 +79,12 @@ func startCluster(t *testing.T) *cluster {
 		t.Fatal(err)
 	}
 
-	return &cluster{api: pb.NewMetricsClient(nodes.Conn), databases: databases, writer: ingest.New(env, databases, s), engine: query.New(env, databases, s, "test queries", 1)}
+	c := &cluster{api: pb.NewMetricsClient(nodes.Conn), databases: databases, writer: ingest.New(env, databases, s), engine: query.New(env, databases, s, "test queries", 1)}
+	t.Cleanup(func() {
+		c.writer.Close()
+		s.Close()
+	})
+	return c
 }
 
 // shiftedStorage adapts a Holdfast database to storage.Storage. The corpus uses timestamps near the Unix epoch, so the adapter

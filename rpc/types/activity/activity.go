@@ -61,6 +61,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	if s.store, err = store.Open(env); err != nil {
 		return nil, err
 	}
+	env.OnClose(s.store.Close)
 
 	if s.projects, err = project.Open(env, s.store.Blobs.HasBucket()); err != nil {
 		return nil, err
@@ -80,6 +81,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		HealthIssues:     func() []serve.HealthIssue { return append(s.store.Blobs.HealthIssues(), s.queries.HealthIssues()...) },
 		RotateSigningKey: s.rotateSigningKey,
 		UserData:         s.userData(),
+		Close:            leaderJob.Close,
 	}, nil
 }
 

@@ -88,6 +88,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
+	env.OnClose(blobStore.Close)
 
 	s := &service{node: env.Node, table: env.Table}
 	if s.signer, err = secret.Open(env); err != nil {
@@ -97,8 +98,11 @@ func open(env serve.Env) (*serve.Service, error) {
 	if s.spaces, err = space.Open(env, s.signer, blobStore.HasBucket()); err != nil {
 		return nil, err
 	}
+	env.OnClose(s.spaces.Close)
 
 	s.store = store.New(env, blobStore, s.spaces)
+	env.OnClose(s.store.Close)
+
 	if s.tus, err = tus.New(env.Table, s.store, s.spaces, s.signer); err != nil {
 		return nil, err
 	}
@@ -106,7 +110,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	jobs := leader.Start(env, blobStore, s.spaces, s.signer)
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), blobStore.Metrics(), jobs.Metrics()),
-		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues,
+		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues, Close: jobs.Close,
 		PausedWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate, UserData: s.userData(),
 	}, nil
 }

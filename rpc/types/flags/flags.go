@@ -67,7 +67,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 
-	usageService := usage.Open(env, s)
+	usageService := usage.Open(env.Node, s)
 	return &serve.Service{
 		Ops:            slices.Concat(definitionOps(s), usageService.Ops(), experimentService.Ops(), webhooks.Ops(), guard.New(s, env.Table).Ops(), flagd.Ops(env, s, usageService.Count)),
 		Protocol:       ofrep.New(env.Node, s, usageService.Count),
@@ -76,6 +76,10 @@ func open(env serve.Env) (*serve.Service, error) {
 		Effects:        webhooks.Effects,
 		PausedWork:     webhooks.HeldWork,
 		BeforeShutdown: usageService.Leave,
+		Close: func() {
+			usageService.Close()
+			webhooks.Close()
+		},
 	}, nil
 }
 

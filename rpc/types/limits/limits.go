@@ -66,15 +66,14 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
-	env.OnClose(resolver.Close)
 
 	l := &service{node: env.Node, resolver: resolver, decisions: newDecisions(), rules: newRuleDecisions()}
 	l.leases = newLeaser(l)
 	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, env.Log)
 	if err != nil {
+		resolver.Close()
 		return nil, err
 	}
-	env.OnClose(envoy.Close)
 
 	env.Node.HandleGather(topicTop, l.localTop)
 	p := &policies{node: env.Node, resolver: l.resolver, envoy: envoy, importing: make(chan struct{}, 1)}
@@ -115,6 +114,10 @@ func open(env serve.Env) (*serve.Service, error) {
 		Batch:          l.batch,
 		Metrics:        []prometheus.Collector{l.decisions.total, l.rules.total},
 		BeforeShutdown: l.leases.close,
+		Close: func() {
+			envoy.Close()
+			resolver.Close()
+		},
 	}, nil
 }
 

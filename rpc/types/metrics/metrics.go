@@ -74,6 +74,10 @@ func open(env serve.Env) (*serve.Service, error) {
 		Effects:      s.effects,
 		PausedWork:   s.Receivers.PausedWork,
 		HealthIssues: s.healthIssues,
+		Close: func() {
+			s.runner.Close()
+			s.leader.Close()
+		},
 	}, nil
 }
 
@@ -81,6 +85,7 @@ func (s *service) openParts(env serve.Env) (err error) {
 	if s.Store, err = store.Open(env); err != nil {
 		return err
 	}
+	env.OnClose(s.Store.Close)
 
 	if s.Databases, err = database.Open(env, s.Store.Blobs.HasBucket()); err != nil {
 		return err
@@ -93,8 +98,10 @@ func (s *service) openParts(env serve.Env) (err error) {
 	if s.Receivers, err = rules.OpenReceivers(env); err != nil {
 		return err
 	}
+	env.OnClose(s.Receivers.Close)
 
 	s.Writer = ingest.New(env, s.Databases, s.Store)
+	env.OnClose(s.Writer.Close)
 	return nil
 }
 

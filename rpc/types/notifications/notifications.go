@@ -75,7 +75,6 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
-	env.OnClose(providers.Close)
 
 	s := &service{
 		node: env.Node, table: env.Table, templates: shards.NewTemplates(env.Node), providers: providers, tickets: signer,
@@ -84,12 +83,14 @@ func open(env serve.Env) (*serve.Service, error) {
 	s.sender = sender.Start(sender.Config{
 		Node: env.Node, Log: env.Log, Templates: s.templates, Providers: providers, Tickets: signer, Zones: s.zones, InboxChanged: s.streams.changed,
 	})
-	env.OnClose(s.sender.Close)
-
 	return &serve.Service{
 		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
 		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
 		PausedWork: s.pausedWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave, UserData: s.userData(),
+		Close: func() {
+			s.sender.Close()
+			providers.Close()
+		},
 	}, nil
 }
 

@@ -9,17 +9,24 @@ import (
 
 // withNotices returns the combined service for sessions and back-channel logout.
 func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
+	base := s.service()
 	logout, err := notices.Open(env, s.describeNotice)
 	if err != nil {
+		base.Close()
 		return nil, err
 	}
 
-	combined := s.service()
+	combined := *base
 	combined.Ops, combined.Metrics = append(combined.Ops, logout.Ops...), append(combined.Metrics, logout.Metrics...)
 	combined.Caps = logout.Caps
 	combined.Effects = logout.Effects
 	combined.PausedWork = logout.PausedWork
-	return combined, nil
+
+	combined.Close = func() {
+		logout.Close()
+		base.Close()
+	}
+	return &combined, nil
 }
 
 // describeNotice decrypts a back-channel logout notice and describes the session that ended. It returns the zero value for internal

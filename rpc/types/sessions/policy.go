@@ -80,14 +80,19 @@ type policy struct {
 type policies struct {
 	node  serve.Node
 	table atomic.Pointer[policyTable]
+	stop  func()
 }
 
-func newPolicies(env serve.Env) (*policies, error) {
-	p := &policies{node: env.Node}
+func newPolicies(n serve.Node) (*policies, error) {
+	p := &policies{node: n}
 
 	// If a refresh fails, the previous policies remain in use. The node itself stops if its catalog is unreadable.
-	env.OnClose(env.Node.WatchCatalog(func() { _ = p.refresh() }))
-	return p, p.refresh()
+	p.stop = n.WatchCatalog(func() { _ = p.refresh() })
+	if err := p.refresh(); err != nil {
+		p.stop()
+		return nil, err
+	}
+	return p, nil
 }
 
 func (p *policies) refresh() error {

@@ -60,15 +60,11 @@ type service struct {
 }
 
 func open(env serve.Env) (*service, error) {
-	policies, err := newPolicies(env)
+	policies, err := newPolicies(env.Node)
 	if err != nil {
 		return nil, err
 	}
-
-	s := &service{node: env.Node, cipher: env.Cipher, policies: policies, activity: newActivityBatcher(env.Node, policies, env.Log), closing: env.Closing}
-	env.OnClose(s.activity.close)
-	env.OnClose(s.streams.Wait)
-	return s, nil
+	return &service{node: env.Node, cipher: env.Cipher, policies: policies, activity: newActivityBatcher(env.Node, policies, env.Log), closing: env.Closing}, nil
 }
 
 // service returns the service's operations. The numbers are their frame opcodes, which differ from the opcodes in the Raft log.
@@ -106,6 +102,11 @@ func (s *service) service() *serve.Service {
 		Engine:   s,
 		UserData: s.userData(),
 		Metrics:  []prometheus.Collector{newCollector(s.node), s.activity.signalsTotal},
+		Close: func() {
+			s.streams.Wait()
+			s.activity.close()
+			s.policies.stop()
+		},
 	}
 }
 

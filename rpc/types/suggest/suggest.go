@@ -103,14 +103,16 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 
 	memory := cmp.Or(int(serve.OptionsOf(env, func() *Options { return new(Options) }).Memory), cmp.Or(env.Memory, memoryInTests)/4)
 	s.copies = copies.New(env, s.indexes, int64(memory))
-	env.OnClose(s.copies.Close)
-	env.OnClose(s.collector.Close)
 	s.declareMetrics()
 
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.redeem, Metrics: []prometheus.Collector{s.queries, s.events, s.copies.Metrics()},
 		HealthIssues: s.copies.HealthIssues, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
 		UserData: s.userData(),
+		Close: func() {
+			s.collector.Close()
+			s.copies.Close()
+		},
 	}, nil
 }
 

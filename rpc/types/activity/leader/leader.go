@@ -46,9 +46,11 @@ type Leader struct {
 
 	written *prometheus.CounterVec
 	failed  prometheus.Counter
+
+	stop func()
 }
 
-// Start returns a Leader, which runs until env.Table is closed.
+// Start returns a Leader. The caller must call Close.
 func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 	l := &Leader{node: env.Node, log: env.Log, projects: projects, store: s, fileSem: make(chan struct{}, 1)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -58,13 +60,16 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 		Name: "holdfast_activity_file_failures_total", Help: "Attempts to flush or rewrite a partition that have failed.",
 	})
 
-	env.OnClose(leaderjob.Start(context.Background(), env.Node, project.Settings.Name, leadershipCheckInterval,
-		l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace))
+	l.stop = leaderjob.Start(context.Background(), env.Node, project.Settings.Name, leadershipCheckInterval,
+		l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
 	return l
 }
 
 // Metrics returns the leader's metrics.
 func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
+
+// Close stops all jobs and waits for them to exit.
+func (l *Leader) Close() { l.stop() }
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {

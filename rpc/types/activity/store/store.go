@@ -36,7 +36,7 @@ type Store struct {
 	quotas  quota.Tracker
 }
 
-// Open returns a store, which closes with env.Table.
+// Open returns a store. The caller must call Close.
 func Open(env serve.Env) (_ *Store, err error) {
 	s := &Store{node: env.Node, Writer: columnar.NewWriter()}
 	if s.codec, err = event.NewCodec(); err != nil {
@@ -50,8 +50,13 @@ func Open(env serve.Env) (_ *Store, err error) {
 	s.batcher = pages.New(env.Node, func(partition string, chunks []*chunk) fsm.Call {
 		return Call(machine.OpAppend, s.pageOf([]byte(partition), chunks...))
 	})
-	env.OnClose(s.batcher.Close)
 	return s, nil
+}
+
+// Close stops the page batcher and closes the blob store.
+func (s *Store) Close() {
+	s.batcher.Close()
+	s.Blobs.Close()
 }
 
 // Call encodes a request for an operation of the activity state machine.

@@ -37,22 +37,29 @@ type Leader struct {
 	spaces          *space.Set
 	signer          *secret.Signer
 	webhookOutcomes *prometheus.CounterVec
+
+	stop func()
 }
 
-// Start returns a Leader, which runs until env.Table is closed.
+// Start returns a Leader. The caller must call Close.
 func Start(env serve.Env, blobStore *blobs.Store, spaces *space.Set, signer *secret.Signer) *Leader {
 	l := &Leader{node: env.Node, log: env.Log, tasks: queuespb.NewTasksClient(env.API), spaces: spaces, signer: signer}
 	l.webhookOutcomes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_webhooks_total", Help: "Calls to the webhooks of spaces: sent, failed, or failed for the last time (dropped).",
 	}, []string{"outcome"})
 
-	env.OnClose(leaderjob.Start(context.Background(), env.Node, secret.Settings.Name, leadershipCheckInterval,
-		l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLowOnSpace))
+	l.stop = leaderjob.Start(context.Background(), env.Node, secret.Settings.Name, leadershipCheckInterval,
+		l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLowOnSpace)
 	return l
 }
 
 // Metrics returns the leader's metrics.
 func (l *Leader) Metrics() prometheus.Collector { return l.webhookOutcomes }
+
+// Close stops all jobs and waits for them to exit.
+func (l *Leader) Close() {
+	l.stop()
+}
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {

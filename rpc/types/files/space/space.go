@@ -45,7 +45,7 @@ type Set struct {
 	hasBucket  bool
 }
 
-// Open watches the spaces in the catalog.
+// Open watches the spaces in the catalog. The caller must call Close.
 func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
 	s := &Set{Webhooks: webhook.NewSender(env, "files"), env: env, settings: settings, signer: signer, hasBucket: hasBucket}
@@ -55,6 +55,9 @@ func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	}
 	return s, err
 }
+
+// Close closes the webhook sender.
+func (s *Set) Close() { s.Webhooks.Close() }
 
 // Cap returns the cap on the number of spaces.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("file_spaces", catalog.MaxSettings) }

@@ -32,21 +32,20 @@ type Store struct {
 
 	apiKeyBuffers, publicBuffers bufferLimits
 
-	// closeCtx is cancelled when the service closes, which stops the writes that are still running after their clients disconnected.
+	// closeCtx is cancelled by Close.
 	closeCtx context.Context
+	cancel   context.CancelFunc
 
 	bytes   *prometheus.CounterVec
 	uploads *prometheus.CounterVec
 }
 
-// New returns a store, which closes with env.Table.
+// New returns a store. The caller must call Close.
 func New(env serve.Env, blobStore *blobs.Store, spaces *space.Set) *Store {
-	closeCtx, cancel := context.WithCancel(context.Background())
-	env.OnClose(cancel)
-
-	s := &Store{node: env.Node, blobs: blobStore, spaces: spaces, closeCtx: closeCtx}
+	s := &Store{node: env.Node, blobs: blobStore, spaces: spaces}
 	s.apiKeyBuffers, s.publicBuffers = newBufferLimits(env.Memory)
 	s.downloads = blobs.NewDownloads(blobStore, env.Memory)
+	s.closeCtx, s.cancel = context.WithCancel(context.Background())
 	s.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_bytes_total", Help: "Bytes of files that this node has stored (in) and sent (out).",
 	}, []string{"direction"})
@@ -58,6 +57,9 @@ func New(env serve.Env, blobStore *blobs.Store, spaces *space.Set) *Store {
 
 // Values of the metric label "event".
 const eventStarted, eventFinished, eventRejected, eventTooLarge, eventOverQuota = "started", "finished", "refused", "too_large", "over_quota"
+
+// Close cancels the writes that are still running after their clients disconnected.
+func (s *Store) Close() { s.cancel() }
 
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector{s.bytes, s.uploads} }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
@@ -34,9 +33,6 @@ var errDeleted = errors.New("the webhook was deleted")
 
 // supervise is a leader job that runs on the catalog's leader. It keeps one worker goroutine running per webhook.
 func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
-	var running sync.WaitGroup
-	defer running.Wait()
-
 	workers := make(map[uint64]context.CancelFunc)
 	for sleep.For(ctx, sleep.UntilTick(pollInterval)) == nil {
 		all := s.settings.All()
@@ -55,7 +51,7 @@ func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 			if workers[w.Value.Id] == nil {
 				ctx, stop := context.WithCancel(ctx)
 				workers[w.Value.Id] = stop
-				running.Go(func() { s.runWorker(ctx, w.Name, w.Value.Id) })
+				s.running.Go(func() { s.runWorker(ctx, w.Name, w.Value.Id) })
 			}
 		}
 	}

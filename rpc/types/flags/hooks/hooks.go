@@ -7,6 +7,7 @@ import (
 	"context"
 	"regexp"
 	"slices"
+	"sync"
 
 	"google.golang.org/protobuf/proto"
 
@@ -39,20 +40,30 @@ type Service struct {
 	flags    *store.Store
 	settings *serve.Settings[pb.StoredWebhook, *pb.StoredWebhook]
 	sender   *webhook.Sender
+	stop     context.CancelFunc
+	running  sync.WaitGroup
 }
 
-// Open starts the service, which runs until env.Table is closed.
+// Open starts the service. The caller must close it.
 func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	settings, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}
 
-	s := &Service{env: env, flags: flags, settings: settings, sender: webhook.NewSender(env, "flags")}
-	env.Go(func(ctx context.Context) {
+	ctx, stop := context.WithCancel(context.Background())
+	s := &Service{env: env, flags: flags, settings: settings, sender: webhook.NewSender(env, "flags"), stop: stop}
+	s.running.Go(func() {
 		leaderjob.WhileLeading(ctx, env.Node, leaderjob.Options{Catalog: true, Interval: pollInterval}, s.supervise)
 	})
 	return s, nil
+}
+
+// Close stops all deliveries.
+func (s *Service) Close() {
+	s.stop()
+	s.running.Wait()
+	s.sender.Close()
 }
 
 // Ops returns the operations.

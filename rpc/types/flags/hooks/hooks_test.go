@@ -121,6 +121,7 @@ func run(t *testing.T, test func(*fixture)) {
 			if s.Service, err = Open(env, sets); err != nil {
 				t.Fatal(err)
 			}
+			t.Cleanup(s.Close)
 		}
 
 		s.nodes[0].isLeader.Store(true)

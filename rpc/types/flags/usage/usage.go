@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -30,20 +31,23 @@ type Service struct {
 	node    serve.Node
 	flags   *store.Store
 	counter *tally.Counter
+	stop    context.CancelFunc
+	running sync.WaitGroup
 
 	evaluations   *prometheus.CounterVec
 	byNode, bySDK prometheus.Counter
 }
 
-// Open starts the service, which runs until env.Table is closed.
-func Open(env serve.Env, flags *store.Store) *Service {
-	s := &Service{node: env.Node, flags: flags, counter: tally.New()}
+// Open starts the service. The caller must close it.
+func Open(node serve.Node, flags *store.Store) *Service {
+	ctx, stop := context.WithCancel(context.Background())
+	s := &Service{node: node, flags: flags, counter: tally.New(), stop: stop}
 	s.evaluations = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_flag_evaluations_total", Help: "Evaluations of flags that this node made, or that SDKs reported to it.",
 	}, []string{"source"})
 	s.byNode, s.bySDK = s.evaluations.WithLabelValues("node"), s.evaluations.WithLabelValues("sdk")
 
-	env.Go(func(ctx context.Context) {
+	s.running.Go(func() {
 		for sleep.For(ctx, tally.Interval) == nil {
 			s.flush(ctx, tally.Interval)
 		}
@@ -71,6 +75,12 @@ func (s *Service) Count(id store.ID, key, variant string) {
 
 // Leave flushes the buffered evaluation counts before the node shuts down.
 func (s *Service) Leave(ctx context.Context) { s.flush(ctx, leaveTimeout) }
+
+// Close stops the periodic flush.
+func (s *Service) Close() {
+	s.stop()
+	s.running.Wait()
+}
 
 // flush sends the buffered counts to their shards. A failed report is kept for the next flush only if it definitely had no
 // effect, so that no evaluation is counted twice.

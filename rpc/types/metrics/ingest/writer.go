@@ -46,13 +46,12 @@ type run struct {
 // Values of the "outcome" label.
 const outcomeStored, outcomeRejected, outcomeShed = "stored", "refused", "thinned"
 
-// New returns a Writer. Pending writes fail when env.Table is closed.
+// New returns a Writer. The caller must call Close.
 func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	w := &Writer{
 		node: env.Node, databases: databases, store: s, batcher: pages.New(env.Node, encode),
 		declared: newDeclarationCache(store.MemoryOf(env) / 8), names: newNames(s), queue: newQueue(),
 	}
-	env.OnClose(w.batcher.Close)
 
 	w.samples = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_metrics_samples_total", Help: "Samples that this node has stored, has rejected permanently, or has shed under load because of their low priority.",
@@ -62,6 +61,9 @@ func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	}
 	return w
 }
+
+// Close fails all pending writes.
+func (w *Writer) Close() { w.batcher.Close() }
 
 // Metrics returns the writer's metrics.
 func (w *Writer) Metrics() prometheus.Collector { return w.samples }

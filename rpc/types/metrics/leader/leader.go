@@ -48,9 +48,11 @@ type Leader struct {
 
 	written *prometheus.CounterVec
 	failed  prometheus.Counter
+
+	stop func()
 }
 
-// Start returns a Leader, which runs until env.Table is closed.
+// Start returns a Leader. The caller must call Close.
 func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 	l := &Leader{node: env.Node, log: env.Log, databases: databases, store: s, memory: semaphore.NewWeighted(machine.CompactionThreshold)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -60,13 +62,16 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 		Name: "holdfast_metrics_segment_failures_total", Help: "Attempts to compact, downsample, expire or move the samples of a metric that have failed.",
 	})
 
-	env.OnClose(leaderjob.Start(context.Background(), env.Node, database.Settings.Name, leadershipCheckInterval,
-		l.runAsLeader, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace))
+	l.stop = leaderjob.Start(context.Background(), env.Node, database.Settings.Name, leadershipCheckInterval,
+		l.runAsLeader, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
 	return l
 }
 
 // Metrics returns the leader job's Prometheus collectors.
 func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
+
+// Close stops all background work and waits for it.
+func (l *Leader) Close() { l.stop() }
 
 // term is the state of the job for one shard while this node leads it.
 type term struct {

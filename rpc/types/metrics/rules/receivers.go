@@ -64,11 +64,14 @@ type Receivers struct {
 	settings *serve.Settings[pb.MetricReceiver, *pb.MetricReceiver]
 }
 
-// OpenReceivers watches the receivers.
+// OpenReceivers watches the receivers. The caller must call Close.
 func OpenReceivers(env serve.Env) (*Receivers, error) {
 	settings, err := ReceiverSettings.Open(env)
 	return &Receivers{env.Node, env.Cipher, webhook.NewSender(env, "metrics"), settings}, err
 }
+
+// Close closes the webhook sender.
+func (r *Receivers) Close() { r.sender.Close() }
 
 // Cap returns the limit on the number of receivers.
 func (r *Receivers) Cap() serve.Cap { return r.settings.Cap("metric_receivers", maxReceivers) }

@@ -43,9 +43,11 @@ type Runner struct {
 
 	evaluations, messages *prometheus.CounterVec
 	skipped               prometheus.Counter
+
+	stop func()
 }
 
-// Start returns a Runner, which runs until env.Table is closed.
+// Start returns a Runner. The caller must call Close.
 func Start(env serve.Env, parts Deps) *Runner {
 	const concurrency = 2
 	r := &Runner{Deps: parts, node: env.Node, log: env.Log}
@@ -66,7 +68,7 @@ func Start(env serve.Env, parts Deps) *Runner {
 		Name: "holdfast_metrics_skipped_ticks_total", Help: "Evaluations of groups that were left out, because they were more than ten minutes late.",
 	})
 
-	env.OnClose(leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader))
+	r.stop = leaderjob.Start(context.Background(), env.Node, FileSettings.Name, time.Second, r.runAsLeader)
 	return r
 }
 
@@ -77,6 +79,11 @@ func (r *Runner) Metrics() []prometheus.Collector {
 
 // HealthIssues implements serve.Service.HealthIssues.
 func (r *Runner) HealthIssues() []serve.HealthIssue { return r.engine.Limiter.HealthIssues() }
+
+// Close stops all background work and waits for it.
+func (r *Runner) Close() {
+	r.stop()
+}
 
 // read loads the stored state of a group. It returns an empty state if there is none.
 func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {

@@ -44,7 +44,7 @@ func MemoryOf(env serve.Env) int {
 	return cmp.Or(env.Memory, inTests)
 }
 
-// Open returns a store, which closes with env.Table.
+// Open returns a store. The caller must call Close.
 func Open(env serve.Env) (_ *Store, err error) {
 	const concurrency, window = 2, 256 << 10 // each concurrent encoder or decoder allocates its own tables
 	s := &Store{node: env.Node, cache: newCache(MemoryOf(env) / 16), maxCachedListBytes: MemoryOf(env) / 32}
@@ -60,6 +60,9 @@ func Open(env serve.Env) (_ *Store, err error) {
 	s.Blobs, err = blobs.Open(env, new(machine.Type()))
 	return s, err
 }
+
+// Close closes the connections to the bucket.
+func (s *Store) Close() { s.Blobs.Close() }
 
 // Compress compresses a segment with zstd.
 func (s *Store) Compress(raw []byte) []byte { return s.encoder.EncodeAll(raw, nil) }
