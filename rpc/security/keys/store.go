@@ -20,7 +20,6 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // kind is the catalog setting kind under which keys are stored. It must not change.
@@ -47,7 +46,6 @@ const (
 type store struct {
 	table         *serve.Table
 	node          serve.Node
-	unwatch       func()
 	revisionCheck *refresher    // asks the catalog leader for its revision and updates latest
 	diskSync      *refresher    // syncs the catalog, so that a crash does not bring a revoked key back
 	writeSem      chan struct{} // serializes calls of the change method on this node
@@ -109,14 +107,13 @@ func openStore(env serve.Env) (*store, error) {
 	s.revisionCheck = newRefresher(minRevisionCheckInterval, s.fetchLeaderRevision)
 	s.diskSync = newRefresher(0, func(context.Context) error { return s.node.SyncCatalog() })
 
-	s.unwatch = s.node.WatchCatalog(func() {
+	env.OnClose(s.node.WatchCatalog(func() {
 		if err := s.load(); err != nil {
 			env.Log.Error("cannot read the keys; clients with API keys or certificates cannot use this node", "error", err)
 		}
-	})
+	}))
 
 	if err := s.load(); err != nil {
-		s.unwatch()
 		return nil, err
 	}
 
@@ -326,7 +323,7 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 	}
 
 	for {
-		step, err := calls.BeginChange(ctx, s.node, kind)
+		step, err := serve.BeginChange(ctx, s.node, kind)
 		if err != nil {
 			return err
 		}
@@ -364,7 +361,7 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 
 // commitAudited commits an edit. If the node is installing a key on its own, without a client request, it also writes an audit
 // record.
-func (s *store) commitAudited(ctx context.Context, step *calls.CatalogChange, e edit, v *keySnapshot) error {
+func (s *store) commitAudited(ctx context.Context, step *serve.CatalogChange, e edit, v *keySnapshot) error {
 	if access.From(ctx) != nil || v.records[e.id] != nil || len(e.value.GetSecrets()) == 0 {
 		return s.commit(ctx, step, e, v.revision)
 	}
@@ -373,7 +370,7 @@ func (s *store) commitAudited(ctx context.Context, step *calls.CatalogChange, e 
 }
 
 // commit writes an edit to the catalog. It fails with fsm.Conflict unless the keys are still at revision base.
-func (s *store) commit(ctx context.Context, step *calls.CatalogChange, e edit, base uint64) error {
+func (s *store) commit(ctx context.Context, step *serve.CatalogChange, e edit, base uint64) error {
 	value, err := proto.Marshal(e.value)
 	if err != nil {
 		return err

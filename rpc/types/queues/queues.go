@@ -74,12 +74,8 @@ type Engine struct {
 
 // EngineOf returns the engine of a node, or nil if the node does not serve task queues.
 func EngineOf(local serve.Local) *Engine {
-	for _, s := range local.Services() {
-		if e, ok := s.Engine.(*Engine); ok {
-			return e
-		}
-	}
-	return nil
+	e, _ := serve.EngineOf[*Engine](local.Table)
+	return e
 }
 
 func open(env serve.Env) (*serve.Service, error) {
@@ -102,13 +98,13 @@ func open(env serve.Env) (*serve.Service, error) {
 	e.work.Go(func() {
 		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheckInterval, Wake: e.checkLeadership}, e.wakeWaiters, deliveries.Run)
 	})
+	env.OnClose(func() {
+		cancel()
+		e.work.Wait()
+	})
 
 	return &serve.Service{
 		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues,
 		PausedWork: e.pausedWork,
-		Close: func() {
-			cancel()
-			e.work.Wait()
-		},
 	}, nil
 }
