@@ -174,6 +174,7 @@ var neverIgnored = []protoreflect.Name{
 // output-only members with a warning, and leaves unknown ones for the decoder to reject.
 func (b *body) responseAsRequest(text []byte, m protoreflect.Message) []byte {
 	var members, ignored []string
+	isResponse := false
 	for name, value := range gjson.ParseBytes(text).ForEach {
 		f := cmp.Or(b.resource.Fields().ByTextName(name.Str), b.resource.Fields().ByJSONName(name.Str))
 		isSet := value.Type != gjson.Null && value.Type != gjson.False
@@ -181,22 +182,28 @@ func (b *body) responseAsRequest(text []byte, m protoreflect.Message) []byte {
 		case f == nil || fieldNamed(m, name.Str) != nil, isSet && slices.Contains(neverIgnored, b.resource.Name()+"."+f.Name()):
 			members = append(members, name.Raw+":"+value.Raw)
 		case f.Message() == m.Descriptor(): // the response wraps the request, as a queue wraps its settings
+			if !value.IsObject() {
+				return text
+			}
+			isResponse = true
 			for name, value := range value.ForEach {
 				members = append(members, name.Raw+":"+value.Raw)
 			}
 		case name.Str == "revision" && value.Raw != "0": // the put is conditional, as for resources whose request has a revision
+			isResponse = true
 			members = append(members, `"expected_revision":`+value.Raw)
 		default:
+			isResponse = isResponse || name.Str != "paused" // if paused is the only such member, the client is trying to set it
 			ignored = append(ignored, name.Str)
 		}
 	}
-
-	// Without any other output-only member, paused does not come from a response: the client is trying to set it.
-	if len(ignored) == 0 || slices.Equal(ignored, []string{"paused"}) {
+	if !isResponse {
 		return text
 	}
 
-	serve.Warnf(b.ctx, "these fields are output-only and were ignored: %s", strings.Join(ignored, ", "))
+	if len(ignored) > 0 {
+		serve.Warnf(b.ctx, "these fields are output-only and were ignored: %s", strings.Join(ignored, ", "))
+	}
 	slices.Sort(members) // the wrapper and the request both have the resource's name
 	return []byte("{" + strings.Join(slices.Compact(members), ",") + "}")
 }

@@ -178,7 +178,7 @@ func TextTable(lines ...string) *Table {
 // ReplaceFile atomically writes a file that only its owner can read, unless write changes its mode. If write fails, an existing file
 // is left unchanged.
 func ReplaceFile(path string, write func(*os.File) error) error {
-	f, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*")
+	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*") // hidden, in case the process is killed
 	if err != nil {
 		return err
 	}
