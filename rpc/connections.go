@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/preauth"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -91,9 +92,7 @@ func (l *LimitedListener) Accept() (net.Conn, error) {
 
 		wait, ok := l.admit(c)
 		for wait > 0 {
-			select {
-			case <-time.After(wait):
-			case <-l.closed:
+			if sleep.ClosedWithin(wait, l.closed) {
 				_ = raw.Close()
 				return nil, net.ErrClosed
 			}

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -120,10 +121,8 @@ func (t *transfer) interruptAfter(credential, shutdown context.Context) (stop fu
 			return
 		case <-credential.Done():
 		case <-shutdown.Done():
-			select {
-			case <-done:
+			if sleep.ClosedWithin(transferGrace, done) {
 				return
-			case <-time.After(transferGrace):
 			}
 		}
 

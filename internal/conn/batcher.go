@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -39,8 +40,8 @@ const (
 type batcher struct {
 	conn  *Conn
 	shard uint32
-	query bool          // whether the operations are queries rather than commands
-	wake  chan struct{} // wakes run
+	query bool         // whether the operations are queries rather than commands
+	wake  sleep.Wakeup // wakes run
 
 	mu              sync.Mutex
 	waiting         []*operation        // not yet in a frame, oldest first
@@ -65,7 +66,7 @@ func (c *Conn) batcherFor(shard uint32, query bool) (*batcher, error) {
 	key := batcherKey{shard, query}
 	b := c.batchers[key]
 	if b == nil {
-		b = &batcher{conn: c, shard: shard, query: query, inflight: make(map[uint64]struct{}), wake: make(chan struct{}, 1)}
+		b = &batcher{conn: c, shard: shard, query: query, inflight: make(map[uint64]struct{}), wake: sleep.NewWakeup()}
 		c.goroutines.Go(b.run)
 		c.batchers[key] = b
 	}
@@ -96,10 +97,7 @@ func (b *batcher) signal() {
 	}
 
 	b.wakePending = true
-	select {
-	case b.wake <- struct{}{}:
-	default:
-	}
+	b.wake.Signal()
 }
 
 // run sends frames whenever it is signaled, until the Conn is closed.

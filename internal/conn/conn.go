@@ -59,7 +59,7 @@ type Conn struct {
 	operations         sync.Pool    // of *operation; not global, because their channels must stay in one synctest bubble
 
 	online           chan struct{} // closed when the first cluster map has arrived
-	refreshRequested chan struct{} // wakes refreshLoop
+	refreshRequested sleep.Wakeup  // wakes refreshLoop
 
 	ctx        context.Context // canceled by Close
 	stop       context.CancelFunc
@@ -109,7 +109,7 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	c := &Conn{
 		cfg:              cfg,
 		online:           make(chan struct{}),
-		refreshRequested: make(chan struct{}, 1),
+		refreshRequested: sleep.NewWakeup(),
 		refreshing:       make(chan struct{}, 1),
 		foreignOrigins:   make(map[string]bool),
 		conns:            make(map[string]*grpc.ClientConn),

@@ -94,12 +94,7 @@ func (c *Conn) nextFetchTargets() []string {
 const maxMapAge = 15 * time.Second
 
 // refreshSoon asks refreshLoop to fetch the cluster map. It does not block.
-func (c *Conn) refreshSoon() {
-	select {
-	case c.refreshRequested <- struct{}{}:
-	default:
-	}
-}
+func (c *Conn) refreshSoon() { c.refreshRequested.Signal() }
 
 // refreshLoop refreshes the cluster map when it is older than maxMapAge or refreshSoon was called, until the Conn is closed. If
 // the client started offline, it first waits for the cluster.

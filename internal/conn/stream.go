@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // stream multiplexes frames for all shards over one gRPC stream to a node. Responses may arrive in any order and are matched
@@ -21,7 +22,7 @@ import (
 type stream struct {
 	ctx    context.Context
 	cancel context.CancelFunc
-	wake   chan struct{} // wakes the writer
+	wake   sleep.Wakeup // wakes the writer
 
 	mu      sync.Mutex
 	queue   []*pb.FrameRequest                        // not yet written
@@ -53,10 +54,7 @@ func (c *Conn) send(addr string, req *pb.FrameRequest, done func(*pb.FrameRespon
 	s.pending[req.Id] = done
 	s.queue = append(s.queue, req)
 
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
+	s.wake.Signal()
 	return nil
 }
 
@@ -80,7 +78,7 @@ func (c *Conn) stream(addr string) (*stream, error) {
 		return nil, err
 	}
 
-	s := &stream{pending: make(map[uint64]func(*pb.FrameResponse, error)), wake: make(chan struct{}, 1)}
+	s := &stream{pending: make(map[uint64]func(*pb.FrameResponse, error)), wake: sleep.NewWakeup()}
 	s.ctx, s.cancel = context.WithCancel(c.ctx)
 	c.streams[addr] = s
 	c.goroutines.Go(func() { s.run(conn, c.withAdvice) })

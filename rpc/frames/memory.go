@@ -56,10 +56,7 @@ func responseMemory(resp *pb.FrameResponse) int64 {
 func (s *stream) addMemory(n int64) {
 	total := s.memory.Add(n)
 	if n < 0 && total < maxStreamMemory {
-		select {
-		case s.freed <- struct{}{}:
-		default:
-		}
+		s.freed.Signal()
 	}
 
 	s.reservation.ForceReserve(n)

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -72,11 +73,11 @@ type stream struct {
 	account   access.Account
 	inflight  chan struct{}  // semaphore with one element for each frame whose response has not been sent
 	queries   sync.WaitGroup // goroutines that run handleQueries
-	wake      chan struct{}  // wakes the writer
+	wake      sleep.Wakeup   // wakes the writer
 
 	memory      atomic.Int64        // bytes held by the stream's requests and responses
 	reservation *budget.Reservation // charges the same bytes to the node's budget
-	freed       chan struct{}       // wakes the reader when memory has dropped below maxStreamMemory
+	freed       sleep.Wakeup        // wakes the reader when memory has dropped below maxStreamMemory
 
 	// Used only by the reader.
 	owner     uint64 // cached value for fsm.Frame.Owner
@@ -96,8 +97,8 @@ func newStream(ctx context.Context, srv *Server) *stream {
 		account:     account,
 		reservation: srv.budget.NewReservation(account),
 		inflight:    make(chan struct{}, maxFrames),
-		wake:        make(chan struct{}, 1),
-		freed:       make(chan struct{}, 1),
+		wake:        sleep.NewWakeup(),
+		freed:       sleep.NewWakeup(),
 	}
 }
 
@@ -241,10 +242,7 @@ func (s *stream) respond(req *pb.PackedFrame, r *reply) {
 	s.addMemory(responseMemory(&r.FrameResponse) - requestMemory(req))
 	s.queue = append(s.queue, r)
 
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
+	s.wake.Signal()
 }
 
 // end drops all queued responses and makes respond drop future ones.

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Process is a started process. Its methods are safe for concurrent use, also after it has exited.
@@ -101,12 +103,10 @@ func (p *Process) Wait() error {
 func (p *Process) Stop(timeout time.Duration) error {
 	_ = p.Signal(syscall.SIGTERM) // if the process has already exited, its exit status is the result
 
-	select {
-	case <-p.exited:
-		return p.err
-	case <-time.After(timeout):
+	if !sleep.ClosedWithin(timeout, p.exited) {
 		return fmt.Errorf("still running %v after SIGTERM", timeout)
 	}
+	return p.err
 }
 
 // Kill sends SIGKILL and waits until the process has exited.

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -116,10 +117,7 @@ func (s *service) writeProfile(w io.Writer, req *pb.ProfileRequest) error {
 		}
 
 		defer stop()
-		select {
-		case <-time.After(time.Duration(cmp.Or(req.Seconds, maxProfileSeconds)) * time.Second):
-		case <-s.draining:
-		}
+		sleep.ClosedWithin(time.Duration(cmp.Or(req.Seconds, maxProfileSeconds))*time.Second, s.draining)
 		return nil
 	}
 

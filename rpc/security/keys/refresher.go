@@ -16,7 +16,7 @@ const stepTimeout = 2 * time.Second
 type refresher struct {
 	do          func(context.Context) error
 	minInterval time.Duration // between the end of one round and the start of the next
-	requested   chan struct{}
+	requested   sleep.Wakeup
 	first       *refreshRound                // the first round after startup
 	next        atomic.Pointer[refreshRound] // the round that new requests join
 	lastStart   atomic.Pointer[time.Time]
@@ -29,7 +29,7 @@ type refreshRound struct {
 }
 
 func newRefresher(minInterval time.Duration, do func(context.Context) error) *refresher {
-	f := &refresher{do: do, minInterval: minInterval, requested: make(chan struct{}, 1), first: &refreshRound{done: make(chan struct{})}}
+	f := &refresher{do: do, minInterval: minInterval, requested: sleep.NewWakeup(), first: &refreshRound{done: make(chan struct{})}}
 	f.next.Store(f.first)
 	return f
 }
@@ -57,10 +57,7 @@ func (f *refresher) run(ctx context.Context) {
 // request schedules a round and returns it. The round is guaranteed to start after the call.
 func (f *refresher) request() *refreshRound {
 	r := f.next.Load()
-	select {
-	case f.requested <- struct{}{}:
-	default:
-	}
+	f.requested.Signal()
 	return r
 }
 

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -26,7 +28,7 @@ type Conn struct {
 	trusted       atomic.Bool
 	readAllowance atomic.Int64  // bytes that may still be read while unauthenticated
 	dequeued      chan struct{} // closed when the connection stops being unauthenticated: it is trusted or closed
-	allowed       chan struct{} // wakes Read after Allow
+	allowed       sleep.Wakeup  // wakes Read after Allow
 
 	// Guarded by l.mu.
 	from       *address      // nil if the address has no limits, or the connection is closed
@@ -57,10 +59,7 @@ func (c *Conn) Trust() {
 // must account for the memory that those bytes use.
 func (c *Conn) Allow(bytes int64) {
 	c.readAllowance.Add(bytes)
-	select {
-	case c.allowed <- struct{}{}:
-	default:
-	}
+	c.allowed.Signal()
 }
 
 // Begin reports whether a request may start. An unauthenticated connection is subject to its address's rate limit, and may

@@ -14,6 +14,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Defaults of Limits.
@@ -93,7 +95,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 			return nil, err
 		}
 
-		c := &Conn{Conn: raw, l: l, dequeued: make(chan struct{}), allowed: make(chan struct{}, 1)}
+		c := &Conn{Conn: raw, l: l, dequeued: make(chan struct{}), allowed: sleep.NewWakeup()}
 		if reason := l.admitAddress(c); reason != "" {
 			l.onReject(reason)
 			_ = raw.Close()

@@ -50,7 +50,7 @@ type Set struct {
 // waitList is the FIFO wait list for one queue and filter. One goroutine serves it.
 type waitList struct {
 	waiters list.List
-	changed chan struct{}
+	changed sleep.Wakeup
 	cancel  context.CancelFunc
 }
 
@@ -82,10 +82,7 @@ func (r *Set) Notify(queue string) {
 	defer r.mu.Unlock()
 
 	for _, l := range r.queues[queue] {
-		select {
-		case l.changed <- struct{}{}:
-		default:
-		}
+		l.changed.Signal()
 	}
 }
 
@@ -125,7 +122,7 @@ func (r *Set) join(queue, filter string, w *waiter) (leave func(), err error) {
 		return nil, ErrFull
 	case l == nil:
 		ctx, cancel := context.WithCancel(r.ctx)
-		l = &waitList{changed: make(chan struct{}, 1), cancel: cancel}
+		l = &waitList{changed: sleep.NewWakeup(), cancel: cancel}
 		if r.queues[queue] == nil {
 			r.queues[queue] = make(map[string]*waitList)
 		}

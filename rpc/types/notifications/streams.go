@@ -12,6 +12,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -39,11 +40,11 @@ type streams struct {
 	slots    tenant.Semaphore
 
 	mu      sync.Mutex
-	waiters map[string]map[chan struct{}]bool // the wake-up channels of the long polls that wait on this node, by user id
+	waiters map[string]map[sleep.Wakeup]bool // the wake-up channels of the long polls that wait on this node, by user id
 }
 
 func newStreams(env serve.Env) *streams {
-	s := &streams{node: env.Node, draining: env.Draining, slots: tenant.Semaphore{Max: maxStreams, MaxPerPublic: maxUserStreams}, waiters: make(map[string]map[chan struct{}]bool)}
+	s := &streams{node: env.Node, draining: env.Draining, slots: tenant.Semaphore{Max: maxStreams, MaxPerPublic: maxUserStreams}, waiters: make(map[string]map[sleep.Wakeup]bool)}
 	env.Node.HandleLeader(waitTopic, s.waitAtLeader)
 	return s
 }
@@ -57,12 +58,9 @@ func (s *streams) changed(user string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	wake := func(waiters map[chan struct{}]bool) {
+	wake := func(waiters map[sleep.Wakeup]bool) {
 		for wakeCh := range waiters {
-			select {
-			case wakeCh <- struct{}{}:
-			default:
-			}
+			wakeCh.Signal()
 		}
 	}
 
@@ -75,13 +73,13 @@ func (s *streams) changed(user string) {
 }
 
 // watch returns a channel that is signaled whenever the user's inbox may have changed. Calling stop unregisters the channel.
-func (s *streams) watch(user string) (wakeCh chan struct{}, stop func()) {
-	wakeCh = make(chan struct{}, 1)
+func (s *streams) watch(user string) (wakeCh sleep.Wakeup, stop func()) {
+	wakeCh = sleep.NewWakeup()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	if s.waiters[user] == nil {
-		s.waiters[user] = make(map[chan struct{}]bool)
+		s.waiters[user] = make(map[sleep.Wakeup]bool)
 	}
 
 	s.waiters[user][wakeCh] = true

@@ -15,6 +15,7 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -65,8 +66,8 @@ type Engine struct {
 
 	ctx             context.Context // cancelled when the service is closed
 	work            sync.WaitGroup
-	checkLeadership chan struct{} // triggers an early leadership check
-	waiterSets      sync.Map      // shard id → *waiters.Set, for the shards that this node leads
+	checkLeadership sleep.Wakeup // triggers an early leadership check
+	waiterSets      sync.Map     // shard id → *waiters.Set, for the shards that this node leads
 	polls           tenant.Semaphore
 	usage           *usageCache
 	scheduleCache   scheduleCache
@@ -82,7 +83,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{
 		node: env.Node, log: env.Log, limits: limitspb.NewLimitsClient(env.API), draining: env.Draining,
-		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, checkLeadership: make(chan struct{}, 1),
+		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, checkLeadership: sleep.NewWakeup(),
 	}
 
 	e.polls.Max, e.usage, e.scheduleCache.names = maxPolls, newUsageCache(ctx, e), make(map[string]bool)

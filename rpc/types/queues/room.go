@@ -172,10 +172,7 @@ func (e *Engine) waitUntilReady(ctx context.Context, shard uint32, req *state.Po
 	waiterSet, ok := e.waiterSets.Load(shard)
 	r, here := e.node.Replica(shard)
 	if !ok || !here {
-		select {
-		case e.checkLeadership <- struct{}{}:
-		default:
-		}
+		e.checkLeadership.Signal()
 		return nil, fsm.ErrNotLeader
 	}
 

@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/inject"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -37,7 +38,7 @@ func (s *service) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.Fo
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 
-	f := &follower{wake: make(chan struct{}, 1), pings: make(chan uint64, 1)}
+	f := &follower{wake: sleep.NewWakeup(), pings: make(chan uint64, 1)}
 	if allowed := tenant.From(ctx, access.Read, access.Sessions); !allowed.All() {
 		f.userID = s.userID
 		f.maySee = allowed.Has
@@ -140,7 +141,7 @@ type follower struct {
 	mu     sync.Mutex
 	events []shardEvent
 	behind bool // events were lost, so the stream must close
-	wake   chan struct{}
+	wake   sleep.Wakeup
 	pings  chan uint64
 	userID func(sessions.Event) string // nil if the follower needs no user ids
 	maySee func(user string) bool      // authorizes events by user id; nil if the client may see all users
@@ -182,10 +183,7 @@ func (f *follower) applied(index uint64, at fsm.Time, events []fsm.Event) {
 	}
 
 	f.behind = f.behind || len(events) == 0 || len(f.events) > maxEvents
-	select {
-	case f.wake <- struct{}{}:
-	default:
-	}
+	f.wake.Signal()
 }
 
 var eventNames = [...]string{

@@ -114,7 +114,7 @@ type Table[K comparable] struct {
 	ttl          time.Duration
 
 	stripes  [numStripes]stripe[K]
-	keyAdded chan struct{} // signals that a key was added
+	keyAdded sleep.Wakeup // signals that a key was added
 	closeCtx context.Context
 	cancel   context.CancelFunc
 	wg       sync.WaitGroup
@@ -154,7 +154,7 @@ type grant struct {
 
 // New returns a table. hash distributes the keys over the lock stripes. Close must be called to stop it.
 func New[K comparable](requestLease RequestFunc[K], hash func(K) uint64) *Table[K] {
-	t := &Table[K]{requestLease: requestLease, hash: hash, ttl: DefaultTTL, keyAdded: make(chan struct{}, 1)}
+	t := &Table[K]{requestLease: requestLease, hash: hash, ttl: DefaultTTL, keyAdded: sleep.NewWakeup()}
 	for i := range t.stripes {
 		t.stripes[i].buckets = make(map[K]*bucket)
 	}
@@ -237,10 +237,7 @@ func (t *Table[K]) bucket(s *stripe[K], key K, now time.Time) *bucket {
 	if b == nil {
 		b = &bucket{lastRequestAt: now, want: minWant}
 		s.buckets[key] = b
-		select {
-		case t.keyAdded <- struct{}{}:
-		default:
-		}
+		t.keyAdded.Signal()
 	}
 	return b
 }

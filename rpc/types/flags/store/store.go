@@ -49,6 +49,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -106,14 +107,8 @@ func Open(env serve.Env) (*Store, error) {
 	}
 
 	// Subscribe before the first load, so that no change is missed. Notifications are coalesced.
-	notify := make(chan struct{}, 1)
-	unwatch := s.node.WatchCatalog(func() {
-		select {
-		case notify <- struct{}{}:
-		default:
-		}
-	})
-	env.OnClose(unwatch)
+	notify := sleep.NewWakeup()
+	env.OnClose(s.node.WatchCatalog(notify.Signal))
 
 	if err := s.refresh(); err != nil {
 		return nil, fmt.Errorf("load the feature flags: %w", err)

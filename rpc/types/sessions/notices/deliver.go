@@ -31,21 +31,11 @@ const (
 	maxInFlight = 8
 )
 
-// signal wakes a goroutine. It must have capacity 1, so that notifications coalesce and never block.
-type signal chan struct{}
-
-func (s signal) notify() {
+// awaitSignal blocks until wakeup is signaled or ctx is canceled. It also returns after idleInterval, because failures under a former
+// leader are not signaled.
+func awaitSignal(ctx context.Context, wakeup sleep.Wakeup) {
 	select {
-	case s <- struct{}{}:
-	default:
-	}
-}
-
-// wait blocks until s is notified or ctx is canceled. It also returns after idleInterval, because failures under a former leader are not
-// signaled.
-func (s signal) wait(ctx context.Context) {
-	select {
-	case <-s:
+	case <-wakeup:
 	case <-time.After(idleInterval):
 	case <-ctx.Done():
 	}
@@ -104,7 +94,7 @@ func (s *service) deliverShard(ctx context.Context, shard uint32, replica serve.
 		}
 
 		c := &deliveryWorker{
-			service: s, shard: shard, receiver: r, encode: encodeEvent, failed: make(signal, 1), dropBefore: dropBefore,
+			service: s, shard: shard, receiver: r, encode: encodeEvent, failed: sleep.NewWakeup(), dropBefore: dropBefore,
 			endpoint: webhook.Endpoint{Name: r.Receiver.Name, URL: r.Receiver.Url, Revision: max(r.Id, r.Revision)}, version: all.Version,
 		}
 		if r.Receiver.Protocol == protocolOIDC {
@@ -135,17 +125,17 @@ type deliveryWorker struct {
 	endpoint webhook.Endpoint
 	receiver *pb.StoredReceiver
 	encode   encoder
-	failed   signal // wakes deliverRetries after a failed first attempt
+	failed   sleep.Wakeup // wakes deliverRetries after a failed first attempt
 
 	dropBefore fsm.Time // older notices are discarded; see serve.AwaitDeliveries
 }
 
 // deliverFresh makes the first attempt for each notice.
 func (c *deliveryWorker) deliverFresh(ctx context.Context, replica serve.Replica) {
-	ended := make(signal, 1)
+	ended := sleep.NewWakeup()
 	defer replica.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 || slices.ContainsFunc(events, sessions.IsEnd) {
-			ended.notify()
+			ended.Signal()
 		}
 	})()
 
@@ -154,9 +144,9 @@ func (c *deliveryWorker) deliverFresh(ctx context.Context, replica serve.Replica
 		case err != nil:
 			_ = sleep.For(ctx, checkInterval) // the loop ends with ctx
 		case len(attempts.Outcomes) == 0:
-			ended.wait(ctx)
+			awaitSignal(ctx, ended)
 		case attempts.Error != "":
-			c.failed.notify()
+			c.failed.Signal()
 		}
 	}
 }
@@ -169,7 +159,7 @@ func (c *deliveryWorker) deliverRetries(ctx context.Context) {
 		case err != nil:
 			delay = checkInterval
 		case len(attempts.Outcomes) == 0:
-			c.failed.wait(ctx)
+			awaitSignal(ctx, c.failed)
 			backoff.Reset()
 			delay = backoff.Next()
 		case attempts.Error == "" || slices.Contains(attempts.Outcomes, pb.Attempts_DELIVERED):

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
@@ -53,11 +54,11 @@ type entry struct {
 	// usedAt is the time of the last query, in nanoseconds since createdAt.
 	usedAt    atomic.Int64
 	createdAt time.Time
-	wake      chan struct{}
+	wake      sleep.Wakeup
 }
 
 func newEntry(x index.Index, stop context.CancelFunc) *entry {
-	e := &entry{index: x, stop: stop, createdAt: time.Now(), wake: make(chan struct{}, 1)}
+	e := &entry{index: x, stop: stop, createdAt: time.Now(), wake: sleep.NewWakeup()}
 	e.latest.Store(&Copy{replaced: make(chan struct{})})
 	return e
 }
@@ -71,17 +72,10 @@ func (e *entry) idleFor(now time.Time) time.Duration {
 	return now.Sub(e.createdAt) - time.Duration(e.usedAt.Load())
 }
 
-func (e *entry) wakeFollower() {
-	select {
-	case e.wake <- struct{}{}:
-	default:
-	}
-}
-
 // invalidate makes queries wait for a refresh that begins after the call.
 func (e *entry) invalidate() {
 	e.invalidations.Add(1)
-	e.wakeFollower()
+	e.wake.Signal()
 }
 
 func (e *entry) publish(next Copy) {
@@ -116,7 +110,7 @@ func (e *entry) await(ctx context.Context, maxStale time.Duration) (*Copy, error
 			return nil, timeoutErr
 		}
 
-		e.wakeFollower()
+		e.wake.Signal()
 		select {
 		case <-c.replaced:
 		case <-time.After(remaining):
