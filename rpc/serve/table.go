@@ -291,14 +291,8 @@ func (t *Table) Caps() (caps []Cap) {
 	return caps
 }
 
-// Close closes all services, and then runs the functions passed to Env.OnClose. The services must no longer be in use.
+// Close closes all services by running the functions passed to Env.OnClose. The services must no longer be in use.
 func (t *Table) Close() {
-	for _, s := range t.services {
-		if s.Close != nil {
-			s.Close()
-		}
-	}
-
 	for _, cleanup := range slices.Backward(t.cleanups) {
 		cleanup()
 	}

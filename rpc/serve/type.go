@@ -161,8 +161,8 @@ type Env struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// OnClose registers f to run when the Table closes, even if Type.Open fails later. The functions run after every Service.Close, in
-// reverse order of registration. OnClose is for use during Type.Open, and is not safe for concurrent use.
+// OnClose registers f to run when the Table closes, even if Type.Open fails later. The functions run in reverse order of registration,
+// so a part stops before those that it was built from. OnClose is for use during Type.Open, and is not safe for concurrent use.
 func (e Env) OnClose(f func()) { e.Table.cleanups = append(e.Table.cleanups, f) }
 
 // Go runs f on a goroutine. When the Table closes, it cancels f's context and waits for f to return. The rules of OnClose apply.
@@ -242,8 +242,6 @@ type Service struct {
 	HealthIssues func() []HealthIssue
 	// BeforeShutdown is called when the node begins to shut down, while it still serves requests. It may be nil.
 	BeforeShutdown func(context.Context)
-	// Close is called once the service is no longer in use. It may be nil.
-	Close func()
 }
 
 // UserData declares how to count, export and erase what a data type stores about a user. Package rpc/operations/users authorizes

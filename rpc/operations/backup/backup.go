@@ -8,7 +8,6 @@ package backup
 import (
 	"cmp"
 	"context"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -94,21 +93,16 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 
 	ctx, stop := context.WithCancel(context.Background())
 	pins := newPins(ctx, s.node)
-	var wg sync.WaitGroup
+	env.OnClose(pins.wait)
+	env.OnClose(stop)
 
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
 		svc.Metrics = j.metrics()
 		svc.HealthIssues = j.healthIssues
-		wg.Go(func() { j.run(ctx) })
+		env.Go(j.run)
 	}
-
-	env.OnClose(func() {
-		stop()
-		wg.Wait()
-		pins.wait()
-	})
 	return svc
 }
 

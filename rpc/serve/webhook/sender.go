@@ -75,18 +75,16 @@ type attempt struct {
 	State, Error string
 }
 
-// NewSender returns the sender of the named data type. The caller must close it.
+// NewSender returns the sender of the named data type. Its idle connections are closed with env.Table.
 func NewSender(env serve.Env, dataType string) *Sender {
 	s := &Sender{
 		client: NewClient(env.Dial), node: env.Node, log: env.Log.With("type", dataType), topic: dataType + ".webhooks",
 		endpoints: make(map[string]*endpointState),
 	}
 	env.Node.HandleGather(s.topic, s.reportAttempts)
+	env.OnClose(s.client.Close)
 	return s
 }
-
-// Close closes idle connections.
-func (s *Sender) Close() { s.client.Close() }
 
 // stateOf returns the state of an endpoint, which it creates if necessary. The caller must hold s.mu.
 func (s *Sender) stateOf(e Endpoint) *endpointState {

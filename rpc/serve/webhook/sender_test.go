@@ -29,7 +29,7 @@ func (n *fakeNode) Gather(_ context.Context, _ string, request []byte) map[strin
 }
 
 func newSender(n serve.Node, dial Dialer) *Sender {
-	return NewSender(serve.Env{Node: n, Log: slog.New(slog.DiscardHandler), Dial: dial}, "toy")
+	return NewSender(serve.Env{Node: n, Table: new(serve.Table), Log: slog.New(slog.DiscardHandler), Dial: dial}, "toy")
 }
 
 // dialEcho connects to a receiver that responds with the request's body as its status line and headers.
@@ -56,7 +56,7 @@ func TestResponsesDetermineStatusAndCircuitBreaker(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newSender(&fakeNode{}, dialEcho)
-			defer s.Close()
+			defer s.client.Close()
 
 			e := Endpoint{Name: "a", URL: "http://a"}
 			for range tt.times {

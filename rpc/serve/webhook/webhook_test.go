@@ -55,7 +55,7 @@ func TestAStalledResponseDoesNotBlockTheSender(t *testing.T) {
 			}()
 
 			c := newSender(&fakeNode{}, func(context.Context, string, string) (net.Conn, error) { return near, nil })
-			defer c.Close()
+			defer c.client.Close()
 
 			start := time.Now()
 			_, err := c.Send(t.Context(), Endpoint{URL: "http://a"}, Message{})

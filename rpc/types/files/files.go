@@ -104,10 +104,10 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 
-	stopJobs := leader.Start(env, blobStore, s.spaces, s.signer)
+	leader.Start(env, blobStore, s.spaces, s.signer)
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.spaces.Redeem,
-		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues, Close: stopJobs,
+		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues,
 		PausedWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate, UserData: s.userData(),
 	}, nil
 }

@@ -82,14 +82,13 @@ func open(env serve.Env) (*serve.Service, error) {
 		node: env.Node, table: env.Table, templates: shards.NewTemplates(env.Node), providers: providers, tickets: signer,
 		zones: new(walltime.Zones), streams: newStreams(env),
 	}
-	s.sender = sender.Start(sender.Config{
+	s.sender = sender.Start(env, sender.Config{
 		Node: env.Node, Log: env.Log, Templates: s.templates, Providers: providers, Tickets: signer, Zones: s.zones, InboxChanged: s.streams.changed,
 	})
 	return &serve.Service{
 		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
 		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
 		PausedWork: s.pausedWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave, UserData: s.userData(),
-		Close: s.sender.Close,
 	}, nil
 }
 

@@ -104,12 +104,13 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 
 	memory := cmp.Or(int(serve.OptionsOf(env, func() *Options { return new(Options) }).Memory), cmp.Or(env.Memory, memoryInTests)/4)
 	s.copies = copies.New(env, s.indexes, int64(memory))
+	env.OnClose(s.copies.Close)
 	s.declareMetrics()
 
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.redeem,
 		HealthIssues: s.copies.HealthIssues, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
-		UserData: s.userData(), Close: s.copies.Close,
+		UserData: s.userData(),
 	}, nil
 }
 

@@ -39,14 +39,14 @@ type Leader struct {
 	webhookOutcomes *prometheus.CounterVec
 }
 
-// Start runs the jobs until stop is called, which waits for them to exit.
-func Start(env serve.Env, blobStore *blobs.Store, spaces *space.Set, signer *secret.Signer) (stop func()) {
+// Start runs the jobs until env.Table is closed.
+func Start(env serve.Env, blobStore *blobs.Store, spaces *space.Set, signer *secret.Signer) {
 	l := &Leader{node: env.Node, log: env.Log, tasks: queuespb.NewTasksClient(env.API), spaces: spaces, signer: signer}
 	l.webhookOutcomes = env.NewCounterVec("holdfast_files_webhooks_total",
 		"Calls to the webhooks of spaces: sent, failed, or failed for the last time (dropped).", "outcome")
 
-	return leaderjob.Start(context.Background(), env.Node, secret.Settings.Name, leadershipCheckInterval,
-		l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLowOnSpace)
+	env.OnClose(leaderjob.Start(context.Background(), env.Node, secret.Settings.Name, leadershipCheckInterval,
+		l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLowOnSpace))
 }
 
 // term is the state of the job for one shard while this node leads it.

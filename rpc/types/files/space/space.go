@@ -49,7 +49,6 @@ type Set struct {
 func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
 	s := &Set{Webhooks: webhook.NewSender(env, "files"), env: env, settings: settings, signer: signer, hasBucket: hasBucket}
-	env.OnClose(s.Webhooks.Close)
 
 	s.containers = container.Set[pb.StoredFileSpace, *pb.StoredFileSpace, *pb.FileSpace]{
 		Settings: settings, Noun: "space", CreateCommand: "holdfast file space put",

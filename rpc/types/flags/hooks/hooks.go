@@ -49,7 +49,6 @@ func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	}
 
 	s := &Service{env: env, flags: flags, settings: settings, sender: webhook.NewSender(env, "flags")}
-	env.OnClose(s.sender.Close)
 	env.Go(func(ctx context.Context) {
 		leaderjob.WhileLeading(ctx, env.Node, leaderjob.Options{Catalog: true, Interval: pollInterval}, s.supervise)
 	})

@@ -66,11 +66,8 @@ type Receivers struct {
 
 // OpenReceivers watches the receivers.
 func OpenReceivers(env serve.Env) (*Receivers, error) {
-	sender := webhook.NewSender(env, "metrics")
-	env.OnClose(sender.Close)
-
 	settings, err := ReceiverSettings.Open(env)
-	return &Receivers{env.Node, env.Cipher, sender, settings}, err
+	return &Receivers{env.Node, env.Cipher, webhook.NewSender(env, "metrics"), settings}, err
 }
 
 // Cap returns the limit on the number of receivers.

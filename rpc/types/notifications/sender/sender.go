@@ -44,24 +44,29 @@ type Config struct {
 // Sender sends notifications for the shards that its node leads. It starts no goroutines until notifications are first used.
 type Sender struct {
 	Config
-	metrics  metrics
-	stopJobs func()
+	metrics metrics
 	// leadCtx is cancelled when the node starts to shut down. In-flight attempts continue until sendCtx is cancelled.
-	leadCtx, sendCtx       context.Context
-	cancelLead, cancelSend context.CancelFunc
-	wg                     sync.WaitGroup
+	leadCtx, sendCtx context.Context
+	cancelLead       context.CancelFunc
+	wg               sync.WaitGroup
 
 	mu      sync.Mutex
 	running map[uint64]bool // the attempts that this node has not reported yet
 }
 
-// Start returns a Sender. The caller must call Close.
-func Start(c Config) *Sender {
+// Start returns a Sender, which runs until env.Table is closed.
+func Start(env serve.Env, c Config) *Sender {
 	s := &Sender{Config: c, metrics: newMetrics(), running: make(map[uint64]bool)}
-	s.sendCtx, s.cancelSend = context.WithCancel(context.Background())
-	s.leadCtx, s.cancelLead = context.WithCancel(s.sendCtx)
+	sendCtx, cancelSend := context.WithCancel(context.Background())
+	s.sendCtx = sendCtx
+	s.leadCtx, s.cancelLead = context.WithCancel(sendCtx)
 
-	s.stopJobs = leaderjob.Start(s.leadCtx, c.Node, tickets.Settings.Name, leadershipCheckInterval, s.lead)
+	stopJobs := leaderjob.Start(s.leadCtx, c.Node, tickets.Settings.Name, leadershipCheckInterval, s.lead)
+	env.OnClose(func() {
+		cancelSend()
+		stopJobs()
+		s.wg.Wait()
+	})
 	return s
 }
 
@@ -76,13 +81,6 @@ func (s *Sender) Leave(ctx context.Context) {
 	defer cancel()
 	for s.runningCount() > 0 && sleep.For(ctx, 10*time.Millisecond) == nil {
 	}
-}
-
-// Close cancels all work and waits for it to stop.
-func (s *Sender) Close() {
-	s.cancelSend()
-	s.stopJobs()
-	s.wg.Wait()
 }
 
 func (s *Sender) runningCount() int {

@@ -69,7 +69,9 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 	s := &service{Env: env, settings: settings, sender: webhook.NewSender(env, "sessions"), describe: describe}
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	stopWatch := leaderjob.OnFirstUse(env.Node, Settings.Name, func() { running.Go(func() { s.supervise(ctx) }) })
+	env.OnClose(running.Wait)
+	env.OnClose(stop)
+	env.OnClose(leaderjob.OnFirstUse(env.Node, Settings.Name, func() { running.Go(func() { s.supervise(ctx) }) }))
 
 	return &serve.Service{
 		Ops: []serve.Op{
@@ -82,12 +84,6 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 		Metrics: []prometheus.Collector{newCollector(s)},
 		Caps:    []serve.Cap{{Name: "logout_receivers", Max: maxReceivers, Used: func() int64 { return int64(len(s.current().GetReceivers())) }}},
 		Effects: s.effects, PausedWork: s.pausedWork,
-		Close: func() {
-			stopWatch()
-			stop()
-			running.Wait()
-			s.sender.Close()
-		},
 	}, nil
 }
 
