@@ -205,7 +205,7 @@ func (s *Server) Open(n cluster.Node) error {
 	}
 
 	for _, service := range table.Services() {
-		o.Metrics.registry.MustRegister(service.Metrics...)
+		o.Metrics.registry.MustRegister(service.Metrics()...)
 		if service.Authenticate != nil {
 			open.authenticate = service.Authenticate
 		}

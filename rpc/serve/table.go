@@ -28,18 +28,18 @@ import (
 // Table is the dispatch table for the operations of all data types on a node. Open and Add build it during startup.
 // After that, it is read-only and safe for concurrent use.
 type Table struct {
-	node        Node
-	tracer      *tracing.Tracer
-	log         *slog.Logger
-	cipher      *fieldcrypt.Cipher
-	methods     map[string]*operation // by full gRPC name: /package.Service/Method
-	types       map[uint32]*Operations
-	all         []*operation
-	hook        Hook
-	services    []*Service
-	byArea      map[access.Area]*Service // data types only
-	cleanups    []func()                 // see Env.OnClose
-	newCounters []prometheus.Collector   // of the type that is being opened; see Env.NewCounter
+	node       Node
+	tracer     *tracing.Tracer
+	log        *slog.Logger
+	cipher     *fieldcrypt.Cipher
+	methods    map[string]*operation // by full gRPC name: /package.Service/Method
+	types      map[uint32]*Operations
+	all        []*operation
+	hook       Hook
+	services   []*Service
+	byArea     map[access.Area]*Service // data types only
+	cleanups   []func()                 // see Env.OnClose
+	newMetrics []prometheus.Collector   // of the type that is being opened; see Env.Register
 
 	// addMu guards methods during startup, when services that are already open may call Env.API while Add is running.
 	addMu sync.RWMutex
@@ -115,8 +115,8 @@ func (t *Table) Add(env Env, typ *Type) error {
 	t.addMu.Lock()
 	defer t.addMu.Unlock()
 
-	s.Metrics = append(s.Metrics, t.newCounters...)
-	t.newCounters = nil
+	s.metrics = t.newMetrics
+	t.newMetrics = nil
 
 	t.services = append(t.services, s)
 	if typ.isData() && typ.ID() != 0 {

@@ -175,10 +175,15 @@ func (e Env) Go(f func(ctx context.Context)) {
 	e.OnClose(cancel)
 }
 
-// NewCounter returns a counter that is added to the Metrics of the type's Service. Like OnClose, it is for use during Type.Open.
+// Register adds metrics of the type to the node's Prometheus registry. Like OnClose, it is for use during Type.Open.
+func (e Env) Register(metrics ...prometheus.Collector) {
+	e.Table.newMetrics = append(e.Table.newMetrics, metrics...)
+}
+
+// NewCounter creates a counter and registers it; see Register.
 func (e Env) NewCounter(name, help string) prometheus.Counter {
 	c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
-	e.Table.newCounters = append(e.Table.newCounters, c)
+	e.Register(c)
 	return c
 }
 
@@ -189,7 +194,7 @@ func (e Env) NewCounterVec(name, help, label string, values ...string) *promethe
 		c.WithLabelValues(value)
 	}
 
-	e.Table.newCounters = append(e.Table.newCounters, c)
+	e.Register(c)
 	return c
 }
 
@@ -220,8 +225,6 @@ type Service struct {
 	// Site, if set, serves every HTTP path that is not one of the node's routes, such as the redirects of short links. At
 	// most one data type may set it.
 	Site Site
-	// Metrics are registered with the node's Prometheus registry.
-	Metrics []prometheus.Collector
 	// Caps lists the type's capacity limits that all clients share, if it has any.
 	Caps []Cap
 	// Effects, if set, lists the background activities, such as schedules and webhooks, for whose creator by returns true.
@@ -242,7 +245,12 @@ type Service struct {
 	HealthIssues func() []HealthIssue
 	// BeforeShutdown is called when the node begins to shut down, while it still serves requests. It may be nil.
 	BeforeShutdown func(context.Context)
+
+	metrics []prometheus.Collector
 }
+
+// Metrics returns the metrics that the type passed to Env.Register while it opened the service.
+func (s *Service) Metrics() []prometheus.Collector { return s.metrics }
 
 // UserData declares how to count, export and erase what a data type stores about a user. Package rpc/operations/users authorizes
 // each call before it uses these functions, which are called concurrently.

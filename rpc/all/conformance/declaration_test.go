@@ -75,7 +75,7 @@ func (r *run) checkMetrics() {
 	descriptions := make(chan *prometheus.Desc)
 	go func() {
 		defer close(descriptions)
-		for _, collector := range service.Metrics {
+		for _, collector := range service.Metrics() {
 			collector.Describe(descriptions)
 		}
 	}()

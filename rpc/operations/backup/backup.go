@@ -99,7 +99,7 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
-		svc.Metrics = j.metrics()
+		env.Register(j.success, j.failure, j.duration)
 		svc.HealthIssues = j.healthIssues
 		env.Go(j.run)
 	}

@@ -68,10 +68,6 @@ func newJob(s Schedule, log *slog.Logger, topology func() *catalog.Topology, sou
 	}
 }
 
-func (j *job) metrics() []prometheus.Collector {
-	return []prometheus.Collector{j.success, j.failure, j.duration}
-}
-
 // maxAge returns the maximum age that a backup reaches before it is pruned, assuming that no scheduled backup is missed.
 func (s *Schedule) maxAge() time.Duration {
 	const day = 24 * time.Hour

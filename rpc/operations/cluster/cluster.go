@@ -11,7 +11,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
@@ -34,7 +33,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 	s := &service{n}
 	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(env serve.Env) (*serve.Service, error) {
 		registerWarningsHandler(n, env.Table.Services())
-		healthWatcher := s.watch(env)
+		env.Register(s.watch(env))
 		addrAnnouncer := newAnnouncer(n.Topology, env.Closing)
 		env.OnClose(n.WatchCatalog(addrAnnouncer.update))
 
@@ -43,7 +42,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 		n.HandleGather(topicPurgeStatus, purges.serveStatus)
 		env.OnClose(purges.close)
 
-		return &serve.Service{Metrics: []prometheus.Collector{healthWatcher}, Ops: []serve.Op{
+		return &serve.Service{Ops: []serve.Op{
 			serve.Handled("Status", 0, serve.Read, serve.Traffic, s.Status),
 			serve.Handled("Health", 0, serve.Read, serve.Traffic, s.Health),
 			serve.Handled("Events", 0, serve.Read, serve.Traffic, s.Events),

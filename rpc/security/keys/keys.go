@@ -69,7 +69,7 @@ type service struct {
 func open(env serve.Env, o Options) (*serve.Service, error) {
 	s := &service{
 		types: env.Types, log: env.Log, cipher: env.Cipher, failures: newFailureLimiter(), codeFailures: newFailureLimiter(), adminKeyStored: make(chan struct{}),
-		failedLogins: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
+		failedLogins: env.NewCounter("holdfast_failed_logins_total", "Credentials that this node did not accept."),
 	}
 
 	var err error
@@ -125,7 +125,6 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 		},
 		Authenticate: s.authenticate,
 		Engine:       s,
-		Metrics:      []prometheus.Collector{s.failedLogins},
 		Caps: []serve.Cap{
 			{Name: "keys", Max: maxKeys, Used: func() int64 { return int64(len(s.store.current.Load().list)) }},
 			{Name: "console_logins", Max: maxAllLogins, Used: func() int64 { return int64(len(s.logins.current.Load().list)) }},

@@ -70,7 +70,6 @@ func open(env serve.Env) (*serve.Service, error) {
 	return &serve.Service{
 		Ops:            slices.Concat(definitionOps(s), usageService.Ops(), experimentService.Ops(), webhooks.Ops(), guard.New(s, env.Table).Ops(), flagd.Ops(env, s, usageService.Count)),
 		Protocol:       ofrep.New(env.Node, s, usageService.Count),
-		Metrics:        append(s.Metrics(), usageService.Metrics()),
 		Caps:           append(s.Caps(), webhooks.Cap(), experimentService.Cap()),
 		Effects:        webhooks.Effects,
 		PausedWork:     webhooks.HeldWork,

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
-	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -70,6 +69,8 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	l := &service{node: env.Node, resolver: resolver, decisions: newDecisions(), rules: newRuleDecisions()}
 	l.leases = newLeaser(l)
+	env.Register(l.decisions.total, l.rules.total)
+
 	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, env.Log)
 	if err != nil {
 		return nil, err
@@ -113,7 +114,6 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.On(serve.Handled("DeleteEnvoy", 0, serve.Admin, serve.ConfigChange, p.DeleteEnvoy), (*pb.DeleteEnvoyRequest).GetDomain),
 		},
 		Batch:          l.batch,
-		Metrics:        []prometheus.Collector{l.decisions.total, l.rules.total},
 		BeforeShutdown: l.leases.close,
 	}, nil
 }

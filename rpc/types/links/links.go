@@ -140,7 +140,6 @@ func open(env serve.Env) (*serve.Service, error) {
 		),
 		Site:     s.site,
 		UserData: s.userData(),
-		Metrics:  append(s.site.Metrics(), s.clicks.Metrics()...),
 	}, nil
 }
 

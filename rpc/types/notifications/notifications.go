@@ -77,6 +77,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 
 	env.OnClose(providers.Close)
+	env.Register(providers)
 
 	s := &service{
 		node: env.Node, table: env.Table, templates: shards.NewTemplates(env.Node), providers: providers, tickets: signer,
@@ -86,7 +87,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Node: env.Node, Log: env.Log, Templates: s.templates, Providers: providers, Tickets: signer, Zones: s.zones, InboxChanged: s.streams.changed,
 	})
 	return &serve.Service{
-		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
+		Ops: s.ops(), Redeem: signer.Redeem,
 		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
 		PausedWork: s.pausedWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave, UserData: s.userData(),
 	}, nil

@@ -91,6 +91,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
 	e.node.HandleLeader(topicFinished, e.serveFinished)
+	env.Register(e.runTimes, newCollector(e))
 
 	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, QuotaReached: func(ctx context.Context, queue string) bool {
 		return e.usage.checkQuota(ctx, queue) != nil
@@ -105,7 +106,6 @@ func open(env serve.Env) (*serve.Service, error) {
 	})
 
 	return &serve.Service{
-		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues,
-		PausedWork: e.pausedWork,
+		Ops: ops, Engine: e, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues, PausedWork: e.pausedWork,
 	}, nil
 }

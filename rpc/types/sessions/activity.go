@@ -70,21 +70,15 @@ const (
 	maxPending = 64 << 10
 )
 
-func newActivityBatcher(n serve.Node, policies *policies, log *slog.Logger) *activityBatcher {
-	batcher := &activityBatcher{node: n, log: log, policies: policies, shards: make(map[uint32]*shardBatch)}
-	batcher.signalsTotal = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_sessions_suspicious_total", Help: "Risk signals for stolen sessions that this node has seen.",
-	}, []string{"sign"})
-	for _, name := range signalNames {
-		if name != "" {
-			batcher.signalsTotal.WithLabelValues(name)
-		}
-	}
+func newActivityBatcher(env serve.Env, policies *policies) *activityBatcher {
+	batcher := &activityBatcher{node: env.Node, log: env.Log, policies: policies, shards: make(map[uint32]*shardBatch)}
+	batcher.signalsTotal = env.NewCounterVec("holdfast_sessions_suspicious_total",
+		"Risk signals for stolen sessions that this node has seen.", "sign", signalNames[1:]...) // 0 is no signal
 
 	batcher.burst.hits = make(map[sessions.Key]*uint32)
 	batcher.travel.tracked = make(map[sessions.Key]networkHistory)
 	batcher.ctx, batcher.stop = context.WithCancel(context.Background())
-	n.HandleGather(topicRiskSignals, batcher.recent.report)
+	env.Node.HandleGather(topicRiskSignals, batcher.recent.report)
 	return batcher
 }
 

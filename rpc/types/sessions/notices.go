@@ -15,7 +15,6 @@ func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
 	}
 
 	combined.Ops = append(s.ops(), combined.Ops...)
-	combined.Metrics = append(combined.Metrics, newCollector(s.node), s.activity.signalsTotal)
 	combined.Engine = s
 	combined.UserData = s.userData()
 	return combined, nil

@@ -67,9 +67,10 @@ func open(env serve.Env) (*service, error) {
 	}
 
 	s := &service{node: env.Node, cipher: env.Cipher, policies: policies, closing: env.Closing}
-	s.activity = newActivityBatcher(env.Node, policies, env.Log)
+	s.activity = newActivityBatcher(env, policies)
 	env.OnClose(s.activity.close)
 	env.OnClose(s.streams.Wait)
+	env.Register(newCollector(s.node))
 	return s, nil
 }
 

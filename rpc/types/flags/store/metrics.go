@@ -4,6 +4,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 type metrics struct {
@@ -11,16 +12,13 @@ type metrics struct {
 	snapshots, retries prometheus.Counter
 }
 
-func newMetrics() metrics {
-	return metrics{
+func (s *Store) registerMetrics(env serve.Env) {
+	s.metrics = metrics{
 		watchers:  prometheus.NewGauge(prometheus.GaugeOpts{Name: "holdfast_flag_watchers", Help: "Open watches of flag sets."}),
-		snapshots: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_flag_snapshots_total", Help: "Whole flag sets sent to watchers."}),
-		retries:   prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_flag_write_retries_total", Help: "Writes that were validated again because of a concurrent write."}),
+		snapshots: env.NewCounter("holdfast_flag_snapshots_total", "Whole flag sets sent to watchers."),
+		retries:   env.NewCounter("holdfast_flag_write_retries_total", "Writes that were validated again because of a concurrent write."),
 	}
-}
 
-// Metrics returns the metrics of the store.
-func (s *Store) Metrics() []prometheus.Collector {
 	used := func(name, help string, get func(*pb.Capacity) int64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 {
 			totals, _ := s.currentTotals()
@@ -28,8 +26,8 @@ func (s *Store) Metrics() []prometheus.Collector {
 		})
 	}
 
-	return []prometheus.Collector{
-		s.metrics.watchers, s.metrics.snapshots, s.metrics.retries,
+	env.Register(
+		s.metrics.watchers,
 		used("holdfast_flag_sets", "Flag sets.", (*pb.Capacity).GetSets),
 		used("holdfast_flag_items", "Flags, segments and settings in all sets.", (*pb.Capacity).GetItems),
 		used("holdfast_flag_definition_bytes", "Size of all current definitions.", (*pb.Capacity).GetBytes),
@@ -38,5 +36,5 @@ func (s *Store) Metrics() []prometheus.Collector {
 			totals, _ := s.currentTotals()
 			return float64(totals.GetSequence())
 		}),
-	}
+	)
 }

@@ -98,9 +98,10 @@ type publishedSet struct {
 // Open loads the node's copy, and keeps it current until env.Table is closed.
 func Open(env serve.Env) (*Store, error) {
 	s := &Store{
-		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), memoryCap: memoryCap(env.Memory), sets: make(map[ID]*publishedSet),
+		node: env.Node, log: env.Log, closing: env.Closing, memoryCap: memoryCap(env.Memory), sets: make(map[ID]*publishedSet),
 		missing: &publishedSet{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
 	}
+	s.registerMetrics(env)
 
 	for i := range s.retryLocks {
 		s.retryLocks[i] = make(chan struct{}, 1)

@@ -31,17 +31,16 @@ type Service struct {
 	flags   *store.Store
 	counter *tally.Counter
 
-	evaluations   *prometheus.CounterVec
-	byNode, bySDK prometheus.Counter
+	byNode, bySDK prometheus.Counter // evaluations
 }
 
 // Open starts the service, which runs until env.Table is closed.
 func Open(env serve.Env, flags *store.Store) *Service {
 	s := &Service{node: env.Node, flags: flags, counter: tally.New()}
-	s.evaluations = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_flag_evaluations_total", Help: "Evaluations of flags that this node made, or that SDKs reported to it.",
-	}, []string{"source"})
-	s.byNode, s.bySDK = s.evaluations.WithLabelValues("node"), s.evaluations.WithLabelValues("sdk")
+	evaluations := env.NewCounterVec("holdfast_flag_evaluations_total",
+		"Evaluations of flags that this node made, or that SDKs reported to it.", "source")
+	s.byNode = evaluations.WithLabelValues("node")
+	s.bySDK = evaluations.WithLabelValues("sdk")
 
 	env.Go(func(ctx context.Context) {
 		for sleep.For(ctx, tally.Interval) == nil {
@@ -50,9 +49,6 @@ func Open(env serve.Env, flags *store.Store) *Service {
 	})
 	return s
 }
-
-// Metrics returns the metrics of the service.
-func (s *Service) Metrics() prometheus.Collector { return s.evaluations }
 
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {

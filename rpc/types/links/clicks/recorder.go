@@ -89,27 +89,17 @@ func Open(env serve.Env, visitors *visitor.Classifier, retention time.Duration) 
 	r := &Recorder{
 		node: env.Node, visitors: visitors, keys: keys, backlogs: make(map[fsm.SlotRange][]*batch),
 		retentionDays: uint32((cmp.Or(retention, DefaultRetention)-1)/day + 1),
-		recorded: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "holdfast_link_clicks_recorded_total", Help: "Clicks that this node has committed to their shards.",
-		}),
-		dropped: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "holdfast_link_clicks_dropped_total", Help: "Clicks that may be missing in the statistics, by reason.",
-		}, []string{"reason"}),
 	}
 
-	for _, reason := range []string{"full", "unconfirmed", "unavailable"} {
-		r.dropped.WithLabelValues(reason)
-	}
+	r.recorded = env.NewCounter("holdfast_link_clicks_recorded_total", "Clicks that this node has committed to their shards.")
+	r.dropped = env.NewCounterVec("holdfast_link_clicks_dropped_total",
+		"Clicks that may be missing in the statistics, by reason.", "reason", "full", "unconfirmed", "unavailable")
+	env.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "holdfast_link_clicks_waiting", Help: "Clicks that this node has not committed to their shards yet.",
+	}, func() float64 { return float64(r.waiting()) }))
 
 	r.ctx, r.cancel = context.WithCancel(context.Background())
 	return r, nil
-}
-
-// Metrics returns the metrics of the recorder.
-func (r *Recorder) Metrics() []prometheus.Collector {
-	return []prometheus.Collector{r.recorded, r.dropped, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "holdfast_link_clicks_waiting", Help: "Clicks that this node has not committed to their shards yet.",
-	}, func() float64 { return float64(r.waiting()) })}
 }
 
 // waiting returns the number of clicks in the queue and in unfinished batches.

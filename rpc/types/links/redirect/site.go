@@ -99,12 +99,8 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 	s := &Site{
 		parts: parts, node: env.Node, staleness: o.Staleness, blocked: blocked,
 		passwordLimiter: newLimiter(maxGuesses, guessInterval),
-		visits: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "holdfast_link_visits_total", Help: "Requests from visitors of short links, by result.",
-		}, []string{"result"}),
 	}
 
-	s.redirects = s.visits.WithLabelValues("redirect")
 	s.cache = cache.New(env.Node, s.staleness, cmp.Or(o.CacheBytes, min(env.Memory/2, maxDefaultCache), maxDefaultCache))
 	if n := o.Misses; n > 0 {
 		s.missLimiter = newLimiter(n, time.Minute/time.Duration(n))
@@ -117,6 +113,7 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 		s.listeners = append(s.listeners, endpointOf(addr))
 	}
 
+	s.registerMetrics(env)
 	env.Node.HandleGather(topicChanged, s.handleInvalidate)
 	return s, nil
 }
@@ -133,10 +130,11 @@ func (s *Site) HasHost(host string) bool {
 	return s.parts.Domains.Verified(name) != nil
 }
 
-// Metrics returns the metrics of the site.
-func (s *Site) Metrics() []prometheus.Collector {
-	return []prometheus.Collector{
-		s.visits,
+func (s *Site) registerMetrics(env serve.Env) {
+	s.visits = env.NewCounterVec("holdfast_link_visits_total", "Requests from visitors of short links, by result.", "result")
+	s.redirects = s.visits.WithLabelValues("redirect")
+
+	env.Register(
 		prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "holdfast_link_lookups_total", Help: "Links that were read from their shard for visitors.",
 		}, func() float64 { return float64(s.cache.Lookups()) }),
@@ -151,7 +149,7 @@ func (s *Site) Metrics() []prometheus.Collector {
 			}
 			return 0
 		}),
-	}
+	)
 }
 
 const (

@@ -15,7 +15,7 @@ type metrics struct {
 	delay            *prometheus.HistogramVec
 }
 
-func newMetrics() metrics {
+func newMetrics(env serve.Env) metrics {
 	m := metrics{
 		attempts: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "holdfast_notifications_attempts_total", Help: "Attempts to send a message, by their outcome.",
@@ -28,6 +28,7 @@ func newMetrics() metrics {
 			Buckets: []float64{0.01, 0.05, 0.25, 1, 5, 30, 300, 3600},
 		}, []string{"priority"}),
 	}
+	env.Register(m.attempts, m.unsent, m.delay)
 
 	for _, channel := range pb.Channels() { // export the series at 0, so that alerts see their first increase
 		for _, reason := range []string{machine.ReasonExpired, machine.ReasonTemplate, machine.ReasonTooLarge} {
@@ -35,11 +36,6 @@ func newMetrics() metrics {
 		}
 	}
 	return m
-}
-
-// Metrics returns the metrics of the sender.
-func (s *Sender) Metrics() []prometheus.Collector {
-	return []prometheus.Collector{s.metrics.attempts, s.metrics.unsent, s.metrics.delay}
 }
 
 func (t *term) observeDelay(d *delivery) {

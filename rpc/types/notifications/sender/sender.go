@@ -56,7 +56,7 @@ type Sender struct {
 
 // Start returns a Sender, which runs until env.Table is closed.
 func Start(env serve.Env, c Config) *Sender {
-	s := &Sender{Config: c, metrics: newMetrics(), running: make(map[uint64]bool)}
+	s := &Sender{Config: c, metrics: newMetrics(env), running: make(map[uint64]bool)}
 	sendCtx, cancelSend := context.WithCancel(context.Background())
 	s.sendCtx = sendCtx
 	s.leadCtx, s.cancelLead = context.WithCancel(sendCtx)

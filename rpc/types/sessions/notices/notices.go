@@ -11,7 +11,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
@@ -67,6 +66,8 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 	}
 
 	s := &service{Env: env, settings: settings, sender: webhook.NewSender(env, "sessions"), describe: describe}
+	env.Register(newCollector(s))
+
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	env.OnClose(running.Wait)
@@ -81,7 +82,6 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 			serve.Handled("SetLogoutKey", 0, serve.Admin, serve.ConfigChange, s.SetLogoutKey),
 			serve.HTTP("GET /.well-known/jwks.json", serve.Read, serve.Traffic, s.serveKeys).Public(),
 		},
-		Metrics: []prometheus.Collector{newCollector(s)},
 		Caps:    []serve.Cap{{Name: "logout_receivers", Max: maxReceivers, Used: func() int64 { return int64(len(s.current().GetReceivers())) }}},
 		Effects: s.effects, PausedWork: s.pausedWork,
 	}, nil
