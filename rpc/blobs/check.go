@@ -6,11 +6,10 @@ import (
 	"fmt"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // MaxCheckBatch is the maximum number of objects to pass to one call of Check.
@@ -26,21 +25,14 @@ func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject
 	}
 
 	const parallel = 32
-	reads, ctx := errgroup.WithContext(ctx)
-	reads.SetLimit(parallel)
-	urls := make([]string, len(objects))
-	for i, object := range objects {
-		reads.Go(func() error {
-			err := b.find(dir, func(d directory) error { return d.check(ctx, object, keys) })
-			if errors.Is(err, ErrDamaged) {
-				urls[i] = d.url(d.key(object.Id))
-				return nil
-			}
-			return err
-		})
-	}
-
-	if err := reads.Wait(); err != nil {
+	urls, err := calls.Map(ctx, parallel, objects, func(ctx context.Context, object *pb.StoredObject) (string, error) {
+		err := b.find(dir, func(d directory) error { return d.check(ctx, object, keys) })
+		if errors.Is(err, ErrDamaged) {
+			return d.url(d.key(object.Id)), nil
+		}
+		return "", err
+	})
+	if err != nil {
 		return nil, fmt.Errorf("read the bucket at %s: %w", d.url(d.path), err)
 	}
 	return slices.DeleteFunc(urls, func(url string) bool { return url == "" }), nil

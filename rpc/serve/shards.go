@@ -18,14 +18,13 @@ const maxParallelShards = 16
 
 // SlotsOf returns the slots of a shard according to the node's topology.
 func SlotsOf(n Node, shard uint32) (slots fsm.SlotRange, ok bool) {
-	if t := n.Topology(); t != nil {
-		for i := range t.Shards {
-			if s := &t.Shards[i]; s.ID == shard {
-				return fsm.SlotRange{First: s.First, Last: s.Last}, true
-			}
-		}
+	t := n.Topology()
+	if t == nil {
+		return slots, false
 	}
-	return slots, false
+
+	s, ok := t.Shard(shard)
+	return s.Slots(), ok
 }
 
 // HasSplit reports whether a shard has taken part in a split. Only after a split does a shard check that it owns the

@@ -144,9 +144,8 @@ func (s *survey) elections() []string {
 // downNodes returns advice about each node that does not respond.
 func (s *survey) downNodes() []string {
 	var list []string
-	for i := range s.topology.Nodes {
-		n := &s.topology.Nodes[i]
-		if n.State == catalog.Removed || s.up(n.ID) || s.isCutOff(n.ID) {
+	for _, n := range s.topology.Members() {
+		if s.up(n.ID) || s.isCutOff(n.ID) {
 			continue
 		}
 

@@ -108,7 +108,7 @@ func (s *service) setLeaderZone(ctx context.Context, req *pb.ConfigureRequest) (
 	switch {
 	case req.Replicas != nil || req.RepairAfter != nil || req.SplitBytes != nil || req.SplitAfter != nil:
 		return nil, serve.Invalidf("leader_zone cannot be combined with other settings")
-	case zone != "" && !slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.Zone == zone && n.State != catalog.Removed }):
+	case zone != "" && !slices.ContainsFunc(t.Members(), func(n catalog.Node) bool { return n.Zone == zone }):
 		return nil, fsm.Errorf(fsm.NotFound, "no node has the zone %.64q: see holdfast cluster nodes", zone)
 	}
 

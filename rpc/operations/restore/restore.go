@@ -13,7 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
@@ -23,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 const (
@@ -82,18 +82,10 @@ func (s *service) inShards(ctx context.Context, op uint8, args fsm.Restore) ([]f
 		return nil, err
 	}
 
-	shards := s.Node.Topology().Shards
-	states := make([]fsm.Restore, len(shards))
-	var g errgroup.Group
-	g.SetLimit(maxConcurrency)
-
-	for i := range shards {
-		g.Go(func() (err error) {
-			states[i], err = s.runInGroup(ctx, shards[i].ID, op, args)
-			return err
-		})
-	}
-	return states, g.Wait()
+	// A failure in one shard does not cancel the others.
+	return calls.Map(ctx, maxConcurrency, s.Node.Topology().Shards, func(_ context.Context, shard catalog.Shard) (fsm.Restore, error) {
+		return s.runInGroup(ctx, shard.ID, op, args)
+	})
 }
 
 // checkBackup returns an error if this cluster cannot use the backup.

@@ -1,8 +1,6 @@
 package shards
 
 import (
-	"slices"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -20,11 +18,11 @@ func Overlap(a, b fsm.SlotRange) bool { return a.First <= b.Last && b.First <= a
 // initialShard returns the shard from which the given one descends through splits, or the shard itself if it has no parent.
 func initialShard(t *catalog.Topology, shard uint32) uint32 {
 	for t != nil {
-		i := slices.IndexFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == shard })
-		if i < 0 || t.Shards[i].Parent == 0 {
+		s, ok := t.Shard(shard)
+		if !ok || s.Parent == 0 {
 			break
 		}
-		shard = t.Shards[i].Parent
+		shard = s.Parent
 	}
 	return shard
 }
