@@ -94,7 +94,6 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 	ctx, stop := context.WithCancel(context.Background())
 	pins := newPins(ctx, s.node)
 	env.OnClose(pins.wait)
-	env.OnClose(stop)
 
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
@@ -103,6 +102,8 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 		svc.HealthIssues = j.healthIssues
 		env.Go(j.run)
 	}
+
+	env.OnClose(stop) // runs first, because the job may be waiting for a pin
 	return svc
 }
 

@@ -155,7 +155,7 @@ func (s *survey) downNodes() []string {
 			since = "has been down for " + formatSeconds(downtime)
 		}
 
-		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(n, downtime))
+		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(&n, downtime))
 		if !s.deadInGossip[n.ID] {
 			advice += fmt.Sprintf(". If it is running, check that its --peer %s can be reached", n.Peer)
 		}

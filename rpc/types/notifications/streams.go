@@ -44,7 +44,10 @@ type streams struct {
 }
 
 func newStreams(env serve.Env) *streams {
-	s := &streams{node: env.Node, draining: env.Draining, slots: tenant.Semaphore{Max: maxStreams, MaxPerPublic: maxUserStreams}, waiters: make(map[string]map[sleep.Wakeup]bool)}
+	s := &streams{
+		node: env.Node, draining: env.Draining, slots: tenant.Semaphore{Max: maxStreams, MaxPerPublic: maxUserStreams},
+		waiters: make(map[string]map[sleep.Wakeup]bool),
+	}
 	env.Node.HandleLeader(waitTopic, s.waitAtLeader)
 	return s
 }

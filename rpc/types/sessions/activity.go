@@ -73,7 +73,7 @@ const (
 func newActivityBatcher(env serve.Env, policies *policies) *activityBatcher {
 	batcher := &activityBatcher{node: env.Node, log: env.Log, policies: policies, shards: make(map[uint32]*shardBatch)}
 	batcher.signalsTotal = env.NewCounterVec("holdfast_sessions_suspicious_total",
-		"Risk signals for stolen sessions that this node has seen.", "sign", signalNames[1:]...) // 0 is no signal
+		"Risk signals for stolen sessions that this node has seen.", "sign", signalNames[sessions.NetworkChanged:]...)
 
 	batcher.burst.hits = make(map[sessions.Key]*uint32)
 	batcher.travel.tracked = make(map[sessions.Key]networkHistory)

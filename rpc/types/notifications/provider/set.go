@@ -41,8 +41,6 @@ func Open(env serve.Env) (*Set, error) {
 
 // Close closes the idle connections of all providers.
 func (s *Set) Close() {
-	s.webhooks.Close()
-
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.replace(nil)
