@@ -8,7 +8,6 @@ package backup
 import (
 	"cmp"
 	"context"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -94,21 +93,17 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 
 	ctx, stop := context.WithCancel(context.Background())
 	pins := newPins(ctx, s.node)
-	var wg sync.WaitGroup
+	env.OnClose(pins.wait)
 
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
-		svc.Metrics = j.metrics()
+		env.Register(j.success, j.failure, j.duration)
 		svc.HealthIssues = j.healthIssues
-		wg.Go(func() { j.run(ctx) })
+		env.Go(j.run)
 	}
 
-	env.OnClose(func() {
-		stop()
-		wg.Wait()
-		pins.wait()
-	})
+	env.OnClose(stop) // runs first, because the job may be waiting for a pin
 	return svc
 }
 

@@ -144,9 +144,8 @@ func (s *survey) elections() []string {
 // downNodes returns advice about each node that does not respond.
 func (s *survey) downNodes() []string {
 	var list []string
-	for i := range s.topology.Nodes {
-		n := &s.topology.Nodes[i]
-		if n.State == catalog.Removed || s.up(n.ID) || s.isCutOff(n.ID) {
+	for _, n := range s.topology.Members() {
+		if s.up(n.ID) || s.isCutOff(n.ID) {
 			continue
 		}
 
@@ -156,7 +155,7 @@ func (s *survey) downNodes() []string {
 			since = "has been down for " + formatSeconds(downtime)
 		}
 
-		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(n, downtime))
+		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(&n, downtime))
 		if !s.deadInGossip[n.ID] {
 			advice += fmt.Sprintf(". If it is running, check that its --peer %s can be reached", n.Peer)
 		}

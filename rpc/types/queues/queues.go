@@ -15,6 +15,7 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -65,8 +66,8 @@ type Engine struct {
 
 	ctx             context.Context // cancelled when the service is closed
 	work            sync.WaitGroup
-	checkLeadership chan struct{} // triggers an early leadership check
-	waiterSets      sync.Map      // shard id → *waiters.Set, for the shards that this node leads
+	checkLeadership sleep.Wakeup // triggers an early leadership check
+	waiterSets      sync.Map     // shard id → *waiters.Set, for the shards that this node leads
 	polls           tenant.Semaphore
 	usage           *usageCache
 	scheduleCache   scheduleCache
@@ -82,7 +83,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{
 		node: env.Node, log: env.Log, limits: limitspb.NewLimitsClient(env.API), draining: env.Draining,
-		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, checkLeadership: make(chan struct{}, 1),
+		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, checkLeadership: sleep.NewWakeup(),
 	}
 
 	e.polls.Max, e.usage, e.scheduleCache.names = maxPolls, newUsageCache(ctx, e), make(map[string]bool)
@@ -90,6 +91,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
 	e.node.HandleLeader(topicFinished, e.serveFinished)
+	env.Register(e.runTimes, newCollector(e))
 
 	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, QuotaReached: func(ctx context.Context, queue string) bool {
 		return e.usage.checkQuota(ctx, queue) != nil
@@ -104,7 +106,6 @@ func open(env serve.Env) (*serve.Service, error) {
 	})
 
 	return &serve.Service{
-		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues,
-		PausedWork: e.pausedWork,
+		Ops: ops, Engine: e, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues, PausedWork: e.pausedWork,
 	}, nil
 }

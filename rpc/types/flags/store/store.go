@@ -49,6 +49,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -97,23 +98,18 @@ type publishedSet struct {
 // Open loads the node's copy, and keeps it current until env.Table is closed.
 func Open(env serve.Env) (*Store, error) {
 	s := &Store{
-		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), memoryCap: memoryCap(env.Memory), sets: make(map[ID]*publishedSet),
+		node: env.Node, log: env.Log, closing: env.Closing, memoryCap: memoryCap(env.Memory), sets: make(map[ID]*publishedSet),
 		missing: &publishedSet{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
 	}
+	s.registerMetrics(env)
 
 	for i := range s.retryLocks {
 		s.retryLocks[i] = make(chan struct{}, 1)
 	}
 
 	// Subscribe before the first load, so that no change is missed. Notifications are coalesced.
-	notify := make(chan struct{}, 1)
-	unwatch := s.node.WatchCatalog(func() {
-		select {
-		case notify <- struct{}{}:
-		default:
-		}
-	})
-	env.OnClose(unwatch)
+	notify := sleep.NewWakeup()
+	env.OnClose(s.node.WatchCatalog(notify.Signal))
 
 	if err := s.refresh(); err != nil {
 		return nil, fmt.Errorf("load the feature flags: %w", err)
