@@ -37,28 +37,6 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return loadQueue(tx, string(key[1:]), value)
 	case setPrefix[0]:
 		return ordered.Load(tx, key, value)
-	case counters.Prefix:
-		return counters.Load(tx, key, value)
-	case tasks.Prefix:
-		return tasks.Load(tx, key, value)
-	case bodies.Prefix:
-		return bodies.Load(tx, key, value)
-	case results.Prefix:
-		return results.Load(tx, key, value)
-	case uniques.Prefix:
-		return uniques.Load(tx, key, value)
-	case shares.Prefix:
-		return shares.Load(tx, key, value)
-	case windows.Prefix:
-		return windows.Load(tx, key, value)
-	case jobs.Prefix:
-		return jobs.Load(tx, key, value)
-	case dependencies.Prefix:
-		return dependencies.Load(tx, key, value)
-	case outputs.Prefix:
-		return outputs.Load(tx, key, value)
-	case subscribers.Prefix:
-		return subscribers.Load(tx, key, value)
 	case workflows.Prefix:
 		return workflows.Load(tx, key, value)
 	}
@@ -68,7 +46,7 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 			return err
 		}
 	}
-	return message.ErrUnknownKey
+	return message.LoadInto(tx, key, value, counters, tasks, bodies, results, uniques, shares, windows, jobs, dependencies, outputs, subscribers)
 }
 
 // loadQueue stores a queue restored from a backup. It pauses the queue, because its tasks may have run since the backup was taken.

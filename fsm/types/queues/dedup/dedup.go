@@ -69,11 +69,5 @@ func GetNoCopy(r message.Reader, slot uint16, p *pb.Parent) (*pb.Output, error) 
 
 // Load stores a row restored from a backup. It returns message.ErrUnknownKey for rows of other packages.
 func Load(tx *fsm.Tx, key, value []byte) error {
-	switch key[0] {
-	case outputs.Prefix:
-		return outputs.Load(tx, key, value)
-	case holders.Prefix:
-		return holders.Load(tx, key, value)
-	}
-	return message.ErrUnknownKey
+	return message.LoadInto(tx, key, value, outputs, holders)
 }

@@ -262,21 +262,9 @@ func listPending(v *fsm.View, req *pb.KeyPage) (*pb.KeyPage, error) {
 
 // Load stores a row restored from a backup. It returns message.ErrUnknownKey for rows of other packages.
 func Load(tx *fsm.Tx, key, value []byte) error {
-	switch key[0] {
-	case channels.Prefix:
-		return channels.Load(tx, key, value)
-	case messages.Prefix:
-		return messages.Load(tx, key, value)
-	case sources.Prefix:
-		return sources.Load(tx, key, value)
-	case inboxes.Prefix:
-		return inboxes.Load(tx, key, value)
-	case pending.Prefix:
-		if len(key) == 1+2+2 {
-			tx.Emit(append([]byte(EventPrefix), key[1:]...))
-			return pending.Load(tx, key, value)
-		}
+	if key[0] == pending.Prefix && len(key) == 1+2+2 {
+		tx.Emit(append([]byte(EventPrefix), key[1:]...))
+		return pending.Load(tx, key, value)
 	}
-
-	return message.ErrUnknownKey
+	return message.LoadInto(tx, key, value, channels, messages, sources, inboxes)
 }
