@@ -15,6 +15,19 @@ type SlotRange struct{ First, Last uint16 }
 // OneSlot returns the range of a single slot.
 func OneSlot(slot uint16) SlotRange { return SlotRange{slot, slot} }
 
+// SlotsOf returns the smallest range that includes the slot of every item, or false if there are no items.
+func SlotsOf[T any](items []T, slot func(T) uint16) (SlotRange, bool) {
+	if len(items) == 0 {
+		return SlotRange{}, false
+	}
+
+	s := OneSlot(slot(items[0]))
+	for _, item := range items[1:] {
+		s = s.With(slot(item))
+	}
+	return s, true
+}
+
 // With returns the smallest range that includes s and slot.
 func (s SlotRange) With(slot uint16) SlotRange {
 	return SlotRange{min(s.First, slot), max(s.Last, slot)}

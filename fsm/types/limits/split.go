@@ -28,15 +28,7 @@ func slotsOfLimits(limits []Limit) (fsm.SlotRange, bool) {
 }
 
 func slotsOfHomes(homes []uint16) (fsm.SlotRange, bool) {
-	if len(homes) == 0 {
-		return fsm.SlotRange{}, false
-	}
-
-	s := fsm.OneSlot(homes[0])
-	for _, home := range homes {
-		s = s.With(home)
-	}
-	return s, true
+	return fsm.SlotsOf(homes, func(home uint16) uint16 { return home })
 }
 
 // requireHomes returns fsm.Moved if the shard has split and the call does not include the hash slots of its counters

@@ -8,12 +8,8 @@ import (
 
 // touches implements fsm.Type.CallSlots. All rows of a queue have a hash slot, so the type does not implement fsm.Type.Inherit.
 func touches(_ uint8, request any) (fsm.SlotRange, bool) {
-	if req, ok := request.(*state.TaskIDs); ok && len(req.Ids) > 0 {
-		slots := fsm.OneSlot(uint16(req.Ids[0]))
-		for _, id := range req.Ids[1:] {
-			slots = slots.With(uint16(id))
-		}
-		return slots, true
+	if req, ok := request.(*state.TaskIDs); ok {
+		return fsm.SlotsOf(req.Ids, func(id uint64) uint16 { return uint16(id) })
 	}
 
 	slot, ok := requestSlot(request)

@@ -22,24 +22,11 @@ func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
 	case interface{ slot() uint16 }:
 		return fsm.OneSlot(req.slot()), true
 	case *TouchRequest:
-		return slotRange(req.Uses)
+		return fsm.SlotsOf(req.Uses, Use.Slot)
 	case *RevokeRequest:
-		return slotRange(req.Sessions)
+		return fsm.SlotsOf(req.Sessions, Key.Slot)
 	}
 	return fsm.SlotRange{}, false
-}
-
-// slotRange returns the smallest slot range that covers all items, or false if list is empty.
-func slotRange[T interface{ Slot() uint16 }](list []T) (s fsm.SlotRange, ok bool) {
-	if len(list) == 0 {
-		return s, false
-	}
-
-	s = fsm.OneSlot(list[0].Slot())
-	for _, item := range list[1:] {
-		s = s.With(item.Slot())
-	}
-	return s, true
 }
 
 func (req *CreateRequest) slot() uint16        { return req.User.Slot() }
