@@ -131,3 +131,11 @@ func (d *Decoder) Finish(what string) error {
 func AppendText(dst []byte, s string) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(s))), s...)
 }
+
+// Bit returns b if set is true, and 0 otherwise. Use it to encode a boolean, or to combine flags into a byte.
+func Bit(set bool, b byte) byte {
+	if set {
+		return b
+	}
+	return 0
+}

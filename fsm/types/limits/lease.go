@@ -79,12 +79,7 @@ type LeaseResult struct {
 
 // Append appends the encoding.
 func (result *LeaseResult) Append(dst []byte) []byte {
-	leasable := byte(0)
-	if result.Leasable {
-		leasable = 1
-	}
-
-	dst = append(dst, leasable)
+	dst = append(dst, wire.Bit(result.Leasable, 1))
 	dst = binary.AppendUvarint(dst, result.ID)
 	dst = binary.AppendUvarint(dst, uint64(result.Granted))
 	dst = binary.AppendUvarint(dst, uint64(result.TTL))

@@ -159,12 +159,7 @@ const (
 func (l *Limit) append(dst []byte) []byte {
 	dst = append(dst, l.Key[:]...)
 	flags := byte(l.Algorithm) | byte(l.Calendar)<<limitCalendarShift
-	if l.Shadow {
-		flags |= limitShadow
-	}
-	if l.CountDenied {
-		flags |= limitCountDenied
-	}
+	flags |= wire.Bit(l.Shadow, limitShadow) | wire.Bit(l.CountDenied, limitCountDenied)
 
 	dst = append(dst, flags)
 	return l.appendNumbers(binary.AppendUvarint(dst, uint64(l.Policy)))

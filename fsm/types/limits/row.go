@@ -339,26 +339,11 @@ const (
 
 // Append implements fsm.Row.
 func (r *row) Append(dst []byte) []byte {
-	head := byte(r.alg)
-	if len(r.holds) > 0 {
-		head |= rowHasHolds
-	}
-
 	bucket, ok := r.state.(bucketState)
 	hasSize := ok && bucket.capacity().burst != 0
-	if hasSize {
-		head |= rowHasSize
-	}
-	if r.home.Known {
-		head |= rowHasHome
-	}
-	if r.outstandingDebt() != nil {
-		head |= rowHasDebt
-	}
 
-	if r.rules != nil {
-		head |= rowHasRules
-	}
+	head := byte(r.alg) | wire.Bit(len(r.holds) > 0, rowHasHolds) | wire.Bit(hasSize, rowHasSize) | wire.Bit(r.home.Known, rowHasHome)
+	head |= wire.Bit(r.outstandingDebt() != nil, rowHasDebt) | wire.Bit(r.rules != nil, rowHasRules)
 
 	dst = r.home.append(append(dst, head))
 	dst = binary.AppendVarint(dst, int64(r.expires))

@@ -57,25 +57,12 @@ const (
 
 // Append appends the encoding.
 func (t *TakeResult) Append(dst []byte) []byte {
-	allowed := byte(0)
-	if t.Allowed {
-		allowed = 1
-	}
-
-	dst = append(dst, allowed)
+	dst = append(dst, wire.Bit(t.Allowed, 1))
 	dst = binary.AppendUvarint(dst, t.Hold)
 	dst = binary.AppendUvarint(dst, uint64(len(t.Limits)))
 	for i := range t.Limits {
 		l := &t.Limits[i]
-		flags := byte(0)
-		if l.Denied {
-			flags |= resultDenied
-		}
-		if l.Shadow {
-			flags |= resultShadow
-		}
-
-		dst = append(dst, flags)
+		dst = append(dst, wire.Bit(l.Denied, resultDenied)|wire.Bit(l.Shadow, resultShadow))
 		dst = binary.AppendUvarint(dst, uint64(l.Policy))
 		dst = binary.AppendUvarint(dst, uint64(l.Remaining))
 		dst = binary.AppendUvarint(dst, uint64(l.Used))

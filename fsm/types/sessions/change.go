@@ -90,7 +90,7 @@ type RotateRequest struct {
 // Append appends the encoding.
 func (req *RotateRequest) Append(dst []byte) []byte {
 	dst = append(append(req.Session.Append(dst), req.Token[:]...), req.Access[:]...)
-	dst = append(dst, bit(req.StepUpDone, 1))
+	dst = append(dst, wire.Bit(req.StepUpDone, 1))
 	if req.Family == (Hash{}) {
 		return dst
 	}
@@ -350,7 +350,7 @@ type AmendRequest struct {
 
 // Append appends the encoding.
 func (req *AmendRequest) Append(dst []byte) []byte {
-	return appendCiphertext(append(req.Session.Append(dst), bit(req.Unflag, 1)), req.Profile)
+	return appendCiphertext(append(req.Session.Append(dst), wire.Bit(req.Unflag, 1)), req.Profile)
 }
 
 // Decode decodes what Append encoded.

@@ -45,8 +45,8 @@ const (
 
 // Append appends the encoding.
 func (req *CreateRequest) Append(dst []byte) []byte {
-	flags := bit(req.RefreshTTL > 0, createRefresh) | bit(req.Evict, createEvict) | bit(req.Impersonated, createImpersonated)
-	flags |= bit(req.SessionsOfKind, createSessionsOfKind) | bit(req.DevicesOfKind, createDevicesOfKind)
+	flags := wire.Bit(req.RefreshTTL > 0, createRefresh) | wire.Bit(req.Evict, createEvict) | wire.Bit(req.Impersonated, createImpersonated)
+	flags |= wire.Bit(req.SessionsOfKind, createSessionsOfKind) | wire.Bit(req.DevicesOfKind, createDevicesOfKind)
 	dst = append(dst, flags, byte(req.Kind))
 	dst = append(dst, req.User[:]...)
 	dst = appendMillis(appendMillis(dst, req.IdleTimeout), req.AccessTTL)

@@ -35,7 +35,8 @@ const (
 const historyRetention fsm.Time = 30 * 24 * 3600 * 1000
 
 func (e *ended) append(dst []byte) []byte {
-	head := byte(e.kind) | bit(len(e.otherTokens) > 0, endedOthers) | bit(e.login != 0, endedLogin) | bit(e.mayLogOutOthers, endedMayLogOutOthers)
+	head := byte(e.kind) | wire.Bit(len(e.otherTokens) > 0, endedOthers) | wire.Bit(e.login != 0, endedLogin)
+	head |= wire.Bit(e.mayLogOutOthers, endedMayLogOutOthers)
 	dst = append(dst, head, byte(e.reason))
 	dst = binary.AppendVarint(dst, int64(e.created))
 	dst = appendTime(dst, e.lastSeen, e.created)

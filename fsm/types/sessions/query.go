@@ -23,7 +23,7 @@ type ValidateRequest struct {
 
 // Append appends the encoding.
 func (req *ValidateRequest) Append(dst []byte) []byte {
-	return append(append(req.Session.Append(dst), req.Token[:]...), bit(req.Attributes, 1)|bit(req.Family, 2))
+	return append(append(req.Session.Append(dst), req.Token[:]...), wire.Bit(req.Attributes, 1)|wire.Bit(req.Family, 2))
 }
 
 // Decode decodes what Append encoded.
@@ -62,7 +62,8 @@ const (
 
 // Append appends the encoding.
 func (i *Info) Append(dst []byte) []byte {
-	dst = append(i.Session.Append(dst), byte(i.Verdict), byte(i.Reason), byte(i.Kind), bit(i.Flagged, infoFlagged)|bit(i.StepUp, infoStepUp))
+	flags := wire.Bit(i.Flagged, infoFlagged) | wire.Bit(i.StepUp, infoStepUp)
+	dst = append(i.Session.Append(dst), byte(i.Verdict), byte(i.Reason), byte(i.Kind), flags)
 	for _, t := range [...]fsm.Time{i.Created, i.LastSeen, i.Until, i.RefreshUntil} {
 		dst = binary.AppendVarint(dst, int64(t))
 	}
@@ -282,7 +283,7 @@ type InfoPage struct {
 
 // Append appends the encoding.
 func (r *InfoPage) Append(dst []byte) []byte {
-	dst = r.Next.Append(append(dst, bit(r.More, 1)))
+	dst = r.Next.Append(append(dst, wire.Bit(r.More, 1)))
 	dst = binary.AppendUvarint(dst, uint64(len(r.List)))
 	for i := range r.List {
 		dst = r.List[i].Append(dst)

@@ -265,21 +265,13 @@ func (req *ReissueRequest) Decode(b []byte) error {
 type FoundResult struct{ Found bool }
 
 // Append appends the encoding.
-func (r *FoundResult) Append(dst []byte) []byte { return append(dst, bit(r.Found, 1)) }
+func (r *FoundResult) Append(dst []byte) []byte { return append(dst, wire.Bit(r.Found, 1)) }
 
 // Decode decodes what Append encoded.
 func (r *FoundResult) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.Found = d.Byte() == 1
 	return d.Finish("changed session")
-}
-
-// bit returns b if set is true, and 0 otherwise.
-func bit(set bool, b byte) byte {
-	if set {
-		return b
-	}
-	return 0
 }
 
 func reissue(tx *fsm.Tx, req *ReissueRequest) (*FoundResult, error) {

@@ -76,8 +76,8 @@ const (
 // Append implements fsm.Row. Times are encoded relative to created. A legacy row has its kind in the first byte; all other rows
 // leave those bits 0 and append the extended header.
 func (r *row) Append(dst []byte) []byte {
-	head := bit(r.hasAttributes, rowHasAttributes) | bit(r.flagged, rowFlagged) | bit(r.stepUp, rowStepUp)
-	head |= bit(r.refreshUntil != 0, rowRefresh) | bit(r.device != 0, rowDevice) | bit(r.login != 0, rowLogin)
+	head := wire.Bit(r.hasAttributes, rowHasAttributes) | wire.Bit(r.flagged, rowFlagged) | wire.Bit(r.stepUp, rowStepUp)
+	head |= wire.Bit(r.refreshUntil != 0, rowRefresh) | wire.Bit(r.device != 0, rowDevice) | wire.Bit(r.login != 0, rowLogin)
 	if r.lines == 0 {
 		head |= byte(r.kind)
 	}

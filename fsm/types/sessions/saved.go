@@ -27,7 +27,7 @@ type saved struct {
 
 // Append implements fsm.Row.
 func (s *saved) Append(dst []byte) []byte {
-	dst = binary.AppendVarint(append(dst, bit(s.tombstone, 1)), int64(s.until))
+	dst = binary.AppendVarint(append(dst, wire.Bit(s.tombstone, 1)), int64(s.until))
 	return appendCiphertext(dst, s.ciphertext)
 }
 
@@ -180,7 +180,7 @@ type Saved struct {
 
 // Append appends the encoding.
 func (r *Saved) Append(dst []byte) []byte {
-	dst = append(append(dst, bit(r.Found, 1)), r.Token[:]...)
+	dst = append(append(dst, wire.Bit(r.Found, 1)), r.Token[:]...)
 	return appendCiphertext(binary.AppendVarint(dst, int64(r.Until)), r.Ciphertext)
 }
 
@@ -239,7 +239,7 @@ const minSavedBytes = 35
 
 // Append appends the encoding.
 func (r *SavedList) Append(dst []byte) []byte {
-	dst = append(append(dst, bit(r.More, 1)), r.Next[:]...)
+	dst = append(append(dst, wire.Bit(r.More, 1)), r.Next[:]...)
 	dst = binary.AppendUvarint(dst, uint64(len(r.List)))
 	for i := range r.List {
 		dst = r.List[i].Append(dst)
