@@ -92,6 +92,16 @@ func (d *Decoder) Uint32() uint32 {
 	return uint32(v)
 }
 
+// InRange reads an unsigned varint that must be within [low, high]. low must not be negative. After a failure it returns low.
+func (d *Decoder) InRange(low, high int64) int64 {
+	v := d.Uvarint()
+	if v < uint64(low) || v > uint64(high) {
+		d.Fail()
+		return low
+	}
+	return int64(v)
+}
+
 // Varint reads a signed varint.
 func (d *Decoder) Varint() int64 {
 	v, n := binary.Varint(d.b)
@@ -116,6 +126,16 @@ func (d *Decoder) Count(size int) int {
 		return 0
 	}
 	return int(n)
+}
+
+// CountUpTo is like Count, but also fails if there are more than limit items.
+func (d *Decoder) CountUpTo(limit, size int) int {
+	n := d.Count(size)
+	if n > limit {
+		d.Fail()
+		return 0
+	}
+	return n
 }
 
 // Finish returns an error that wraps ErrCorrupt if the input was malformed or has unread bytes. The parameter what describes

@@ -56,5 +56,5 @@ func (c *concurrency) append(dst []byte, _ fsm.Time) []byte {
 }
 
 func (c *concurrency) decode(d *wire.Decoder, _ fsm.Time) {
-	c.inUse = decodeInRange(d, 0, 1<<40)
+	c.inUse = d.InRange(0, 1<<40)
 }

@@ -127,5 +127,5 @@ func (w *fixedWindow) append(dst []byte, base fsm.Time) []byte {
 
 func (w *fixedWindow) decode(d *wire.Decoder, base fsm.Time) {
 	w.start = base - fsm.Time(d.Varint())
-	w.count = decodeInRange(d, 0, 1<<62)
+	w.count = d.InRange(0, 1<<62)
 }

@@ -50,13 +50,8 @@ func (req *LeaseRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Want = d.Uint32()
 
-	req.TTL = decodeInRange(&d, 1, MaxLeaseMillis)
-	n := d.Count(minReturnSize)
-	if n > MaxReturns {
-		d.Fail()
-		n = 0
-	}
-	req.Returns = make([]LeaseReturn, n)
+	req.TTL = d.InRange(1, MaxLeaseMillis)
+	req.Returns = make([]LeaseReturn, d.CountUpTo(MaxReturns, minReturnSize))
 	for i := range req.Returns {
 		req.Returns[i] = LeaseReturn{ID: d.Uint64(), Unused: d.Uint32()}
 	}

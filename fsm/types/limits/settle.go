@@ -35,7 +35,7 @@ func (req *ReserveRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.ID = d.Uint64()
 
-	req.TTL = decodeInRange(&d, 1, MaxReserveMillis)
+	req.TTL = d.InRange(1, MaxReserveMillis)
 	if d.Failed() {
 		return d.Finish("reserve")
 	}

@@ -163,6 +163,6 @@ func (w *slidingWindow) decode(d *wire.Decoder, base fsm.Time) {
 	w.window = decodeWindow(d)
 	w.start = base - fsm.Time(d.Varint())
 
-	w.prev = decodeInRange(d, 0, 1<<62)
-	w.cur = decodeInRange(d, 0, 1<<62)
+	w.prev = d.InRange(0, 1<<62)
+	w.cur = d.InRange(0, 1<<62)
 }

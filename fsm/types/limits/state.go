@@ -111,16 +111,6 @@ func rescale(v, window, old int64) int64 {
 	return min(mulDiv(v, window, old), maxTokenTime)
 }
 
-// decodeInRange decodes an unsigned varint that must be within [low, high]. After a failure it returns low.
-func decodeInRange(d *wire.Decoder, low, high uint64) int64 {
-	v := d.Uvarint()
-	if v < low || v > high {
-		d.Fail()
-		return int64(low)
-	}
-	return int64(v)
-}
-
-func decodeWindow(d *wire.Decoder) fsm.Millis { return decodeInRange(d, 1, MaxWindow) }
-func decodeRate(d *wire.Decoder) int64        { return decodeInRange(d, 1, MaxRate) }
-func decodeTokenTime(d *wire.Decoder) int64   { return decodeInRange(d, 0, maxTokenTime) }
+func decodeWindow(d *wire.Decoder) fsm.Millis { return d.InRange(1, MaxWindow) }
+func decodeRate(d *wire.Decoder) int64        { return d.InRange(1, MaxRate) }
+func decodeTokenTime(d *wire.Decoder) int64   { return d.InRange(0, maxTokenTime) }

@@ -34,13 +34,7 @@ func (req *TouchRequest) Append(dst []byte) []byte {
 // Decode decodes what Append encoded.
 func (req *TouchRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	n := d.Count(KeyBytes + 1)
-	if n > MaxTouch {
-		d.Fail()
-		n = 0
-	}
-
-	req.Uses = make([]Use, n)
+	req.Uses = make([]Use, d.CountUpTo(MaxTouch, KeyBytes+1))
 	for i := range req.Uses {
 		req.Uses[i] = Use{decodeKey(&d), fsm.Time(d.Varint())}
 	}

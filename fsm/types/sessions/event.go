@@ -85,11 +85,4 @@ const (
 func appendMillis(dst []byte, m fsm.Millis) []byte { return binary.AppendUvarint(dst, uint64(m)) }
 
 // decodeMillis decodes a time span of at most MaxLife.
-func decodeMillis(d *wire.Decoder) fsm.Millis {
-	n := d.Uvarint()
-	if n > uint64(MaxLife) {
-		d.Fail()
-		return 0
-	}
-	return fsm.Millis(n)
-}
+func decodeMillis(d *wire.Decoder) fsm.Millis { return d.InRange(0, MaxLife) }

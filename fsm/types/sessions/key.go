@@ -85,14 +85,7 @@ func decodeHash(d *wire.Decoder) (h Hash) {
 }
 
 // decodeCiphertext decodes a length-prefixed ciphertext of at most limit bytes. The result aliases the input.
-func decodeCiphertext(d *wire.Decoder, limit int) []byte {
-	n := d.Count(1)
-	if n > limit {
-		d.Fail()
-		return nil
-	}
-	return d.Bytes(n)
-}
+func decodeCiphertext(d *wire.Decoder, limit int) []byte { return d.Bytes(d.CountUpTo(limit, 1)) }
 
 func appendCiphertext(dst, b []byte) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(b))), b...)

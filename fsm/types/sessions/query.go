@@ -386,10 +386,8 @@ func (req *ScanRequest) Append(dst []byte) []byte {
 // Decode decodes what Append encoded.
 func (req *ScanRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	req.After, req.Limit = decodeKey(&d), d.Uint32()
-	if req.Limit == 0 || req.Limit > MaxScan {
-		d.Fail()
-	}
+	req.After = decodeKey(&d)
+	req.Limit = uint32(d.InRange(1, MaxScan))
 	return d.Finish("scan sessions")
 }
 

@@ -53,9 +53,7 @@ func (req *RefreshRequest) Decode(b []byte) error {
 
 	if len(d.Rest()) > 0 {
 		for i := range req.Grace {
-			if req.Grace[i] = decodeMillis(&d); req.Grace[i] > MaxGrace {
-				d.Fail()
-			}
+			req.Grace[i] = d.InRange(0, MaxGrace)
 		}
 
 		if req.FirstAttemptAt = fsm.Time(d.Varint()); !req.hasOptionalFields() {

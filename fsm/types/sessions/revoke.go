@@ -47,13 +47,7 @@ func (req *RevokeRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Reason = decodeReason(&d)
 
-	n := d.Count(KeyBytes)
-	if n > MaxRevoke {
-		d.Fail()
-		n = 0
-	}
-
-	req.Sessions = make([]Key, n)
+	req.Sessions = make([]Key, d.CountUpTo(MaxRevoke, KeyBytes))
 	for i := range req.Sessions {
 		req.Sessions[i] = decodeKey(&d)
 	}

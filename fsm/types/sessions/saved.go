@@ -220,10 +220,8 @@ func (req *ScanSavedRequest) Append(dst []byte) []byte {
 // Decode decodes what Append encoded.
 func (req *ScanSavedRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	req.After, req.Limit = decodeHash(&d), d.Uint32()
-	if req.Limit == 0 || req.Limit > MaxScan {
-		d.Fail()
-	}
+	req.After = decodeHash(&d)
+	req.Limit = uint32(d.InRange(1, MaxScan))
 	return d.Finish("scan saved sessions")
 }
 
