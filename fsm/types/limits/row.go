@@ -64,12 +64,7 @@ func (r *row) outstanding() int64 {
 // find returns the index of the hold with the given id, or -1. It searches leases if lease is true, and all other holds
 // otherwise.
 func (r *row) find(id uint64, lease bool) int {
-	for i := range r.holds {
-		if r.holds[i].id == id && (r.holds[i].kind == leased) == lease {
-			return i
-		}
-	}
-	return -1
+	return slices.IndexFunc(r.holds, func(h hold) bool { return h.id == id && (h.kind == leased) == lease })
 }
 
 // add inserts h, keeping the holds sorted by expiry.
