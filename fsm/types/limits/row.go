@@ -64,12 +64,7 @@ func (r *row) outstanding() int64 {
 // find returns the index of the hold with the given id, or -1. It searches leases if lease is true, and all other holds
 // otherwise.
 func (r *row) find(id uint64, lease bool) int {
-	for i := range r.holds {
-		if r.holds[i].id == id && (r.holds[i].kind == leased) == lease {
-			return i
-		}
-	}
-	return -1
+	return slices.IndexFunc(r.holds, func(h hold) bool { return h.id == id && (h.kind == leased) == lease })
 }
 
 // add inserts h, keeping the holds sorted by expiry.
@@ -339,26 +334,11 @@ const (
 
 // Append implements fsm.Row.
 func (r *row) Append(dst []byte) []byte {
-	head := byte(r.alg)
-	if len(r.holds) > 0 {
-		head |= rowHasHolds
-	}
-
 	bucket, ok := r.state.(bucketState)
 	hasSize := ok && bucket.capacity().burst != 0
-	if hasSize {
-		head |= rowHasSize
-	}
-	if r.home.Known {
-		head |= rowHasHome
-	}
-	if r.outstandingDebt() != nil {
-		head |= rowHasDebt
-	}
 
-	if r.rules != nil {
-		head |= rowHasRules
-	}
+	head := byte(r.alg) | wire.Bit(len(r.holds) > 0, rowHasHolds) | wire.Bit(hasSize, rowHasSize) | wire.Bit(r.home.Known, rowHasHome)
+	head |= wire.Bit(r.outstandingDebt() != nil, rowHasDebt) | wire.Bit(r.rules != nil, rowHasRules)
 
 	dst = r.home.append(append(dst, head))
 	dst = binary.AppendVarint(dst, int64(r.expires))

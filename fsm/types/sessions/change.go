@@ -34,13 +34,7 @@ func (req *TouchRequest) Append(dst []byte) []byte {
 // Decode decodes what Append encoded.
 func (req *TouchRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	n := d.Count(KeyBytes + 1)
-	if n > MaxTouch {
-		d.Fail()
-		n = 0
-	}
-
-	req.Uses = make([]Use, n)
+	req.Uses = make([]Use, d.CountUpTo(MaxTouch, KeyBytes+1))
 	for i := range req.Uses {
 		req.Uses[i] = Use{decodeKey(&d), fsm.Time(d.Varint())}
 	}
@@ -90,7 +84,7 @@ type RotateRequest struct {
 // Append appends the encoding.
 func (req *RotateRequest) Append(dst []byte) []byte {
 	dst = append(append(req.Session.Append(dst), req.Token[:]...), req.Access[:]...)
-	dst = append(dst, bit(req.StepUpDone, 1))
+	dst = append(dst, wire.Bit(req.StepUpDone, 1))
 	if req.Family == (Hash{}) {
 		return dst
 	}
@@ -350,7 +344,7 @@ type AmendRequest struct {
 
 // Append appends the encoding.
 func (req *AmendRequest) Append(dst []byte) []byte {
-	return appendCiphertext(append(req.Session.Append(dst), bit(req.Unflag, 1)), req.Profile)
+	return appendCiphertext(append(req.Session.Append(dst), wire.Bit(req.Unflag, 1)), req.Profile)
 }
 
 // Decode decodes what Append encoded.
