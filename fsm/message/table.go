@@ -35,6 +35,23 @@ func ReadRow(r Reader, key []byte, decode func([]byte) (fsm.Row, error)) (fsm.Ro
 	return r.(*fsm.View).Row(key, decode)
 }
 
+// EachRaw calls f for each key in [lower, upper) and its encoded value, in key order, until f returns false or an error. f must
+// neither modify nor keep its arguments.
+func EachRaw(r Reader, lower, upper []byte, f func(key, value []byte) (more bool, _ error)) error {
+	it, err := r.Iter(lower, upper)
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+
+	for it.Next() {
+		if more, err := f(it.Key(), it.Value()); err != nil || !more {
+			return err
+		}
+	}
+	return it.Err()
+}
+
 func (t Table[T, P]) key(k string) []byte { return append(append(make([]byte, 0, 64), t.Prefix), k...) }
 
 // Get returns a copy of the row with key k, or nil if there is none or it has expired. To change the row, pass the
@@ -172,45 +189,29 @@ func (t Table[T, P]) Walk(r Reader, f func(k string, m P) error) error {
 
 // CheckCount returns an error unless exactly want keys begin with prefix. It does not decode the rows, so expired ones count too.
 func CheckCount(r Reader, prefix byte, want int) error {
-	it, err := r.Iter([]byte{prefix}, []byte{prefix + 1})
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
 	got := 0
-	for it.Next() {
+	err := EachRaw(r, []byte{prefix}, []byte{prefix + 1}, func(_, _ []byte) (bool, error) {
 		got++
-	}
-
-	if it.Err() == nil && got != want {
+		return true, nil
+	})
+	if err == nil && got != want {
 		return fmt.Errorf("the table %c has %d rows, want %d", prefix, got, want)
 	}
-	return it.Err()
+	return err
 }
 
 func (t Table[T, P]) each(r Reader, lower, upper []byte, f func(k string, m P) bool) error {
-	it, err := r.Iter(lower, upper)
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	for it.Next() {
-		var b body[T, P]
-		if err := b.Decode(it.Value()); err != nil {
-			return err
+	return EachRaw(r, lower, upper, func(key, value []byte) (bool, error) {
+		m, err := t.Decode(value)
+		if err != nil {
+			return false, err
 		}
 
-		if at := t.expiryOf(b.m); at != 0 && at <= r.Now() {
-			continue
+		if at := t.expiryOf(m); at != 0 && at <= r.Now() {
+			return true, nil
 		}
-		if !f(string(it.Key()[1:]), b.m) {
-			break
-		}
-	}
-
-	return it.Err()
+		return f(string(key[1:]), m), nil
+	})
 }
 
 // Decode decodes the stored value of a row.

@@ -27,17 +27,12 @@ func Set(r message.Reader, set string) (*pb.SetRow, error) {
 
 // ChangedSets returns the names of the sets whose last commit has a sequence number greater than after.
 func ChangedSets(r message.Reader, after uint64) ([]string, error) {
-	it, err := r.Iter(sequenceKey(after+1), []byte{prefixSequence + 1})
-	if err != nil {
-		return nil, err
-	}
-	defer it.Close()
-
 	var names []string
-	for it.Next() {
-		names = append(names, string(it.Value()))
-	}
-	return names, it.Err()
+	err := message.EachRaw(r, sequenceKey(after+1), []byte{prefixSequence + 1}, func(_, name []byte) (bool, error) {
+		names = append(names, string(name))
+		return true, nil
+	})
+	return names, err
 }
 
 // VersionAt returns the version that an item had at a revision of its set, or nil if none is stored.
@@ -85,17 +80,8 @@ func EachNewestVersion(r message.Reader, set string, after uint32, f func(item s
 // scanVersions calls f with each encoded version of a set after the given revision, in key order, until f returns false.
 func scanVersions(r message.Reader, set string, after uint32, f func(revision uint32, item string, value []byte) bool) error {
 	first := fullKey(versions.Prefix, versionKey(set, min(after, Latest-1)+1, ""))
-	it, err := r.Iter(first, fullKey(versions.Prefix, set+"\x01"))
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	for it.Next() {
+	return message.EachRaw(r, first, fullKey(versions.Prefix, set+"\x01"), func(key, value []byte) (bool, error) {
 		// Like first, every key has the set's prefix and a 4-byte revision. The item name follows.
-		if key := it.Key(); !f(binary.BigEndian.Uint32(key[len(first)-4:]), string(key[len(first):]), it.Value()) {
-			break
-		}
-	}
-	return it.Err()
+		return f(binary.BigEndian.Uint32(key[len(first)-4:]), string(key[len(first):]), value), nil
+	})
 }

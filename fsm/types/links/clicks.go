@@ -230,18 +230,11 @@ func dropPeriods(tx *fsm.Tx, l *pb.Link) {
 // purge deletes up to maxPurge periods of a link, starting at the key from, and schedules the deletion of the rest.
 func purge(tx *fsm.Tx, from string) error {
 	end := periodKey(binary.BigEndian.Uint64([]byte(from))+1, allTime, 0)
-	it, err := tx.Iter(prefixed(prefixPeriod, from), prefixed(prefixPeriod, end))
-	if err != nil {
-		return err
-	}
-
 	var keys []string
-	for len(keys) < maxPurge && it.Next() {
-		keys = append(keys, string(it.Key()[1:]))
-	}
-
-	err = it.Err()
-	_ = it.Close()
+	err := message.EachRaw(tx, prefixed(prefixPeriod, from), prefixed(prefixPeriod, end), func(key, _ []byte) (bool, error) {
+		keys = append(keys, string(key[1:]))
+		return len(keys) < maxPurge, nil
+	})
 
 	for _, key := range keys {
 		periods.Delete(tx, key)

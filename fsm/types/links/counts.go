@@ -74,25 +74,22 @@ func recount(r message.Reader, s fsm.SlotRange, term string, c *pb.Count, limit 
 		c.CountedTo = nil
 	}
 
-	it, err := entriesAfter(r, term, c.CountedTo)
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	for it.Next() {
+	err := eachPosition(r, term, c.CountedTo, func(position []byte) (bool, error) {
 		c.Counted++
 		limit--
 		if limit == 0 {
-			c.CountedTo = bytes.Clone(positionIn(it.Key(), term))
-			return nil
+			c.CountedTo = bytes.Clone(position)
 		}
+		return limit > 0, nil
+	})
+	if err != nil || limit == 0 {
+		return err
 	}
 
 	c.Links = c.Counted
 	c.Counted = 0
 	c.CountedTo = nil
-	return it.Err()
+	return nil
 }
 
 // repairCount advances the recount of a term and stores the progress.

@@ -130,44 +130,32 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	return nil
 }
 
-// entriesAfter returns an iterator over the index entries of term whose position is greater than after.
-func entriesAfter(r message.Reader, term string, after []byte) (kv.Iterator, error) {
-	end := indexKey(term, nil)
-	end[len(end)-1]++
-	return r.Iter(append(indexKey(term, after), 0), end)
+// eachPosition calls f for each position in the index of term that is greater than after; see message.EachRaw.
+func eachPosition(r message.Reader, term string, after []byte, f func(position []byte) (more bool, _ error)) error {
+	prefix := indexKey(term, nil)
+	return message.EachRaw(r, append(indexKey(term, after), 0), kv.PrefixEnd(prefix), func(key, _ []byte) (bool, error) {
+		return f(key[len(prefix):])
+	})
 }
-
-// positionIn extracts the position from an indexKey of term.
-func positionIn(key []byte, term string) []byte { return key[1+len(term)+1:] }
 
 // eachLink calls f for the links of a term after a position, until f returns false. It includes links that are waiting to
 // be swept.
 func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool) error {
-	it, err := entriesAfter(r, term, after)
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	for it.Next() {
-		ref, err := parseRefKey(string(positionIn(it.Key(), term)[timeBytes:]))
+	return eachPosition(r, term, after, func(position []byte) (bool, error) {
+		ref, err := parseRefKey(string(position[timeBytes:]))
 		if err != nil {
-			return fmt.Errorf("%w: index of links: %w", fsm.ErrCorrupt, err)
+			return false, fmt.Errorf("%w: index of links: %w", fsm.ErrCorrupt, err)
 		}
 
 		l, err := byRef(r, ref)
 		if err != nil {
-			return err
+			return false, err
 		}
 		if l == nil {
-			return fmt.Errorf("%w: the index has link %d, which does not exist", fsm.ErrCorrupt, ref.Id)
+			return false, fmt.Errorf("%w: the index has link %d, which does not exist", fsm.ErrCorrupt, ref.Id)
 		}
-		if !f(l) {
-			break
-		}
-	}
-
-	return it.Err()
+		return f(l), nil
+	})
 }
 
 // findReusables returns the newest link for each of the sorted reuse terms in req, and omits terms that have no link. The
@@ -245,18 +233,16 @@ func check(r kv.Reader, now fsm.Time) error {
 		return err
 	}
 
-	it, err := v.Iter([]byte{prefixIndex}, []byte{prefixIndex + 1})
+	err = message.EachRaw(v, []byte{prefixIndex}, []byte{prefixIndex + 1}, func(key, _ []byte) (bool, error) {
+		got = append(got, string(key))
+		return true, nil
+	})
 	if err != nil {
 		return err
 	}
-	defer it.Close()
-
-	for it.Next() {
-		got = append(got, string(it.Key()))
-	}
 
 	if slices.Sort(want); !slices.Equal(got, want) {
-		return cmp.Or(it.Err(), fmt.Errorf("links: the %d entries of the index are not the %d that the links need", len(got), len(want)))
+		return fmt.Errorf("links: the %d entries of the index are not the %d that the links need", len(got), len(want))
 	}
 
 	applied, err := fsm.ReadApplied(r)

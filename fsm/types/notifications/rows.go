@@ -2,6 +2,7 @@ package notifications
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"github.com/zeebo/xxh3"
 
@@ -102,26 +103,12 @@ func cancelExpiry(tx *fsm.Tx, prefix byte, key string, at int64) {
 	tx.CancelExpiry(append([]byte{prefix}, key...), fsm.Time(at))
 }
 
-// eachRow calls f for each row of a table whose key has the given prefix and is at least prefix+from, until f returns false. f
-// receives the key without the prefix, and must not modify rows.
-func eachRow(r message.Reader, table byte, prefix, from string, f func(rest string, value []byte) bool) error {
-	fullPrefix := append([]byte{table}, prefix...)
-	it, err := r.Iter(append([]byte(string(fullPrefix)), from...), kv.PrefixEnd(fullPrefix))
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	for it.Next() && f(string(it.Key()[len(fullPrefix):]), it.Value()) {
-	}
-	return it.Err()
-}
-
 // keysOf returns up to limit keys of a table that have the given prefix and are at least prefix+from. It strips the prefix.
 func keysOf(r message.Reader, table byte, prefix, from string, limit int) (keys []string, err error) {
-	err = eachRow(r, table, prefix, from, func(rest string, _ []byte) bool {
-		keys = append(keys, rest)
-		return len(keys) < limit
+	fullPrefix := append([]byte{table}, prefix...)
+	err = message.EachRaw(r, slices.Concat(fullPrefix, []byte(from)), kv.PrefixEnd(fullPrefix), func(key, _ []byte) (bool, error) {
+		keys = append(keys, string(key[len(fullPrefix):]))
+		return len(keys) < limit, nil
 	})
 	return keys, err
 }

@@ -113,15 +113,10 @@ func suppress(tx *fsm.Tx, user, channel, address string) error {
 func findUsers(v *fsm.View, req *state.FindUsers) (*state.FoundUsers, error) {
 	found := &state.FoundUsers{}
 	// A user's key ends with a NUL, so \x01 starts the scan just after the cursor's user.
-	from := slotKey(uint16(req.Cursor.GetSlot())) + req.Cursor.GetUser() + "\x01"
+	after := slotKey(uint16(req.Cursor.GetSlot())) + req.Cursor.GetUser() + "\x01"
 
 	var seen uint32
-	var decodeErr error
-	err := eachRow(v, users.Prefix, "", from, func(_ string, value []byte) bool {
-		var u *state.User
-		if u, decodeErr = users.Decode(value); decodeErr != nil {
-			return false
-		}
+	err := users.Each(v, after, func(_ string, u *state.User) bool {
 		if inAudience(u, req.Audience) {
 			found.Users = append(found.Users, u.Id)
 		}
@@ -130,10 +125,6 @@ func findUsers(v *fsm.View, req *state.FindUsers) (*state.FoundUsers, error) {
 		}
 		return found.Next == nil
 	})
-
-	if decodeErr != nil {
-		return nil, decodeErr
-	}
 	return found, err
 }
 
