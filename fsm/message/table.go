@@ -177,6 +177,18 @@ func (t Table[T, P]) FirstKeys(r Reader, prefix string, n int) (suffixes []strin
 	return suffixes, err
 }
 
+// DeleteFirst deletes the first n rows whose keys are longer than prefix and begin with it, including expired ones. done is true
+// if there were fewer than n, so that none remain. n must be positive.
+func (t Table[T, P]) DeleteFirst(tx *fsm.Tx, prefix string, n int) (done bool, _ error) {
+	t.ExpiresAt = nil // makes FirstKeys return expired rows too
+
+	suffixes, err := t.FirstKeys(tx, prefix, n)
+	for _, suffix := range suffixes {
+		t.Delete(tx, prefix+suffix)
+	}
+	return len(suffixes) < n, err
+}
+
 // Walk calls f for each row that has not expired, in key order. It stops at the first error and returns it.
 func (t Table[T, P]) Walk(r Reader, f func(k string, m P) error) error {
 	var rowErr error

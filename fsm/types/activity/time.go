@@ -91,9 +91,8 @@ const deleteBatchSize = 256
 func deleteBatch(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 	blobIDs, filesErr := files.FirstKeys(tx, partition, deleteBatchSize)
 	deviceKeys, devicesErr := devices.FirstKeys(tx, partition, deleteBatchSize)
-	tombstoneKeys, markersErr := tombstoneRows.FirstKeys(tx, partition, deleteBatchSize)
-
-	rejectionKeys, rejectionsErr := rejections.FirstKeys(tx, partition, deleteBatchSize)
+	noTombstones, markersErr := tombstoneRows.DeleteFirst(tx, partition, deleteBatchSize)
+	noRejections, rejectionsErr := rejections.DeleteFirst(tx, partition, deleteBatchSize)
 	if err := cmp.Or(filesErr, devicesErr, markersErr, rejectionsErr); err != nil {
 		return false, err
 	}
@@ -109,16 +108,8 @@ func deleteBatch(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 		links.Delete(tx, partition+hashes[HashSize:])
 	}
 
-	for _, hash := range tombstoneKeys {
-		tombstoneRows.Delete(tx, partition+hash)
-	}
-
-	for _, ringKey := range rejectionKeys {
-		rejections.Delete(tx, partition+ringKey)
-	}
-
 	hasNoPages, err := pages.Remove(tx, []byte(partition))
-	return hasNoPages && max(len(blobIDs), len(deviceKeys), len(tombstoneKeys), len(rejectionKeys)) < deleteBatchSize, err
+	return hasNoPages && noTombstones && noRejections && max(len(blobIDs), len(deviceKeys)) < deleteBatchSize, err
 }
 
 // rewind implements fsm.Type.Rewind. It leaves the times of events, links and tombstones unchanged, because they must stay

@@ -80,7 +80,7 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 	}
 
 	scope := generationPrefix(partition, m.Swept)
-	oldSeries, seriesErr := series.FirstKeys(tx, scope, deleteBatchSize)
+	noSeries, seriesErr := series.DeleteFirst(tx, scope, deleteBatchSize)
 
 	var oldSegments []*state.Segment
 	segmentsErr := segments.EachIn(tx, scope, "", func(_ string, s *state.Segment) bool {
@@ -91,10 +91,6 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 		return err
 	}
 
-	for _, id := range oldSeries {
-		series.Delete(tx, scope+id)
-	}
-
 	for _, s := range oldSegments {
 		segments.Delete(tx, segmentKey(scope, s))
 		if err := blobs.Drop(tx, s.Blob); err != nil {
@@ -102,7 +98,7 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 		}
 	}
 
-	if max(len(oldSeries), len(oldSegments)) < deleteBatchSize {
+	if noSeries && len(oldSegments) < deleteBatchSize {
 		m.Swept++
 		metrics.PutNoCopy(tx, string(partition), m)
 	}

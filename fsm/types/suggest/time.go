@@ -129,24 +129,13 @@ func sweepPartition(tx *fsm.Tx, id string) error {
 // deleteBatchSize is the number of rows per table that one sweep deletes. It is small so as not to delay the shard's other commands.
 const deleteBatchSize = 512
 
-// deleteBatch deletes a batch of a partition's rows from a table, and reports whether none remain.
-func deleteBatch[T any, P message.Pointer[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
-	t.ExpiresAt = nil // also delete expired rows
-
-	keys, err := t.FirstKeys(tx, id, deleteBatchSize)
-	for _, key := range keys {
-		t.Delete(tx, id+key)
-	}
-	return len(keys) < deleteBatchSize, err
-}
-
 func sweepDropped(tx *fsm.Tx, id string, p *state.Partition) error {
 	var done [5]bool
 	var errs [5]error
-	done[0], errs[0] = deleteBatch(tx, published, id)
-	done[1], errs[1] = deleteBatch(tx, learning, id)
-	done[2], errs[2] = deleteBatch(tx, users, id)
-	done[3], errs[3] = deleteBatch(tx, idempotencyRecords, id)
+	done[0], errs[0] = published.DeleteFirst(tx, id, deleteBatchSize)
+	done[1], errs[1] = learning.DeleteFirst(tx, id, deleteBatchSize)
+	done[2], errs[2] = users.DeleteFirst(tx, id, deleteBatchSize)
+	done[3], errs[3] = idempotencyRecords.DeleteFirst(tx, id, deleteBatchSize)
 	done[4], errs[4] = pages.Remove(tx, []byte(id))
 
 	switch {

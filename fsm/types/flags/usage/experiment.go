@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"encoding/binary"
 	"slices"
-	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -149,10 +148,7 @@ func sweepRun(tx *fsm.Tx, key []byte) error {
 	}
 
 	var keys []string
-	err = units.Each(tx, max(id, string(run.Swept)), func(k string, _ *pb.UnitRow) bool {
-		if !strings.HasPrefix(k, id) {
-			return false
-		}
+	err = units.EachIn(tx, id, string(run.Swept), func(k string, _ *pb.UnitRow) bool {
 		keys = append(keys, k)
 		return len(keys) < unitsPerSweep
 	})
