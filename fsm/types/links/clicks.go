@@ -103,13 +103,7 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 // updateClicksByRef calls change to update a link's click data in place, without advancing the revision. It does nothing if the
 // link does not exist. The link passed to change always has a private part.
 func updateClicksByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
-	key := codeKey(ref.Domain, ref.FirstCode)
-	l, err := rows.GetNoCopy(tx, key)
-	if err == nil && (l == nil || pointerOf(l) != nil || l.Private.GetId() != ref.Id) {
-		key = refKey(ref)
-		l, err = rows.GetNoCopy(tx, key)
-	}
-
+	key, l, err := byRefNoCopy(tx, ref)
 	if err != nil || l == nil {
 		return err
 	}

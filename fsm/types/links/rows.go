@@ -92,18 +92,21 @@ func rowKey(l *pb.Link) string {
 	return codeKey(l.Domain, l.ShortCode)
 }
 
-// byRef returns the link that ref identifies, even if it is waiting to be swept. It returns nil if there is none.
+// byRef returns a copy of the link that ref identifies, even if it is waiting to be swept. It returns nil if there is none.
 func byRef(r message.Reader, ref *pb.Ref) (*pb.Link, error) {
-	l, err := rows.Get(r, codeKey(ref.Domain, ref.FirstCode))
-	if err != nil {
-		return l, err
-	}
-	if l != nil && pointerOf(l) == nil && l.Private.GetId() == ref.Id {
-		return l, nil
-	}
+	_, l, err := byRefNoCopy(r, ref)
+	return proto.CloneOf(l), err
+}
 
-	// The link has been renamed or deleted.
-	return rows.Get(r, refKey(ref))
+// byRefNoCopy is like byRef, but returns the stored row and its key.
+func byRefNoCopy(r message.Reader, ref *pb.Ref) (key string, _ *pb.Link, _ error) {
+	key = codeKey(ref.Domain, ref.FirstCode)
+	l, err := rows.GetNoCopy(r, key)
+	if err == nil && (l == nil || pointerOf(l) != nil || l.Private.GetId() != ref.Id) { // the link was renamed or deleted
+		key = refKey(ref)
+		l, err = rows.GetNoCopy(r, key)
+	}
+	return key, l, err
 }
 
 // find returns the link or the pointer at an address, or nil.
