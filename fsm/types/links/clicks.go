@@ -103,13 +103,7 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 // updateClicksByRef calls change to update a link's click data in place, without advancing the revision. It does nothing if the
 // link does not exist. The link passed to change always has a private part.
 func updateClicksByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
-	key := codeKey(ref.Domain, ref.FirstCode)
-	l, err := rows.GetNoCopy(tx, key)
-	if err == nil && (l == nil || pointerOf(l) != nil || l.Private.GetId() != ref.Id) {
-		key = refKey(ref)
-		l, err = rows.GetNoCopy(tx, key)
-	}
-
+	key, l, err := byRefNoCopy(tx, ref)
 	if err != nil || l == nil {
 		return err
 	}
@@ -230,18 +224,11 @@ func dropPeriods(tx *fsm.Tx, l *pb.Link) {
 // purge deletes up to maxPurge periods of a link, starting at the key from, and schedules the deletion of the rest.
 func purge(tx *fsm.Tx, from string) error {
 	end := periodKey(binary.BigEndian.Uint64([]byte(from))+1, allTime, 0)
-	it, err := tx.Iter(prefixed(prefixPeriod, from), prefixed(prefixPeriod, end))
-	if err != nil {
-		return err
-	}
-
 	var keys []string
-	for len(keys) < maxPurge && it.Next() {
-		keys = append(keys, string(it.Key()[1:]))
-	}
-
-	err = it.Err()
-	_ = it.Close()
+	err := message.EachRaw(tx, prefixed(prefixPeriod, from), prefixed(prefixPeriod, end), func(key, _ []byte) (bool, error) {
+		keys = append(keys, string(key[1:]))
+		return len(keys) < maxPurge, nil
+	})
 
 	for _, key := range keys {
 		periods.Delete(tx, key)
