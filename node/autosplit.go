@@ -160,7 +160,7 @@ func (a *autoSplitter) replicasHaveSpace(s *catalog.Shard, size uint64) bool {
 		if err != nil {
 			return false
 		}
-		if status.DiskSpare != nil && *status.DiskSpare < size {
+		if status.DiskHeadroom != nil && *status.DiskHeadroom < size {
 			return false
 		}
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/shard"
@@ -96,7 +97,7 @@ type Config struct {
 	// CPUTime returns the CPU time of the calling thread. If it is nil, a shard's load is measured as elapsed time.
 	CPUTime func() time.Duration
 	// Settings must be the same on all nodes. The node reports them in its status.
-	Settings []Setting
+	Settings []nodestatus.Setting
 	// Version is the version of the binary, which the node reports in its status.
 	Version string
 	// CertificateExpiry returns the earliest expiry time of the certificates used for client connections, or the zero time. It may be

@@ -121,7 +121,7 @@ func (b *leaderBalancer) checkCanLead(ctx context.Context, g *shard.Group, repli
 		return 0, errors.New("it does not respond: try again later")
 	case status.DiskFull:
 		return 0, errors.New("its disk is nearly full: free some space first")
-	case status.DiskHangs:
+	case status.DiskStalled:
 		return 0, errors.New("its disk hangs: repair it first")
 	case !b.clockOK(ctx, nodeID):
 		return 0, errors.New("its clock is wrong: correct it first")

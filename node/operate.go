@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/placement"
 )
@@ -57,29 +58,15 @@ func (n *Node) DryRun(change func(*catalog.Topology)) []catalog.Step {
 	return placement.DryRun(t, n.members.view(), change)
 }
 
-// RepairStatus describes how the cluster will react to members that are down.
-type RepairStatus struct {
-	// DownFor maps the IDs of absent members to how long they have been down.
-	DownFor map[string]time.Duration
-	// RepairAfter is how long a node may be down before its replicas are replaced; 0 means forever.
-	RepairAfter time.Duration
-	// Partitioned is true if so many nodes are down that a network partition is assumed, and no replicas are replaced.
-	Partitioned bool
-	// CatalogVoters is how many voters the catalog's group should have.
-	CatalogVoters int
-	// ZoneFaultTolerant reports whether replicas can be placed so that any one zone may fail.
-	ZoneFaultTolerant bool
-}
-
 // RepairStatus returns the state of repairs from this node's point of view.
-func (n *Node) RepairStatus() RepairStatus {
+func (n *Node) RepairStatus() nodestatus.Repair {
 	t := n.topology.current()
 	if t == nil {
-		return RepairStatus{}
+		return nodestatus.Repair{}
 	}
 
 	v := n.members.view()
-	return RepairStatus{
+	return nodestatus.Repair{
 		DownFor: v.DownFor, RepairAfter: placement.RepairAfter(&t.Cluster), Partitioned: placement.Partitioned(t, v),
 		CatalogVoters: placement.VotersNeeded(t, v), ZoneFaultTolerant: placement.ZoneFaultTolerant(t, v),
 	}

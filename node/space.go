@@ -76,7 +76,7 @@ type spaceMonitor struct {
 	low          atomic.Bool            // no space for bulk data
 	full         atomic.Bool            // space only for essential commands
 	publicPaused atomic.Bool            // some shard needs a node with a tight disk for its quorum
-	spare        atomic.Pointer[uint64] // see Status.DiskSpare
+	spare        atomic.Pointer[uint64] // see nodestatus.Report.DiskHeadroom
 }
 
 // watch returns the loop that keeps the monitor up to date.

@@ -8,59 +8,30 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
 // Status is what a node reports about itself. Nodes exchange it as JSON, so the field names are part of the peer protocol.
 type Status struct {
-	NodeID    string
-	DiskFull  bool // the disk is nearly full
-	DiskLow   bool `json:",omitempty"` // the disk has no space for bulk data
-	DiskTight bool `json:",omitempty"` // the disk has no space for the writes of public clients
-	Groups    []shard.Status
-	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
-	DiskSpare *uint64 `json:",omitempty"`
-	// CertificateExpiry is the earliest expiry time of the certificates for client connections; see Config.CertificateExpiry.
-	CertificateExpiry time.Time `json:",omitzero"`
-	// CertificateExpired is true if the node's own certificate has expired, so that clients cannot connect.
-	CertificateExpired bool   `json:",omitempty"`
-	Version            string `json:",omitempty"`
-	// Level is the feature level of the node's binary. Builds below fsm.IsolationLevel leave it out.
-	Level int `json:",omitempty"`
-	// DiskHangs is true while a write to a Raft log is stalled, during which the node does not lead.
-	DiskHangs bool `json:",omitempty"`
-	// SyncTime is the typical duration of a Raft log sync.
-	SyncTime time.Duration `json:",omitempty"`
-	// ClockAhead is how far the node's clock is ahead of the majority's, or 0 if it is correct. ClockDisputed is true if clocks
-	// differ and no majority agrees on the time.
-	ClockAhead    time.Duration `json:",omitempty"`
-	ClockDisputed bool          `json:",omitempty"`
-	// Silent maps the IDs of unresponsive peers to how long they have not responded.
-	Silent   map[string]time.Duration `json:",omitempty"`
-	Settings []Setting                `json:",omitempty"`
-}
-
-// Setting is a setting on which all nodes must agree.
-type Setting struct {
-	Name, Value string
-	// Accepts lists alternative values that are tolerated on other nodes, for example while keys are rotated.
-	Accepts []string `json:",omitempty"`
+	nodestatus.Report
+	Groups []shard.Status
 }
 
 // LocalStatus returns the status of this node and its replicas.
 func (n *Node) LocalStatus() Status {
-	s := n.statusWithoutGroups()
+	s := Status{Report: n.report()}
 	for _, m := range n.replicas.all() {
 		s.Groups = append(s.Groups, m.Status())
 	}
 	return s
 }
 
-func (n *Node) statusWithoutGroups() Status {
-	s := Status{
-		NodeID: n.ID(), Version: n.cfg.Version, Level: fsm.Level, Settings: n.cfg.Settings, Silent: n.UnresponsivePeers(),
-		DiskFull: n.space.full.Load(), DiskLow: n.space.low.Load(), DiskTight: n.space.tight.Load(), DiskSpare: n.space.spare.Load(),
-		DiskHangs: n.diskStalled(), SyncTime: n.syncs.Typical(),
+func (n *Node) report() nodestatus.Report {
+	s := nodestatus.Report{
+		NodeID: n.ID(), Version: n.cfg.Version, Level: fsm.Level, Settings: n.cfg.Settings, UnresponsivePeers: n.UnresponsivePeers(),
+		DiskFull: n.space.full.Load(), DiskLow: n.space.low.Load(), DiskTight: n.space.tight.Load(), DiskHeadroom: n.space.spare.Load(),
+		DiskStalled: n.diskStalled(), SyncTime: n.syncs.Typical(),
 		ClockAhead: -n.clock.correction(), ClockDisputed: n.clockMonitor.disputed.Load(),
 	}
 
@@ -77,7 +48,7 @@ func (n *Node) serveStatus(_ context.Context, request []byte) ([]byte, error) {
 	if group, used := binary.Uvarint(request); used <= 0 {
 		s = n.LocalStatus()
 	} else {
-		s = n.statusWithoutGroups()
+		s.Report = n.report()
 		if g, ok := n.Group(uint32(group)); ok {
 			s.Groups = []shard.Status{g.Status()}
 		}
@@ -88,7 +59,7 @@ func (n *Node) serveStatus(_ context.Context, request []byte) ([]byte, error) {
 		g := &s.Groups[i]
 		isFollower := g.Leader != "" && g.Leader != g.ReplicaID
 		if g.Group == catalogGroup && isFollower {
-			g.Members = slices.DeleteFunc(g.Members, func(m shard.Member) bool { return !m.Voter })
+			g.Members = slices.DeleteFunc(g.Members, func(m nodestatus.Member) bool { return !m.Voter })
 		}
 	}
 	return json.Marshal(s)

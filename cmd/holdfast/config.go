@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/backup"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/bytesize"
-	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor"
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
@@ -82,7 +82,7 @@ type serverConfig struct {
 	pprof                       bool
 	logLevel, logFormat         string
 	config                      string
-	sharedSettings              []node.Setting         // the flags that must be the same on all nodes
+	sharedSettings              []nodestatus.Setting   // the flags that must be the same on all nodes
 	given                       func(flag string) bool // whether a setting was given as a flag, variable or YAML key
 }
 
@@ -167,7 +167,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 		c.monitor = monitor.Options{History: true, Settings: sources.settings(cmd.LocalFlags())}
 		for _, s := range c.monitor.Settings {
 			if f := flags.Lookup(s.Name); serve.IsClusterWide(f) {
-				c.sharedSettings = append(c.sharedSettings, node.Setting{Name: s.Name, Value: cmp.Or(canonical(f, s.Value), notSet)})
+				c.sharedSettings = append(c.sharedSettings, nodestatus.Setting{Name: s.Name, Value: cmp.Or(canonical(f, s.Value), notSet)})
 			}
 		}
 	}()
@@ -298,13 +298,13 @@ func (c *serverConfig) keys() (fieldcrypt.AEAD, error) {
 	return ring.AEAD()
 }
 
-// notSet stands for an empty value in a node.Setting.
+// notSet stands for an empty value in a nodestatus.Setting.
 const notSet = "not set"
 
 // keysSetting describes the session keys by their ids, for comparison between nodes. Each node must be able to decrypt what the
 // others write, so a node accepts another's primary key if it has that key in its ring.
-func (c *serverConfig) keysSetting() (node.Setting, error) {
-	s := node.Setting{Name: "session-keys", Value: notSet}
+func (c *serverConfig) keysSetting() (nodestatus.Setting, error) {
+	s := nodestatus.Setting{Name: "session-keys", Value: notSet}
 	ring, err := c.sessionRing()
 	if ring == nil {
 		return s, err

@@ -79,19 +79,9 @@ func (a adapter) Pause(group uint32) (backup.Pause, error) {
 func (a adapter) Statuses(ctx context.Context) map[string]cluster.NodeStatus {
 	all := make(map[string]cluster.NodeStatus)
 	for id, s := range a.ClusterStatus(ctx) {
-		status := cluster.NodeStatus{
-			DiskFull: s.DiskFull, DiskLow: s.DiskLow, DiskHeadroom: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
-			Replicas: replicaStatuses(s.Groups), ClockAhead: s.ClockAhead, ClockDisputed: s.ClockDisputed, UnresponsivePeers: s.Silent, DiskStalled: s.DiskHangs,
-			CertificateExpired: s.CertificateExpired, Level: s.Level,
-		}
-
-		status.DiskTight = s.DiskTight
+		status := cluster.NodeStatus{Report: s.Report, Replicas: replicaStatuses(s.Groups)}
 		if latency.IsSlower(s.SyncTime, 0) {
 			status.SlowSync = s.SyncTime
-		}
-
-		for _, setting := range s.Settings {
-			status.Settings = append(status.Settings, cluster.Setting(setting))
 		}
 		all[id] = status
 	}
@@ -111,17 +101,8 @@ func replicaStatuses(groups []shard.Status) []cluster.ReplicaStatus {
 			Group: s.Group, ReplicaID: s.ReplicaID, State: s.State, Term: s.Term, Commit: s.Commit, Applied: s.Applied,
 			SizeBytes: s.SizeBytes, Queued: s.Queued, Entries: s.Entries, Commands: s.Commands,
 			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches, Busy: s.Busy, Halted: s.Halted,
-			Ahead: s.Ahead, Rewinding: s.Rewinding,
-		}
-
-		for _, m := range s.Members {
-			list[i].Members = append(list[i].Members, cluster.Member(m))
+			Ahead: s.Ahead, Rewinding: s.Rewinding, Members: s.Members,
 		}
 	}
 	return list
-}
-
-// RepairStatus implements rpc.Placement.
-func (a adapter) RepairStatus() cluster.RepairStatus {
-	return cluster.RepairStatus(a.Node.RepairStatus())
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -228,8 +229,8 @@ func (g *Group) LastContact() time.Time { return g.raft().LastContact() }
 type Status struct {
 	Group     uint32
 	ReplicaID string
-	Members   []Member // the Raft configuration, as this replica knows it
-	State     string   // leader, follower, candidate or shutdown
+	Members   []nodestatus.Member // the Raft configuration, as this replica knows it
+	State     string              // leader, follower, candidate or shutdown
 	Leader    string
 	Term      uint64
 	Commit    uint64   // commit index

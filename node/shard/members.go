@@ -8,19 +8,14 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 )
 
-// Member is a replica in the group's Raft configuration.
-type Member struct {
-	ReplicaID string
-	Voter     bool
-}
-
 // Members returns the latest configuration that this replica knows, which may not be committed yet.
-func (g *Group) Members() []Member {
-	var members []Member
+func (g *Group) Members() []nodestatus.Member {
+	var members []nodestatus.Member
 	for _, s := range g.raft().GetConfiguration().Configuration().Servers {
-		members = append(members, Member{ReplicaID: string(s.ID), Voter: s.Suffrage == raft.Voter})
+		members = append(members, nodestatus.Member{ReplicaID: string(s.ID), Voter: s.Suffrage == raft.Voter})
 	}
 	return members
 }

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 )
 
 // This file detects health issues of nodes that are running but degraded.
@@ -61,7 +63,7 @@ func (s *survey) slowDisks() (list []string) {
 // differentSettings returns advice about each setting whose values on different nodes are incompatible.
 func (s *survey) differentSettings() (list []string) {
 	nodes := make(map[string]map[string][]string) // setting -> value -> node names
-	var all []Setting
+	var all []nodestatus.Setting
 	for i := range s.topology.Nodes {
 		for _, setting := range s.statuses[s.topology.Nodes[i].ID].Settings {
 			if nodes[setting.Name] == nil {
@@ -78,7 +80,7 @@ func (s *survey) differentSettings() (list []string) {
 		for _, value := range slices.Sorted(maps.Keys(nodes[name])) {
 			slices.Sort(nodes[name][value])
 			values = append(values, value+" on "+joinNames(nodes[name][value]))
-			incompatible = incompatible || slices.ContainsFunc(all, func(other Setting) bool {
+			incompatible = incompatible || slices.ContainsFunc(all, func(other nodestatus.Setting) bool {
 				return other.Name == name && other.Value != value && !slices.Contains(other.Accepts, value)
 			})
 		}

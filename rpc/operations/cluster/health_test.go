@@ -14,6 +14,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/node/placement"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -24,7 +25,7 @@ import (
 type fakeCluster struct {
 	Node
 	topology catalog.Topology
-	outlook  RepairStatus
+	outlook  nodestatus.Repair
 	restore  fsm.Restore
 	statuses map[string]NodeStatus
 	warnings map[string][]byte
@@ -35,7 +36,7 @@ type fakeCluster struct {
 }
 
 func newFakeCluster(nodes, replicas int) *fakeCluster {
-	c := &fakeCluster{statuses: make(map[string]NodeStatus), outlook: RepairStatus{
+	c := &fakeCluster{statuses: make(map[string]NodeStatus), outlook: nodestatus.Repair{
 		DownFor: make(map[string]time.Duration), RepairAfter: 5 * time.Minute, CatalogVoters: placement.CatalogVoters(nodes, replicas),
 	}}
 	c.topology.Cluster = catalog.Cluster{ID: "c", Shards: 2, Replicas: replicas}
@@ -56,9 +57,9 @@ func newFakeCluster(nodes, replicas int) *fakeCluster {
 
 // addVoters adds voters of a group on the first nodes.
 func (c *fakeCluster) addVoters(group uint32, voters int) {
-	var members []Member
+	var members []nodestatus.Member
 	for i := range voters {
-		members = append(members, Member{ReplicaID: catalog.ReplicaID(c.topology.Nodes[i].ID, 1), Voter: true})
+		members = append(members, nodestatus.Member{ReplicaID: catalog.ReplicaID(c.topology.Nodes[i].ID, 1), Voter: true})
 	}
 
 	for i := range voters {
@@ -102,7 +103,7 @@ func (c *fakeCluster) replica(name string, group uint32) *ReplicaStatus {
 }
 
 // changeMembers changes the Raft configuration that the leader of a group reports.
-func (c *fakeCluster) changeMembers(group uint32, change func([]Member) []Member) {
+func (c *fakeCluster) changeMembers(group uint32, change func([]nodestatus.Member) []nodestatus.Member) {
 	r := c.replica("n1", group)
 	r.Members = change(slices.Clone(r.Members))
 }
@@ -121,7 +122,7 @@ func (v constantView) Get([]byte) ([]byte, error) { return v.value, nil }
 
 func (constantView) Close() error { return nil }
 
-func (c *fakeCluster) RepairStatus() RepairStatus { return c.outlook }
+func (c *fakeCluster) RepairStatus() nodestatus.Repair { return c.outlook }
 
 func (c *fakeCluster) Statuses(context.Context) map[string]NodeStatus { return c.statuses }
 
@@ -194,16 +195,22 @@ func TestHealth(t *testing.T) {
 		"follower of an earlier term":        {3, 3, func(c *fakeCluster) { c.replica("n2", 1).Term = 4 }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
 		"candidate":                          {3, 3, func(c *fakeCluster) { c.replica("n2", 1).State = "candidate" }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
 		"deposed leader":                     {3, 3, func(c *fakeCluster) { r := c.replica("n2", 1); r.State, r.Term = "leader", 4 }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
-		"learner instead of a voter":         {3, 3, func(c *fakeCluster) { c.changeMembers(1, func(m []Member) []Member { m[2].Voter = false; return m }) }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
-		"catalog with too few voters":        {3, 3, func(c *fakeCluster) { c.changeMembers(0, func(m []Member) []Member { return m[:2] }) }, stateUnderReplicated, 0, "replicas are missing in the catalog"},
-		"node without open replicas":         {3, 3, func(c *fakeCluster) { c.statuses["id-n3"] = NodeStatus{} }, stateUnderReplicated, 0, "replicas are missing in the catalog and shards 1 and 2"},
+		"learner instead of a voter": {3, 3, func(c *fakeCluster) {
+			c.changeMembers(1, func(m []nodestatus.Member) []nodestatus.Member { m[2].Voter = false; return m })
+		}, stateUnderReplicated, 0, "replicas are missing in shard 1"},
+		"catalog with too few voters": {3, 3, func(c *fakeCluster) {
+			c.changeMembers(0, func(m []nodestatus.Member) []nodestatus.Member { return m[:2] })
+		}, stateUnderReplicated, 0, "replicas are missing in the catalog"},
+		"node without open replicas": {3, 3, func(c *fakeCluster) { c.statuses["id-n3"] = NodeStatus{} }, stateUnderReplicated, 0, "replicas are missing in the catalog and shards 1 and 2"},
 		"four voters with one dead": {4, 3, func(c *fakeCluster) { // the other three are alive, but none of them may fail
-			c.changeMembers(1, func(m []Member) []Member { return append(m, Member{"id-n4/2", true}) })
+			c.changeMembers(1, func(m []nodestatus.Member) []nodestatus.Member {
+				return append(m, nodestatus.Member{ReplicaID: "id-n4/2", Voter: true})
+			})
 			c.takeDown("n4", 0)
 		}, stateUnderReplicated, 0, "n4 does not respond"},
 		"node that gossip considers dead": {3, 3, func(c *fakeCluster) { c.outlook.DownFor["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 responds, but gossip has not found it yet"},
 		"full disk": {3, 3, func(c *fakeCluster) {
-			c.statuses["id-n2"] = NodeStatus{DiskFull: true, Replicas: c.statuses["id-n2"].Replicas}
+			c.statuses["id-n2"] = NodeStatus{Report: nodestatus.Report{DiskFull: true}, Replicas: c.statuses["id-n2"].Replicas}
 		}, stateUnderReplicated, 0, "the disk of n2 is nearly full"},
 		"full disks in a majority": {3, 3, func(c *fakeCluster) {
 			c.update("n2", func(s *NodeStatus) { s.DiskFull = true })
@@ -231,12 +238,16 @@ func TestHealth(t *testing.T) {
 		"shard time ahead": {3, 3, func(c *fakeCluster) { c.replica("n1", 2).Ahead = 24 * time.Hour }, stateDegraded, 1, "the time of shard 2 is up to 24h0m0s ahead"},
 		"rewind":           {3, 3, func(c *fakeCluster) { c.replica("n1", 2).Rewinding = true }, stateUnavailable, 0, "the time of shard 2 is being set back"},
 		"different settings": {3, 3, func(c *fakeCluster) {
-			c.update("n1", func(s *NodeStatus) { s.Settings = []Setting{{Name: "heartbeat", Value: "1s"}} })
-			c.update("n3", func(s *NodeStatus) { s.Settings = []Setting{{Name: "heartbeat", Value: "20s"}} })
+			c.update("n1", func(s *NodeStatus) { s.Settings = []nodestatus.Setting{{Name: "heartbeat", Value: "1s"}} })
+			c.update("n3", func(s *NodeStatus) { s.Settings = []nodestatus.Setting{{Name: "heartbeat", Value: "20s"}} })
 		}, stateDegraded, 1, "--heartbeat must be the same on all nodes, but is 1s on n1; 20s on n3"},
 		"keys during a rotation": {3, 3, func(c *fakeCluster) {
-			c.update("n1", func(s *NodeStatus) { s.Settings = []Setting{{"session-keys", "a", []string{"b"}}} })
-			c.update("n3", func(s *NodeStatus) { s.Settings = []Setting{{"session-keys", "b", []string{"a"}}} })
+			c.update("n1", func(s *NodeStatus) {
+				s.Settings = []nodestatus.Setting{{Name: "session-keys", Value: "a", Accepts: []string{"b"}}}
+			})
+			c.update("n3", func(s *NodeStatus) {
+				s.Settings = []nodestatus.Setting{{Name: "session-keys", Value: "b", Accepts: []string{"a"}}}
+			})
 		}, stateHealthy, 1, ""},
 		"failing backups": {3, 3, func(c *fakeCluster) {
 			warning := []byte(`[{"Kind": "backup_failing", "Advice": "backups fail on {node}"}]`)
@@ -247,7 +258,7 @@ func TestHealth(t *testing.T) {
 		"zone that has just joined": {4, 3, func(c *fakeCluster) { c.setZones("aabc"); c.outlook.ZoneFaultTolerant = true }, stateDegraded, 1, "wait until replicas and votes have moved"},
 		"dead node and only a full replacement": {4, 3, func(c *fakeCluster) {
 			c.takeDown("n3", 40*time.Second)
-			c.statuses["id-n4"] = NodeStatus{DiskFull: true}
+			c.statuses["id-n4"] = NodeStatus{Report: nodestatus.Report{DiskFull: true}}
 		}, stateUnderReplicated, 0, "no other node can take its replicas"},
 	} {
 		c := newFakeCluster(tt.nodes, tt.replicas)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -82,7 +83,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-func (c *collector) aliveVoters(members []Member, silent map[string]time.Duration) int {
+func (c *collector) aliveVoters(members []nodestatus.Member, silent map[string]time.Duration) int {
 	count := 0
 	for _, m := range members {
 		if node := catalog.NodeOf(m.ReplicaID); m.Voter && c.node.Alive(node) && silent[node] < cutOffAfter {

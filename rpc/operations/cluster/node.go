@@ -6,6 +6,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -47,7 +48,7 @@ type Placement interface {
 	// DryRun returns the placement steps that a change of the topology would cause. It calls change with a copy of the
 	// topology. If change is nil, it returns the steps that are still pending for the current topology.
 	DryRun(change func(*catalog.Topology)) []catalog.Step
-	RepairStatus() RepairStatus
+	RepairStatus() nodestatus.Repair
 }
 
 // Machine reports the state of the machine on which the node runs.
@@ -61,67 +62,19 @@ type Machine interface {
 	ClockOffset() (ahead time.Duration, ok bool)
 }
 
-// RepairStatus describes which nodes are down, and whether they will be replaced.
-type RepairStatus struct {
-	// DownFor maps the id of each dead node to the time since it was last seen.
-	DownFor map[string]time.Duration
-	// RepairAfter is how long a node may be down before its replicas are replaced. 0 means that they are never
-	// replaced.
-	RepairAfter time.Duration
-	// Partitioned is true if so many nodes are down that none is replaced, because the cause may be the network.
-	Partitioned bool
-	// CatalogVoters is the number of voters that the catalog should have.
-	CatalogVoters int
-	// ZoneFaultTolerant is true if replicas can be placed so that any one zone may fail.
-	ZoneFaultTolerant bool
-}
-
 // NodeStatus is the status that a node reports about itself.
 type NodeStatus struct {
-	DiskFull  bool // the disk is nearly full
-	DiskLow   bool // too little space to accept bulk data
-	DiskTight bool // too little space to accept writes from public clients
-	Replicas  []ReplicaStatus
-	// DiskHeadroom is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
-	DiskHeadroom *uint64
-	// CertificateExpiry is zero without TLS.
-	CertificateExpiry time.Time
-	// CertificateExpired is true if the node's own certificate has expired, so that clients cannot connect.
-	CertificateExpired bool
-	Version            string
-	// Level is the feature level that the node's binary supports, or 0 if the node does not report it.
-	Level int
-	// DiskStalled is true while a disk write has been stalled for several seconds.
-	DiskStalled bool
+	nodestatus.Report
+	Replicas []ReplicaStatus
 	// SlowSync is the typical latency of a disk write if the disk is slow, and 0 otherwise.
 	SlowSync time.Duration
-	// ClockAhead is how far the node's clock is ahead of the majority's clocks, or 0 if it agrees with them. ClockDisputed is true
-	// if the clock differs from others and no majority agrees on the time.
-	ClockAhead    time.Duration
-	ClockDisputed bool
-	// UnresponsivePeers maps the id of each unresponsive peer to how long it has failed to respond to this node.
-	UnresponsivePeers map[string]time.Duration
-	Settings          []Setting
-}
-
-// Setting is a setting on which all nodes must agree.
-type Setting struct {
-	Name, Value string
-	// Accepts lists other values that are compatible with this node's value.
-	Accepts []string
-}
-
-// Member is a replica in the Raft configuration of its group.
-type Member struct {
-	ReplicaID string
-	Voter     bool
 }
 
 // ReplicaStatus is the status of a replica.
 type ReplicaStatus struct {
 	Group                 uint32
 	ReplicaID, State      string
-	Members               []Member // of the group, as this replica knows them
+	Members               []nodestatus.Member // of the group, as this replica knows them
 	Term, Commit, Applied uint64
 	SizeBytes             uint64
 	Queued                int

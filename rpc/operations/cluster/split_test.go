@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 )
 
 // SplitSlots begins a split that does not finish.
@@ -29,11 +30,11 @@ func TestRejectedSplitReportsReason(t *testing.T) {
 		"only one slot":               func(c *fakeCluster) { c.topology.Shards[0].First = 999 },
 		"are changing":                func(c *fakeCluster) { c.topology.Shards[0].Replicas[2].Role = catalog.Leaving },
 		"a restore is unfinished":     func(c *fakeCluster) { c.restore.Phase = fsm.Loading },
-		"disk of n2 is nearly full":   func(c *fakeCluster) { c.statuses["id-n2"] = NodeStatus{DiskFull: true} },
+		"disk of n2 is nearly full":   func(c *fakeCluster) { c.statuses["id-n2"] = NodeStatus{Report: nodestatus.Report{DiskFull: true}} },
 		"has no majority":             func(c *fakeCluster) { c.takeDown("n2", 0); c.takeDown("n3", 0) },
 		"disk of n3 has too little free space": func(c *fakeCluster) {
-			c.statuses["id-n2"] = NodeStatus{DiskHeadroom: new(uint64(77)), Replicas: c.statuses["id-n2"].Replicas} // just enough
-			c.statuses["id-n3"] = NodeStatus{DiskHeadroom: new(uint64(76)), Replicas: c.statuses["id-n3"].Replicas}
+			c.statuses["id-n2"] = NodeStatus{Report: nodestatus.Report{DiskHeadroom: new(uint64(77))}, Replicas: c.statuses["id-n2"].Replicas} // just enough
+			c.statuses["id-n3"] = NodeStatus{Report: nodestatus.Report{DiskHeadroom: new(uint64(76))}, Replicas: c.statuses["id-n3"].Replicas}
 		},
 	} {
 		c := newFakeCluster(3, 3)

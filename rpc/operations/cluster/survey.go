@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -18,7 +19,7 @@ const maxLag = 1000
 // survey is a point-in-time view of the cluster, assembled from the status that each node reports.
 type survey struct {
 	topology     *catalog.Topology
-	repairStatus RepairStatus
+	repairStatus nodestatus.Repair
 	restore      fsm.Restore           // the restore state, according to this node's catalog
 	statuses     map[string]NodeStatus // by node id
 	deadInGossip map[string]bool       // nodes that gossip considers dead, by node id

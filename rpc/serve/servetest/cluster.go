@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/catalog/catalogtest"
 	"github.com/holdfastdb/holdfast/internal/fence"
+	"github.com/holdfastdb/holdfast/internal/nodestatus"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc"
@@ -181,7 +182,7 @@ func (c *Cluster) Alive(string) bool { return true }
 
 func (c *Cluster) LocalReplicas() []cluster.ReplicaStatus { return nil }
 
-func (c *Cluster) RepairStatus() cluster.RepairStatus { return cluster.RepairStatus{} }
+func (c *Cluster) RepairStatus() nodestatus.Repair { return nodestatus.Repair{} }
 
 func (c *Cluster) DiskFree() (uint64, bool) { return 0, false }
 
