@@ -106,10 +106,8 @@ func (n *Node) truncateLogs(ctx context.Context) error {
 	defer cancel()
 
 	// After a start or a move, the disk can hold data of replicas that are not open.
-	for !n.replicas.matches(n.topology.recorded()) {
-		if err := sleep.For(ctx, reconcileEvery); err != nil {
-			return fmt.Errorf("wait until replicas are opened or removed: %w", err)
-		}
+	if err := sleep.Until(ctx, reconcileEvery, func() bool { return n.replicas.matches(n.topology.recorded()) }); err != nil {
+		return fmt.Errorf("wait until replicas are opened or removed: %w", err)
 	}
 
 	errs := n.replicas.forEach(func(m *localReplica) error {

@@ -247,11 +247,7 @@ func waitWhile(ctx context.Context, worthWaiting func() bool) (context.Context, 
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
 		defer cancel()
-		for worthWaiting() {
-			if sleep.For(ctx, leaderCheckInterval) != nil {
-				return
-			}
-		}
+		_ = sleep.Until(ctx, leaderCheckInterval, func() bool { return !worthWaiting() }) // fails only if ctx has already ended
 	}()
 
 	return ctx, cancel

@@ -23,6 +23,17 @@ func For(ctx context.Context, d time.Duration) error {
 	return ctx.Err()
 }
 
+// Until calls done immediately and then after every interval. It returns nil once done reports true, or the context's error if the
+// context ends first.
+func Until(ctx context.Context, interval time.Duration, done func() bool) error {
+	for !done() {
+		if err := For(ctx, interval); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // Jittered is like For, but sleeps for a random duration between d/2 and d, so that callers that failed together do not retry
 // together.
 func Jittered(ctx context.Context, d time.Duration) error {

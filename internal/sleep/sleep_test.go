@@ -31,6 +31,23 @@ func TestForReturnsAfterDurationOrCancellation(t *testing.T) {
 	})
 }
 
+func TestUntilPollsUntilDoneOrCancellation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+
+		start := time.Now()
+		err := Until(ctx, time.Second, func() bool { return time.Since(start) > 1500*time.Millisecond })
+		if took := time.Since(start); err != nil || took != 2*time.Second {
+			t.Errorf("got %v after %v, want nil after 2s", err, took)
+		}
+
+		if err := Until(ctx, time.Second, func() bool { return false }); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("got %v for a condition that never holds, want the context's error", err)
+		}
+	})
+}
+
 func TestJitteredSleepsBetweenHalfAndFullDuration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		times := make(map[time.Duration]bool)

@@ -198,11 +198,7 @@ func (s *service) waitForChange(ctx context.Context, isApplied func(*catalog.Top
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 
-	for !isApplied(s.node.Topology()) {
-		if sleep.For(ctx, changeInterval) != nil {
-			return
-		}
-	}
+	_ = sleep.Until(ctx, changeInterval, func() bool { return isApplied(s.node.Topology()) }) // see changeTimeout
 }
 
 // placementPlan converts steps to their API form and counts the replica moves that are already in progress.

@@ -222,10 +222,9 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 		}
 	}
 
-	for !s.hasDecision(a.Id) { // the plan is built from this node's copy of the catalog, so let that catch up
-		if err := sleep.For(ctx, 5*time.Millisecond); err != nil {
-			return err
-		}
+	// The plan is built from this node's copy of the catalog, so let that catch up.
+	if err := sleep.Until(ctx, 5*time.Millisecond, func() bool { return s.hasDecision(a.Id) }); err != nil {
+		return err
 	}
 
 	resp, err := s.Table.CallAs(ctx, author, a.Method, req)

@@ -137,12 +137,7 @@ func (k *Keeper) EnsureKey(ctx context.Context) error {
 		return serve.Errorf(serve.Unavailable, "cannot store the key for tickets: %v", err)
 	}
 
-	for !k.HasKey() {
-		if err := sleep.For(ctx, 10*time.Millisecond); err != nil {
-			return err
-		}
-	}
-	return nil
+	return sleep.Until(ctx, 10*time.Millisecond, k.HasKey)
 }
 
 // Rotate switches to a new signing key. Earlier keys remain valid for verification unless revokePrevious is true. rotated is

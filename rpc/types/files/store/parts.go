@@ -162,10 +162,8 @@ func (p *partWriter) reserve(capacity int) bool {
 	defer cancel()
 
 	size := int64(capacity - cap(p.data))
-	for tryReserve(size) != nil {
-		if sleep.For(ctx, pollInterval) != nil {
-			return false
-		}
+	if sleep.Until(ctx, pollInterval, func() bool { return tryReserve(size) == nil }) != nil {
+		return false
 	}
 
 	if !p.buffers.acquire(ctx, pooled(capacity)-pooled(cap(p.data))) {

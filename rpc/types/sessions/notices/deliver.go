@@ -86,10 +86,8 @@ func (s *service) deliverUntilChanged(ctx context.Context, shard uint32, replica
 
 // deliverShard updates the shard's subscriptions, then delivers its notices until ctx is canceled.
 func (s *service) deliverShard(ctx context.Context, shard uint32, replica serve.Replica, all *pb.NoticeSettings) {
-	for s.subscribe(ctx, shard, all) != nil {
-		if sleep.For(ctx, checkInterval) != nil {
-			return
-		}
+	if sleep.Until(ctx, checkInterval, func() bool { return s.subscribe(ctx, shard, all) == nil }) != nil {
+		return
 	}
 
 	dropBefore, err := serve.AwaitDeliveries(ctx, s.Node, sessions.TypeID)
