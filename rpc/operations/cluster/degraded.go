@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/nodestatus"
 )
 
@@ -30,34 +31,28 @@ func (s *survey) isCutOff(id string) bool {
 	return false
 }
 
-func (s *survey) cutOffNodes() (list []string) {
-	for i := range s.topology.Nodes {
-		if n := &s.topology.Nodes[i]; s.isCutOff(n.ID) {
-			slices.Sort(s.cutOff[n.ID])
-			list = append(list, fmt.Sprintf("%s is alive, but its --peer %s cannot be reached from %s: check the firewall and the network, and that the address is right",
-				n.Name, n.Peer, joinNames(s.cutOff[n.ID])))
-		}
+func (s *survey) cutOffNode(n *catalog.Node) string {
+	if s.isCutOff(n.ID) {
+		slices.Sort(s.cutOff[n.ID])
+		return fmt.Sprintf("%s is alive, but its --peer %s cannot be reached from %s: check the firewall and the network, and that the address is right",
+			n.Name, n.Peer, joinNames(s.cutOff[n.ID]))
 	}
-	return list
+	return ""
 }
 
-func (s *survey) hangingDisks() (list []string) {
-	for i := range s.topology.Nodes {
-		if n := &s.topology.Nodes[i]; s.statuses[n.ID].DiskStalled {
-			list = append(list, fmt.Sprintf("the disk of %s has not finished a write for seconds: check its volume; the node stops if that continues", n.Name))
-		}
+func (s *survey) hangingDisk(n *catalog.Node) string {
+	if s.statuses[n.ID].DiskStalled {
+		return fmt.Sprintf("the disk of %s has not finished a write for seconds: check its volume; the node stops if that continues", n.Name)
 	}
-	return list
+	return ""
 }
 
-func (s *survey) slowDisks() (list []string) {
-	for i := range s.topology.Nodes {
-		if n := &s.topology.Nodes[i]; s.statuses[n.ID].SlowSync > 0 {
-			list = append(list, fmt.Sprintf("the disk of %s takes %v for a write, so faster nodes lead if they can: find what else uses it, or replace it",
-				n.Name, s.statuses[n.ID].SlowSync.Round(time.Millisecond)))
-		}
+func (s *survey) slowDisk(n *catalog.Node) string {
+	if s.statuses[n.ID].SlowSync > 0 {
+		return fmt.Sprintf("the disk of %s takes %v for a write, so faster nodes lead if they can: find what else uses it, or replace it",
+			n.Name, s.statuses[n.ID].SlowSync.Round(time.Millisecond))
 	}
-	return list
+	return ""
 }
 
 // differentSettings returns advice about each setting whose values on different nodes are incompatible.

@@ -54,12 +54,12 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	add("no_leader", groupsHealthy, s.elections())
 	add("restore_unfinished", groupsHealthy, s.unfinishedRestore())
 	add("time_rewinding", groupsHealthy, s.rewinds())
-	add("node_down", groupsHealthy, s.downNodes())
-	add("gossip_unreachable", groupsHealthy, s.gossipUnreachableNodes())
+	add("node_down", groupsHealthy, s.perNode(s.downNode))
+	add("gossip_unreachable", groupsHealthy, s.perNode(s.gossipUnreachableNode))
 	add("too_few_nodes", groupsHealthy, s.tooFewNodes())
-	add("peer_unreachable", false, s.cutOffNodes())
-	add("disk_full", groupsHealthy, s.fullDisks())
-	add("disk_hangs", groupsHealthy, s.hangingDisks())
+	add("peer_unreachable", false, s.perNode(s.cutOffNode))
+	add("disk_full", groupsHealthy, s.perNode(s.fullDisk))
+	add("disk_hangs", groupsHealthy, s.perNode(s.hangingDisk))
 	add("replica_behind", groupsHealthy, s.laggingNodes())
 
 	if len(h.Findings) == 0 && !groupsHealthy {
@@ -75,7 +75,7 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 		add("zone_at_risk", !s.repairStatus.ZoneFaultTolerant, s.zoneAtRisk())
 	}
 
-	add("disk_slow", true, s.slowDisks())
+	add("disk_slow", true, s.perNode(s.slowDisk))
 	add("work_paused", true, s.pausedDeliveries())
 
 	for _, w := range warnings {
@@ -93,6 +93,16 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 
 	h.Healthy = h.State == stateHealthy
 	return h
+}
+
+// perNode runs a health check for each node and collects its advice. The check returns "" for a node without the issue.
+func (s *survey) perNode(check func(*catalog.Node) string) (list []string) {
+	for i := range s.topology.Nodes {
+		if advice := check(&s.topology.Nodes[i]); advice != "" {
+			list = append(list, advice)
+		}
+	}
+	return list
 }
 
 // lostMajorities returns advice about groups that have lost their quorum, naming the nodes that must be restarted.
@@ -141,29 +151,23 @@ func (s *survey) elections() []string {
 	return []string{"no leader yet in " + groupNames(groups) + ": wait for the election"}
 }
 
-// downNodes returns advice about each node that does not respond.
-func (s *survey) downNodes() []string {
-	var list []string
-	for i := range s.topology.Nodes {
-		n := &s.topology.Nodes[i]
-		if n.State == catalog.Removed || s.up(n.ID) || s.isCutOff(n.ID) {
-			continue
-		}
-
-		downtime := s.repairStatus.DownFor[n.ID]
-		since := "does not respond"
-		if downtime >= time.Second {
-			since = "has been down for " + formatSeconds(downtime)
-		}
-
-		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(n, downtime))
-		if !s.deadInGossip[n.ID] {
-			advice += fmt.Sprintf(". If it is running, check that its --peer %s can be reached", n.Peer)
-		}
-		list = append(list, advice)
+// downNode returns advice about a node that does not respond.
+func (s *survey) downNode(n *catalog.Node) string {
+	if n.State == catalog.Removed || s.up(n.ID) || s.isCutOff(n.ID) {
+		return ""
 	}
 
-	return list
+	downtime := s.repairStatus.DownFor[n.ID]
+	since := "does not respond"
+	if downtime >= time.Second {
+		since = "has been down for " + formatSeconds(downtime)
+	}
+
+	advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.downNodeAdvice(n, downtime))
+	if !s.deadInGossip[n.ID] {
+		advice += fmt.Sprintf(". If it is running, check that its --peer %s can be reached", n.Peer)
+	}
+	return advice
 }
 
 // downNodeAdvice describes what will happen to the replicas of a node that is down, and what the operator should do.
@@ -189,15 +193,12 @@ func (s *survey) downNodeAdvice(n *catalog.Node, downtime time.Duration) string 
 	return "its replicas are being replaced"
 }
 
-// gossipUnreachableNodes returns advice about nodes that respond although gossip considers them dead.
-func (s *survey) gossipUnreachableNodes() []string {
-	var list []string
-	for i := range s.topology.Nodes {
-		if n := &s.topology.Nodes[i]; s.up(n.ID) && s.deadInGossip[n.ID] {
-			list = append(list, n.Name+" responds, but gossip has not found it yet: wait a moment. If this does not change, check that UDP and TCP packets reach its --gossip address")
-		}
+// gossipUnreachableNode returns advice about a node that responds although gossip considers it dead.
+func (s *survey) gossipUnreachableNode(n *catalog.Node) string {
+	if s.up(n.ID) && s.deadInGossip[n.ID] {
+		return n.Name + " responds, but gossip has not found it yet: wait a moment. If this does not change, check that UDP and TCP packets reach its --gossip address"
 	}
-	return list
+	return ""
 }
 
 // hasReplicas reports whether a node is a voter of the catalog or has a replica of any shard.
@@ -231,18 +232,16 @@ func (s *survey) tooFewNodes() []string {
 		want, plural(active, "node can have one", "nodes can have one"), plural(want-active, "node", "nodes"), max(active, 1))}
 }
 
-func (s *survey) fullDisks() []string {
-	var list []string
-	for i := range s.topology.Nodes {
-		if n := &s.topology.Nodes[i]; s.statuses[n.ID].DiskFull {
-			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be rejected: delete data or add disk space", n.Name))
-		} else if s.statuses[n.ID].DiskLow {
-			list = append(list, fmt.Sprintf("the disk of %s is low on space, so tasks, links and other bulk data may be rejected: delete data or add disk space", n.Name))
-		} else if s.statuses[n.ID].DiskTight {
-			list = append(list, fmt.Sprintf("the disk of %s is filling up, so events and uploads without an API key may be rejected: delete data or add disk space", n.Name))
-		}
+func (s *survey) fullDisk(n *catalog.Node) string {
+	switch status := s.statuses[n.ID]; {
+	case status.DiskFull:
+		return fmt.Sprintf("the disk of %s is nearly full, so new data may be rejected: delete data or add disk space", n.Name)
+	case status.DiskLow:
+		return fmt.Sprintf("the disk of %s is low on space, so tasks, links and other bulk data may be rejected: delete data or add disk space", n.Name)
+	case status.DiskTight:
+		return fmt.Sprintf("the disk of %s is filling up, so events and uploads without an API key may be rejected: delete data or add disk space", n.Name)
 	}
-	return list
+	return ""
 }
 
 func (s *survey) unfinishedRestore() []string {
