@@ -27,17 +27,12 @@ type publicPair struct {
 // own lists this listener's entries in Config.Public. For an unknown server name, the listener serves the first of them. If own is
 // empty, it serves the node's certificate, or fails the handshake if it uses ACME.
 func (c *Certificates) Public(own []Pair, usesACME bool) *tls.Config {
-	var preferred, others []publicPair
+	var preferred []publicPair
 	for _, paths := range own {
 		i := slices.IndexFunc(c.public, func(pair publicPair) bool { return pair.paths == paths })
 		preferred = append(preferred, c.public[i])
 	}
-	for _, pair := range c.public {
-		if !slices.Contains(own, pair.paths) {
-			others = append(others, pair)
-		}
-	}
-	candidates := slices.Concat(preferred, others)
+	candidates := slices.Concat(preferred, c.public) // the first match wins, so duplicates are harmless
 
 	config := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"http/1.1"}}
 	if c.acme != nil {
