@@ -15,8 +15,7 @@ import (
 // confirmer checks with the other voters that a leader's term is still current, for the linearizable reads of all groups. It keeps at
 // most one request in flight per peer; term queries that arrive in the meantime are batched into the next request.
 type confirmer struct {
-	self string
-	ask  func(ctx context.Context, nodeID string, queries []raftnet.TermQuery) ([]uint64, error)
+	ask func(ctx context.Context, nodeID string, queries []raftnet.TermQuery) ([]uint64, error)
 
 	ctx  context.Context
 	stop context.CancelFunc
@@ -26,8 +25,8 @@ type confirmer struct {
 	batchers map[string]*termBatcher // by node
 }
 
-func newConfirmer(self string, ask func(ctx context.Context, nodeID string, queries []raftnet.TermQuery) ([]uint64, error)) *confirmer {
-	c := &confirmer{self: self, ask: ask, batchers: make(map[string]*termBatcher)}
+func newConfirmer(ask func(ctx context.Context, nodeID string, queries []raftnet.TermQuery) ([]uint64, error)) *confirmer {
+	c := &confirmer{ask: ask, batchers: make(map[string]*termBatcher)}
 	c.ctx, c.stop = context.WithCancel(context.Background())
 	return c
 }

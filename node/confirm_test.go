@@ -76,7 +76,7 @@ func TestATermIsConfirmedByAMajority(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				p := &fakeTermPeers{terms: tt.terms, delay: time.Millisecond}
-				c := newConfirmer("a", p.ask)
+				c := newConfirmer(p.ask)
 				err := c.confirm(t.Context(), tt.check)
 				if (err == nil) != (tt.wantErr == "") || (err != nil && !strings.Contains(err.Error(), tt.wantErr)) {
 					t.Errorf("got %v, want %q", err, tt.wantErr)
@@ -92,7 +92,7 @@ func TestATermIsConfirmedByAMajority(t *testing.T) {
 func TestConcurrentReadsShareNextTermRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5, "c/1": 5}, delay: 10 * time.Millisecond}
-		c := newConfirmer("a", p.ask)
+		c := newConfirmer(p.ask)
 		var running sync.WaitGroup
 		confirm := func() {
 			running.Go(func() {
@@ -131,7 +131,7 @@ func TestConcurrentReadsShareNextTermRequest(t *testing.T) {
 func TestAReadIsNotConfirmedByAnEarlierResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: 10 * time.Millisecond}
-		c := newConfirmer("a", func(ctx context.Context, node string, q []raftnet.TermQuery) ([]uint64, error) {
+		c := newConfirmer(func(ctx context.Context, node string, q []raftnet.TermQuery) ([]uint64, error) {
 			terms, err := p.ask(ctx, node, q)
 			p.terms = map[string]uint64{"b/1": 6} // a new leader is elected right after the first response
 			return terms, err
@@ -153,7 +153,7 @@ func TestAReadIsNotConfirmedByAnEarlierResponse(t *testing.T) {
 func TestConfirmTimesOutOnUnresponsiveNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: time.Hour}
-		c := newConfirmer("a", p.ask)
+		c := newConfirmer(p.ask)
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
 
@@ -180,7 +180,7 @@ func TestConfirmTimesOutOnUnresponsiveNode(t *testing.T) {
 func TestTermQueriesOfAllGroupsShareARequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: 10 * time.Millisecond}
-		c := newConfirmer("a", p.ask)
+		c := newConfirmer(p.ask)
 		var running sync.WaitGroup
 		for i := range 30 {
 			q := check("a/1", "b/1")
@@ -205,7 +205,7 @@ func TestTermQueriesOfAllGroupsShareARequest(t *testing.T) {
 func TestClosingAConfirmerEndsItsGoroutines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &fakeTermPeers{terms: map[string]uint64{"b/1": 5}, delay: time.Hour}
-		c := newConfirmer("a", p.ask)
+		c := newConfirmer(p.ask)
 		waiting := make(chan error, 1)
 		go func() { waiting <- c.confirm(t.Context(), check("a/1", "b/1")) }()
 		synctest.Wait()

@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math"
 	"strings"
 	"sync"
@@ -41,7 +40,6 @@ type router struct {
 	noSpace func(group uint32) bool
 	// call sends a request to another node, which handles it with servePropose or serveQuery.
 	call   func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)
-	log    *slog.Logger
 	tracer *tracing.Tracer
 
 	relaying sync.Map // node ID -> time until which requests to that node are relayed without delay

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"log/slog"
 	"os"
 	"sync/atomic"
 	"testing"
@@ -55,7 +54,6 @@ func (n *fakeNodes) add(id string, g *fakeReplica, hint string) *router {
 			}
 			return nodes
 		},
-		log: slog.New(slog.DiscardHandler),
 	}
 
 	r.call = func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error) {

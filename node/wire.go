@@ -55,7 +55,7 @@ func wireClockMonitor(n *Node) {
 // wireRouting creates the request path. It runs before gossip starts.
 func wireRouting(n *Node) {
 	n.router = &router{
-		nodeID: n.ID(), noSpace: n.space.noSpace, call: n.net.Call, log: n.log, tracer: n.cfg.Tracer,
+		nodeID: n.ID(), noSpace: n.space.noSpace, call: n.net.Call, tracer: n.cfg.Tracer,
 		local:        func(group uint32) (replica, bool) { return n.replicas.group(group) },
 		replicaHosts: func(group uint32) []string { return replicaNodes(n.topology.current(), group) },
 		hint: func(group uint32) (string, bool) {
@@ -64,7 +64,7 @@ func wireRouting(n *Node) {
 		},
 	}
 	n.gateway = newGateway(randomID(), n.cfg.Tracer, n.Now, n.router.propose)
-	n.confirmer = newConfirmer(n.ID(), n.net.ConfirmTerms)
+	n.confirmer = newConfirmer(n.net.ConfirmTerms)
 }
 
 func wireCluster(n *Node) {

@@ -107,12 +107,12 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 
 // Create implements raft.SnapshotStore, for local and for received snapshots. Nothing is ever written to the sink of a
 // local one.
-func (s *snapshotStore) Create(_ raft.SnapshotVersion, index, term uint64, _ raft.Configuration, _ uint64, _ raft.Transport) (raft.SnapshotSink, error) {
+func (s *snapshotStore) Create(_ raft.SnapshotVersion, index, _ uint64, _ raft.Configuration, _ uint64, _ raft.Transport) (raft.SnapshotSink, error) {
 	s.mu.Lock()
 	s.count++
 	id := fmt.Sprintf("%s-%d", receivedID, s.count)
 	s.mu.Unlock()
-	return &sink{group: s.group, id: id, index: index, term: term}, nil
+	return &sink{group: s.group, id: id, index: index}, nil
 }
 
 // discard deletes a received state that was not installed.
@@ -124,11 +124,11 @@ func (s *snapshotStore) discard() {
 
 // sink stages a received snapshot on disk. For a local snapshot it does nothing.
 type sink struct {
-	group       *Group
-	id          string
-	index, term uint64
-	install     *storage.Install // nil until something is written
-	done        bool
+	group   *Group
+	id      string
+	index   uint64
+	install *storage.Install // nil until something is written
+	done    bool
 }
 
 func (s *sink) ID() string { return s.id }

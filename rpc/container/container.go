@@ -24,7 +24,6 @@ type pointer[T any] interface {
 // Message is a container in the API. Its scalar settings are optional fields, so that a request can omit them.
 type Message interface {
 	proto.Message
-	GetRevision() uint32
 	GetQuotaBytes() int64
 }
 

@@ -81,13 +81,11 @@ type RequestIdentity struct {
 	Key   string          // IdempotencyKey of a plain call
 
 	Principal *access.Principal
-	rule      *Rule
 }
 
 // IdentityOf returns the RequestIdentity of a plain call, which is a unary gRPC or REST request.
 func IdentityOf(ctx context.Context) RequestIdentity {
-	rule, _ := ctx.Value(ruleKey{}).(*Rule)
-	return RequestIdentity{Key: IdempotencyKey(ctx), Principal: access.From(ctx), rule: rule}
+	return RequestIdentity{Key: IdempotencyKey(ctx), Principal: access.From(ctx)}
 }
 
 type identityKey struct{}

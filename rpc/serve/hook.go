@@ -2,7 +2,6 @@ package serve
 
 import (
 	"context"
-	"net/http"
 
 	"google.golang.org/protobuf/proto"
 
@@ -55,8 +54,6 @@ type Call struct {
 	Names []string
 	// Request is nil for streams and HTTP operations, and may be nil in a denial.
 	Request proto.Message
-	// HTTPRequest is set for HTTP operations.
-	HTTPRequest *http.Request
 	// Executed is true if the operation is a planned step that has already been executed with its frame, so Around
 	// cannot prevent it.
 	Executed bool
@@ -88,7 +85,6 @@ func (o *operation) info() Info {
 func (o *operation) describe(req any) *Call {
 	c := &Call{Info: o.info(), Names: o.namesOf(req)}
 	c.Request, _ = req.(proto.Message)
-	c.HTTPRequest, _ = req.(*http.Request)
 	return c
 }
 

@@ -179,10 +179,6 @@ func Allow(ctx context.Context, name string) error {
 	return err
 }
 
-// Allow returns an error unless the principal has the current operation's role for the resource name. It is the equivalent of
-// the function Allow for the plan function of a Planned operation, which has no context.
-func (w RequestIdentity) Allow(name string) error { return w.rule.allow(w.Principal, name) }
-
 // ErrNoCredential is the error for a request that needs a credential and has none.
 var ErrNoCredential = Errorf(Unauthenticated, `the request needs a credential: send an API key as "Authorization: Bearer KEY"`)
 

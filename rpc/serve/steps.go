@@ -102,7 +102,6 @@ func (b *stepBatch) Prepare(i int, number uint32, request []byte, w RequestIdent
 
 	s := &b.steps[i]
 	s.op = o
-	w.rule = &o.rule
 
 	if o.watched.Load() {
 		if s.hookRequest, err = o.decodeFrameRequest(request); err != nil {

@@ -173,7 +173,7 @@ func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, er
 		b := t.bucket(s, key, now)
 		d, err, done := b.take(now, weight)
 		served := done && err == nil && d.Allowed
-		if b.inFlight == nil && b.needsRefill(now, weight, served) {
+		if b.inFlight == nil && b.needsRefill(now, served) {
 			t.refill(s, b, key, weight, now)
 		}
 
@@ -209,7 +209,7 @@ func (t *Table[K]) TryTake(key K, weight uint32) (d Decision, ok bool) {
 	b := t.bucket(s, key, now)
 	d, err, done := b.take(now, weight)
 	served := done && err == nil && d.Allowed
-	if b.inFlight == nil && b.needsRefill(now, weight, served) {
+	if b.inFlight == nil && b.needsRefill(now, served) {
 		t.refill(s, b, key, weight, now)
 	}
 	return d, done && err == nil
@@ -307,7 +307,7 @@ func (b *bucket) use(n uint32) {
 
 // needsRefill reports whether to request another lease: if the current request was not served, or if fewer than half of the last
 // requested number of tokens are left, so that the next lease arrives before this one runs out.
-func (b *bucket) needsRefill(now time.Time, weight uint32, served bool) bool {
+func (b *bucket) needsRefill(now time.Time, served bool) bool {
 	if now.Before(b.notLeasableUntil) || now.Before(b.deniedUntil) || now.Before(b.backoffUntil) {
 		return false
 	}

@@ -50,10 +50,9 @@ func New(c *cli.CLI) *cobra.Command {
 
 // invocation holds the arguments and connections of one run of a command.
 type invocation struct {
-	args   []string
-	client *client.Client
-	flags  *flags.Flags
-	api    pb.FlagsClient // the generated client, for reads that need the raw response, such as a single page
+	args  []string
+	flags *flags.Flags
+	api   pb.FlagsClient // the generated client, for reads that need the raw response, such as a single page
 }
 
 // command returns a command that connects to the cluster and calls run. The number of arguments is derived from use, the usage line,
@@ -75,7 +74,7 @@ func (s *scope) command(use, short, example string, run func(context.Context, in
 			if hasFile {
 				ctx = cmd.Context()
 			}
-			return run(flags.WithActor(ctx, actor()), invocation{args, cl, cl.Flags(s.project, flags.Env(s.env)), pb.NewFlagsClient(cl.Conn())})
+			return run(flags.WithActor(ctx, actor()), invocation{args, cl.Flags(s.project, flags.Env(s.env)), pb.NewFlagsClient(cl.Conn())})
 		})
 	}
 	return cmd
