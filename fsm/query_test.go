@@ -82,7 +82,7 @@ func newEventHarness(t *testing.T, memory int) *harness {
 		t.Fatal(err)
 	}
 
-	r := &harness{t: t, reg: reg.WithMemory(memory), store: fsmtest.NewMemoryStore(), now: epoch}
+	r := &harness{t: t, reg: reg.WithBudget(Budget{Memory: memory}), store: fsmtest.NewMemoryStore(), now: epoch}
 	r.reopen()
 	return r
 }

@@ -15,11 +15,7 @@ type Registry struct {
 	memory memoryLimits // for each machine
 }
 
-// WithMemory returns a copy of the registry whose machines each use about the given number of bytes. The limit does not
-// affect any outcome.
-func (r *Registry) WithMemory(bytes int) *Registry { return r.WithBudget(Budget{Memory: bytes}) }
-
-// WithBudget returns a copy of the registry in which each machine gets the given budget.
+// WithBudget returns a copy of the registry in which each machine gets the given budget. The budget does not affect any outcome.
 func (r *Registry) WithBudget(b Budget) *Registry {
 	copied := *r
 	copied.memory = divideBudget(b, r.types)

@@ -274,7 +274,7 @@ type modelClient struct {
 func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newHarness(t)
-		r.reg = r.reg.WithMemory(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "memory"))
+		r.reg = r.reg.WithBudget(Budget{Memory: rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "memory")})
 		r.reopen()
 
 		var clients []*modelClient
@@ -370,7 +370,7 @@ func (s *modelClient) send(rt *rapid.T, r *harness, f Frame, number uint64, effe
 func checkBatchingIndependence(rt *rapid.T, r *harness) {
 	r.flush()
 	other := newHarness(r.t)
-	other.reg = other.reg.WithMemory(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "other memory"))
+	other.reg = other.reg.WithBudget(Budget{Memory: rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "other memory")})
 	other.reopen()
 
 	for rest := r.log; len(rest) > 0; {

@@ -57,7 +57,7 @@ func New(t TB, machine fsm.Type, model models.Type) *Pair {
 		t.Fatal(err)
 	}
 
-	p.uncachedReg = p.reg.WithMemory(1)
+	p.uncachedReg = p.reg.WithBudget(fsm.Budget{Memory: 1})
 	if p.machine, err = fsm.Open(p.reg, p.store); err != nil {
 		t.Fatal(err)
 	}

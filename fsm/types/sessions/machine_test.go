@@ -48,7 +48,7 @@ func newShard(t failer) *shard {
 	}
 
 	s := &shard{
-		t: t, reg: reg, uncachedReg: reg.WithMemory(1), cachedStore: fsmtest.NewMemoryStore(), uncachedStore: fsmtest.NewMemoryStore(), now: epoch,
+		t: t, reg: reg, uncachedReg: reg.WithBudget(fsm.Budget{Memory: 1}), cachedStore: fsmtest.NewMemoryStore(), uncachedStore: fsmtest.NewMemoryStore(), now: epoch,
 		hasEnded: make(map[Key]bool),
 	}
 
