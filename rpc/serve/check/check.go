@@ -5,6 +5,7 @@ package check
 import (
 	"cmp"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"unicode"
@@ -28,6 +29,14 @@ func Name(field, name string, maxBytes int) error {
 		return serve.Invalidf("%s contains a control character", field)
 	}
 	return serve.CheckLongText(field, name, maxBytes)
+}
+
+// OneOf returns an error unless value is one of choices.
+func OneOf(field, value string, choices ...string) error {
+	if !slices.Contains(choices, value) {
+		return serve.Invalidf("%s %.64q: use %s", field, value, serve.JoinWords(choices, "or"))
+	}
+	return nil
 }
 
 // maxUserIDBytes is the maximum length of a new user id.

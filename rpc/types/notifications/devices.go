@@ -81,11 +81,10 @@ func deviceOf(req *pb.PushDevice) (*state.Device, error) {
 	c.Add(check.UserID("user_id", req.UserId))
 	c.Add(check.Name("device_id", req.DeviceId, maxNameBytes))
 	c.Add(serve.CheckLongText("provider", req.Provider, maxLabelBytes))
+	c.Add(check.OneOf("platform", req.Platform, "ios", "android", "web"))
 
 	d := &state.Device{Id: req.DeviceId, Platform: req.Platform, Provider: req.Provider, Address: req.Token}
 	switch {
-	case req.Platform != "ios" && req.Platform != "android" && req.Platform != "web":
-		c.Failf("platform %.64q: use ios, android or web", req.Platform)
 	case (req.Token == "") == (req.Subscription == nil):
 		c.Failf("a device needs either a token or a subscription")
 	case req.Subscription == nil:

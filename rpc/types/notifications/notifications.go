@@ -150,12 +150,7 @@ const maxNameBytes, maxLabelBytes = 256, 64
 // checkTemplateID validates a template id. It has the rule of a user id, because the same grants match both.
 func checkTemplateID(id string) error { return check.UserID("template_id", id) }
 
-func checkChannel(what, name string) error {
-	if !slices.Contains(pb.Channels(), name) {
-		return serve.Invalidf("%s %.64q: use %s", what, name, serve.JoinWords(pb.Channels(), "or"))
-	}
-	return nil
-}
+func checkChannel(what, name string) error { return check.OneOf(what, name, pb.Channels()...) }
 
 // checkChannels rejects unknown and duplicate channels. A list with more entries than there are channels must contain an unknown or
 // duplicate one, so the loop does not need to read the rest of a longer list.

@@ -73,9 +73,7 @@ func checkTemplate(t *pb.Template) error {
 	c.Between("digest_seconds", t.DigestSeconds, 0, maxDelaySeconds)
 	c.Between("escalate_seconds", t.EscalateSeconds, 0, maxDelaySeconds)
 
-	if t.Route != "" && t.Route != routeAll && t.Route != routeFirst {
-		c.Failf("route %.64q: use all or first", t.Route)
-	}
+	c.Add(check.OneOf("route", cmp.Or(t.Route, routeAll), routeAll, routeFirst))
 	if t.Priority == pb.Critical && t.DigestSeconds != 0 {
 		c.Failf("priority 5 is sent at once, so it cannot have digest_seconds")
 	}

@@ -159,8 +159,8 @@ func (s *service) createCommand(req *pb.CreateSessionRequest, user sessions.User
 	}
 
 	if req.OnLimit != "" {
-		if err := checkOnLimit(req.OnLimit); err != nil {
-			return nil, serve.Invalidf("on_limit %v", err)
+		if err := check.OneOf("on_limit", req.OnLimit, onLimitChoices...); err != nil {
+			return nil, err
 		}
 		cmd.Evict = req.OnLimit == onLimitEvict
 	}
@@ -272,8 +272,8 @@ func profileOf(req *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile
 	}
 
 	p.IpBinding = cmp.Or(p.IpBinding, policy.IPBinding)
-	if err := checkBinding(p.IpBinding); err != nil {
-		return nil, serve.Invalidf("ip_binding %v", err)
+	if err := check.OneOf("ip_binding", p.IpBinding, bindingChoices...); err != nil {
+		return nil, err
 	}
 
 	switch {

@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
 // kind is a session type's name and default policy. The timeouts comply with NIST SP 800-63B-4. Web and api sessions meet assurance
@@ -246,17 +247,17 @@ func (s *service) changedPolicy(req *pb.PutSessionPolicyRequest) (p catalog.Sess
 	for _, f := range [...]struct {
 		name, value string
 		to          *string
-		check       func(string) error
+		choices     []string
 	}{
-		{"on_limit", req.OnLimit, &p.OnLimit, checkOnLimit}, {"ip_binding", req.IpBinding, &p.IPBinding, checkBinding},
-		{"on_network_change", req.OnNetworkChange, &p.OnNetwork, checkAction}, {"on_device_change", req.OnDeviceChange, &p.OnDevice, checkAction},
-		{"on_two_networks", req.OnTwoNetworks, &p.OnTwoNetworks, checkAction}, {"on_burst", req.OnBurst, &p.OnBurst, checkAction},
+		{"on_limit", req.OnLimit, &p.OnLimit, onLimitChoices}, {"ip_binding", req.IpBinding, &p.IPBinding, bindingChoices},
+		{"on_network_change", req.OnNetworkChange, &p.OnNetwork, actionChoices}, {"on_device_change", req.OnDeviceChange, &p.OnDevice, actionChoices},
+		{"on_two_networks", req.OnTwoNetworks, &p.OnTwoNetworks, actionChoices}, {"on_burst", req.OnBurst, &p.OnBurst, actionChoices},
 	} {
 		if f.value == "" {
 			continue
 		}
-		if err := f.check(f.value); err != nil {
-			return p, serve.Invalidf("%s %v", f.name, err)
+		if err := check.OneOf(f.name, f.value, f.choices...); err != nil {
+			return p, err
 		}
 		*f.to = f.value
 	}
@@ -270,26 +271,12 @@ func errKindName(name string) error {
 
 var errMaxSessions = serve.Invalidf("max_sessions must be at most %d", sessions.MaxSessions)
 
-func checkOnLimit(value string) error {
-	if value != onLimitReject && value != onLimitEvict {
-		return serve.Invalidf("%.64q: use refuse or evict_oldest", value)
-	}
-	return nil
-}
-
-func checkBinding(value string) error {
-	if value != bindingOff && value != bindingSubnet && value != bindingExact {
-		return serve.Invalidf("%.64q: use off, subnet or exact", value)
-	}
-	return nil
-}
-
-func checkAction(value string) error {
-	if _, known := actionsByName[value]; !known {
-		return serve.Invalidf("%.64q: use ignore, flag, step_up or revoke", value)
-	}
-	return nil
-}
+// The valid values of on_limit, ip_binding and the fields for risk actions.
+var (
+	onLimitChoices = []string{onLimitReject, onLimitEvict}
+	bindingChoices = []string{bindingOff, bindingSubnet, bindingExact}
+	actionChoices  = []string{"ignore", "flag", "step_up", "revoke"}
+)
 
 func policyMessage(p *catalog.SessionPolicy) *pb.SessionPolicy {
 	m := &pb.SessionPolicy{
