@@ -93,8 +93,11 @@ func IdentityOf(ctx context.Context) RequestIdentity {
 type identityKey struct{}
 
 // WithIdentity returns a context that carries the identity of an operation in a frame. CallerOf uses it, so the function of
-// a handled operation works the same for frames and plain calls.
+// a handled operation works the same for frames and plain calls. For a plain call, it returns ctx.
 func WithIdentity(ctx context.Context, w RequestIdentity) context.Context {
+	if w.Frame == nil {
+		return ctx
+	}
 	return context.WithValue(ctx, identityKey{}, w)
 }
 

@@ -152,10 +152,7 @@ func (s *service) begin(ctx context.Context) *shards.Request {
 // handlerStep returns a step that adds no call to the SDK frame and leaves all the work to f.
 func handlerStep[Q any, R proto.Message](w serve.RequestIdentity, req Q, f func(context.Context, Q) (R, error)) serve.Step {
 	return serve.Step{SlowPath: func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {
-		if w.Frame != nil {
-			ctx = serve.WithIdentity(ctx, w)
-		}
-		return f(ctx, req)
+		return f(serve.WithIdentity(ctx, w), req)
 	}}
 }
 

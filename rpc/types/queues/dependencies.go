@@ -147,9 +147,7 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.RequestIdentity, comman
 		if d.Executed() { // an earlier attempt was executed as part of its frame
 			return finish(d)
 		}
-		if w.Frame != nil {
-			ctx = serve.WithIdentity(ctx, w)
-		}
+		ctx = serve.WithIdentity(ctx, w)
 		if err := e.markUnknown(ctx, parents, w.Frame != nil || serve.IdempotencyKey(ctx) != ""); err != nil {
 			return nil, err
 		}

@@ -83,10 +83,7 @@ func (s *service) planWrite(who serve.RequestIdentity, k sessions.Key, plan func
 		if err != nil {
 			return nil, err
 		}
-		if who.Frame != nil {
-			ctx = serve.WithIdentity(ctx, who)
-		}
-		return serve.Run(ctx, s.node, plan(k), sessions.TypeID)
+		return serve.Run(serve.WithIdentity(ctx, who), s.node, plan(k), sessions.TypeID)
 	}
 
 	return step

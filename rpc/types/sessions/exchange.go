@@ -163,11 +163,7 @@ func (s *service) planExchange(who serve.RequestIdentity, token sessions.Validat
 		if err != nil {
 			return nil, err
 		}
-		if who.Frame != nil {
-			ctx = serve.WithIdentity(ctx, who)
-		}
-
-		return serve.Run(ctx, s.node, plan(token.Session, newProfile), sessions.TypeID)
+		return serve.Run(serve.WithIdentity(ctx, who), s.node, plan(token.Session, newProfile), sessions.TypeID)
 	}}
 }
 
