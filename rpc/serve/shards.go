@@ -72,6 +72,22 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body
 	return results[0].Body, covered, err
 }
 
+// QueryShardAt is like QueryShard, for the shard that owns slot. If a split has moved the slot, it queries the new owner.
+func QueryShardAt(ctx context.Context, n Node, slot uint16, query fsm.Call) (body []byte, covered fsm.SlotRange, _ error) {
+	for ctx.Err() == nil {
+		shard, err := ShardAt(n, slot)
+		if err != nil {
+			return nil, covered, err
+		}
+
+		body, covered, err = QueryShard(ctx, n, shard, query)
+		if err != nil || covered.Has(slot) {
+			return body, covered, err
+		}
+	}
+	return nil, covered, ctx.Err()
+}
+
 // visitShards calls visit concurrently for each shard in a range of slots. The range must start and end on shard boundaries.
 // Splits cannot invalidate such a range, because they only add boundaries, and a shard keeps its first slot.
 func visitShards(n Node, slots fsm.SlotRange, visit func(shard uint32, owned fsm.SlotRange) error) error {

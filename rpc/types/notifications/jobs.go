@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
@@ -190,22 +191,10 @@ func (s *service) mayCancel(ctx context.Context, j *state.Job) bool {
 func (s *service) openJobs(ctx context.Context, req *state.ListJobs) (jobs []*state.Job, last []byte, _ error) {
 	// A job id begins with its hash slot, so querying the shards in slot order returns the jobs in id order.
 	for slot := machine.JobSlot(req.After); ; {
-		shard, err := serve.ShardAt(s.node, slot)
-		if err != nil {
-			return nil, nil, err
-		}
-
 		rest := &state.ListJobs{After: req.After, Owners: req.Owners, Recipient: req.Recipient, Limit: req.Limit - uint32(len(jobs))}
-		body, covered, err := serve.QueryShard(ctx, s.node, shard, shards.Call(machine.OpJobs, rest))
+		body, covered, err := serve.QueryShardAt(ctx, s.node, slot, shards.Call(machine.OpJobs, rest))
+		found, err := calls.Decode[state.Jobs](body, err)
 		if err != nil {
-			return nil, nil, err
-		}
-		if !covered.Has(slot) { // the shard has split; retry with the updated topology
-			continue
-		}
-
-		var found state.Jobs
-		if err := found.UnmarshalVT(body); err != nil {
 			return nil, nil, err
 		}
 

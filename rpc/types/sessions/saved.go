@@ -115,7 +115,7 @@ func (s *service) planScanSaved(req *pb.ScanSavedRequest, w serve.RequestIdentit
 func (s *service) scanSaved(ctx context.Context, req *sessions.ScanSavedRequest, slot, end uint32) (*pb.ScanSavedResponse, error) {
 	var list sessions.SavedList
 	for slot < end && len(list.List) == 0 && !list.More {
-		resp, next, err := s.scanAt(ctx, uint16(slot), call(sessions.OpScanSaved, req))
+		resp, covered, err := serve.QueryShardAt(ctx, s.node, uint16(slot), call(sessions.OpScanSaved, req))
 		if err != nil {
 			return nil, err
 		}
@@ -123,7 +123,7 @@ func (s *service) scanSaved(ctx context.Context, req *sessions.ScanSavedRequest,
 		if err := list.Decode(resp); err != nil {
 			return nil, err
 		}
-		slot = next
+		slot = uint32(covered.Last) + 1
 	}
 
 	m := &pb.ScanSavedResponse{}

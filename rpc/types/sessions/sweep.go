@@ -252,7 +252,8 @@ func (s *service) matchesFilter(f *filter, i *sessions.Info) (bool, error) {
 // scanPage returns the next page of sessions, and moves the cursor past them.
 func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.InfoPage, error) {
 	slot := max(uint16(pos.slot), pos.after.Slot())
-	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: scanPageSize}))
+	scan := call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: scanPageSize})
+	resp, covered, err := serve.QueryShardAt(ctx, s.node, slot, scan)
 	page, err := decode[sessions.InfoPage](resp, err)
 	if err != nil {
 		return nil, err
@@ -261,21 +262,7 @@ func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.InfoPage
 	if page.More {
 		pos.after = page.Next
 	} else {
-		*pos = cursor{slot: end}
+		*pos = cursor{slot: uint32(covered.Last) + 1}
 	}
 	return page, nil
-}
-
-// scanAt sends a scan to the shard that owns slot. end is the exclusive end of that shard's slot range when it served the scan.
-func (s *service) scanAt(ctx context.Context, slot uint16, scan fsm.Call) (resp []byte, end uint32, err error) {
-	for ctx.Err() == nil {
-		shard, err := serve.ShardAt(s.node, slot)
-		if err != nil {
-			return nil, 0, err
-		}
-		if resp, covered, err := serve.QueryShard(ctx, s.node, shard, scan); err != nil || covered.Has(slot) {
-			return resp, uint32(covered.Last) + 1, err
-		}
-	}
-	return nil, 0, ctx.Err()
 }
