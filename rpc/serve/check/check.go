@@ -5,6 +5,7 @@ package check
 import (
 	"cmp"
 	"math"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -57,6 +58,28 @@ func StoredUserID(id string) error {
 		return serve.Invalidf("user_id is missing")
 	}
 	return serve.CheckText("user_id", id)
+}
+
+// ParseNetwork parses an IP address or a CIDR network. It converts IPv4-mapped addresses to IPv4, and ignores the zone of an address.
+// It returns false if name is neither.
+func ParseNetwork(name string) (netip.Prefix, bool) {
+	text, _, hasLength := strings.Cut(name, "/")
+	a, err := netip.ParseAddr(text)
+	if err != nil {
+		return netip.Prefix{}, false
+	}
+
+	if !hasLength {
+		a = a.Unmap().WithZone("")
+		return netip.PrefixFrom(a, a.BitLen()), true
+	}
+
+	n, err := netip.ParsePrefix(name)
+	const mappedBits = 96
+	if a.Is4In6() && n.Bits() >= mappedBits {
+		n = netip.PrefixFrom(a.Unmap(), n.Bits()-mappedBits)
+	}
+	return n.Masked(), err == nil
 }
 
 // Fields validates a sequence of fields and keeps the first error. The zero value is ready to use.

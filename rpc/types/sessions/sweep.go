@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
 // This file implements RevokeMatching, which scans all sessions shard by shard. Each call processes a batch and returns a cursor
@@ -78,19 +79,11 @@ func parseFilter(req *pb.RevokeMatchingRequest) (*filter, error) {
 	}
 
 	if req.IpRange != "" {
-		prefix, err := netip.ParsePrefix(req.IpRange)
-		if err != nil {
-			addr, addrErr := parseIP(req.IpRange)
-			if addrErr != nil {
-				return nil, serve.Invalidf("ip_range %.64q is neither an address nor a prefix such as 192.0.2.0/24", req.IpRange)
-			}
-			prefix = netip.PrefixFrom(addr, addr.BitLen())
+		prefix, ok := check.ParseNetwork(req.IpRange)
+		if !ok || strings.Contains(req.IpRange, "%") { // the address of a session has no zone
+			return nil, serve.Invalidf("ip_range %.64q is neither an address nor a prefix such as 192.0.2.0/24", req.IpRange)
 		}
-
-		if at := prefix.Addr(); at.Is4In6() && prefix.Bits() >= 96 { // sessions store IPv4-mapped addresses as IPv4
-			prefix = netip.PrefixFrom(at.Unmap(), prefix.Bits()-96)
-		}
-		f.ipRange = prefix.Masked()
+		f.ipRange = prefix
 	}
 
 	return f, nil

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -14,30 +15,9 @@ import (
 // does not count by client, the name can also be a value that the policy counts by: an API key, a region or a resource. In a policy
 // that counts by ip, a name that is an address or a network matches the request's IP address, never its client ID.
 
-// ParseNetwork parses the name in an assignment as an IP address or a CIDR network. It returns false if the name is neither.
-func ParseNetwork(name string) (netip.Prefix, bool) {
-	text, _, hasLength := strings.Cut(name, "/")
-	a, err := netip.ParseAddr(text)
-	if err != nil {
-		return netip.Prefix{}, false
-	}
-
-	if !hasLength {
-		a = a.Unmap().WithZone("")
-		return netip.PrefixFrom(a, a.BitLen()), true
-	}
-
-	n, err := netip.ParsePrefix(name)
-	const mappedBits = 96
-	if a.Is4In6() && n.Bits() >= mappedBits {
-		n = netip.PrefixFrom(a.Unmap(), n.Bits()-mappedBits)
-	}
-	return n.Masked(), err == nil
-}
-
 // CanonicalName returns the canonical name under which a policy stores an address or a network. Other names are unchanged.
 func CanonicalName(p *catalog.Policy, name string) string {
-	switch network, ok := ParseNetwork(name); {
+	switch network, ok := check.ParseNetwork(name); {
 	case !ok || !CountsByIP(p):
 		return name
 	case network.IsSingleIP():
@@ -61,7 +41,7 @@ type networks struct {
 
 // set adds name to the index if isAssigned returns true, and removes it otherwise. It ignores names that are not networks.
 func (n *networks) set(name string, isAssigned func() bool) {
-	network, ok := ParseNetwork(name)
+	network, ok := check.ParseNetwork(name)
 	if !ok {
 		return
 	}
@@ -227,7 +207,7 @@ func (idx *index) matchesField(a *catalog.Assignment, field int) bool {
 	}
 
 	if rule.scope&dimIP != 0 {
-		if _, isNetwork := ParseNetwork(a.Client); isNetwork {
+		if _, isNetwork := check.ParseNetwork(a.Client); isNetwork {
 			return field == dimIP
 		}
 	}
