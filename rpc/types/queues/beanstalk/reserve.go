@@ -8,7 +8,6 @@ import (
 	"maps"
 	"math"
 	"slices"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -20,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
@@ -107,18 +107,13 @@ func (c *conn) tubesByUrgency(ctx context.Context, watched []string) []string {
 		job  *state.BeanstalkJob
 	}
 
-	heads := make([]head, len(watched))
-	var reads sync.WaitGroup
-	for i, tube := range watched {
-		reads.Go(func() {
-			v, err := c.tubes.read(ctx, &state.BeanstalkPeek{Tube: tube, State: state.BeanstalkJob_READY})
-			heads[i] = head{tube, v.GetJob()}
-			if err != nil { // try it last
-				heads[i].job = &state.BeanstalkJob{Priority: math.MaxUint32, Created: math.MaxInt64}
-			}
-		})
-	}
-	reads.Wait()
+	heads, _ := calls.Map(ctx, len(watched), watched, func(ctx context.Context, tube string) (head, error) {
+		v, err := c.tubes.read(ctx, &state.BeanstalkPeek{Tube: tube, State: state.BeanstalkJob_READY})
+		if err != nil {
+			return head{tube, &state.BeanstalkJob{Priority: math.MaxUint32, Created: math.MaxInt64}}, nil //nolint:nilerr // try it last
+		}
+		return head{tube, v.Job}, nil
+	})
 
 	heads = slices.DeleteFunc(heads, func(h head) bool { return h.job == nil })
 	slices.SortStableFunc(heads, func(a, b head) int {

@@ -3,7 +3,6 @@ package notices
 import (
 	"context"
 	"strconv"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -14,69 +13,59 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // statusTimeout is the maximum time to wait for the status of a shard.
 const statusTimeout = 2 * time.Second
 
-// eachOutbox calls f for each receiver's outbox in every shard that responds; i is the index into receivers. Calls to f are serialized.
-func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver, shards []uint32, f func(i int, o *pb.Outbox)) {
-	if len(receivers) == 0 {
-		return
-	}
-
+// readOutboxes returns the outboxes of each shard, or nil for a shard that does not respond in time.
+func (s *service) readOutboxes(ctx context.Context) []*pb.Outboxes {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 
-	var mu sync.Mutex
-	queryShard := func(shard uint32) {
-		all, err := call[pb.Outboxes](ctx, s.Node, shard, sessions.OpOutboxes, &pb.None{})
-		if err != nil {
-			return // a partial status is better than none
-		}
-
-		mu.Lock()
-		defer mu.Unlock()
-
-		for i, r := range receivers {
-			if o := sessions.OutboxOf(all, r.Id); o != nil {
-				f(i, o)
-			}
-		}
-	}
-
-	var calls sync.WaitGroup
-	for _, shard := range shards {
-		calls.Go(func() { queryShard(shard) })
-	}
-	calls.Wait()
+	shards := s.shards()
+	byShard, _ := calls.Map(ctx, len(shards), shards, func(ctx context.Context, shard uint32) (*pb.Outboxes, error) {
+		all, _ := call[pb.Outboxes](ctx, s.Node, shard, sessions.OpOutboxes, &pb.None{}) // a partial status is better than none
+		return all, nil
+	})
+	return byShard
 }
 
 // ListReceivers implements the service.
 func (s *service) ListReceivers(ctx context.Context, _ *pb.ListReceiversRequest) (*pb.ListReceiversResponse, error) {
-	stored := s.current().GetReceivers()
-	shards := s.shards()
-	statusOf := s.sender.Statuses(ctx)
-	list := make([]*pb.Receiver, len(stored))
-	for i, r := range stored {
-		list[i] = proto.CloneOf(r.Receiver)
-		list[i].MissingShards = uint32(len(shards))
-		list[i].Delivery = statusOf(r.Receiver.Name, r.Receiver.Url)
+	resp := &pb.ListReceiversResponse{}
+	receivers := s.current().GetReceivers()
+	if len(receivers) == 0 {
+		return resp, nil
 	}
 
-	s.eachOutbox(ctx, stored, shards, func(i int, o *pb.Outbox) {
-		r := list[i]
-		r.MissingShards--
-		r.Backlog += sessions.Backlog(o)
-		r.Delivered += o.Delivered
-		r.Dropped += o.Dropped
-
-		if o.LastErrorAtMs > r.LastErrorAt.AsTime().UnixMilli() {
-			r.LastError, r.LastErrorAt = o.LastError, serve.Timestamp(fsm.Time(o.LastErrorAtMs))
+	byShard := s.readOutboxes(ctx)
+	statusOf := s.sender.Statuses(ctx)
+	for _, stored := range receivers {
+		r := proto.CloneOf(stored.Receiver)
+		r.Delivery = statusOf(r.Name, r.Url)
+		for _, all := range byShard {
+			addOutbox(r, sessions.OutboxOf(all, stored.Id))
 		}
-	})
+		resp.Receivers = append(resp.Receivers, r)
+	}
+	return resp, nil
+}
 
-	return &pb.ListReceiversResponse{Receivers: list}, nil
+// addOutbox adds a receiver's outbox in one shard to its status. o is nil if the shard has not reported one.
+func addOutbox(r *pb.Receiver, o *pb.Outbox) {
+	if o == nil {
+		r.MissingShards++
+		return
+	}
+
+	r.Backlog += sessions.Backlog(o)
+	r.Delivered += o.Delivered
+	r.Dropped += o.Dropped
+	if o.LastErrorAtMs > r.LastErrorAt.AsTime().UnixMilli() {
+		r.LastError, r.LastErrorAt = o.LastError, serve.Timestamp(fsm.Time(o.LastErrorAtMs))
+	}
 }
 
 // pausedWork implements serve.Service.PausedWork.
