@@ -29,14 +29,16 @@ func step(slot uint16, op uint8, req proto.Message) (serve.Step, error) {
 }
 
 // stepTo builds the step for a command or query, and sets its FastPath to decode the result and convert it with toResponse.
-func stepTo[R any, P message.Pointer[R]](slot uint16, op uint8, req proto.Message, toResponse func(P, serve.StepResult) proto.Message) (serve.Step, error) {
+func stepTo[R any, P message.Pointer[R]](
+	slot uint16, op uint8, req proto.Message, toResponse func(P, serve.StepResult) (proto.Message, error),
+) (serve.Step, error) {
 	s, err := step(slot, op, req)
 	s.FastPath = func(d serve.StepResult) (proto.Message, error) {
 		r := P(new(R))
 		if err := decode(d, r); err != nil {
 			return nil, err
 		}
-		return toResponse(r, d), nil
+		return toResponse(r, d)
 	}
 	return s, err
 }

@@ -314,6 +314,6 @@ func planJob(op uint8) func(*pb.GetJobRequest, serve.RequestIdentity) (serve.Ste
 		if c.Err != nil {
 			return serve.Step{}, c.Err
 		}
-		return stepTo(routing.Slot(req.Queue), op, ref, func(j *state.Job, _ serve.StepResult) proto.Message { return jobOf(j) })
+		return stepTo(routing.Slot(req.Queue), op, ref, func(j *state.Job, _ serve.StepResult) (proto.Message, error) { return jobOf(j), nil })
 	}
 }

@@ -45,13 +45,11 @@ func (c *checker) dependencies(req *pb.NewTask) *state.Dependencies {
 		c.Failf("name is only for the tasks of a workflow")
 	}
 
+	d := c.policies(req)
 	if len(req.DependsOn) == 0 {
-		c.policy("on_failure", req.OnFailure)
-		c.policy("on_unknown", req.OnUnknown)
 		return nil
 	}
 
-	d := c.policies(req)
 	if c.Err == nil {
 		for _, id := range distinct(req.DependsOn) {
 			d.Parents = append(d.Parents, &state.Parent{Id: c.id("depends_on", id)})

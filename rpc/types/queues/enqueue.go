@@ -146,9 +146,9 @@ func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.RequestIdentity)
 	}
 
 	command := &state.Enqueue{Queue: req.Queue, Tasks: b.tasks, By: anonymousActor}
-	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.StepResult) proto.Message {
+	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.StepResult) (proto.Message, error) {
 		b.record(r.Results)
-		return b.response
+		return b.response, nil
 	})
 	return e.checkParentsFirst(s, w, command, command.Tasks), err
 }

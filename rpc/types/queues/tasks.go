@@ -127,8 +127,8 @@ func planExtend(req *pb.ExtendRequest, w serve.RequestIdentity) (serve.Step, err
 		return serve.Step{}, c.Err
 	}
 
-	return stepTo(pb.ID(command.Token.Id).Slot(), queues.OpExtend, command, func(r *state.Extended, _ serve.StepResult) proto.Message {
-		return &pb.ExtendResponse{LeaseExpiresAt: timestamp(r.ExpiresAt), LeaseSeconds: seconds(r.ExpiresAt - r.Now), Cancelled: r.Cancelled}
+	return stepTo(pb.ID(command.Token.Id).Slot(), queues.OpExtend, command, func(r *state.Extended, _ serve.StepResult) (proto.Message, error) {
+		return &pb.ExtendResponse{LeaseExpiresAt: timestamp(r.ExpiresAt), LeaseSeconds: seconds(r.ExpiresAt - r.Now), Cancelled: r.Cancelled}, nil
 	})
 }
 
@@ -201,12 +201,7 @@ func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.RequestIdentit
 // the command still succeeds, with Late set, so that its state changes are committed. outcomeStep turns that result into an error for the
 // client.
 func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.Step, error) {
-	s, err := step(pb.ID(id).Slot(), op, command)
-	s.FastPath = func(d serve.StepResult) (proto.Message, error) {
-		r := new(state.Outcome)
-		if err := decode(d, r); err != nil {
-			return nil, err
-		}
+	return stepTo(pb.ID(id).Slot(), op, command, func(r *state.Outcome, d serve.StepResult) (proto.Message, error) {
 		if r.Late && r.State == state.State_CANCELLED {
 			return nil, classify(queues.Cancelled(id))
 		}
@@ -216,9 +211,7 @@ func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.
 
 		e.observe(op, r, d)
 		return &pb.Outcome{TaskId: pb.ID(id).String(), State: stateName(r.State), RunAt: timestamp(r.RunAt), Repeated: r.Repeated}, nil
-	}
-
-	return s, err
+	})
 }
 
 // childrenTimeout is how long GetTask waits for the shards of a task's children (the tasks that depend on it).
@@ -230,8 +223,8 @@ func (e *Engine) planGetTask(req *pb.TaskRequest, w serve.RequestIdentity) (serv
 		return serve.Step{}, err
 	}
 
-	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.StepResult) proto.Message {
-		return taskForRead(r, r.Now, req.OmitPayload)
+	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.StepResult) (proto.Message, error) {
+		return taskForRead(r, r.Now, req.OmitPayload), nil
 	})
 	info := &state.TaskInfo{}
 	s.NeedsSlowPath = func(d serve.StepResult) bool {

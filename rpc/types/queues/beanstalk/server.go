@@ -92,9 +92,6 @@ func Start(l net.Listener, n serve.Node, local serve.Local, log *slog.Logger, o 
 	return s
 }
 
-// Addr returns the address of the listener.
-func (s *Server) Addr() net.Addr { return s.listener.Addr() }
-
 func (s *Server) accept(ctx context.Context) {
 	var warned time.Time
 	warn := func(reason any) {

@@ -144,20 +144,15 @@ type changeEntry interface {
 	change() change
 }
 
-func (c *call) deleteMessageBatch(ctx context.Context, to *queueRef, entries []deleteEntry) (*batchResult[entry], error) {
-	return changeBatch(ctx, c, to, entries)
-}
+// changeBatch returns the action for a batch of deletions or visibility changes.
+func changeBatch[E changeEntry](c *call) action {
+	return decodingBatch(func(ctx context.Context, to *queueRef, entries []E) (*batchResult[entry], error) {
+		changes := make([]change, len(entries))
+		for i, e := range entries {
+			changes[i] = e.change()
+		}
 
-func (c *call) changeVisibilityBatch(ctx context.Context, to *queueRef, entries []visibilityEntry) (*batchResult[entry], error) {
-	return changeBatch(ctx, c, to, entries)
-}
-
-func changeBatch[E changeEntry](ctx context.Context, c *call, to *queueRef, entries []E) (*batchResult[entry], error) {
-	changes := make([]change, len(entries))
-	for i, e := range entries {
-		changes[i] = e.change()
-	}
-
-	errs, err := c.authorizeAndApply(ctx, to, changes...)
-	return batchResultOf(entries, errs, func(i int) entry { return entry{entries[i].id()} }), err
+		errs, err := c.authorizeAndApply(ctx, to, changes...)
+		return batchResultOf(entries, errs, func(i int) entry { return entry{entries[i].id()} }), err
+	})
 }

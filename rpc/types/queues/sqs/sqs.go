@@ -89,11 +89,11 @@ func (c *call) action(name string) action {
 	case "DeleteMessage":
 		return decoding(c.deleteMessage)
 	case "DeleteMessageBatch":
-		return decodingBatch(c.deleteMessageBatch)
+		return changeBatch[deleteEntry](c)
 	case "ChangeMessageVisibility":
 		return decoding(c.changeVisibility)
 	case "ChangeMessageVisibilityBatch":
-		return decodingBatch(c.changeVisibilityBatch)
+		return changeBatch[visibilityEntry](c)
 	}
 
 	return nil
