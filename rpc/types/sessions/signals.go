@@ -24,43 +24,28 @@ var actionNames = [...]string{sessions.Flag: "flag", sessions.RequireStepUp: "st
 // recentSignals holds the latest risk signals that this node detected. It keeps no data from session profiles.
 type recentSignals struct {
 	mu   sync.Mutex
-	list []recentSignal // oldest first
-}
-
-type recentSignal struct {
-	session sessions.Key
-	signal  sessions.RiskSignal
-	action  sessions.RiskAction
-	at      fsm.Time
+	list []*pb.SessionSign // newest first
 }
 
 // add records a signal. It replaces any earlier signal of the same kind for the session, so that one busy session cannot displace
 // all others.
 func (r *recentSignals) add(req sessions.MarkRequest, at fsm.Time) {
+	signal := &pb.SessionSign{
+		SessionId: idOf(req.Session).String(), Sign: signalNames[req.Signal], Action: actionNames[req.Action], At: serve.Timestamp(at),
+	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	r.list = slices.DeleteFunc(r.list, func(s recentSignal) bool { return s.session == req.Session && s.signal == req.Signal })
-	if len(r.list) == maxRecentSignals {
-		r.list = slices.Delete(r.list, 0, 1)
-	}
-
-	r.list = append(r.list, recentSignal{req.Session, req.Signal, req.Action, at})
+	r.list = slices.DeleteFunc(r.list, func(s *pb.SessionSign) bool { return s.SessionId == signal.SessionId && s.Sign == signal.Sign })
+	r.list = slices.Insert(r.list[:min(len(r.list), maxRecentSignals-1)], 0, signal)
 }
 
 // report responds to a topicRiskSignals request with this node's recent signals, newest first.
 func (r *recentSignals) report([]byte) ([]byte, error) {
 	r.mu.Lock()
-	list := slices.Clone(r.list)
-	r.mu.Unlock()
-
-	var m pb.ListSignsResponse
-	for _, s := range slices.Backward(list) {
-		m.Signs = append(m.Signs, &pb.SessionSign{
-			SessionId: idOf(s.session).String(), Sign: signalNames[s.signal], Action: actionNames[s.action], At: serve.Timestamp(s.at),
-		})
-	}
-	return proto.Marshal(&m)
+	defer r.mu.Unlock()
+	return proto.Marshal(&pb.ListSignsResponse{Signs: r.list})
 }
 
 // ListSigns implements the service.
