@@ -90,15 +90,12 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 	}
 
 	before := &structpb.Struct{}
-	after := &structpb.Struct{}
 	if err := s.decryptInto(info.Attributes, k.User, attributesPart, before); err != nil {
 		return nil, err
 	}
 
-	after.Fields = maps.Clone(before.Fields)
-	if after.Fields == nil {
-		after.Fields = make(map[string]*structpb.Value)
-	}
+	after := &structpb.Struct{Fields: make(map[string]*structpb.Value)}
+	maps.Copy(after.Fields, before.Fields)
 
 	maps.Copy(after.Fields, req.Set.GetFields())
 	for _, name := range req.Remove {
@@ -133,15 +130,10 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 }
 
 // attributesOf reads a session with its attributes. If the session does not exist, the result has the verdict Ended.
-func (s *service) attributesOf(ctx context.Context, k sessions.Key) (info sessions.Info, _ error) {
-	body, err := s.do(ctx, k.User.Slot(), call(sessions.OpGet, &sessions.GetRequest{Session: k}))
+func (s *service) attributesOf(ctx context.Context, k sessions.Key) (*sessions.Info, error) {
+	info, err := decode[sessions.Info](s.do(ctx, k.User.Slot(), call(sessions.OpGet, &sessions.GetRequest{Session: k})))
 	if serve.CodeOf(err) == fsm.NotFound {
-		return sessions.Info{Verdict: sessions.Ended}, nil
+		return &sessions.Info{Verdict: sessions.Ended}, nil
 	}
-	if err != nil {
-		return info, err
-	}
-
-	err = info.Decode(body)
 	return info, err
 }

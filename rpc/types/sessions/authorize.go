@@ -46,7 +46,7 @@ func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, mayBeRetry
 	allowed := false
 	info, err := s.attributesOf(ctx, k)
 	if err == nil {
-		allowed, err = s.owns(access.From(ctx), access.Write, &info)
+		allowed, err = s.owns(access.From(ctx), access.Write, info)
 	}
 	if err != nil && mayBeRetry {
 		err = fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)

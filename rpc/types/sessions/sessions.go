@@ -223,7 +223,14 @@ func (s *service) runList(ctx context.Context, step serve.Step, err error) (*pb.
 	if err != nil {
 		return nil, err
 	}
-	return apiSessions(framed)
+
+	resp := &pb.ListSessionsResponse{Sessions: make([]*pb.Session, len(framed.Sessions))}
+	for i, one := range framed.Sessions {
+		if resp.Sessions[i], err = apiSession(one); err != nil {
+			return nil, err
+		}
+	}
+	return resp, nil
 }
 
 // Stats implements the service.

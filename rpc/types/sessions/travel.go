@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"maps"
 	"net/netip"
 	"sync"
 	"sync/atomic"
@@ -101,11 +102,7 @@ func (d *travelDetector) prune(at fsm.Time) {
 	}
 
 	d.lastPruned = at
-	for k, history := range d.tracked {
-		if at-history.usedAt >= reportInterval {
-			delete(d.tracked, k)
-		}
-	}
+	maps.DeleteFunc(d.tracked, func(_ sessions.Key, history networkHistory) bool { return at-history.usedAt >= reportInterval })
 
 	d.numTracked.Store(int64(len(d.tracked)))
 }

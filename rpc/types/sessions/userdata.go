@@ -11,7 +11,6 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // userData declares a user's active and ended sessions, which include their devices and addresses. Saved sessions have no user: the
@@ -64,12 +63,11 @@ func (s *service) withAttributes(ctx context.Context, sessionID string) (*pb.Ses
 	}
 
 	get := call(sessions.OpGet, &sessions.GetRequest{Session: keyOf(id)})
-	step := stepTo(id.Slot(), get, func(info *sessions.Info) (proto.Message, error) { return s.listedSession(info) })
-	framed, err := calls.Run[*pb.HeldSession](ctx, s.node, sessions.TypeID, step, nil)
+	info, err := decode[sessions.Info](s.do(ctx, id.Slot(), get))
 	if err != nil {
 		return nil, err
 	}
-	return apiSession(framed)
+	return s.foundSession(info)
 }
 
 // exportEnded returns the user's history. Its length is limited and it has no attributes, so it fits on one page.

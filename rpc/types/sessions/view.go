@@ -226,17 +226,6 @@ func apiSession(h *pb.HeldSession) (*pb.Session, error) {
 	return m, nil
 }
 
-func apiSessions(h *pb.HeldSessions) (*pb.ListSessionsResponse, error) {
-	m := &pb.ListSessionsResponse{Sessions: make([]*pb.Session, len(h.Sessions))}
-	for i, one := range h.Sessions {
-		var err error
-		if m.Sessions[i], err = apiSession(one); err != nil {
-			return nil, err
-		}
-	}
-	return m, nil
-}
-
 // planGet plans the query for a session.
 func (s *service) planGet(req *pb.GetSessionRequest, w serve.RequestIdentity) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(req.SessionId)
