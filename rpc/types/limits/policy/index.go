@@ -157,6 +157,9 @@ func UsesDefaultBurst(p *catalog.Policy) bool {
 	return p.Algorithm == limits.TokenBucket.String() && (p.Burst == 0 || (!p.BurstGiven && p.Burst == p.Rate))
 }
 
+// firstField returns the index in dimNames of the first field in the scope, which is never empty.
+func (r *rule) firstField() int { return bits.TrailingZeros(uint(r.scope)) }
+
 // applies reports whether the rule applies to a request. presentFields is the bit set of the request's non-empty fields.
 func (r *rule) applies(req *Request, presentFields int) bool {
 	p := r.policy
@@ -168,7 +171,7 @@ func (r *rule) applies(req *Request, presentFields int) bool {
 		(!r.prefix || !strings.HasPrefix(req.Resource, p.Resource[:len(p.Resource)-1])) {
 		return false
 	}
-	return p.Rollout >= 100 || (p.Rollout > 0 && rolloutBucket(p.Number, req.first(r.scope)) < p.Rollout)
+	return p.Rollout >= 100 || (p.Rollout > 0 && rolloutBucket(p.Number, req.values()[r.firstField()]) < p.Rollout)
 }
 
 // rolloutBucket hashes a client, or another value that a policy counts by, to a bucket from 0 to 99 for gradual rollouts.
@@ -216,11 +219,10 @@ func (r *rule) match(req *Request, w *workspace, subject int, a *catalog.Assignm
 		m.Limit.Params = inZone(m.Limit.Params, r.zone, clock.now())
 	}
 
-	first := r.scope & -r.scope // the lowest bit
-	if first == 1<<subject {
+	if first := r.firstField(); first == subject {
 		m.RoutingKey = req.SubjectKey()
 	} else {
-		m.RoutingKey = dimNames[bits.TrailingZeros(uint(first))] + ":" + req.first(first)
+		m.RoutingKey = dimNames[first] + ":" + req.values()[first]
 	}
 	return m
 }

@@ -83,16 +83,6 @@ func (req *Request) subject() int {
 	return 0
 }
 
-// first returns the request's value for the first field in scope, in the order of dimNames.
-func (req *Request) first(scope int) string {
-	for i, v := range req.values() {
-		if scope&(1<<i) != 0 {
-			return v
-		}
-	}
-	return ""
-}
-
 // SubjectKey returns the routing key of the request's subject (its first non-empty field), such as "client:ann".
 func (req *Request) SubjectKey() string {
 	if req.subjectKey == "" {
