@@ -8,6 +8,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
@@ -23,6 +24,7 @@ const (
 
 // batch holds the clicks for one command, or for several commands if the shard splits before the batch is sent.
 type batch struct {
+	slots   fsm.SlotRange // of the shard when the batch was opened
 	index   map[groupKey]*group
 	groups  []*group
 	clicks  int
@@ -49,8 +51,6 @@ type group struct {
 	clicks, uncounted uint32   // uncounted is the number of clicks that are not yet in Link.Clicks
 	marks             []uint32 // hashes of the visitors; see visitorMark
 }
-
-func newBatch() *batch { return &batch{index: make(map[groupKey]*group), done: make(chan struct{})} }
 
 func (b *batch) canAdd() bool { return !b.sending && b.bytes < maxBatchBytes }
 

@@ -121,10 +121,8 @@ func (r *Recorder) waiting() int {
 	n := len(r.queue)
 	r.queueMu.Unlock()
 
-	for _, backlog := range r.backlogs {
-		for _, b := range backlog {
-			n += b.clicks
-		}
+	for _, b := range r.unfinished() {
+		n += b.clicks
 	}
 	return n
 }
@@ -171,9 +169,9 @@ func (r *Recorder) run() {
 	}
 }
 
-// aggregate moves the queued clicks into the backlogs of their shards. It returns a copy of the backlogs. The copy is made under the
-// same lock, so it includes every new batch.
-func (r *Recorder) aggregate(ctx context.Context) map[fsm.SlotRange][]*batch {
+// aggregate moves the queued clicks into the backlogs of their shards. It returns the unfinished batches. They are listed under the
+// same lock, so they include every new batch.
+func (r *Recorder) aggregate(ctx context.Context) []*batch {
 	r.queueMu.Lock()
 	n := len(r.queue)
 	r.queueMu.Unlock()
@@ -181,7 +179,7 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.SlotRange][]*batch {
 	if n == 0 {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		return r.copyBacklogs()
+		return r.unfinished()
 	}
 
 	key := r.visitorKey(ctx)
@@ -205,16 +203,15 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.SlotRange][]*batch {
 		}
 	}
 
-	return r.copyBacklogs()
+	return r.unfinished()
 }
 
-// copyBacklogs returns the unfinished batches. The caller holds mu.
-func (r *Recorder) copyBacklogs() map[fsm.SlotRange][]*batch {
-	backlogs := make(map[fsm.SlotRange][]*batch)
-	for slots, backlog := range r.backlogs {
-		backlogs[slots] = slices.Clone(backlog)
+// unfinished returns the unfinished batches. The caller holds mu.
+func (r *Recorder) unfinished() (batches []*batch) {
+	for _, backlog := range r.backlogs {
+		batches = append(batches, backlog...)
 	}
-	return backlogs
+	return batches
 }
 
 // visitorKey returns the cluster's key for hashing visitors, and creates it first if necessary. It returns nil if that
@@ -246,7 +243,7 @@ func (r *Recorder) openBatch(slots fsm.SlotRange) *batch {
 		return nil
 	}
 
-	b := newBatch()
+	b := &batch{slots: slots, index: make(map[groupKey]*group), done: make(chan struct{})}
 	r.backlogs[slots] = append(backlog, b)
 	return b
 }
@@ -301,17 +298,11 @@ func (r *Recorder) commit(ctx context.Context, shard uint32, req *pb.RecordClick
 
 // Flush waits until all currently pending clicks in a range of slots have been committed.
 func (r *Recorder) Flush(ctx context.Context, slots fsm.SlotRange) (err error) {
-	for backlogSlots, backlog := range r.aggregate(ctx) {
-		if shards.Overlap(backlogSlots, slots) {
-			err = cmp.Or(err, awaitBatches(ctx, backlog))
+	for _, b := range r.aggregate(ctx) {
+		if !shards.Overlap(b.slots, slots) {
+			continue
 		}
-	}
-	return err
-}
 
-// awaitBatches waits until all batches have finished, and returns the first error.
-func awaitBatches(ctx context.Context, batches []*batch) (err error) {
-	for _, b := range batches {
 		select {
 		case <-b.done:
 			err = cmp.Or(err, b.err)
