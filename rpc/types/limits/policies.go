@@ -446,10 +446,10 @@ func warnIfIneffective(ctx context.Context, p *catalog.Policy, a *catalog.Assign
 	}
 
 	for _, name := range a.Clients {
-		network, isNetwork := check.ParseNetwork(name)
+		network, isNetwork := fieldcheck.ParseNetwork(name)
 		address, _, _ := strings.Cut(name, "/")
 
-		_, isAddress := check.ParseNetwork(address)
+		_, isAddress := fieldcheck.ParseNetwork(address)
 		switch {
 		case isNetwork && !policy.CountsByIP(p):
 			serve.Warnf(ctx, "policy %s does not count by ip, so %q only matches a client_id: use a policy with the scope ip", p.Name, name)

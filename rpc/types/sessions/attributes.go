@@ -96,7 +96,6 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 
 	after := &structpb.Struct{Fields: make(map[string]*structpb.Value)}
 	maps.Copy(after.Fields, before.Fields)
-
 	maps.Copy(after.Fields, req.Set.GetFields())
 	for _, name := range req.Remove {
 		delete(after.Fields, name)

@@ -14,7 +14,9 @@ func TestRecentSignalsAreBoundedAndDeduplicated(t *testing.T) {
 		r.add(sessions.MarkRequest{Session: k, Signal: sessions.Burst, Action: sessions.Flag}, fsm.Time(i))
 	}
 
-	if first, last := r.list[0].at, r.list[len(r.list)-1].at; len(r.list) != maxRecentSignals || first != maxRecentSignals+1 || last != 4*maxRecentSignals-1 {
+	first := r.list[len(r.list)-1].At.AsTime().UnixMilli()
+	last := r.list[0].At.AsTime().UnixMilli()
+	if len(r.list) != maxRecentSignals || first != maxRecentSignals+1 || last != 4*maxRecentSignals-1 {
 		t.Errorf("got %d signals from %d to %d, want %d from %d to %d", len(r.list), first, last, maxRecentSignals, maxRecentSignals+1, 4*maxRecentSignals-1)
 	}
 }

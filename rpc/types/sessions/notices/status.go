@@ -26,7 +26,10 @@ func (s *service) readOutboxes(ctx context.Context) []*pb.Outboxes {
 
 	shards := s.shards()
 	byShard, _ := calls.Map(ctx, len(shards), shards, func(ctx context.Context, shard uint32) (*pb.Outboxes, error) {
-		all, _ := call[pb.Outboxes](ctx, s.Node, shard, sessions.OpOutboxes, &pb.None{}) // a partial status is better than none
+		all, err := call[pb.Outboxes](ctx, s.Node, shard, sessions.OpOutboxes, &pb.None{})
+		if err != nil {
+			return nil, nil //nolint:nilerr // a partial status is better than none
+		}
 		return all, nil
 	})
 	return byShard
