@@ -46,7 +46,7 @@ func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, mayBeRetry
 	allowed := false
 	info, err := s.attributesOf(ctx, k)
 	if err == nil {
-		allowed, err = s.owns(access.From(ctx), access.Write, &info)
+		allowed, err = s.owns(access.From(ctx), access.Write, info)
 	}
 	if err != nil && mayBeRetry {
 		err = fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
@@ -83,10 +83,7 @@ func (s *service) planWrite(who serve.RequestIdentity, k sessions.Key, plan func
 		if err != nil {
 			return nil, err
 		}
-		if who.Frame != nil {
-			ctx = serve.WithIdentity(ctx, who)
-		}
-		return serve.Run(ctx, s.node, plan(k), sessions.TypeID)
+		return serve.Run(serve.WithIdentity(ctx, who), s.node, plan(k), sessions.TypeID)
 	}
 
 	return step

@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
 // This file implements RevokeMatching, which scans all sessions shard by shard. Each call processes a batch and returns a cursor
@@ -78,19 +79,11 @@ func parseFilter(req *pb.RevokeMatchingRequest) (*filter, error) {
 	}
 
 	if req.IpRange != "" {
-		prefix, err := netip.ParsePrefix(req.IpRange)
-		if err != nil {
-			addr, addrErr := parseIP(req.IpRange)
-			if addrErr != nil {
-				return nil, serve.Invalidf("ip_range %.64q is neither an address nor a prefix such as 192.0.2.0/24", req.IpRange)
-			}
-			prefix = netip.PrefixFrom(addr, addr.BitLen())
+		prefix, ok := check.ParseNetwork(req.IpRange)
+		if !ok || strings.Contains(req.IpRange, "%") { // the address of a session has no zone
+			return nil, serve.Invalidf("ip_range %.64q is neither an address nor a prefix such as 192.0.2.0/24", req.IpRange)
 		}
-
-		if at := prefix.Addr(); at.Is4In6() && prefix.Bits() >= 96 { // sessions store IPv4-mapped addresses as IPv4
-			prefix = netip.PrefixFrom(at.Unmap(), prefix.Bits()-96)
-		}
-		f.ipRange = prefix.Masked()
+		f.ipRange = prefix
 	}
 
 	return f, nil
@@ -252,7 +245,8 @@ func (s *service) matchesFilter(f *filter, i *sessions.Info) (bool, error) {
 // scanPage returns the next page of sessions, and moves the cursor past them.
 func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.InfoPage, error) {
 	slot := max(uint16(pos.slot), pos.after.Slot())
-	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: scanPageSize}))
+	scan := call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: scanPageSize})
+	resp, covered, err := serve.QueryShardAt(ctx, s.node, slot, scan)
 	page, err := decode[sessions.InfoPage](resp, err)
 	if err != nil {
 		return nil, err
@@ -261,21 +255,7 @@ func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.InfoPage
 	if page.More {
 		pos.after = page.Next
 	} else {
-		*pos = cursor{slot: end}
+		*pos = cursor{slot: uint32(covered.Last) + 1}
 	}
 	return page, nil
-}
-
-// scanAt sends a scan to the shard that owns slot. end is the exclusive end of that shard's slot range when it served the scan.
-func (s *service) scanAt(ctx context.Context, slot uint16, scan fsm.Call) (resp []byte, end uint32, err error) {
-	for ctx.Err() == nil {
-		shard, err := serve.ShardAt(s.node, slot)
-		if err != nil {
-			return nil, 0, err
-		}
-		if resp, covered, err := serve.QueryShard(ctx, s.node, shard, scan); err != nil || covered.Has(slot) {
-			return resp, uint32(covered.Last) + 1, err
-		}
-	}
-	return nil, 0, ctx.Err()
 }
