@@ -241,7 +241,7 @@ func session(m *pb.HeldSession) (*Session, error) {
 		return nil, err
 	}
 
-	s.Attributes, err = decodeObject(slices.Clone(m.Attributes))
+	s.Attributes, err = decodeObject(m.Attributes)
 	return s, err
 }
 
