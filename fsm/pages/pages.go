@@ -97,19 +97,13 @@ func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 		return true, err
 	}
 
-	it, err := tx.Iter(pageKey(partition, head.First), pageKey(partition, below))
+	var numbers []uint64
+	err = message.EachRaw(tx, pageKey(partition, head.First), pageKey(partition, below), func(key, _ []byte) (bool, error) {
+		numbers = append(numbers, numberOf(key))
+		return len(numbers) < maxPagesPerTrim, nil
+	})
 	if err != nil {
 		return false, err
-	}
-	defer it.Close()
-
-	var numbers []uint64
-	for len(numbers) < maxPagesPerTrim && it.Next() {
-		numbers = append(numbers, numberOf(it.Key()))
-	}
-
-	if it.Err() != nil {
-		return false, it.Err()
 	}
 
 	for _, number := range numbers {

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -98,16 +99,11 @@ func resetOwner(tx *fsm.Tx, req *ResetOwnerRequest) (*ResetOwnerResult, error) {
 // is where the next command continues.
 func ownedKeys(tx *fsm.Tx, req *ResetOwnerRequest) (keys []Key, _ error) {
 	end := append(req.Owner.prefix(req.Home), bytes.Repeat([]byte{0xff}, KeyBytes+1)...)
-	it, err := tx.Iter(append(req.Owner.prefix(req.Home), req.From[:]...), end)
-	if err != nil {
-		return nil, err
-	}
-	defer it.Close()
-
-	for len(keys) <= maxResetBatch && it.Next() {
-		if isOwnerIndexKey(it.Key()) {
-			keys = append(keys, Key(it.Key()[ownerPrefixBytes:]))
+	err := message.EachRaw(tx, append(req.Owner.prefix(req.Home), req.From[:]...), end, func(key, _ []byte) (bool, error) {
+		if isOwnerIndexKey(key) {
+			keys = append(keys, Key(key[ownerPrefixBytes:]))
 		}
-	}
-	return keys, it.Err()
+		return len(keys) <= maxResetBatch, nil
+	})
+	return keys, err
 }

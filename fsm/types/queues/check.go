@@ -271,31 +271,26 @@ func (c *checker) checkQueue(q *queue) error {
 }
 
 func (c *checker) checkSets() error {
-	it, err := c.v.Iter([]byte(setPrefix), []byte{setPrefix[0] + 1})
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
 	seen := make(map[ordered.Set]bool)
-	for it.Next() {
-		set := ordered.SetOf(it.Key())
+	err := message.EachRaw(c.v, []byte(setPrefix), []byte{setPrefix[0] + 1}, func(key, _ []byte) (bool, error) {
+		set := ordered.SetOf(key)
 		if seen[set] {
-			continue
+			return true, nil
 		}
 
 		seen[set] = true
 		want := c.sets[set]
 		slices.SortFunc(want, ordered.Key.Compare)
 		if got, err := set.From(c.v, ordered.Key{}, math.MaxInt); len(got) == 0 || !slices.Equal(got, want) {
-			return cmp.Or(err, fmt.Errorf("ordered set %+q: its %d keys differ from those of its %d tasks", set, len(got), len(want)))
+			return false, cmp.Or(err, fmt.Errorf("ordered set %+q: its %d keys differ from those of its %d tasks", set, len(got), len(want)))
 		}
-	}
+		return true, nil
+	})
 
-	if len(seen) != len(c.sets) {
-		return cmp.Or(it.Err(), fmt.Errorf("%d ordered sets are missing", len(c.sets)-len(seen)))
+	if err == nil && len(seen) != len(c.sets) {
+		return fmt.Errorf("%d ordered sets are missing", len(c.sets)-len(seen))
 	}
-	return it.Err()
+	return err
 }
 
 // checkOrphans returns an error if there are bodies, results or unique keys that belong to no task.

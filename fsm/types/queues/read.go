@@ -104,22 +104,20 @@ func pageSize(limit uint32) int { return int(min(cmp.Or(limit, MaxTasks), MaxTas
 // listQueues returns one page of queues, sorted by name. It must scan all queue names in the shard, because the rows are sorted
 // by hash slot.
 func listQueues(v *fsm.View, req *state.ListQueues) (*state.QueueList, error) {
-	it, err := v.Iter([]byte{queueRows.Prefix}, []byte{queueRows.Prefix + 1})
-	if err != nil {
-		return nil, err
-	}
-	defer it.Close()
-
 	r, limit := &state.QueueList{}, pageSize(req.Limit)
 	var names []string
-	for it.Next() {
-		if name := string(it.Key()[keyHeader:]); name > req.After && strings.HasPrefix(name, req.Prefix) && pattern.Allows(req.Within, name) {
+	err := message.EachRaw(v, []byte{queueRows.Prefix}, []byte{queueRows.Prefix + 1}, func(key, _ []byte) (bool, error) {
+		if name := string(key[keyHeader:]); name > req.After && strings.HasPrefix(name, req.Prefix) && pattern.Allows(req.Within, name) {
 			i, _ := slices.BinarySearch(names, name)
 			if names = slices.Insert(names, i, name); len(names) > limit {
 				names = names[:limit]
 				r.More = true
 			}
 		}
+		return true, nil
+	})
+	if err != nil {
+		return nil, err
 	}
 
 	for _, name := range names {
@@ -130,7 +128,7 @@ func listQueues(v *fsm.View, req *state.ListQueues) (*state.QueueList, error) {
 		info.Queue.Types = nil
 		r.Queues = append(r.Queues, info)
 	}
-	return r, it.Err()
+	return r, nil
 }
 
 // checkFilter validates f and returns it, or returns an empty filter if f is nil.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -108,16 +109,10 @@ func checkListed(v *fsm.View, prefix byte, listed map[Key]bool, mustExist bool) 
 
 // forEachKey calls fn for each key that starts with prefix. It strips the prefix from the key.
 func forEachKey(v *fsm.View, prefix byte, fn func(key, value []byte) error) error {
-	it, err := v.Iter([]byte{prefix}, []byte{prefix + 1})
-	if err != nil {
-		return err
-	}
-	defer it.Close()
-
-	for it.Next() {
-		if err := fn(it.Key()[1:], it.Value()); err != nil {
-			return fmt.Errorf("%c %x: %w", prefix, it.Key()[1:], err)
+	return message.EachRaw(v, []byte{prefix}, []byte{prefix + 1}, func(key, value []byte) (bool, error) {
+		if err := fn(key[1:], value); err != nil {
+			return false, fmt.Errorf("%c %x: %w", prefix, key[1:], err)
 		}
-	}
-	return it.Err()
+		return true, nil
+	})
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -335,23 +336,17 @@ func sessionsOf(v *fsm.View, userKey UserKey, f func(Key, *row)) error {
 // history returns the ended sessions of a user, in the order in which they were created. It includes expired sessions
 // that were not swept yet, because list no longer returns them.
 func history(v *fsm.View, req *ListRequest) (*InfoPage, error) {
-	from := req.User.storageKey(prefixEnded)
-	it, err := v.Iter(from, kv.PrefixEnd(from))
-	if err != nil {
-		return nil, err
-	}
-	defer it.Close()
-
 	var page InfoPage
-	for it.Next() {
-		e, err := decodeEnded(it.Value())
+	from := req.User.storageKey(prefixEnded)
+	err := message.EachRaw(v, from, kv.PrefixEnd(from), func(key, value []byte) (bool, error) {
+		e, err := decodeEnded(value)
 		if err != nil {
-			return nil, err
+			return false, err
 		}
-		page.List = append(page.List, e.info(DecodeKey(it.Key()[1:])))
-	}
-
-	if err := it.Err(); err != nil {
+		page.List = append(page.List, e.info(DecodeKey(key[1:])))
+		return true, nil
+	})
+	if err != nil {
 		return nil, err
 	}
 
@@ -392,25 +387,20 @@ func (req *ScanRequest) Decode(b []byte) error {
 }
 
 func scan(v *fsm.View, req *ScanRequest) (*InfoPage, error) {
-	from := append(req.After.storageKey(prefixSession), 0)
-	it, err := v.Iter(from, []byte{prefixSession + 1})
-	if err != nil {
-		return nil, err
-	}
-	defer it.Close()
-
 	var page InfoPage
-	size := 0
-	for n := uint32(0); it.Next(); n++ {
-		if n == req.Limit || size > maxPageBytes {
+	var visited, size int
+	from := append(req.After.storageKey(prefixSession), 0)
+	err := message.EachRaw(v, from, []byte{prefixSession + 1}, func(key, value []byte) (bool, error) {
+		if visited == int(req.Limit) || size > maxPageBytes {
 			page.More = true
-			break
+			return false, nil
 		}
+		visited++
 
-		k := DecodeKey(it.Key()[1:])
-		stored, err := decodeRow(it.Value())
+		k := DecodeKey(key[1:])
+		stored, err := decodeRow(value)
 		if err != nil {
-			return nil, err
+			return false, err
 		}
 
 		page.Next = k
@@ -418,9 +408,10 @@ func scan(v *fsm.View, req *ScanRequest) (*InfoPage, error) {
 			page.List = append(page.List, row.info(k))
 			size += len(row.profile)
 		}
-	}
+		return true, nil
+	})
 
-	return &page, it.Err()
+	return &page, err
 }
 
 // CountsRequest asks for the session statistics of a shard.

@@ -258,31 +258,27 @@ func (r *SavedList) Decode(b []byte) error {
 }
 
 func scanSaved(v *fsm.View, req *ScanSavedRequest) (*SavedList, error) {
-	it, err := v.Iter(append(req.After.storageKey(prefixSaved), 0), []byte{prefixSaved + 1})
-	if err != nil {
-		return nil, err
-	}
-	defer it.Close()
-
 	var page SavedList
-	size := 0
-	for n := uint32(0); it.Next(); n++ {
-		if n == req.Limit || size > maxPageBytes {
+	var visited, size int
+	err := message.EachRaw(v, append(req.After.storageKey(prefixSaved), 0), []byte{prefixSaved + 1}, func(key, value []byte) (bool, error) {
+		if visited == int(req.Limit) || size > maxPageBytes {
 			page.More = true
-			break
+			return false, nil
 		}
+		visited++
 
-		stored, err := decodeSaved(it.Value())
+		stored, err := decodeSaved(value)
 		if err != nil {
-			return nil, err
+			return false, err
 		}
 
-		copy(page.Next[:], it.Key()[1:])
+		copy(page.Next[:], key[1:])
 		if s := stored.(*saved); !s.tombstone && s.until > v.Now() {
 			page.List = append(page.List, Saved{true, page.Next, s.until, s.ciphertext})
 			size += len(s.ciphertext)
 		}
-	}
+		return true, nil
+	})
 
-	return &page, it.Err()
+	return &page, err
 }
