@@ -33,11 +33,7 @@ func touches(op uint8, request any) (fsm.SlotRange, bool) {
 		}
 		return slotsOf(req.Drawn...)
 	case *pb.RecordClicks:
-		codes := make([]string, len(req.Links))
-		for i, c := range req.Links {
-			codes[i] = c.Ref.GetFirstCode()
-		}
-		return slotsOf(codes...)
+		return fsm.SlotsOf(req.Links, func(c *pb.LinkClicks) uint16 { return routing.Slot(c.Ref.GetFirstCode()) })
 	}
 
 	return fsm.SlotRange{}, false
@@ -45,13 +41,5 @@ func touches(op uint8, request any) (fsm.SlotRange, bool) {
 
 // slotsOf returns the smallest range that covers the slots of all codes. It returns false if codes is empty.
 func slotsOf(codes ...string) (fsm.SlotRange, bool) {
-	if len(codes) == 0 {
-		return fsm.SlotRange{}, false
-	}
-
-	s := fsm.OneSlot(routing.Slot(codes[0]))
-	for _, code := range codes[1:] {
-		s = s.With(routing.Slot(code))
-	}
-	return s, true
+	return fsm.SlotsOf(codes, routing.Slot)
 }

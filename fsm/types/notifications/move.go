@@ -28,15 +28,7 @@ func SlotsOf(request any) (fsm.SlotRange, bool) {
 	case *state.CreateJob:
 		return fsm.OneSlot(JobSlot(req.Job.GetId())), true
 	case *state.FanOut:
-		if len(req.Users) == 0 {
-			return fsm.SlotRange{}, false
-		}
-
-		slots, _ := ofName(req.Users[0])
-		for _, user := range req.Users[1:] {
-			slots = slots.With(routing.Slot(user))
-		}
-		return slots, true
+		return fsm.SlotsOf(req.Users, routing.Slot)
 	case interface{ GetJob() []byte }:
 		return fsm.OneSlot(JobSlot(req.GetJob())), true
 	}
