@@ -301,12 +301,7 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 
 	f.Deadline = Time(d.Varint())
 
-	n := d.Count(3) // a call has at least a type, an operation and a length
-	if n > MaxOps {
-		d.Fail()
-		n = 0
-	}
-
+	n := d.CountUpTo(MaxOps, 3) // a call has at least a type, an operation and a length
 	if n > 0 {
 		f.Calls = make([]Call, n)
 	}

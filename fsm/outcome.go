@@ -49,16 +49,10 @@ func (o *FrameOutcome) Err() error {
 
 // AppendFrameOutcome appends o to dst in the wire format used between nodes.
 func AppendFrameOutcome(dst []byte, o *FrameOutcome) []byte {
-	replayed := byte(0)
-	if o.Replayed {
-		replayed = 1
-	}
-
-	dst = append(dst, byte(o.Code), replayed)
+	dst = append(dst, byte(o.Code), wire.Bit(o.Replayed, 1))
 	dst = binary.AppendUvarint(dst, o.Index)
 	dst = binary.AppendVarint(dst, int64(o.Time))
-	dst = binary.AppendUvarint(dst, uint64(len(o.Message)))
-	dst = append(dst, o.Message...)
+	dst = wire.AppendText(dst, o.Message)
 	return AppendResults(dst, o.Results)
 }
 
@@ -66,7 +60,7 @@ func AppendFrameOutcome(dst []byte, o *FrameOutcome) []byte {
 func DecodeFrameOutcome(b []byte) (FrameOutcome, []byte, error) {
 	d := wire.NewDecoder(b)
 	o := FrameOutcome{Code: Code(d.Byte()), Replayed: d.Byte() == 1, Index: d.Uvarint(), Time: Time(d.Varint())}
-	o.Message = string(d.Bytes(d.Count(1)))
+	o.Message = d.Text()
 	o.Results = decodeResults(&d)
 
 	if d.Failed() {

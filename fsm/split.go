@@ -150,10 +150,7 @@ func (h SplitState) Append(dst []byte) []byte {
 	}
 
 	dst = binary.AppendUvarint(h.append(dst), h.Index)
-	if h.Upper {
-		return append(dst, 1)
-	}
-	return append(dst, 0)
+	return append(dst, wire.Bit(h.Upper, 1))
 }
 
 // DecodeSplitState decodes what Append encoded.

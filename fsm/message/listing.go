@@ -43,12 +43,7 @@ type ListRow struct{ Key, Value string }
 
 // Append appends the encoding.
 func (l ListResponse) Append(dst []byte) []byte {
-	more := byte(0)
-	if l.More {
-		more = 1
-	}
-
-	dst = binary.AppendUvarint(append(dst, more), uint64(len(l.Rows)))
+	dst = binary.AppendUvarint(append(dst, wire.Bit(l.More, 1)), uint64(len(l.Rows)))
 	for _, row := range l.Rows {
 		dst = wire.AppendText(wire.AppendText(dst, row.Key), row.Value)
 	}

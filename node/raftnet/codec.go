@@ -93,13 +93,6 @@ func decodeBytes(d *wire.Decoder) []byte {
 	return nil
 }
 
-func boolByte(b bool) byte {
-	if b {
-		return 1
-	}
-	return 0
-}
-
 // appendRequest appends the encoding of a Raft request to dst and returns the frame kind for it. Deprecated fields that
 // duplicate the RPC header are omitted. It panics on an unknown request type.
 func appendRequest(dst []byte, request any) (kind, []byte) {
@@ -120,7 +113,7 @@ func appendRequest(dst []byte, request any) (kind, []byte) {
 		dst = binary.AppendUvarint(dst, req.Term)
 		dst = binary.AppendUvarint(dst, req.LastLogIndex)
 		dst = binary.AppendUvarint(dst, req.LastLogTerm)
-		return kindVote, append(dst, boolByte(req.LeadershipTransfer))
+		return kindVote, append(dst, wire.Bit(req.LeadershipTransfer, 1))
 	case *raft.RequestPreVoteRequest:
 		dst = appendHeader(dst, req.RPCHeader)
 		dst = binary.AppendUvarint(dst, req.Term)
@@ -293,18 +286,18 @@ func appendResponse(dst []byte, response any) ([]byte, error) {
 		dst = appendHeader(dst, resp.RPCHeader)
 		dst = binary.AppendUvarint(dst, resp.Term)
 		dst = binary.AppendUvarint(dst, resp.LastLog)
-		return append(dst, boolByte(resp.Success), boolByte(resp.NoRetryBackoff)), nil
+		return append(dst, wire.Bit(resp.Success, 1), wire.Bit(resp.NoRetryBackoff, 1)), nil
 	case *raft.RequestVoteResponse:
 		dst = appendHeader(dst, resp.RPCHeader)
-		return append(binary.AppendUvarint(dst, resp.Term), boolByte(resp.Granted)), nil
+		return append(binary.AppendUvarint(dst, resp.Term), wire.Bit(resp.Granted, 1)), nil
 	case *raft.RequestPreVoteResponse:
 		dst = appendHeader(dst, resp.RPCHeader)
-		return append(binary.AppendUvarint(dst, resp.Term), boolByte(resp.Granted)), nil
+		return append(binary.AppendUvarint(dst, resp.Term), wire.Bit(resp.Granted, 1)), nil
 	case *raft.TimeoutNowResponse:
 		return appendHeader(dst, resp.RPCHeader), nil
 	case *raft.InstallSnapshotResponse:
 		dst = appendHeader(dst, resp.RPCHeader)
-		return append(binary.AppendUvarint(dst, resp.Term), boolByte(resp.Success)), nil
+		return append(binary.AppendUvarint(dst, resp.Term), wire.Bit(resp.Success, 1)), nil
 	}
 
 	return nil, fmt.Errorf("no encoding for %T", response)

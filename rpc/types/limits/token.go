@@ -76,20 +76,18 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 		d.Fail()
 	}
 
-	n := d.Count(minTokenPart)
-	if n == 0 || n > maxTokenParts {
+	n := d.CountUpTo(maxTokenParts, minTokenPart)
+	if n == 0 {
 		d.Fail()
-		n = 0
 	}
 
 	holds := make([]hold, n)
 	for i := range holds {
 		h := &holds[i]
 		h.group, h.id = d.Uint32(), d.Uint64()
-		keys := d.Count(limits.KeyBytes)
-		if keys == 0 || keys > limits.MaxLimits || h.group == 0 {
+		keys := d.CountUpTo(limits.MaxLimits, limits.KeyBytes)
+		if keys == 0 || h.group == 0 {
 			d.Fail()
-			keys = 0
 		}
 
 		h.keys = make([]limits.Key, keys)
