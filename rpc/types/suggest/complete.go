@@ -25,9 +25,7 @@ func queryOf(req *pb.SuggestQuery) (*rank.Query, error) {
 	c.Between("limit", float64(query.Limit), 1, rank.MaxLimit)
 	c.AtMost("alt", len(req.Alt), maxAlternatives, "entries")
 
-	if req.Input != "" && req.Input != pb.Text && req.Input != pb.Voice {
-		c.Failf("input %.64q: use text or voice", req.Input)
-	}
+	c.Add(check.OneOf("input", cmp.Or(req.Input, pb.Text), pb.Text, pb.Voice))
 
 	for i := 0; i <= len(req.Alt) && c.Err == nil; i++ {
 		what := "q"

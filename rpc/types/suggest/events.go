@@ -108,8 +108,8 @@ func requestID(ctx context.Context, req *pb.SuggestEvents) string {
 }
 
 func (sum *eventSummary) add(e *pb.SuggestEvent, user string) error {
-	if !slices.Contains(eventTypes, e.Type) {
-		return serve.Invalidf("type %.64q: use %s", e.Type, serve.JoinWords(eventTypes, "or"))
+	if err := check.OneOf("type", e.Type, eventTypes...); err != nil {
+		return err
 	}
 
 	text := normal.Sanitize(e.Text)

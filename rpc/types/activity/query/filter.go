@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
@@ -115,9 +116,7 @@ type filter struct {
 
 func (p *planner) filter(req *pb.ActivityFilter) filter {
 	f := filter{field: p.field("the field of a filter", req.Field), op: cmp.Or(req.Op, "eq")}
-	if !slices.Contains([]string{"eq", "ne", "prefix", "gt", "lt"}, f.op) {
-		p.Failf("op %.64q: use eq, ne, prefix, gt or lt", req.Op)
-	}
+	p.Add(check.OneOf("op", f.op, "eq", "ne", "prefix", "gt", "lt"))
 
 	switch value := req.Value.GetKind().(type) {
 	case *structpb.Value_StringValue:

@@ -112,9 +112,7 @@ func normalizeImages(c *check.Fields, images []*pb.ImageSize) {
 		}
 
 		size.Format = cmp.Or(size.Format, "jpeg")
-		if size.Format != "jpeg" && size.Format != "png" {
-			c.Failf("the format of an image is %.64q: use jpeg or png", size.Format)
-		}
+		c.Add(check.OneOf("the format of an image is", size.Format, "jpeg", "png"))
 		if slices.Contains([]string{".webp", ".avif", ".gif", ".heic"}, path.Ext(size.Name)) {
 			c.Failf("the image %.64s would be a JPEG or PNG: name it so", size.Name)
 		}

@@ -82,9 +82,7 @@ func checkClass(req *pb.MetricClass) error {
 		}
 	}
 
-	if req.Priority != pb.Normal && req.Priority != pb.Low {
-		c.Failf("priority %.64q: use normal or low", req.Priority)
-	}
+	c.Add(check.OneOf("priority", req.Priority, pb.Normal, pb.Low))
 
 	c.Between("max_series", float64(req.MaxSeries), 1, maxSeries)
 	for _, days := range daysOf(req.KeepDays) {
