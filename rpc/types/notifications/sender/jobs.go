@@ -3,7 +3,6 @@ package sender
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"math"
 	"sync"
@@ -13,6 +12,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/cron"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
@@ -109,25 +109,13 @@ func (t *term) nextUsers(ctx context.Context, w *state.Work) (users []string, ne
 		return w.Page.GetUsers(), next, nil
 	}
 
-	slot := uint16(j.Cursor.GetSlot())
-	shard, err := serve.ShardAt(t.Node, slot)
-	if err != nil {
-		return nil, nil, err
-	}
-
 	req := &state.FindUsers{Audience: j.Audience, Cursor: j.Cursor, Limit: uint32(UsersPerPage(j.Plan))}
-	body, covered, err := serve.QueryShard(ctx, t.Node, shard, shards.Call(machine.OpFindUsers, req))
+	body, covered, err := serve.QueryShardAt(ctx, t.Node, uint16(j.Cursor.GetSlot()), shards.Call(machine.OpFindUsers, req))
+	found, err := calls.Decode[state.FoundUsers](body, err)
 	if err != nil {
 		return nil, nil, err
 	}
-	if !covered.Has(slot) {
-		return nil, nil, errors.New("the shard has split")
-	}
 
-	var found state.FoundUsers
-	if err := found.UnmarshalVT(body); err != nil {
-		return nil, nil, err
-	}
 	if found.Next == nil && covered.Last < math.MaxUint16 {
 		return found.Users, &state.Cursor{Slot: uint32(covered.Last) + 1}, nil
 	}
