@@ -4,8 +4,6 @@ import (
 	"context"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
@@ -44,15 +42,11 @@ func (s *Store) purgeDropped(ctx context.Context, r serve.Replica) error {
 			return err
 		}
 
-		var purges errgroup.Group
-		purges.SetLimit(parallel)
-		for _, id := range dropped.Blobs {
-			purges.Go(func() error {
-				_, err := calls.DoAtSlot[state.Nothing](ctx, s.node, machine.SlotOf(id), calls.New(s.typeID, machine.OpPurge, &state.Purge{Blob: id}))
-				return err
-			})
-		}
-		if err := purges.Wait(); err != nil {
+		// The calls use the outer context, so that a failure does not cancel the others.
+		_, err = calls.Map(ctx, parallel, dropped.Blobs, func(_ context.Context, id []byte) (*state.Nothing, error) {
+			return calls.DoAtSlot[state.Nothing](ctx, s.node, machine.SlotOf(id), calls.New(s.typeID, machine.OpPurge, &state.Purge{Blob: id}))
+		})
+		if err != nil {
 			return err
 		}
 

@@ -7,10 +7,9 @@ import (
 	"strings"
 	"sync"
 
-	"golang.org/x/sync/errgroup"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/users"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // maxParallelContainers is how many containers of one type are erased concurrently.
@@ -43,17 +42,9 @@ func (sc scope) erase(ctx context.Context) []error {
 		return []error{err}
 	}
 
-	errs := make([]error, len(containers))
-	var erasures errgroup.Group
-	erasures.SetLimit(maxParallelContainers)
-	for i, container := range containers {
-		erasures.Go(func() error {
-			errs[i] = sc.eraseIn(ctx, container)
-			return nil
-		})
-	}
-
-	_ = erasures.Wait() // the errors are in errs
+	errs, _ := calls.Map(ctx, maxParallelContainers, containers, func(ctx context.Context, container string) (failure, _ error) {
+		return sc.eraseIn(ctx, container), nil // a failure must not cancel the other calls
+	})
 	return slices.DeleteFunc(errs, func(err error) bool { return err == nil })
 }
 
