@@ -8,6 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 	"github.com/holdfastdb/holdfast/console/ui/page"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // A page that is still loading after probeDelay probes all nodes, and waits up to probeTimeout for them.
@@ -35,10 +36,8 @@ func (h *handler) watchUnresponsive(r *page.Request) (stop func()) {
 	loadCtx, cancel := context.WithCancel(r.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() {
-		select {
-		case <-loadCtx.Done():
+		if sleep.For(loadCtx, probeDelay) != nil {
 			return
-		case <-time.After(probeDelay):
 		}
 
 		ctx, cancel := context.WithTimeout(loadCtx, probeTimeout)

@@ -5,6 +5,8 @@ import (
 	"io"
 	"sync"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -50,13 +52,7 @@ func (q *logQueue) Write(line []byte) (int, error) {
 		}
 	}()
 
-	timeout := time.NewTimer(logWriteTimeout)
-	defer timeout.Stop()
-
-	select {
-	case <-drained:
-	case <-timeout.C:
-	}
+	sleep.ClosedWithin(logWriteTimeout, drained)
 	return len(line), nil
 }
 

@@ -79,8 +79,7 @@ func (s *Sender) Leave(ctx context.Context) {
 	s.cancelLead()
 	ctx, cancel := context.WithTimeout(ctx, leaveTimeout)
 	defer cancel()
-	for s.runningCount() > 0 && sleep.For(ctx, 10*time.Millisecond) == nil {
-	}
+	_ = sleep.Until(ctx, 10*time.Millisecond, func() bool { return s.runningCount() == 0 }) // see leaveTimeout
 }
 
 func (s *Sender) runningCount() int {
