@@ -90,7 +90,7 @@ type ClusterClient interface {
 	// to retry.
 	ResetTime(ctx context.Context, in *ResetTimeRequest, opts ...grpc.CallOption) (*ResetTimeResponse, error)
 	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
-	// cannot use its data. It fails unless all members are up and run the new version. It is safe to retry.
+	// cannot use its data. It fails unless all members are up and run the new version.
 	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
 	// Purge makes all nodes remove the bytes of deleted and overwritten data from their data directories. Each node truncates its
 	// Raft logs and rewrites its databases. No live data is deleted, and requests are served meanwhile.
@@ -314,7 +314,7 @@ type ClusterServer interface {
 	// to retry.
 	ResetTime(context.Context, *ResetTimeRequest) (*ResetTimeResponse, error)
 	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
-	// cannot use its data. It fails unless all members are up and run the new version. It is safe to retry.
+	// cannot use its data. It fails unless all members are up and run the new version.
 	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
 	// Purge makes all nodes remove the bytes of deleted and overwritten data from their data directories. Each node truncates its
 	// Raft logs and rewrites its databases. No live data is deleted, and requests are served meanwhile.

@@ -36,7 +36,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Limits decides whether requests are allowed. When a call returns, its effect is stored on a majority of the shard's
-// nodes and visible everywhere. A request with an idempotency-key header is idempotent.
+// nodes and visible everywhere.
 type LimitsClient interface {
 	// Check takes weight tokens from every limit that applies to the request, or from none.
 	Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error)
@@ -181,7 +181,7 @@ func (c *limitsClient) Release(ctx context.Context, in *ReleaseRequest, opts ...
 // for forward compatibility.
 //
 // Limits decides whether requests are allowed. When a call returns, its effect is stored on a majority of the shard's
-// nodes and visible everywhere. A request with an idempotency-key header is idempotent.
+// nodes and visible everywhere.
 type LimitsServer interface {
 	// Check takes weight tokens from every limit that applies to the request, or from none.
 	Check(context.Context, *CheckRequest) (*CheckResponse, error)

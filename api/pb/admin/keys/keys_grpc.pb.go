@@ -58,7 +58,7 @@ type KeysClient interface {
 	RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts ...grpc.CallOption) (*Key, error)
 	// ListEffects lists the resources created by a key and by the keys that it created. The key may have been revoked.
 	ListEffects(ctx context.Context, in *ListEffectsRequest, opts ...grpc.CallOption) (*Effects, error)
-	// StopEffects pauses the resources that ListEffects returns, or frees the key's idempotency records. It is idempotent.
+	// StopEffects pauses the resources that ListEffects returns, or frees the key's idempotency records.
 	StopEffects(ctx context.Context, in *StopEffectsRequest, opts ...grpc.CallOption) (*Effects, error)
 	// WhoAmI describes the client. It needs no grant.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*Identity, error)
@@ -222,7 +222,7 @@ type KeysServer interface {
 	RevokeKey(context.Context, *RevokeKeyRequest) (*Key, error)
 	// ListEffects lists the resources created by a key and by the keys that it created. The key may have been revoked.
 	ListEffects(context.Context, *ListEffectsRequest) (*Effects, error)
-	// StopEffects pauses the resources that ListEffects returns, or frees the key's idempotency records. It is idempotent.
+	// StopEffects pauses the resources that ListEffects returns, or frees the key's idempotency records.
 	StopEffects(context.Context, *StopEffectsRequest) (*Effects, error)
 	// WhoAmI describes the client. It needs no grant.
 	WhoAmI(context.Context, *WhoAmIRequest) (*Identity, error)
