@@ -193,11 +193,13 @@ func (b *body) responseAsRequest(text []byte, m protoreflect.Message) []byte {
 			isResponse = true
 			members = append(members, `"expected_revision":`+value.Raw)
 		default:
-			isResponse = isResponse || name.Str != "paused" // if paused is the only such member, the client is trying to set it
+			isResponse = true
 			ignored = append(ignored, name.Str)
 		}
 	}
-	if !isResponse {
+
+	// Without any other output-only member, paused does not come from a response: the client is trying to set it.
+	if !isResponse || slices.Equal(ignored, []string{"paused"}) {
 		return text
 	}
 

@@ -109,6 +109,7 @@ func TestPutIgnoresNothingThatMatters(t *testing.T) {
 		{queue, `{"bytes":1,"settings":{"max_running":null}}`, ""},
 		{queue, `{"bytes":1,"settings":[{}]}`, ""},
 		{queue, `{"paused":true}`, ""},
+		{queue, `{"paused":true,"settings":{"max_running":2}}`, ""},
 		{queue, `{"queue":"q","settings":{"max_running":2}}`, `{"queue":"q","max_running":2}`},
 		{"session-policies/{type=*}", `{"revision":3}`, `{"expected_revision":3}`},
 		{schedule, `{"warnings":["a"],"cron":"@daily","paused":true,"nextRunAt":null}`, `{"cron":"@daily"}`},
