@@ -130,7 +130,13 @@ func TestQueueCronUpdatesOnlyGivenFields(t *testing.T) {
 }
 
 func TestFilteredListPaginatesUntilPageIsFull(t *testing.T) {
-	wantQueueOutput(t, "batch haystack "+writeTempFile(t, strings.Repeat("- type: hay\n", 5100)+"- {type: needle, group: found}\n"))
+	// One batch of all 5,100 tasks could exceed its deadline on a busy machine.
+	hay := writeTempFile(t, strings.Repeat("- type: hay\n", 300))
+	for range 17 {
+		wantQueueOutput(t, "batch haystack "+hay)
+	}
+	wantQueueOutput(t, "batch haystack "+writeTempFile(t, "- {type: needle, group: found}\n"))
+
 	wantQueueOutput(t, "tasks haystack --type needle -o json", `"group": "found"`, `"next_page_token": ""`)
 }
 
