@@ -15,7 +15,9 @@ import (
 	"google.golang.org/grpc/peer"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -276,6 +278,26 @@ func TestSlowWriteFailsOverFromNodeWithStalledDisk(t *testing.T) {
 		document := `{"flags": {"beta": {"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}}}`
 		_, err := o.sdk.Flags("shop").Apply(o.t.Context(), &flags.ApplyRequest{Document: document})
 		o.must(err)
+	})
+}
+
+// A ban waits for the other nodes twice, which takes longer than the SDK waits before it hedges an ordinary call.
+func TestWriteThatWaitsForSilentNodeIsNotPreemptedByItsHedges(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 3, Shards: 2}, func(o *operator) {
+		o.awaitReady()
+		o.ok(suggestpb.NewSuggestClient(o.sdk.Conn()).PutIndex(o.t.Context(), &suggestpb.SuggestIndex{Index: "shop"}))
+
+		first, silent := o.preferredServer()
+		leader := first.running().Node
+		o.must(leader.Transfer(o.t.Context(), serve.CatalogGroup, leader.ID()))
+
+		// Gossip through the third node keeps the silent one alive, so every attempt waits for it.
+		link := network.Link{From: first.ip, To: silent.ip}
+		o.net.Cut(link)
+		defer o.net.Heal(link)
+
+		o.must(o.sdk.Suggest("shop").PutRule(o.t.Context(), &suggest.Rule{Name: "spam", Action: suggest.Ban, Words: []string{"spam"}}))
 	})
 }
 
