@@ -71,7 +71,7 @@ type endpointState struct {
 
 // attempt is the outcome of a request. Nodes exchange it as JSON.
 type attempt struct {
-	At           time.Time
+	At           time.Time // the start, so that a deposed leader's timeout does not hide its successor's success
 	State, Error string
 }
 
@@ -113,13 +113,14 @@ func (s *Sender) Admit(e Endpoint, isUrgent bool) time.Duration {
 // Send makes one attempt to deliver a message, and records the outcome. It does not consult the circuit breaker; see Admit. It returns
 // an error unless a status of 2xx arrives within 15 seconds. Errors contain neither the path of the URL nor the body of the response.
 func (s *Sender) Send(ctx context.Context, e Endpoint, m Message) (Response, error) {
+	begun := time.Now()
 	resp, err := s.post(ctx, e, m)
 	if err == nil && resp.Status/100 != 2 {
 		err = fmt.Errorf("the receiver responded with status %d", resp.Status)
 	}
 
 	if !errors.Is(ctx.Err(), context.Canceled) { // a cancellation says nothing about the endpoint
-		s.record(e, resp, err)
+		s.record(e, begun, resp, err)
 	}
 	return resp, err
 }
@@ -140,7 +141,7 @@ func (s *Sender) post(ctx context.Context, e Endpoint, m Message) (Response, err
 	return s.client.exchange(ctx, e.URL, header, m.Body, drainBodyTimeout)
 }
 
-func (s *Sender) record(e Endpoint, resp Response, err error) {
+func (s *Sender) record(e Endpoint, begun time.Time, resp Response, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -152,7 +153,7 @@ func (s *Sender) record(e Endpoint, resp Response, err error) {
 		state.breaker.Success()
 	}
 
-	state.last = attempt{At: time.Now(), State: "ok"}
+	state.last = attempt{At: begun, State: "ok"}
 	if err == nil {
 		return
 	}

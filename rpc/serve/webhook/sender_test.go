@@ -79,6 +79,27 @@ func TestResponsesDetermineStatusAndCircuitBreaker(t *testing.T) {
 	}
 }
 
+// Statuses compares the attempts of all nodes by this time.
+func TestStatusIsDatedAtTheStartOfTheAttempt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newSender(&fakeNode{}, func(ctx context.Context, network, addr string) (net.Conn, error) {
+			time.Sleep(5 * time.Second)
+			return dialEcho(ctx, network, addr)
+		})
+		defer s.client.Close()
+
+		begun := time.Now()
+		e := Endpoint{Name: "a", URL: "http://a"}
+		if _, err := s.Send(t.Context(), e, Message{Body: []byte("204 X")}); err != nil {
+			t.Fatal(err)
+		}
+
+		if got := s.Statuses(t.Context())(e.Name, e.URL).GetAttemptedAt().AsTime(); !got.Equal(begun) {
+			t.Errorf("got %v, want %v", got, begun)
+		}
+	})
+}
+
 func TestHalfOpenBreakerAdmitsOneProbe(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var b Breaker

@@ -56,16 +56,16 @@ func (m *fakeNode) Gather(_ context.Context, _ string, request []byte) map[strin
 
 type replica struct {
 	serve.Replica
-	leads bool
+	leads *atomic.Bool
 }
 
-func (r replica) IsLeader() bool { return r.leads }
+func (r replica) IsLeader() bool { return r.leads.Load() }
 
 // Applied reports that the replica is fully caught up, because both fake nodes use the same catalog.
 func (replica) Applied() fsm.Applied { return fsm.Applied{Index: math.MaxUint64} }
 
 func (m *fakeNode) Replica(uint32) (serve.Replica, bool) {
-	return replica{leads: m.isLeader.Load()}, true
+	return replica{leads: &m.isLeader}, true
 }
 
 func (m *fakeNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
