@@ -10,7 +10,7 @@
 //
 // The client retries an operation until it has a result or Config.Timeout has passed. The cluster deduplicates retries, so no
 // operation takes effect twice. If the client cannot find out whether an operation took effect, the error is an ErrOutcomeUnknown.
-// If a read is slow and its node fails a health check, the client hedges the read by also sending it to another node.
+// If a call is slow and its node fails a health check, the client hedges the call by also sending it to another node.
 //
 // # Performance
 //

@@ -198,8 +198,7 @@ func (b *body) responseAsRequest(text []byte, m protoreflect.Message) []byte {
 		}
 	}
 
-	// Without any other output-only member, paused does not come from a response: the client is trying to set it.
-	if !isResponse || slices.Equal(ignored, []string{"paused"}) {
+	if !isResponse {
 		return text
 	}
 

@@ -50,8 +50,8 @@ func TestEveryPutAcceptsWhatItsGetReturns(t *testing.T) {
 	ignored := map[protoreflect.Name]string{
 		"Counter":   "expires_at",
 		"Retention": "partitions",
-		"Schedule":  "paused, next_run_at, last_run_at, updated_at, restored, author, skipped_runs, last_skipped_at",
-		"Queue": "paused, depth, backlog, ready_by_priority, oldest_ready_seconds, types, totals, rates, wait_seconds, run_seconds, " +
+		"Schedule":  "next_run_at, last_run_at, updated_at, restored, author, skipped_runs, last_skipped_at",
+		"Queue": "depth, backlog, ready_by_priority, oldest_ready_seconds, types, totals, rates, wait_seconds, run_seconds, " +
 			"restored, job_ids, bytes, outbox",
 		"SessionPolicy": "revision, updated_at",
 		"Webhook":       "backlog, error, author, paused, delivery",
@@ -102,18 +102,16 @@ func TestPutIgnoresNothingThatMatters(t *testing.T) {
 		pattern, body string
 		want          string // the decoded request; empty if the body is rejected
 	}{
-		{queue, `{"queue":"q","paused":true,"bytes":1,"settings":{"queue":"q","max_running":2}}`, `{"queue":"q","max_running":2}`},
+		{queue, `{"queue":"q","paused":true,"bytes":1,"settings":{"queue":"q","max_running":2}}`, `{"queue":"q","max_running":2,"paused":true}`},
 		{queue, `{"queue":"other","bytes":1,"settings":{"queue":"q"}}`, ""},
 		{queue, `{"bytes":1,"max_running":3,"settings":{"max_running":2}}`, ""},
 		{queue, `{"bytes":1,"settings":{"max_runing":2}}`, ""},
 		{queue, `{"bytes":1,"settings":{"max_running":null}}`, ""},
 		{queue, `{"bytes":1,"settings":[{}]}`, ""},
-		{queue, `{"paused":true}`, ""},
-		{queue, `{"paused":true,"settings":{"max_running":2}}`, ""},
+		{queue, `{"paused":false,"settings":{"paused":true}}`, ""},
 		{queue, `{"queue":"q","settings":{"max_running":2}}`, `{"queue":"q","max_running":2}`},
 		{"session-policies/{type=*}", `{"revision":3}`, `{"expected_revision":3}`},
-		{schedule, `{"warnings":["a"],"cron":"@daily","paused":true,"nextRunAt":null}`, `{"cron":"@daily"}`},
-		{schedule, `{"cron":"@daily","paused":true}`, ""},
+		{schedule, `{"warnings":["a"],"cron":"@daily","paused":true,"nextRunAt":null}`, `{"cron":"@daily","paused":true}`},
 		{schedule, `{"crom":"@daily","author":"a"}`, ""},
 		{schedule, `{"cron":"@daily","author":"a"`, ""},
 		{counter, `{"value":"7","expires_at":null}`, `{"value":7}`},

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// hedgeDelay is the minimum time before a call is hedged. It exceeds the two seconds for which a healthy node may wait for other
+// hedgeDelay is the time after which a call to a silent node is hedged. It exceeds the two seconds for which a healthy node may wait for other
 // nodes to confirm a change.
 const hedgeDelay = 2500 * time.Millisecond
 
@@ -42,13 +42,13 @@ func (d *destination) get() string { return *d.addr.Load() }
 // hedgeTrigger blocks until a call should be hedged, and then returns nil. It returns an error if ctx ends first.
 type hedgeTrigger func(ctx context.Context, to *destination) error
 
-// awaitDelay is the hedgeTrigger for calls that a healthy node completes quickly. It fires after hedgeDelay.
+// awaitDelay is the hedgeTrigger for reads that a healthy node completes quickly. It fires after hedgeDelay.
 func awaitDelay(ctx context.Context, _ *destination) error { return sleep.For(ctx, hedgeDelay) }
 
-// awaitUnhealthy is the hedgeTrigger for calls that can be slow even on a healthy node. After hedgeDelay, it fires as soon as
-// the node fails a health check.
+// awaitUnhealthy is the hedgeTrigger for writes, and for reads that can be slow even on a healthy node. It fires as soon as the node
+// fails a health check. The first check starts early enough to time out at hedgeDelay.
 func (c *Conn) awaitUnhealthy(ctx context.Context, to *destination) error {
-	err := awaitDelay(ctx, to)
+	err := sleep.For(ctx, hedgeDelay-healthCheckInterval)
 	for err == nil && !c.isUnhealthy(ctx, to.get()) {
 		err = sleep.For(ctx, healthCheckInterval)
 	}

@@ -70,7 +70,7 @@ func askTwoNodes(t *testing.T, condition string, call func(context.Context, *act
 	return len(slices.Compact(called)), err
 }
 
-func TestExpensiveCallIsHedgedOnlyIfNodeIsUnhealthy(t *testing.T) {
+func TestWriteOrExpensiveReadIsHedgedOnlyIfNodeIsUnhealthy(t *testing.T) {
 	calls := map[string]func(context.Context, *activity.Activity) error{
 		"a read": func(ctx context.Context, a *activity.Activity) error {
 			_, err := a.Query(ctx, nil)
@@ -80,6 +80,7 @@ func TestExpensiveCallIsHedgedOnlyIfNodeIsUnhealthy(t *testing.T) {
 			_, err := a.Import(ctx, activity.FormatSegment, nil, 0)
 			return err
 		},
+		"a cheap write": func(ctx context.Context, a *activity.Activity) error { return a.Delete(ctx) },
 	}
 
 	for name, call := range calls {

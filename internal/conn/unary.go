@@ -64,9 +64,10 @@ func (c retryingConn) Invoke(ctx context.Context, method string, req, resp any, 
 		return c.retry(ctx, wait, policy, func(ctx context.Context) error { return c.Conn.Invoke(ctx, method, req, resp, opts...) })
 	}
 
-	trigger := awaitDelay
-	if policy.Slow {
-		trigger = c.awaitUnhealthy
+	// A hedged write takes over from the earlier attempt and starts again, so hedging a write that is only slow would starve it.
+	trigger := c.awaitUnhealthy
+	if policy.ReadOnly && !policy.Slow {
+		trigger = awaitDelay
 	}
 
 	// Hedged copies run concurrently, so each needs its own response.

@@ -40,7 +40,8 @@ func neverRespond(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// twoNodes starts n1 and n2, and returns a function that makes a call. The client calls n1 first.
+// twoNodes starts n1 and n2, and returns a function that makes a write. The client calls n1 first. Both nodes fail health checks, so
+// that the write is hedged.
 func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(retry bool) error {
 	f := fake.New(t, "n1", "n2")
 	f.Mu.Lock()
@@ -48,6 +49,10 @@ func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(retry bool)
 	f.Mu.Unlock()
 
 	c := connect(f, 0).Conn().(*conn.Conn)
+	for _, node := range f.All() {
+		node.Health.Shutdown()
+	}
+
 	return func(retry bool) error {
 		if retry {
 			return putFlag(t.Context(), c.Retrying())
@@ -107,6 +112,10 @@ func TestHedgedCallSkipsSeveralUnresponsiveNodes(t *testing.T) {
 		f.Mu.Unlock()
 
 		c := connect(f, 0).Conn().(*conn.Conn)
+		for _, node := range f.All() {
+			node.Health.Shutdown()
+		}
+
 		for _, maxDuration := range []time.Duration{8 * time.Second, time.Second} { // the second call skips all three silent nodes
 			begin := time.Now()
 			err := putFlag(t.Context(), c.Retrying())

@@ -2716,23 +2716,23 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\aproject\x18\x01 \x01(\v2%.holdfast.activity.v1.ActivityProjectR\aproject\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\fR\x06secret\x12\x1a\n" +
-	"\bdeleting\x18\x04 \x01(\bR\bdeleting2\xfd\x0f\n" +
+	"\bdeleting\x18\x04 \x01(\bR\bdeleting2\xed\x0f\n" +
 	"\bActivity\x12\x81\x01\n" +
 	"\n" +
 	"PutProject\x12%.holdfast.activity.v1.ActivityProject\x1a%.holdfast.activity.v1.ActivityProject\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\x1a\x1a/api/v1/activity/{project}\x12\x81\x01\n" +
 	"\n" +
 	"GetProject\x12%.holdfast.activity.v1.ActivityRequest\x1a%.holdfast.activity.v1.ActivityProject\"%\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/activity/{project}\x90\x02\x01\x12\x83\x01\n" +
-	"\bGetUsage\x12%.holdfast.activity.v1.ActivityRequest\x1a#.holdfast.activity.v1.ActivityUsage\"+\x82\xd3\xe4\x93\x02\"\x12 /api/v1/activity/{project}/usage\x90\x02\x01\x12\x99\x01\n" +
-	"\rDeleteProject\x122.holdfast.activity.v1.DeleteActivityProjectRequest\x1a,.holdfast.activity.v1.DeletedActivityProject\"&\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/activity/{project}\x12\x92\x01\n" +
-	"\fListProjects\x121.holdfast.activity.v1.ListActivityProjectsRequest\x1a2.holdfast.activity.v1.ListActivityProjectsResponse\"\x1b\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/activity\x90\x02\x01\x12\x95\x01\n" +
-	"\x06Import\x12+.holdfast.activity.v1.ActivityImportRequest\x1a,.holdfast.activity.v1.ActivityImportResponse\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/activity/{project}/import\x12\x89\x01\n" +
+	"\bGetUsage\x12%.holdfast.activity.v1.ActivityRequest\x1a#.holdfast.activity.v1.ActivityUsage\"+\x82\xd3\xe4\x93\x02\"\x12 /api/v1/activity/{project}/usage\x90\x02\x01\x12\x95\x01\n" +
+	"\rDeleteProject\x122.holdfast.activity.v1.DeleteActivityProjectRequest\x1a,.holdfast.activity.v1.DeletedActivityProject\"\"\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/activity/{project}\x12\x92\x01\n" +
+	"\fListProjects\x121.holdfast.activity.v1.ListActivityProjectsRequest\x1a2.holdfast.activity.v1.ListActivityProjectsResponse\"\x1b\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/activity\x90\x02\x01\x12\x91\x01\n" +
+	"\x06Import\x12+.holdfast.activity.v1.ActivityImportRequest\x1a,.holdfast.activity.v1.ActivityImportResponse\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/activity/{project}/import\x12\x89\x01\n" +
 	"\x05Query\x12&.holdfast.activity.v1.ActivityQuestion\x1a$.holdfast.activity.v1.ActivityAnswer\"2\x98\xc3$\x01\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/activity/{project}/query\x90\x02\x01\x12\x95\x01\n" +
-	"\tGetPerson\x12+.holdfast.activity.v1.ActivityPersonRequest\x1a$.holdfast.activity.v1.ActivityPerson\"5\x98\xc3$\x01\x82\xd3\xe4\x93\x02(\x12&/api/v1/activity/{project}/people/{id}\x90\x02\x01\x12\x9c\x01\n" +
-	"\vErasePerson\x120.holdfast.activity.v1.EraseActivityPersonRequest\x1a'.holdfast.activity.v1.ActivityDeletions\"2\x98\xc3$\x01\x82\xd3\xe4\x93\x02(*&/api/v1/activity/{project}/people/{id}\x12\x8f\x01\n" +
+	"\tGetPerson\x12+.holdfast.activity.v1.ActivityPersonRequest\x1a$.holdfast.activity.v1.ActivityPerson\"5\x98\xc3$\x01\x82\xd3\xe4\x93\x02(\x12&/api/v1/activity/{project}/people/{id}\x90\x02\x01\x12\x98\x01\n" +
+	"\vErasePerson\x120.holdfast.activity.v1.EraseActivityPersonRequest\x1a'.holdfast.activity.v1.ActivityDeletions\".\x82\xd3\xe4\x93\x02(*&/api/v1/activity/{project}/people/{id}\x12\x8f\x01\n" +
 	"\fGetDeletions\x12%.holdfast.activity.v1.ActivityRequest\x1a'.holdfast.activity.v1.ActivityDeletions\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/activity/{project}/deletions\x90\x02\x01\x12\x95\x01\n" +
 	"\x06Stream\x12+.holdfast.activity.v1.ActivityStreamRequest\x1a,.holdfast.activity.v1.ActivityStreamResponse\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02#\x12!/api/v1/activity/{project}/stream\x90\x02\x01\x12\x8f\x01\n" +
-	"\fListRejected\x12%.holdfast.activity.v1.ActivityRequest\x1a(.holdfast.activity.v1.ActivityRejections\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/activity/{project}/rejected\x90\x02\x01\x12\x8d\x01\n" +
-	"\x06Export\x12+.holdfast.activity.v1.ActivityExportRequest\x1a$.holdfast.activity.v1.ActivityExport\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/activity/{project}/export\x12\x8a\x01\n" +
+	"\fListRejected\x12%.holdfast.activity.v1.ActivityRequest\x1a(.holdfast.activity.v1.ActivityRejections\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/activity/{project}/rejected\x90\x02\x01\x12\x89\x01\n" +
+	"\x06Export\x12+.holdfast.activity.v1.ActivityExportRequest\x1a$.holdfast.activity.v1.ActivityExport\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/activity/{project}/export\x12\x8a\x01\n" +
 	"\bDropFile\x12).holdfast.activity.v1.ActivityFileRequest\x1a\".holdfast.activity.v1.ActivityFile\"/\x82\xd3\xe4\x93\x02)*'/api/v1/activity/{project}/files/{file}B9Z7github.com/holdfastdb/holdfast/api/pb/activity;activityb\x06proto3"
 
 var (

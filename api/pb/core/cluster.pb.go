@@ -2217,23 +2217,23 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x16.holdfast.v1.ShardTimeR\x06shards\"9\n" +
 	"\tShardTime\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x01R\x06offset2\xf4\x0e\n" +
+	"\x06offset\x18\x02 \x01(\x01R\x06offset2\xd7\x0e\n" +
 	"\aCluster\x12k\n" +
 	"\x06Status\x12!.holdfast.v1.ClusterStatusRequest\x1a\".holdfast.v1.ClusterStatusResponse\"\x1a\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/cluster\x90\x02\x01\x12j\n" +
 	"\x06Health\x12!.holdfast.v1.ClusterHealthRequest\x1a\x1a.holdfast.v1.ClusterHealth\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/cluster/health\x90\x02\x01\x12r\n" +
-	"\x06Events\x12!.holdfast.v1.ClusterEventsRequest\x1a\".holdfast.v1.ClusterEventsResponse\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/cluster/events\x90\x02\x01\x12q\n" +
-	"\x05Drain\x12\x19.holdfast.v1.DrainRequest\x1a\x1a.holdfast.v1.PlacementPlan\"1\x98\xc3$\x01\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/cluster/nodes/{node}/drain\x12w\n" +
-	"\aUndrain\x12\x1b.holdfast.v1.UndrainRequest\x1a\x1a.holdfast.v1.PlacementPlan\"3\x98\xc3$\x01\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/nodes/{node}/undrain\x12r\n" +
+	"\x06Events\x12!.holdfast.v1.ClusterEventsRequest\x1a\".holdfast.v1.ClusterEventsResponse\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/cluster/events\x90\x02\x01\x12m\n" +
+	"\x05Drain\x12\x19.holdfast.v1.DrainRequest\x1a\x1a.holdfast.v1.PlacementPlan\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/cluster/nodes/{node}/drain\x12s\n" +
+	"\aUndrain\x12\x1b.holdfast.v1.UndrainRequest\x1a\x1a.holdfast.v1.PlacementPlan\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/nodes/{node}/undrain\x12n\n" +
 	"\n" +
-	"RemoveNode\x12\x1e.holdfast.v1.RemoveNodeRequest\x1a\x1a.holdfast.v1.PlacementPlan\"(\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1e*\x1c/api/v1/cluster/nodes/{node}\x12]\n" +
-	"\x04Plan\x12\x18.holdfast.v1.PlanRequest\x1a\x1a.holdfast.v1.PlacementPlan\"\x1f\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/cluster/plan\x90\x02\x01\x12o\n" +
-	"\tConfigure\x12\x1d.holdfast.v1.ConfigureRequest\x1a\x1a.holdfast.v1.PlacementPlan\"'\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1d:\x01*2\x18/api/v1/cluster/settings\x12\xca\x01\n" +
-	"\x0eTransferLeader\x12\".holdfast.v1.TransferLeaderRequest\x1a#.holdfast.v1.TransferLeaderResponse\"o\x92\xc3$5it must work while the leader of the catalog is stuck\x98\xc3$\x01\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/cluster/shards/{shard}/transfer\x12\x82\x01\n" +
+	"RemoveNode\x12\x1e.holdfast.v1.RemoveNodeRequest\x1a\x1a.holdfast.v1.PlacementPlan\"$\x82\xd3\xe4\x93\x02\x1e*\x1c/api/v1/cluster/nodes/{node}\x12]\n" +
+	"\x04Plan\x12\x18.holdfast.v1.PlanRequest\x1a\x1a.holdfast.v1.PlacementPlan\"\x1f\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/cluster/plan\x90\x02\x01\x12k\n" +
+	"\tConfigure\x12\x1d.holdfast.v1.ConfigureRequest\x1a\x1a.holdfast.v1.PlacementPlan\"#\x82\xd3\xe4\x93\x02\x1d:\x01*2\x18/api/v1/cluster/settings\x12\xc6\x01\n" +
+	"\x0eTransferLeader\x12\".holdfast.v1.TransferLeaderRequest\x1a#.holdfast.v1.TransferLeaderResponse\"k\x92\xc3$5it must work while the leader of the catalog is stuck\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/cluster/shards/{shard}/transfer\x12~\n" +
 	"\n" +
-	"SplitShard\x12\x1e.holdfast.v1.SplitShardRequest\x1a\x1f.holdfast.v1.SplitShardResponse\"3\x98\xc3$\x01\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/shards/{shard}/split\x12\xa3\x01\n" +
+	"SplitShard\x12\x1e.holdfast.v1.SplitShardRequest\x1a\x1f.holdfast.v1.SplitShardResponse\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/shards/{shard}/split\x12\xa3\x01\n" +
 	"\tSkipEntry\x12\x1d.holdfast.v1.SkipEntryRequest\x1a\x1e.holdfast.v1.SkipEntryResponse\"W\x92\xc3$%it must work while a group has halted\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/cluster/shards/{shard}/skip\x12\x9b\x01\n" +
-	"\tResetTime\x12\x1d.holdfast.v1.ResetTimeRequest\x1a\x1e.holdfast.v1.ResetTimeResponse\"O\x92\xc3$&it must work while shard time is wrong\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/cluster/reset-time\x12\x85\x01\n" +
-	"\x0fFinalizeUpgrade\x12#.holdfast.v1.FinalizeUpgradeRequest\x1a$.holdfast.v1.FinalizeUpgradeResponse\"'\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/api/v1/cluster/finalize\x12`\n" +
+	"\tResetTime\x12\x1d.holdfast.v1.ResetTimeRequest\x1a\x1e.holdfast.v1.ResetTimeResponse\"O\x92\xc3$&it must work while shard time is wrong\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/cluster/reset-time\x12\x81\x01\n" +
+	"\x0fFinalizeUpgrade\x12#.holdfast.v1.FinalizeUpgradeRequest\x1a$.holdfast.v1.FinalizeUpgradeResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/api/v1/cluster/finalize\x12`\n" +
 	"\x05Purge\x12\x19.holdfast.v1.PurgeRequest\x1a\x1a.holdfast.v1.PurgeProgress\" \x82\xd3\xe4\x93\x02\x1a:\x01*\"\x15/api/v1/cluster/purge\x12l\n" +
 	"\vPurgeStatus\x12\x1f.holdfast.v1.PurgeStatusRequest\x1a\x1a.holdfast.v1.PurgeProgress\" \x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/cluster/purge\x90\x02\x01B1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
 

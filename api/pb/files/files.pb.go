@@ -2168,11 +2168,11 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\tR\x05epoch\x12*\n" +
-	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\x97\r\n" +
+	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\x93\r\n" +
 	"\x05Files\x12i\n" +
 	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12p\n" +
-	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12}\n" +
-	"\vDeleteSpace\x12).holdfast.files.v1.DeleteFileSpaceRequest\x1a\x1f.holdfast.files.v1.FileDeletion\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/spaces/{space}\x12|\n" +
+	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12y\n" +
+	"\vDeleteSpace\x12).holdfast.files.v1.DeleteFileSpaceRequest\x1a\x1f.holdfast.files.v1.FileDeletion\"\x1e\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/spaces/{space}\x12|\n" +
 	"\n" +
 	"ListSpaces\x12(.holdfast.files.v1.ListFileSpacesRequest\x1a).holdfast.files.v1.ListFileSpacesResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/spaces\x90\x02\x01\x12v\n" +
 	"\bGetUsage\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileUsage\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/usage\x90\x02\x01\x12\x81\x01\n" +

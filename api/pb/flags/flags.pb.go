@@ -2688,7 +2688,7 @@ var File_holdfast_flags_v1_flags_proto protoreflect.FileDescriptor
 
 const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/flags/v1/flags.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xa4\x02\n" +
+	"\x1dholdfast/flags/v1/flags.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa4\x02\n" +
 	"\x04Item\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1e\n" +
@@ -2923,7 +2923,7 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\atime_ms\x18\x06 \x01(\x03R\x06timeMs\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\a \x01(\tR\tclusterId\x12\x1a\n" +
-	"\bisolated\x18\b \x01(\bR\bisolated2\xda\x18\n" +
+	"\bisolated\x18\b \x01(\bR\bisolated2\xd2\x18\n" +
 	"\x05Flags\x12g\n" +
 	"\x03Put\x12\x1d.holdfast.flags.v1.PutRequest\x1a\x17.holdfast.flags.v1.Item\"(\x82\xd3\xe4\x93\x02\":\x01*\x1a\x1d/api/v1/flags/{project}/{key}\x12g\n" +
 	"\x03Get\x12\x1d.holdfast.flags.v1.GetRequest\x1a\x17.holdfast.flags.v1.Item\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/flags/{project}/{key}\x90\x02\x01\x12s\n" +
@@ -2943,8 +2943,8 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\rDeleteSegment\x12 .holdfast.flags.v1.DeleteRequest\x1a .holdfast.flags.v1.WriteResponse\"(\x82\xd3\xe4\x93\x02\"* /api/v1/segments/{project}/{key}\x12v\n" +
 	"\fListSegments\x12\x1e.holdfast.flags.v1.ListRequest\x1a\x1f.holdfast.flags.v1.ListResponse\"%\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/segments/{project}\x90\x02\x01\x12\x8c\x01\n" +
 	"\x0eSegmentHistory\x12!.holdfast.flags.v1.HistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"3\x82\xd3\xe4\x93\x02*\x12(/api/v1/segments/{project}/{key}/history\x90\x02\x01\x12~\n" +
-	"\rRevertSegment\x12 .holdfast.flags.v1.RevertRequest\x1a\x17.holdfast.flags.v1.Item\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/segments/{project}/{key}/revert\x12|\n" +
-	"\x05Apply\x12\x1f.holdfast.flags.v1.ApplyRequest\x1a .holdfast.flags.v1.WriteResponse\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flag-sets/{project}/apply\x12|\n" +
+	"\rRevertSegment\x12 .holdfast.flags.v1.RevertRequest\x1a\x17.holdfast.flags.v1.Item\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/segments/{project}/{key}/revert\x12x\n" +
+	"\x05Apply\x12\x1f.holdfast.flags.v1.ApplyRequest\x1a .holdfast.flags.v1.WriteResponse\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flag-sets/{project}/apply\x12|\n" +
 	"\x06Export\x12 .holdfast.flags.v1.ExportRequest\x1a!.holdfast.flags.v1.ExportResponse\"-\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/export\x90\x02\x01\x12\x8c\x01\n" +
 	"\n" +
 	"ExplainAll\x12$.holdfast.flags.v1.ExplainAllRequest\x1a%.holdfast.flags.v1.ExplainAllResponse\"1\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/flag-sets/{project}/explain\x90\x02\x01\x12\x88\x01\n" +
@@ -2953,8 +2953,8 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\n" +
 	"SetHistory\x12$.holdfast.flags.v1.SetHistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/flag-sets/{project}/history\x90\x02\x01\x12w\n" +
 	"\tDeleteSet\x12#.holdfast.flags.v1.DeleteSetRequest\x1a .holdfast.flags.v1.WriteResponse\"#\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/flag-sets/{project}\x12q\n" +
-	"\bListSets\x12\".holdfast.flags.v1.ListSetsRequest\x1a#.holdfast.flags.v1.ListSetsResponse\"\x1c\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/flag-sets\x90\x02\x01\x12\x85\x01\n" +
-	"\bSetSplit\x12\".holdfast.flags.v1.SetSplitRequest\x1a#.holdfast.flags.v1.ListSetsResponse\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02&:\x01*\x1a!/api/v1/flag-sets/{project}/split\x12J\n" +
+	"\bListSets\x12\".holdfast.flags.v1.ListSetsRequest\x1a#.holdfast.flags.v1.ListSetsResponse\"\x1c\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/flag-sets\x90\x02\x01\x12\x81\x01\n" +
+	"\bSetSplit\x12\".holdfast.flags.v1.SetSplitRequest\x1a#.holdfast.flags.v1.ListSetsResponse\",\x82\xd3\xe4\x93\x02&:\x01*\x1a!/api/v1/flag-sets/{project}/split\x12J\n" +
 	"\x05Watch\x12\x1f.holdfast.flags.v1.WatchRequest\x1a\x19.holdfast.flags.v1.Update\"\x03\x90\x02\x010\x01B3Z1github.com/holdfastdb/holdfast/api/pb/flags;flagsb\x06proto3"
 
 var (

@@ -2335,7 +2335,7 @@ var File_holdfast_v1_policy_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\n" +
-	"\x18holdfast/v1/policy.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xd3\x05\n" +
+	"\x18holdfast/v1/policy.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"\xd3\x05\n" +
 	"\x06Policy\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\bpolicyId\x12\x18\n" +
 	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\"\n" +
@@ -2575,7 +2575,7 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"updated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\"2\n" +
 	"\x12DeleteEnvoyRequest\x12\x1c\n" +
 	"\x06domain\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x06domain\"\x15\n" +
-	"\x13DeleteEnvoyResponse2\xc8\f\n" +
+	"\x13DeleteEnvoyResponse2\xc4\f\n" +
 	"\bPolicies\x12b\n" +
 	"\fCreatePolicy\x12 .holdfast.v1.CreatePolicyRequest\x1a\x13.holdfast.v1.Policy\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/api/v1/policies\x12h\n" +
 	"\tGetPolicy\x12\x1d.holdfast.v1.GetPolicyRequest\x1a\x13.holdfast.v1.Policy\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/policies/{policy_id}\x90\x02\x01\x12p\n" +
@@ -2585,8 +2585,8 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\rAssignClients\x12!.holdfast.v1.AssignClientsRequest\x1a\".holdfast.v1.AssignClientsResponse\"/\x82\xd3\xe4\x93\x02):\x01*\x1a$/api/v1/policies/{policy_id}/clients\x12\x96\x01\n" +
 	"\x0fUnassignClients\x12#.holdfast.v1.UnassignClientsRequest\x1a$.holdfast.v1.UnassignClientsResponse\"8\x82\xd3\xe4\x93\x022:\x01*\"-/api/v1/policies/{policy_id}/clients:unassign\x12\x81\x01\n" +
 	"\vListClients\x12\x1f.holdfast.v1.ListClientsRequest\x1a .holdfast.v1.ListClientsResponse\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/policies/{policy_id}/clients\x90\x02\x01\x12\x87\x01\n" +
-	"\rPolicyHistory\x12!.holdfast.v1.PolicyHistoryRequest\x1a\".holdfast.v1.PolicyHistoryResponse\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/policies/{policy_id}/history\x90\x02\x01\x12}\n" +
-	"\rApplyPolicies\x12!.holdfast.v1.ApplyPoliciesRequest\x1a\".holdfast.v1.ApplyPoliciesResponse\"%\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/api/v1/policies:apply\x12y\n" +
+	"\rPolicyHistory\x12!.holdfast.v1.PolicyHistoryRequest\x1a\".holdfast.v1.PolicyHistoryResponse\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/policies/{policy_id}/history\x90\x02\x01\x12y\n" +
+	"\rApplyPolicies\x12!.holdfast.v1.ApplyPoliciesRequest\x1a\".holdfast.v1.ApplyPoliciesResponse\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/api/v1/policies:apply\x12y\n" +
 	"\vImportEnvoy\x12\x1f.holdfast.v1.ImportEnvoyRequest\x1a .holdfast.v1.ImportEnvoyResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/policies:importEnvoy\x12l\n" +
 	"\tListEnvoy\x12\x1d.holdfast.v1.ListEnvoyRequest\x1a\x1e.holdfast.v1.ListEnvoyResponse\" \x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/envoy/domains\x90\x02\x01\x12x\n" +
 	"\vDeleteEnvoy\x12\x1f.holdfast.v1.DeleteEnvoyRequest\x1a .holdfast.v1.DeleteEnvoyResponse\"&\x82\xd3\xe4\x93\x02 *\x1e/api/v1/envoy/domains/{domain}B5Z3github.com/holdfastdb/holdfast/api/pb/limits;limitsb\x06proto3"

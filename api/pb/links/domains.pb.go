@@ -530,15 +530,15 @@ const file_holdfast_links_v1_domains_proto_rawDesc = "" +
 	"\adomains\x18\x01 \x03(\v2\x19.holdfast.links.v1.DomainR\adomains\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x14\n" +
 	"\x05total\x18\x03 \x01(\rR\x05total\"\x16\n" +
-	"\x14DeleteDomainResponse2\xcf\x06\n" +
+	"\x14DeleteDomainResponse2\xc7\x06\n" +
 	"\aDomains\x12i\n" +
 	"\tAddDomain\x12 .holdfast.links.v1.DomainRequest\x1a\x19.holdfast.links.v1.Domain\"\x1f\x82\xd3\xe4\x93\x02\x19:\x01*\"\x14/api/v1/link-domains\x12r\n" +
-	"\vClaimDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\")\x82\xd3\xe4\x93\x02#\"!/api/v1/link-domains/{name}/claim\x12x\n" +
-	"\fVerifyDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\".\x98\xc3$\x01\x82\xd3\xe4\x93\x02$\"\"/api/v1/link-domains/{name}/verify\x12s\n" +
+	"\vClaimDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\")\x82\xd3\xe4\x93\x02#\"!/api/v1/link-domains/{name}/claim\x12t\n" +
+	"\fVerifyDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\"*\x82\xd3\xe4\x93\x02$\"\"/api/v1/link-domains/{name}/verify\x12s\n" +
 	"\fUpdateDomain\x12 .holdfast.links.v1.DomainRequest\x1a\x19.holdfast.links.v1.Domain\"&\x82\xd3\xe4\x93\x02 :\x01*2\x1b/api/v1/link-domains/{name}\x12q\n" +
 	"\tGetDomain\x12\x1d.holdfast.links.v1.DomainName\x1a\x19.holdfast.links.v1.Domain\"*\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/link-domains/{name}\x90\x02\x01\x12\x81\x01\n" +
-	"\vListDomains\x12%.holdfast.links.v1.ListDomainsRequest\x1a&.holdfast.links.v1.ListDomainsResponse\"#\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/link-domains\x90\x02\x01\x12\x7f\n" +
-	"\fDeleteDomain\x12\x1d.holdfast.links.v1.DomainName\x1a'.holdfast.links.v1.DeleteDomainResponse\"'\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/link-domains/{name}B3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
+	"\vListDomains\x12%.holdfast.links.v1.ListDomainsRequest\x1a&.holdfast.links.v1.ListDomainsResponse\"#\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/link-domains\x90\x02\x01\x12{\n" +
+	"\fDeleteDomain\x12\x1d.holdfast.links.v1.DomainName\x1a'.holdfast.links.v1.DeleteDomainResponse\"#\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/link-domains/{name}B3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
 
 var (
 	file_holdfast_links_v1_domains_proto_rawDescOnce sync.Once

@@ -2419,10 +2419,10 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\"A\n" +
 	"\x11EraseUserResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\rR\adeleted\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more2\xf9\v\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more2\xef\v\n" +
 	"\x05Links\x12]\n" +
-	"\x06Create\x12 .holdfast.links.v1.CreateRequest\x1a\x17.holdfast.links.v1.Link\"\x18\x82\xd3\xe4\x93\x02\x12:\x01*\"\r/api/v1/links\x12\x80\x01\n" +
-	"\vCreateBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:batch\x12\x82\x01\n" +
+	"\x06Create\x12 .holdfast.links.v1.CreateRequest\x1a\x17.holdfast.links.v1.Link\"\x18\x82\xd3\xe4\x93\x02\x12:\x01*\"\r/api/v1/links\x12|\n" +
+	"\vCreateBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:batch\x12\x82\x01\n" +
 	"\n" +
 	"CheckBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"%\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:check\x90\x02\x01\x12l\n" +
 	"\aResolve\x12!.holdfast.links.v1.ResolveRequest\x1a\x17.holdfast.links.v1.Link\"%\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/links/{short_code}\x90\x02\x01\x12r\n" +
@@ -2433,8 +2433,8 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x06Search\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"\x1c\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x0f\x12\r/api/v1/links\x90\x02\x01\x12y\n" +
 	"\bListUser\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/links\x90\x02\x01\x12o\n" +
 	"\tSummarize\x12 .holdfast.links.v1.SearchRequest\x1a\x1a.holdfast.links.v1.Summary\"$\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/links:summary\x90\x02\x01\x12r\n" +
-	"\x06Export\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.ExportResponse\"#\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/links:export\x90\x02\x01\x12\x81\x01\n" +
-	"\tEraseUser\x12#.holdfast.links.v1.EraseUserRequest\x1a$.holdfast.links.v1.EraseUserResponse\")\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/users/{user_id}/linksB3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
+	"\x06Export\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.ExportResponse\"#\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/links:export\x90\x02\x01\x12}\n" +
+	"\tEraseUser\x12#.holdfast.links.v1.EraseUserRequest\x1a$.holdfast.links.v1.EraseUserResponse\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/users/{user_id}/linksB3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
 
 var (
 	file_holdfast_links_v1_links_proto_rawDescOnce sync.Once

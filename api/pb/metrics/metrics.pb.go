@@ -2402,20 +2402,20 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x12\x14\n" +
 	"\x05share\x18\x04 \x01(\tR\x05share\x12\x16\n" +
-	"\x06paused\x18\x05 \x01(\bR\x06paused2\xbf\x18\n" +
-	"\aMetrics\x12Y\n" +
-	"\x04Push\x12'.holdfast.metrics.v1.PushMetricsRequest\x1a\".holdfast.metrics.v1.PushedMetrics\"\x04\x98\xc3$\x01\x12U\n" +
+	"\x06paused\x18\x05 \x01(\bR\x06paused2\xb1\x18\n" +
+	"\aMetrics\x12S\n" +
+	"\x04Push\x12'.holdfast.metrics.v1.PushMetricsRequest\x1a\".holdfast.metrics.v1.PushedMetrics\x12U\n" +
 	"\x05Query\x12 .holdfast.metrics.v1.MetricQuery\x1a!.holdfast.metrics.v1.MetricAnswer\"\a\x98\xc3$\x01\x90\x02\x01\x12h\n" +
 	"\n" +
 	"ListAlerts\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a%.holdfast.metrics.v1.MetricRuleStates\"\a\x98\xc3$\x01\x90\x02\x01\x12\x8b\x01\n" +
 	"\rListDatabases\x12/.holdfast.metrics.v1.ListMetricDatabasesRequest\x1a$.holdfast.metrics.v1.MetricDatabases\"#\x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/metric-databases\x90\x02\x01\x12\x87\x01\n" +
 	"\vPutDatabase\x12#.holdfast.metrics.v1.MetricDatabase\x1a#.holdfast.metrics.v1.MetricDatabase\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/metric-databases/{database}\x12\x8e\x01\n" +
 	"\vGetDatabase\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a#.holdfast.metrics.v1.MetricDatabase\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/metric-databases/{database}\x90\x02\x01\x12\x8e\x01\n" +
-	"\bGetUsage\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a .holdfast.metrics.v1.MetricUsage\"4\x82\xd3\xe4\x93\x02+\x12)/api/v1/metric-databases/{database}/usage\x90\x02\x01\x12\x9b\x01\n" +
-	"\x0eDeleteDatabase\x120.holdfast.metrics.v1.DeleteMetricDatabaseRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02%*#/api/v1/metric-databases/{database}\x12w\n" +
+	"\bGetUsage\x12*.holdfast.metrics.v1.MetricDatabaseRequest\x1a .holdfast.metrics.v1.MetricUsage\"4\x82\xd3\xe4\x93\x02+\x12)/api/v1/metric-databases/{database}/usage\x90\x02\x01\x12\x97\x01\n" +
+	"\x0eDeleteDatabase\x120.holdfast.metrics.v1.DeleteMetricDatabaseRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\"+\x82\xd3\xe4\x93\x02%*#/api/v1/metric-databases/{database}\x12w\n" +
 	"\vListMetrics\x12'.holdfast.metrics.v1.ListMetricsRequest\x1a\x1f.holdfast.metrics.v1.MetricList\"\x1e\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/metrics\x90\x02\x01\x12|\n" +
-	"\fDeleteMetric\x12\".holdfast.metrics.v1.MetricRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\" \x82\xd3\xe4\x93\x02\x1a*\x18/api/v1/metrics/{metric}\x12{\n" +
-	"\x04Fold\x12\".holdfast.metrics.v1.MetricRequest\x1a!.holdfast.metrics.v1.FoldedMetric\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/metrics/{metric}/fold\x12\x84\x01\n" +
+	"\fDeleteMetric\x12\".holdfast.metrics.v1.MetricRequest\x1a&.holdfast.metrics.v1.DeletedMetricItem\" \x82\xd3\xe4\x93\x02\x1a*\x18/api/v1/metrics/{metric}\x12w\n" +
+	"\x04Fold\x12\".holdfast.metrics.v1.MetricRequest\x1a!.holdfast.metrics.v1.FoldedMetric\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/metrics/{metric}/fold\x12\x84\x01\n" +
 	"\vPutMetadata\x12#.holdfast.metrics.v1.MetricMetadata\x1a#.holdfast.metrics.v1.MetricMetadata\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/metric-metadata/{metric}\x12x\n" +
 	"\bPutClass\x12 .holdfast.metrics.v1.MetricClass\x1a .holdfast.metrics.v1.MetricClass\"(\x82\xd3\xe4\x93\x02\":\x01*\x1a\x1d/api/v1/metric-classes/{name}\x12\x81\x01\n" +
 	"\bGetClass\x12).holdfast.metrics.v1.MetricSettingRequest\x1a .holdfast.metrics.v1.MetricClass\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/metric-classes/{name}\x90\x02\x01\x12\x87\x01\n" +

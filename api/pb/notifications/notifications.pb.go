@@ -3584,7 +3584,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x0eStoredProvider\x12?\n" +
 	"\bprovider\x18\x01 \x01(\v2#.holdfast.notifications.v1.ProviderR\bprovider\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
-	"\x06author\x18\x03 \x01(\tR\x06author2\x84\x1e\n" +
+	"\x06author\x18\x03 \x01(\tR\x06author2\x80\x1e\n" +
 	"\rNotifications\x12~\n" +
 	"\x04Send\x12&.holdfast.notifications.v1.SendRequest\x1a'.holdfast.notifications.v1.SendResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/send\x12~\n" +
 	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\xa1\x01\n" +
@@ -3606,8 +3606,8 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\fDeleteDevice\x12,.holdfast.notifications.v1.PushDeviceRequest\x1a#.holdfast.notifications.v1.Accepted\"3\x82\xd3\xe4\x93\x02-*+/api/v1/users/{user_id}/devices/{device_id}\x12\x9a\x01\n" +
 	"\x0ePutPreferences\x120.holdfast.notifications.v1.PutPreferencesRequest\x1a&.holdfast.notifications.v1.Preferences\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/users/{user_id}/preferences\x12\x95\x01\n" +
 	"\x0eGetPreferences\x12+.holdfast.notifications.v1.RecipientRequest\x1a&.holdfast.notifications.v1.Preferences\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/users/{user_id}/preferences\x90\x02\x01\x12\x94\x01\n" +
-	"\x03Log\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a*.holdfast.notifications.v1.NotificationLog\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/users/{user_id}/notifications\x90\x02\x01\x12\x8c\x01\n" +
-	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"1\x98\xc3$\x01\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x87\x01\n" +
+	"\x03Log\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a*.holdfast.notifications.v1.NotificationLog\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/users/{user_id}/notifications\x90\x02\x01\x12\x88\x01\n" +
+	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x87\x01\n" +
 	"\bGetInbox\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a .holdfast.notifications.v1.Inbox\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/inbox\x90\x02\x01\x12\x92\x01\n" +
 	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x98\x01\n" +
 	"\vIssueTicket\x12-.holdfast.notifications.v1.InboxTicketRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\x89\x01\n" +

@@ -25,7 +25,7 @@ type Retry struct {
 	ReadOnly bool
 	// RejectsKey is the reason why the method cannot be deduplicated, or "" if it can.
 	RejectsKey string
-	// Slow is true if a call can take seconds on a healthy node.
+	// Slow is true if a read can take seconds on a healthy node.
 	Slow bool
 }
 

@@ -47,8 +47,7 @@ var (
 	//
 	// optional string rejects_idempotency_key = 74802;
 	E_RejectsIdempotencyKey = &file_holdfast_v1_retry_option_proto_extTypes[0]
-	// The method can take seconds on a healthy node, so the SDK hedges a call only if the node fails a health check.
-	// A write that waits for the other nodes more than once needs it, or its hedged copies keep taking over from each other.
+	// The read can take seconds on a healthy node, so the SDK hedges it only if the node fails a health check, as it does for writes.
 	//
 	// optional bool slow = 74803;
 	E_Slow = &file_holdfast_v1_retry_option_proto_extTypes[1]

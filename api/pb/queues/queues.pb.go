@@ -275,7 +275,9 @@ type ConfigureRequest struct {
 	MaxRunningPerKey *uint32      `protobuf:"varint,13,opt,name=max_running_per_key,json=maxRunningPerKey,proto3,oneof" json:"max_running_per_key,omitempty"`
 	Sqs              *SQSSettings `protobuf:"bytes,14,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	// Applies the sqs field only if the queue has no SQS settings yet.
-	KeepSqs       bool `protobuf:"varint,15,opt,name=keep_sqs,json=keepSqs,proto3" json:"keep_sqs,omitempty"`
+	KeepSqs bool `protobuf:"varint,15,opt,name=keep_sqs,json=keepSqs,proto3" json:"keep_sqs,omitempty"`
+	// If set, the request fails with CONFLICT unless Queue.paused has this value. To change it, call Pause or Resume.
+	Paused        *bool `protobuf:"varint,16,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -411,6 +413,13 @@ func (x *ConfigureRequest) GetSqs() *SQSSettings {
 func (x *ConfigureRequest) GetKeepSqs() bool {
 	if x != nil {
 		return x.KeepSqs
+	}
+	return false
+}
+
+func (x *ConfigureRequest) GetPaused() bool {
+	if x != nil && x.Paused != nil {
+		return *x.Paused
 	}
 	return false
 }
@@ -1730,7 +1739,7 @@ var File_holdfast_queues_v1_queues_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"s\n" +
+	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"s\n" +
 	"\x05Quota\x12&\n" +
 	"\tmax_tasks\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\bmaxTasks\x88\x01\x01\x12&\n" +
 	"\tmax_bytes\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x01R\bmaxBytes\x88\x01\x01B\f\n" +
@@ -1744,7 +1753,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x12DeleteQueueRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
 	"\x05force\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x05force\"\t\n" +
-	"\aDeleted\"\xbc\a\n" +
+	"\aDeleted\"\xe4\a\n" +
 	"\x10ConfigureRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12,\n" +
 	"\fmax_attempts\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\vmaxAttempts\x88\x01\x01\x125\n" +
@@ -1763,7 +1772,8 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\rdefault_quota\x18\f \x01(\bB\x04\x88\xc3$\x01R\fdefaultQuota\x128\n" +
 	"\x13max_running_per_key\x18\r \x01(\rB\x04\x88\xc3$\x01H\bR\x10maxRunningPerKey\x88\x01\x01\x121\n" +
 	"\x03sqs\x18\x0e \x01(\v2\x1f.holdfast.queues.v1.SQSSettingsR\x03sqs\x12\x1f\n" +
-	"\bkeep_sqs\x18\x0f \x01(\bB\x04\x88\xc3$\x01R\akeepSqs\x1aC\n" +
+	"\bkeep_sqs\x18\x0f \x01(\bB\x04\x88\xc3$\x01R\akeepSqs\x12\x1b\n" +
+	"\x06paused\x18\x10 \x01(\bH\tR\x06paused\x88\x01\x01\x1aC\n" +
 	"\x15MaxRunningByTypeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01B\x0f\n" +
@@ -1779,7 +1789,8 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"_max_tasksB\f\n" +
 	"\n" +
 	"_max_bytesB\x16\n" +
-	"\x14_max_running_per_key\"\xf3\x04\n" +
+	"\x14_max_running_per_keyB\t\n" +
+	"\a_paused\"\xf3\x04\n" +
 	"\vSQSSettings\x128\n" +
 	"\x12visibility_timeout\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\x11visibilityTimeout\x88\x01\x01\x12\x1f\n" +
 	"\x05delay\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x01R\x05delay\x88\x01\x01\x12'\n" +
@@ -1916,13 +1927,13 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"started_at\x18\n" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12;\n" +
 	"\vfinished_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"finishedAt2\x84\x0e\n" +
+	"finishedAt2\x80\x0e\n" +
 	"\x06Queues\x12j\n" +
 	"\bGetQueue\x12 .holdfast.queues.v1.QueueRequest\x1a\x19.holdfast.queues.v1.Queue\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/queues/{queue}\x90\x02\x01\x12v\n" +
 	"\n" +
 	"ListQueues\x12%.holdfast.queues.v1.ListQueuesRequest\x1a&.holdfast.queues.v1.ListQueuesResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/queues\x90\x02\x01\x12\x8c\x01\n" +
-	"\tConfigure\x12$.holdfast.queues.v1.ConfigureRequest\x1a\x19.holdfast.queues.v1.Queue\">\x82\xd3\xe4\x93\x028:\x01*Z\x1b:\x01*\x1a\x16/api/v1/queues/{queue}2\x16/api/v1/queues/{queue}\x12v\n" +
-	"\vDeleteQueue\x12&.holdfast.queues.v1.DeleteQueueRequest\x1a\x1b.holdfast.queues.v1.Deleted\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/queues/{queue}\x12m\n" +
+	"\tConfigure\x12$.holdfast.queues.v1.ConfigureRequest\x1a\x19.holdfast.queues.v1.Queue\">\x82\xd3\xe4\x93\x028:\x01*Z\x1b:\x01*\x1a\x16/api/v1/queues/{queue}2\x16/api/v1/queues/{queue}\x12r\n" +
+	"\vDeleteQueue\x12&.holdfast.queues.v1.DeleteQueueRequest\x1a\x1b.holdfast.queues.v1.Deleted\"\x1e\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/queues/{queue}\x12m\n" +
 	"\x05Pause\x12 .holdfast.queues.v1.PauseRequest\x1a\x19.holdfast.queues.v1.Queue\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/queues/{queue}/pause\x12o\n" +
 	"\x06Resume\x12 .holdfast.queues.v1.PauseRequest\x1a\x19.holdfast.queues.v1.Queue\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/queues/{queue}/resume\x12\x81\x01\n" +
 	"\tListTasks\x12$.holdfast.queues.v1.ListTasksRequest\x1a%.holdfast.queues.v1.ListTasksResponse\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/queues/{queue}/tasks\x90\x02\x01\x12\x7f\n" +

@@ -41,7 +41,9 @@ type PutScheduleRequest struct {
 	Type    string `protobuf:"bytes,7,opt,name=type,proto3" json:"type,omitempty"`
 	Payload []byte `protobuf:"bytes,8,opt,name=payload,proto3" json:"payload,omitempty"`
 	// Fail with CONFLICT instead of replacing a schedule of another queue, which probably belongs to another service.
-	KeepQueue     bool `protobuf:"varint,9,opt,name=keep_queue,json=keepQueue,proto3" json:"keep_queue,omitempty"`
+	KeepQueue bool `protobuf:"varint,9,opt,name=keep_queue,json=keepQueue,proto3" json:"keep_queue,omitempty"`
+	// If set, the request fails with CONFLICT unless Schedule.paused has this value. To change it, call PauseSchedule or ResumeSchedule.
+	Paused        *bool `protobuf:"varint,10,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -135,6 +137,13 @@ func (x *PutScheduleRequest) GetPayload() []byte {
 func (x *PutScheduleRequest) GetKeepQueue() bool {
 	if x != nil {
 		return x.KeepQueue
+	}
+	return false
+}
+
+func (x *PutScheduleRequest) GetPaused() bool {
+	if x != nil && x.Paused != nil {
+		return *x.Paused
 	}
 	return false
 }
@@ -558,7 +567,7 @@ var File_holdfast_queues_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/queues/v1/schedules.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fholdfast/queues/v1/queues.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/queues/v1/tasks.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xb5\x02\n" +
+	"\"holdfast/queues/v1/schedules.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fholdfast/queues/v1/queues.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/queues/v1/tasks.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xdd\x02\n" +
 	"\x12PutScheduleRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04cron\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
@@ -569,8 +578,11 @@ const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\x04type\x18\a \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
 	"\apayload\x18\b \x01(\fR\apayload\x12\x1d\n" +
 	"\n" +
-	"keep_queue\x18\t \x01(\bR\tkeepQueueB\v\n" +
-	"\t_catch_up\"\xb4\x04\n" +
+	"keep_queue\x18\t \x01(\bR\tkeepQueue\x12\x1b\n" +
+	"\x06paused\x18\n" +
+	" \x01(\bH\x01R\x06paused\x88\x01\x01B\v\n" +
+	"\t_catch_upB\t\n" +
+	"\a_paused\"\xb4\x04\n" +
 	"\bSchedule\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04cron\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +

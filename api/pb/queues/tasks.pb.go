@@ -1337,11 +1337,11 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x121\n" +
 	"\x06run_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05runAt\x12\x1a\n" +
-	"\brepeated\x18\x04 \x01(\bR\brepeated2\xa0\x0e\n" +
+	"\brepeated\x18\x04 \x01(\bR\brepeated2\x98\x0e\n" +
 	"\x05Tasks\x12t\n" +
-	"\aEnqueue\x12\x1b.holdfast.queues.v1.NewTask\x1a#.holdfast.queues.v1.EnqueueResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/queues/{queue}/tasks\x12\x94\x01\n" +
-	"\fEnqueueBatch\x12'.holdfast.queues.v1.EnqueueBatchRequest\x1a(.holdfast.queues.v1.EnqueueBatchResponse\"1\x98\xc3$\x01\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/queues/{queue}/tasks:batch\x12\x8d\x01\n" +
-	"\x05Lease\x12 .holdfast.queues.v1.LeaseRequest\x1a!.holdfast.queues.v1.LeaseResponse\"?\x98\xc3$\x01\x82\xd3\xe4\x93\x025:\x01*Z!:\x01*\"\x1c/api/v1/queues/{queue}/lease\"\r/api/v1/lease\x12p\n" +
+	"\aEnqueue\x12\x1b.holdfast.queues.v1.NewTask\x1a#.holdfast.queues.v1.EnqueueResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/queues/{queue}/tasks\x12\x90\x01\n" +
+	"\fEnqueueBatch\x12'.holdfast.queues.v1.EnqueueBatchRequest\x1a(.holdfast.queues.v1.EnqueueBatchResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/queues/{queue}/tasks:batch\x12\x89\x01\n" +
+	"\x05Lease\x12 .holdfast.queues.v1.LeaseRequest\x1a!.holdfast.queues.v1.LeaseResponse\";\x82\xd3\xe4\x93\x025:\x01*Z!:\x01*\"\x1c/api/v1/queues/{queue}/lease\"\r/api/v1/lease\x12p\n" +
 	"\x04Wait\x12 .holdfast.queues.v1.LeaseRequest\x1a .holdfast.queues.v1.WaitResponse\"$\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x17:\x01*\"\x12/api/v1/lease:wait\x90\x02\x01\x12y\n" +
 	"\bComplete\x12#.holdfast.queues.v1.CompleteRequest\x1a\x1b.holdfast.queues.v1.Outcome\"+\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/tasks/{task_id}/complete\x12m\n" +
 	"\x04Fail\x12\x1f.holdfast.queues.v1.FailRequest\x1a\x1b.holdfast.queues.v1.Outcome\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/tasks/{task_id}/fail\x12z\n" +

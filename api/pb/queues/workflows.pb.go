@@ -543,7 +543,7 @@ var File_holdfast_queues_v1_workflows_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_workflows_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/queues/v1/workflows.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"i\n" +
+	"\"holdfast/queues/v1/workflows.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"i\n" +
 	"\rSubmitRequest\x12%\n" +
 	"\vworkflow_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\n" +
 	"workflowId\x121\n" +
@@ -586,12 +586,12 @@ const file_holdfast_queues_v1_workflows_proto_rawDesc = "" +
 	"\x05queue\x18\x03 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05state\x18\x04 \x01(\tR\x05state\x12\x1d\n" +
 	"\n" +
-	"depends_on\x18\x05 \x03(\tR\tdependsOn2\xa2\x05\n" +
-	"\tWorkflows\x12k\n" +
-	"\x06Submit\x12!.holdfast.queues.v1.SubmitRequest\x1a\x1c.holdfast.queues.v1.Workflow\" \x98\xc3$\x01\x82\xd3\xe4\x93\x02\x16:\x01*\"\x11/api/v1/workflows\x12|\n" +
+	"depends_on\x18\x05 \x03(\tR\tdependsOn2\x9a\x05\n" +
+	"\tWorkflows\x12g\n" +
+	"\x06Submit\x12!.holdfast.queues.v1.SubmitRequest\x1a\x1c.holdfast.queues.v1.Workflow\"\x1c\x82\xd3\xe4\x93\x02\x16:\x01*\"\x11/api/v1/workflows\x12|\n" +
 	"\vGetWorkflow\x12#.holdfast.queues.v1.WorkflowRequest\x1a\x1c.holdfast.queues.v1.Workflow\"*\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/workflows/{workflow_id}\x90\x02\x01\x12\x82\x01\n" +
-	"\rListWorkflows\x12(.holdfast.queues.v1.ListWorkflowsRequest\x1a).holdfast.queues.v1.ListWorkflowsResponse\"\x1c\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/workflows\x90\x02\x01\x12\x8a\x01\n" +
-	"\x0eCancelWorkflow\x12#.holdfast.queues.v1.WorkflowRequest\x1a\x1c.holdfast.queues.v1.Workflow\"5\x98\xc3$\x01\x82\xd3\xe4\x93\x02+:\x01*\"&/api/v1/workflows/{workflow_id}/cancel\x12\x97\x01\n" +
+	"\rListWorkflows\x12(.holdfast.queues.v1.ListWorkflowsRequest\x1a).holdfast.queues.v1.ListWorkflowsResponse\"\x1c\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/workflows\x90\x02\x01\x12\x86\x01\n" +
+	"\x0eCancelWorkflow\x12#.holdfast.queues.v1.WorkflowRequest\x1a\x1c.holdfast.queues.v1.Workflow\"1\x82\xd3\xe4\x93\x02+:\x01*\"&/api/v1/workflows/{workflow_id}/cancel\x12\x97\x01\n" +
 	"\rGetDependency\x12%.holdfast.queues.v1.DependencyRequest\x1a\x1e.holdfast.queues.v1.Dependency\"?\x82\xd3\xe4\x93\x026\x124/api/v1/tasks/{task_id}/dependencies/{dependency_id}\x90\x02\x01B5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
 
 var (

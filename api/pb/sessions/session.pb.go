@@ -2520,7 +2520,7 @@ var File_holdfast_v1_session_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x19holdfast/v1/session.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\"\xc8\x05\n" +
+	"\x19holdfast/v1/session.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"\xc8\x05\n" +
 	"\x14CreateSessionRequest\x12\x1d\n" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12/\n" +
@@ -2774,7 +2774,7 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12*\n" +
 	"\x02at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x17\n" +
-	"\auser_id\x18\x06 \x01(\tR\x06userId2\x92\x11\n" +
+	"\auser_id\x18\x06 \x01(\tR\x06userId2\x87\x11\n" +
 	"\bSessions\x12d\n" +
 	"\x06Create\x12!.holdfast.v1.CreateSessionRequest\x1a\x1a.holdfast.v1.SessionTokens\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/api/v1/sessions\x12{\n" +
 	"\bValidate\x12#.holdfast.v1.ValidateSessionRequest\x1a$.holdfast.v1.ValidateSessionResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/sessions/validate\x12n\n" +
@@ -2788,10 +2788,10 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x04List\x12 .holdfast.v1.ListSessionsRequest\x1a!.holdfast.v1.ListSessionsResponse\"+\x82\xd3\xe4\x93\x02\"\x12 /api/v1/users/{user_id}/sessions\x90\x02\x01\x12\x83\x01\n" +
 	"\aHistory\x12 .holdfast.v1.ListSessionsRequest\x1a!.holdfast.v1.ListSessionsResponse\"3\x82\xd3\xe4\x93\x02*\x12(/api/v1/users/{user_id}/sessions/history\x90\x02\x01\x12t\n" +
 	"\n" +
-	"RevokeUser\x12\x1e.holdfast.v1.RevokeUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"(\x82\xd3\xe4\x93\x02\"* /api/v1/users/{user_id}/sessions\x12N\n" +
-	"\tEraseUser\x12\x1d.holdfast.v1.EraseUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"\x04\x98\xc3$\x01\x12n\n" +
-	"\x06Search\x12\".holdfast.v1.SearchSessionsRequest\x1a#.holdfast.v1.SearchSessionsResponse\"\x1b\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/sessions\x90\x02\x01\x12\x81\x01\n" +
-	"\x0eRevokeMatching\x12\".holdfast.v1.RevokeMatchingRequest\x1a#.holdfast.v1.RevokeMatchingResponse\"&\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/sessions:revoke\x12f\n" +
+	"RevokeUser\x12\x1e.holdfast.v1.RevokeUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"(\x82\xd3\xe4\x93\x02\"* /api/v1/users/{user_id}/sessions\x12H\n" +
+	"\tEraseUser\x12\x1d.holdfast.v1.EraseUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\x12n\n" +
+	"\x06Search\x12\".holdfast.v1.SearchSessionsRequest\x1a#.holdfast.v1.SearchSessionsResponse\"\x1b\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/sessions\x90\x02\x01\x12}\n" +
+	"\x0eRevokeMatching\x12\".holdfast.v1.RevokeMatchingRequest\x1a#.holdfast.v1.RevokeMatchingResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/sessions:revoke\x12f\n" +
 	"\x05Stats\x12 .holdfast.v1.SessionStatsRequest\x1a\x19.holdfast.v1.SessionStats\" \x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/session-stats\x90\x02\x01\x12\x86\x01\n" +
 	"\fListPolicies\x12'.holdfast.v1.ListSessionPoliciesRequest\x1a(.holdfast.v1.ListSessionPoliciesResponse\"#\x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/session-policies\x90\x02\x01\x12y\n" +
 	"\tPutPolicy\x12$.holdfast.v1.PutSessionPolicyRequest\x1a\x1a.holdfast.v1.SessionPolicy\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/session-policies/{type}\x12J\n" +

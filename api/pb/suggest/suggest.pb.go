@@ -2276,22 +2276,22 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"experiment\x18\x04 \x01(\rR\n" +
 	"experiment\x12\x1a\n" +
 	"\bdeleting\x18\x05 \x01(\bR\bdeleting\x12\x14\n" +
-	"\x05share\x18\x06 \x01(\tR\x05share2\x85\x12\n" +
+	"\x05share\x18\x06 \x01(\tR\x05share2\xf3\x11\n" +
 	"\aSuggest\x12T\n" +
-	"\bComplete\x12!.holdfast.suggest.v1.SuggestQuery\x1a .holdfast.suggest.v1.Suggestions\"\x03\x90\x02\x01\x12\x81\x01\n" +
-	"\bPutIndex\x12!.holdfast.suggest.v1.SuggestIndex\x1a!.holdfast.suggest.v1.SuggestIndex\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/suggest/{index}/settings\x12\x88\x01\n" +
-	"\bGetIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a!.holdfast.suggest.v1.SuggestIndex\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"\x12 /api/v1/suggest/{index}/settings\x90\x02\x01\x12\x8d\x01\n" +
-	"\vDeleteIndex\x12..holdfast.suggest.v1.DeleteSuggestIndexRequest\x1a .holdfast.suggest.v1.SuggestDone\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"* /api/v1/suggest/{index}/settings\x12~\n" +
+	"\bComplete\x12!.holdfast.suggest.v1.SuggestQuery\x1a .holdfast.suggest.v1.Suggestions\"\x03\x90\x02\x01\x12}\n" +
+	"\bPutIndex\x12!.holdfast.suggest.v1.SuggestIndex\x1a!.holdfast.suggest.v1.SuggestIndex\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/suggest/{index}/settings\x12\x88\x01\n" +
+	"\bGetIndex\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a!.holdfast.suggest.v1.SuggestIndex\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\"\x12 /api/v1/suggest/{index}/settings\x90\x02\x01\x12\x89\x01\n" +
+	"\vDeleteIndex\x12..holdfast.suggest.v1.DeleteSuggestIndexRequest\x1a .holdfast.suggest.v1.SuggestDone\"(\x82\xd3\xe4\x93\x02\"* /api/v1/suggest/{index}/settings\x12~\n" +
 	"\vListIndexes\x12..holdfast.suggest.v1.ListSuggestIndexesRequest\x1a#.holdfast.suggest.v1.SuggestIndexes\"\x1a\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/suggest\x90\x02\x01\x12\x88\x01\n" +
 	"\n" +
 	"PutPhrases\x12#.holdfast.suggest.v1.SuggestPhrases\x1a).holdfast.suggest.v1.StoredSuggestPhrases\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/suggest/{index}/phrases\x12\x9d\x01\n" +
 	"\rDeletePhrases\x120.holdfast.suggest.v1.DeleteSuggestPhrasesRequest\x1a'.holdfast.suggest.v1.SuggestBatchResult\"1\x82\xd3\xe4\x93\x02+:\x01*\"&/api/v1/suggest/{index}/phrases:delete\x12\x80\x01\n" +
 	"\x06Report\x12\".holdfast.suggest.v1.SuggestEvents\x1a'.holdfast.suggest.v1.SuggestBatchResult\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/suggest/{index}/events\x12\x85\x01\n" +
-	"\bGetStats\x12(.holdfast.suggest.v1.SuggestStatsRequest\x1a!.holdfast.suggest.v1.SuggestStats\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/suggest/{index}/stats\x90\x02\x01\x12\x82\x01\n" +
-	"\aPutRule\x12 .holdfast.suggest.v1.SuggestRule\x1a .holdfast.suggest.v1.SuggestRule\"3\x98\xc3$\x01\x82\xd3\xe4\x93\x02):\x01*\x1a$/api/v1/suggest/{index}/rules/{name}\x12\x85\x01\n" +
-	"\aGetRule\x12'.holdfast.suggest.v1.SuggestRuleRequest\x1a .holdfast.suggest.v1.SuggestRule\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/suggest/{index}/rules/{name}\x90\x02\x01\x12\x89\x01\n" +
+	"\bGetStats\x12(.holdfast.suggest.v1.SuggestStatsRequest\x1a!.holdfast.suggest.v1.SuggestStats\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/suggest/{index}/stats\x90\x02\x01\x12~\n" +
+	"\aPutRule\x12 .holdfast.suggest.v1.SuggestRule\x1a .holdfast.suggest.v1.SuggestRule\"/\x82\xd3\xe4\x93\x02):\x01*\x1a$/api/v1/suggest/{index}/rules/{name}\x12\x85\x01\n" +
+	"\aGetRule\x12'.holdfast.suggest.v1.SuggestRuleRequest\x1a .holdfast.suggest.v1.SuggestRule\"/\x82\xd3\xe4\x93\x02&\x12$/api/v1/suggest/{index}/rules/{name}\x90\x02\x01\x12\x85\x01\n" +
 	"\n" +
-	"DeleteRule\x12'.holdfast.suggest.v1.SuggestRuleRequest\x1a .holdfast.suggest.v1.SuggestDone\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02&*$/api/v1/suggest/{index}/rules/{name}\x12\x86\x01\n" +
+	"DeleteRule\x12'.holdfast.suggest.v1.SuggestRuleRequest\x1a .holdfast.suggest.v1.SuggestDone\",\x82\xd3\xe4\x93\x02&*$/api/v1/suggest/{index}/rules/{name}\x12\x86\x01\n" +
 	"\tListRules\x12(.holdfast.suggest.v1.SuggestIndexRequest\x1a!.holdfast.suggest.v1.SuggestRules\",\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/suggest/{index}/rules\x90\x02\x01\x12~\n" +
 	"\aPutUser\x12 .holdfast.suggest.v1.SuggestUser\x1a .holdfast.suggest.v1.SuggestUser\"/\x82\xd3\xe4\x93\x02):\x01*\x1a$/api/v1/suggest/{index}/users/{user}\x12\x89\x01\n" +
 	"\aGetUser\x12'.holdfast.suggest.v1.SuggestUserRequest\x1a .holdfast.suggest.v1.SuggestUser\"3\x98\xc3$\x01\x82\xd3\xe4\x93\x02&\x12$/api/v1/suggest/{index}/users/{user}\x90\x02\x01\x12\x85\x01\n" +

@@ -61,6 +61,7 @@ type Node struct {
 	name   string
 	lis    *bufconn.Listener
 	server *grpc.Server
+	Health *health.Server
 
 	// Guarded by Cluster.Mu.
 	Serve  func(req *corepb.FrameRequest) Reaction
@@ -114,10 +115,10 @@ func New(t testing.TB, names ...string) *Cluster {
 
 // Add starts a node and adds it to the cluster map. It can replace a stopped node.
 func (f *Cluster) Add(name string, options ...grpc.ServerOption) *Node {
-	n := &Node{f: f, name: name, lis: bufconn.Listen(1 << 16)}
+	n := &Node{f: f, name: name, lis: bufconn.Listen(1 << 16), Health: health.NewServer()}
 	n.server = grpc.NewServer(append(options, grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second}))...)
 	n.Serve = f.Execute
-	grpc_health_v1.RegisterHealthServer(n.server, health.NewServer())
+	grpc_health_v1.RegisterHealthServer(n.server, n.Health)
 	corepb.RegisterDataServer(n.server, n)
 	limitspb.RegisterPoliciesServer(n.server, n)
 	sessionspb.RegisterSessionsServer(n.server, sessionsServer{n: n})

@@ -131,7 +131,23 @@ func (e *Engine) configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.Q
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
+	if req.Paused != nil {
+		info := &state.QueueInfo{}
+		err := e.Do(ctx, routing.Slot(req.Queue), queues.OpGetQueue, &state.QueueRef{Queue: req.Queue}, info)
+		if err := cmp.Or(err, checkPaused("queue", req.Paused, info.Queue.GetPaused())); err != nil {
+			return nil, err
+		}
+	}
 	return e.changeQueue(ctx, req.Queue, queues.OpConfigure, command)
+}
+
+// checkPaused returns an fsm.Conflict error if a request has the field paused, and its value differs from the stored one.
+func checkPaused(resource string, given *bool, stored bool) error {
+	if given == nil || *given == stored {
+		return nil
+	}
+	return fsm.Errorf(fsm.Conflict, "paused is %t, and this request cannot change it: pause or resume the %s instead", stored, resource)
 }
 
 func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) (*pb.Queue, error) {

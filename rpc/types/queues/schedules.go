@@ -150,7 +150,15 @@ func (e *Engine) putSchedule(ctx context.Context, req *pb.PutScheduleRequest) (*
 	}
 
 	s.KeepQueue = req.KeepQueue && serve.AllHaveLevel(e.node, fsm.RulesLevel)
-	if old, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: req.Name}); err == nil && old.Task.Queue != t.Queue {
+	old, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: req.Name})
+	if req.Paused != nil && err != nil && serve.CodeOf(err) != fsm.NotFound {
+		return nil, err
+	}
+	if err := checkPaused("schedule", req.Paused, old.GetPaused()); err != nil {
+		return nil, err
+	}
+
+	if old != nil && old.Task.Queue != t.Queue {
 		serve.Warnf(ctx, "schedule %q has moved here from the queue %q, which gets no more runs: names are shared by all services", req.Name, old.Task.Queue)
 	}
 	return e.onSchedule(ctx, req.Name, schedules.OpPut, s)

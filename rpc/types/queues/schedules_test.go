@@ -182,3 +182,24 @@ func TestChangingScheduleQueueWarnsOrFailsWithKeepQueue(t *testing.T) {
 		f.wantContains(serve.Warnings(ctx), "gets no more runs")
 	})
 }
+
+func TestPutRejectsAChangeOfPaused(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
+		ctx := f.t.Context()
+		queueClient := pb.NewQueuesClient(f.Conn)
+		expectAccepted := func(stored bool) {
+			f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.b, Paused: &stored}))
+			_, err := f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.b, Paused: new(!stored)})
+			f.wantContains(err, "pause or resume the schedule")
+
+			f.ok(queueClient.Configure(ctx, &pb.ConfigureRequest{Queue: f.b, Paused: &stored}))
+			_, err = queueClient.Configure(ctx, &pb.ConfigureRequest{Queue: f.b, Paused: new(!stored)})
+			f.wantContains(err, "pause or resume the queue")
+		}
+
+		expectAccepted(false)
+		f.ok(f.PauseSchedule(ctx, &pb.ScheduleRequest{Name: f.a}))
+		f.ok(queueClient.Pause(ctx, &pb.PauseRequest{Queue: f.b}))
+		expectAccepted(true)
+	})
+}

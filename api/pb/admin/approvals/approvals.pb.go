@@ -831,14 +831,14 @@ const file_holdfast_approvals_v1_approvals_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n" +
 	"\x06person\x18\x03 \x01(\tR\x06person\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason2\xea\x06\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason2\xe6\x06\n" +
 	"\tApprovals\x12o\n" +
 	"\aProtect\x12!.holdfast.approvals.v1.Protection\x1a!.holdfast.approvals.v1.Protection\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/protections\x12n\n" +
 	"\tUnprotect\x12!.holdfast.approvals.v1.Protection\x1a!.holdfast.approvals.v1.Protection\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/protections\x12\x88\x01\n" +
 	"\x0fListProtections\x12-.holdfast.approvals.v1.ListProtectionsRequest\x1a\".holdfast.approvals.v1.Protections\"\"\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x15\x12\x13/api/v1/protections\x90\x02\x01\x12\x83\x01\n" +
 	"\rListApprovals\x12+.holdfast.approvals.v1.ListApprovalsRequest\x1a#.holdfast.approvals.v1.ApprovalList\" \x98\xc3$\x01\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/approvals\x90\x02\x01\x12y\n" +
-	"\vGetApproval\x12\".holdfast.approvals.v1.ApprovalRef\x1a\x1f.holdfast.approvals.v1.Approval\"%\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/approvals/{id}\x90\x02\x01\x12z\n" +
-	"\aApprove\x12\x1f.holdfast.approvals.v1.Decision\x1a\x1f.holdfast.approvals.v1.Approval\"-\x98\xc3$\x01\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/approvals/{id}/approve\x12t\n" +
+	"\vGetApproval\x12\".holdfast.approvals.v1.ApprovalRef\x1a\x1f.holdfast.approvals.v1.Approval\"%\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/approvals/{id}\x90\x02\x01\x12v\n" +
+	"\aApprove\x12\x1f.holdfast.approvals.v1.Decision\x1a\x1f.holdfast.approvals.v1.Approval\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/approvals/{id}/approve\x12t\n" +
 	"\x06Reject\x12\x1f.holdfast.approvals.v1.Decision\x1a\x1f.holdfast.approvals.v1.Approval\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/approvals/{id}/rejectBAZ?github.com/holdfastdb/holdfast/api/pb/admin/approvals;approvalsb\x06proto3"
 
 var (

@@ -1813,21 +1813,21 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\x06sha256\x18\x01 \x01(\fR\x06sha256\x123\n" +
 	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\x12\"\n" +
 	"\raccess_key_id\x18\x03 \x01(\tR\vaccessKeyId\x120\n" +
-	"\x14sealed_access_secret\x18\x04 \x01(\fR\x12sealedAccessSecret2\xfd\v\n" +
+	"\x14sealed_access_secret\x18\x04 \x01(\fR\x12sealedAccessSecret2\xe9\v\n" +
 	"\x04Keys\x12\x8b\x01\n" +
 	"\tCreateKey\x12\".holdfast.keys.v1.CreateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"C\x92\xc3$(it returns a secret that is never stored\x82\xd3\xe4\x93\x02\x11:\x01*\"\f/api/v1/keys\x12j\n" +
 	"\bListKeys\x12!.holdfast.keys.v1.ListKeysRequest\x1a\".holdfast.keys.v1.ListKeysResponse\"\x17\x82\xd3\xe4\x93\x02\x0e\x12\f/api/v1/keys\x90\x02\x01\x12\x99\x01\n" +
 	"\tRotateKey\x12\".holdfast.keys.v1.RotateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"Q\x92\xc3$(it returns a secret that is never stored\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/keys/{name}/rotate\x12\xac\x01\n" +
-	"\x0fCreateAccessKey\x12(.holdfast.keys.v1.CreateAccessKeyRequest\x1a\x15.holdfast.keys.v1.Key\"X\x92\xc3$+it returns a secret that is shown only once\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/keys/{name}/access-key\x12\x98\x01\n" +
-	"\x11RotateSigningKeys\x12*.holdfast.keys.v1.RotateSigningKeysRequest\x1a+.holdfast.keys.v1.RotateSigningKeysResponse\"*\x98\xc3$\x01\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/signing-keys/rotate\x12t\n" +
-	"\vSetKeyQuota\x12$.holdfast.keys.v1.SetKeyQuotaRequest\x1a\x15.holdfast.keys.v1.Key\"(\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/keys/{name}/quota\x12g\n" +
-	"\tRevokeKey\x12\".holdfast.keys.v1.RevokeKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x1f\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/keys/{name}\x12v\n" +
-	"\vListEffects\x12$.holdfast.keys.v1.ListEffectsRequest\x1a\x19.holdfast.keys.v1.Effects\"&\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/keys/{name}/effects\x90\x02\x01\x12\x7f\n" +
-	"\vStopEffects\x12$.holdfast.keys.v1.StopEffectsRequest\x1a\x19.holdfast.keys.v1.Effects\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/keys/{name}/effects:stop\x12`\n" +
+	"\x0fCreateAccessKey\x12(.holdfast.keys.v1.CreateAccessKeyRequest\x1a\x15.holdfast.keys.v1.Key\"X\x92\xc3$+it returns a secret that is shown only once\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/keys/{name}/access-key\x12\x94\x01\n" +
+	"\x11RotateSigningKeys\x12*.holdfast.keys.v1.RotateSigningKeysRequest\x1a+.holdfast.keys.v1.RotateSigningKeysResponse\"&\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/signing-keys/rotate\x12p\n" +
+	"\vSetKeyQuota\x12$.holdfast.keys.v1.SetKeyQuotaRequest\x1a\x15.holdfast.keys.v1.Key\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/keys/{name}/quota\x12c\n" +
+	"\tRevokeKey\x12\".holdfast.keys.v1.RevokeKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/keys/{name}\x12v\n" +
+	"\vListEffects\x12$.holdfast.keys.v1.ListEffectsRequest\x1a\x19.holdfast.keys.v1.Effects\"&\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/keys/{name}/effects\x90\x02\x01\x12{\n" +
+	"\vStopEffects\x12$.holdfast.keys.v1.StopEffectsRequest\x1a\x19.holdfast.keys.v1.Effects\"+\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/keys/{name}/effects:stop\x12`\n" +
 	"\x06WhoAmI\x12\x1f.holdfast.keys.v1.WhoAmIRequest\x1a\x1a.holdfast.keys.v1.Identity\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/whoami\x90\x02\x01\x12r\n" +
 	"\n" +
-	"ListLogins\x12#.holdfast.keys.v1.ListLoginsRequest\x1a$.holdfast.keys.v1.ListLoginsResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/logins\x90\x02\x01\x12g\n" +
-	"\bEndLogin\x12!.holdfast.keys.v1.EndLoginRequest\x1a\x17.holdfast.keys.v1.Login\"\x1f\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/logins/{id}B7Z5github.com/holdfastdb/holdfast/api/pb/admin/keys;keysb\x06proto3"
+	"ListLogins\x12#.holdfast.keys.v1.ListLoginsRequest\x1a$.holdfast.keys.v1.ListLoginsResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/logins\x90\x02\x01\x12c\n" +
+	"\bEndLogin\x12!.holdfast.keys.v1.EndLoginRequest\x1a\x17.holdfast.keys.v1.Login\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/logins/{id}B7Z5github.com/holdfastdb/holdfast/api/pb/admin/keys;keysb\x06proto3"
 
 var (
 	file_holdfast_keys_v1_keys_proto_rawDescOnce sync.Once

@@ -1511,18 +1511,18 @@ const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\n" +
 	"held_types\x18\x05 \x03(\tR\theldTypes\x12\x14\n" +
 	"\x05level\x18\x06 \x01(\rR\x05level\x121\n" +
-	"\x04held\x18\a \x03(\v2\x1d.holdfast.restore.v1.HeldTypeR\x04held2\x93\a\n" +
+	"\x04held\x18\a \x03(\v2\x1d.holdfast.restore.v1.HeldTypeR\x04held2\x83\a\n" +
 	"\aRestore\x12l\n" +
-	"\fCheckObjects\x12(.holdfast.restore.v1.CheckObjectsRequest\x1a).holdfast.restore.v1.CheckObjectsResponse\"\a\x98\xc3$\x01\x90\x02\x01\x12c\n" +
-	"\fBeginRestore\x12(.holdfast.restore.v1.BeginRestoreRequest\x1a#.holdfast.restore.v1.RestoreAttempt\"\x04\x98\xc3$\x01\x12]\n" +
+	"\fCheckObjects\x12(.holdfast.restore.v1.CheckObjectsRequest\x1a).holdfast.restore.v1.CheckObjectsResponse\"\a\x98\xc3$\x01\x90\x02\x01\x12]\n" +
+	"\fBeginRestore\x12(.holdfast.restore.v1.BeginRestoreRequest\x1a#.holdfast.restore.v1.RestoreAttempt\x12]\n" +
 	"\n" +
 	"ClearGroup\x12&.holdfast.restore.v1.ClearGroupRequest\x1a'.holdfast.restore.v1.ClearGroupResponse\x12W\n" +
-	"\bLoadRows\x12$.holdfast.restore.v1.LoadRowsRequest\x1a%.holdfast.restore.v1.LoadRowsResponse\x12d\n" +
-	"\rFinishRestore\x12).holdfast.restore.v1.FinishRestoreRequest\x1a\".holdfast.restore.v1.RestoreStatus\"\x04\x98\xc3$\x01\x12\x87\x01\n" +
+	"\bLoadRows\x12$.holdfast.restore.v1.LoadRowsRequest\x1a%.holdfast.restore.v1.LoadRowsResponse\x12^\n" +
+	"\rFinishRestore\x12).holdfast.restore.v1.FinishRestoreRequest\x1a\".holdfast.restore.v1.RestoreStatus\x12\x87\x01\n" +
 	"\x10ResumeDeliveries\x12,.holdfast.restore.v1.ResumeDeliveriesRequest\x1a\".holdfast.restore.v1.RestoreStatus\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/api/v1/restore/resume\x12t\n" +
 	"\n" +
-	"GetRestore\x12&.holdfast.restore.v1.GetRestoreRequest\x1a\".holdfast.restore.v1.RestoreStatus\"\x1a\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/restore\x90\x02\x01\x12\x96\x01\n" +
-	"\x0fTakeOverObjects\x12+.holdfast.restore.v1.TakeOverObjectsRequest\x1a,.holdfast.restore.v1.TakeOverObjectsResponse\"(\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/restore/take-overB=Z;github.com/holdfastdb/holdfast/api/pb/admin/restore;restoreb\x06proto3"
+	"GetRestore\x12&.holdfast.restore.v1.GetRestoreRequest\x1a\".holdfast.restore.v1.RestoreStatus\"\x1a\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/restore\x90\x02\x01\x12\x92\x01\n" +
+	"\x0fTakeOverObjects\x12+.holdfast.restore.v1.TakeOverObjectsRequest\x1a,.holdfast.restore.v1.TakeOverObjectsResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/restore/take-overB=Z;github.com/holdfastdb/holdfast/api/pb/admin/restore;restoreb\x06proto3"
 
 var (
 	file_holdfast_restore_v1_restore_proto_rawDescOnce sync.Once

@@ -662,12 +662,12 @@ const file_holdfast_users_v1_users_proto_rawDesc = "" +
 	"\x06erased\x18\x02 \x01(\bR\x06erased\x12\x1e\n" +
 	"\n" +
 	"restricted\x18\x03 \x01(\bR\n" +
-	"restricted2\xf7\x02\n" +
+	"restricted2\xf3\x02\n" +
 	"\x05Users\x12t\n" +
 	"\aGetUser\x12!.holdfast.users.v1.GetUserRequest\x1a\x1e.holdfast.users.v1.UserSummary\"&\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/users/{user_id}\x90\x02\x01\x12\x80\x01\n" +
 	"\n" +
-	"ExportUser\x12$.holdfast.users.v1.ExportUserRequest\x1a\x1d.holdfast.users.v1.UserExport\"-\x98\xc3$\x01\x82\xd3\xe4\x93\x02 \x12\x1e/api/v1/users/{user_id}/export\x90\x02\x01\x12u\n" +
-	"\tEraseUser\x12#.holdfast.users.v1.EraseUserRequest\x1a\x1e.holdfast.users.v1.UserErasure\"#\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x19*\x17/api/v1/users/{user_id}B9Z7github.com/holdfastdb/holdfast/api/pb/admin/users;usersb\x06proto3"
+	"ExportUser\x12$.holdfast.users.v1.ExportUserRequest\x1a\x1d.holdfast.users.v1.UserExport\"-\x98\xc3$\x01\x82\xd3\xe4\x93\x02 \x12\x1e/api/v1/users/{user_id}/export\x90\x02\x01\x12q\n" +
+	"\tEraseUser\x12#.holdfast.users.v1.EraseUserRequest\x1a\x1e.holdfast.users.v1.UserErasure\"\x1f\x82\xd3\xe4\x93\x02\x19*\x17/api/v1/users/{user_id}B9Z7github.com/holdfastdb/holdfast/api/pb/admin/users;usersb\x06proto3"
 
 var (
 	file_holdfast_users_v1_users_proto_rawDescOnce sync.Once
