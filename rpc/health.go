@@ -40,8 +40,8 @@ func (s *Server) ready() error {
 // probeInterval is both the timeout of a leader probe and the time for which a success is cached.
 const probeInterval = time.Second
 
-// leaderProbe checks whether this node can reach the catalog's leader. Health checks need no credential, so probes are
-// deduplicated with singleflight and successes are cached, which limits the load that clients can put on the leader.
+// leaderProbe checks whether this node can reach the catalog's leader and keeps up with it. Health checks need no credential, so probes
+// are deduplicated with singleflight and successes are cached, which limits the load that clients can put on the leader.
 type leaderProbe struct {
 	probing     singleflight.Group
 	lastSuccess atomic.Pointer[time.Time] // when the last successful probe began
@@ -58,8 +58,9 @@ func (p *leaderProbe) reachesLeader(ctx context.Context, node serve.Node) bool {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeInterval)
 		defer cancel()
 
+		// A relay can carry the query while replication to this node is cut. Writes would then wait for its copy of the catalog.
 		begun := time.Now()
-		_, _, err := node.Query(ctx, serve.CatalogGroup, nil)
+		err := serve.AwaitCatalog(ctx, node)
 		if err == nil {
 			p.lastSuccess.Store(&begun)
 		}
@@ -112,7 +113,7 @@ func (h healthService) state() *grpc_health_v1.HealthCheckResponse {
 }
 
 // Check implements grpc_health_v1.HealthServer. With the pb.HeaderThorough header, it also requires that the catalog's
-// leader is reachable.
+// leader is reachable, and that this node's replica is current.
 func (h healthService) Check(ctx context.Context, req *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
 	if req.Service != "" && !slices.Contains(h.server.serviceNames(), protoreflect.FullName(req.Service)) {
 		return nil, status.Errorf(codes.NotFound, "no service %.200q", req.Service)

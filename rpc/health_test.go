@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // probedNode is a node that is ready, and counts its queries.
@@ -30,6 +31,13 @@ func (p *probedNode) Query(ctx context.Context, _ uint32, _ []fsm.Call) ([]fsm.R
 	time.Sleep(time.Millisecond)
 	return nil, fsm.Applied{}, ctx.Err()
 }
+
+func (*probedNode) Replica(uint32) (serve.Replica, bool) { return currentReplica{}, true }
+
+// currentReplica has applied everything that probedNode.Query returns.
+type currentReplica struct{ serve.Replica }
+
+func (currentReplica) Applied() fsm.Applied { return fsm.Applied{} }
 
 // isServing reports whether the service passes a check with the given headers.
 func isServing(ctx context.Context, h healthService, headers ...string) bool {

@@ -15,10 +15,12 @@ import (
 	"google.golang.org/grpc/peer"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -278,6 +280,31 @@ func TestSlowWriteFailsOverFromNodeWithStalledDisk(t *testing.T) {
 		document := `{"flags": {"beta": {"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}}}`
 		_, err := o.sdk.Flags("shop").Apply(o.t.Context(), &flags.ApplyRequest{Document: document})
 		o.must(err)
+	})
+}
+
+// The node can still commit the write through the third node, but its own copy of the flags never receives it.
+func TestWriteFailsOverFromNodeThatIsCutOffFromTheCatalogLeader(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 3, Shards: 2}, func(o *operator) {
+		o.awaitReady()
+		first, other := o.preferredServer()
+		leader := other.running().Node
+		o.must(leader.Transfer(o.t.Context(), serve.CatalogGroup, leader.ID()))
+
+		for _, link := range []network.Link{{From: first.ip, To: other.ip}, {From: other.ip, To: first.ip}} {
+			o.net.Cut(link)
+			defer o.net.Heal(link)
+		}
+
+		// After these calls, the node knows that it must use the relay, so its queries are fast.
+		for range 3 {
+			_, _, err := first.running().Node.Query(o.t.Context(), serve.CatalogGroup, nil)
+			o.must(err)
+		}
+
+		document := `{"flags": {"beta": {"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}}}`
+		o.ok(flagspb.NewFlagsClient(o.sdk.Conn().(*conn.Conn).Retrying()).Apply(o.t.Context(), &flagspb.ApplyRequest{Project: "shop", Document: document}))
 	})
 }
 
