@@ -21,6 +21,7 @@ package client
 import (
 	"context"
 	"crypto/tls"
+	"iter"
 	"net"
 	"time"
 
@@ -64,8 +65,8 @@ type Config struct {
 	// or 10 seconds if it has none. A negative value means no limit, for programs that may start before their cluster.
 	DialTimeout time.Duration
 	// AllowOffline lets Dial succeed even if no node has responded within DialTimeout, and changes the default DialTimeout to one
-	// second. The client keeps trying to connect in the background. Until a node responds, flags come from flags.File, and operations
-	// fail with ErrUnavailable.
+	// second. The client keeps trying to connect in the background. Until a node responds, flags come from flags.SetOptions.File, and
+	// operations fail with ErrUnavailable.
 	AllowOffline bool
 	// APIKey is the key with which the client authenticates.
 	APIKey string
@@ -80,7 +81,7 @@ type Config struct {
 	TLSFiles TLSFiles
 	// Creds replaces TLS and TLSFiles. Without any of the three, connections are plain text.
 	Creds credentials.TransportCredentials
-	// SessionCache is the maximum size in bytes of the cache for sessions.MaxStale. The default is 64 MiB.
+	// SessionCache is the maximum size in bytes of the cache for sessions.ValidateOptions.MaxStale. The default is 64 MiB.
 	SessionCache int
 	// Dial opens a connection to a node. If it is nil, the client uses TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
@@ -93,46 +94,34 @@ type Config struct {
 }
 
 // Tracer connects a client to a library for distributed tracing. Package otelholdfast has one for OpenTelemetry.
-type Tracer = conn.Tracer
+// It must be safe for concurrent use.
+type Tracer interface {
+	// Start starts the span of a call to the cluster. The client calls end once, with the error of the call.
+	Start(ctx context.Context, name string) (_ context.Context, end func(error))
+	// Traceparent returns the context's span as a W3C Trace Context traceparent, or "" if there is none.
+	Traceparent(ctx context.Context) string
+}
 
-// The errors of the SDK. Errors are wrapped, so compare them with errors.Is.
-var (
-	// ErrUnavailable means that no node could serve the operation in time. The operation had no effect.
-	ErrUnavailable = conn.ErrUnavailable
-	// ErrOutcomeUnknown means that the operation may or may not have taken effect, because no response arrived in time.
-	ErrOutcomeUnknown = conn.ErrOutcomeUnknown
-	// ErrClosed means that the client was closed. The operation had no effect.
-	ErrClosed = conn.ErrClosed
-	// ErrInvalid means that the request is invalid.
-	ErrInvalid = conn.ErrInvalid
-	// ErrNotFound means that the requested object does not exist.
-	ErrNotFound = conn.ErrNotFound
-	// ErrGone means that a cursor is too old, or that an exported file was replaced.
-	ErrGone = conn.ErrGone
-	// ErrConflict means that the request conflicts with the current state, for example because a name is taken.
-	ErrConflict = conn.ErrConflict
-	// ErrToken means that a session token is not valid or has expired.
-	ErrToken = conn.ErrToken
-	// ErrApprovalRequired means that the flag or policy is protected, so the change is pending until a second person approves it.
-	ErrApprovalRequired = conn.ErrApprovalRequired
-	// ErrExhausted means that a limit was reached, for example because a shard's request queue is full or a user has too many
-	// sessions. The operation had no effect.
-	ErrExhausted = conn.ErrExhausted
-	// ErrUnauthenticated means that the client's key, token or certificate is missing or not accepted. The operation is
-	// not retried. It had no effect, unless the error is also an ErrOutcomeUnknown.
-	ErrUnauthenticated = conn.ErrUnauthenticated
-	// ErrPermission means that the client's credential lacks a grant. The error message says which one. The operation is not retried.
-	ErrPermission = conn.ErrPermission
-	// ErrHandshake is wrapped together with ErrUnavailable if the client's TLS settings do not match a node's.
-	ErrHandshake = conn.ErrHandshake
-)
+// Collect returns all items of a list, or the first error.
+//
+//	policies, err := client.Collect(c.Limits().ListPolicies(ctx))
+func Collect[T any](list iter.Seq2[T, error]) ([]T, error) {
+	var items []T
+	for item, err := range list {
+		if err != nil {
+			return nil, err
+		}
+		items = append(items, item)
+	}
+	return items, nil
+}
 
 // Client is a connection to a cluster. It is safe for concurrent use. Create one Client per process and close it on shutdown.
 type Client struct {
 	conn     *conn.Conn
-	limits   *limits.Limits
-	sessions *sessions.Sessions
-	flags    *flags.Sets
+	limits   *limits.Service
+	sessions *sessions.Service
+	flags    *flags.Service
 }
 
 // Dial connects to a cluster and waits until a node responds. If no node responds within Config.DialTimeout, the error is an
@@ -147,56 +136,53 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Client{conn: c, limits: limits.New(c), sessions: sessions.New(c, cfg.SessionCache), flags: flags.NewSets(c)}, nil
+	return &Client{conn: c, limits: limits.New(c), sessions: sessions.New(c, &sessions.Options{CacheBytes: cfg.SessionCache}), flags: flags.New(c)}, nil
 }
 
 // Limits returns the API of rate limits.
-func (c *Client) Limits() *limits.Limits { return c.limits }
+func (c *Client) Limits() *limits.Service { return c.limits }
 
 // Sessions returns the API of sessions.
-func (c *Client) Sessions() *sessions.Sessions { return c.sessions }
+func (c *Client) Sessions() *sessions.Service { return c.sessions }
 
 // Links returns the API of short links.
-func (c *Client) Links() *links.Links { return links.New(c.conn) }
+func (c *Client) Links() *links.Service { return links.New(c.conn) }
 
 // Queues returns the API of task queues.
-func (c *Client) Queues() *queues.Queues { return queues.New(c.conn) }
+func (c *Client) Queues() *queues.Service { return queues.New(c.conn) }
 
 // Counters returns the API of counters.
-func (c *Client) Counters() *counters.Counters { return counters.New(c.conn) }
+func (c *Client) Counters() *counters.Service { return counters.New(c.conn) }
 
 // Notifications returns the API of notifications.
-func (c *Client) Notifications() *notifications.Notifications { return notifications.New(c.conn) }
+func (c *Client) Notifications() *notifications.Service { return notifications.New(c.conn) }
 
 // Files returns the API of file uploads.
-func (c *Client) Files() *files.Files { return files.New(c.conn) }
+func (c *Client) Files() *files.Service { return files.New(c.conn) }
 
-// Activity returns the API for the activity events of a project.
-func (c *Client) Activity(project string) *activity.Activity { return activity.New(c.conn, project) }
+// Activity returns the API of activity events.
+func (c *Client) Activity() *activity.Service { return activity.New(c.conn) }
 
-// Metrics returns the time series API. It uses the credential's database if the credential is limited to one, and "default"
-// otherwise. Use metrics.Metrics.In to select another database.
-func (c *Client) Metrics() *metrics.Metrics { return metrics.New(c.conn) }
+// Metrics returns the API of time series.
+func (c *Client) Metrics() *metrics.Service { return metrics.New(c.conn) }
 
-// Suggest returns the API for an autocomplete index.
-func (c *Client) Suggest(index string) *suggest.Index { return suggest.New(c.conn, index) }
+// Suggest returns the API of autocomplete.
+func (c *Client) Suggest() *suggest.Service { return suggest.New(c.conn) }
 
 // Users returns the API that counts, exports and erases the data of a user in all data types.
-func (c *Client) Users() *users.Users { return users.New(c.conn) }
+func (c *Client) Users() *users.Service { return users.New(c.conn) }
 
 // Keys returns the API that manages API keys.
-func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }
+func (c *Client) Keys() *keys.Service { return keys.New(c.conn) }
 
-// Flags returns the feature flags of a project. All calls for the same project and environment return the same value.
-func (c *Client) Flags(project string, options ...flags.Option) *flags.Flags {
-	return c.flags.Get(project, options...)
-}
+// Flags returns the API of feature flags.
+func (c *Client) Flags() *flags.Service { return c.flags }
 
 // Audit returns the API of the audit log.
-func (c *Client) Audit() *audit.Log { return audit.New(c.conn) }
+func (c *Client) Audit() *audit.Service { return audit.New(c.conn) }
 
 // Approvals returns the API for protecting flags and policies, and for approving changes to them.
-func (c *Client) Approvals() *approvals.Approvals { return approvals.New(c.conn) }
+func (c *Client) Approvals() *approvals.Service { return approvals.New(c.conn) }
 
 // Conn returns a connection for gRPC calls that have no method in the SDK. Use it with the generated clients below
 // api/pb. Calls go to any node that can be reached, and are not retried once they have been sent.
@@ -204,10 +190,4 @@ func (c *Client) Conn() grpc.ClientConnInterface { return c.conn }
 
 // Close gives unused leased rate-limit tokens back to the cluster, reports flag usage and closes all connections. Pending operations
 // fail.
-func (c *Client) Close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-	c.limits.Close(ctx)
-	c.flags.Close(ctx)
-	cancel()
-	return c.conn.Close()
-}
+func (c *Client) Close() error { return c.conn.Close() }

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits"
 )
 
-// Connect once, and check the limit before you handle a request.
+// Connect once, set up a rate limit, and check the limit before you handle a request.
 func Example() {
 	ctx := context.Background()
 
@@ -22,8 +22,16 @@ func Example() {
 	}
 	defer c.Close()
 
+	_, err = c.Limits().CreatePolicy(ctx, "orders-api", limits.PolicyConfig{Limit: 2, Window: time.Hour})
+	if err != nil {
+		log.Fatal(err)
+	}
+	if err := c.Limits().Assign(ctx, "orders-api", []string{"acme"}, nil); err != nil {
+		log.Fatal(err)
+	}
+
 	for range 3 {
-		d, err := c.Limits().Check(ctx, limits.Request{Client: "alice", Resource: "/orders"})
+		d, err := c.Limits().Check(ctx, limits.Request{Client: "acme", Resource: "/orders"})
 		if err != nil {
 			log.Fatal(err)
 		}
@@ -58,7 +66,7 @@ func ExampleDial() {
 	// Prints: allowed: true unlimited: true
 }
 
-// Use a generated gRPC client directly, here to create and delete a policy.
+// Use a generated gRPC client for a call that has no method in the SDK, here to read the history of a policy.
 func ExampleClient_Conn() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
@@ -67,18 +75,17 @@ func ExampleClient_Conn() {
 	}
 	defer c.Close()
 
-	policies := limitspb.NewPoliciesClient(c.Conn())
-	p, err := policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
-		Name: "api", Algorithm: "token_bucket", RateLimit: 100, TimeWindow: 60, OnUnavailable: "allow",
-	})
+	_, err = c.Limits().CreatePolicy(ctx, "partner-api", limits.PolicyConfig{Limit: 100, Window: time.Minute})
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(p.Name, "gives", p.RateLimit, "tokens in", p.TimeWindow, "seconds")
 
-	_, err = policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: p.PolicyId})
+	history, err := limitspb.NewPoliciesClient(c.Conn()).PolicyHistory(ctx, &limitspb.PolicyHistoryRequest{PolicyId: "partner-api"})
 	if err != nil {
 		log.Fatal(err)
 	}
-	// Prints: api gives 100 tokens in 60 seconds
+	for _, change := range history.Changes {
+		fmt.Println("revision", change.Revision, change.Action)
+	}
+	// Prints: revision 1 create
 }

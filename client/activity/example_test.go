@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"time"
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/activity"
@@ -17,21 +18,70 @@ func Example() {
 	}
 	defer c.Close()
 
-	shop := c.Activity("shop")
-	project, err := shop.Put(ctx, nil)
+	// Create the project once, when the service is deployed.
+	_, err = c.Activity().PutProject(ctx, "bookshop", activity.ProjectConfig{}, nil)
 	if err != nil {
 		log.Print(err)
 		return
 	}
-	fmt.Println("give Segment's client the write key", project.WriteKey)
 
-	resp, err := shop.Query(ctx, &activity.Query{Kind: activity.Funnel, Steps: []*activity.Step{
-		{Event: "Signed Up"},
-		{Event: "Order Completed", Filters: []*activity.Filter{activity.Where("properties.total", "gt", "20")}},
-	}})
+	shop := c.Activity().Project("bookshop")
+	earlier := time.Now().Add(-time.Hour)
+	err = shop.Track(ctx,
+		activity.Action{User: "ann", Event: "Signed Up", At: earlier},
+		activity.Action{User: "bob", Event: "Signed Up", At: earlier},
+		activity.Action{User: "ann", Event: "Order Completed", Properties: map[string]any{"total": 35}},
+		activity.Action{User: "bob", Event: "Order Completed", Properties: map[string]any{"total": 9}},
+	)
 	if err != nil {
 		log.Print(err)
 		return
 	}
-	fmt.Println("people at each step:", resp.Funnel[0].People)
+
+	isLarge := activity.Filter{Field: "properties.total", Op: activity.GreaterThan, Value: "20"}
+	result, err := shop.Query(ctx, activity.Query{
+		Kind:  activity.Funnel,
+		Steps: []activity.Step{{Event: "Signed Up"}, {Event: "Order Completed", Filters: []activity.Filter{isLarge}}},
+	})
+	if err != nil {
+		log.Print(err)
+		return
+	}
+	fmt.Println("people at each step:", result.Funnel[0].People)
+	// Prints: people at each step: [2 1]
+}
+
+func ExampleProject_GetPerson() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	// This project keeps events for 90 days, and never stores e-mail addresses.
+	config := activity.ProjectConfig{Retention: new(90 * 24 * time.Hour), DropProperties: []string{"email"}}
+	_, err = c.Activity().PutProject(ctx, "forum", config, nil)
+	if err != nil {
+		log.Print(err)
+		return
+	}
+
+	forum := c.Activity().Project("forum")
+	properties := map[string]any{"plan": "pro", "email": "ann@example.com"}
+	err = forum.Track(ctx, activity.Action{User: "ann", Event: "Subscribed", Properties: properties})
+	if err != nil {
+		log.Print(err)
+		return
+	}
+
+	person, err := forum.GetPerson(ctx, "ann", &activity.PersonOptions{IDKind: activity.UserID})
+	if err != nil {
+		log.Print(err)
+		return
+	}
+	for _, event := range person.Events {
+		fmt.Printf("%s %s\n", event.Name, event.Properties)
+	}
+	// Prints: Subscribed {"plan":"pro"}
 }

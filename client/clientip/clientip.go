@@ -1,8 +1,14 @@
-// Package clientip determines the client IP address of an HTTP request, even behind proxies.
+// Package clientip determines the client IP address of an HTTP request, even behind proxies. Rate limits and sessions need that
+// address, and a client must not be able to choose it.
+//
+// Without a proxy, use [Connection]. Behind proxies, use [XForwardedFor] or [Forwarded], depending on the header that they write, and
+// name their networks:
 //
 //	ip := clientip.XForwardedFor(netip.MustParsePrefix("10.0.0.0/8"))
 //	limited := httplimit.New(c.Limits(), httplimit.ByNetwork(ip)).Wrap(handler)
-//	guard.IP = ip // guard is from package httpsession
+//
+// Only addresses that these proxies have added are trusted, so a forged header has no effect. Package httpsession accepts the same
+// function. Nothing in this package calls the cluster.
 package clientip
 
 import (

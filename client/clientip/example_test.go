@@ -16,3 +16,12 @@ func Example() {
 	fmt.Println(ipOf(r))
 	// Output: 203.0.113.7
 }
+
+// All addresses of an IPv6 network count as one client.
+func ExampleNetwork() {
+	fmt.Println(clientip.Network("2001:db8:1:2:3:4:5:6", 64))
+	fmt.Println(clientip.Network("203.0.113.7", 64))
+	// Output:
+	// 2001:db8:1:2::
+	// 203.0.113.7
+}

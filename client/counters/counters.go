@@ -1,13 +1,26 @@
-// Package counters provides atomic signed 64-bit counters. To use it, call client.Client.Counters.
+// Package counters provides atomic signed 64-bit counters, for stock levels, sequence numbers and counts of attempts. Get a [Service]
+// from client.Client.Counters.
 //
-// A counter that does not exist has the value 0. A key has 1 to 512 bytes of UTF-8 without control characters. Every
-// change takes effect exactly once, even if the SDK retries it.
+//	views, err := c.Counters().Add(ctx, "views/home", 1, nil)
+//
+//	sale, err := c.Counters().Add(ctx, "stock/lamp", -1, &counters.AddOptions{Min: new(int64(0))})
+//	if err == nil && !sale.Applied {
+//		// sold out
+//	}
+//
+// Counters need no setup: one that does not exist has the value 0. A key has 1 to 512 bytes of UTF-8 without control characters.
+//
+// Every change takes effect exactly once, even if the SDK retries it, and a read sees all changes that were acknowledged before it. To
+// limit a rate instead of a total, see package limits.
 package counters
 
 import (
 	"context"
+	"fmt"
 	"iter"
 	"time"
+
+	"google.golang.org/grpc"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/counters"
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -28,90 +41,119 @@ type Change struct {
 	Applied bool
 }
 
-// AddOption configures a call of Add. The options are Min, Max and TTL.
-type AddOption interface{ setAdd(*pb.AddRequest) }
-
-// SetOption configures a call of Set. The options are IfValue and TTL.
-type SetOption interface{ setSet(*pb.SetRequest) }
-
-type (
-	// Min lets Add change the counter only if the sum is at least this value.
-	Min int64
-	// Max lets Add change the counter only if the sum is at most this value.
-	Max int64
-	// IfValue lets Set change the counter only if it has this value. 0 also matches a counter that does not exist.
-	IfValue int64
-	// TTL is the time from the creation of a counter to its expiry. 0 means never. Add uses it only if it creates the counter.
+// AddOptions are the optional arguments of [Service.Add].
+type AddOptions struct {
+	// Min and Max are inclusive bounds for the sum. If it is outside them, the counter is unchanged and Change.Applied is false.
+	Min, Max *int64
+	// TTL is the time until the counter expires, in whole milliseconds. It applies only if this call creates the counter. By default,
+	// the counter does not expire.
 	TTL time.Duration
-)
+}
 
-func (v Min) setAdd(req *pb.AddRequest)     { req.Min = new(int64(v)) }
-func (v Max) setAdd(req *pb.AddRequest)     { req.Max = new(int64(v)) }
-func (d TTL) setAdd(req *pb.AddRequest)     { req.Ttl = time.Duration(d).Seconds() }
-func (d TTL) setSet(req *pb.SetRequest)     { req.Ttl = time.Duration(d).Seconds() }
-func (v IfValue) setSet(req *pb.SetRequest) { req.IfValue = new(int64(v)) }
+// SetOptions are the optional arguments of [Service.Set].
+type SetOptions struct {
+	// IfValue makes the call a compare-and-swap: if the counter has another value, it is unchanged and Change.Applied is false. 0 also
+	// matches a counter that does not exist.
+	IfValue *int64
+	// TTL is the time until the counter expires, in whole milliseconds. By default, it does not expire, even if it had a TTL before.
+	TTL time.Duration
+}
 
-// Counters is the client for counters. It is safe for concurrent use.
-type Counters struct{ c *conn.Conn }
+// ListOptions are the optional arguments of [Service.List].
+type ListOptions struct {
+	// Prefix selects the counters whose keys begin with it.
+	Prefix string
+}
 
-// New is called by package client. Applications use client.Client.Counters instead.
-func New(c *conn.Conn) *Counters { return &Counters{c} }
+// Service reads and changes counters. It is safe for concurrent use.
+type Service struct{ c *conn.Conn }
+
+// New returns the service for the result of client.Client.Conn. Applications call client.Client.Counters instead.
+func New(cc grpc.ClientConnInterface) *Service { return &Service{c: conn.Of(cc)} }
 
 func op(number uint32) conn.Op { return conn.Op{Type: pb.TypeID, Number: number} }
 
 // Add adds delta, which may be negative, and creates the counter if there is none. If the sum does not fit into an int64,
-// nothing changes and the error is an ErrConflict.
-func (c *Counters) Add(ctx context.Context, key string, delta int64, options ...AddOption) (Change, error) {
-	req := &pb.AddRequest{Key: key, Delta: &delta}
-	for _, o := range options {
-		o.setAdd(req)
+// nothing changes and the error is a client.ErrConflict.
+func (s *Service) Add(ctx context.Context, key string, delta int64, opts *AddOptions) (Change, error) {
+	if opts == nil {
+		opts = &AddOptions{}
 	}
-	return c.change(ctx, pb.OpAdd, req)
+	if err := checkTTL(opts.TTL); err != nil {
+		return Change{}, err
+	}
+
+	return s.change(ctx, pb.OpAdd, &pb.AddRequest{Key: key, Delta: &delta, Min: opts.Min, Max: opts.Max, Ttl: opts.TTL.Seconds()})
 }
 
-// Set replaces a counter, including its TTL.
-func (c *Counters) Set(ctx context.Context, key string, value int64, options ...SetOption) (Change, error) {
-	req := &pb.SetRequest{Key: key, Value: &value}
-	for _, o := range options {
-		o.setSet(req)
+// Set creates or replaces a counter, including its TTL.
+func (s *Service) Set(ctx context.Context, key string, value int64, opts *SetOptions) (Change, error) {
+	if opts == nil {
+		opts = &SetOptions{}
 	}
-	return c.change(ctx, pb.OpSet, req)
+	if err := checkTTL(opts.TTL); err != nil {
+		return Change{}, err
+	}
+
+	return s.change(ctx, pb.OpSet, &pb.SetRequest{Key: key, Value: &value, IfValue: opts.IfValue, Ttl: opts.TTL.Seconds()})
 }
 
-func (c *Counters) change(ctx context.Context, number uint32, req conn.RoutedRequest) (Change, error) {
-	resp, err := conn.Do[pb.Change](ctx, c.c, op(number), req)
+// checkTTL rejects a TTL that the cluster would round. conn.Whole does not fit, because its milliseconds end at 49 days.
+func checkTTL(ttl time.Duration) error {
+	if ttl%time.Millisecond != 0 {
+		return fmt.Errorf("%w: TTL is %v, but must be a multiple of 1ms", conn.ErrInvalid, ttl)
+	}
+	return nil
+}
+
+func (s *Service) change(ctx context.Context, number uint32, req conn.RoutedRequest) (Change, error) {
+	resp, err := conn.Do[pb.Change](ctx, s.c, op(number), req)
 	if err != nil {
 		return Change{}, err
 	}
-	return Change{Counter{req.RoutingKey(), resp.Value, conn.TimeOf(resp.ExpiresAt)}, resp.Applied}, nil
+
+	counter := Counter{Key: req.RoutingKey(), Value: resp.Value, ExpiresAt: conn.TimeOf(resp.ExpiresAt)}
+	return Change{Counter: counter, Applied: resp.Applied}, nil
 }
 
-// Get returns a counter. The read is linearizable: it reflects every change that was acknowledged before the call.
-func (c *Counters) Get(ctx context.Context, key string) (Counter, error) {
-	resp, err := conn.Do[pb.Counter](ctx, c.c, op(pb.OpGet), &pb.GetRequest{Key: key})
-	return counterOf(resp), err
+// Get returns a counter. A counter that does not exist or has expired has the value 0, which is not an error. The read is
+// linearizable: it reflects every change that was acknowledged before the call.
+func (s *Service) Get(ctx context.Context, key string) (*Counter, error) {
+	resp, err := conn.Do[pb.Counter](ctx, s.c, op(pb.OpGet), &pb.GetRequest{Key: key})
+	if err != nil {
+		return nil, err
+	}
+	return counterOf(resp), nil
 }
 
-// Delete deletes a counter, and reports whether there was one.
-func (c *Counters) Delete(ctx context.Context, key string) (deleted bool, _ error) {
-	resp, err := conn.Do[pb.DeleteResponse](ctx, c.c, op(pb.OpDelete), &pb.DeleteRequest{Key: key})
-	return resp.GetDeleted(), err
+// Delete removes a counter. If it does not exist or has expired, the error is a client.ErrNotFound.
+func (s *Service) Delete(ctx context.Context, key string) error {
+	resp, err := conn.Do[pb.DeleteResponse](ctx, s.c, op(pb.OpDelete), &pb.DeleteRequest{Key: key})
+	if err != nil {
+		return err
+	}
+
+	if !resp.Deleted {
+		return fmt.Errorf("%w: the counter does not exist", conn.ErrNotFound)
+	}
+	return nil
 }
 
-// List yields the counters whose keys begin with prefix, ordered by key. It reads one page at a time, so the result is not a
-// consistent snapshot. Iteration stops after an error.
-func (c *Counters) List(ctx context.Context, prefix string) iter.Seq2[Counter, error] {
+// List yields counters, ordered by key. It reads one page at a time, so the result is not a consistent snapshot.
+func (s *Service) List(ctx context.Context, opts *ListOptions) iter.Seq2[*Counter, error] {
+	var prefix string
+	if opts != nil {
+		prefix = opts.Prefix
+	}
+
 	all := conn.Pages("", func(token string) ([]*pb.Counter, string, error) {
 		req := &pb.ListRequest{Prefix: prefix, PageSize: 1000, PageToken: token}
-		resp, err := pb.NewCountersClient(c.c.Retrying()).List(ctx, req)
+		resp, err := pb.NewCountersClient(s.c.Retrying()).List(ctx, req)
 		return resp.GetCounters(), resp.GetNextPageToken(), err
 	})
-
-	return func(yield func(Counter, error) bool) {
-		all(func(counter *pb.Counter, err error) bool { return yield(counterOf(counter), err) })
-	}
+	return conn.Convert(all, counterOf)
 }
 
-func counterOf(c *pb.Counter) Counter {
-	return Counter{c.GetKey(), c.GetValue(), conn.TimeOf(c.GetExpiresAt())}
+func counterOf(c *pb.Counter) *Counter {
+	return &Counter{Key: c.Key, Value: c.Value, ExpiresAt: conn.TimeOf(c.ExpiresAt)}
 }

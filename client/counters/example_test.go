@@ -2,6 +2,7 @@ package counters_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"time"
@@ -10,7 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/counters"
 )
 
-func ExampleCounters() {
+// A lower bound keeps a shop from selling more than it has.
+func Example() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {
@@ -18,17 +20,92 @@ func ExampleCounters() {
 	}
 	defer c.Close()
 
-	// Sell a lamp, unless none is left.
-	sale, err := c.Counters().Add(ctx, "stock/lamp", -1, counters.Min(0))
-	if err != nil {
-		log.Print(err)
-		return
+	if _, err := c.Counters().Set(ctx, "stock/lamp", 2, nil); err != nil {
+		log.Fatal(err)
 	}
-	fmt.Println("sold:", sale.Applied, "left:", sale.Value)
 
-	// Allow five attempts in the 15 minutes after the first one.
-	attempt, err := c.Counters().Add(ctx, "attempts/alice", 1, counters.Max(5), counters.TTL(15*time.Minute))
-	if err == nil && !attempt.Applied {
-		fmt.Println("try again at", attempt.ExpiresAt)
+	for range 3 {
+		sale, err := c.Counters().Add(ctx, "stock/lamp", -1, &counters.AddOptions{Min: new(int64(0))})
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println("sold:", sale.Applied, "left:", sale.Value)
 	}
+	// Prints:
+	// sold: true left: 1
+	// sold: true left: 0
+	// sold: false left: 0
+}
+
+// Allow two attempts in the 15 minutes after the first one.
+func ExampleService_Add() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	opts := &counters.AddOptions{Max: new(int64(2)), TTL: 15 * time.Minute}
+	for range 3 {
+		attempt, err := c.Counters().Add(ctx, "attempts/alice", 1, opts)
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println("allowed:", attempt.Applied)
+	}
+	// Prints:
+	// allowed: true
+	// allowed: true
+	// allowed: false
+}
+
+// A deleted counter reads as 0, but cannot be deleted again.
+func ExampleService_Delete() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	if _, err := c.Counters().Add(ctx, "drafts/alice", 7, nil); err != nil {
+		log.Fatal(err)
+	}
+	if err := c.Counters().Delete(ctx, "drafts/alice"); err != nil {
+		log.Fatal(err)
+	}
+
+	counter, err := c.Counters().Get(ctx, "drafts/alice")
+	if err != nil {
+		log.Fatal(err)
+	}
+	err = c.Counters().Delete(ctx, "drafts/alice")
+	fmt.Println(counter.Value, errors.Is(err, client.ErrNotFound))
+	// Prints: 0 true
+}
+
+func ExampleService_List() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	for _, key := range []string{"votes/yes", "votes/no", "votes/yes"} {
+		if _, err := c.Counters().Add(ctx, key, 1, nil); err != nil {
+			log.Fatal(err)
+		}
+	}
+
+	for counter, err := range c.Counters().List(ctx, &counters.ListOptions{Prefix: "votes/"}) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println(counter.Key, counter.Value)
+	}
+	// Prints:
+	// votes/no 1
+	// votes/yes 2
 }

@@ -23,7 +23,7 @@ import (
 const respond503 = -1
 
 // clientWithDelays returns a client whose nth HTTP request gets its response after delays[n], regardless of the URL.
-func clientWithDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
+func clientWithDelays(t *testing.T, urls []string, delays []time.Duration) *files.Service {
 	var requests atomic.Int32
 	web := memnet.Listen(1 << 16)
 
@@ -58,12 +58,12 @@ func clientWithDelays(t *testing.T, urls []string, delays []time.Duration) *file
 }
 
 func TestTransferFailsOverEarlyFromUnresponsiveNode(t *testing.T) {
-	transfers := map[string]func(context.Context, *files.Files) error{
-		"sending": func(ctx context.Context, api *files.Files) error {
+	transfers := map[string]func(context.Context, *files.Service) error{
+		"sending": func(ctx context.Context, api *files.Service) error {
 			return api.PutDerived(ctx, "id", "name", strings.NewReader("content"), 7)
 		},
-		"receiving": func(ctx context.Context, api *files.Files) error {
-			content, err := api.Open(ctx, "id")
+		"receiving": func(ctx context.Context, api *files.Service) error {
+			content, err := api.Open(ctx, "id", nil)
 			if err != nil {
 				return err
 			}
@@ -121,7 +121,7 @@ func TestTransferWithMalformedCredentialIsUnauthenticated(t *testing.T) {
 		defer c.Close()
 
 		malformed.Store(true)
-		if _, err := c.Files().Open(t.Context(), "id"); !errors.Is(err, client.ErrUnauthenticated) {
+		if _, err := c.Files().Open(t.Context(), "id", nil); !errors.Is(err, client.ErrUnauthenticated) {
 			t.Errorf("Open() = %v, want ErrUnauthenticated", err)
 		}
 	})

@@ -1,155 +1,239 @@
-// Package files uploads, downloads and manages files. To use it, call client.Client.Files.
-//
-// Content is transferred over the nodes' HTTP ports, with the client's credential and TLS settings; see client.Config.HTTPURLs.
-// Uploads and downloads fail over to another node automatically.
 package files
 
 import (
 	"context"
-	"iter"
 	"time"
 
-	"google.golang.org/protobuf/proto"
+	"google.golang.org/grpc"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// The messages of the API. api/proto/holdfast/files describes their fields.
-type (
-	// File describes a file.
-	File = pb.FileInfo
-	// Space is a named container for files, with settings such as a quota, allowed content types and processing steps.
-	Space = pb.FileSpace
-	// ImageSize describes a derived image.
-	ImageSize = pb.ImageSize
-	// Usage reports how many files and bytes a space stores.
-	Usage = pb.FileUsage
-	// Share is a secret download URL for a file, similar to a presigned URL.
-	Share = pb.FileShare
-	// Ticket is a short-lived signed token for one user's browser.
-	Ticket = pb.FileTicket
-	// Query selects the files of a space.
-	Query = pb.ListFilesRequest
-	// Update specifies the fields of a file to replace or clear.
-	Update = pb.UpdateFileRequest
-	// Report is the result of a processing step, such as a virus scan or thumbnail generation.
-	Report = pb.FileStepReport
-	// Task is the JSON payload of a task in Queue.
-	Task = pb.Task
-)
-
-// Queue is the name of the task queue for all processing steps. A task's type is the name of its step.
-const Queue = pb.Queue
-
-// The values of File.State.
-const (
-	Uploading  = pb.Uploading
-	Processing = pb.Processing
-	Ready      = pb.Ready
-	Refused    = pb.Refused
-)
-
-// Files is the client for files. It is safe for concurrent use.
-type Files struct {
+// Service manages spaces, and acts on files by their id. It is safe for concurrent use.
+type Service struct {
 	c   *conn.Conn
-	api pb.FilesClient
+	api filespb.FilesClient
 }
 
-// New is called by package client. Applications use client.Client.Files instead.
-func New(c *conn.Conn) *Files { return &Files{c, pb.NewFilesClient(c.Retrying())} }
-
-// PutSpace creates a space, or changes the settings that are given. To empty a list, name it in Clear. If Revision is set, the
-// space must have that revision, or the error is an ErrConflict.
-func (f *Files) PutSpace(ctx context.Context, space *Space) (*Space, error) {
-	return f.api.PutSpace(ctx, space)
+// New returns the Service for the result of client.Client.Conn. Applications call client.Client.Files instead.
+func New(cc grpc.ClientConnInterface) *Service {
+	c := conn.Of(cc)
+	return &Service{c: c, api: filespb.NewFilesClient(c.Retrying())}
 }
 
-// Space returns the settings of a space.
-func (f *Files) Space(ctx context.Context, name string) (*Space, error) {
-	return f.api.GetSpace(ctx, &pb.FileSpaceRequest{Space: name})
+// State is the stage of a file's lifecycle.
+type State string
+
+// The states of a file.
+const (
+	Uploading  State = filespb.Uploading  // content is still missing
+	Processing State = filespb.Processing // a processing step has no result yet
+	Ready      State = filespb.Ready      // every processing step has a result
+	Refused    State = filespb.Refused    // the file was rejected because of its type, its digest or a virus
+)
+
+// File describes a file. Use [Service.Open] to read its content.
+type File struct {
+	ID    string
+	Space string
+	Name  string
+	// Owner is the user who can manage the file with a ticket.
+	Owner string
+	// Size is in bytes. It is 0 while the uploader has not declared the length.
+	Size int64
+	// Offset is the number of bytes received so far.
+	Offset int64
+	// SHA256 is the digest of the content, in hex. For a file that was concatenated from partial uploads, it is empty until a worker
+	// has computed it.
+	SHA256 string
+	// ContentType is detected from the first bytes of the content.
+	ContentType string
+
+	State State
+	// Reason says why a Refused file was rejected.
+	Reason string
+	// Scan is the result of the virus scan: Waiting, Clean, Infected or Unscanned. It is empty if the file has no "scan" step.
+	Scan    StepState
+	Steps   []Step
+	Derived []DerivedFile
+
+	// Metadata merges the uploader's metadata with that of the processing steps, which takes precedence.
+	Metadata map[string]string
+	Tags     []string
+	// Readers are the users who may read the file with their tickets.
+	Readers []string
+	// Shares are the shares that can still be used, without their URLs.
+	Shares []Share
+	// URL is the download URL. Unless the space is public, it needs a credential.
+	URL string
+
+	CreatedAt time.Time
+	// ExpiresAt is when the file will be deleted. It is zero if the file does not expire.
+	ExpiresAt time.Time
+	// RetainUntil is the time before which the file cannot be deleted, or zero.
+	RetainUntil time.Time
 }
 
-// Spaces yields the spaces that the client may read, ordered by name. Iteration stops after an error.
-func (f *Files) Spaces(ctx context.Context) iter.Seq2[*Space, error] {
-	return conn.Pages("", func(token string) ([]*Space, string, error) {
-		resp, err := f.api.ListSpaces(ctx, &pb.ListFileSpacesRequest{PageToken: token})
-		return resp.GetSpaces(), resp.GetNextPageToken(), err
-	})
+func fileOf(info *filespb.FileInfo) *File {
+	file := &File{
+		ID:          info.FileId,
+		Space:       info.Space,
+		Name:        info.Name,
+		Owner:       info.Owner,
+		Size:        info.Size,
+		Offset:      info.Offset,
+		SHA256:      info.Sha256,
+		ContentType: info.ContentType,
+		State:       State(info.State),
+		Reason:      info.Reason,
+		Scan:        StepState(info.Scan),
+		Metadata:    info.Metadata,
+		Tags:        info.Tags,
+		Readers:     info.Readers,
+		URL:         info.Url,
+		CreatedAt:   conn.TimeOf(info.CreatedAt),
+		ExpiresAt:   conn.TimeOf(info.ExpiresAt),
+		RetainUntil: conn.TimeOf(info.RetainUntil),
+	}
+
+	for _, s := range info.Steps {
+		file.Steps = append(file.Steps, Step{Name: s.Name, State: StepState(s.State), Reason: s.Reason, TaskID: s.TaskId})
+	}
+	for _, d := range info.Derived {
+		file.Derived = append(file.Derived, DerivedFile{Name: d.Name, Size: d.Size, ContentType: d.ContentType, URL: d.Url})
+	}
+	for _, share := range info.Shares {
+		file.Shares = append(file.Shares, *shareOf(share))
+	}
+	return file
 }
 
-// DeleteSpace deletes a space. If it has files, the error is an ErrConflict.
-func (f *Files) DeleteSpace(ctx context.Context, name string) error {
-	_, err := f.api.DeleteSpace(ctx, &pb.DeleteFileSpaceRequest{Space: name})
+// Get returns the description of a file. The error is client.ErrNotFound if the file does not exist, or if the client has no access
+// to its space.
+func (s *Service) Get(ctx context.Context, id string) (*File, error) {
+	info, err := s.api.GetFile(ctx, &filespb.FileRequest{FileId: id})
+	if err != nil {
+		return nil, err
+	}
+	return fileOf(info), nil
+}
+
+// UpdateOptions are the fields that [Service.Update] replaces. A nil field keeps its value. An empty slice or map that is not nil, or
+// a pointer to the zero time, removes the value.
+type UpdateOptions struct {
+	Name     *string
+	Tags     []string
+	Metadata map[string]string
+	// Readers are the users who may read the file with their tickets.
+	Readers []string
+	// ExpiresAt is when the file will be deleted.
+	ExpiresAt *time.Time
+	// RetainUntil is the time before which the file cannot be deleted. Only an admin can move it earlier.
+	RetainUntil *time.Time
+}
+
+func (o *UpdateOptions) request(id string) *filespb.UpdateFileRequest {
+	req := &filespb.UpdateFileRequest{
+		FileId:      id,
+		Name:        o.Name,
+		Tags:        o.Tags,
+		Metadata:    o.Metadata,
+		Readers:     o.Readers,
+		ExpiresAt:   conn.Timestamp(valueOf(o.ExpiresAt)),
+		RetainUntil: conn.Timestamp(valueOf(o.RetainUntil)),
+	}
+
+	// On the wire, an empty value is the same as an absent one, so the request names the fields to remove.
+	if isEmptied(o.Tags) {
+		req.Clear = append(req.Clear, "tags")
+	}
+	if o.Metadata != nil && len(o.Metadata) == 0 {
+		req.Clear = append(req.Clear, "metadata")
+	}
+	if isEmptied(o.Readers) {
+		req.Clear = append(req.Clear, "readers")
+	}
+	if o.ExpiresAt != nil && o.ExpiresAt.IsZero() {
+		req.Clear = append(req.Clear, "expires_at")
+	}
+	if o.RetainUntil != nil && o.RetainUntil.IsZero() {
+		req.Clear = append(req.Clear, "retain_until")
+	}
+	return req
+}
+
+// Update changes the given fields of a file. If no field is given, the error is client.ErrInvalid.
+func (s *Service) Update(ctx context.Context, id string, opts *UpdateOptions) (*File, error) {
+	o := valueOf(opts)
+	info, err := s.api.UpdateFile(ctx, o.request(id))
+	if err != nil {
+		return nil, err
+	}
+	return fileOf(info), nil
+}
+
+// Delete deletes a file with its shares and derived files. Before the file's RetainUntil, the error is client.ErrConflict.
+func (s *Service) Delete(ctx context.Context, id string) error {
+	_, err := s.api.DeleteFile(ctx, &filespb.FileRequest{FileId: id})
 	return err
 }
 
-// DeleteSpaceIfRevision is like DeleteSpace, but returns an ErrConflict unless the space has the given revision.
-func (f *Files) DeleteSpaceIfRevision(ctx context.Context, name string, revision uint32) error {
-	_, err := f.api.DeleteSpace(ctx, &pb.DeleteFileSpaceRequest{Space: name, Revision: &revision})
+// Share is a secret download URL for one file, like a presigned URL.
+type Share struct {
+	ID string
+	// URL needs no credential. Only [Service.CreateShare] returns it.
+	URL       string
+	ExpiresAt time.Time
+	// MaxDownloads is 0 if there is no limit.
+	MaxDownloads uint32
+	// Downloads is the number of downloads so far. They are counted only if there is a limit.
+	Downloads uint32
+}
+
+func shareOf(share *filespb.FileShare) *Share {
+	return &Share{
+		ID:           share.ShareId,
+		URL:          share.Url,
+		ExpiresAt:    conn.TimeOf(share.ExpiresAt),
+		MaxDownloads: share.MaxDownloads,
+		Downloads:    share.Downloads,
+	}
+}
+
+// ShareOptions are the options of [Service.CreateShare].
+type ShareOptions struct {
+	// ExpiresIn is the lifetime of the share. The default is a day.
+	ExpiresIn time.Duration
+	// MaxDownloads limits the number of GET requests, including range requests. By default, there is no limit.
+	MaxDownloads uint32
+}
+
+// CreateShare creates a secret download URL for a file.
+func (s *Service) CreateShare(ctx context.Context, fileID string, opts *ShareOptions) (*Share, error) {
+	o := valueOf(opts)
+	req := &filespb.CreateFileShareRequest{FileId: fileID, ExpiresIn: o.ExpiresIn.Seconds(), MaxDownloads: o.MaxDownloads}
+	share, err := s.api.CreateShare(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	return shareOf(share), nil
+}
+
+// DeleteShare revokes a share. Once it returns, no new download can start from the share's URL. Deleting a missing share is not an
+// error, but if the file is missing, the error is client.ErrNotFound.
+func (s *Service) DeleteShare(ctx context.Context, fileID, shareID string) error {
+	_, err := s.api.DeleteShare(ctx, &filespb.FileShareRequest{FileId: fileID, ShareId: shareID})
 	return err
 }
 
-// Usage returns a space's storage usage and its daily upload totals for the last 30 days.
-func (f *Files) Usage(ctx context.Context, space string) (*Usage, error) {
-	return f.api.GetUsage(ctx, &pb.FileSpaceRequest{Space: space})
+// valueOf returns *p, or the zero value if p is nil.
+func valueOf[T any](p *T) (value T) {
+	if p != nil {
+		value = *p
+	}
+	return value
 }
 
-// Ticket returns a token that lets a user upload to a space and manage their own files there. A lifetime of 0 means an hour.
-// maxBytes limits the size of each file; with 0, only the limit of the space applies.
-func (f *Files) Ticket(ctx context.Context, space, user string, lifetime time.Duration, maxBytes int64) (*Ticket, error) {
-	req := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), MaxBytes: maxBytes}
-	return f.api.CreateTicket(ctx, req)
-}
-
-// ReadOnlyTicket is like Ticket, but the token can only list and download files. Use it in URLs, such as those of images.
-func (f *Files) ReadOnlyTicket(ctx context.Context, space, user string, lifetime time.Duration) (*Ticket, error) {
-	req := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), ReadOnly: true}
-	return conn.RequireReadOnly(f.api.CreateTicket(ctx, req))
-}
-
-// Get returns a file's metadata. Use Open to read its content.
-func (f *Files) Get(ctx context.Context, id string) (*File, error) {
-	return f.api.GetFile(ctx, &pb.FileRequest{FileId: id})
-}
-
-// List yields the files that match a query, newest first. It reads one page at a time, so the result is not a consistent snapshot.
-// Iteration stops after an error.
-func (f *Files) List(ctx context.Context, req *Query) iter.Seq2[*File, error] {
-	return conn.Pages(req.PageToken, func(token string) ([]*File, string, error) {
-		page := proto.CloneOf(req)
-		page.PageToken = token
-		resp, err := f.api.ListFiles(ctx, page)
-		return resp.GetFiles(), resp.GetNextPageToken(), err
-	})
-}
-
-// Update replaces the fields that are set in u, and clears those named in u.Clear.
-func (f *Files) Update(ctx context.Context, u *Update) (*File, error) {
-	return f.api.UpdateFile(ctx, u)
-}
-
-// Delete deletes a file with its share URLs and derived files. If the file's RetainUntil time has not passed, the error is an
-// ErrConflict.
-func (f *Files) Delete(ctx context.Context, id string) error {
-	_, err := f.api.DeleteFile(ctx, &pb.FileRequest{FileId: id})
-	return err
-}
-
-// Share creates a secret download URL for a file. A lifetime of 0 means one day. downloads limits how often the URL can be used; 0
-// means unlimited.
-func (f *Files) Share(ctx context.Context, id string, lifetime time.Duration, downloads uint32) (*Share, error) {
-	req := &pb.CreateFileShareRequest{FileId: id, ExpiresIn: lifetime.Seconds(), MaxDownloads: downloads}
-	return f.api.CreateShare(ctx, req)
-}
-
-// Unshare revokes a share URL. Once Unshare returns, no new download can start from that URL.
-func (f *Files) Unshare(ctx context.Context, id, share string) error {
-	_, err := f.api.DeleteShare(ctx, &pb.FileShareRequest{FileId: id, ShareId: share})
-	return err
-}
-
-// Report stores the result of a processing step and returns the updated file. Once a step has a result, later reports are ignored.
-func (f *Files) Report(ctx context.Context, r *Report) (*File, error) {
-	return f.api.ReportStep(ctx, r)
-}
+// isEmptied reports whether list asks to remove all stored items. A nil list keeps them.
+func isEmptied[T any](list []T) bool { return list != nil && len(list) == 0 }

@@ -14,13 +14,14 @@ import (
 	"strings"
 	"sync/atomic"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// UploadOptions describe a new file. All fields are optional.
+// UploadOptions describe a new file.
 type UploadOptions struct {
+	// Name is the file name that downloads suggest. It need not be unique.
 	Name string
 	// Owner is the user who can manage the file with a ticket.
 	Owner string
@@ -29,26 +30,28 @@ type UploadOptions struct {
 	// SHA256 is the expected digest of the content in hex. The file is rejected if its digest differs.
 	SHA256 string
 	// Key is an idempotency key that lets a later call, even from another process, resume the upload. Calls with the same
-	// credential and key must have the same arguments and content. If the file was deleted, they fail with ErrNotFound until the
-	// key expires after a day.
+	// credential and key must have the same arguments and content. If the file was deleted, they fail with client.ErrNotFound
+	// until the key expires after a day.
 	Key string
 	// Progress is called with the total number of bytes sent, possibly from another goroutine. The total can decrease when the upload
 	// resumes after a failure.
 	Progress func(sent int64)
 }
 
-// Upload stores size bytes of content as a new file in a space. After a failure it resumes at any node, and gives up only when
+// Upload stores size bytes of content as a new file in the space. After a failure it resumes at any node, and gives up only when
 // no byte was stored for client.Config.Timeout. The file may still be Processing when Upload returns.
 //
-// The error matches ErrExhausted if the file is too large or exceeds the quota, and ErrInvalid if its type or digest is rejected.
-func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, size int64, o UploadOptions) (*File, error) {
-	u := &upload{transfer: f.c.NewTransfer(), content: content, size: size, progress: o.Progress}
+// The error is client.ErrExhausted if the file is too large or exceeds the quota, and client.ErrInvalid if its type or digest is
+// rejected, or if content cannot be read.
+func (s *Space) Upload(ctx context.Context, content io.ReaderAt, size int64, opts *UploadOptions) (*File, error) {
+	o := valueOf(opts)
+	u := &upload{transfer: s.service.c.NewTransfer(), content: content, size: size, progress: o.Progress}
 	header, err := creationHeader(size, o)
 	if err != nil {
 		return nil, err
 	}
 
-	path := "/api/v1/spaces/" + url.PathEscape(space) + "/uploads"
+	path := "/api/v1/spaces/" + url.PathEscape(s.name) + "/uploads"
 	if o.Owner != "" {
 		path += "?owner=" + url.QueryEscape(o.Owner)
 	}
@@ -67,7 +70,7 @@ func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, s
 			}
 		}
 	}
-	return f.Get(ctx, u.id)
+	return s.service.Get(ctx, u.id)
 }
 
 // generatedKeyTTL is the TTL of the idempotency key of an upload without UploadOptions.Key, in seconds.
@@ -130,10 +133,10 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 	defer resp.Body.Close()
 	location, err := url.Parse(resp.Header.Get("Location"))
 	if err != nil {
-		return errors.New("the node returned an invalid Location")
+		return fmt.Errorf("%w: the node returned an invalid Location", conn.ErrInvalid)
 	}
 
-	u.id, u.path = resp.Header.Get(pb.HeaderFileID), location.Path // the path works on every node
+	u.id, u.path = resp.Header.Get(filespb.HeaderFileID), location.Path // the path works on every node
 	u.transfer.RecordProgress()
 	return nil
 }
@@ -151,7 +154,7 @@ func (u *upload) send(ctx context.Context, offsetKnown bool) error {
 
 	err := u.exchange(ctx, http.MethodPatch, header, body, body.Size())
 	if failure := body.err.Load(); failure != nil {
-		return fmt.Errorf("read the content: %w", *failure)
+		return fmt.Errorf("%w: read the content: %w", conn.ErrInvalid, *failure)
 	}
 	return err
 }
@@ -171,7 +174,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	defer resp.Body.Close()
 	offset, err := strconv.ParseInt(resp.Header.Get("Upload-Offset"), 10, 64)
 	if err != nil || offset < u.offset || offset > u.size {
-		return fmt.Errorf("the node returned the offset %q after %d", resp.Header.Get("Upload-Offset"), u.offset)
+		return fmt.Errorf("%w: the node returned the offset %q after %d", conn.ErrConflict, resp.Header.Get("Upload-Offset"), u.offset)
 	}
 	if offset > u.offset {
 		u.transfer.RecordProgress()
@@ -199,19 +202,4 @@ func (s *bodyReader) Read(p []byte) (int, error) {
 		s.err.Store(&err)
 	}
 	return n, err
-}
-
-// PutDerived stores size bytes of content as a derived file, such as a thumbnail. If a derived file with that name exists, it is not
-// overwritten. PutDerived requires the admin role.
-func (f *Files) PutDerived(ctx context.Context, id, name string, content io.ReaderAt, size int64) error {
-	transfer := f.c.NewTransfer()
-	for {
-		resp, err := transfer.Send(ctx, http.MethodPut, filePath(id, Derived(name)), nil, io.NewSectionReader(content, 0, size), size)
-		if err == nil {
-			return resp.Body.Close()
-		}
-		if err := transfer.Retry(ctx, err); err != nil {
-			return fmt.Errorf("store %s of the file %s: %w", name, id, err)
-		}
-	}
 }

@@ -43,59 +43,59 @@ const (
 )
 
 // Bool returns the value of a boolean flag. It returns fallback if the flag is disabled, does not exist, has another
-// type or cannot be evaluated. Evaluation is local; ctx only limits the wait for the initial flag definitions (see StartWait).
-func (f *Flags) Bool(ctx context.Context, key string, fallback bool, evalCtx Context) bool {
+// type or cannot be evaluated. Evaluation is local; ctx only limits the wait for the initial flag definitions (see SetOptions.StartWait).
+func (f *Set) Bool(ctx context.Context, key string, fallback bool, evalCtx Context) bool {
 	return evaluate(ctx, f, key, fallback, evalCtx, as[bool]).Value
 }
 
 // BoolDetails is like Bool, and also returns the variant and the reason.
-func (f *Flags) BoolDetails(ctx context.Context, key string, fallback bool, evalCtx Context) Details[bool] {
+func (f *Set) BoolDetails(ctx context.Context, key string, fallback bool, evalCtx Context) Details[bool] {
 	return evaluate(ctx, f, key, fallback, evalCtx, as[bool])
 }
 
 // String returns the value of a string flag, or fallback in the same cases as Bool.
-func (f *Flags) String(ctx context.Context, key string, fallback string, evalCtx Context) string {
+func (f *Set) String(ctx context.Context, key string, fallback string, evalCtx Context) string {
 	return evaluate(ctx, f, key, fallback, evalCtx, as[string]).Value
 }
 
 // StringDetails is like String, and also returns the variant and the reason.
-func (f *Flags) StringDetails(ctx context.Context, key string, fallback string, evalCtx Context) Details[string] {
+func (f *Set) StringDetails(ctx context.Context, key string, fallback string, evalCtx Context) Details[string] {
 	return evaluate(ctx, f, key, fallback, evalCtx, as[string])
 }
 
 // Int returns the value of an integer flag, or fallback in the same cases as Bool.
-func (f *Flags) Int(ctx context.Context, key string, fallback int64, evalCtx Context) int64 {
+func (f *Set) Int(ctx context.Context, key string, fallback int64, evalCtx Context) int64 {
 	return evaluate(ctx, f, key, fallback, evalCtx, asInt).Value
 }
 
 // IntDetails is like Int, and also returns the variant and the reason.
-func (f *Flags) IntDetails(ctx context.Context, key string, fallback int64, evalCtx Context) Details[int64] {
+func (f *Set) IntDetails(ctx context.Context, key string, fallback int64, evalCtx Context) Details[int64] {
 	return evaluate(ctx, f, key, fallback, evalCtx, asInt)
 }
 
 // Float returns the value of a numeric flag, or fallback in the same cases as Bool.
-func (f *Flags) Float(ctx context.Context, key string, fallback float64, evalCtx Context) float64 {
+func (f *Set) Float(ctx context.Context, key string, fallback float64, evalCtx Context) float64 {
 	return evaluate(ctx, f, key, fallback, evalCtx, asFloat).Value
 }
 
 // FloatDetails is like Float, and also returns the variant and the reason.
-func (f *Flags) FloatDetails(ctx context.Context, key string, fallback float64, evalCtx Context) Details[float64] {
+func (f *Set) FloatDetails(ctx context.Context, key string, fallback float64, evalCtx Context) Details[float64] {
 	return evaluate(ctx, f, key, fallback, evalCtx, asFloat)
 }
 
 // Object decodes the value of a flag of any type into a new T, as json.Unmarshal does. It returns fallback in the same cases as
-// Flags.Bool.
-func Object[T any](ctx context.Context, f *Flags, key string, fallback T, evalCtx Context) T {
+// [Set.Bool].
+func Object[T any](ctx context.Context, f *Set, key string, fallback T, evalCtx Context) T {
 	return evaluate(ctx, f, key, fallback, evalCtx, decode[T]).Value
 }
 
 // ObjectDetails is like Object, and also returns the variant and the reason.
-func ObjectDetails[T any](ctx context.Context, f *Flags, key string, fallback T, evalCtx Context) Details[T] {
+func ObjectDetails[T any](ctx context.Context, f *Set, key string, fallback T, evalCtx Context) Details[T] {
 	return evaluate(ctx, f, key, fallback, evalCtx, decode[T])
 }
 
 // Explain evaluates a flag, and also returns a human-readable trace of how the result was reached.
-func (f *Flags) Explain(ctx context.Context, key string, evalCtx Context) (Details[json.RawMessage], []string) {
+func (f *Set) Explain(ctx context.Context, key string, evalCtx Context) (Details[json.RawMessage], []string) {
 	r := f.current(ctx)
 	result, steps := r.set.Explain(key, evalCtx, r.now())
 	return detailsOf(r, &result, nil, decode[json.RawMessage]), steps
@@ -105,7 +105,7 @@ func (f *Flags) Explain(ctx context.Context, key string, evalCtx Context) (Detai
 type converter[T any] func(value any, text string) (T, bool)
 
 // evaluate evaluates a flag with the current rules, and counts the evaluation for the usage report.
-func evaluate[T any](ctx context.Context, f *Flags, key string, fallback T, evalCtx Context, convert converter[T]) Details[T] {
+func evaluate[T any](ctx context.Context, f *Set, key string, fallback T, evalCtx Context, convert converter[T]) Details[T] {
 	r := f.current(ctx)
 	var now time.Time
 	if r.dependsOnTime { // reading the clock costs as much as a simple evaluation

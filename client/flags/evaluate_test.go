@@ -31,28 +31,28 @@ func TestEvaluationReturnsDefaultOnTypeMismatch(t *testing.T) {
 	d.Set("two", 2)
 	d.Set("half", 0.5)
 	d.Set("size", size{3})
-	equal(t, d.Int(ctx, "big", 0, nil), 1<<53+1)
-	equal(t, d.Float(ctx, "two", 0, nil), 2)
-	equal(t, d.Float(ctx, "half", 0, nil), 0.5)
+	equal(t, d.Flags.Int(ctx, "big", 0, nil), 1<<53+1)
+	equal(t, d.Flags.Float(ctx, "two", 0, nil), 2)
+	equal(t, d.Flags.Float(ctx, "half", 0, nil), 0.5)
 	equal(t, flags.Object(ctx, d.Flags, "size", size{}, nil), size{3})
 	equal(t, flags.Object(ctx, d.Flags, "two", size{7}, nil), size{7})
-	equal(t, d.Int(ctx, "half", 7, nil), 7)
-	equal(t, d.Bool(ctx, "disabled", true, nil), true)
-	equal(t, d.BoolDetails(ctx, "disabled", true, nil).Reason, "DISABLED")
-	equal(t, d.StringDetails(ctx, "base", "", nil).ErrorCode, flags.CodeTypeMismatch)
-	equal(t, d.BoolDetails(ctx, "missing", true, nil).ErrorCode, flags.CodeNotFound)
+	equal(t, d.Flags.Int(ctx, "half", 7, nil), 7)
+	equal(t, d.Flags.Bool(ctx, "disabled", true, nil), true)
+	equal(t, d.Flags.BoolDetails(ctx, "disabled", true, nil).Reason, "DISABLED")
+	equal(t, d.Flags.StringDetails(ctx, "base", "", nil).ErrorCode, flags.CodeTypeMismatch)
+	equal(t, d.Flags.BoolDetails(ctx, "missing", true, nil).ErrorCode, flags.CodeNotFound)
 }
 
 func TestStaticAndFractionalFlagsDoNotAllocate(t *testing.T) {
 	d := newLoadedDouble(t)
 	ctx := t.Context()
 	evalCtx := flags.Context{"targetingKey": "u2"}
-	equal(t, testing.AllocsPerRun(100, func() { d.Bool(ctx, "base", true, evalCtx) }), 0)
-	equal(t, testing.AllocsPerRun(100, func() { d.String(ctx, "banner", "", evalCtx) }), 0)
+	equal(t, testing.AllocsPerRun(100, func() { d.Flags.Bool(ctx, "base", true, evalCtx) }), 0)
+	equal(t, testing.AllocsPerRun(100, func() { d.Flags.String(ctx, "banner", "", evalCtx) }), 0)
 }
 
 func TestExplainMentionsUnmetPrerequisite(t *testing.T) {
-	got, steps := newLoadedDouble(t).Explain(t.Context(), "child", nil)
+	got, steps := newLoadedDouble(t).Flags.Explain(t.Context(), "child", nil)
 	if string(got.Value) != "false" || !strings.Contains(strings.Join(steps, "\n"), "base") {
 		t.Errorf("got %s, %q, want false because of base", got.Value, steps)
 	}
@@ -61,7 +61,7 @@ func TestExplainMentionsUnmetPrerequisite(t *testing.T) {
 func TestOnUpdateReportsDependentFlagsUntilStopped(t *testing.T) {
 	d := newLoadedDouble(t)
 	var got []string
-	stop := d.OnUpdate(func(u flags.Update) { got = append(got, u.Flags...) })
+	stop := d.Flags.OnUpdate(func(u flags.Update) { got = append(got, u.Flags...) })
 	d.Set("base", true)
 	stop()
 

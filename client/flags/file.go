@@ -1,7 +1,6 @@
 package flags
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,7 +16,7 @@ import (
 
 // loadFallbackRules unblocks the evaluations that wait for the initial flag definitions. If none have arrived, it loads them from the
 // CacheFile or else from the File, if either option is set. cause is reported in Status.Err.
-func (f *Flags) loadFallbackRules(o Option, cause error) {
+func (f *Set) loadFallbackRules(o SetOptions, cause error) {
 	f.publishMu.Lock()
 	defer f.publishMu.Unlock()
 
@@ -28,15 +27,15 @@ func (f *Flags) loadFallbackRules(o Option, cause error) {
 	var set *eval.Set
 	var err error
 
-	if o.cacheFile != "" {
-		if set, err = readDocument(o.cacheFile, f.setName()); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			slog.Warn("holdfast: cannot read the cache file of flags", "path", o.cacheFile, "err", err)
+	if o.CacheFile != "" {
+		if set, err = readDocument(o.CacheFile, f.setName()); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			slog.Warn("holdfast: cannot read the cache file of flags", "path", o.CacheFile, "err", err)
 		}
 	}
 
-	if set == nil && o.file != "" {
-		if set, err = readDocument(o.file, f.setName()); err != nil {
-			slog.Warn("holdfast: cannot read the file of flags", "path", o.file, "err", err)
+	if set == nil && o.File != "" {
+		if set, err = readDocument(o.File, f.setName()); err != nil {
+			slog.Warn("holdfast: cannot read the file of flags", "path", o.File, "err", err)
 		}
 	}
 
@@ -51,7 +50,7 @@ func namesOf(items []*eval.Item) []eval.Name {
 	return names
 }
 
-func (f *Flags) setName() string { return f.project + "/" + cmp.Or(f.env, "default") }
+func (f *Set) setName() string { return f.project + "/" + f.env }
 
 // readDocument loads the flag set with the given name from a file. It fails if the file is the cache of a different flag set.
 func readDocument(path, name string) (*eval.Set, error) {
@@ -80,7 +79,7 @@ func readDocument(path, name string) (*eval.Set, error) {
 const minCacheWriteInterval = time.Second
 
 // maintainCacheFile rewrites the cache file after each change, and a last time when ctx is canceled.
-func (f *Flags) maintainCacheFile(ctx context.Context, path string) {
+func (f *Set) maintainCacheFile(ctx context.Context, path string) {
 	var saved *eval.Set
 	var failing bool // the previous write failed, so another failure is not logged
 	for {

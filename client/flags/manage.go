@@ -1,40 +1,14 @@
 package flags
 
 import (
-	"cmp"
 	"context"
 	"iter"
+	"strings"
 
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/internal/conn"
-)
-
-// The requests and responses. flags.proto describes their fields. The methods overwrite a request's Project and Env
-// with those of the flag set.
-type (
-	Item             = pb.Item
-	Change           = pb.Change
-	Difference       = pb.Difference
-	FlagSet          = pb.FlagSet
-	PutRequest       = pb.PutRequest
-	DeleteRequest    = pb.DeleteRequest
-	DeleteSetRequest = pb.DeleteSetRequest
-	SwitchRequest    = pb.SwitchRequest
-	KillRequest      = pb.KillRequest
-	RevertRequest    = pb.RevertRequest
-	PromoteRequest   = pb.PromoteRequest
-	ApplyRequest     = pb.ApplyRequest
-	ListRequest      = pb.ListRequest
-	ExportRequest    = pb.ExportRequest
-	SetSplitRequest  = pb.SetSplitRequest
-	Copies           = pb.ListCopiesResponse
-	WriteResponse    = pb.WriteResponse
-	ExportResponse   = pb.ExportResponse
-	ListSetsResponse = pb.ListSetsResponse
 )
 
 // WithActor returns a context that attributes writes to the given name in the change history. The name must be printable ASCII.
@@ -42,160 +16,198 @@ func WithActor(ctx context.Context, name string) context.Context {
 	return conn.WithHeader(ctx, "holdfast-actor", name)
 }
 
-// Put creates or replaces a flag. Like all writes, it takes effect exactly once and returns a revision for WaitFor.
-// If req.Revision is set and differs from the flag's revision, Put returns ErrConflict.
-func (f *Flags) Put(ctx context.Context, req *PutRequest) (*Item, error) {
-	return f.api().Put(ctx, withScope(f, req))
+// WriteOptions are the options of most writes to a flag or segment.
+type WriteOptions struct {
+	// IfRevision makes the write a compare-and-set: it fails with client.ErrConflict unless the flag or segment has this revision. 0 means
+	// that it must not exist.
+	IfRevision *uint32
+	// Reason is recorded in the history.
+	Reason string
 }
 
-// Delete deletes a flag that is not a prerequisite of another flag. Deleting a killed flag requires req.Lift.
-func (f *Flags) Delete(ctx context.Context, req *DeleteRequest) (*WriteResponse, error) {
-	return f.api().Delete(ctx, withScope(f, req))
+// Put creates or replaces a flag. A killed flag stays killed. It returns client.ErrInvalid if cfg is invalid or refers to a flag or
+// segment that does not exist. To create a flag only if it is missing, set IfRevision to 0.
+func (f *Set) Put(ctx context.Context, key string, cfg Config, opts *WriteOptions) (*Flag, error) {
+	definition, err := cfg.encode()
+	if err != nil {
+		return nil, err
+	}
+	return flagOf(write(ctx, f, f.api().Put, f.putRequest(key, definition, opts)))
 }
 
-// Kill is the kill switch: it makes a flag serve its off variant to all clients. If req.Lift is set, it turns the kill switch off again.
-func (f *Flags) Kill(ctx context.Context, req *KillRequest) (*Item, error) {
-	return f.api().Kill(ctx, withScope(f, req))
+// Get reads a flag from the cluster. It returns client.ErrNotFound if there is none. To evaluate a flag, use a method such as [Set.Bool].
+func (f *Set) Get(ctx context.Context, key string) (*Flag, error) {
+	return flagOf(f.api().Get(ctx, &flagspb.GetRequest{Project: f.project, Env: f.env, Key: key}))
 }
 
-// On makes a boolean flag without targeting serve true.
-func (f *Flags) On(ctx context.Context, req *SwitchRequest) (*Item, error) {
-	return f.api().On(ctx, withScope(f, req))
+// ListOptions filters the result of [Set.List]. A flag must match all fields that are set.
+type ListOptions struct {
+	// Text selects the flags that contain it in their key or description.
+	Text string
+	// Owner selects the flags that have it among their owners.
+	Owner string
+	// State selects the flags that are enabled, disabled or killed.
+	State State
+	// Segment selects the flags that refer directly to the segment with this key.
+	Segment string
 }
 
-// Off makes a boolean flag without targeting serve false. For other flags, use Kill.
-func (f *Flags) Off(ctx context.Context, req *SwitchRequest) (*Item, error) {
-	return f.api().Off(ctx, withScope(f, req))
-}
-
-// DeleteSet deletes all flags and segments of the set.
-func (f *Flags) DeleteSet(ctx context.Context, req *DeleteSetRequest) (*WriteResponse, error) {
-	req = withScope(f, req)
-	req.Env = cmp.Or(req.Env, "default")
-	return f.api().DeleteSet(ctx, req)
-}
-
-// SetHistory yields the changes of all flags and segments of the set, newest first. It stops after the first error.
-func (f *Flags) SetHistory(ctx context.Context) iter.Seq2[*Change, error] {
-	return conn.Pages("", func(token string) ([]*Change, string, error) {
-		resp, err := f.api().SetHistory(ctx, withScope(f, &pb.SetHistoryRequest{PageToken: token}))
-		return resp.GetChanges(), resp.GetNextPageToken(), err
+// List lists flags by key.
+func (f *Set) List(ctx context.Context, opts *ListOptions) iter.Seq2[*Flag, error] {
+	o := orZero(opts)
+	return listItems(flagOf, func(token string) (*flagspb.ListResponse, error) {
+		return f.api().List(ctx, &flagspb.ListRequest{
+			Project: f.project, Env: f.env, PageToken: token,
+			Text: o.Text, Owner: o.Owner, State: strings.ToLower(string(o.State)), Segment: o.Segment,
+		})
 	})
 }
 
-// Revert restores an earlier definition of a flag as a new revision.
-func (f *Flags) Revert(ctx context.Context, req *RevertRequest) (*Item, error) {
-	return f.api().Revert(ctx, withScope(f, req))
+// DeleteOptions are the options of [Set.Delete].
+type DeleteOptions struct {
+	// LiftKill allows deleting a killed flag, after which clients use the default in their code.
+	LiftKill bool
+	// IfRevision makes the call fail with client.ErrConflict unless the flag has this revision.
+	IfRevision *uint32
+	// Reason is recorded in the history.
+	Reason string
 }
 
-// Promote copies a flag to another environment. The returned revision belongs to the target environment.
-func (f *Flags) Promote(ctx context.Context, req *PromoteRequest) (*WriteResponse, error) {
-	return f.api().Promote(ctx, withScope(f, req))
+// Delete deletes a flag. [Set.Revert] restores it. It returns client.ErrNotFound if there is no such flag, and client.ErrConflict if the
+// flag is a prerequisite of another one, or is killed and LiftKill is not set.
+func (f *Set) Delete(ctx context.Context, key string, opts *DeleteOptions) error {
+	o := orZero(opts)
+	_, err := write(ctx, f, f.api().Delete, &flagspb.DeleteRequest{
+		Project: f.project, Env: f.env, Key: key,
+		Lift: o.LiftKill, Revision: o.IfRevision, Reason: o.Reason,
+	})
+	return err
 }
 
-// Apply atomically writes the flags and segments of a document in flagd's format.
-func (f *Flags) Apply(ctx context.Context, req *ApplyRequest) (*WriteResponse, error) {
-	return f.api().Apply(ctx, withScope(f, req))
+// On enables a boolean flag and makes true its default. It returns client.ErrNotFound if there is no such flag, and client.ErrConflict if
+// the flag has no such value, has targeting or a rollout, or is killed with the other value.
+func (f *Set) On(ctx context.Context, key string, opts *WriteOptions) (*Flag, error) {
+	return flagOf(write(ctx, f, f.api().On, f.switchRequest(key, opts)))
 }
 
-// SetSplit selects the hashing algorithm for percentage splits in all environments of the project.
-func (f *Flags) SetSplit(ctx context.Context, req *SetSplitRequest) (*ListSetsResponse, error) {
-	return f.api().SetSplit(ctx, withScope(f, req))
+// Off is like [Set.On], but makes false the default. To switch off a flag with targeting or a rollout, use [Set.Kill].
+func (f *Set) Off(ctx context.Context, key string, opts *WriteOptions) (*Flag, error) {
+	return flagOf(write(ctx, f, f.api().Off, f.switchRequest(key, opts)))
 }
 
-// PutSegment creates or replaces a segment: a named audience that targeting rules can refer to.
-func (f *Flags) PutSegment(ctx context.Context, req *PutRequest) (*Item, error) {
-	return f.api().PutSegment(ctx, withScope(f, req))
+// KillOptions are the options of [Set.Kill].
+type KillOptions struct {
+	// Variant is the variant to serve. The default is the flag's off variant; see Config.OffVariant.
+	Variant string
+	// IfRevision makes the call fail with client.ErrConflict unless the flag has this revision.
+	IfRevision *uint32
+	// Reason is recorded in the history.
+	Reason string
 }
 
-// DeleteSegment deletes a segment that is not in use.
-func (f *Flags) DeleteSegment(ctx context.Context, req *DeleteRequest) (*WriteResponse, error) {
-	return f.api().DeleteSegment(ctx, withScope(f, req))
+// Kill is the kill switch: it makes a flag serve one variant to all clients, whatever its Config says, until [Set.LiftKill] is called. It
+// returns client.ErrNotFound if there is no such flag, and client.ErrInvalid if the flag has no off variant and Variant is not set.
+func (f *Set) Kill(ctx context.Context, key string, opts *KillOptions) (*Flag, error) {
+	o := orZero(opts)
+	return flagOf(write(ctx, f, f.api().Kill, &flagspb.KillRequest{
+		Project: f.project, Env: f.env, Key: key,
+		Variant: o.Variant, Revision: o.IfRevision, Reason: o.Reason,
+	}))
 }
 
-// RevertSegment restores an earlier definition of a segment as a new revision.
-func (f *Flags) RevertSegment(ctx context.Context, req *RevertRequest) (*Item, error) {
-	return f.api().RevertSegment(ctx, withScope(f, req))
+// LiftKill releases the kill switch of a flag, so that its Config applies again. It returns client.ErrNotFound if there is no such flag.
+// It is not an error if the flag is not killed.
+func (f *Set) LiftKill(ctx context.Context, key string, opts *WriteOptions) (*Flag, error) {
+	o := orZero(opts)
+	return flagOf(write(ctx, f, f.api().Kill, &flagspb.KillRequest{
+		Project: f.project, Env: f.env, Key: key,
+		Lift: true, Revision: o.IfRevision, Reason: o.Reason,
+	}))
 }
 
-// Copies reports for each node which revision of the flag set it has, and which revision it has sent to its watchers.
-func (f *Flags) Copies(ctx context.Context) (*Copies, error) {
-	return f.api().ListCopies(ctx, withScope(f, &pb.ListCopiesRequest{}))
+// PutSegment creates or replaces a segment. It returns client.ErrInvalid if cfg is invalid.
+func (f *Set) PutSegment(ctx context.Context, key string, cfg SegmentConfig, opts *WriteOptions) (*Segment, error) {
+	definition, err := encodeDefinition(cfg)
+	if err != nil {
+		return nil, err
+	}
+	return segmentOf(write(ctx, f, f.api().PutSegment, f.putRequest(key, definition, opts)))
 }
 
-// Export returns the set as a document for Apply or File.
-func (f *Flags) Export(ctx context.Context, req *ExportRequest) (*ExportResponse, error) {
-	return f.api().Export(ctx, withScope(f, req))
+// GetSegment reads a segment from the cluster. It returns client.ErrNotFound if there is none.
+func (f *Set) GetSegment(ctx context.Context, key string) (*Segment, error) {
+	return segmentOf(f.api().GetSegment(ctx, &flagspb.GetRequest{Project: f.project, Env: f.env, Key: key}))
 }
 
-// Get asks the cluster for a flag. If there is none, the error is an ErrNotFound.
-func (f *Flags) Get(ctx context.Context, key string) (*Item, error) {
-	return f.api().Get(ctx, withScope(f, &pb.GetRequest{Key: key}))
+// ListSegmentsOptions filters the result of [Set.ListSegments]. A segment must match all fields that are set.
+type ListSegmentsOptions struct {
+	// Text selects the segments that contain it in their key or description.
+	Text string
+	// Owner selects the segments that have it among their owners.
+	Owner string
+	// Segment selects the segments that refer directly to the segment with this key.
+	Segment string
 }
 
-// List yields the flags that match req, ordered by key. It stops after the first error.
-func (f *Flags) List(ctx context.Context, req *ListRequest) iter.Seq2[*Item, error] {
-	return f.list(ctx, f.api().List, req)
-}
-
-// History yields the changes of a flag, newest first. It stops after the first error.
-func (f *Flags) History(ctx context.Context, key string) iter.Seq2[*Change, error] {
-	return f.history(ctx, f.api().History, key)
-}
-
-// GetSegment asks the cluster for a segment. If there is none, the error is an ErrNotFound.
-func (f *Flags) GetSegment(ctx context.Context, key string) (*Item, error) {
-	return f.api().GetSegment(ctx, withScope(f, &pb.GetRequest{Key: key}))
-}
-
-// ListSegments yields the segments that match req, ordered by key. It stops after the first error.
-func (f *Flags) ListSegments(ctx context.Context, req *ListRequest) iter.Seq2[*Item, error] {
-	return f.list(ctx, f.api().ListSegments, req)
-}
-
-// SegmentHistory yields the changes of a segment, newest first. It stops after the first error.
-func (f *Flags) SegmentHistory(ctx context.Context, key string) iter.Seq2[*Change, error] {
-	return f.history(ctx, f.api().SegmentHistory, key)
-}
-
-// Environments yields the flag sets of the project. It stops after the first error.
-func (f *Flags) Environments(ctx context.Context) iter.Seq2[*FlagSet, error] {
-	return conn.Pages("", func(token string) ([]*FlagSet, string, error) {
-		resp, err := f.api().ListSets(ctx, withScope(f, &pb.ListSetsRequest{PageToken: token}))
-		return resp.GetSets(), resp.GetNextPageToken(), err
+// ListSegments lists segments by key.
+func (f *Set) ListSegments(ctx context.Context, opts *ListSegmentsOptions) iter.Seq2[*Segment, error] {
+	o := orZero(opts)
+	return listItems(segmentOf, func(token string) (*flagspb.ListResponse, error) {
+		return f.api().ListSegments(ctx, &flagspb.ListRequest{
+			Project: f.project, Env: f.env, PageToken: token,
+			Text: o.Text, Owner: o.Owner, Segment: o.Segment,
+		})
 	})
 }
 
-func (f *Flags) list(ctx context.Context, m method[*ListRequest, *pb.ListResponse], req *ListRequest) iter.Seq2[*Item, error] {
-	return conn.Pages(req.GetPageToken(), func(token string) ([]*Item, string, error) {
-		page := withScope(f, req)
-		page.PageToken = token
-		resp, err := m(ctx, page)
-		return resp.GetItems(), resp.GetNextPageToken(), err
+// DeleteSegment deletes a segment. It returns client.ErrNotFound if there is no such segment, and client.ErrConflict if a rule refers
+// to it.
+func (f *Set) DeleteSegment(ctx context.Context, key string, opts *WriteOptions) error {
+	o := orZero(opts)
+	_, err := write(ctx, f, f.api().DeleteSegment, &flagspb.DeleteRequest{
+		Project: f.project, Env: f.env, Key: key,
+		Revision: o.IfRevision, Reason: o.Reason,
 	})
+	return err
 }
 
-func (f *Flags) history(ctx context.Context, m method[*pb.HistoryRequest, *pb.HistoryResponse], key string) iter.Seq2[*Change, error] {
-	return conn.Pages("", func(token string) ([]*Change, string, error) {
-		resp, err := m(ctx, withScope(f, &pb.HistoryRequest{Key: key, PageToken: token}))
-		return resp.GetChanges(), resp.GetNextPageToken(), err
-	})
+func (f *Set) putRequest(key, definition string, opts *WriteOptions) *flagspb.PutRequest {
+	o := orZero(opts)
+	return &flagspb.PutRequest{Project: f.project, Env: f.env, Key: key, Definition: definition, Revision: o.IfRevision, Reason: o.Reason}
 }
+
+func (f *Set) switchRequest(key string, opts *WriteOptions) *flagspb.SwitchRequest {
+	o := orZero(opts)
+	return &flagspb.SwitchRequest{Project: f.project, Env: f.env, Key: key, Revision: o.IfRevision, Reason: o.Reason}
+}
+
+func (f *Set) api() flagspb.FlagsClient { return flagspb.NewFlagsClient(f.c.Retrying()) }
 
 // method is a method of a generated client.
-type method[Q, R any] = func(context.Context, Q, ...grpc.CallOption) (R, error)
+type method[Req, Resp any] = func(context.Context, Req, ...grpc.CallOption) (Resp, error)
 
-func (f *Flags) api() pb.FlagsClient { return pb.NewFlagsClient(f.c.Retrying()) }
+// write sends a request that changes f, and waits until evaluations see the change.
+func write[Req any, Resp interface{ GetRevision() uint32 }](ctx context.Context, f *Set, call method[Req, Resp], req Req) (Resp, error) {
+	resp, err := call(ctx, req)
+	if err == nil {
+		f.awaitWrite(ctx, resp.GetRevision())
+	}
+	return resp, err
+}
 
-// withScope returns a copy of a request, which may be nil, with the project and environment of f.
-func withScope[Q proto.Message](f *Flags, req Q) Q {
-	m := req.ProtoReflect().New()
-	proto.Merge(m.Interface(), req)
+// listItems iterates over the flags or segments on the pages that get returns.
+func listItems[T any](convert func(*flagspb.Item, error) (*T, error), get func(token string) (*flagspb.ListResponse, error)) iter.Seq2[*T, error] {
+	pages := conn.Pages("", func(token string) ([]*flagspb.Item, string, error) {
+		resp, err := get(token)
+		return resp.GetItems(), resp.GetNextPageToken(), err
+	})
 
-	for name, value := range map[protoreflect.Name]string{"project": f.project, "env": f.env} {
-		if field := m.Descriptor().Fields().ByName(name); field != nil {
-			m.Set(field, protoreflect.ValueOfString(value))
+	return func(yield func(*T, error) bool) {
+		for item, err := range pages {
+			converted, err := convert(item, err)
+			if !yield(converted, err) || err != nil {
+				return
+			}
 		}
 	}
-	return m.Interface().(Q)
 }

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
@@ -44,7 +44,7 @@ func (r *rules) now() time.Time {
 }
 
 // apply applies a complete update. It rejects an update that would skip changes or go back to an older revision.
-func (f *Flags) apply(u *pb.Update) error {
+func (f *Set) apply(u *flagspb.Update) error {
 	received := time.Now()
 	f.publishMu.Lock()
 	defer f.publishMu.Unlock()
@@ -98,8 +98,8 @@ func (f *Flags) apply(u *pb.Update) error {
 
 // patch returns the set after an update, and the names of the changed items. If replace is true, items that are
 // not in the update are removed.
-func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
-	sent := make(map[eval.Name]*pb.Item, len(u.Items))
+func patch(set *eval.Set, u *flagspb.Update, replace bool) (*eval.Set, []eval.Name) {
+	sent := make(map[eval.Name]*flagspb.Item, len(u.Items))
 	for _, m := range u.Items {
 		sent[eval.Name{Kind: eval.Kind(m.Kind), Key: m.Key}] = m
 	}
@@ -149,7 +149,7 @@ func itemsOf(set *eval.Set) []*eval.Item {
 }
 
 // publish replaces the rules and calls the observers. The caller holds f.publishMu.
-func (f *Flags) publish(r *rules, changed []eval.Name) {
+func (f *Set) publish(r *rules, changed []eval.Name) {
 	old := f.latest()
 	f.mu.Lock()
 	f.rules.Store(r)

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
@@ -29,7 +29,7 @@ var (
 )
 
 // watch keeps the rules current until ctx is canceled. It streams from one node until the stream fails, and then tries the next node.
-func (f *Flags) watch(ctx context.Context, o Option) {
+func (f *Set) watch(ctx context.Context, o SetOptions) {
 	// The delay grows between rounds over all nodes. Its jitter keeps the clients of a failed node from reconnecting all at once.
 	backoff := sleep.Backoff{Min: 30 * time.Millisecond, Max: 1500 * time.Millisecond, Jitter: 2.0 / 3}
 	for {
@@ -68,7 +68,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 
 // watchNode applies the updates from one node until the stream fails or another node should be tried. The error says why it stopped.
 // healthy reports whether the node delivered at least one update while it was not isolated.
-func (f *Flags) watchNode(ctx context.Context, node grpc.ClientConnInterface) (healthy bool, _ error) {
+func (f *Set) watchNode(ctx context.Context, node grpc.ClientConnInterface) (healthy bool, _ error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
@@ -76,12 +76,12 @@ func (f *Flags) watchNode(ctx context.Context, node grpc.ClientConnInterface) (h
 	defer idleTimer.Stop()
 
 	current := f.latest()
-	stream, err := pb.NewFlagsClient(node).Watch(ctx, &pb.WatchRequest{Project: f.project, Env: f.env, Revision: current.Revision, ClusterId: current.clusterID})
+	stream, err := flagspb.NewFlagsClient(node).Watch(ctx, &flagspb.WatchRequest{Project: f.project, Env: f.env, Revision: current.Revision, ClusterId: current.clusterID})
 	if err != nil {
 		return false, cmp.Or(context.Cause(ctx), err)
 	}
 
-	var partial *pb.Update
+	var partial *flagspb.Update
 	for idleTimer.Reset(firstMessageTimeout); ; idleTimer.Reset(idleTimeout) {
 		u, err := stream.Recv()
 		if err != nil {
@@ -107,13 +107,16 @@ func (f *Flags) watchNode(ctx context.Context, node grpc.ClientConnInterface) (h
 
 		partial = nil
 
-		// An isolated node (one that knows no leader) may have stale rules. At startup, keep them as a fallback and try the other
-		// nodes first.
-		if u.Isolated && f.rules.Load() == nil {
+		// A node may have stale rules if it is isolated (knows no leader), and does if it lacks a write of this client. At startup, keep
+		// its rules as a fallback and try the other nodes first.
+		if f.rules.Load() == nil && (u.Isolated || u.Revision < f.lastWrite.Load()) {
 			if u.Revision >= f.standby.Load().GetRevision() {
 				f.standby.Store(u)
 			}
-			return false, errIsolated
+			if u.Isolated {
+				return false, errIsolated
+			}
+			return false, errNodeLagging
 		}
 
 		if err := f.apply(u); err != nil {
@@ -133,8 +136,8 @@ func (f *Flags) watchNode(ctx context.Context, node grpc.ClientConnInterface) (h
 	}
 }
 
-// useStandby applies the snapshot from a node without a leader, if there is one.
-func (f *Flags) useStandby() {
+// useStandby applies the standby snapshot, if there is one.
+func (f *Set) useStandby() {
 	if u := f.standby.Load(); u != nil {
 		_ = f.apply(u) // an error means that newer rules have arrived
 	}
@@ -142,7 +145,7 @@ func (f *Flags) useStandby() {
 
 // markStale sets Status.Err to say why the rules may be stale. If err is an invalid request or an authorization error, it also unblocks
 // the evaluations that wait for the first rules.
-func (f *Flags) markStale(o Option, err error) {
+func (f *Set) markStale(o SetOptions, err error) {
 	if errors.Is(err, conn.ErrInvalid) || conn.IsAuthError(err) { // waiting does not help
 		f.loadFallbackRules(o, err)
 	}

@@ -60,13 +60,14 @@ func (n node) Watch(req *pb.WatchRequest, stream pb.Flags_WatchServer) error {
 	return nil
 }
 
-// Put records the idempotency key, and fails the first call as if its response had been lost.
+// Put records the idempotency key, and fails the first call as if its response had been lost. The write gets revision 6, and
+// the test decides when the watch delivers it.
 func (n node) Put(ctx context.Context, req *pb.PutRequest) (*pb.Item, error) {
 	n.c.keys <- fmt.Sprint(metadata.ValueFromIncomingContext(ctx, "idempotency-key"))
 	if len(n.c.keys) == 1 {
 		return nil, status.Error(codes.DeadlineExceeded, "lost")
 	}
-	return &pb.Item{Key: req.Project + "/" + req.Env}, nil
+	return &pb.Item{Key: req.Project + "/" + req.Env, Revision: 6}, nil
 }
 
 func inCluster(t *testing.T, test func(*testing.T, *cluster)) {
@@ -84,8 +85,8 @@ func flag(key, variant string) []*pb.Item {
 }
 
 // startWatch returns a flag set at revision 5, in which the flag f is on, and the server side of its watch.
-func (c *cluster) startWatch() (*flags.Flags, watch) {
-	f := fakeclient.Dial(c.Cluster, 0).Flags("shop")
+func (c *cluster) startWatch() (*flags.Set, watch) {
+	f := fakeclient.Dial(c.Cluster, 0).Flags().Set("shop", nil)
 	f.Revision()
 	w := <-c.watches
 	w.send(&pb.Update{Snapshot: true, Revision: 5, Items: flag("f", "on")})
@@ -93,18 +94,18 @@ func (c *cluster) startWatch() (*flags.Flags, watch) {
 }
 
 func TestWatchFailsOverFromFaultyNode(t *testing.T) {
-	sends := func(u *pb.Update) func(*cluster, *flags.Flags, watch) {
-		return func(_ *cluster, _ *flags.Flags, w watch) { w.send(u) }
+	sends := func(u *pb.Update) func(*cluster, *flags.Set, watch) {
+		return func(_ *cluster, _ *flags.Set, w watch) { w.send(u) }
 	}
 
 	off := flag("f", "off")
-	for name, fault := range map[string]func(*cluster, *flags.Flags, watch){
-		"dead": func(c *cluster, _ *flags.Flags, w watch) { c.Nodes[w.node].Stop() },
-		"silent in an update": func(_ *cluster, _ *flags.Flags, w watch) {
+	for name, fault := range map[string]func(*cluster, *flags.Set, watch){
+		"dead": func(c *cluster, _ *flags.Set, w watch) { c.Nodes[w.node].Stop() },
+		"silent in an update": func(_ *cluster, _ *flags.Set, w watch) {
 			w.send(&pb.Update{FromRevision: 5, Revision: 6, Items: off, More: true})
 			time.Sleep(8 * time.Second)
 		},
-		"behind": func(c *cluster, f *flags.Flags, w watch) {
+		"behind": func(c *cluster, f *flags.Set, w watch) {
 			go f.WaitFor(c.T.Context(), 6)
 			time.Sleep(5 * time.Second)
 			w.send(&pb.Update{FromRevision: 5, Revision: 5})
@@ -167,8 +168,8 @@ func TestWatchesAreSharedPerClientAndSpreadAcrossNodes(t *testing.T) {
 		used := make(map[string]bool)
 		for range 60 { // the probability that a node is never chosen is below 1e-10
 			cl := fakeclient.Dial(c.Cluster, 0)
-			equal(t, cl.Flags("shop"), cl.Flags("shop", flags.Env("default")))
-			cl.Flags("shop").Revision()
+			equal(t, cl.Flags().Set("shop", nil), cl.Flags().Set("shop", &flags.SetOptions{Env: "default"}))
+			cl.Flags().Set("shop", nil).Revision()
 			used[(<-c.watches).node] = true
 			cl.Close()
 		}
@@ -182,16 +183,16 @@ func TestEvaluationBlocksOnlyDuringStartWait(t *testing.T) {
 		cl := fakeclient.Dial(c.Cluster, 0)
 		began := time.Now()
 		time.AfterFunc(time.Second, func() { (<-c.watches).stream.Send(&pb.Update{Snapshot: true, Revision: 1, Items: flag("base", "on")}) })
-		equal(t, cl.Flags("slow", flags.File("testdata/flags.json")).Bool(t.Context(), "base", false, nil), true)
+		equal(t, cl.Flags().Set("slow", &flags.SetOptions{File: "testdata/flags.json"}).Bool(t.Context(), "base", false, nil), true)
 
 		for range 3 {
-			equal(t, cl.Flags("silent").BoolDetails(t.Context(), "f", true, nil).ErrorCode, flags.CodeNotReady)
+			equal(t, cl.Flags().Set("silent", nil).BoolDetails(t.Context(), "f", true, nil).ErrorCode, flags.CodeNotReady)
 		}
 
-		equal(t, errors.Is(cl.Flags("").WaitFor(t.Context(), 0), client.ErrInvalid), true)
+		equal(t, errors.Is(cl.Flags().Set("", nil).WaitFor(t.Context(), 0), client.ErrInvalid), true)
 		cl.Close()
-		equal(t, cl.Flags("closed").Bool(t.Context(), "f", true, nil), true)
-		equal(t, cl.Flags("closed").WaitFor(t.Context(), 0), client.ErrClosed)
+		equal(t, cl.Flags().Set("closed", nil).Bool(t.Context(), "f", true, nil), true)
+		equal(t, cl.Flags().Set("closed", nil).WaitFor(t.Context(), 0), client.ErrClosed)
 		equal(t, time.Since(began), 3*time.Second)
 	})
 }
@@ -238,19 +239,19 @@ func TestOfflineClientUsesFilesUntilNodeResponds(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		ctx := t.Context()
 		cache := filepath.Join(t.TempDir(), "missing", "cache")
-		start := func(addr string) (*client.Client, *flags.Flags) {
+		start := func(addr string) (*client.Client, *flags.Set) {
 			cl, err := client.Dial(ctx, client.Config{Addrs: []string{addr}, Dial: c.Dial, AllowOffline: true})
 			if err != nil {
 				t.Fatal(err)
 			}
 			t.Cleanup(func() { cl.Close() })
-			return cl, cl.Flags("shop", flags.File("testdata/flags.json"), flags.CacheFile(cache))
+			return cl, cl.Flags().Set("shop", &flags.SetOptions{File: "testdata/flags.json", CacheFile: cache})
 		}
 		cl, f := start("late")
 		equal(t, f.String(ctx, "banner", "none", nil), "a")
 		_, err := cl.Limits().Check(ctx, limits.Request{Client: "ann"})
 		equal(t, errors.Is(err, client.ErrUnavailable), true)
-		_, err = cl.Sessions().Validate(ctx, "token")
+		_, err = cl.Sessions().Validate(ctx, "token", nil)
 		equal(t, errors.Is(err, client.ErrUnavailable), true)
 
 		c.Mu.Lock()
@@ -274,16 +275,63 @@ func TestOfflineClientUsesFilesUntilNodeResponds(t *testing.T) {
 
 func TestWriteRetriesReuseIdempotencyKey(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		f := fakeclient.Dial(c.Cluster, 0).Flags("shop", flags.Env("test"))
+		f := fakeclient.Dial(c.Cluster, 0).Flags().Set("shop", &flags.SetOptions{Env: "test"})
 		for range 2 {
-			item, err := f.Put(t.Context(), nil)
-			equal(t, err, nil)
-			equal(t, item.GetKey(), "shop/test")
+			item, err := f.Put(t.Context(), "f", flags.Boolean(true), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			equal(t, item.Key, "shop/test")
 		}
 
 		if first, retry, next := <-c.keys, <-c.keys, <-c.keys; first != retry || first == next {
 			t.Errorf("got %s, %s and %s, want only the first two equal", first, retry, next)
 		}
+	})
+}
+
+func TestWriteReturnsWhenEvaluationsSeeIt(t *testing.T) {
+	inCluster(t, func(t *testing.T, c *cluster) {
+		f, w := c.startWatch()
+		began := time.Now()
+		time.AfterFunc(time.Second/2, func() { w.stream.Send(&pb.Update{FromRevision: 5, Revision: 6, Items: flag("f", "off")}) })
+
+		_, err := f.Put(t.Context(), "f", flags.Boolean(false), nil)
+		equal(t, err, nil)
+		equal(t, f.Bool(t.Context(), "f", true, nil), false)
+		equal(t, time.Since(began), time.Second/2)
+	})
+}
+
+func TestWriteSucceedsIfWatchLags(t *testing.T) {
+	inCluster(t, func(t *testing.T, c *cluster) {
+		f, _ := c.startWatch()
+		began := time.Now()
+
+		_, err := f.Put(t.Context(), "f", flags.Boolean(false), nil)
+		equal(t, err, nil)
+		equal(t, time.Since(began).Truncate(time.Second), 2*time.Second)
+	})
+}
+
+func TestFirstEvaluationSkipsNodeThatLacksEarlierWrite(t *testing.T) {
+	inCluster(t, func(t *testing.T, c *cluster) {
+		f := fakeclient.Dial(c.Cluster, 0).Flags().Set("shop", nil)
+		_, err := f.Put(t.Context(), "f", flags.Boolean(false), nil)
+		equal(t, err, nil)
+
+		synctest.Wait()
+		select {
+		case <-c.watches:
+			t.Fatal("the write started a watch")
+		default:
+		}
+
+		value := make(chan bool)
+		go func() { value <- f.Bool(t.Context(), "f", true, nil) }()
+		(<-c.watches).send(&pb.Update{Snapshot: true, Revision: 5, Items: flag("f", "on")})
+		(<-c.watches).send(&pb.Update{Snapshot: true, Revision: 6, Items: flag("f", "off")})
+		equal(t, <-value, false)
 	})
 }
 
@@ -314,7 +362,7 @@ func TestIsolatedNodeIsLastResortForInitialRules(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inCluster(t, func(t *testing.T, c *cluster) {
-				f := fakeclient.Dial(c.Cluster, 0).Flags("shop")
+				f := fakeclient.Dial(c.Cluster, 0).Flags().Set("shop", nil)
 				first := make(chan flags.Status)
 				go func() { first <- f.Status(t.Context()) }()
 

@@ -11,7 +11,7 @@ func Example() {
 		cluster := holdfasttest.Start(t, 3)
 		cluster.StopNode(0)
 
-		if _, err := cluster.Client().Counters().Add(t.Context(), "visits", 1); err != nil {
+		if _, err := cluster.Client().Counters().Add(t.Context(), "visits", 1, nil); err != nil {
 			t.Errorf("Add failed with two of three nodes running: %v", err)
 		}
 	}

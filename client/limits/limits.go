@@ -1,48 +1,70 @@
-// Package limits is the SDK for rate limits. Get a Limits from client.Client.Limits.
+// Package limits enforces rate limits and quotas across all processes of a service. Get a [Service] from client.Client.Limits.
 //
-// Check decides on a request with one round trip to the cluster. Async avoids most round trips by leasing tokens in
-// advance. For work whose cost is known only afterwards, use Record, or Reserve followed by Commit. A denied request is
-// not an error: look at Decision.Allowed. Packages httplimit and grpclimit provide middleware.
+// A policy says how many tokens a client may take in a window of time. Create it once, assign it to clients, and check each request:
 //
-// Each call is routed to a shard by the first of Client, APIKey, IP, Region and Resource that is set. The transport
-// (internal/conn) batches concurrent calls into numbered frames and retries them across leader changes and splits. A shard
-// executes each frame once, so a retry never takes tokens twice. The server side is in rpc/types/limits.
+//	_, err := c.Limits().CreatePolicy(ctx, "api", limits.PolicyConfig{Limit: 100, Window: time.Minute})
+//	err = c.Limits().Assign(ctx, "api", []string{limits.Everyone}, nil)
+//
+//	d, err := c.Limits().Check(ctx, limits.Request{Client: "alice"})
+//	if err == nil && !d.Allowed {
+//		// reject the request, and tell the client to wait for d.RetryAfter
+//	}
+//
+// A denied request is not an error. A request to which no policy applies is allowed.
+//
+// # Guarantees
+//
+// All processes together never exceed a limit, and the SDK's retries never take tokens twice. The one exception is [Service.Async]
+// during an outage, when the policy's [OnUnavailable] setting decides. If a check fails, [IsOutage] tells whether it is reasonable to
+// allow the request anyway.
+//
+// # Choosing a call
+//
+// [Service.Check] decides with one round trip to the cluster. [Service.Async] avoids most round trips by leasing tokens in advance. For
+// work whose cost is known only afterwards, use [Service.Reserve] or [Service.Record]. Packages httplimit and grpclimit provide
+// middleware for servers.
 package limits
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/api/apierror"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/lease"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
 )
 
-// Limits checks rate limits. It is safe for concurrent use.
-type Limits struct {
-	c      *conn.Conn
-	leases *lease.Table[lease.Key]
+// Service checks rate limits and manages their policies. It is safe for concurrent use.
+type Service struct {
+	c        *conn.Conn
+	policies limitspb.PoliciesClient
+	leases   *lease.Table[lease.Key]
 }
 
-// New is used by package client. Applications call client.Client.Limits instead.
-func New(c *conn.Conn) *Limits {
-	l := &Limits{c: c}
+// New returns the service for the result of client.Client.Conn. Applications call client.Client.Limits instead.
+func New(cc grpc.ClientConnInterface) *Service {
+	c := conn.Of(cc)
+	l := &Service{c: c, policies: limitspb.NewPoliciesClient(c.Retrying())}
+
 	l.leases = lease.New(l.requestLease, lease.Key.Hash)
+	c.BeforeClose(l.leases.Close)
 	return l
 }
 
-// Close gives unused leased tokens back to the cluster. client.Client.Close calls it.
-func (l *Limits) Close(ctx context.Context) { l.leases.Close(ctx) }
-
 // Request describes a request to check. The policies in the cluster decide which limits apply to it.
 type Request struct {
-	// At least one of these fields is required. A value that is longer than 512 bytes or not valid UTF-8 is not rejected, which could
-	// let a client bypass a limit. It is replaced by its prefix and a hash instead.
+	// At least one of these fields is required. The [Scope] of a policy selects those by which it counts.
+	//
+	// A value that is longer than 512 bytes or not valid UTF-8 is not rejected, which could let a client bypass a limit. It is
+	// replaced by its prefix and a hash instead.
 	Client, APIKey, Resource, IP, Region string
 	// Weight is the number of tokens to take. 0 means 1. To check without taking tokens, use Peek.
 	Weight uint32
@@ -65,7 +87,7 @@ type Decision struct {
 	Limits []State
 	// ReleaseToken frees the slots of concurrency limits; see Release. It is empty if no such limit applied.
 	ReleaseToken string
-	// Fallback is set if the cluster was unreachable and the policy's on_unavailable setting decided.
+	// Fallback is set if the cluster was unreachable and the policy's OnUnavailable setting decided.
 	Fallback bool
 }
 
@@ -74,18 +96,21 @@ const Unlimited = 1<<32 - 1
 
 // State is the state of one limit.
 type State struct {
-	PolicyID, PolicyName, Scope string
+	PolicyID, PolicyName string
+	Scope                Scope
 	// Limit, Remaining and Used are numbers of tokens. If the policy blocks the client, Limit is 0 and ResetAt is the zero
 	// time.
 	Limit, Remaining, Used uint32
 	Window                 time.Duration
-	ResetAt                time.Time
-	RetryAfter             time.Duration
+	// ResetAt is when the full quota is available again.
+	ResetAt time.Time
+	// RetryAfter is how long to wait if Denied is set. It is negative if waiting does not help.
+	RetryAfter time.Duration
 	// Denied is set if this limit had too few tokens. Shadow is set if the policy only reports denials and does not
 	// enforce them.
 	Denied, Shadow bool
-	// Calendar is minute, hour, day, week, month or year if the window follows the calendar.
-	Calendar string
+	// Calendar is empty unless the window follows the calendar.
+	Calendar Calendar
 	// Concurrency is set if the limit is on concurrent requests.
 	Concurrency bool
 }
@@ -126,8 +151,11 @@ func (req *Request) normalize() error {
 	return nil
 }
 
-func (req *Request) toProto() *pb.CheckRequest {
-	m := &pb.CheckRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, Policies: req.Policies}
+func (req *Request) toProto() *limitspb.CheckRequest {
+	m := &limitspb.CheckRequest{
+		ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region,
+		Policies: req.Policies,
+	}
 	if req.Weight > 1 {
 		m.Weight = &req.Weight
 	}
@@ -150,28 +178,28 @@ func (req *Request) routingKey() string {
 }
 
 // call executes an operation on the shard of a routing key.
-func (l *Limits) call(ctx context.Context, key string, method uint32, req, resp proto.Message) error {
+func (l *Service) call(ctx context.Context, key string, method uint32, req, resp proto.Message) error {
 	return l.c.ExecuteInto(ctx, l.c.ShardOf(key), conn.Op{Type: typeID, Number: method}, req, resp)
 }
 
 // Check takes tokens from all limits that apply to the request. If one of them denies the request, it takes none. Check
 // returns when the decision is on disk on a majority of the shard's nodes. Retries never take tokens twice.
-func (l *Limits) Check(ctx context.Context, req Request) (Decision, error) {
+func (l *Service) Check(ctx context.Context, req Request) (Decision, error) {
 	return l.decide(ctx, &req, methodCheck)
 }
 
 // Peek returns what Check would return, but takes no tokens.
-func (l *Limits) Peek(ctx context.Context, req Request) (Decision, error) {
+func (l *Service) Peek(ctx context.Context, req Request) (Decision, error) {
 	return l.decide(ctx, &req, methodPeek)
 }
 
-func (l *Limits) decide(ctx context.Context, req *Request, method uint32) (Decision, error) {
+func (l *Service) decide(ctx context.Context, req *Request, method uint32) (Decision, error) {
 	if err := req.normalize(); err != nil {
 		return Decision{}, err
 	}
 
 	// The response can go back to the pool: the Decision keeps only strings, which point into the frame's buffer.
-	resp := pb.CheckResponseFromVTPool()
+	resp := limitspb.CheckResponseFromVTPool()
 	defer resp.ReturnToVTPool()
 
 	if err := l.call(ctx, req.routingKey(), method, req.toProto(), resp); err != nil {
@@ -185,8 +213,9 @@ func (l *Limits) decide(ctx context.Context, req *Request, method uint32) (Decis
 // client or no leased tokens are left. All processes together never exceed the limit. For limits that cannot be leased,
 // Async behaves like Check.
 //
-// If the cluster is unreachable, the policy's on_unavailable setting decides and Decision.Fallback is set.
-func (l *Limits) Async(ctx context.Context, req Request) (Decision, error) {
+// If the cluster is unreachable, the policy's OnUnavailable setting decides and Decision.Fallback is set. That requires
+// an earlier successful call for the same request. Errors that are not an outage, such as a revoked key, are returned; see [IsOutage].
+func (l *Service) Async(ctx context.Context, req Request) (Decision, error) {
 	if len(req.Policies) > 0 {
 		return l.Check(ctx, req)
 	}
@@ -236,8 +265,15 @@ func (req *Request) singlePolicy() (string, error) {
 	return "", fmt.Errorf("%w: at most one policy is allowed here", conn.ErrInvalid)
 }
 
-// Status returns the state of the limits that apply to the request. If req.Policies contains a policy, only that policy applies.
-func (l *Limits) Status(ctx context.Context, req Request) ([]State, error) {
+// Status is the result of [Service.GetStatus].
+type Status struct {
+	// Limits contains the state of each limit that applies. It is empty if none does.
+	Limits []State
+}
+
+// GetStatus returns the state of the limits that apply to the request, and takes no tokens. req.Policies may name one policy, which
+// then is the only one that applies.
+func (l *Service) GetStatus(ctx context.Context, req Request) (*Status, error) {
 	if err := req.normalize(); err != nil {
 		return nil, err
 	}
@@ -247,17 +283,20 @@ func (l *Limits) Status(ctx context.Context, req Request) ([]State, error) {
 		return nil, err
 	}
 
-	m := &pb.LimitStatusRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
-	var resp pb.LimitStatusResponse
+	m := &limitspb.LimitStatusRequest{
+		ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region,
+		PolicyId: policy,
+	}
+	var resp limitspb.LimitStatusResponse
 	if err := l.call(ctx, req.routingKey(), methodStatus, m, &resp); err != nil {
 		return nil, err
 	}
-	return statesFromProto(resp.Policies), nil
+	return &Status{Limits: statesFromProto(resp.Policies)}, nil
 }
 
 // Reset restores the full quota of the limits that apply to the request, or only of the policy in req.Policies. A request that sets
 // only Client resets all limits of that client. Reset returns the number of limits that were reset.
-func (l *Limits) Reset(ctx context.Context, req Request) (int, error) {
+func (l *Service) Reset(ctx context.Context, req Request) (int, error) {
 	if err := req.normalize(); err != nil {
 		return 0, err
 	}
@@ -267,8 +306,11 @@ func (l *Limits) Reset(ctx context.Context, req Request) (int, error) {
 		return 0, err
 	}
 
-	m := &pb.LimitResetRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
-	var resp pb.LimitResetResponse
+	m := &limitspb.LimitResetRequest{
+		ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region,
+		PolicyId: policy,
+	}
+	var resp limitspb.LimitResetResponse
 	if err := l.call(ctx, req.routingKey(), methodReset, m, &resp); err != nil {
 		return 0, err
 	}
@@ -278,16 +320,16 @@ func (l *Limits) Reset(ctx context.Context, req Request) (int, error) {
 // Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies:
 // tokens beyond the limit become debt, which reduces the quota of later checks. A negative number refunds tokens.
 // req.Weight is ignored. Record returns the state of the limits that apply. Retries never charge twice.
-func (l *Limits) Record(ctx context.Context, req Request, tokens int32) ([]State, error) {
+func (l *Service) Record(ctx context.Context, req Request, tokens int32) ([]State, error) {
 	if err := req.normalize(); err != nil {
 		return nil, err
 	}
 
-	m := &pb.RecordRequest{
+	m := &limitspb.RecordRequest{
 		ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, Policies: req.Policies, Tokens: tokens,
 	}
 
-	var resp pb.RecordResponse
+	var resp limitspb.RecordResponse
 	if err := l.call(ctx, req.routingKey(), methodRecord, m, &resp); err != nil {
 		return nil, err
 	}
@@ -298,26 +340,43 @@ func (l *Limits) Record(ctx context.Context, req Request, tokens int32) ([]State
 type Reservation struct {
 	Decision
 	// ID identifies the reservation in the cluster. It is empty if the reservation was denied or no limit applied.
-	ID        string
+	ID string
+	// ExpiresAt is when the tokens are refunded, unless Commit or Refund is called first.
 	ExpiresAt time.Time
-	l         *Limits
-	key       string
+
+	l   *Service
+	key string
+}
+
+// ReserveOptions are the optional arguments of [Service.Reserve].
+type ReserveOptions struct {
+	// TTL is how long the reservation lasts, in whole seconds. The default is one minute, the maximum one hour.
+	TTL time.Duration
 }
 
 // Reserve takes req.Weight tokens as an estimate, for work whose cost is not known yet. Call Commit when you know the
-// cost, or Refund if the work was not done. Otherwise the tokens are refunded after ttl. The default ttl is one minute,
-// the maximum one hour.
-func (l *Limits) Reserve(ctx context.Context, req Request, ttl time.Duration) (*Reservation, error) {
+// cost, or Refund if the work was not done. Otherwise the tokens are refunded when the reservation expires.
+func (l *Service) Reserve(ctx context.Context, req Request, opts *ReserveOptions) (*Reservation, error) {
 	if err := req.normalize(); err != nil {
 		return nil, err
 	}
 
-	m := &pb.ReserveRequest{Check: req.toProto(), TtlSeconds: uint32((ttl + time.Second - 1) / time.Second)}
-	var resp pb.ReserveResponse
+	opts = cmp.Or(opts, &ReserveOptions{})
+	ttl, err := conn.Whole("TTL", opts.TTL, time.Second)
+	if err != nil {
+		return nil, err
+	}
+
+	m := &limitspb.ReserveRequest{Check: req.toProto(), TtlSeconds: ttl}
+	var resp limitspb.ReserveResponse
 	if err := l.call(ctx, req.routingKey(), methodReserve, m, &resp); err != nil {
 		return nil, err
 	}
-	return &Reservation{Decision: decisionFromProto(resp.Check), ID: resp.ReservationId, ExpiresAt: conn.TimeOf(resp.ExpiresAt), l: l, key: req.routingKey()}, nil
+
+	return &Reservation{
+		Decision: decisionFromProto(resp.Check), ID: resp.ReservationId, ExpiresAt: conn.TimeOf(resp.ExpiresAt),
+		l: l, key: req.routingKey(),
+	}, nil
 }
 
 // Commit replaces the estimate by the actual cost. Unused tokens are refunded. If the cost was higher than the
@@ -326,8 +385,8 @@ func (r *Reservation) Commit(ctx context.Context, actual uint32) error {
 	if r.holdsNothing() {
 		return nil
 	}
-	var resp pb.CommitResponse
-	return r.l.call(ctx, r.key, methodCommit, &pb.CommitRequest{ReservationId: r.ID, Actual: &actual}, &resp)
+	var resp limitspb.CommitResponse
+	return r.l.call(ctx, r.key, methodCommit, &limitspb.CommitRequest{ReservationId: r.ID, Actual: &actual}, &resp)
 }
 
 // Refund gives all reserved tokens back to the limits.
@@ -335,8 +394,8 @@ func (r *Reservation) Refund(ctx context.Context) error {
 	if r.holdsNothing() {
 		return nil
 	}
-	var resp pb.RefundResponse
-	return r.l.call(ctx, r.key, methodRefund, &pb.RefundRequest{ReservationId: r.ID}, &resp)
+	var resp limitspb.RefundResponse
+	return r.l.call(ctx, r.key, methodRefund, &limitspb.RefundRequest{ReservationId: r.ID}, &resp)
 }
 
 // holdsNothing reports whether there is nothing to commit or refund, because no limit applied.
@@ -344,12 +403,18 @@ func (r *Reservation) holdsNothing() bool { return r.Allowed && r.ID == "" }
 
 // Release frees the slots of concurrency limits that a check has taken. req is the request of that check, and token its
 // Decision.ReleaseToken.
-func (l *Limits) Release(ctx context.Context, req Request, token string) error {
+func (l *Service) Release(ctx context.Context, req Request, token string) error {
 	if err := req.normalize(); err != nil {
 		return err
 	}
-	var resp pb.ReleaseResponse
-	return l.call(ctx, req.routingKey(), methodRelease, &pb.ReleaseRequest{ReleaseToken: token}, &resp)
+	var resp limitspb.ReleaseResponse
+	return l.call(ctx, req.routingKey(), methodRelease, &limitspb.ReleaseRequest{ReleaseToken: token}, &resp)
+}
+
+// GetTop reports the clients that were denied most often in the last minutes, in the whole cluster. It does not include decisions
+// that Async made locally. req may be nil; [limitspb.LimitTopRequest] describes the filters and the paging.
+func (l *Service) GetTop(ctx context.Context, req *limitspb.LimitTopRequest) (*limitspb.LimitTopResponse, error) {
+	return limitspb.NewLimitsClient(l.c.Retrying()).Top(ctx, cmp.Or(req, &limitspb.LimitTopRequest{}))
 }
 
 // IsOutage reports whether an error from a check means that the cluster is temporarily unable to decide. Other errors,
@@ -364,7 +429,7 @@ func IsOutage(err error) bool {
 	return err != nil
 }
 
-func decisionFromProto(resp *pb.CheckResponse) Decision {
+func decisionFromProto(resp *limitspb.CheckResponse) Decision {
 	return Decision{
 		Allowed: resp.Allowed, Remaining: resp.RemainingQuota, ResetAt: conn.TimeOf(resp.ResetTime), RetryAfter: durationOf(resp.RetryAfter),
 		Policy: resp.PolicyApplied, Limits: statesFromProto(resp.Limits), ReleaseToken: resp.ReleaseToken,
@@ -373,7 +438,7 @@ func decisionFromProto(resp *pb.CheckResponse) Decision {
 
 func durationOf(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
 
-func statesFromProto(rows []*pb.LimitState) []State {
+func statesFromProto(rows []*limitspb.LimitState) []State {
 	if len(rows) == 0 {
 		return nil
 	}
@@ -381,27 +446,33 @@ func statesFromProto(rows []*pb.LimitState) []State {
 	list := make([]State, len(rows))
 	for i, row := range rows {
 		list[i] = State{
-			PolicyID: row.PolicyId, PolicyName: row.PolicyName, Scope: row.Scope, Limit: row.Limit, Remaining: row.RemainingQuota,
+			PolicyID: row.PolicyId, PolicyName: row.PolicyName, Scope: Scope(row.Scope), Limit: row.Limit, Remaining: row.RemainingQuota,
 			Used: row.CurrentUsage, Window: durationOf(row.Window), ResetAt: conn.TimeOf(row.ResetTime),
 			RetryAfter: durationOf(row.RetryAfter), Denied: row.Denied, Shadow: row.Shadow,
-			Calendar: row.Calendar, Concurrency: row.Concurrency,
+			Calendar: Calendar(row.Calendar), Concurrency: row.Concurrency,
 		}
 	}
 	return list
 }
 
-// fallbackModes maps a policy's on_unavailable setting to the lease table's equivalent.
-var fallbackModes = map[pb.OnUnavailable]lease.Mode{
-	pb.OnUnavailable_ON_UNAVAILABLE_ALLOW: lease.Allow, pb.OnUnavailable_ON_UNAVAILABLE_DENY: lease.Deny,
-	pb.OnUnavailable_ON_UNAVAILABLE_LOCAL: lease.Local,
+// fallbackModes maps a policy's OnUnavailable setting to the lease table's equivalent.
+var fallbackModes = map[limitspb.OnUnavailable]lease.Mode{
+	limitspb.OnUnavailable_ON_UNAVAILABLE_ALLOW: lease.Allow, limitspb.OnUnavailable_ON_UNAVAILABLE_DENY: lease.Deny,
+	limitspb.OnUnavailable_ON_UNAVAILABLE_LOCAL: lease.Local,
 }
 
 // requestLease requests a lease of tokens. The same call gives the unused tokens of earlier leases back to the cluster.
-func (l *Limits) requestLease(ctx context.Context, k lease.Key, req lease.Request) (lease.Grant, error) {
+func (l *Service) requestLease(ctx context.Context, k lease.Key, req lease.Request) (lease.Grant, error) {
 	check := Request{Client: k.Client, APIKey: k.APIKey, Resource: k.Resource, IP: k.IP, Region: k.Region}
-	var resp pb.LeaseResponse
+	var resp limitspb.LeaseResponse
 	if err := l.call(ctx, check.routingKey(), methodLease, req.Message(k), &resp); err != nil {
-		return lease.Grant{}, err
+		if IsOutage(err) {
+			return lease.Grant{}, err
+		}
+
+		// The table treats any error as an outage, and would allow requests by the fallback for as long as the error persists. An
+		// empty grant clears the fallback and makes Async call Check, which reports the error.
+		return lease.Grant{}, nil
 	}
 
 	g := lease.Grant{
@@ -428,9 +499,12 @@ func (l *Limits) requestLease(ctx context.Context, k lease.Key, req lease.Reques
 	return g, nil
 }
 
-// fallbackApplies reports whether err is a failure to which a policy's on_unavailable setting applies.
+// fallbackApplies reports whether err is a failure to which a policy's OnUnavailable setting applies.
 func fallbackApplies(err error) bool {
-	if r, ok := errors.AsType[*conn.RejectedError](err); ok && r.Reason == "DISK_FULL" {
+	if !IsOutage(err) { // a rejected credential can also be an ErrOutcomeUnknown, and a failed handshake is an ErrUnavailable
+		return false
+	}
+	if r, ok := errors.AsType[*apierror.Error](err); ok && r.Reason == "DISK_FULL" {
 		return true
 	}
 	return errors.Is(err, conn.ErrUnavailable) || errors.Is(err, conn.ErrOutcomeUnknown)

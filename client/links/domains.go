@@ -4,57 +4,52 @@ import (
 	"context"
 	"iter"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// A domain and its settings. domains.proto describes their fields.
-type (
-	Domain        = pb.Domain
-	DomainRequest = pb.DomainRequest
-)
+func (s *Service) domains() linkspb.DomainsClient { return linkspb.NewDomainsClient(s.c.Retrying()) }
 
-// Domains manages the domains of short links. It is safe for concurrent use.
-type Domains struct{ api pb.DomainsClient }
-
-// Domains returns the client for managing domains.
-func (l *Links) Domains() *Domains { return &Domains{pb.NewDomainsClient(l.c.Retrying())} }
-
-// Add adds a domain that is usable immediately.
-func (d *Domains) Add(ctx context.Context, req *DomainRequest) (*Domain, error) {
-	return d.api.AddDomain(ctx, req)
+// CreateDomain adds a domain that is usable immediately, replacing any unverified claim. It is for administrators.
+// [linkspb.DomainRequest] describes the settings, of which only Name is required. If the domain exists, the error is a
+// client.ErrConflict.
+func (s *Service) CreateDomain(ctx context.Context, req *linkspb.DomainRequest) (*linkspb.Domain, error) {
+	return s.domains().AddDomain(ctx, req)
 }
 
-// Claim adds a domain that is unusable until Verify succeeds. The result has the TXT record to publish.
-func (d *Domains) Claim(ctx context.Context, name string) (*Domain, error) {
-	return d.api.ClaimDomain(ctx, &pb.DomainName{Name: name})
+// ClaimDomain adds a domain that is unusable until [Service.VerifyDomain] succeeds. The [linkspb.Domain] has the TXT record to publish.
+func (s *Service) ClaimDomain(ctx context.Context, name string) (*linkspb.Domain, error) {
+	return s.domains().ClaimDomain(ctx, &linkspb.DomainName{Name: name})
 }
 
-// Verify checks DNS for the TXT record of a claimed domain, and makes the domain usable if the record is there.
-func (d *Domains) Verify(ctx context.Context, name string) (*Domain, error) {
-	return d.api.VerifyDomain(ctx, &pb.DomainName{Name: name})
+// VerifyDomain checks DNS for the TXT record of a claimed domain, and makes the domain usable. If the record is not there yet, the
+// error is a client.ErrConflict.
+func (s *Service) VerifyDomain(ctx context.Context, name string) (*linkspb.Domain, error) {
+	return s.domains().VerifyDomain(ctx, &linkspb.DomainName{Name: name})
 }
 
-// Update changes the fields of a domain that are set in req.
-func (d *Domains) Update(ctx context.Context, req *DomainRequest) (*Domain, error) {
-	return d.api.UpdateDomain(ctx, req)
+// UpdateDomain changes the settings that are set in a [linkspb.DomainRequest]. If there is no such domain, the error is a
+// client.ErrNotFound.
+func (s *Service) UpdateDomain(ctx context.Context, req *linkspb.DomainRequest) (*linkspb.Domain, error) {
+	return s.domains().UpdateDomain(ctx, req)
 }
 
-// Get returns a domain. If there is none, the error is an ErrNotFound.
-func (d *Domains) Get(ctx context.Context, name string) (*Domain, error) {
-	return d.api.GetDomain(ctx, &pb.DomainName{Name: name})
+// GetDomain returns a [linkspb.Domain]. If there is no such domain, the error is a client.ErrNotFound.
+func (s *Service) GetDomain(ctx context.Context, name string) (*linkspb.Domain, error) {
+	return s.domains().GetDomain(ctx, &linkspb.DomainName{Name: name})
 }
 
-// List iterates over all domains, sorted by name. It stops after the first error.
-func (d *Domains) List(ctx context.Context) iter.Seq2[*Domain, error] {
-	return conn.Pages("", func(token string) ([]*Domain, string, error) {
-		resp, err := d.api.ListDomains(ctx, &pb.ListDomainsRequest{PageToken: token})
+// ListDomains iterates over all domains, sorted by name. [linkspb.Domain] has their fields.
+func (s *Service) ListDomains(ctx context.Context) iter.Seq2[*linkspb.Domain, error] {
+	return conn.Pages("", func(token string) ([]*linkspb.Domain, string, error) {
+		resp, err := s.domains().ListDomains(ctx, &linkspb.ListDomainsRequest{PageToken: token})
 		return resp.GetDomains(), resp.GetNextPageToken(), err
 	})
 }
 
-// Delete deletes a domain that has no links. The default domain is never removed: deleting it only clears its name.
-func (d *Domains) Delete(ctx context.Context, name string) error {
-	_, err := d.api.DeleteDomain(ctx, &pb.DomainName{Name: name})
+// DeleteDomain deletes a domain. The error is a client.ErrConflict if it still has links, and a client.ErrNotFound if there is no
+// such domain. The default domain keeps its links: deleting it only removes its name.
+func (s *Service) DeleteDomain(ctx context.Context, name string) error {
+	_, err := s.domains().DeleteDomain(ctx, &linkspb.DomainName{Name: name})
 	return err
 }

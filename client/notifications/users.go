@@ -4,76 +4,215 @@ import (
 	"context"
 	"iter"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// PutProfile replaces the addresses, time zone, language and attributes of a user.
-func (n *Notifications) PutProfile(ctx context.Context, p *Profile) error {
-	return dropResponse(n.api.PutProfile(ctx, p))
+// ProfileConfig holds the addresses and the properties of a user. All fields are optional.
+type ProfileConfig struct {
+	Email string
+	// Phone has the form "+4930123456".
+	Phone string
+	// VoicePhone is the number for calls, if it differs from Phone. A Phone that cannot receive SMS is moved here.
+	VoicePhone string
+	// Zone is an IANA time zone such as "Europe/Berlin". The default is UTC.
+	Zone string
+	// Language is a tag such as "de", which selects the content of templates.
+	Language string
+	// Attributes are for [Service.SendWhere], and for the function attribute in templates. There can be up to 32.
+	Attributes map[string]string
 }
 
-// Profile returns the profile of a user. If there is none, the error is an ErrNotFound.
-func (n *Notifications) Profile(ctx context.Context, user string) (*Profile, error) {
-	return n.api.GetProfile(ctx, &pb.RecipientRequest{UserId: user})
+// Profile describes a recipient.
+type Profile struct {
+	UserID string
+	ProfileConfig
+	// Suppressed lists the channels whose address receives nothing, because of a bounce or a complaint.
+	Suppressed []Channel
+	Devices    []Device
 }
 
-// PutDevice registers a device for push messages. If its push token is registered to another user, that registration is removed.
-func (n *Notifications) PutDevice(ctx context.Context, d *Device) error {
-	return dropResponse(n.api.PutDevice(ctx, d))
+func (c ProfileConfig) request(userID string) *notificationspb.Recipient {
+	return &notificationspb.Recipient{
+		UserId:     userID,
+		Email:      c.Email,
+		Phone:      c.Phone,
+		VoicePhone: c.VoicePhone,
+		Timezone:   c.Zone,
+		Language:   c.Language,
+		Attributes: c.Attributes,
+	}
 }
 
-// DeleteDevice removes a device. It also succeeds if there is none.
-func (n *Notifications) DeleteDevice(ctx context.Context, user, device string) error {
-	return dropResponse(n.api.DeleteDevice(ctx, &pb.PushDeviceRequest{UserId: user, DeviceId: device}))
+func profileOf(r *notificationspb.Recipient) *Profile {
+	config := ProfileConfig{
+		Email:      r.Email,
+		Phone:      r.Phone,
+		VoicePhone: r.VoicePhone,
+		Zone:       r.Timezone,
+		Language:   r.Language,
+		Attributes: r.Attributes,
+	}
+
+	profile := &Profile{UserID: r.UserId, ProfileConfig: config, Suppressed: convertStrings[Channel](r.Suppressed)}
+	for _, d := range r.Devices {
+		profile.Devices = append(profile.Devices, Device{ID: d.DeviceId, Platform: Platform(d.Platform), Provider: d.Provider})
+	}
+	return profile
 }
 
-// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. Every delivery that starts
-// after PutPreferences returns respects the new preferences.
-func (n *Notifications) PutPreferences(ctx context.Context, user string, preferences ...*Preference) error {
-	return dropResponse(n.api.PutPreferences(ctx, &pb.PutPreferencesRequest{UserId: user, Preferences: preferences}))
+// PutProfile creates or replaces the profile of a user. It keeps the user's devices and preferences.
+func (s *Service) PutProfile(ctx context.Context, userID string, config ProfileConfig) (*Profile, error) {
+	recipient, err := s.api.PutProfile(ctx, config.request(userID))
+	if err != nil {
+		return nil, err
+	}
+	return profileOf(recipient), nil
 }
 
-// Preferences returns the preferences of a user, grouped by category.
-func (n *Notifications) Preferences(ctx context.Context, user string) (*Preferences, error) {
-	return n.api.GetPreferences(ctx, &pb.RecipientRequest{UserId: user})
+// GetProfile returns the profile of a user, or client.ErrNotFound.
+func (s *Service) GetProfile(ctx context.Context, userID string) (*Profile, error) {
+	recipient, err := s.api.GetProfile(ctx, &notificationspb.RecipientRequest{UserId: userID})
+	if err != nil {
+		return nil, err
+	}
+	return profileOf(recipient), nil
 }
 
-// Log yields a user's notifications from the last 30 days, newest first. Iteration stops after an error.
-func (n *Notifications) Log(ctx context.Context, user string) iter.Seq2[*Logged, error] {
-	return conn.Pages("", func(token string) ([]*Logged, string, error) {
-		resp, err := n.api.Log(ctx, &pb.RecipientPageRequest{UserId: user, PageToken: token})
-		return resp.GetNotifications(), resp.GetNextPageToken(), err
+// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure). Erasing an unknown user is
+// not an error.
+func (s *Service) Erase(ctx context.Context, userID string) error {
+	_, err := s.api.Erase(ctx, &notificationspb.RecipientRequest{UserId: userID})
+	return err
+}
+
+// Platform is the kind of a device.
+type Platform string
+
+// The platforms.
+const (
+	IOS     Platform = "ios"
+	Android Platform = "android"
+	Web     Platform = "web"
+)
+
+// DeviceConfig says how to reach a device with push messages. It needs a Platform, and either a Token or a Subscription.
+type DeviceConfig struct {
+	Platform Platform
+	// Provider is the name of a provider. The default is the first provider of the matching kind: apns for the token of an IOS device,
+	// fcm for other tokens, and webpush for a subscription.
+	Provider string
+	// Token is the push token of an app.
+	Token        string
+	Subscription *Subscription
+}
+
+// Subscription is a Web Push subscription. It can be decoded from the JSON of a browser's PushSubscription.
+type Subscription struct {
+	Endpoint string           `json:"endpoint"`
+	Keys     SubscriptionKeys `json:"keys"`
+}
+
+// SubscriptionKeys are the encryption keys of a [Subscription], in base64url.
+type SubscriptionKeys struct {
+	P256DH string `json:"p256dh"`
+	Auth   string `json:"auth"`
+}
+
+// Device describes a registered device. The cluster never returns its token or subscription.
+type Device struct {
+	ID       string
+	Platform Platform
+	Provider string
+}
+
+// PutDevice registers a device for push messages. If its token is registered to another user, that registration is removed. A user can
+// have 20 devices, and registering another evicts the oldest.
+func (s *Service) PutDevice(ctx context.Context, userID, deviceID string, config DeviceConfig) error {
+	req := &notificationspb.PushDevice{
+		UserId:   userID,
+		DeviceId: deviceID,
+		Platform: string(config.Platform),
+		Provider: config.Provider,
+		Token:    config.Token,
+	}
+	if sub := config.Subscription; sub != nil {
+		keys := &notificationspb.PushKeys{P256Dh: sub.Keys.P256DH, Auth: sub.Keys.Auth}
+		req.Subscription = &notificationspb.PushSubscription{Endpoint: sub.Endpoint, Keys: keys}
+	}
+
+	_, err := s.api.PutDevice(ctx, req)
+	return err
+}
+
+// DeleteDevice removes a device. Deleting a missing device is not an error.
+func (s *Service) DeleteDevice(ctx context.Context, userID, deviceID string) error {
+	_, err := s.api.DeleteDevice(ctx, &notificationspb.PushDeviceRequest{UserId: userID, DeviceId: deviceID})
+	return err
+}
+
+// Any is the wildcard for the Category or the Channel of a [Preference].
+const Any = notificationspb.Any
+
+// Preference holds a user's settings for a category of templates and a channel. Each setting comes from the most specific preference
+// that sets it: category and channel, then category, then channel, then [Any] for both.
+type Preference struct {
+	Category string
+	Channel  Channel
+	// Enabled is false for an opt-out. If no preference sets it, the channel is enabled.
+	Enabled *bool
+	// QuietHoursStart and QuietHoursEnd are times such as "22:00" in the user's time zone. Notifications wait from the start until the
+	// end. Equal times mean no quiet hours.
+	QuietHoursStart, QuietHoursEnd string
+	// FrequencyCap is the maximum number of messages in any 24 hours, up to 1000. 0 means that this preference sets no cap.
+	FrequencyCap uint32
+}
+
+func (p Preference) message() *notificationspb.Preference {
+	m := &notificationspb.Preference{Category: p.Category, Channel: string(p.Channel), Enabled: p.Enabled}
+	if p.QuietHoursStart != "" || p.QuietHoursEnd != "" || p.FrequencyCap != 0 {
+		m.Settings = &notificationspb.PreferenceSettings{
+			QuietHoursStart: p.QuietHoursStart,
+			QuietHoursEnd:   p.QuietHoursEnd,
+			FrequencyCap:    p.FrequencyCap,
+		}
+	}
+	return m
+}
+
+func preferencesOf(resp *notificationspb.Preferences) (preferences []*Preference) {
+	for _, category := range resp.GetPreferences() {
+		for _, p := range category.Channels {
+			preferences = append(preferences, &Preference{
+				Category:        category.Category,
+				Channel:         Channel(p.Channel),
+				Enabled:         new(p.Enabled),
+				QuietHoursStart: p.Settings.GetQuietHoursStart(),
+				QuietHoursEnd:   p.Settings.GetQuietHoursEnd(),
+				FrequencyCap:    p.Settings.GetFrequencyCap(),
+			})
+		}
+	}
+	return preferences
+}
+
+// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference that has only a
+// category and a channel is removed. Every delivery that starts after PutPreferences returns respects the new preferences.
+func (s *Service) PutPreferences(ctx context.Context, userID string, preferences ...Preference) error {
+	req := &notificationspb.PutPreferencesRequest{UserId: userID}
+	for _, p := range preferences {
+		req.Preferences = append(req.Preferences, p.message())
+	}
+
+	_, err := s.api.PutPreferences(ctx, req)
+	return err
+}
+
+// ListPreferences yields the preferences of a user, ordered by category and channel. Enabled is never nil: it is the effective value,
+// which may come from a more general preference. Putting it back makes it the preference's own value.
+func (s *Service) ListPreferences(ctx context.Context, userID string) iter.Seq2[*Preference, error] {
+	return conn.Unpaginated(func() ([]*Preference, error) {
+		resp, err := s.api.GetPreferences(ctx, &notificationspb.RecipientRequest{UserId: userID})
+		return preferencesOf(resp), err
 	})
-}
-
-// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
-func (n *Notifications) Erase(ctx context.Context, user string) error {
-	return dropResponse(n.api.Erase(ctx, &pb.RecipientRequest{UserId: user}))
-}
-
-// Inbox returns up to 100 items of a user's inbox, newest first. pageToken is "", or the NextPageToken of the previous page.
-func (n *Notifications) Inbox(ctx context.Context, user, pageToken string) (*Inbox, error) {
-	return n.api.GetInbox(ctx, &pb.RecipientPageRequest{UserId: user, PageToken: pageToken})
-}
-
-// MarkRead marks 1 to 1000 items as read, and returns the number of unread ones.
-func (n *Notifications) MarkRead(ctx context.Context, user string, ids ...string) (unread uint32, _ error) {
-	resp, err := n.api.MarkRead(ctx, &pb.MarkReadRequest{UserId: user, Ids: ids})
-	return resp.GetUnread(), err
-}
-
-// MarkAllRead marks all items of a user's inbox as read.
-func (n *Notifications) MarkAllRead(ctx context.Context, user string) error {
-	return dropResponse(n.api.MarkRead(ctx, &pb.MarkReadRequest{UserId: user, All: true}))
-}
-
-// Ticket returns a signed token that lets a user's browser access the inbox and record events for an hour.
-func (n *Notifications) Ticket(ctx context.Context, user string) (*Ticket, error) {
-	return n.api.IssueTicket(ctx, &pb.InboxTicketRequest{UserId: user})
-}
-
-// ReadOnlyTicket is like Ticket, but the token can only read the inbox. Use it in URLs, such as that of the inbox's event stream.
-func (n *Notifications) ReadOnlyTicket(ctx context.Context, user string) (*Ticket, error) {
-	return conn.RequireReadOnly(n.api.IssueTicket(ctx, &pb.InboxTicketRequest{UserId: user, ReadOnly: true}))
 }

@@ -6,7 +6,11 @@
 //	...
 //	worker.Use(tracer.Middleware)
 //
-// Spans never contain keys, payloads or error messages.
+// A call gets a span if its context is already part of a trace, and the client passes that trace on to the cluster. An enqueued
+// task stores the trace too, and [Tracer.Middleware] continues it in the worker, so one trace covers a request and the background
+// work that it causes.
+//
+// Spans never contain keys, payloads or error messages. For workers and their middleware, see package [queues].
 package otelholdfast
 
 import (
@@ -20,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/queues"
 )
 
-// Tracer implements client.Tracer.
+// Tracer records spans with OpenTelemetry. Set it as client.Config.Tracer. It is safe for concurrent use.
 type Tracer struct{ tracer trace.Tracer }
 
 // New returns a tracer that records spans with a provider.
@@ -44,7 +48,7 @@ func (*Tracer) Traceparent(ctx context.Context) string {
 	return headers["traceparent"]
 }
 
-// Middleware runs each attempt of a task in a child span of the span that enqueued the task. Pass it to queues.Worker.Use.
+// Middleware runs each attempt of a task in a child span of the span that enqueued the task. Pass it to [queues.Worker.Use].
 func (t *Tracer) Middleware(next queues.Handler) queues.Handler {
 	return func(ctx context.Context, task *queues.Task) error {
 		ctx = propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier(task.TraceContext))

@@ -96,9 +96,9 @@ func (r *run) await(ctx context.Context, t *Task, done <-chan error, overdue *at
 			ctxDone, overdueTimer, hungTimer = nil, time.After(overdueTimeout), time.After(hungTimeout)
 		case <-overdueTimer:
 			overdue.Store(true)
-			r.cfg.Logger.Error("handler ignores its context and still holds a slot", "queue", t.Queue, "type", t.Type, "task", t.ID)
+			r.opts.Logger.Error("handler ignores its context and still holds a slot", "queue", t.Queue, "type", t.Type, "task", t.ID)
 		case <-hungTimer:
-			if hungTimer = nil; r.hung.Add(1) == int64(r.cfg.Concurrency) {
+			if hungTimer = nil; r.hung.Add(1) == int64(r.opts.Concurrency) {
 				r.abort(fmt.Errorf("%w, because all its handlers ignore their context", ErrStopped))
 			}
 		}
@@ -118,8 +118,8 @@ func withTraceContext(tasks []NewTask, trace map[string]string) []NewTask {
 
 	tasks = slices.Clone(tasks)
 	for i := range tasks {
-		if tasks[i].TraceContext == nil {
-			tasks[i].TraceContext = trace
+		if tasks[i].Options.TraceContext == nil {
+			tasks[i].Options.TraceContext = trace
 		}
 	}
 	return tasks
@@ -133,7 +133,7 @@ func (r *run) invoke(ctx context.Context, t *Task, done chan<- error) {
 	defer func() {
 		if v := recover(); v != nil {
 			stack := string(debug.Stack())
-			r.cfg.Logger.Error("handler panicked", "queue", t.Queue, "type", t.Type, "task", t.ID, "stack", stack)
+			r.opts.Logger.Error("handler panicked", "queue", t.Queue, "type", t.Type, "task", t.ID, "stack", stack)
 			err = fmt.Errorf("panic: %v\n\n%s", v, stack)
 		}
 		done <- err
@@ -155,7 +155,7 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 		if sleep.For(leaseCtx, max(time.Until(expiry)/3, minHeartbeatInterval)) == nil {
 			requestedAt := time.Now()
 			var remaining time.Duration
-			if remaining, err = r.q.Extend(leaseCtx, t, 0); err == nil {
+			if remaining, err = r.service.Extend(leaseCtx, t, nil); err == nil {
 				expiry = requestedAt.Add(remaining)
 			}
 		}
@@ -180,9 +180,9 @@ func (r *run) report(t *Task, outcome error) {
 		case err == nil:
 			return
 		case errors.Is(err, ErrLeaseLost):
-			r.cfg.Logger.Warn("task was cancelled or its lease was lost", "queue", t.Queue, "type", t.Type, "task", t.ID)
+			r.opts.Logger.Warn("task was cancelled or its lease was lost", "queue", t.Queue, "type", t.Type, "task", t.ID)
 			if !released {
-				_, _ = r.q.Release(r.reportCtx, t, 0) // unblocks a cancelled task's FIFO group without waiting for lease expiry
+				_, _ = r.service.Release(r.reportCtx, t, nil) // unblocks a cancelled task's FIFO group without waiting for lease expiry
 			}
 			return
 		case outcome == nil && (errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrPermission)):
@@ -191,7 +191,7 @@ func (r *run) report(t *Task, outcome error) {
 		case errors.Is(err, conn.ErrInvalid) && failures == 0:
 			outcome = fmt.Errorf("the handler's delay was rejected: %w; it returned: %s", err, fmt.Sprint(outcome))
 		case isNonRetryable(err) || sleep.For(r.reportCtx, backoff(failures, maxErrorBackoff)) != nil:
-			r.cfg.Logger.Error("cannot report the outcome of a task; it may run again", "queue", t.Queue, "type", t.Type, "task", t.ID, "error", err)
+			r.opts.Logger.Error("cannot report the outcome of a task; it may run again", "queue", t.Queue, "type", t.Type, "task", t.ID, "error", err)
 			return
 		}
 	}
@@ -200,18 +200,18 @@ func (r *run) report(t *Task, outcome error) {
 // sendOutcome makes one call to complete, release or fail a task, depending on outcome.
 func (r *run) sendOutcome(t *Task, outcome error) error {
 	if outcome == nil {
-		_, err := r.q.Complete(r.reportCtx, t)
+		_, err := r.service.Complete(r.reportCtx, t)
 		return err
 	}
 
 	if delay, ok := errors.AsType[postponed](outcome); ok {
-		_, err := r.q.Release(r.reportCtx, t, time.Duration(delay))
+		_, err := r.service.Release(r.reportCtx, t, &ReleaseOptions{Delay: time.Duration(delay)})
 		return err
 	}
 
-	o, err := r.q.Fail(r.reportCtx, t, outcome)
+	o, err := r.service.Fail(r.reportCtx, t, outcome)
 	if err == nil {
-		r.cfg.Logger.Warn("task failed", "queue", t.Queue, "type", t.Type, "task", t.ID, "attempt", t.Attempt, "state", string(o.State))
+		r.opts.Logger.Warn("task failed", "queue", t.Queue, "type", t.Type, "task", t.ID, "attempt", t.Attempt, "state", string(o.State))
 	}
 	return err
 }

@@ -24,13 +24,13 @@ func Example() {
 	}
 	defer c.Close()
 
-	_, err = c.Queues().Enqueue(ctx, queues.NewTask{Queue: "mail", Type: "welcome", Payload: []byte(`{"to":"ann"}`)})
+	type mail struct{ To string }
+	_, err = c.Queues().EnqueueJSON(ctx, "welcome-mail", "welcome", mail{To: "ann"}, nil)
 	if err != nil {
 		log.Fatal(err)
 	}
 
-	type mail struct{ To string }
-	w := c.Queues().NewWorker(queues.WorkerConfig{Queues: []string{"mail"}})
+	w := c.Queues().NewWorker([]string{"welcome-mail"}, nil)
 	w.Handle("welcome", queues.JSON(func(_ context.Context, _ *queues.Task, m mail) error {
 		fmt.Println("welcome,", m.To)
 		stop() // a real worker runs until it gets a signal
@@ -43,7 +43,7 @@ func Example() {
 }
 
 // A unique key rejects duplicates of a task while the first one is unfinished.
-func ExampleQueues_Enqueue() {
+func ExampleService_Enqueue() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {
@@ -51,11 +51,11 @@ func ExampleQueues_Enqueue() {
 	}
 	defer c.Close()
 
-	reminder := queues.NewTask{Queue: "reminders", Delay: time.Hour, UniqueKey: "cart-17"}
-	if _, err := c.Queues().Enqueue(ctx, reminder); err != nil {
+	opts := &queues.EnqueueOptions{Delay: time.Hour, UniqueKey: "cart-17"}
+	if _, err := c.Queues().Enqueue(ctx, "cart-reminders", "remind", []byte("ann"), opts); err != nil {
 		log.Fatal(err)
 	}
-	_, err = c.Queues().Enqueue(ctx, reminder)
+	_, err = c.Queues().Enqueue(ctx, "cart-reminders", "remind", []byte("ann"), opts)
 	if duplicate, ok := errors.AsType[*queues.DuplicateError](err); ok {
 		outcome, err := c.Queues().Cancel(ctx, duplicate.Holder)
 		fmt.Println(outcome.State, err)
@@ -64,7 +64,7 @@ func ExampleQueues_Enqueue() {
 }
 
 // A task of a workflow reads the result of the task on which it depends.
-func ExampleQueues_Submit() {
+func ExampleService_SubmitWorkflow() {
 	ctx, stop := context.WithTimeout(context.Background(), time.Minute)
 	defer stop()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
@@ -74,21 +74,21 @@ func ExampleQueues_Submit() {
 	defer c.Close()
 	q := c.Queues()
 
-	_, err = q.Submit(ctx, fmt.Sprint("report-", time.Now().UnixNano()), []queues.NewTask{
-		{Name: "orders", Queue: "reports", Type: "count"},
-		{Name: "summary", Queue: "reports", Type: "print", DependsOn: []string{"orders"}},
+	_, err = q.SubmitWorkflow(ctx, "order-report-march", []queues.NewTask{
+		{Name: "orders", Queue: "order-reports", Type: "count"},
+		{Name: "summary", Queue: "order-reports", Type: "print", Options: queues.EnqueueOptions{DependsOn: []string{"orders"}}},
 	})
 	if err != nil {
 		log.Fatal(err)
 	}
 
-	w := q.NewWorker(queues.WorkerConfig{Queues: []string{"reports"}})
+	w := q.NewWorker([]string{"order-reports"}, nil)
 	w.Handle("count", func(_ context.Context, t *queues.Task) error {
 		t.Result = []byte("42")
 		return nil
 	})
 	w.Handle("print", func(ctx context.Context, t *queues.Task) error {
-		orders, err := q.Dependency(ctx, t, "orders")
+		orders, err := q.GetDependency(ctx, t, "orders")
 		if err != nil {
 			return err
 		}
@@ -101,4 +101,102 @@ func ExampleQueues_Submit() {
 		log.Fatal(err)
 	}
 	// Prints: 42 orders
+}
+
+// Enqueue several tasks with one call, and list them.
+func ExampleService_EnqueueBatch() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	_, err = c.Queues().EnqueueBatch(ctx, "thumbnail-batch", []queues.NewTask{
+		{Type: "resize", Payload: []byte("cat.png")},
+		{Type: "resize", Payload: []byte("dog.png"), Options: queues.EnqueueOptions{Delay: time.Hour}},
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	for task, err := range c.Queues().List(ctx, "thumbnail-batch", &queues.ListOptions{Type: "resize"}) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Printf("%s is %s\n", task.Payload, task.State)
+	}
+	// Prints:
+	// cat.png is ready
+	// dog.png is scheduled
+}
+
+// Read a schedule, change it and put it back.
+func ExampleService_PutSchedule() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+	q := c.Queues()
+
+	_, err = q.PutSchedule(ctx, "nightly-cleanup", queues.ScheduleConfig{
+		Cron: "30 2 * * *",
+		Task: queues.NewTask{Queue: "nightly-chores", Type: "cleanup"},
+	}, nil)
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	schedule, err := q.GetSchedule(ctx, "nightly-cleanup")
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	schedule.Zone = "Europe/Berlin"
+	schedule, err = q.PutSchedule(ctx, schedule.Name, schedule.ScheduleConfig, nil)
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(schedule.Task.Type, "at", schedule.Cron, "in", schedule.Zone)
+	// Prints: cleanup at 30 2 * * * in Europe/Berlin
+}
+
+// Step through the attempts of a task, as a test would.
+func ExampleWorker_RunOne() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	// Without a backoff, a task is ready again as soon as it has failed.
+	opts := &queues.EnqueueOptions{Backoff: &queues.Backoff{Initial: new(time.Duration(0))}}
+	if _, err := c.Queues().Enqueue(ctx, "card-charges", "charge", nil, opts); err != nil {
+		log.Fatal(err)
+	}
+
+	w := c.Queues().NewWorker([]string{"card-charges"}, nil)
+	w.Handle("charge", func(_ context.Context, t *queues.Task) error {
+		if t.Attempt == 1 {
+			return errors.New("the bank is unavailable")
+		}
+		return nil
+	})
+
+	for {
+		task, err := w.RunOne(ctx)
+		if err != nil {
+			log.Fatal(err)
+		}
+		if task == nil {
+			break
+		}
+		fmt.Println("after attempt", task.Attempt, "the task is", task.State)
+	}
+	// Prints:
+	// after attempt 1 the task is ready
+	// after attempt 2 the task is completed
 }

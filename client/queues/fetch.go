@@ -20,13 +20,12 @@ const (
 // fetch leases and starts the tasks of one queue until the worker stops. While the queue is empty or unavailable, it
 // waits without holding slots.
 func (r *run) fetch(queue string, slots *queueSlots) {
-	req := LeaseRequest{Queue: queue, Types: r.types, Labels: r.cfg.Labels, WorkerID: r.cfg.ID, Duration: r.cfg.Lease}
 	emptyRounds, failures := 0, 0 // consecutive rounds that leased no task; consecutive rounds that failed
 	for {
 		var n int
 		var err error
 		if emptyRounds > 0 {
-			err = r.q.Wait(r.leasingCtx, req)
+			err = r.service.Wait(r.leasingCtx, queue, r.leaseOptions(0))
 		}
 
 		if errors.Is(err, conn.ErrExhausted) { // the client has too many long polls, so fall back to periodic polling
@@ -35,7 +34,7 @@ func (r *run) fetch(queue string, slots *queueSlots) {
 		}
 
 		if err == nil {
-			n, err = r.lease(req, slots)
+			n, err = r.lease(queue, slots)
 		}
 		if emptyRounds++; n > 0 {
 			emptyRounds = 0
@@ -49,12 +48,12 @@ func (r *run) fetch(queue string, slots *queueSlots) {
 			return
 		case err != nil:
 			if failures++; failures == 2 { // a single error is normal when the leader changes
-				r.cfg.Logger.Warn("cannot lease tasks, retrying", "queue", queue, "error", err)
+				r.opts.Logger.Warn("cannot lease tasks, retrying", "queue", queue, "error", err)
 			}
 			_ = sleep.For(r.leasingCtx, backoff(failures, maxErrorBackoff))
 			continue
 		case failures >= 2:
-			r.cfg.Logger.Info("queue is available again", "queue", queue)
+			r.opts.Logger.Info("queue is available again", "queue", queue)
 		case emptyRounds > 1: // other workers leased the tasks first
 			_ = sleep.For(r.leasingCtx, backoff(emptyRounds-2, maxEmptyBackoff))
 		}
@@ -63,8 +62,8 @@ func (r *run) fetch(queue string, slots *queueSlots) {
 }
 
 // lease reserves concurrency slots, requests that many tasks and starts them. It returns the number of tasks.
-func (r *run) lease(req LeaseRequest, slots *queueSlots) (int, error) {
-	req.Max = slots.reserve(r.leasingCtx)
+func (r *run) lease(queue string, slots *queueSlots) (int, error) {
+	reserved := slots.reserve(r.leasingCtx)
 	if err := r.leasingCtx.Err(); err != nil {
 		return 0, err
 	}
@@ -80,7 +79,7 @@ func (r *run) lease(req LeaseRequest, slots *queueSlots) (int, error) {
 
 	// Stopping the worker does not cancel this call: the cluster may grant the leases anyway, and each lease that expired unused
 	// would cost its task an attempt.
-	tasks, err := r.q.Lease(r.reportCtx, req)
+	tasks, err := r.service.Lease(r.reportCtx, queue, r.leaseOptions(reserved))
 	if !holdTimer.Stop() {
 		<-slotsReleased
 	}
@@ -101,6 +100,35 @@ func (r *run) lease(req LeaseRequest, slots *queueSlots) (int, error) {
 	}
 
 	return len(tasks), err
+}
+
+// runOne runs the first ready task of the worker's queues and reports its outcome. It returns the task's id, or "" if no task is
+// ready.
+func (r *run) runOne(queues []string) (id string, _ error) {
+	for _, queue := range queues {
+		if err := r.leasingCtx.Err(); err != nil {
+			return "", fmt.Errorf("%w: %w", conn.ErrUnavailable, err)
+		}
+
+		// As in lease, stopping the worker must not cancel the call.
+		requestedAt := time.Now()
+		tasks, err := r.service.Lease(r.reportCtx, queue, r.leaseOptions(1))
+		if err != nil {
+			return "", fmt.Errorf("queue %q: %w", queue, err)
+		}
+
+		if len(tasks) > 0 {
+			t := tasks[0]
+			r.report(t, r.attempt(t, requestedAt))
+			return t.ID, nil
+		}
+	}
+	return "", nil
+}
+
+// leaseOptions returns the options with which the worker asks for up to n tasks.
+func (r *run) leaseOptions(n int) *LeaseOptions {
+	return &LeaseOptions{Types: r.types, Labels: r.opts.Labels, WorkerID: r.opts.ID, Max: n, Duration: r.opts.Lease}
 }
 
 // isNonRetryable reports whether retrying the call would fail with the same error.

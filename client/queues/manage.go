@@ -2,42 +2,19 @@ package queues
 
 import (
 	"context"
-	"fmt"
 	"iter"
-	"slices"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
-	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/conn"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// The statistics of a queue, and the progress of a bulk operation on tasks. queues.proto describes their fields.
-type (
-	Queue = pb.Queue
-	Job   = pb.Job
-)
-
-func (q *Queues) api() pb.QueuesClient { return pb.NewQueuesClient(q.c.Retrying()) }
-
-// Queue returns the settings and statistics of a queue. A queue that was never used is empty.
-func (q *Queues) Queue(ctx context.Context, name string) (*Queue, error) {
-	return q.api().GetQueue(ctx, &pb.QueueRequest{Queue: name})
-}
-
-// List yields the queues whose names begin with prefix, ordered by name. It stops after the first error.
-func (q *Queues) List(ctx context.Context, prefix string) iter.Seq2[*Queue, error] {
-	return conn.Pages("", func(token string) ([]*Queue, string, error) {
-		resp, err := q.api().ListQueues(ctx, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
-		return resp.GetQueues(), resp.GetNextPageToken(), err
-	})
-}
-
-// Settings are changes to a queue. Fields that are nil keep their value.
-type Settings struct {
-	// These are the defaults for new tasks, and for finished tasks that are retried; see NewTask.
+// QueueConfig has the settings of a queue. In [Service.UpdateQueue], a nil field keeps its value. In a [Queue], it means that the
+// default applies.
+//
+// Quotas and the settings for SQS clients are administrative, and UpdateQueue leaves them unchanged; see [queuespb.ConfigureRequest].
+type QueueConfig struct {
+	// These are the defaults for new tasks, and for finished tasks that are retried; see [EnqueueOptions].
 	MaxAttempts *int
 	Backoff     *Backoff
 	Timeout     *time.Duration
@@ -45,7 +22,7 @@ type Settings struct {
 	MaxRunning *int
 	// MaxRunningByType limits the running tasks of individual types. Types that are not in the map keep their limit.
 	MaxRunningByType map[string]int
-	// MaxRunningPerKey limits the running tasks that share a NewTask.FairnessKey.
+	// MaxRunningPerKey limits the running tasks that share a EnqueueOptions.FairnessKey.
 	MaxRunningPerKey *int
 	// RatePolicy is the name of a rate-limit policy. Leasing a task takes one token from it. Empty means none. With the scope
 	// "client", each queue has its own limit. With the scope "resource", all queues of the policy share one limit.
@@ -56,193 +33,237 @@ type Settings struct {
 	DeadRetention *time.Duration
 }
 
-// Configure changes the settings of a queue.
-func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queue, error) {
-	byType := make(map[string]uint32)
-	for taskType, n := range s.MaxRunningByType {
-		byType[taskType] = clampUint32(n)
-	}
+// Queue has the settings and statistics of a queue.
+type Queue struct {
+	Name string
+	QueueConfig
 
-	seconds := time.Duration.Seconds
-	return q.api().Configure(ctx, &pb.ConfigureRequest{
-		Queue: queue, MaxAttempts: optional(s.MaxAttempts, clampUint32), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
-		MaxRunning: optional(s.MaxRunning, clampUint32), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
-		Retention: optional(s.Retention, seconds), DeadRetention: optional(s.DeadRetention, seconds),
-		MaxRunningPerKey: optional(s.MaxRunningPerKey, clampUint32),
-	})
+	Paused bool
+	// Restored reports that the queue is paused only because it was restored from a backup.
+	Restored bool
+
+	// Depth counts the stored tasks by state.
+	Depth Counts
+	// Backlog is the number of running tasks, plus the ready tasks that pauses and MaxRunning would allow to start. Use it to
+	// autoscale workers.
+	Backlog int
+	// ReadyByPriority counts the ready tasks by priority.
+	ReadyByPriority map[int]int
+	// OldestReady is how long the oldest ready task has been ready.
+	OldestReady time.Duration
+	// Types has the statistics of each task type. ListQueues leaves it out.
+	Types []TypeStats
+	// Bytes is the size of all stored tasks.
+	Bytes int64
+
+	// Totals counts the events since the queue was created.
+	Totals Events
+	// Rates has the events per second over the last minute.
+	Rates Events
+	// WaitTime is the time from ready to leased, and RunTime from leased to completed, in the last minutes.
+	WaitTime Latency
+	RunTime  Latency
+
+	// JobIDs lists the bulk jobs in progress; see [Service.GetJob].
+	JobIDs []string
+	// Outbox is the number of follow-ups and dependency notifications in transit from this queue to other queues.
+	Outbox int
 }
 
-// DeleteQueue deletes the settings and statistics of a queue without tasks.
-func (q *Queues) DeleteQueue(ctx context.Context, name string) error {
-	_, err := q.api().DeleteQueue(ctx, &pb.DeleteQueueRequest{Queue: name})
+// Counts has the number of tasks in each [State].
+type Counts struct {
+	Waiting   int
+	Scheduled int
+	Ready     int
+	Running   int
+	Retrying  int
+	Completed int
+	Dead      int
+	Cancelled int
+	Expired   int
+	Failed    int
+	Skipped   int
+}
+
+// TypeStats has the statistics of one task type in a queue.
+type TypeStats struct {
+	Type   string
+	Paused bool
+	Depth  Counts
+}
+
+// Events has the totals or the rates of the events in a queue.
+type Events struct {
+	Enqueued  float64
+	Leased    float64
+	Completed float64
+	// Failed counts attempts, not tasks.
+	Failed        float64
+	LeasesExpired float64
+	Dead          float64
+	// Dropped counts the follow-ups and scheduled runs whose unique key was taken. It is only set in Queue.Totals.
+	Dropped float64
+}
+
+// Latency has percentiles, estimated from a histogram.
+type Latency struct{ P50, P95, P99 time.Duration }
+
+// GetQueue returns the settings and statistics of a queue. Queues need not be created, so a queue that was never used is empty, and
+// not an error.
+func (s *Service) GetQueue(ctx context.Context, name string) (*Queue, error) {
+	return queueResult(s.queues().GetQueue(ctx, &queuespb.QueueRequest{Queue: name}))
+}
+
+// ListQueuesOptions selects queues.
+type ListQueuesOptions struct {
+	// Prefix selects the queues whose names begin with it.
+	Prefix string
+}
+
+// ListQueues yields queues, ordered by name.
+func (s *Service) ListQueues(ctx context.Context, opts *ListQueuesOptions) iter.Seq2[*Queue, error] {
+	prefix := orZero(opts).Prefix
+	return conn.Convert(conn.Pages("", func(token string) ([]*queuespb.Queue, string, error) {
+		resp, err := s.queues().ListQueues(ctx, &queuespb.ListQueuesRequest{Prefix: prefix, PageToken: token})
+		return resp.GetQueues(), resp.GetNextPageToken(), err
+	}), queueOf)
+}
+
+// UpdateQueue changes the settings that are set in cfg. It creates the queue if it does not exist yet.
+func (s *Service) UpdateQueue(ctx context.Context, name string, cfg QueueConfig) (*Queue, error) {
+	return queueResult(s.queues().Configure(ctx, cfg.proto(name)))
+}
+
+// DeleteQueueOptions has the optional arguments of [Service.DeleteQueue].
+type DeleteQueueOptions struct {
+	// Force deletes the tasks first, including running ones. With more than 1,000 tasks, the deletion continues in the background,
+	// and the queue is kept if it receives new tasks or settings in the meantime.
+	Force bool
+}
+
+// DeleteQueue deletes the settings and statistics of a queue. Without Force, a queue that has tasks, even finished ones, is rejected
+// with a client.ErrConflict. Deleting a missing queue is not an error.
+func (s *Service) DeleteQueue(ctx context.Context, name string, opts *DeleteQueueOptions) error {
+	_, err := s.queues().DeleteQueue(ctx, &queuespb.DeleteQueueRequest{Queue: name, Force: orZero(opts).Force})
 	return err
 }
 
-// Pause stops leasing tasks of one type, or all tasks if taskType is empty. Tasks can still be enqueued and completed.
-func (q *Queues) Pause(ctx context.Context, queue, taskType string) error {
-	_, err := q.api().Pause(ctx, &pb.PauseRequest{Queue: queue, Type: taskType})
-	return err
+// PauseOptions selects what [Service.PauseQueue] and [Service.ResumeQueue] apply to.
+type PauseOptions struct {
+	// Type selects the tasks of one type. The default is the whole queue. The pause of a type is independent of the pause of its queue.
+	Type string
 }
 
-// Resume undoes Pause.
-func (q *Queues) Resume(ctx context.Context, queue, taskType string) error {
-	_, err := q.api().Resume(ctx, &pb.PauseRequest{Queue: queue, Type: taskType})
-	return err
+// PauseQueue stops workers from leasing tasks. Tasks can still be enqueued and completed. If the queue does not exist, the error is a
+// client.ErrNotFound: to pause a queue before its first task, call UpdateQueue first.
+func (s *Service) PauseQueue(ctx context.Context, name string, opts *PauseOptions) (*Queue, error) {
+	return queueResult(s.queues().Pause(ctx, &queuespb.PauseRequest{Queue: name, Type: orZero(opts).Type}))
 }
 
-// ResumeRestored resumes the queues and schedules that a restore has paused, and returns how many it resumed. Those that were
-// already paused at the time of the backup stay paused. After an error, call it again to resume the rest.
-func (q *Queues) ResumeRestored(ctx context.Context) (queues, schedules int, err error) {
-	for queue, err := range q.List(ctx, "") {
-		if queue.GetRestored() {
-			if err = q.Resume(ctx, queue.Queue, ""); err == nil {
-				queues++
-			}
-		}
+// ResumeQueue undoes a PauseQueue with the same options.
+func (s *Service) ResumeQueue(ctx context.Context, name string, opts *PauseOptions) (*Queue, error) {
+	return queueResult(s.queues().Resume(ctx, &queuespb.PauseRequest{Queue: name, Type: orZero(opts).Type}))
+}
 
-		if err != nil {
-			return queues, 0, err
-		}
+func (s *Service) queues() queuespb.QueuesClient { return queuespb.NewQueuesClient(s.c.Retrying()) }
+
+func (c QueueConfig) proto(name string) *queuespb.ConfigureRequest {
+	return &queuespb.ConfigureRequest{
+		Queue:            name,
+		MaxAttempts:      optional(c.MaxAttempts, clampUint32),
+		Backoff:          c.Backoff.proto(),
+		Timeout:          optional(c.Timeout, time.Duration.Seconds),
+		MaxRunning:       optional(c.MaxRunning, clampUint32),
+		MaxRunningByType: convertValues(c.MaxRunningByType, clampUint32),
+		MaxRunningPerKey: optional(c.MaxRunningPerKey, clampUint32),
+		RatePolicy:       c.RatePolicy,
+		Retention:        optional(c.Retention, time.Duration.Seconds),
+		DeadRetention:    optional(c.DeadRetention, time.Duration.Seconds),
+	}
+}
+
+func queueConfigOf(c *queuespb.ConfigureRequest) QueueConfig {
+	if c == nil {
+		return QueueConfig{}
+	}
+	return QueueConfig{
+		MaxAttempts:      optional(c.MaxAttempts, intOf),
+		Backoff:          backoffOf(c.Backoff),
+		Timeout:          optional(c.Timeout, conn.Seconds),
+		MaxRunning:       optional(c.MaxRunning, intOf),
+		MaxRunningByType: convertValues(c.MaxRunningByType, intOf),
+		MaxRunningPerKey: optional(c.MaxRunningPerKey, intOf),
+		RatePolicy:       c.RatePolicy,
+		Retention:        optional(c.Retention, conn.Seconds),
+		DeadRetention:    optional(c.DeadRetention, conn.Seconds),
+	}
+}
+
+func queueResult(q *queuespb.Queue, err error) (*Queue, error) {
+	if err != nil {
+		return nil, err
+	}
+	return queueOf(q), nil
+}
+
+func queueOf(q *queuespb.Queue) *Queue {
+	readyByPriority := make(map[int]int, len(q.ReadyByPriority))
+	for priority, n := range q.ReadyByPriority {
+		readyByPriority[int(priority)] = int(n)
 	}
 
-	for s, err := range q.Schedules(ctx, "") {
-		if s.GetRestored() {
-			if _, err = q.ResumeSchedule(ctx, s.Name); err == nil {
-				schedules++
-			}
-		}
-
-		if err != nil {
-			return queues, schedules, err
-		}
+	return &Queue{
+		Name:            q.Queue,
+		QueueConfig:     queueConfigOf(q.Settings),
+		Paused:          q.Paused,
+		Restored:        q.Restored,
+		Depth:           countsOf(q.Depth),
+		Backlog:         int(q.Backlog),
+		ReadyByPriority: readyByPriority,
+		OldestReady:     conn.Seconds(q.OldestReadySeconds),
+		Types:           convertAll(q.Types, typeStatsOf),
+		Bytes:           int64(q.Bytes),
+		Totals:          eventsOf(q.Totals),
+		Rates:           eventsOf(q.Rates),
+		WaitTime:        latencyOf(q.WaitSeconds),
+		RunTime:         latencyOf(q.RunSeconds),
+		JobIDs:          q.JobIds,
+		Outbox:          int(q.Outbox),
 	}
-
-	return queues, schedules, nil
 }
 
-// CancelRestored cancels the tasks that were due before dueBefore in all queues that a restore has paused, and returns how many it
-// cancelled. Call it before ResumeRestored, so that workers do not repeat work that the original cluster has done. After an error,
-// call it again to cancel the rest. Queues listed in except are skipped.
-func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time, except ...string) (cancelled int, _ error) {
-	const pollInterval = 100 * time.Millisecond
-	for queue, err := range q.List(ctx, "") {
-		if err != nil {
-			return cancelled, err
-		}
-		if !queue.Restored || slices.Contains(except, queue.Queue) {
-			continue
-		}
-
-		// Force the cancellation: running tasks were leased to workers of the original cluster, so there is no need to wait for the
-		// leases to expire.
-		req := &pb.JobRequest{Queue: queue.Queue, Action: string(CancelTasks), DueBefore: timestamppb.New(dueBefore), Force: true}
-		job, err := q.api().StartJob(ctx, req)
-		for err == nil && !job.Done {
-			_ = sleep.For(ctx, pollInterval) // if ctx has ended, the next call fails
-			job, err = q.Job(ctx, job.Queue, job.JobId)
-		}
-		if err != nil {
-			return cancelled, err
-		}
-		cancelled += int(job.Changed)
+func countsOf(c *queuespb.Counts) Counts {
+	return Counts{
+		Waiting:   int(c.GetWaiting()),
+		Scheduled: int(c.GetScheduled()),
+		Ready:     int(c.GetReady()),
+		Running:   int(c.GetRunning()),
+		Retrying:  int(c.GetRetrying()),
+		Completed: int(c.GetCompleted()),
+		Dead:      int(c.GetDead()),
+		Cancelled: int(c.GetCancelled()),
+		Expired:   int(c.GetExpired()),
+		Failed:    int(c.GetFailed()),
+		Skipped:   int(c.GetSkipped()),
 	}
-
-	return cancelled, nil
 }
 
-// Filter selects the tasks of a queue that match all fields that are set. Queue is required.
-type Filter struct {
-	Queue                       string
-	State                       State
-	Type, Group, ErrorContains  string
-	CreatedAfter, CreatedBefore time.Time
-	// All confirms that a job applies to every task of the queue. It is required if no other filter is set.
-	All bool
+func typeStatsOf(t *queuespb.TypeStats) TypeStats {
+	return TypeStats{Type: t.Type, Paused: t.Paused, Depth: countsOf(t.Depth)}
 }
 
-// Tasks yields the matching tasks, oldest first. It stops after the first error.
-func (q *Queues) Tasks(ctx context.Context, f Filter) iter.Seq2[*Task, error] {
-	return conn.Pages("", func(token string) ([]*Task, string, error) {
-		resp, err := q.listTasks(ctx, f, token, 0)
-		return tasksOf(resp.GetTasks()), resp.GetNextPageToken(), err
-	})
-}
-
-// Count returns the number of matching tasks. If f filters by anything other than State and Type, Count has to list the tasks, which is
-// slow in a large queue.
-func (q *Queues) Count(ctx context.Context, f Filter) (int, error) {
-	resp, err := q.listTasks(ctx, f, "", 1)
-	for n := 0; err == nil; resp, err = q.listTasks(ctx, f, resp.NextPageToken, 0) {
-		if resp.Total != nil {
-			return int(*resp.Total), nil
-		}
-		if n += len(resp.Tasks); resp.NextPageToken == "" {
-			return n, nil
-		}
+func eventsOf(e *queuespb.Events) Events {
+	return Events{
+		Enqueued:      e.GetEnqueued(),
+		Leased:        e.GetLeased(),
+		Completed:     e.GetCompleted(),
+		Failed:        e.GetFailed(),
+		LeasesExpired: e.GetLeasesExpired(),
+		Dead:          e.GetDead(),
+		Dropped:       e.GetDropped(),
 	}
-	return 0, err
 }
 
-func (q *Queues) listTasks(ctx context.Context, f Filter, token string, size uint32) (*pb.ListTasksResponse, error) {
-	return q.api().ListTasks(ctx, &pb.ListTasksRequest{
-		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
-		CreatedAfter: conn.Timestamp(f.CreatedAfter), CreatedBefore: conn.Timestamp(f.CreatedBefore), PageToken: token, PageSize: size,
-	})
-}
-
-// Action is what a bulk job (see StartJob) does with each task.
-type Action string
-
-// The actions of jobs.
-const (
-	RetryTasks  Action = "retry"
-	CancelTasks Action = "cancel"
-	DeleteTasks Action = "delete"
-)
-
-// StartJob starts a bulk operation that applies an action to the matching tasks that exist now: to at most limit tasks, or to all
-// if limit is 0. A small job is done when StartJob returns. A larger job continues in the background; Job returns its progress.
-func (q *Queues) StartJob(ctx context.Context, a Action, f Filter, limit int) (*Job, error) {
-	if limit < 0 {
-		return nil, fmt.Errorf("%w: the limit is negative", conn.ErrInvalid)
-	}
-	return q.startJob(ctx, a, f, limit, nil)
-}
-
-// StartJobFor is like StartJob, but applies only to the tasks in ids (1 to 1,000) that also match f.
-func (q *Queues) StartJobFor(ctx context.Context, a Action, f Filter, ids []string) (*Job, error) {
-	if len(ids) == 0 { // the request would select all tasks
-		return nil, fmt.Errorf("%w: the list of task ids is empty", conn.ErrInvalid)
-	}
-	return q.startJob(ctx, a, f, 0, ids)
-}
-
-func (q *Queues) startJob(ctx context.Context, a Action, f Filter, limit int, ids []string) (*Job, error) {
-	return q.api().StartJob(ctx, &pb.JobRequest{
-		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
-		CreatedAfter: conn.Timestamp(f.CreatedAfter), CreatedBefore: conn.Timestamp(f.CreatedBefore), Action: string(a), Limit: nilIfZero(clampUint32(limit)),
-		TaskIds: ids, All: f.All,
-	})
-}
-
-// Redrive starts a job that retries the matching dead-letter tasks.
-func (q *Queues) Redrive(ctx context.Context, f Filter) (*Job, error) {
-	f.State = Dead
-	return q.StartJob(ctx, RetryTasks, f, 0)
-}
-
-// Discard starts a job that deletes the matching dead-letter tasks.
-func (q *Queues) Discard(ctx context.Context, f Filter) (*Job, error) {
-	f.State = Dead
-	return q.StartJob(ctx, DeleteTasks, f, 0)
-}
-
-// Job returns the progress of a job. A finished job is kept for a day.
-func (q *Queues) Job(ctx context.Context, queue, id string) (*Job, error) {
-	return q.api().GetJob(ctx, &pb.GetJobRequest{Queue: queue, JobId: id})
-}
-
-// StopJob ends a job early.
-func (q *Queues) StopJob(ctx context.Context, queue, id string) (*Job, error) {
-	return q.api().StopJob(ctx, &pb.GetJobRequest{Queue: queue, JobId: id})
+func latencyOf(l *queuespb.Latency) Latency {
+	return Latency{P50: conn.Seconds(l.GetP50()), P95: conn.Seconds(l.GetP95()), P99: conn.Seconds(l.GetP99())}
 }

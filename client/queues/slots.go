@@ -14,8 +14,8 @@ const maxTasksPerLease = 1000 // maximum number of tasks in one lease request
 // A slot is freed when the handler returns, before the outcome is reported. Otherwise the tasks of an unavailable shard would
 // occupy all slots. As backpressure, a queue with too many unreported outcomes gets no slots.
 type slots struct {
-	limit       int  // WorkerConfig.Concurrency
-	strictOrder bool // WorkerConfig.StrictOrder
+	limit       int  // WorkerOptions.Concurrency
+	strictOrder bool // WorkerOptions.StrictOrder
 	queues      []*queueSlots
 
 	mu       sync.Mutex

@@ -43,8 +43,8 @@ func TestRevokeMatchingAccumulatesProgress(t *testing.T) {
 	before := time.UnixMilli(1_700_000_000_000)
 	var got []sessions.Sweep
 	for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{
-		Type: sessions.API, Device: "tv", CreatedBefore: before, IPRange: "192.0.2.0/24", From: "here", DryRun: true,
-	}) {
+		Type: sessions.API, Device: "tv", CreatedBefore: before, IPRange: "192.0.2.0/24",
+	}, &sessions.RevokeMatchingOptions{From: "here", DryRun: true}) {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -71,7 +71,7 @@ func TestRevokeMatchingStopsOnBreak(t *testing.T) {
 	requests := onSweep(f, func(int) (*pb.RevokeMatchingResponse, error) { return &pb.RevokeMatchingResponse{Next: "on"}, nil })
 
 	c := fakeclient.Dial(f, 0)
-	for range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
+	for range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}, nil) {
 		break
 	}
 
@@ -96,7 +96,7 @@ func TestRevokeMatchingRetriesFailedSteps(t *testing.T) {
 		})
 
 		c := fakeclient.Dial(f, 0)
-		for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
+		for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}, nil) {
 			if err != nil || progress.Matched != 2 || len(*requests) != 4 {
 				t.Errorf("got %+v, %v after %d requests, want 2 matches after 4", progress, err, len(*requests))
 			}
@@ -130,7 +130,7 @@ func TestRevokeMatchingReturnsCursorOnError(t *testing.T) {
 				start := time.Now()
 
 				steps := 0
-				for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
+				for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}, nil) {
 					if steps++; steps == 1 {
 						continue
 					}
@@ -160,17 +160,17 @@ func TestRevokeMatchingClearsCache(t *testing.T) {
 		})
 
 		c := fakeclient.Dial(f, 0)
-		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); !v.Valid {
+		if v := validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}); !v.Valid {
 			t.Fatalf("Validate = %+v, want valid", v)
 		}
 
-		for _, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
+		for _, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}, nil) {
 			if err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); v.Valid {
+		if v := validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}); v.Valid {
 			t.Error("the revoked session is still valid")
 		}
 	})
@@ -198,7 +198,7 @@ func TestPutPolicyIsRetriedUnlessItWasRejected(t *testing.T) {
 					return &pb.SessionPolicy{Type: "web"}, nil
 				}
 
-				_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(t.Context(), sessions.Policy{Type: sessions.Web})
+				_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(t.Context(), sessions.Web, sessions.PolicyConfig{}, nil)
 				if !errors.Is(err, tt.want) || tries != tt.tries {
 					t.Errorf("got %v after %d attempts", err, tries)
 				}
@@ -216,7 +216,7 @@ func TestCanceledPutPolicyHasUnknownOutcome(t *testing.T) {
 		return nil, errors.New("too late")
 	}
 
-	_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(ctx, sessions.Policy{Type: sessions.Web})
+	_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(ctx, sessions.Web, sessions.PolicyConfig{}, nil)
 	if !errors.Is(err, client.ErrOutcomeUnknown) {
 		t.Errorf("PutPolicy = %v, want ErrOutcomeUnknown", err)
 	}

@@ -20,7 +20,7 @@ const (
 	maxAttributesBytes = 16 << 10 // encoded size of all attributes of a session
 	maxAttributeCount  = 64       // attributes per session
 	maxDepth           = 16       // levels of nested values
-	maxSavedBytes      = 65280    // data of a session in Saved
+	maxSavedBytes      = 65280    // data of a saved session
 )
 
 // namedField is a string field of a request, with the field's name for error messages.
@@ -40,12 +40,20 @@ func tooLarge(what string, size, limit int) error {
 	return fmt.Errorf("%w: %s has %d bytes, at most %d are allowed", conn.ErrInvalid, what, size, limit)
 }
 
-// CheckDevice returns an error if the cluster would reject a value of Login.Device. Use it for data from browsers, such
-// as a User-Agent. A device description is limited to 2 KiB. Its values must be of the types that encoding/json decodes into, and
+// CheckDevice returns an error if the cluster would reject a value of [CreateOptions.Device]. Use it for data from browsers,
+// such as a User-Agent. A device description is limited to 2 KiB. Its values must be of the types that encoding/json decodes into, and
 // its strings must be valid UTF-8.
 func CheckDevice(device map[string]any) error {
 	_, err := deviceObject(device)
 	return err
+}
+
+// checkOrigin checks the IP address and the device from which a token was presented, and converts the device.
+func checkOrigin(ip string, device map[string]any) (*structpb.Struct, error) {
+	if err := checkFieldLengths(namedField{"ip", ip}); err != nil {
+		return nil, err
+	}
+	return deviceObject(device)
 }
 
 func deviceObject(m map[string]any) (*structpb.Struct, error) {

@@ -24,13 +24,13 @@ func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 	ctx := t.Context()
 	large := strings.Repeat("x", 5<<20)
 	largeValue := map[string]any{"a": large}
-	create := func(l sessions.Login) func() error {
-		return func() error { _, err := s.Create(ctx, l); return err }
+	create := func(user string, opts *sessions.CreateOptions) func() error {
+		return func() error { _, err := s.Create(ctx, user, opts); return err }
 	}
 
-	sweep := func(filter sessions.Filter) func() error {
+	sweep := func(filter sessions.Filter, opts *sessions.RevokeMatchingOptions) func() error {
 		return func() (err error) {
-			for _, err = range s.RevokeMatching(ctx, filter) {
+			for _, err = range s.RevokeMatching(ctx, filter, opts) {
 			}
 			return err
 		}
@@ -45,51 +45,60 @@ func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 		limit int
 		call  func() error
 	}{
-		"login: user":         {512, create(sessions.Login{UserID: large})},
-		"login: type":         {512, create(sessions.Login{UserID: "alice", Type: sessions.Type(large)})},
-		"login: device":       {2048, create(sessions.Login{UserID: "alice", Device: largeValue})},
-		"login: ip":           {512, create(sessions.Login{UserID: "alice", IP: large})},
-		"login: ip binding":   {512, create(sessions.Login{UserID: "alice", IPBinding: sessions.IPBinding(large)})},
-		"login: attributes":   {16384, create(sessions.Login{UserID: "alice", Attributes: largeValue})},
-		"login: many":         {64, create(sessions.Login{UserID: "alice", Attributes: many})},
-		"login: name":         {512, create(sessions.Login{UserID: "alice", Login: large})},
-		"login: service":      {512, create(sessions.Login{UserID: "alice", Service: large})},
-		"login: impersonator": {512, create(sessions.Login{UserID: "alice", Impersonator: large})},
-		"login: on limit":     {512, create(sessions.Login{UserID: "alice", OnLimit: sessions.OnLimit(large)})},
-		"validate: ip":        {512, func() error { _, err := s.Validate(ctx, token, sessions.FromIP(large)); return err }},
-		"validate: device":    {2048, func() error { _, err := s.Validate(ctx, token, sessions.OnDevice(largeValue)); return err }},
+		"login: user":         {512, create(large, nil)},
+		"login: type":         {512, create("alice", &sessions.CreateOptions{Type: sessions.Type(large)})},
+		"login: device":       {2048, create("alice", &sessions.CreateOptions{Device: largeValue})},
+		"login: ip":           {512, create("alice", &sessions.CreateOptions{IP: large})},
+		"login: ip binding":   {512, create("alice", &sessions.CreateOptions{IPBinding: sessions.IPBinding(large)})},
+		"login: attributes":   {16384, create("alice", &sessions.CreateOptions{Attributes: largeValue})},
+		"login: many":         {64, create("alice", &sessions.CreateOptions{Attributes: many})},
+		"login: name":         {512, create("alice", &sessions.CreateOptions{Login: large})},
+		"login: service":      {512, create("alice", &sessions.CreateOptions{Service: large})},
+		"login: impersonator": {512, create("alice", &sessions.CreateOptions{Impersonator: large})},
+		"login: on limit":     {512, create("alice", &sessions.CreateOptions{OnLimit: sessions.OnLimit(large)})},
+		"validate: ip":        {512, func() error { _, err := s.Validate(ctx, token, &sessions.ValidateOptions{IP: large}); return err }},
+		"validate: device": {2048, func() error {
+			_, err := s.Validate(ctx, token, &sessions.ValidateOptions{Device: largeValue})
+			return err
+		}},
 		"validate from memory: device": {2048, func() error {
-			_, err := s.Validate(ctx, token, sessions.OnDevice(largeValue), sessions.MaxStale(time.Second))
+			_, err := s.Validate(ctx, token, &sessions.ValidateOptions{Device: largeValue, MaxStale: time.Second})
 			return err
 		}},
 		"set attributes": {16384, func() error {
-			_, err := s.SetAttributes(ctx, id, sessions.AttributeChange{Set: largeValue})
+			_, err := s.UpdateAttributes(ctx, id, largeValue, nil)
 			return err
 		}},
 		"set many attributes": {64, func() error {
-			_, err := s.SetAttributes(ctx, id, sessions.AttributeChange{Set: many})
+			_, err := s.UpdateAttributes(ctx, id, many, nil)
 			return err
 		}},
 		"remove attributes": {245760, func() error {
-			_, err := s.SetAttributes(ctx, id, sessions.AttributeChange{Remove: []string{large}})
+			_, err := s.UpdateAttributes(ctx, id, nil, &sessions.UpdateAttributesOptions{Remove: []string{large}})
 			return err
 		}},
-		"list":             {512, func() error { _, err := s.List(ctx, large); return err }},
-		"history":          {512, func() error { _, err := s.History(ctx, large); return err }},
-		"erase":            {512, func() error { _, err := s.EraseUser(ctx, large); return err }},
-		"revoke: user":     {512, func() error { _, err := s.RevokeUser(ctx, large); return err }},
-		"revoke: login":    {512, func() error { _, err := s.RevokeUser(ctx, "alice", sessions.OfLogin(large)); return err }},
-		"revoke: except":   {512, func() error { _, err := s.RevokeUser(ctx, "alice", sessions.Except(large)); return err }},
-		"sweep: type":      {512, sweep(sessions.Filter{Type: sessions.Type(large)})},
-		"sweep: device":    {2048, sweep(sessions.Filter{Device: large})},
-		"sweep: addresses": {512, sweep(sessions.Filter{IPRange: large})},
-		"sweep: from":      {512, sweep(sessions.Filter{Type: sessions.Web, From: large})},
+		"list":         {512, func() error { _, err := client.Collect(s.List(ctx, large)); return err }},
+		"history":      {512, func() error { _, err := client.Collect(s.ListHistory(ctx, large)); return err }},
+		"erase":        {512, func() error { _, err := s.EraseUser(ctx, large); return err }},
+		"revoke: user": {512, func() error { _, err := s.RevokeUser(ctx, large, nil); return err }},
+		"revoke: login": {512, func() error {
+			_, err := s.RevokeUser(ctx, "alice", &sessions.RevokeUserOptions{Login: large})
+			return err
+		}},
+		"revoke: except": {512, func() error {
+			_, err := s.RevokeUser(ctx, "alice", &sessions.RevokeUserOptions{Except: large})
+			return err
+		}},
+		"sweep: type":      {512, sweep(sessions.Filter{Type: sessions.Type(large)}, nil)},
+		"sweep: device":    {2048, sweep(sessions.Filter{Device: large}, nil)},
+		"sweep: addresses": {512, sweep(sessions.Filter{IPRange: large}, nil)},
+		"sweep: from":      {512, sweep(sessions.Filter{Type: sessions.Web}, &sessions.RevokeMatchingOptions{From: large})},
 		"policy": {512, func() error {
-			_, err := s.PutPolicy(ctx, sessions.Policy{OnBurst: sessions.RiskAction(large)})
+			_, err := s.PutPolicy(ctx, sessions.Web, sessions.PolicyConfig{OnBurst: sessions.RiskAction(large)}, nil)
 			return err
 		}},
 		"save": {65280, func() error {
-			return s.Saved().Save(ctx, sessions.KeyOf("x"), []byte(large), time.Now().Add(time.Minute))
+			return s.PutSaved(ctx, sessions.KeyOf("x"), []byte(large), time.Now().Add(time.Minute))
 		}},
 		"policies of a limit": {245760, func() error {
 			_, err := c.Limits().Check(ctx, limits.Request{Client: "x", Policies: []string{large}})

@@ -79,7 +79,7 @@ func (k *cache) now() int64 { return int64(time.Since(k.createdAt)) }
 func (k *cache) stripe(key *cacheKey) *cacheStripe { return &k.stripes[key[0]%cacheStripes] }
 
 // find looks up a validation in the cache. It returns false on a miss, or if the entry is stale or does not match o.
-func (k *cache) find(key *cacheKey, o *ValidateOption) (Validation, bool) {
+func (k *cache) find(key *cacheKey, o *ValidateOptions) (Validation, bool) {
 	now := k.now()
 	st := k.stripe(key)
 
@@ -91,11 +91,11 @@ func (k *cache) find(key *cacheKey, o *ValidateOption) (Validation, bool) {
 		return Validation{}, false
 	}
 
-	e.feed.noteMaxStale(o.stale)
+	e.feed.noteMaxStale(o.MaxStale)
 	validAt := e.lastKnownValid() // must be read before dead: otherwise a pong that arrived after an end event could confirm the entry
 
 	age := max(now-validAt, 0)
-	if e.dead.Load() || age > int64(o.stale) || now >= e.expiresAt || !e.matches(o) {
+	if e.dead.Load() || age > int64(o.MaxStale) || now >= e.expiresAt || !e.matches(o) {
 		return Validation{}, false
 	}
 	if !e.used.Load() {
@@ -113,8 +113,8 @@ func (e *cacheEntry) lastKnownValid() int64 {
 }
 
 // matches reports whether the entry can serve a validation with these options.
-func (e *cacheEntry) matches(o *ValidateOption) bool {
-	return e.ip == o.ip && (!e.withoutAttributes || o.withoutAttributes) && sameDevice(e.device, o.device)
+func (e *cacheEntry) matches(o *ValidateOptions) bool {
+	return e.ip == o.IP && (!e.withoutAttributes || o.WithoutAttributes) && sameDevice(e.device, o.Device)
 }
 
 // sameDevice reports whether two devices are equal. The map stored was decoded from protobuf, so its numbers are always float64. A
@@ -151,13 +151,13 @@ func sameDevice(stored, presented map[string]any) bool {
 
 // begin registers an entry before the validation request is sent, so that events that arrive before the response still invalidate
 // it.
-func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *ValidateOption) *cacheEntry {
+func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *ValidateOptions) *cacheEntry {
 	f := k.feed(shard, id.Slot())
 	// Record MaxStale before starting the feed. Otherwise the feed waits maxPingInterval before its second ping.
-	f.noteMaxStale(o.stale)
+	f.noteMaxStale(o.MaxStale)
 	f.ensureRunning()
 
-	e := &cacheEntry{key: key, id: id, feed: f, ip: o.ip, withoutAttributes: o.withoutAttributes}
+	e := &cacheEntry{key: key, id: id, feed: f, ip: o.IP, withoutAttributes: o.WithoutAttributes}
 	f.add(e)
 	return e
 }

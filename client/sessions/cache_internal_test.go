@@ -19,7 +19,7 @@ func newOfflineCache(bytes int) *cache {
 
 // addToken adds a valid token to the cache. It returns false if the cache did not store it.
 func addToken(k *cache, token string, size int) bool {
-	o := &ValidateOption{stale: time.Hour}
+	o := &ValidateOptions{MaxStale: time.Hour}
 	e := k.begin(cacheKey(KeyOf(token)), sessiontoken.ID{1}, 1, o)
 	now := time.Now()
 	v := &remoteValidation{
@@ -35,7 +35,7 @@ func addToken(k *cache, token string, size int) bool {
 
 func (k *cache) contains(token string) bool {
 	key := cacheKey(KeyOf(token))
-	_, found := k.find(&key, &ValidateOption{stale: time.Hour})
+	_, found := k.find(&key, &ValidateOptions{MaxStale: time.Hour})
 	return found
 }
 

@@ -22,7 +22,7 @@ func TestValidateWithoutMaxStaleBypassesCache(t *testing.T) {
 	token, _ := r.login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	for n := range 3 {
-		if v := validate(t, c, token); !v.Valid || v.Session.UserID != "alice" || v.Age != 0 {
+		if v := validate(t, c, token, nil); !v.Valid || v.Session.UserID != "alice" || v.Age != 0 {
 			t.Fatalf("Validate = %+v, want a valid, uncached session of alice", v)
 		}
 		if r.validations() != n+1 {
@@ -31,7 +31,7 @@ func TestValidateWithoutMaxStaleBypassesCache(t *testing.T) {
 	}
 
 	r.revoke(token)
-	if v := validate(t, c, token); v.Valid || v.Reason != sessions.ReasonEnded || v.Session.Ended != sessions.EndedRevoked {
+	if v := validate(t, c, token, nil); v.Valid || v.Reason != sessions.ReasonEnded || v.Session.Ended != sessions.EndedRevoked {
 		t.Errorf("after the revocation: %+v", v)
 	}
 }
@@ -46,7 +46,7 @@ func TestCacheEntryExpiresAfterMaxStaleWithoutStream(t *testing.T) {
 		c := fakeclient.Dial(f, 0)
 		start := time.Now()
 		for time.Since(start) <= 500*time.Millisecond {
-			v := validate(t, c, token, sessions.MaxStale(500*time.Millisecond))
+			v := validate(t, c, token, &sessions.ValidateOptions{MaxStale: 500 * time.Millisecond})
 			if !v.Valid || v.Age != time.Since(start) {
 				t.Fatalf("after %v: %+v", time.Since(start), v)
 			}
@@ -57,13 +57,13 @@ func TestCacheEntryExpiresAfterMaxStaleWithoutStream(t *testing.T) {
 			t.Errorf("%d validations reached the cluster within MaxStale, want 1", r.validations())
 		}
 
-		validate(t, c, token, sessions.MaxStale(500*time.Millisecond))
+		validate(t, c, token, &sessions.ValidateOptions{MaxStale: 500 * time.Millisecond})
 		if r.validations() != 2 {
 			t.Errorf("the token was not revalidated a millisecond after MaxStale")
 		}
 
-		validate(t, c, token, sessions.MaxStale(10*time.Hour))
-		if validate(t, c, token); r.validations() != 3 {
+		validate(t, c, token, &sessions.ValidateOptions{MaxStale: 10 * time.Hour})
+		if validate(t, c, token, nil); r.validations() != 3 {
 			t.Errorf("%d validations reached the cluster, want 3: MaxStale applies to each call", r.validations())
 		}
 	})
@@ -78,7 +78,7 @@ func TestPingsKeepCachedResultsFresh(t *testing.T) {
 		c := fakeclient.Dial(f, 0)
 		maxAge := time.Duration(0)
 		for range 5500 { // 55 s, which is less than the longest interval between activity reports (one minute)
-			v := validate(t, c, token, sessions.MaxStale(400*time.Millisecond))
+			v := validate(t, c, token, &sessions.ValidateOptions{MaxStale: 400 * time.Millisecond})
 			maxAge = max(maxAge, v.Age)
 			time.Sleep(10 * time.Millisecond)
 		}
@@ -102,7 +102,7 @@ func TestCacheRespectsShortIdleTimeouts(t *testing.T) {
 		token, _ := r.login("alice", func(s *pb.HeldSession) { s.IdleTimeoutMs = 1000 })
 		c := fakeclient.Dial(f, 0)
 		for range 100 {
-			validate(t, c, token, sessions.MaxStale(time.Minute))
+			validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Minute})
 			time.Sleep(10 * time.Millisecond)
 		}
 
@@ -116,11 +116,11 @@ func TestCacheRespectsShortIdleTimeouts(t *testing.T) {
 func warmClient(t *testing.T, f *fake.Cluster, token string, bound time.Duration) *client.Client {
 	t.Helper()
 	c := fakeclient.Dial(f, 0)
-	validate(t, c, token, sessions.MaxStale(bound))
+	validate(t, c, token, &sessions.ValidateOptions{MaxStale: bound})
 
 	for range 2 { // pings cannot confirm the first result, because its validation started before the stream
 		time.Sleep(bound + 50*time.Millisecond)
-		validate(t, c, token, sessions.MaxStale(bound))
+		validate(t, c, token, &sessions.ValidateOptions{MaxStale: bound})
 	}
 	return c
 }
@@ -132,17 +132,17 @@ func TestEndEventInvalidatesCacheImmediately(t *testing.T) {
 		token, _ := r.login("alice", nil)
 		other, _ := r.login("alice", nil)
 		c := warmClient(t, f, token, 300*time.Millisecond)
-		validate(t, c, token, sessions.MaxStale(time.Hour))
-		validate(t, c, other, sessions.MaxStale(time.Hour))
+		validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour})
+		validate(t, c, other, &sessions.ValidateOptions{MaxStale: time.Hour})
 
 		before := r.validations()
 		r.revoke(token)
 		synctest.Wait() // no time passes
-		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); v.Valid {
+		if v := validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}); v.Valid {
 			t.Errorf("the revoked session is still valid: %+v", v)
 		}
 
-		if v := validate(t, c, other, sessions.MaxStale(time.Hour)); !v.Valid || r.validations() != before+1 {
+		if v := validate(t, c, other, &sessions.ValidateOptions{MaxStale: time.Hour}); !v.Valid || r.validations() != before+1 {
 			t.Errorf("the user's other session: %+v, %d validations, want %d", v, r.validations(), before+1)
 		}
 	})
@@ -215,7 +215,7 @@ func checkMaxStale(t *testing.T, seed uint64, fault func(*fakeSessions, *fake.Cl
 			return
 		case <-time.After(randDuration(5 * time.Millisecond)):
 			requestedAt := time.Now()
-			v := validate(t, c, token, sessions.MaxStale(bound))
+			v := validate(t, c, token, &sessions.ValidateOptions{MaxStale: bound})
 			if v.Age > bound {
 				t.Fatalf("seed %d: a result is %v old", seed, v.Age)
 			}
@@ -243,7 +243,7 @@ func TestCacheDropsResultReceivedAfterEndEvent(t *testing.T) {
 		r.set(func() { r.hold = hold })
 
 		responded := make(chan sessions.Validation)
-		go func() { responded <- validate(t, c, token, sessions.MaxStale(time.Hour)) }()
+		go func() { responded <- validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}) }()
 		synctest.Wait()
 		r.set(func() { r.hold = nil })
 		r.revoke(token)
@@ -254,7 +254,7 @@ func TestCacheDropsResultReceivedAfterEndEvent(t *testing.T) {
 			t.Errorf("the session was valid during the call, but got %+v", v)
 		}
 
-		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); v.Valid {
+		if v := validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}); v.Valid {
 			t.Errorf("the revoked session is valid, with a result that is %v old", v.Age)
 		}
 	})
@@ -263,7 +263,7 @@ func TestCacheDropsResultReceivedAfterEndEvent(t *testing.T) {
 func TestLocalWritesInvalidateCacheWithoutEvents(t *testing.T) {
 	ends := map[string]func(c *client.Client, token, id string) error{
 		"logout": func(c *client.Client, token, _ string) error {
-			_, err := c.Sessions().Logout(t.Context(), token)
+			_, err := c.Sessions().Logout(t.Context(), token, nil)
 			return err
 		},
 		"revoke": func(c *client.Client, _, id string) error {
@@ -271,11 +271,11 @@ func TestLocalWritesInvalidateCacheWithoutEvents(t *testing.T) {
 			return err
 		},
 		"revoke user": func(c *client.Client, _, _ string) error {
-			_, err := c.Sessions().RevokeUser(t.Context(), "alice")
+			_, err := c.Sessions().RevokeUser(t.Context(), "alice", nil)
 			return err
 		},
 		"rotate": func(c *client.Client, token, _ string) error {
-			_, err := c.Sessions().Rotate(t.Context(), token)
+			_, err := c.Sessions().Rotate(t.Context(), token, nil)
 			return err
 		},
 	}
@@ -288,15 +288,15 @@ func TestLocalWritesInvalidateCacheWithoutEvents(t *testing.T) {
 			token, id := r.login("alice", nil)
 			c := fakeclient.Dial(f, 0)
 
-			validate(t, c, token, sessions.MaxStale(time.Hour))
-			if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 1 {
+			validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour})
+			if validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}); r.validations() != 1 {
 				t.Fatalf("%d validations reached the cluster, want 1", r.validations())
 			}
 
 			if err := end(c, token, id); err != nil {
 				t.Fatal(err)
 			}
-			if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 2 {
+			if validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}); r.validations() != 2 {
 				t.Error("the result came from the cache")
 			}
 		})
@@ -315,9 +315,9 @@ func TestCachedSessionsAreValidatedBeforeTheyBecomeIdle(t *testing.T) {
 				token, _ := r.login("alice", func(s *pb.HeldSession) { s.IdleTimeoutMs = tc.idle.Milliseconds() })
 				c := fakeclient.Dial(f, 0)
 				for n := 1; n <= 3; n++ {
-					validate(t, c, token, sessions.MaxStale(10*time.Hour))
+					validate(t, c, token, &sessions.ValidateOptions{MaxStale: 10 * time.Hour})
 					time.Sleep(tc.every - time.Millisecond)
-					validate(t, c, token, sessions.MaxStale(10*time.Hour))
+					validate(t, c, token, &sessions.ValidateOptions{MaxStale: 10 * time.Hour})
 					if r.validations() != n {
 						t.Fatalf("%d validations, want %d", r.validations(), n)
 					}
@@ -344,46 +344,69 @@ func TestCachedResultsExpireWithSession(t *testing.T) {
 		})
 
 		c := fakeclient.Dial(f, 0)
-		validate(t, c, token, sessions.MaxStale(time.Hour))
+		validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour})
 		time.Sleep(88 * time.Second)
-		if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 1 {
+		if validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}); r.validations() != 1 {
 			t.Fatalf("%d validations before the session expired, want 1", r.validations())
 		}
 
 		time.Sleep(2 * time.Second)
-		if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 2 {
+		if validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour}); r.validations() != 2 {
 			t.Error("the token was not revalidated after the session expired")
 		}
 	})
 }
 
+func TestCachedValidationDoesNotAllocate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		token, _ := newFakeSessions(f).login("alice", nil)
+		c := fakeclient.Dial(f, 0)
+		validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour})
+		synctest.Wait() // until the event stream is idle, because its allocations would be counted too
+
+		ctx := t.Context()
+		allocs := testing.AllocsPerRun(100, func() {
+			if v, err := c.Sessions().Validate(ctx, token, &sessions.ValidateOptions{MaxStale: time.Hour}); err != nil || !v.Valid {
+				t.Error("the token is not valid")
+			}
+		})
+		if allocs != 0 {
+			t.Errorf("got %v allocations per validation, want none", allocs)
+		}
+	})
+}
+
 func TestCachedResultsAreOnlyUsedForSameOptions(t *testing.T) {
-	phone := func(extra any) sessions.ValidateOption {
-		return sessions.OnDevice(map[string]any{"id": "phone", "screen": 6, "n": extra})
+	type options = sessions.ValidateOptions
+	phone := func(extra any) options {
+		return options{Device: map[string]any{"id": "phone", "screen": 6, "n": extra}}
 	}
 
 	for name, tc := range map[string]struct {
-		first, second   []sessions.ValidateOption
+		first, second   options
 		wantValidations int
 	}{
-		"the same address":      {[]sessions.ValidateOption{sessions.FromIP("10.0.0.1")}, []sessions.ValidateOption{sessions.FromIP("10.0.0.1")}, 1},
-		"another address":       {[]sessions.ValidateOption{sessions.FromIP("10.0.0.1")}, []sessions.ValidateOption{sessions.FromIP("10.0.0.2")}, 2},
-		"no address":            {[]sessions.ValidateOption{sessions.FromIP("10.0.0.1")}, nil, 2},
-		"the same device":       {[]sessions.ValidateOption{phone("x")}, []sessions.ValidateOption{phone("x")}, 1},
-		"the same, nested":      {[]sessions.ValidateOption{phone([]any{"x"})}, []sessions.ValidateOption{phone([]any{"x"})}, 1},
-		"another device":        {[]sessions.ValidateOption{phone("x")}, []sessions.ValidateOption{phone("y")}, 2},
-		"another, nested":       {[]sessions.ValidateOption{phone([]any{"x"})}, []sessions.ValidateOption{phone([]any{"y"})}, 2},
-		"attributes are needed": {[]sessions.ValidateOption{sessions.WithoutAttributes()}, nil, 2},
-		"attributes not needed": {nil, []sessions.ValidateOption{sessions.WithoutAttributes()}, 1},
+		"the same address":      {options{IP: "10.0.0.1"}, options{IP: "10.0.0.1"}, 1},
+		"another address":       {options{IP: "10.0.0.1"}, options{IP: "10.0.0.2"}, 2},
+		"no address":            {options{IP: "10.0.0.1"}, options{}, 2},
+		"the same device":       {phone("x"), phone("x"), 1},
+		"the same, nested":      {phone([]any{"x"}), phone([]any{"x"}), 1},
+		"another device":        {phone("x"), phone("y"), 2},
+		"another, nested":       {phone([]any{"x"}), phone([]any{"y"}), 2},
+		"attributes are needed": {options{WithoutAttributes: true}, options{}, 2},
+		"attributes not needed": {options{}, options{WithoutAttributes: true}, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
 			r := newFakeSessions(f)
 			token, _ := r.login("alice", nil)
 			c := fakeclient.Dial(f, 0)
-			validate(t, c, token, append(tc.first, sessions.MaxStale(time.Hour))...)
+			tc.first.MaxStale = time.Hour
+			validate(t, c, token, &tc.first)
 
-			validate(t, c, token, append(tc.second, sessions.MaxStale(time.Hour))...)
+			tc.second.MaxStale = time.Hour
+			validate(t, c, token, &tc.second)
 			if r.validations() != tc.wantValidations {
 				t.Errorf("%d validations, want %d", r.validations(), tc.wantValidations)
 			}
@@ -404,12 +427,12 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 			defer r.mu.Unlock()
 			return len(r.streams)
 		}
-		if validate(t, c, token); open() != 0 {
+		if validate(t, c, token, nil); open() != 0 {
 			t.Error("a stream is open although MaxStale was never used")
 		}
 
 		for range 50 {
-			validate(t, c, token, sessions.MaxStale(time.Second))
+			validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Second})
 			time.Sleep(10 * time.Second)
 		}
 
@@ -422,7 +445,7 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 			t.Error("the stream is still open two minutes after the last use")
 		}
 
-		if validate(t, c, token, sessions.MaxStale(time.Second)); open() != 1 {
+		if validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Second}); open() != 1 {
 			t.Error("no stream was opened when MaxStale was used again")
 		}
 		if err := c.Close(); err != nil {
@@ -445,8 +468,8 @@ func TestMalformedTokensAreRejectedLocally(t *testing.T) {
 		"hfr_" + token[4:]:       sessions.ReasonMalformed,
 		fmt.Sprintf("%0200d", 1): sessions.ReasonMalformed,
 	} {
-		for _, options := range [][]sessions.ValidateOption{nil, {sessions.MaxStale(time.Hour)}} {
-			if v := validate(t, c, text, options...); v.Valid || v.Reason != want {
+		for _, opts := range []*sessions.ValidateOptions{nil, {MaxStale: time.Hour}} {
+			if v := validate(t, c, text, opts); v.Valid || v.Reason != want {
 				t.Errorf("%q: %+v, want %s", text, v, want)
 			}
 		}
@@ -462,10 +485,10 @@ func TestCachedValidationsDoNotAllocate(t *testing.T) {
 	token, _ := newFakeSessions(f).login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	ctx := context.Background()
-	validate(t, c, token, sessions.MaxStale(time.Hour))
+	validate(t, c, token, &sessions.ValidateOptions{MaxStale: time.Hour})
 
 	n := testing.AllocsPerRun(100, func() {
-		v, err := c.Sessions().Validate(ctx, token, sessions.MaxStale(time.Hour), sessions.FromIP(""))
+		v, err := c.Sessions().Validate(ctx, token, &sessions.ValidateOptions{MaxStale: time.Hour, IP: ""})
 		if err != nil || !v.Valid {
 			t.Fatalf("%+v, %v", v, err)
 		}
@@ -485,7 +508,7 @@ func BenchmarkValidateFromMemory(b *testing.B) {
 	c := fakeclient.Dial(f, 0)
 	for i := range tokens {
 		tokens[i], _ = r.login("alice", nil)
-		if _, err := c.Sessions().Validate(b.Context(), tokens[i], sessions.MaxStale(time.Hour)); err != nil {
+		if _, err := c.Sessions().Validate(b.Context(), tokens[i], &sessions.ValidateOptions{MaxStale: time.Hour}); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -496,7 +519,7 @@ func BenchmarkValidateFromMemory(b *testing.B) {
 	b.RunParallel(func(p *testing.PB) {
 		ctx := context.Background()
 		for i := 0; p.Next(); i++ {
-			v, err := c.Sessions().Validate(ctx, tokens[i%users], sessions.MaxStale(time.Hour))
+			v, err := c.Sessions().Validate(ctx, tokens[i%users], &sessions.ValidateOptions{MaxStale: time.Hour})
 			if err != nil || !v.Valid {
 				b.Fatal(v, err)
 			}

@@ -229,9 +229,9 @@ func (r *fakeSessions) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.F
 }
 
 // validate validates a token with the SDK. An error fails the test immediately.
-func validate(t *testing.T, c *client.Client, token string, options ...sessions.ValidateOption) sessions.Validation {
+func validate(t *testing.T, c *client.Client, token string, opts *sessions.ValidateOptions) sessions.Validation {
 	t.Helper()
-	v, err := c.Sessions().Validate(t.Context(), token, options...)
+	v, err := c.Sessions().Validate(t.Context(), token, opts)
 	if err != nil {
 		t.Fatal(fmt.Errorf("validate: %w", err))
 	}

@@ -15,14 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// Saved stores sessions for frameworks that create their own tokens. Packages scsstore and gorillastore use it.
-//
-// A session that was dropped or has expired cannot be saved again for at least an hour: Save fails with an ErrConflict. This keeps
-// a request that loaded the session earlier from resurrecting it.
-type Saved struct{ c *conn.Conn }
-
 // SavedKey identifies a saved session. It is the SHA-256 of the session's token. The cluster stores the key, but not
-// the token. With a key, you can replace or drop a session, but not read it.
+// the token. With a key, you can replace or delete a session, but not read it.
 type SavedKey [sha256.Size]byte
 
 // KeyOf returns the key of a token.
@@ -46,54 +40,65 @@ func ParseSavedKey(text string) (k SavedKey, ok bool) {
 	return k, true
 }
 
-// SavedSession is a session that Scan returns.
+// SavedSession is the opaque data of a web framework that creates its own tokens, such as scs. Saved sessions belong to no user and are
+// independent of the sessions that [Service.Create] creates. Applications use them through packages scsstore and gorillastore.
 type SavedSession struct {
 	Key       SavedKey
 	Data      []byte
 	ExpiresAt time.Time
 }
 
-// call executes an operation on the shard that owns k. The first two bytes of a key are its hash slot.
-func (s *Saved) call(ctx context.Context, k SavedKey, method uint32, req *pb.SavedSession) (*pb.SavedSession, error) {
+var errNoSavedSession = fmt.Errorf("%w: no such saved session", conn.ErrNotFound)
+
+// callSaved executes an operation on the shard that owns k. The first two bytes of a key are its hash slot.
+func (s *Service) callSaved(ctx context.Context, k SavedKey, method uint32, req *pb.SavedSession) (*pb.SavedSession, error) {
 	req.TokenHash = k[:]
 	resp := &pb.SavedSession{}
-	return resp, s.c.ExecuteInto(ctx, s.c.ShardAt(binary.BigEndian.Uint16(k[:])), conn.Op{Type: typeID, Number: method}, req, resp)
+	return resp, s.call(ctx, binary.BigEndian.Uint16(k[:]), method, req, resp)
 }
 
-// Save stores the data of a session until it expires. It replaces earlier data.
-func (s *Saved) Save(ctx context.Context, key SavedKey, data []byte, expires time.Time) error {
+// PutSaved creates or replaces a saved session, with up to 65,280 bytes of data.
+//
+// A session that was deleted or has expired cannot be put again for at least an hour: the error is a client.ErrConflict. This keeps a
+// request that loaded the session earlier from resurrecting it.
+func (s *Service) PutSaved(ctx context.Context, key SavedKey, data []byte, expiresAt time.Time) error {
 	if len(data) > maxSavedBytes {
 		return tooLarge("the session", len(data), maxSavedBytes)
 	}
-	_, err := s.call(ctx, key, methodSave, &pb.SavedSession{Data: data, ExpiresAtMs: expires.UnixMilli()})
+	_, err := s.callSaved(ctx, key, methodSave, &pb.SavedSession{Data: data, ExpiresAtMs: expiresAt.UnixMilli()})
 	return err
 }
 
-// Find returns the data of a session by its token. It returns false if there is no such session.
-func (s *Saved) Find(ctx context.Context, token string) (data []byte, found bool, err error) {
-	resp, err := s.call(ctx, KeyOf(token), methodFindSaved, &pb.SavedSession{})
-	if err != nil || !resp.Found {
-		return nil, false, err
+// GetSaved returns a saved session by its token. If there is none or it has expired, the error is a client.ErrNotFound.
+func (s *Service) GetSaved(ctx context.Context, token string) (*SavedSession, error) {
+	resp, err := s.callSaved(ctx, KeyOf(token), methodFindSaved, &pb.SavedSession{})
+	if err != nil {
+		return nil, err
 	}
-	return slices.Clone(resp.Data), true, nil // a copy, so that the frame's memory can be freed
+	if !resp.Found {
+		return nil, errNoSavedSession
+	}
+	return savedSession(resp), nil
 }
 
-// Drop deletes a session. It returns false if there was none.
-func (s *Saved) Drop(ctx context.Context, key SavedKey) (bool, error) {
-	resp, err := s.call(ctx, key, methodDrop, &pb.SavedSession{})
-	return err == nil && resp.Found, err
+// DeleteSaved deletes a saved session. If there is none or it has expired, the error is a client.ErrNotFound.
+func (s *Service) DeleteSaved(ctx context.Context, key SavedKey) error {
+	resp, err := s.callSaved(ctx, key, methodDrop, &pb.SavedSession{})
+	if err == nil && !resp.Found {
+		return errNoSavedSession
+	}
+	return err
 }
 
-// Scan yields all sessions in the order of their keys. It may miss sessions that are saved during the scan. It stops after the
-// first error.
-func (s *Saved) Scan(ctx context.Context) iter.Seq2[SavedSession, error] {
-	return func(yield func(SavedSession, error) bool) {
+// ListSaved yields all saved sessions in the order of their keys. It may miss sessions that are created while it runs.
+func (s *Service) ListSaved(ctx context.Context) iter.Seq2[*SavedSession, error] {
+	return func(yield func(*SavedSession, error) bool) {
 		for _, part := range allSpans(s.c) {
 			req := &pb.ScanSavedRequest{Shard: part.shard, EndSlot: part.end}
 			for more := true; more; more = len(req.After) > 0 {
 				var resp pb.ScanSavedResponse
 				if err := s.c.ExecuteInto(ctx, part.shard, conn.Op{Type: typeID, Number: methodScanSaved}, req, &resp); err != nil {
-					yield(SavedSession{}, fmt.Errorf("scan saved sessions: %w", err))
+					yield(nil, fmt.Errorf("list saved sessions: %w", err))
 					return
 				}
 
@@ -108,8 +113,9 @@ func (s *Saved) Scan(ctx context.Context) iter.Seq2[SavedSession, error] {
 	}
 }
 
-func savedSession(m *pb.SavedSession) (s SavedSession) {
+// savedSession converts a saved session. It copies the data, so that the frame's memory can be freed.
+func savedSession(m *pb.SavedSession) *SavedSession {
+	s := &SavedSession{Data: slices.Clone(m.Data), ExpiresAt: shardTime(m.ExpiresAtMs)}
 	copy(s.Key[:], m.TokenHash)
-	s.Data, s.ExpiresAt = slices.Clone(m.Data), time.UnixMilli(m.ExpiresAtMs)
 	return s
 }

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -37,7 +38,7 @@ type OnLimit string
 
 // The values of OnLimit.
 const (
-	RejectLogin OnLimit = "refuse"       // the login fails with an ErrExhausted
+	RejectLogin OnLimit = "refuse"       // the login fails with a client.ErrExhausted
 	EvictOldest OnLimit = "evict_oldest" // the user's oldest sessions end
 )
 
@@ -87,65 +88,98 @@ func limitToProto(n int) *uint32 {
 	return new(uint32(max(n, 0)))
 }
 
-// Login describes a session to create. Only UserID is required. If Device contains data from a browser, check it with
-// CheckDevice first.
-type Login struct {
-	UserID string
-	// Type is Web if empty.
-	Type Type
-	// Device describes the device. Values must be of the types that encoding/json decodes into. The device is identified by the
-	// string under the key "fingerprint" or, if that key is absent, under the key "id".
-	Device map[string]any
-	IP     string
-	// RememberMe also creates a refresh token, which is valid for RefreshTimeout. A RefreshTimeout of 0 means the session type's
-	// default.
-	RememberMe     bool
-	RefreshTimeout time.Duration
-	// IdleTimeout ends the session if it is not used for this long. 0 means the session type's default; see also
-	// NoIdleTimeout.
-	IdleTimeout time.Duration
-	// AbsoluteTimeout is the longest time for which the access token is valid. 0 means the session type's default.
-	AbsoluteTimeout time.Duration
-	Attributes      map[string]any
-	// IPBinding and DeviceBinding bind the session to the address and the device of the login.
-	IPBinding     IPBinding
-	DeviceBinding bool
-	// Login is an id shared by the sessions of one single sign-on. Service is the service that this session belongs to.
-	Login, Service string
-	// Impersonator identifies the person who is acting as the user, such as a support agent.
-	Impersonator string
-	// MaxSessions and MaxDevices limit the number of sessions and devices of the user, including this one. 0 means the session
-	// type's default; see also NoLimit. OnLimit says what happens when the login exceeds a limit.
-	MaxSessions, MaxDevices int
-	OnLimit                 OnLimit
+// timeoutToProto converts a timeout to its wire form, in seconds: 0 (the default) becomes nil. The cluster stores milliseconds.
+func timeoutToProto(name string, d time.Duration) (*float64, error) {
+	switch {
+	case d == 0:
+		return nil, nil
+	case d < 0 || d%time.Millisecond != 0:
+		return nil, fmt.Errorf("%w: %s is %v, but must be a positive multiple of 1ms", conn.ErrInvalid, name, d)
+	}
+	return new(d.Seconds()), nil
 }
 
-// message validates the login and converts it to a request.
-func (l *Login) message() (*pb.CreateSessionRequest, error) {
+// idleTimeoutToProto is like timeoutToProto, but also accepts NoIdleTimeout, which becomes 0.
+func idleTimeoutToProto(d time.Duration) (*float64, error) {
+	if d == NoIdleTimeout {
+		return new(0.0), nil
+	}
+	return timeoutToProto("IdleTimeout", d)
+}
+
+// CreateOptions are the options of [Service.Create]. Timeouts, limits and IPBinding default to the [Policy] of the session's type.
+// Timeouts are whole milliseconds, from 1 second to 400 days.
+type CreateOptions struct {
+	// Type is [Web] by default.
+	Type Type
+	// IP is the user's address, without a port.
+	IP string
+	// Device describes the device. Values must be of the types that encoding/json decodes into. The device is identified by the
+	// string under the key "fingerprint" or, if that key is absent, under the key "id". Check data from a browser with
+	// [CheckDevice] first.
+	Device map[string]any
+	// Attributes are the application's data: up to 64 values of the types that encoding/json decodes into, and 16 KiB in total.
+	Attributes map[string]any
+
+	// IdleTimeout ends the session if it is not used for this long. It may be [NoIdleTimeout].
+	IdleTimeout time.Duration
+	// AbsoluteTimeout is the longest time for which the access token is valid.
+	AbsoluteTimeout time.Duration
+	// RememberMe also creates a refresh token, which is valid for RefreshTimeout.
+	RememberMe     bool
+	RefreshTimeout time.Duration
+
+	// IPBinding and DeviceBinding make the session valid only from IP and on Device.
+	IPBinding     IPBinding
+	DeviceBinding bool
+
+	// Login is an id shared by the sessions of one single sign-on. Service is the service that this session belongs to.
+	Login   string
+	Service string
+	// Impersonator identifies the person who is acting as the user, such as a support agent.
+	Impersonator string
+
+	// MaxSessions and MaxDevices limit the number of sessions and devices of the user, including this one. Each may be [NoLimit].
+	MaxSessions int
+	MaxDevices  int
+	// OnLimit says what happens when the login exceeds a limit.
+	OnLimit OnLimit
+}
+
+// createRequest validates the arguments of Create and converts them to a request.
+func createRequest(userID string, o CreateOptions) (*pb.CreateSessionRequest, error) {
 	err := checkFieldLengths(
-		namedField{"user_id", l.UserID}, namedField{"type", string(l.Type)}, namedField{"ip", l.IP}, namedField{"ip_binding", string(l.IPBinding)},
-		namedField{"login", l.Login}, namedField{"service", l.Service}, namedField{"impersonator", l.Impersonator}, namedField{"on_limit", string(l.OnLimit)},
+		namedField{"user_id", userID}, namedField{"type", string(o.Type)}, namedField{"ip", o.IP},
+		namedField{"ip_binding", string(o.IPBinding)}, namedField{"login", o.Login}, namedField{"service", o.Service},
+		namedField{"impersonator", o.Impersonator}, namedField{"on_limit", string(o.OnLimit)},
 	)
 	if err != nil {
 		return nil, err
 	}
 
-	device, err := deviceObject(l.Device)
+	device, err := deviceObject(o.Device)
 	if err != nil {
 		return nil, err
 	}
 
-	attributes, err := attributesObject(l.Attributes)
+	attributes, err := attributesObject(o.Attributes)
 	if err != nil {
+		return nil, err
+	}
+
+	idle, idleErr := idleTimeoutToProto(o.IdleTimeout)
+	absolute, absoluteErr := timeoutToProto("AbsoluteTimeout", o.AbsoluteTimeout)
+	refresh, refreshErr := timeoutToProto("RefreshTimeout", o.RefreshTimeout)
+	if err := cmp.Or(idleErr, absoluteErr, refreshErr); err != nil {
 		return nil, err
 	}
 
 	return &pb.CreateSessionRequest{
-		UserId: l.UserID, Type: string(l.Type), Device: device, Ip: l.IP, RememberMe: l.RememberMe,
-		IdleTimeout: seconds(l.IdleTimeout), AbsoluteTimeout: seconds(l.AbsoluteTimeout),
-		RefreshTimeout: seconds(l.RefreshTimeout), Attributes: attributes, IpBinding: string(l.IPBinding),
-		DeviceBinding: l.DeviceBinding, Login: l.Login, Service: l.Service, Impersonator: l.Impersonator,
-		MaxSessions: limitToProto(l.MaxSessions), MaxDevices: limitToProto(l.MaxDevices), OnLimit: string(l.OnLimit),
+		UserId: userID, Type: string(o.Type), Ip: o.IP, Device: device, Attributes: attributes,
+		IdleTimeout: idle, AbsoluteTimeout: absolute, RememberMe: o.RememberMe, RefreshTimeout: refresh,
+		IpBinding: string(o.IPBinding), DeviceBinding: o.DeviceBinding,
+		Login: o.Login, Service: o.Service, Impersonator: o.Impersonator,
+		MaxSessions: limitToProto(o.MaxSessions), MaxDevices: limitToProto(o.MaxDevices), OnLimit: string(o.OnLimit),
 	}, nil
 }
 
@@ -155,11 +189,11 @@ type Tokens struct {
 	SessionID string
 	// Token is the access token.
 	Token string
-	// RefreshToken is empty unless Login.RememberMe was set.
+	// RefreshToken is empty unless CreateOptions.RememberMe was set.
 	RefreshToken string
 	// ExpiresAt is when the access token expires. It may become invalid earlier, because of the idle timeout.
 	ExpiresAt time.Time
-	// RefreshExpiresAt is when the refresh tokens of the session expire. It is zero unless Login.RememberMe was set.
+	// RefreshExpiresAt is when the refresh tokens of the session expire. It is zero unless CreateOptions.RememberMe was set.
 	RefreshExpiresAt time.Time
 	// Evicted is the number of older sessions that were evicted to make room for this one; see OnLimit.
 	Evicted int
@@ -172,7 +206,7 @@ func tokens(m *pb.SessionTokens) Tokens {
 	}
 }
 
-// Session describes a session.
+// Session describes a session. Fields without a comment are those of [CreateOptions].
 type Session struct {
 	ID, UserID string
 	Type       Type
@@ -180,7 +214,8 @@ type Session struct {
 	// LastSeenAt is the last recorded use of the session. Not every use is recorded.
 	LastSeenAt time.Time
 	// ExpiresAt is when the session ends if it is not used again.
-	ExpiresAt        time.Time
+	ExpiresAt time.Time
+	// RefreshExpiresAt is when the refresh tokens expire. It is zero if the session has none.
 	RefreshExpiresAt time.Time
 	IdleTimeout      time.Duration // 0 for none
 	Device           map[string]any
@@ -200,7 +235,7 @@ type Session struct {
 	Attributes              map[string]any
 	// AttributesVersion changes with every change of the attributes. It is 0 if there are none.
 	AttributesVersion uint32
-	// Ended is empty while the session is active.
+	// Ended and EndedAt say why and when the session ended. They are zero while it is active.
 	Ended   EndReason
 	EndedAt time.Time
 }
@@ -213,14 +248,14 @@ func session(m *pb.HeldSession) (*Session, error) {
 
 	var id sessiontoken.ID
 	if copy(id[:], m.SessionId) != len(id) || len(m.SessionId) != len(id) {
-		return nil, fmt.Errorf("holdfast: invalid response: a session id of %d bytes", len(m.SessionId))
+		return nil, fmt.Errorf("%w: invalid response: a session id of %d bytes", conn.ErrUnavailable, len(m.SessionId))
 	}
 
 	p := pb.SessionProfileFromVTPool() // safe to recycle: the strings that s takes from p point into the clone below, not into p
 	defer p.ReturnToVTPool()
 
 	if err := codec.Unmarshal(slices.Clone(m.Profile), p); err != nil {
-		return nil, fmt.Errorf("holdfast: invalid response: %w", err)
+		return nil, fmt.Errorf("%w: invalid response: %w", conn.ErrUnavailable, err)
 	}
 
 	s := &Session{
@@ -262,5 +297,3 @@ func shardTime(ms int64) time.Time {
 	}
 	return time.UnixMilli(ms).UTC()
 }
-
-func duration(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }

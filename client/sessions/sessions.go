@@ -1,14 +1,13 @@
-// Package sessions creates, validates and revokes user sessions. To use it, call client.Client.Sessions.
 package sessions
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
-	"time"
+	"iter"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
@@ -17,19 +16,30 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// Sessions manages the sessions of users. It is safe for concurrent use.
-//
-// Once a call that revokes a session has returned, the session is invalid everywhere. Only validations that use MaxStale may still
-// accept it, for at most that duration.
-type Sessions struct {
+// Service manages the sessions of users. It is safe for concurrent use.
+type Service struct {
 	c     *conn.Conn
 	cache *cache
-	saved *Saved
 }
 
-// New is called by package client. Applications use client.Client.Sessions instead.
-func New(c *conn.Conn, cacheBytes int) *Sessions {
-	return &Sessions{c: c, cache: newCache(c, cacheBytes), saved: &Saved{c: c}}
+// Options are the options of [New].
+type Options struct {
+	// CacheBytes is the maximum size of the cache for [ValidateOptions.MaxStale]. The default is 64 MiB.
+	CacheBytes int
+}
+
+// New returns the service for the connection of a client. Applications call client.Client.Sessions instead.
+func New(cc grpc.ClientConnInterface, opts *Options) *Service {
+	c := conn.Of(cc)
+	return &Service{c: c, cache: newCache(c, orZero(opts).CacheBytes)}
+}
+
+// orZero returns a copy of the options, or their zero value if opts is nil.
+func orZero[T any](opts *T) (o T) {
+	if opts != nil {
+		o = *opts
+	}
+	return o
 }
 
 // The numbers of the data type and its methods in frames; see holdfast.v1.Op.
@@ -68,13 +78,13 @@ func UserKeyOf(userID string) (k UserKey) {
 func userOf(id sessiontoken.ID) UserKey { return UserKey(id[:len(UserKey{})]) }
 
 // call executes an operation on the shard that owns a hash slot.
-func (s *Sessions) call(ctx context.Context, slot uint16, method uint32, req, resp proto.Message) error {
+func (s *Service) call(ctx context.Context, slot uint16, method uint32, req, resp proto.Message) error {
 	return s.c.ExecuteInto(ctx, s.c.ShardAt(slot), conn.Op{Type: typeID, Number: method}, req, resp)
 }
 
 // endSessions executes an operation that ends sessions of a user. It removes the user's sessions from the cache even if the
 // operation fails, because the outcome may be unknown.
-func (s *Sessions) endSessions(ctx context.Context, user UserKey, method uint32, req proto.Message) (int, error) {
+func (s *Service) endSessions(ctx context.Context, user UserKey, method uint32, req proto.Message) (int, error) {
 	defer s.cache.invalidateUser(user)
 	var resp pb.RevokedSessions
 	if err := s.call(ctx, binary.BigEndian.Uint16(user[:]), method, req, &resp); err != nil {
@@ -103,64 +113,80 @@ func sessionID(text string) (sessiontoken.ID, error) {
 	return id, nil
 }
 
-// Create creates a session and returns its tokens.
-func (s *Sessions) Create(ctx context.Context, login Login) (Tokens, error) {
-	req, err := login.message()
+// Create creates a session for a user and returns its tokens. If the user is at a limit of sessions or devices and [RejectLogin]
+// applies, the error is a client.ErrExhausted.
+func (s *Service) Create(ctx context.Context, userID string, opts *CreateOptions) (Tokens, error) {
+	req, err := createRequest(userID, orZero(opts))
 	if err != nil {
 		return Tokens{}, err
 	}
 
 	var resp pb.SessionTokens
-	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(login.UserID), conn.Op{Type: typeID, Number: methodCreate}, req, &resp); err != nil {
+	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(userID), conn.Op{Type: typeID, Number: methodCreate}, req, &resp); err != nil {
 		return Tokens{}, err
 	}
 	return tokens(&resp), nil
 }
 
-// Refresh exchanges a refresh token for a new pair of tokens. Several callers may exchange the same refresh token
-// within Policy.RefreshGrace; each gets a different pair. If the token is used again later, it was probably stolen.
-// The session is then revoked, and the error is an ErrToken. The exchange is also rejected if the values passed with FromIP and
-// OnDevice do not match the session's IP or device binding.
-func (s *Sessions) Refresh(ctx context.Context, refreshToken string, options ...ValidateOption) (Tokens, error) {
+// RefreshOptions are the options of [Service.Refresh].
+type RefreshOptions struct {
+	// IP and Device say where the token was presented, as in [ValidateOptions].
+	IP     string
+	Device map[string]any
+}
+
+// Refresh exchanges a refresh token for a new pair of tokens. Several callers may exchange the same refresh token within
+// [PolicyConfig.RefreshGrace]; each gets a different pair. If the token is used again later, it was probably stolen, and the session is
+// revoked.
+//
+// The error is a client.ErrToken if the token is not valid, or if opts does not match the session's IP or device binding.
+func (s *Service) Refresh(ctx context.Context, refreshToken string, opts *RefreshOptions) (Tokens, error) {
 	t, err := parse(refreshToken, sessiontoken.Refresh)
 	if err != nil {
 		return Tokens{}, err
 	}
 
-	req := &pb.RefreshSessionRequest{RefreshToken: refreshToken}
-	if req.Ip, req.Device, err = presentedFrom(options); err != nil {
-		return Tokens{}, err
-	}
-	return s.exchange(ctx, t.Session, methodRefresh, req)
-}
-
-// Rotate replaces all tokens of a session, including its refresh tokens, and invalidates the old ones at once. Call it when
-// a user gains privileges, so that a token that leaked earlier does not grant those privileges.
-func (s *Sessions) Rotate(ctx context.Context, token string, options ...ValidateOption) (Tokens, error) {
-	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token}, options)
-}
-
-// StepUp replaces all tokens of a session, as Rotate does, and records that the user has just reauthenticated. It satisfies a
-// required step-up (ReasonStepUp) and clears Session.Flagged. Pass FromIP and OnDevice so that the session adopts the new
-// address and device; otherwise they would trigger another step-up.
-func (s *Sessions) StepUp(ctx context.Context, token string, options ...ValidateOption) (Tokens, error) {
-	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token, StepUpDone: true}, options)
-}
-
-func (s *Sessions) rotate(ctx context.Context, req *pb.RotateSessionRequest, options []ValidateOption) (Tokens, error) {
-	t, err := parse(req.Token, sessiontoken.Access)
+	o := orZero(opts)
+	device, err := checkOrigin(o.IP, o.Device)
 	if err != nil {
 		return Tokens{}, err
 	}
 
-	if req.Ip, req.Device, err = presentedFrom(options); err != nil {
+	req := &pb.RefreshSessionRequest{RefreshToken: refreshToken, Ip: o.IP, Device: device}
+	return s.exchange(ctx, t.Session, methodRefresh, req)
+}
+
+// RotateOptions are the options of [Service.Rotate].
+type RotateOptions struct {
+	// IP and Device say where the token was presented, as in [ValidateOptions].
+	IP     string
+	Device map[string]any
+	// StepUpDone records that the user has just reauthenticated. It satisfies a required step-up ([ReasonStepUp]), clears
+	// Session.Flagged, and makes IP and Device those of the session. Set them too; otherwise they would trigger another step-up.
+	StepUpDone bool
+}
+
+// Rotate replaces all tokens of a session, including its refresh tokens, and invalidates the old ones at once. Call it when
+// a user gains privileges, so that a token that leaked earlier does not grant those privileges. If the access token is not valid, the
+// error is a client.ErrToken.
+func (s *Service) Rotate(ctx context.Context, token string, opts *RotateOptions) (Tokens, error) {
+	t, err := parse(token, sessiontoken.Access)
+	if err != nil {
 		return Tokens{}, err
 	}
+
+	o := orZero(opts)
+	device, err := checkOrigin(o.IP, o.Device)
+	if err != nil {
+		return Tokens{}, err
+	}
+
+	req := &pb.RotateSessionRequest{Token: token, StepUpDone: o.StepUpDone, Ip: o.IP, Device: device}
 	return s.exchange(ctx, t.Session, methodRotate, req)
 }
 
 // exchange sends a request that replaces tokens of a session.
-func (s *Sessions) exchange(ctx context.Context, id sessiontoken.ID, method uint32, req proto.Message) (Tokens, error) {
+func (s *Service) exchange(ctx context.Context, id sessiontoken.ID, method uint32, req proto.Message) (Tokens, error) {
 	defer s.cache.invalidateUser(userOf(id))
 	var resp pb.SessionTokens
 	if err := s.call(ctx, id.Slot(), method, req, &resp); err != nil {
@@ -169,38 +195,33 @@ func (s *Sessions) exchange(ctx context.Context, id sessiontoken.ID, method uint
 	return tokens(&resp), nil
 }
 
-// LogoutScope says which other sessions a logout ends.
-type LogoutScope uint8
-
-const (
-	// WholeLogin also ends the sessions of the same login at other services; see Login.Login.
-	WholeLogin LogoutScope = 1
+// LogoutOptions are the options of [Service.Logout].
+type LogoutOptions struct {
+	// WholeLogin also ends the sessions of the same single sign-on at other services; see [CreateOptions.Login].
+	WholeLogin bool
 	// Everywhere also ends all other sessions of the user.
-	Everywhere LogoutScope = 2
-)
+	Everywhere bool
+}
 
 // Logout ends the session of an access or refresh token and returns the number of sessions that ended. It accepts
 // tokens that have expired or were exchanged. If the session had already ended, it returns 0 and no error.
 //
-// If the session has timed out or was evicted, its token can still be used once to log out the other sessions in a LogoutScope. If
-// the session ended for any other reason, its token cannot revoke other sessions: the error is an ErrConflict if any session in the
-// scope is active.
-func (s *Sessions) Logout(ctx context.Context, token string, scopes ...LogoutScope) (int, error) {
+// If the session has timed out or was evicted, its token can still be used once to log out the other sessions that opts selects. If
+// the session ended for any other reason, its token cannot end other sessions: the error is a client.ErrConflict if any of them is
+// active. A malformed or unknown token is a client.ErrToken.
+func (s *Service) Logout(ctx context.Context, token string, opts *LogoutOptions) (int, error) {
 	t, err := sessiontoken.ParseAny(token, sessiontoken.Cluster{})
 	if err != nil {
 		return 0, errMalformed
 	}
 
-	req := &pb.LogoutRequest{Token: token}
-	for _, scope := range scopes {
-		req.WholeLogin = req.WholeLogin || scope == WholeLogin
-		req.Everywhere = req.Everywhere || scope == Everywhere
-	}
+	o := orZero(opts)
+	req := &pb.LogoutRequest{Token: token, WholeLogin: o.WholeLogin, Everywhere: o.Everywhere}
 	return s.endSessions(ctx, userOf(t.Session), methodLogout, req)
 }
 
-// Revoke revokes a session by its id. It returns false if the session had already ended.
-func (s *Sessions) Revoke(ctx context.Context, id string) (bool, error) {
+// Revoke revokes a session by its id. It returns false and no error if the session had already ended or does not exist.
+func (s *Service) Revoke(ctx context.Context, id string) (bool, error) {
 	parsedID, err := sessionID(id)
 	if err != nil {
 		return false, err
@@ -210,7 +231,7 @@ func (s *Sessions) Revoke(ctx context.Context, id string) (bool, error) {
 }
 
 // ClearFlag resets Session.Flagged. Call it after someone has reviewed the session. The next risk signal sets the flag again.
-func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
+func (s *Service) ClearFlag(ctx context.Context, id string) error {
 	parsedID, err := sessionID(id)
 	if err != nil {
 		return err
@@ -220,23 +241,18 @@ func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
 	return err
 }
 
-// RevokeOption restricts which sessions RevokeUser revokes.
-type RevokeOption struct{ except, login string }
-
-// Except keeps one session, for example the current one when a user logs out everywhere else. An empty id keeps none.
-func Except(sessionID string) RevokeOption { return RevokeOption{except: sessionID} }
-
-// OfLogin restricts RevokeUser to the sessions of one login; see Login.Login. An empty login matches all sessions.
-func OfLogin(login string) RevokeOption { return RevokeOption{login: login} }
+// RevokeUserOptions are the options of [Service.RevokeUser].
+type RevokeUserOptions struct {
+	// Except is the id of a session to keep, for example the current one when a user logs out everywhere else.
+	Except string
+	// Login restricts the call to the sessions of one single sign-on; see [CreateOptions.Login].
+	Login string
+}
 
 // RevokeUser atomically revokes all of a user's sessions and returns how many it revoked.
-func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...RevokeOption) (int, error) {
-	req := &pb.RevokeUserRequest{UserId: userID}
-	for _, o := range options {
-		req.Except = cmp.Or(o.except, req.Except)
-		req.Login = cmp.Or(o.login, req.Login)
-	}
-
+func (s *Service) RevokeUser(ctx context.Context, userID string, opts *RevokeUserOptions) (int, error) {
+	o := orZero(opts)
+	req := &pb.RevokeUserRequest{UserId: userID, Except: o.Except, Login: o.Login}
 	if err := checkFieldLengths(namedField{"user_id", userID}, namedField{"except", req.Except}, namedField{"login", req.Login}); err != nil {
 		return 0, err
 	}
@@ -245,15 +261,16 @@ func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...Rev
 
 // EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
 // including the history. It returns the number of revoked sessions.
-func (s *Sessions) EraseUser(ctx context.Context, userID string) (int, error) {
+func (s *Service) EraseUser(ctx context.Context, userID string) (int, error) {
 	if err := checkFieldLengths(namedField{"user_id", userID}); err != nil {
 		return 0, err
 	}
 	return s.endSessions(ctx, UserKeyOf(userID), methodEraseUser, &pb.EraseUserRequest{UserId: userID})
 }
 
-// Get returns a session by its id. Ended sessions remain available for up to 30 days.
-func (s *Sessions) Get(ctx context.Context, id string) (*Session, error) {
+// Get returns a session by its id. Ended sessions remain available for up to 30 days. After that, the error is a
+// client.ErrNotFound.
+func (s *Service) Get(ctx context.Context, id string) (*Session, error) {
 	parsedID, err := sessionID(id)
 	if err != nil {
 		return nil, err
@@ -266,17 +283,17 @@ func (s *Sessions) Get(ctx context.Context, id string) (*Session, error) {
 	return session(&resp)
 }
 
-// List returns the active sessions of a user, oldest first.
-func (s *Sessions) List(ctx context.Context, userID string) ([]*Session, error) {
-	return s.list(ctx, userID, methodList)
+// List yields the active sessions of a user, oldest first.
+func (s *Service) List(ctx context.Context, userID string) iter.Seq2[*Session, error] {
+	return conn.Unpaginated(func() ([]*Session, error) { return s.list(ctx, userID, methodList) })
 }
 
-// History returns the sessions of a user that ended in the last 30 days, at most 100.
-func (s *Sessions) History(ctx context.Context, userID string) ([]*Session, error) {
-	return s.list(ctx, userID, methodHistory)
+// ListHistory yields the sessions of a user that ended in the last 30 days, at most 100.
+func (s *Service) ListHistory(ctx context.Context, userID string) iter.Seq2[*Session, error] {
+	return conn.Unpaginated(func() ([]*Session, error) { return s.list(ctx, userID, methodHistory) })
 }
 
-func (s *Sessions) list(ctx context.Context, userID string, method uint32) ([]*Session, error) {
+func (s *Service) list(ctx context.Context, userID string, method uint32) ([]*Session, error) {
 	if err := checkFieldLengths(namedField{"user_id", userID}); err != nil {
 		return nil, err
 	}
@@ -296,13 +313,12 @@ func (s *Sessions) list(ctx context.Context, userID string, method uint32) ([]*S
 	return list, nil
 }
 
-// AttributeChange describes a change of attributes. Attributes that are neither in Set nor in Remove stay as they are.
-type AttributeChange struct {
-	// Set contains new values. They must be of the types that encoding/json decodes into.
-	Set    map[string]any
+// UpdateAttributesOptions are the options of [Service.UpdateAttributes].
+type UpdateAttributesOptions struct {
+	// Remove has the names of attributes to remove.
 	Remove []string
-	// IfVersion makes the change conditional: if the attributes have another version, nothing changes and the error is an
-	// ErrConflict. If IfVersion is nil, the version does not matter.
+	// IfVersion makes the change conditional: if the attributes have another version, nothing changes and the error is a
+	// client.ErrConflict. See Session.AttributesVersion.
 	IfVersion *uint32
 }
 
@@ -312,34 +328,25 @@ type Attributes struct {
 	Version uint32
 }
 
-// SetAttributes atomically updates a session's attributes and returns the full set.
-func (s *Sessions) SetAttributes(ctx context.Context, id string, change AttributeChange) (Attributes, error) {
+// UpdateAttributes atomically sets some attributes of a session, keeps the others, and returns all of them. The values in set must be
+// of the types that encoding/json decodes into; set may be nil. If the session has ended, the error is a client.ErrNotFound.
+func (s *Service) UpdateAttributes(ctx context.Context, id string, set map[string]any, opts *UpdateAttributesOptions) (*Attributes, error) {
 	parsedID, err := sessionID(id)
 	if err != nil {
-		return Attributes{}, err
+		return nil, err
 	}
 
-	set, err := attributesObject(change.Set)
+	encoded, err := attributesObject(set)
 	if err != nil {
-		return Attributes{}, err
+		return nil, err
 	}
 	defer s.cache.invalidateUser(userOf(parsedID))
 
-	req := &pb.SetAttributesRequest{SessionId: id, Set: set, Remove: change.Remove, Version: change.IfVersion}
+	o := orZero(opts)
+	req := &pb.SetAttributesRequest{SessionId: id, Set: encoded, Remove: o.Remove, Version: o.IfVersion}
 	var resp pb.SetAttributesResponse
 	if err := s.call(ctx, parsedID.Slot(), methodSetAttributes, req, &resp); err != nil {
-		return Attributes{}, err
+		return nil, err
 	}
-	return Attributes{Values: values(resp.Attributes), Version: resp.Version}, nil
-}
-
-// Saved returns the store for session frameworks that create their own tokens. Packages scsstore and gorillastore use it.
-func (s *Sessions) Saved() *Saved { return s.saved }
-
-// seconds converts a timeout to its wire form: 0 (the default) becomes nil, and NoIdleTimeout becomes 0.
-func seconds(d time.Duration) *float64 {
-	if d == 0 {
-		return nil
-	}
-	return new(max(d, 0).Seconds())
+	return &Attributes{Values: values(resp.Attributes), Version: resp.Version}, nil
 }

@@ -63,25 +63,31 @@ func TestAllOperationsOfUserGoToOneShard(t *testing.T) {
 
 	shards := make(map[uint32]bool)
 	for _, user := range []string{"alice", "bob", "carol", "dave", "erin"} {
-		calls := map[string]func(*sessions.Sessions, string, string) error{
-			"create": func(s *sessions.Sessions, _, _ string) error {
-				_, err := s.Create(t.Context(), sessions.Login{UserID: user})
+		calls := map[string]func(*sessions.Service, string, string) error{
+			"create": func(s *sessions.Service, _, _ string) error {
+				_, err := s.Create(t.Context(), user, nil)
 				return err
 			},
-			"list": func(s *sessions.Sessions, _, _ string) error { _, err := s.List(t.Context(), user); return err },
-			"history": func(s *sessions.Sessions, _, _ string) error {
-				_, err := s.History(t.Context(), user)
+			"list": func(s *sessions.Service, _, _ string) error {
+				_, err := client.Collect(s.List(t.Context(), user))
 				return err
 			},
-			"erase": func(s *sessions.Sessions, _, _ string) error { _, err := s.EraseUser(t.Context(), user); return err },
-			"validate": func(s *sessions.Sessions, token, _ string) error {
-				_, err := s.Validate(t.Context(), token)
+			"history": func(s *sessions.Service, _, _ string) error {
+				_, err := client.Collect(s.ListHistory(t.Context(), user))
 				return err
 			},
-			"logout": func(s *sessions.Sessions, token, _ string) error { _, err := s.Logout(t.Context(), token); return err },
-			"get":    func(s *sessions.Sessions, _, id string) error { _, err := s.Get(t.Context(), id); return err },
-			"set": func(s *sessions.Sessions, _, id string) error {
-				_, err := s.SetAttributes(t.Context(), id, sessions.AttributeChange{Remove: []string{"x"}})
+			"erase": func(s *sessions.Service, _, _ string) error { _, err := s.EraseUser(t.Context(), user); return err },
+			"validate": func(s *sessions.Service, token, _ string) error {
+				_, err := s.Validate(t.Context(), token, nil)
+				return err
+			},
+			"logout": func(s *sessions.Service, token, _ string) error {
+				_, err := s.Logout(t.Context(), token, nil)
+				return err
+			},
+			"get": func(s *sessions.Service, _, id string) error { _, err := s.Get(t.Context(), id); return err },
+			"set": func(s *sessions.Service, _, id string) error {
+				_, err := s.UpdateAttributes(t.Context(), id, nil, &sessions.UpdateAttributesOptions{Remove: []string{"x"}})
 				return err
 			},
 		}
@@ -125,8 +131,8 @@ func TestCreateSendsAllFieldsOfLogin(t *testing.T) {
 		SessionId: "id", Token: "access", RefreshToken: &refresh, ExpiresAt: timestamppb.New(expires), Evicted: 2,
 	}))
 
-	got, err := fakeclient.Dial(f, 0).Sessions().Create(t.Context(), sessions.Login{
-		UserID: "alice", Type: sessions.Mobile, Device: map[string]any{"id": "phone"}, IP: "10.0.0.1", RememberMe: true,
+	got, err := fakeclient.Dial(f, 0).Sessions().Create(t.Context(), "alice", &sessions.CreateOptions{
+		Type: sessions.Mobile, Device: map[string]any{"id": "phone"}, IP: "10.0.0.1", RememberMe: true,
 		RefreshTimeout: time.Hour, IdleTimeout: sessions.NoIdleTimeout, Attributes: map[string]any{"cart": []any{1, "x"}},
 		IPBinding: sessions.BindSubnet, MaxSessions: 3, MaxDevices: sessions.NoLimit, OnLimit: sessions.EvictOldest,
 	})
@@ -161,8 +167,8 @@ func TestSetAttributesReturnsConflictOnVersionMismatch(t *testing.T) {
 		{Code: uint32(codes.Aborted), Message: "the attributes are at version 8, not 7"},
 	}}}}))
 
-	_, err := fakeclient.Dial(f, 0).Sessions().SetAttributes(t.Context(), id, sessions.AttributeChange{
-		Set: map[string]any{"theme": "dark"}, Remove: []string{"cart"}, IfVersion: new(uint32(7)),
+	_, err := fakeclient.Dial(f, 0).Sessions().UpdateAttributes(t.Context(), id, map[string]any{"theme": "dark"}, &sessions.UpdateAttributesOptions{
+		Remove: []string{"cart"}, IfVersion: new(uint32(7)),
 	})
 	if !errors.Is(err, client.ErrConflict) {
 		t.Errorf("got %v, want a conflict", err)
@@ -183,15 +189,15 @@ func TestInvalidTokensAndIDsAreRejectedByTheSDK(t *testing.T) {
 		do   func() error
 		want error
 	}{
-		"logout": {func() error { _, err := s.Logout(t.Context(), "x"); return err }, client.ErrToken},
+		"logout": {func() error { _, err := s.Logout(t.Context(), "x", nil); return err }, client.ErrToken},
 		"refresh with an access token": {func() error {
-			_, err := s.Refresh(t.Context(), token)
+			_, err := s.Refresh(t.Context(), token, nil)
 			return err
 		}, client.ErrToken},
 		"revoke": {func() error { _, err := s.Revoke(t.Context(), token); return err }, client.ErrInvalid},
 		"get":    {func() error { _, err := s.Get(t.Context(), ""); return err }, client.ErrInvalid},
 		"a device with a channel": {func() error {
-			_, err := s.Create(t.Context(), sessions.Login{UserID: "alice", Device: map[string]any{"x": make(chan int)}})
+			_, err := s.Create(t.Context(), "alice", &sessions.CreateOptions{Device: map[string]any{"x": make(chan int)}})
 			return err
 		}, client.ErrInvalid},
 	} {
@@ -211,7 +217,7 @@ func TestClusterDecidesWhetherTokenIsForeign(t *testing.T) {
 	c := fakeclient.Dial(f, 0)
 	for _, want := range []*pb.HeldValidation{{Reason: "foreign"}, {Valid: true}} { // before and after a restore
 		f.SetReaction("n1", respondWith(t, want))
-		if v := validate(t, c, foreignToken(t, token)); v.Valid != want.Valid || string(v.Reason) != want.Reason {
+		if v := validate(t, c, foreignToken(t, token), nil); v.Valid != want.Valid || string(v.Reason) != want.Reason {
 			t.Errorf("got %+v, want %v", v, want)
 		}
 	}
@@ -224,7 +230,7 @@ func TestRejectedTokenIsErrToken(t *testing.T) {
 		{Code: uint32(codes.Unauthenticated), Message: "token not accepted: rotated"},
 	}}}}))
 
-	_, err := fakeclient.Dial(f, 0).Sessions().Rotate(t.Context(), token)
+	_, err := fakeclient.Dial(f, 0).Sessions().Rotate(t.Context(), token, nil)
 	if !errors.Is(err, client.ErrToken) {
 		t.Errorf("Rotate = %v, want ErrToken", err)
 	}

@@ -3,25 +3,23 @@ package sessions
 import (
 	"context"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 )
 
-// RiskSignalList is a list of risk signals. See suspicion.proto for its fields.
-type RiskSignalList = pb.ListSignsResponse
-
-// RiskSignals returns the cluster's last 100 risk signals, newest first.
-func (s *Sessions) RiskSignals(ctx context.Context) (list *RiskSignalList, err error) {
-	return pb.NewSuspiciousSessionsClient(s.c.Retrying()).ListSigns(ctx, &pb.ListSignsRequest{})
+// GetRiskSignals returns the cluster's last 100 risk signals, newest first, and the nodes that did not respond. See
+// [sessionspb.ListSignsResponse].
+func (s *Service) GetRiskSignals(ctx context.Context) (*sessionspb.ListSignsResponse, error) {
+	return sessionspb.NewSuspiciousSessionsClient(s.c.Retrying()).ListSigns(ctx, &sessionspb.ListSignsRequest{})
 }
 
-// RequireStepUp makes a session invalid until its user has authenticated again. If the session has already ended, the error is an
-// ErrNotFound.
-func (s *Sessions) RequireStepUp(ctx context.Context, id string) error {
+// RequireStepUp makes a session invalid until its user has authenticated again. If the session has already ended, the error is a
+// client.ErrNotFound.
+func (s *Service) RequireStepUp(ctx context.Context, id string) error {
 	parsedID, err := sessionID(id)
 	if err != nil {
 		return err
 	}
 	defer s.cache.invalidateUser(userOf(parsedID))
-	_, err = pb.NewSuspiciousSessionsClient(s.c.Retrying()).RequireStepUp(ctx, &pb.RequireStepUpRequest{SessionId: id})
+	_, err = sessionspb.NewSuspiciousSessionsClient(s.c.Retrying()).RequireStepUp(ctx, &sessionspb.RequireStepUpRequest{SessionId: id})
 	return err
 }

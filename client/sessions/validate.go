@@ -1,20 +1,17 @@
 package sessions
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"strings"
 	"time"
-
-	"google.golang.org/protobuf/types/known/structpb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// Validation is the result of Validate.
+// Validation is the result of [Service.Validate].
 type Validation struct {
 	Valid bool
 	// Reason says why the token is not valid.
@@ -27,70 +24,36 @@ type Validation struct {
 	Age time.Duration
 }
 
-// ValidateOption is an option of Validate. FromIP and OnDevice also apply to Refresh, Rotate and StepUp.
-type ValidateOption struct {
-	stale             time.Duration
-	ip                string
-	device            map[string]any
-	withoutAttributes bool
-}
-
-// MaxStale allows Validate to return a cached result, without a round trip, if that result was known to be correct at some point
-// within the last d.
-//
-// After a session has ended, this client may accept its tokens for at most d. Usually the time is much shorter, because
-// the cluster notifies the client when sessions end; d is the worst case, reached if the connection is lost. A good value is half a
-// second. Values below 50 ms save few round trips. Only valid tokens are cached.
-//
-// The client measures d with the machine's monotonic clock, which stops while the machine is suspended.
-func MaxStale(d time.Duration) ValidateOption { return ValidateOption{stale: d} }
-
-// FromIP sets the IP address from which the token was presented. This option is required for sessions with an IPBinding.
-func FromIP(ip string) ValidateOption { return ValidateOption{ip: ip} }
-
-// OnDevice sets the device on which the token was presented. This option is required for sessions with a DeviceBinding.
-func OnDevice(device map[string]any) ValidateOption { return ValidateOption{device: device} }
-
-// WithoutAttributes allows Validate to omit the session's attributes from the result, which is faster.
-func WithoutAttributes() ValidateOption { return ValidateOption{withoutAttributes: true} }
-
-// mergeOptions combines options into one.
-func mergeOptions(options []ValidateOption) (o ValidateOption) {
-	for i := range options {
-		p := &options[i]
-		o.stale = max(o.stale, p.stale)
-		o.withoutAttributes = o.withoutAttributes || p.withoutAttributes
-		o.ip = cmp.Or(p.ip, o.ip)
-		if p.device != nil {
-			o.device = p.device
-		}
-	}
-	return o
-}
-
-// presentedFrom returns the IP address and the device that options set with FromIP and OnDevice.
-func presentedFrom(options []ValidateOption) (ip string, device *structpb.Struct, err error) {
-	o := mergeOptions(options)
-
-	if err := checkFieldLengths(namedField{"ip", o.ip}); err != nil {
-		return "", nil, err
-	}
-
-	device, err = deviceObject(o.device)
-	return o.ip, device, err
+// ValidateOptions are the options of [Service.Validate].
+type ValidateOptions struct {
+	// MaxStale allows a cached result, without a round trip, if that result was known to be correct at some point within the last
+	// MaxStale. By default, every call asks the cluster.
+	//
+	// After a session has ended, this client may accept its tokens for at most MaxStale. Usually the time is much shorter, because
+	// the cluster notifies the client when sessions end; the worst case is reached if the connection is lost. A good value is half a
+	// second. Values below 50 ms save few round trips. Only valid tokens are cached.
+	//
+	// The client measures MaxStale with the machine's monotonic clock, which stops while the machine is suspended.
+	MaxStale time.Duration
+	// IP is the address from which the token was presented. It is required for sessions with an IP binding.
+	IP string
+	// Device is the device on which the token was presented; see [CreateOptions.Device]. It is required for sessions with a device
+	// binding.
+	Device map[string]any
+	// WithoutAttributes allows the result to omit the session's attributes, which is faster.
+	WithoutAttributes bool
 }
 
 // Validate reports whether an access token is valid, and returns its session. An invalid token is not an error: check
 // Validation.Valid. A validation counts as a use of the session and restarts its idle timeout. Without MaxStale, the
 // result is linearizable.
-func (s *Sessions) Validate(ctx context.Context, token string, options ...ValidateOption) (Validation, error) {
+func (s *Service) Validate(ctx context.Context, token string, opts *ValidateOptions) (Validation, error) {
 	if err := s.c.CheckOnline(); err != nil { // until the client has connected, the cache cannot subscribe to a shard's events
 		return Validation{}, err
 	}
 
-	o := mergeOptions(options)
-
-	if o.stale <= 0 {
+	o := orZero(opts)
+	if o.MaxStale <= 0 {
 		t, err := parse(token, sessiontoken.Access)
 		if err != nil {
 			return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is a result, not an error
@@ -112,7 +75,7 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 }
 
 // validateAndCache validates a token on the cluster and caches the result.
-func (s *Sessions) validateAndCache(ctx context.Context, token string, o ValidateOption, key cacheKey) (Validation, error) {
+func (s *Service) validateAndCache(ctx context.Context, token string, o ValidateOptions, key cacheKey) (Validation, error) {
 	t, err := parse(token, sessiontoken.Access)
 	if err != nil {
 		return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is a result, not an error
@@ -140,15 +103,15 @@ type remoteValidation struct {
 }
 
 // validateRemote validates a token on the shard of its session.
-func (s *Sessions) validateRemote(ctx context.Context, shard uint32, token string, o *ValidateOption) (v remoteValidation, err error) {
-	if err = checkFieldLengths(namedField{"ip", o.ip}); err != nil {
+func (s *Service) validateRemote(ctx context.Context, shard uint32, token string, o *ValidateOptions) (v remoteValidation, err error) {
+	if err = checkFieldLengths(namedField{"ip", o.IP}); err != nil {
 		return remoteValidation{}, err
 	}
-	if v.device, err = encodedDevice(o.device); err != nil {
+	if v.device, err = encodedDevice(o.Device); err != nil {
 		return remoteValidation{}, err
 	}
 
-	req := &pb.PresentedToken{Token: token, Ip: o.ip, Device: v.device, WithoutAttributes: o.withoutAttributes}
+	req := &pb.PresentedToken{Token: token, Ip: o.IP, Device: v.device, WithoutAttributes: o.WithoutAttributes}
 	result, err := s.c.Execute(ctx, shard, conn.Op{Type: typeID, Number: methodValidate}, req)
 	if err != nil {
 		return remoteValidation{}, err

@@ -65,11 +65,11 @@ const (
 // Events can be lost when a shard changes its leader or splits, when the connection breaks, or when the caller consumes events too
 // slowly. Watch then reconnects, and yields an EventLost before the gap and an EventFollowed after it. After a split, the new
 // shard's first event is an EventLost, and it arrives before the parent shard's next EventFollowed. If you must not miss a change,
-// read the state with Get, List or History after an EventFollowed.
+// read the state with Get, List or ListHistory after an EventFollowed.
 //
-// If the nodes reject the client's credentials, each connection attempt yields an EventLost with an ErrUnauthenticated or an
-// ErrPermission.
-func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
+// If the nodes reject the client's credentials, each connection attempt yields an EventLost with a client.ErrUnauthenticated or a
+// client.ErrPermission.
+func (s *Service) Watch(ctx context.Context) iter.Seq[Event] {
 	return func(yield func(Event) bool) {
 		if !s.c.WaitOnline(ctx) {
 			return

@@ -135,7 +135,7 @@ func (s *settings) measureActivity(ctx context.Context) (err error) {
 	defer b.h.close()
 	fmt.Println("holdfast  nodes at", b.h.http)
 
-	project, err := b.h.client.Activity("bench").Put(ctx, nil)
+	project, err := b.h.client.Activity().PutProject(ctx, "bench", activity.ProjectConfig{}, nil)
 	if err := errors.Join(err, b.h.createPolicy(ctx)); err != nil {
 		return err
 	}
@@ -249,19 +249,19 @@ func (b *activityBench) compareQueries(ctx context.Context) error {
 	}
 
 	b.note("%d events are flushed to %d Parquet files, at %.1f bytes per event.", events, len(export.Files)-1, float64(size)/float64(events))
-	steps := []*activity.Step{{Event: "Product Viewed"}, {Event: "Product Added"}, {Event: "Order Completed"}}
+	steps := []activity.Step{{Event: "Product Viewed"}, {Event: "Product Added"}, {Event: "Order Completed"}}
 	return errors.Join(
-		b.compareQuery(ctx, dir, &activity.Query{Kind: activity.Trend}, trendSQL),
-		b.compareQuery(ctx, dir, &activity.Query{Kind: activity.Funnel, Steps: steps}, funnelSQL),
+		b.compareQuery(ctx, dir, activity.Query{Kind: activity.Trend}, trendSQL),
+		b.compareQuery(ctx, dir, activity.Query{Kind: activity.Funnel, Steps: steps}, funnelSQL),
 	)
 }
 
 // compareQuery times q in Holdfast and sql in DuckDB. It returns an error if their results differ.
-func (b *activityBench) compareQuery(ctx context.Context, dir string, q *activity.Query, sql string) error {
+func (b *activityBench) compareQuery(ctx context.Context, dir string, q activity.Query, sql string) error {
 	var seconds [2][]float64
 	for range b.rounds {
 		began := time.Now()
-		result, err := b.h.client.Activity("bench").Query(ctx, q)
+		result, err := b.h.client.Activity().Project("bench").Query(ctx, q)
 		if err != nil {
 			return err
 		}

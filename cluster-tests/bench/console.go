@@ -13,9 +13,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
-	"github.com/holdfastdb/holdfast/client/admin/keys"
-	"github.com/holdfastdb/holdfast/client/flags"
 )
 
 const (
@@ -67,7 +64,7 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 	fmt.Printf("creating %d flags\n", s.flags)
 	const batch = 2000
 	for i := 0; i < s.flags; i += batch {
-		if _, err := h.client.Flags("default").Apply(ctx, &flags.ApplyRequest{Document: flagDocument(i, min(i+batch, s.flags))}); err != nil {
+		if _, err := h.client.Flags().Set("default", nil).Apply(ctx, flagDocument(i, min(i+batch, s.flags)), nil); err != nil {
 			return err
 		}
 	}
@@ -92,7 +89,7 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 	for part := range parts {
 		g.Go(func() error {
 			return inParallel((s.sessions+parts-1-part)/parts, func(i int) error {
-				_, err := h.client.Sessions().Create(ctx, h.login(fmt.Sprint("user-", i*parts+part)))
+				_, err := h.login(ctx, fmt.Sprint("user-", i*parts+part))
 				return err
 			})
 		})
@@ -103,7 +100,7 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 	}
 
 	return inParallel(consoleLinks, func(i int) error {
-		_, err := h.client.Links().Create(ctx, &linkspb.CreateRequest{LongUrl: fmt.Sprint("https://example.com/", i)})
+		_, err := h.client.Links().Create(ctx, fmt.Sprint("https://example.com/", i), nil)
 		return errors.Join(err, h.check(ctx, 0, i))
 	})
 }
@@ -211,7 +208,7 @@ func (s *settings) measureViewers(ctx context.Context, h *holdfastPeer, v *viewe
 
 	var refreshes atomic.Int64
 	for i := range viewers {
-		key, err := h.client.Keys().Create(ctx, &keys.CreateRequest{Name: fmt.Sprint("viewer-", i), Grants: []string{"read"}})
+		key, err := h.client.Keys().Create(ctx, fmt.Sprint("viewer-", i), []string{"read"}, nil)
 		if err != nil {
 			return "", err
 		}

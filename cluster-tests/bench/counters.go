@@ -29,7 +29,7 @@ func (s *settings) measureCounters(ctx context.Context) error {
 		rounds []load.Result
 	}{
 		{name: "Holdfast: add to a counter", work: func(ctx context.Context, _, key int) error {
-			_, err := counters.Add(ctx, h.names[key], 1)
+			_, err := counters.Add(ctx, h.names[key], 1, nil)
 			return err
 		}},
 		{name: "Holdfast: check a rate limit", work: h.check},

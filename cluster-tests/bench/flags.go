@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"runtime"
@@ -48,7 +49,7 @@ func flagDocument(first, end int) string {
 	return `{"flags": {` + strings.Join(members, ",") + `}}`
 }
 
-func waitForRevision(ctx context.Context, f *flags.Flags, revision uint32) error {
+func waitForRevision(ctx context.Context, f *flags.Set, revision uint32) error {
 	ctx, cancel := context.WithTimeout(ctx, flagTimeout)
 	defer cancel()
 	return f.WaitFor(ctx, revision)
@@ -91,9 +92,9 @@ func (s *settings) evaluationTime() time.Duration { return s.duration / 10 }
 
 // compareEvaluations compares the speed of flag evaluation in the SDK and in flagd, on one core.
 func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (string, error) {
-	sdk := h.client.Flags("evaluations")
+	sdk := h.client.Flags().Set("evaluations", nil)
 	text := flagDocument(0, len(flagKinds))
-	written, err := sdk.Apply(ctx, &flags.ApplyRequest{Document: text})
+	written, err := sdk.Apply(ctx, text, nil)
 	if err != nil {
 		return "", err
 	}
@@ -176,11 +177,11 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 		}
 		defer c.Close()
 
-		if err := waitForRevision(ctx, c.Flags(project), 0); err != nil {
+		if err := waitForRevision(ctx, c.Flags().Set(project, nil), 0); err != nil {
 			return "", err
 		}
 
-		c.Flags(project).OnUpdate(func(u flags.Update) {
+		c.Flags().Set(project, nil).OnUpdate(func(u flags.Update) {
 			if u.Revision > u.Previous.Revision {
 				arrivals <- time.Now()
 			}
@@ -189,9 +190,14 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 
 	var delays []time.Duration
 	for end := time.Now().Add(time.Duration(s.rounds) * s.duration); len(delays) == 0 || time.Now().Before(end); time.Sleep(changePause) {
+		var cfg flags.Config
+		if err := json.Unmarshal([]byte(flagDefinition(len(delays))), &cfg); err != nil {
+			return "", err
+		}
+
 		begin := time.Now()
 		timeout := time.After(flagTimeout)
-		if _, err := h.client.Flags(project).Put(ctx, &flags.PutRequest{Key: flagKey(0), Definition: flagDefinition(len(delays))}); err != nil {
+		if _, err := h.client.Flags().Set(project, nil).Put(ctx, flagKey(0), cfg, nil); err != nil {
 			return "", err
 		}
 
@@ -225,7 +231,7 @@ func (s *settings) measureFlagMemory(ctx context.Context, h *holdfastPeer) (stri
 
 	begin := time.Now()
 	for i := 0; i < s.flags; i += batch {
-		if _, err := h.client.Flags("memory").Apply(ctx, &flags.ApplyRequest{Document: flagDocument(i, min(i+batch, s.flags))}); err != nil {
+		if _, err := h.client.Flags().Set("memory", nil).Apply(ctx, flagDocument(i, min(i+batch, s.flags)), nil); err != nil {
 			return "", err
 		}
 	}

@@ -24,7 +24,7 @@ type holdfastPeer struct {
 	nodes       []*testproc.Process
 	client      *client.Client
 	config      client.Config
-	limits      *limits.Limits
+	limits      *limits.Service
 	grpc        string   // gRPC address of the first node
 	http        []string // HTTP addresses of all nodes
 	redirect    string   // address at which the first node serves link redirects

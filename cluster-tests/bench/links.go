@@ -11,7 +11,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/internal/load"
 	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
@@ -85,7 +84,7 @@ func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *
 	codes := make([]string, s.links)
 	var created, puts atomic.Int64
 	create := func(ctx context.Context, _, key int) error {
-		l, err := h.client.Links().Create(ctx, &pb.CreateRequest{LongUrl: longURL(key)})
+		l, err := h.client.Links().Create(ctx, longURL(key), nil)
 		if err != nil {
 			return err
 		}

@@ -223,7 +223,7 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 		return err
 	}
 
-	api := b.h.client.Metrics().In("size")
+	api := b.h.client.Metrics().Database("size")
 	first := time.Now().Add(-time.Hour)
 	samples := 0
 	for scrape := range scrapes {
@@ -239,7 +239,7 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 				continue
 			}
 
-			if _, err := api.Push(ctx, string(text)); err != nil {
+			if _, err := api.Push(ctx, string(text), nil); err != nil {
 				return err
 			}
 			text = text[:0]

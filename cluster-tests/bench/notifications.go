@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/internal/load"
 	"github.com/holdfastdb/holdfast/internal/sleep"
@@ -22,7 +23,7 @@ import (
 
 // notifier sends webhooks through Holdfast to a sink in this process.
 type notifier struct {
-	api      *notifications.Notifications
+	api      *notifications.Service
 	users    []string
 	serial   atomic.Int64
 	received atomic.Int64
@@ -51,8 +52,8 @@ func (n *notifier) work(priority uint32) load.OpFunc {
 		n.waiting.Store(text, arrived)
 		defer n.waiting.Delete(text)
 
-		m := notifications.Message{Template: "hook", Priority: priority, Variables: map[string]string{"text": text}}
-		if _, err := n.api.Send(ctx, m, n.users[key]); err != nil {
+		opts := &notifications.SendOptions{Priority: priority, Variables: map[string]string{"text": text}}
+		if _, err := n.api.Send(ctx, "hook", n.users[key:key+1], opts); err != nil {
 			return err
 		}
 
@@ -72,7 +73,7 @@ func (n *notifier) work(priority uint32) load.OpFunc {
 func (n *notifier) awaitOutcomes(ctx context.Context, template string) error {
 	const timeout = time.Second
 	for begin := time.Now(); ; {
-		stats, err := n.api.Stats(ctx, template, 0)
+		stats, err := n.api.GetTemplateStats(ctx, template, nil)
 		if err != nil {
 			return err
 		}
@@ -114,9 +115,9 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 	defer sink.Close()
 	serving.Go(func() { _ = sink.Serve(l) }) // returns on Close
 
-	_, providerErr := n.api.PutProvider(ctx, &notifications.Provider{Name: "hook", Kind: "webhook", Url: "http://" + l.Addr().String()})
-	_, err = n.api.PutTemplate(ctx, &notifications.Template{
-		TemplateId: "hook", Channels: []string{notifications.Webhook}, Content: []*notifications.Content{{Title: "Hello", Body: "{{.text}}"}},
+	_, providerErr := n.api.PutProvider(ctx, &notificationspb.Provider{Name: "hook", Kind: "webhook", Url: "http://" + l.Addr().String()})
+	_, err = n.api.PutTemplate(ctx, "hook", notifications.TemplateConfig{
+		Channels: []notifications.Channel{notifications.Webhook}, Content: []notifications.Content{{Title: "Hello", Body: "{{.text}}"}},
 	})
 	if err := errors.Join(providerErr, err); err != nil {
 		return err
@@ -157,8 +158,8 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 func (s *settings) measureDuringBulkSend(ctx context.Context, h *holdfastPeer, n *notifier) (string, error) {
 	const perJob = 100_000 // the maximum number of recipients in one send
 	for first := 0; first < manyKeys; first += perJob {
-		m := notifications.Message{Template: "hook", Priority: 1, Variables: map[string]string{"text": "bulk"}}
-		if _, err := n.api.Send(ctx, m, n.users[first:first+perJob]...); err != nil {
+		opts := &notifications.SendOptions{Priority: 1, Variables: map[string]string{"text": "bulk"}}
+		if _, err := n.api.Send(ctx, "hook", n.users[first:first+perJob], opts); err != nil {
 			return "", err
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
@@ -123,13 +124,14 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 	peerSink := addrs[1]
 	ownSink := addrs[2]
 
-	_, err = n.api.PutTemplate(ctx, &notifications.Template{
-		TemplateId: "mail", Channels: []string{notifications.Email},
-		Content: []*notifications.Content{{Title: "Hello {{.name}}", Body: strings.Repeat("A line of a mail.\n", mailBytes/18)}},
+	_, err = n.api.PutTemplate(ctx, "mail", notifications.TemplateConfig{
+		Channels: []notifications.Channel{notifications.Email},
+		Content:  []notifications.Content{{Title: "Hello {{.name}}", Body: strings.Repeat("A line of a mail.\n", mailBytes/18)}},
 	})
 	if err == nil {
 		err = inParallel(mails, func(i int) error {
-			return n.api.PutProfile(ctx, &notifications.Profile{UserId: n.users[i], Email: fmt.Sprint("user", i, "@example.com")})
+			_, err := n.api.PutProfile(ctx, n.users[i], notifications.ProfileConfig{Email: fmt.Sprint("user", i, "@example.com")})
+			return err
 		})
 	}
 
@@ -170,13 +172,14 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 func (n *notifier) holdfastMailRate(ctx context.Context, sink string, round int) (float64, error) {
 	// Changing the provider resets its circuit breaker, which opened when the previous sink exited.
 	from := fmt.Sprint("shop", round, "@example.com")
-	if _, err := n.api.PutProvider(ctx, &notifications.Provider{Name: "mail", Kind: "smtp", Url: "smtp://" + sink + "?tls=off", From: from}); err != nil {
+	provider := &notificationspb.Provider{Name: "mail", Kind: "smtp", Url: "smtp://" + sink + "?tls=off", From: from}
+	if _, err := n.api.PutProvider(ctx, provider); err != nil {
 		return 0, err
 	}
 
 	return mailRate(ctx, sink, func(ctx context.Context) error {
 		return inParallel(mails, func(i int) error {
-			_, err := n.api.Send(ctx, notifications.Message{Template: "mail", Variables: map[string]int{"name": i}}, n.users[i])
+			_, err := n.api.Send(ctx, "mail", n.users[i:i+1], &notifications.SendOptions{Variables: map[string]int{"name": i}})
 			return err
 		})
 	})

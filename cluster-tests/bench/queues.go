@@ -52,7 +52,7 @@ func payloadWithNumber(n int64) []byte {
 func payloadNumber(payload []byte) int64 { return int64(binary.BigEndian.Uint64(payload)) }
 
 type holdfastQueue struct {
-	api  *queues.Queues
+	api  *queues.Service
 	name string
 }
 
@@ -61,7 +61,7 @@ func (p *holdfastPeer) queue(name string) holdfastQueue {
 }
 
 func (q holdfastQueue) enqueue(ctx context.Context, payload []byte) error {
-	_, err := q.api.Enqueue(ctx, queues.NewTask{Queue: q.name, Payload: payload})
+	_, err := q.api.Enqueue(ctx, q.name, "", payload, nil)
 	return err
 }
 
@@ -70,9 +70,9 @@ func (q holdfastQueue) work(ctx context.Context, handle handler) error {
 	var running errgroup.Group
 	running.SetLimit(workerConcurrency)
 
-	request := queues.LeaseRequest{Queue: q.name, Max: workerBatch}
+	opts := &queues.LeaseOptions{Max: workerBatch}
 	for {
-		tasks, err := q.api.Lease(ctx, request)
+		tasks, err := q.api.Lease(ctx, q.name, opts)
 		if err == nil && len(tasks) == 0 {
 			err = q.api.Wait(ctx, request)
 		}
@@ -103,7 +103,7 @@ func (q holdfastQueue) fill(ctx context.Context, n int, due time.Time) error {
 	for ; n > 0; n -= workerBatch {
 		tasks := make([]queues.NewTask, min(n, workerBatch))
 		for i := range tasks {
-			tasks[i] = queues.NewTask{Payload: payloadWithNumber(due.UnixMilli()), RunAt: due}
+			tasks[i] = queues.NewTask{Payload: payloadWithNumber(due.UnixMilli()), Options: queues.EnqueueOptions{RunAt: due}}
 		}
 
 		g.Go(func() error {
@@ -346,7 +346,7 @@ func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string,
 // keeps its length.
 func (q holdfastQueue) timeLease(ctx context.Context) (time.Duration, error) {
 	begin := time.Now()
-	tasks, err := q.api.Lease(ctx, queues.LeaseRequest{Queue: q.name, Max: leaseBatch})
+	tasks, err := q.api.Lease(ctx, q.name, &queues.LeaseOptions{Max: leaseBatch})
 	took := time.Since(begin)
 	if err != nil {
 		return 0, err

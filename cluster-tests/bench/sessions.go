@@ -162,31 +162,31 @@ func (p *redisPeer) sessions(st *sessionStore) {
 }
 
 func (p *holdfastPeer) sessions(st *sessionStore) {
-	s := p.client.Sessions()
 	st.fill = func(ctx context.Context, n int) error {
 		p.tokens = make([]string, n)
 		p.ids = make([]string, n)
 		return inParallel(n, func(i int) error {
-			t, err := s.Create(ctx, p.login("user-"+strconv.Itoa(i)))
+			t, err := p.login(ctx, "user-"+strconv.Itoa(i))
 			p.tokens[i], p.ids[i] = t.Token, t.SessionID
 			return err
 		})
 	}
 
-	st.validate = func(ctx context.Context, _, key int) error { return p.validate(ctx, key) }
+	st.validate = func(ctx context.Context, _, key int) error { return p.validate(ctx, key, nil) }
 	var next atomic.Int64
 	st.create = func(ctx context.Context, _, _ int) error {
-		_, err := s.Create(ctx, p.login("new-"+strconv.FormatInt(next.Add(1), 10)))
+		_, err := p.login(ctx, "new-"+strconv.FormatInt(next.Add(1), 10))
 		return err
 	}
 }
 
-func (p *holdfastPeer) login(user string) sessions.Login {
-	return sessions.Login{UserID: user, IP: "192.0.2.7", Device: map[string]any{"fingerprint": "d-" + user, "name": "Firefox on Linux"}}
+func (p *holdfastPeer) login(ctx context.Context, user string) (sessions.Tokens, error) {
+	device := map[string]any{"fingerprint": "d-" + user, "name": "Firefox on Linux"}
+	return p.client.Sessions().Create(ctx, user, &sessions.CreateOptions{IP: "192.0.2.7", Device: device})
 }
 
-func (p *holdfastPeer) validate(ctx context.Context, key int, options ...sessions.ValidateOption) error {
-	v, err := p.client.Sessions().Validate(ctx, p.tokens[key], options...)
+func (p *holdfastPeer) validate(ctx context.Context, key int, opts *sessions.ValidateOptions) error {
+	v, err := p.client.Sessions().Validate(ctx, p.tokens[key], opts)
 	if err == nil && !v.Valid {
 		return fmt.Errorf("not valid: %s", v.Reason)
 	}
@@ -194,7 +194,7 @@ func (p *holdfastPeer) validate(ctx context.Context, key int, options ...session
 }
 
 func (p *holdfastPeer) validateCached(ctx context.Context, _, key int) error {
-	return p.validate(ctx, key, sessions.MaxStale(time.Second))
+	return p.validate(ctx, key, &sessions.ValidateOptions{MaxStale: time.Second})
 }
 
 // busySessions is the number of sessions that the cache and write-rate measurements validate repeatedly. If they used all million
@@ -211,7 +211,7 @@ func (p *holdfastPeer) writesPerValidation(ctx context.Context, l load.Workload)
 	fmt.Println("holdfast  validating for two minutes")
 
 	begin := time.Now().Add(l.Warmup)
-	r := l.Run(ctx, func(ctx context.Context, _, key int) error { return p.validate(ctx, key) })
+	r := l.Run(ctx, func(ctx context.Context, _, key int) error { return p.validate(ctx, key, nil) })
 
 	var written atomic.Int64
 	err := inParallel(busySessions, func(i int) error {

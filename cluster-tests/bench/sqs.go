@@ -13,7 +13,6 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/sqs"
 	"github.com/aws/aws-sdk-go-v2/service/sqs/types"
 
-	"github.com/holdfastdb/holdfast/client/admin/keys"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/internal/load"
 	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
@@ -103,7 +102,7 @@ func (q holdfastQueue) cycle(ctx context.Context, _ int) (int, error) {
 		return 0, err
 	}
 
-	tasks, err := q.api.Lease(ctx, queues.LeaseRequest{Queue: q.name, Max: sqsBatch})
+	tasks, err := q.api.Lease(ctx, q.name, &queues.LeaseOptions{Max: sqsBatch})
 	if err != nil {
 		return 0, err
 	}
@@ -112,7 +111,7 @@ func (q holdfastQueue) cycle(ctx context.Context, _ int) (int, error) {
 
 // cycleOverSQS returns a cycle that uses the SQS API. It spreads the callers over all nodes, as a load balancer would.
 func (p *holdfastPeer) cycleOverSQS(ctx context.Context) (cycle, error) {
-	if _, err := p.client.Keys().Create(ctx, &keys.CreateRequest{Name: "bench", Grants: []string{"admin:queues"}}); err != nil {
+	if _, err := p.client.Keys().Create(ctx, "bench", []string{"admin:queues"}, nil); err != nil {
 		return nil, err
 	}
 
@@ -171,7 +170,7 @@ func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, tex
 	for _, keys := range keyCounts {
 		tasks := make([]queues.NewTask, 2*fairKeys)
 		for i := range tasks {
-			tasks[i] = queues.NewTask{Payload: payloadWithNumber(0), FairnessKey: "customer-" + strconv.Itoa(i%keys)}
+			tasks[i] = queues.NewTask{Payload: payloadWithNumber(0), Options: queues.EnqueueOptions{FairnessKey: "customer-" + strconv.Itoa(i%keys)}}
 		}
 		if _, err := api.EnqueueBatch(ctx, fmt.Sprint("keys-", keys), tasks); err != nil {
 			return err
@@ -183,7 +182,7 @@ func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, tex
 	for range leases {
 		for i, keys := range keyCounts {
 			begin := time.Now()
-			tasks, err := api.Lease(ctx, queues.LeaseRequest{Queue: fmt.Sprint("keys-", keys), Max: leaseBatch, Duration: time.Hour})
+			tasks, err := api.Lease(ctx, fmt.Sprint("keys-", keys), &queues.LeaseOptions{Max: leaseBatch, Duration: time.Hour})
 			if err != nil || len(tasks) != leaseBatch {
 				return fmt.Errorf("leased %d tasks, want %d: %w", len(tasks), leaseBatch, err)
 			}

@@ -30,7 +30,7 @@ const suggestCallers, suggestQueries = 32, 20_000
 type suggestBench struct {
 	*settings
 	notes
-	phrases []*suggest.Phrase
+	phrases []suggest.Phrase
 	// queries are the search inputs. Every fifth is a real misspelling; the others are phrase prefixes that need no correction.
 	queries []phrases.Misspelling
 	client  *http.Client
@@ -210,13 +210,13 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 
 // fill imports the phrases, and then queries each node in turn to measure how long a node takes to load the index.
 func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
-	api := h.client.Suggest("bench")
+	api := h.client.Suggest()
 	began := time.Now()
-	if _, err := api.Put(ctx, nil); err != nil {
+	if _, err := api.PutIndex(ctx, "bench", suggest.IndexConfig{}, nil); err != nil {
 		return err
 	}
 
-	if _, err := api.Import(ctx, b.phrases...); err != nil {
+	if _, err := api.Index("bench").Put(ctx, b.phrases...); err != nil {
 		return err
 	}
 
@@ -264,7 +264,7 @@ func (b *suggestBench) measureChange(ctx context.Context, h *holdfastPeer) error
 	for i := range changes {
 		text := fmt.Sprint("change", i, "x")
 		began := time.Now()
-		if _, err := h.client.Suggest("bench").Import(ctx, &suggest.Phrase{Text: text}); err != nil {
+		if _, err := h.client.Suggest().Index("bench").Put(ctx, suggest.Phrase{Text: text}); err != nil {
 			return err
 		}
 

@@ -36,7 +36,7 @@ func TestClickLimitIsExactWhenLeaderIsKilled(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 
-	if _, err := cl.Links().Create(ctx, &links.CreateRequest{Alias: "offer", LongUrl: "https://shop.example/", MaxClicks: new(uint32(limit))}); err != nil {
+	if _, err := cl.Links().Create(ctx, "https://shop.example/", &links.CreateOptions{Alias: "offer", MaxClicks: limit}); err != nil {
 		t.Fatal(err)
 	}
 
@@ -99,9 +99,12 @@ func TestClickLimitIsExactWhenLeaderIsKilled(t *testing.T) {
 	}
 	visiting.Wait()
 
-	l, err := cl.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: "offer"})
-	if err != nil || redirected.Load() != limit || l.Clicks != limit {
-		t.Errorf("%d visitors were redirected and the link has %d clicks (%v), want %d", redirected.Load(), l.GetClicks(), err, limit)
+	l, err := cl.Links().Get(ctx, "offer", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if redirected.Load() != limit || l.Clicks != limit {
+		t.Errorf("%d visitors were redirected and the link has %d clicks, want %d", redirected.Load(), l.Clicks, limit)
 	}
 }
 
@@ -128,8 +131,8 @@ func TestShortCodesStayUniqueInNearlyFullCodeSpaceAcrossKills(t *testing.T) {
 	for caller := range callers {
 		working.Go(func() {
 			for i := 0; !t.Failed() && created.Load()+unknown.Load() < wantLinks; i++ {
-				req := &links.CreateRequest{LongUrl: fmt.Sprint("https://shop.example/", caller, "/", i), CodeLength: 2}
-				l, err := cl.Links().Create(t.Context(), req)
+				target := fmt.Sprint("https://shop.example/", caller, "/", i)
+				l, err := cl.Links().Create(t.Context(), target, &links.CreateOptions{CodeLength: 2})
 				if errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
 					unknown.Add(1)
 					continue
@@ -140,8 +143,8 @@ func TestShortCodesStayUniqueInNearlyFullCodeSpaceAcrossKills(t *testing.T) {
 					return
 				}
 
-				if other, taken := targets.LoadOrStore(l.ShortCode, req.LongUrl); taken || len(l.ShortCode) != 2 {
-					t.Errorf("code %q was given to %s and %s", l.ShortCode, other, req.LongUrl)
+				if other, taken := targets.LoadOrStore(l.ShortCode, target); taken || len(l.ShortCode) != 2 {
+					t.Errorf("code %q was given to %s and %s", l.ShortCode, other, target)
 				}
 
 				n := created.Add(1)

@@ -19,7 +19,6 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/check/roundtrip"
@@ -277,15 +276,19 @@ func (b *bystander) work(ctx context.Context) (latencies []time.Duration, _ erro
 			return err
 		},
 		func() (err error) {
-			tokens, err = b.Sessions().Create(ctx, sessions.Login{UserID: "bank/ann"})
+			tokens, err = b.Sessions().Create(ctx, "bank/ann", nil)
 			return err
 		},
 		func() error {
-			_, err := b.Sessions().Logout(ctx, tokens.Token)
+			_, err := b.Sessions().Logout(ctx, tokens.Token, nil)
 			return err
 		},
-		func() error {
-			_, err := b.Flags("bank").Kill(ctx, &flags.KillRequest{Key: "cart", Lift: b.flagKilled})
+		func() (err error) {
+			if f := b.Flags().Set("bank", nil); b.flagKilled {
+				_, err = f.LiftKill(ctx, "cart", nil)
+			} else {
+				_, err = f.Kill(ctx, "cart", nil)
+			}
 			b.flagKilled = !b.flagKilled
 			return err
 		},

@@ -98,7 +98,7 @@ func TestWritesResumeSoonAfterLeaderIsKilled(t *testing.T) {
 		var writes sync.WaitGroup
 		for i := range 16 {
 			writes.Go(func() {
-				if _, err := cl.Counters().Add(t.Context(), fmt.Sprint("k", i), 1); err != nil {
+				if _, err := cl.Counters().Add(t.Context(), fmt.Sprint("k", i), 1, nil); err != nil {
 					t.Error(err)
 				}
 			})

@@ -20,9 +20,9 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/metrics"
 	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/client/queues"
-	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
@@ -111,15 +111,16 @@ func ignoreUnknownOutcome(err error) error {
 
 func prepareProbes(ctx context.Context, c *client.Client) error {
 	return errors.Join(
-		errorOf(c.Limits().CreatePolicy(ctx, &limits.NewPolicy{Name: soakName, Algorithm: "sliding_log", RateLimit: 2, TimeWindow: 300})),
-		c.Limits().Assign(ctx, soakName, "*"),
-		errorOf(c.Notifications().PutTemplate(ctx, &notifications.Template{
-			TemplateId: soakName, Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Language: "en", Title: "Hello", Body: "Hello"}},
+		errorOf(c.Limits().CreatePolicy(ctx, soakName, limits.PolicyConfig{Algorithm: limits.SlidingLog, Limit: 2, Window: 5 * time.Minute})),
+		c.Limits().Assign(ctx, soakName, []string{limits.Everyone}, nil),
+		errorOf(c.Notifications().PutTemplate(ctx, soakName, notifications.TemplateConfig{
+			Channels: []notifications.Channel{notifications.InApp},
+			Content:  []notifications.Content{{Language: "en", Title: "Hello", Body: "Hello"}},
 		})),
-		errorOf(c.Queues().Configure(ctx, soakName, queues.Settings{Retention: new(retention)})),
-		errorOf(c.Files().PutSpace(ctx, &files.Space{Space: soakName})),
-		errorOf(c.Activity(soakName).Put(ctx, nil)),
-		errorOf(c.Suggest(soakName).Put(ctx, &suggest.Settings{})),
+		errorOf(c.Queues().UpdateQueue(ctx, soakName, queues.QueueConfig{Retention: new(retention)})),
+		errorOf(c.Files().PutSpace(ctx, soakName, files.SpaceConfig{}, nil)),
+		errorOf(c.Activity().PutProject(ctx, soakName, activity.ProjectConfig{}, nil)),
+		errorOf(c.Suggest().PutIndex(ctx, soakName, suggest.IndexConfig{}, nil)),
 	)
 }
 
@@ -146,40 +147,46 @@ func (w writer) limit(ctx context.Context, id string) (verify, error) {
 }
 
 func (w writer) session(ctx context.Context, _ string) (verify, error) {
-	login, err := w.Sessions().Create(ctx, sessions.Login{UserID: fmt.Sprint("user-", rand.IntN(soakUsers))})
+	login, err := w.Sessions().Create(ctx, fmt.Sprint("user-", rand.IntN(soakUsers)), nil)
 	return func(ctx context.Context) error {
-		session, err := w.Sessions().Validate(ctx, login.Token)
-		return errors.Join(checkFound(session.Valid, err), errorOf(w.Sessions().Logout(ctx, login.Token)))
+		session, err := w.Sessions().Validate(ctx, login.Token, nil)
+		return errors.Join(checkFound(session.Valid, err), errorOf(w.Sessions().Logout(ctx, login.Token, nil)))
 	}, err
 }
 
 func (w writer) link(ctx context.Context, id string) (verify, error) {
 	target := "https://example.com/" + id
 	return func(ctx context.Context) error {
-		link, err := w.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: id})
-		return errors.Join(checkFound(link.GetLongUrl() == target, err), ignoreUnknownOutcome(errorOf(w.Links().Delete(ctx, &links.DeleteRequest{ShortCode: id}))))
-	}, errorOf(w.Links().Create(ctx, &links.CreateRequest{LongUrl: target, Alias: id}))
+		link, err := w.Links().Get(ctx, id, nil)
+		return errors.Join(checkFound(err == nil && link.LongURL == target, err), ignoreUnknownOutcome(w.Links().Delete(ctx, id, nil)))
+	}, errorOf(w.Links().Create(ctx, target, &links.CreateOptions{Alias: id}))
 }
 
 func (w writer) flag(ctx context.Context, id string) (verify, error) {
-	f := w.Flags(soakName)
-	item, err := f.Put(ctx, &flags.PutRequest{Key: id, Definition: `{"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}`})
+	f := w.Flags().Set(soakName, nil)
+	item, err := f.Put(ctx, id, flags.Config{Variants: map[string]any{"on": true}, DefaultVariant: "on"}, nil)
+
+	var revision uint32 // stays 0 if the outcome is unknown
+	if err == nil {
+		revision = item.Revision
+	}
+
 	return func(ctx context.Context) error {
-		err := f.WaitFor(ctx, item.GetRevision())
-		return errors.Join(checkFound(f.Bool(ctx, id, false, nil), err), ignoreUnknownOutcome(errorOf(f.Delete(ctx, &flags.DeleteRequest{Key: id}))))
+		err := f.WaitFor(ctx, revision)
+		return errors.Join(checkFound(f.Bool(ctx, id, false, nil), err), ignoreUnknownOutcome(f.Delete(ctx, id, nil)))
 	}, err
 }
 
 func (w writer) task(ctx context.Context, id string) (verify, error) {
-	taskID, err := w.Queues().Enqueue(ctx, queues.NewTask{Queue: soakName, Payload: []byte(id)})
+	taskID, err := w.Queues().Enqueue(ctx, soakName, "", []byte(id), nil)
 	return func(ctx context.Context) error {
-		task, err := w.Queues().Task(ctx, taskID)
+		task, err := w.Queues().Get(ctx, taskID)
 		return errors.Join(checkFound(err == nil && string(task.Payload) == id, err), w.completeOldest(ctx))
 	}, err
 }
 
 func (w writer) completeOldest(ctx context.Context) error {
-	leased, err := w.Queues().Lease(ctx, queues.LeaseRequest{Queue: soakName})
+	leased, err := w.Queues().Lease(ctx, soakName, nil)
 	if err := checkFound(len(leased) == 1, err); err != nil {
 		return err
 	}
@@ -189,56 +196,55 @@ func (w writer) completeOldest(ctx context.Context) error {
 func (w writer) counter(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
 		counter, err := w.Counters().Get(ctx, id)
-		return checkFound(counter.Value == 1, err)
-	}, errorOf(w.Counters().Add(ctx, id, 1, counters.TTL(retention)))
+		return checkFound(err == nil && counter.Value == 1, err)
+	}, errorOf(w.Counters().Add(ctx, id, 1, &counters.AddOptions{TTL: retention}))
 }
 
 func (w writer) notification(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
-		inbox, err := w.Notifications().Inbox(ctx, id, "")
-		return errors.Join(checkFound(len(inbox.GetItems()) == 1, err), ignoreUnknownOutcome(w.Notifications().Erase(ctx, id)))
-	}, errorOf(w.Notifications().Send(ctx, notifications.Message{Template: soakName}, id))
+		inbox, err := client.Collect(w.Notifications().ListInbox(ctx, id))
+		return errors.Join(checkFound(len(inbox) == 1, err), ignoreUnknownOutcome(w.Notifications().Erase(ctx, id)))
+	}, errorOf(w.Notifications().Send(ctx, soakName, []string{id}, nil))
 }
 
 func (w writer) file(ctx context.Context, id string) (verify, error) {
 	text := strings.Repeat(id, 5000)
-	file, err := w.Files().Upload(ctx, soakName, strings.NewReader(text), int64(len(text)), files.UploadOptions{Name: id})
+	file, err := w.Files().Space(soakName).Upload(ctx, strings.NewReader(text), int64(len(text)), &files.UploadOptions{Name: id})
 	return func(ctx context.Context) error {
-		content, err := w.Files().Open(ctx, file.FileId)
+		content, err := w.Files().Open(ctx, file.ID, nil)
 		if err != nil {
 			return err
 		}
 		defer content.Close()
 		got, err := io.ReadAll(content)
-		return errors.Join(checkFound(string(got) == text, err), ignoreUnknownOutcome(w.Files().Delete(ctx, file.FileId)))
+		return errors.Join(checkFound(string(got) == text, err), ignoreUnknownOutcome(w.Files().Delete(ctx, file.ID)))
 	}, err
 }
 
 // event tracks an activity event. Like a metric sample, the event outlives the test, because the shortest retention is a day.
 func (w writer) event(ctx context.Context, id string) (verify, error) {
-	project := w.Activity(soakName)
+	project := w.Activity().Project(soakName)
 	at := time.Now()
 	return func(ctx context.Context) error {
-		person, err := project.Person(ctx, id, at.Add(-time.Second), at.Add(time.Second))
-		return checkFound(len(person.GetEvents()) == 1, err)
+		person, err := project.GetPerson(ctx, id, &activity.PersonOptions{From: at.Add(-time.Second), To: at.Add(time.Second)})
+		return checkFound(person != nil && len(person.Events) == 1, err)
 	}, project.Track(ctx, activity.Action{User: id, Event: "Probed", At: at})
 }
 
 func (w writer) sample(ctx context.Context, _ string) (verify, error) {
 	at := time.Now().Truncate(time.Millisecond)
 	return func(ctx context.Context) error {
-		resp, err := w.Metrics().Query(ctx, soakName, at)
-		series := resp.GetSeries()
-		return checkFound(len(series) == 1 && series[0].Values[0] == float64(at.UnixMilli()), err)
-	}, errorOf(w.Metrics().PushAt(ctx, fmt.Sprint(soakName, " ", at.UnixMilli()), at))
+		resp, err := w.Metrics().Database("").Query(ctx, soakName, &metrics.QueryOptions{Time: at})
+		return checkFound(err == nil && len(resp.Series) == 1 && resp.Series[0].Samples[0].Value == float64(at.UnixMilli()), err)
+	}, errorOf(w.Metrics().Database("").Push(ctx, fmt.Sprint(soakName, " ", at.UnixMilli()), &metrics.PushOptions{Time: at}))
 }
 
 func (w writer) phrase(ctx context.Context, id string) (verify, error) {
-	index := w.Suggest(soakName)
+	index := w.Suggest().Index(soakName)
 	text := id + " exactly"
 	return func(ctx context.Context) error {
-		list, err := index.Complete(ctx, text)
-		isListed := slices.ContainsFunc(list, func(s *suggest.Suggestion) bool { return s.Text == text })
-		return errors.Join(checkFound(isListed, err), ignoreUnknownOutcome(index.DeletePhrases(ctx, text)))
-	}, errorOf(index.Import(ctx, &suggest.Phrase{Text: text}))
+		result, err := index.Complete(ctx, text, nil)
+		isListed := err == nil && slices.ContainsFunc(result.Suggestions, func(s suggest.Suggestion) bool { return s.Text == text })
+		return errors.Join(checkFound(isListed, err), ignoreUnknownOutcome(index.Delete(ctx, text)))
+	}, errorOf(index.Put(ctx, suggest.Phrase{Text: text}))
 }

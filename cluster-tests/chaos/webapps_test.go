@@ -17,7 +17,6 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/limits/httplimit"
-	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
@@ -37,7 +36,7 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 	sessionsAPI := c.Sessions()
 
 	manager := scs.New()
-	scsstore.Use(manager, sessionsAPI.Saved(), scsstore.Users(sessionsAPI, "user"))
+	scsstore.Use(manager, sessionsAPI, &scsstore.Options{UserKey: "user"})
 	mux.Handle("/scs/{do}", manager.LoadAndSave(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.PathValue("do") {
 		case "login":
@@ -50,9 +49,7 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 		}
 	})))
 
-	store := gorillastore.New(sessionsAPI.Saved(), []byte("signing key"))
-	store.Users = sessionsAPI
-	store.UserKey = "user"
+	store := gorillastore.New(sessionsAPI, [][]byte{[]byte("signing key")}, &gorillastore.Options{UserKey: "user"})
 	mux.HandleFunc("/gorilla/{do}", func(w http.ResponseWriter, r *http.Request) {
 		session, err := store.Get(r, "session")
 		check(err)
@@ -69,13 +66,13 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 		}
 	})
 
-	guard := httpsession.New(sessionsAPI)
+	guard := httpsession.New(sessionsAPI, nil)
 	mux.HandleFunc("/plain/login", func(w http.ResponseWriter, r *http.Request) {
-		tokens, err := sessionsAPI.Create(r.Context(), sessions.Login{UserID: r.FormValue("user")})
+		tokens, err := sessionsAPI.Create(r.Context(), r.FormValue("user"), nil)
 		check(err)
 		guard.SetCookie(w, tokens)
 	})
-	mux.HandleFunc("/plain/logout", func(w http.ResponseWriter, r *http.Request) { check(guard.Logout(w, r)) })
+	mux.HandleFunc("/plain/logout", func(w http.ResponseWriter, r *http.Request) { check(guard.Logout(w, r, nil)) })
 	mux.Handle("/plain/me", guard.Wrap(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		session, _ := httpsession.FromContext(r.Context())
 		fmt.Fprint(w, session.UserID)

@@ -158,14 +158,20 @@ func (c *limitsClient) step(ctx context.Context) {
 		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Peek(ctx, req) })
 	case n < 4:
 		in.Kind = limits.KindStatus
-		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Status(ctx, req) })
+		c.do(ctx, in, func(ctx context.Context) (any, error) {
+			status, err := l.GetStatus(ctx, req)
+			if err != nil {
+				return nil, err
+			}
+			return status.Limits, nil
+		})
 	case n == 4:
 		in.Kind = limits.KindReset
 		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Reset(ctx, req) })
 	case n < 8:
 		in.Kind = limits.KindReserve
 		c.do(ctx, in, func(ctx context.Context) (any, error) {
-			r, err := l.Reserve(ctx, req, time.Second)
+			r, err := l.Reserve(ctx, req, &sdklimits.ReserveOptions{TTL: time.Second})
 			if err != nil {
 				return nil, err
 			}

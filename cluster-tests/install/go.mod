@@ -3,6 +3,7 @@ module github.com/holdfastdb/holdfast/cluster-tests/install
 go 1.26.8
 
 require (
+	golang.org/x/mod v0.42.0
 	k8s.io/api v0.30.14
 	k8s.io/apimachinery v0.30.14
 	sigs.k8s.io/json v0.0.0-20221116044647-bc3834ca7abd

@@ -1,7 +1,6 @@
 package sdk_test
 
 import (
-	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"testing"
@@ -12,10 +11,13 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags/provider"
 )
 
-func putPlainFlag(t *testing.T, f *flags.Flags, key string) {
+func putPlainFlag(t *testing.T, f *flags.Set, key string) {
 	t.Helper()
-	item, err := f.Put(t.Context(), &flags.PutRequest{Key: key, Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`})
-	if err := cmp.Or(err, f.WaitFor(t.Context(), item.GetRevision())); err != nil {
+	item, err := f.Put(t.Context(), key, flags.Boolean(true), nil)
+	if err == nil {
+		err = f.WaitFor(t.Context(), item.Revision)
+	}
+	if err != nil {
 		t.Fatal(err)
 	}
 }
@@ -23,26 +25,26 @@ func putPlainFlag(t *testing.T, f *flags.Flags, key string) {
 func TestClientReportsFlagUsageOnClose(t *testing.T) {
 	c := cluster.ClientFor(t)
 	project := fmt.Sprint(rand.Uint64())
-	putPlainFlag(t, c.Flags(project), "f")
+	putPlainFlag(t, c.Flags().Set(project, nil), "f")
 
 	for range 7 {
-		c.Flags(project).Bool(t.Context(), "f", false, nil)
+		c.Flags().Set(project, nil).Bool(t.Context(), "f", false, nil)
 	}
 
 	if err := c.Close(); err != nil {
 		t.Fatal(err)
 	}
 
-	f := cluster.ClientFor(t).Flags(project)
+	f := cluster.ClientFor(t).Flags().Set(project, nil)
 	eventually(t, "7 evaluations", func() bool {
-		u, err := f.Usage(t.Context(), "f", 0)
+		u, err := f.GetUsage(t.Context(), "f", nil)
 		return err == nil && len(u.Variants) == 1 && u.Variants[0].Variant == "on" && u.Variants[0].Count == 7
 	})
 }
 
 func TestExperimentCountsEachUnitOnceUntilStopped(t *testing.T) {
 	ctx := t.Context()
-	f := cluster.ClientFor(t).Flags(fmt.Sprint(rand.Uint64()), flags.Env("test"))
+	f := cluster.ClientFor(t).Flags().Set(fmt.Sprint(rand.Uint64()), &flags.SetOptions{Env: "test"})
 
 	must := func(_ any, err error) {
 		t.Helper()
@@ -52,7 +54,7 @@ func TestExperimentCountsEachUnitOnceUntilStopped(t *testing.T) {
 	}
 
 	putPlainFlag(t, f, "f")
-	must(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "f", Control: "off", Metrics: []string{"paid"}}))
+	must(f.StartExperiment(ctx, "f", "off", []string{"paid"}, nil))
 
 	for i := range 20 {
 		must(f.Expose(ctx, "f", fmt.Sprint(i%10), "on"))
@@ -67,13 +69,13 @@ func TestExperimentCountsEachUnitOnceUntilStopped(t *testing.T) {
 	must(f.StopExperiment(ctx, "f"))
 	must(f.Expose(ctx, "f", "late", "on"))
 
-	r, err := f.Results(ctx, &flags.ResultsRequest{Key: "f"})
+	r, err := f.GetExperimentResults(ctx, "f", nil)
 	if len(r.GetResults()) != 1 || r.Results[0].Exposures != 11 || r.Results[0].Conversions != 5 {
-		t.Errorf("Results() = %v, %v, want 5 conversions of 11 exposures", r, err)
+		t.Errorf("GetExperimentResults() = %v, %v, want 5 conversions of 11 exposures", r, err)
 	}
 
 	must(nil, f.DeleteExperiment(ctx, "f"))
-	for e, err := range f.Experiments(ctx) {
+	for e, err := range f.ListExperiments(ctx) {
 		t.Errorf("got %v, %v, want no experiments", e, err)
 	}
 }

@@ -12,7 +12,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
@@ -41,10 +40,10 @@ func TestNodeRejectsRequestsForAnotherCluster(t *testing.T) {
 	if status.Code(err) != codes.Unavailable {
 		t.Errorf("unary call: got %v, want Unavailable", err)
 	}
-	if _, err := c.Counters().Add(t.Context(), t.Name(), 1); err == nil {
+	if _, err := c.Counters().Add(t.Context(), t.Name(), 1, nil); err == nil {
 		t.Error("Add() succeeded on a node of another cluster, want an error")
 	}
-	_, err = c.Files().Upload(t.Context(), "none", strings.NewReader("x"), 1, files.UploadOptions{})
+	_, err = c.Files().Space("none").Upload(t.Context(), strings.NewReader("x"), 1, nil)
 	if err == nil || !strings.Contains(err.Error(), "another cluster") {
 		t.Errorf("Upload() = %v, want an error about another cluster", err)
 	}

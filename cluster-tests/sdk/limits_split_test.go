@@ -29,7 +29,7 @@ func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 
 	for i := range 24 {
 		req := limits.Request{Client: fmt.Sprint("c", i), Region: fmt.Sprint("r", i)}
-		reservation, err := api.Reserve(ctx, req, time.Hour)
+		reservation, err := api.Reserve(ctx, req, &limits.ReserveOptions{TTL: time.Hour})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -48,8 +48,8 @@ func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 				t.Errorf("%s: commit: %v", req.Client, err)
 			}
 
-			got, err := api.Status(ctx, req)
-			if want := checks + 5; len(got) != 2 || got[0].Used != want || got[1].Used != want {
+			got, err := api.GetStatus(ctx, req)
+			if want := checks + 5; err != nil || len(got.Limits) != 2 || got.Limits[0].Used != want || got.Limits[1].Used != want {
 				t.Errorf("%s: got %+v, %v; want %d tokens used in both limits", req.Client, got, err, want)
 			}
 		})

@@ -95,9 +95,9 @@ func TestPeekAndStatusConsumeNoTokens(t *testing.T) {
 			t.Fatalf("Peek() = %+v, %v, want 3 remaining", d, err)
 		}
 
-		states, err := c.Limits().Status(t.Context(), req)
-		if err != nil || len(states) != 1 || states[0].Remaining != 3 || states[0].Used != 0 || states[0].PolicyName != t.Name() {
-			t.Fatalf("Status() = %+v, %v, want 3 remaining", states, err)
+		status, err := c.Limits().GetStatus(t.Context(), req)
+		if err != nil || len(status.Limits) != 1 || status.Limits[0].Remaining != 3 || status.Limits[0].Used != 0 || status.Limits[0].PolicyName != t.Name() {
+			t.Fatalf("GetStatus() = %+v, %v, want 3 remaining", status, err)
 		}
 	}
 
@@ -111,8 +111,8 @@ func TestPeekAndStatusConsumeNoTokens(t *testing.T) {
 		t.Errorf("Peek(weight 3) = %+v, %v, want denied", d, err)
 	}
 
-	if states, err := c.Limits().Status(t.Context(), req); err != nil || len(states) != 1 || states[0].Used != 1 {
-		t.Errorf("Status() after Check = %+v, %v, want 1 used", states, err)
+	if status, err := c.Limits().GetStatus(t.Context(), req); err != nil || len(status.Limits) != 1 || status.Limits[0].Used != 1 {
+		t.Errorf("GetStatus() after Check = %+v, %v, want 1 used", status, err)
 	}
 }
 
@@ -124,8 +124,8 @@ func TestClientWithoutPolicyIsUnlimited(t *testing.T) {
 		t.Errorf("Check() = %+v, %v, want allowed and unlimited", d, err)
 	}
 
-	if states, err := c.Limits().Status(t.Context(), req); err != nil || len(states) != 0 {
-		t.Errorf("Status() = %+v, %v, want no limits", states, err)
+	if status, err := c.Limits().GetStatus(t.Context(), req); err != nil || len(status.Limits) != 0 {
+		t.Errorf("GetStatus() = %+v, %v, want no limits", status, err)
 	}
 }
 
@@ -147,7 +147,7 @@ func TestEachScopeHasSeparateCounter(t *testing.T) {
 
 			for i := range 2 {
 				d, err := c.Limits().Check(t.Context(), req)
-				if err != nil || !d.Allowed || d.Remaining != uint32(1-i) || len(d.Limits) != 1 || d.Limits[0].Scope != scope {
+				if err != nil || !d.Allowed || d.Remaining != uint32(1-i) || len(d.Limits) != 1 || d.Limits[0].Scope != limits.Scope(scope) {
 					t.Errorf("Check() = %+v, %v, want allowed and counted in this scope", d, err)
 				}
 			}
@@ -176,8 +176,8 @@ func TestNamedPoliciesOverrideMatchingPolicies(t *testing.T) {
 		t.Errorf("Async(policy ID) = %+v, %v, want 98 remaining", d, err)
 	}
 
-	if states, err := c.Limits().Status(t.Context(), req); err != nil || len(states) != 1 || states[0].Used != 2 {
-		t.Errorf("Status() = %+v, %v, want 2 used", states, err)
+	if status, err := c.Limits().GetStatus(t.Context(), req); err != nil || len(status.Limits) != 1 || status.Limits[0].Used != 2 {
+		t.Errorf("GetStatus() = %+v, %v, want 2 used", status, err)
 	}
 	if n := remaining(t, c, limits.Request{Client: req.Client}); n != 5 {
 		t.Errorf("remaining quota of the policy that was not named = %d, want 5", n)
@@ -199,7 +199,7 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 		_, checkErr := l.Check(t.Context(), tt.req)
 
 		_, peekErr := l.Peek(t.Context(), tt.req)
-		_, reserveErr := l.Reserve(t.Context(), tt.req, time.Minute)
+		_, reserveErr := l.Reserve(t.Context(), tt.req, &limits.ReserveOptions{TTL: time.Minute})
 		for method, err := range map[string]error{"check": checkErr, "peek": peekErr, "reserve": reserveErr} {
 			if !isErrorWith(err, tt.want, tt.wantMessage) {
 				t.Errorf("%s, %s: %v, want %v about %q", name, method, err, tt.want, tt.wantMessage)
@@ -210,7 +210,7 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 			continue
 		}
 
-		_, statusErr := l.Status(t.Context(), tt.req)
+		_, statusErr := l.GetStatus(t.Context(), tt.req)
 		_, resetErr := l.Reset(t.Context(), tt.req)
 		for method, err := range map[string]error{"status": statusErr, "reset": resetErr} {
 			if !isErrorWith(err, tt.want, tt.wantMessage) {
@@ -266,7 +266,7 @@ func TestReservationSettlesAtActualCost(t *testing.T) {
 
 	reserve := func() *limits.Reservation {
 		t.Helper()
-		r, err := l.Reserve(t.Context(), req, time.Hour)
+		r, err := l.Reserve(t.Context(), req, &limits.ReserveOptions{TTL: time.Hour})
 		if err != nil || !r.Allowed || r.ID == "" {
 			t.Fatalf("Reserve() = %+v, %v, want allowed with an ID", r, err)
 		}
@@ -311,7 +311,7 @@ func TestReservationSettlesAtActualCost(t *testing.T) {
 	}
 
 	wantRemaining("it cost more", 20)
-	denied, err := l.Reserve(t.Context(), req, 0)
+	denied, err := l.Reserve(t.Context(), req, nil)
 	if err != nil || denied.Allowed || denied.ID != "" || denied.RetryAfter <= 0 {
 		t.Errorf("Reserve() beyond the quota = %+v, %v, want denied", denied, err)
 	}
@@ -324,7 +324,7 @@ func TestExpiredReservationIsRefunded(t *testing.T) {
 	req := createPolicy(t, yearlyPolicy(10))
 	req.Weight = 6
 	began := time.Now()
-	r, err := c.Limits().Reserve(t.Context(), req, time.Millisecond) // rounded up: the unit is a second
+	r, err := c.Limits().Reserve(t.Context(), req, &limits.ReserveOptions{TTL: time.Second})
 	if err != nil || !r.Allowed {
 		t.Fatalf("Reserve() = %+v, %v, want allowed", r, err)
 	}
@@ -384,14 +384,14 @@ func limitAllClients(t *testing.T, scope string, n uint32, shadow bool) {
 // usedByScope returns the number of used tokens in each scope.
 func usedByScope(t *testing.T, c *client.Client, req limits.Request) map[string]uint32 {
 	t.Helper()
-	states, err := c.Limits().Status(t.Context(), req)
+	status, err := c.Limits().GetStatus(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	all := make(map[string]uint32)
-	for _, s := range states {
-		all[s.Scope] = s.Used
+	for _, s := range status.Limits {
+		all[string(s.Scope)] = s.Used
 	}
 	return all
 }
@@ -447,7 +447,7 @@ func TestShadowLimitInAnotherShardNeverDenies(t *testing.T) {
 		}
 
 		req.Weight = 5
-		r, err := c.Limits().Reserve(t.Context(), req, time.Minute)
+		r, err := c.Limits().Reserve(t.Context(), req, &limits.ReserveOptions{TTL: time.Minute})
 		if err != nil || !r.Allowed {
 			t.Fatalf("client %d: Reserve() = %+v, %v, want allowed", i, r, err)
 		}
@@ -469,7 +469,7 @@ func TestMultiShardReservationSettlesInAllShards(t *testing.T) {
 
 	for i, req := range multiShardRequests(t) {
 		req.Weight = 10
-		r, err := c.Limits().Reserve(t.Context(), req, time.Minute)
+		r, err := c.Limits().Reserve(t.Context(), req, &limits.ReserveOptions{TTL: time.Minute})
 		if err != nil || !r.Allowed {
 			t.Fatalf("Reserve() = %+v, %v, want allowed", r, err)
 		}
@@ -490,7 +490,7 @@ func TestMultiShardReservationSettlesInAllShards(t *testing.T) {
 func TestSettlingReservationWithoutPolicyIsNoop(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	reserve := func() *limits.Reservation {
-		r, err := c.Limits().Reserve(t.Context(), limits.Request{Client: "nobody limits me"}, time.Minute)
+		r, err := c.Limits().Reserve(t.Context(), limits.Request{Client: "nobody limits me"}, &limits.ReserveOptions{TTL: time.Minute})
 		if err != nil || !r.Allowed || r.ID != "" || !r.ExpiresAt.IsZero() {
 			t.Fatalf("Reserve() = %+v, %v, want allowed without an ID or expiry", r, err)
 		}

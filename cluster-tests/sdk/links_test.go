@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/links"
 )
@@ -18,30 +19,30 @@ func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 	const first, second = "https://example.com/first", "https://example.com/second"
 	for name, alias := range map[string]string{"an alias": "handbook", "a drawn code": ""} {
 		t.Run(name, func(t *testing.T) {
-			created, err := l.Create(ctx, &links.CreateRequest{Alias: alias, LongUrl: first})
+			created, err := l.Create(ctx, first, &links.CreateOptions{Alias: alias})
 			if err != nil || created.ShortCode == "" || (alias != "" && created.ShortCode != alias) {
 				t.Fatalf("create: %v, %v", created, err)
 			}
 
 			code := created.ShortCode
-			if _, err := l.Create(ctx, &links.CreateRequest{Alias: code, LongUrl: second}); !errors.Is(err, client.ErrConflict) {
+			if _, err := l.Create(ctx, second, &links.CreateOptions{Alias: code}); !errors.Is(err, client.ErrConflict) {
 				t.Errorf("create it again: %v, want an ErrConflict", err)
 			}
 
-			if got, err := l.Resolve(ctx, &links.ResolveRequest{ShortCode: code}); err != nil || got.LongUrl != first {
+			if got, err := l.Get(ctx, code, nil); err != nil || got.LongURL != first {
 				t.Errorf("resolve: %v, %v, want %s", got, err, first)
 			}
-			if _, err := l.Update(ctx, &links.UpdateRequest{ShortCode: code, LongUrl: new(second)}); err != nil {
+			if _, err := l.Update(ctx, code, &links.UpdateOptions{LongURL: second}); err != nil {
 				t.Errorf("update: %v", err)
 			}
-			if got, err := l.Resolve(ctx, &links.ResolveRequest{ShortCode: code}); err != nil || got.LongUrl != second {
+			if got, err := l.Get(ctx, code, nil); err != nil || got.LongURL != second {
 				t.Errorf("resolve after the update: %v, %v, want %s", got, err, second)
 			}
-			if _, err := l.Delete(ctx, &links.DeleteRequest{ShortCode: code}); err != nil {
+			if err := l.Delete(ctx, code, nil); err != nil {
 				t.Errorf("delete: %v", err)
 			}
 
-			if _, err := l.Resolve(ctx, &links.ResolveRequest{ShortCode: code}); !errors.Is(err, client.ErrNotFound) {
+			if _, err := l.Get(ctx, code, nil); !errors.Is(err, client.ErrNotFound) {
 				t.Errorf("resolve after the deletion: %v, want an ErrNotFound", err)
 			}
 		})
@@ -53,22 +54,24 @@ func TestLinksBatchCreateSearchAndErase(t *testing.T) {
 	l := c.Links()
 	ctx := t.Context()
 
-	batch := &links.CreateBatchRequest{Links: []*links.CreateRequest{{LongUrl: "nonsense"}}}
+	batch := []links.BatchItem{{URL: "nonsense"}}
 	var got, want []string
 	for i := range 7 {
 		want = append(want, fmt.Sprint("https://example.com/", i))
-		batch.Links = append(batch.Links, &links.CreateRequest{LongUrl: want[i], UserId: t.Name()})
+		batch = append(batch, links.BatchItem{URL: want[i], Options: &links.CreateOptions{UserID: t.Name()}})
 	}
 
-	if r, err := l.CreateBatch(ctx, batch); err != nil || r.Succeeded != 7 || r.Results[0].Error.GetReason() != "INVALID" {
+	failed := func(r links.BatchResult) bool { return r.Err != nil }
+	r, err := l.CreateBatch(ctx, batch, nil)
+	if err != nil || len(r) != 8 || !errors.Is(r[0].Err, client.ErrInvalid) || slices.ContainsFunc(r[1:], failed) {
 		t.Fatalf("got %v, %v, want 1 link rejected and 7 created", r, err)
 	}
 
-	for link, err := range l.Search(ctx, &links.SearchRequest{UserId: t.Name(), PageSize: 2}) {
+	for link, err := range l.List(ctx, &links.ListOptions{UserID: t.Name(), PageSize: 2}) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got = append(got, link.LongUrl)
+		got = append(got, link.LongURL)
 	}
 
 	if slices.Sort(got); !slices.Equal(got, want) {
@@ -81,23 +84,23 @@ func TestLinksBatchCreateSearchAndErase(t *testing.T) {
 
 func TestLinkDomainsAreClaimedAddedChangedAndDeleted(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	domains := c.Links().Domains()
+	l := c.Links()
 	ctx := t.Context()
 
 	const name = "sdk.example"
-	if d, err := domains.Claim(ctx, name); err != nil || d.Verified || d.TxtValue == "" {
+	if d, err := l.ClaimDomain(ctx, name); err != nil || d.Verified || d.TxtValue == "" {
 		t.Fatalf("claim: %v, %v, want a TXT record to publish", d, err)
 	}
 
-	if d, err := domains.Add(ctx, &links.DomainRequest{Name: name}); err != nil || !d.Verified {
+	if d, err := l.CreateDomain(ctx, &linkspb.DomainRequest{Name: name}); err != nil || !d.Verified {
 		t.Fatalf("add: %v, %v, want a verified domain", d, err)
 	}
-	if _, err := domains.Update(ctx, &links.DomainRequest{Name: name, CodeLength: new(uint32(5))}); err != nil {
+	if _, err := l.UpdateDomain(ctx, &linkspb.DomainRequest{Name: name, CodeLength: new(uint32(5))}); err != nil {
 		t.Fatal(err)
 	}
 
 	lengths := make(map[string]uint32)
-	for d, err := range domains.List(ctx) {
+	for d, err := range l.ListDomains(ctx) {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -107,10 +110,10 @@ func TestLinkDomainsAreClaimedAddedChangedAndDeleted(t *testing.T) {
 	if lengths[name] != 5 {
 		t.Errorf("got the code lengths %v, want 5 for %s", lengths, name)
 	}
-	if err := domains.Delete(ctx, name); err != nil {
+	if err := l.DeleteDomain(ctx, name); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := domains.Get(ctx, name); !errors.Is(err, client.ErrNotFound) {
+	if _, err := l.GetDomain(ctx, name); !errors.Is(err, client.ErrNotFound) {
 		t.Errorf("get after the deletion: %v, want an ErrNotFound", err)
 	}
 }

@@ -16,8 +16,9 @@ import (
 
 	"github.com/coreos/go-oidc/v3/oidc"
 
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
-	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
 // The receiver verifies tokens with go-oidc, as a relying party does.
@@ -56,9 +57,9 @@ func TestLogoutTokensVerifyWithGeneratedOrConfiguredKey(t *testing.T) {
 	s := privateCluster.Client().Sessions()
 	loggedOut := make(map[string]string)
 	loginAndLogout := func(user string) {
-		login, err := s.Create(t.Context(), sessions.Login{UserID: user})
+		login, err := s.Create(t.Context(), user, nil)
 		must(login, err)
-		must(s.Logout(t.Context(), login.Token))
+		must(s.Logout(t.Context(), login.Token, nil))
 		loggedOut[login.SessionID] = user
 	}
 
@@ -71,13 +72,13 @@ func TestLogoutTokensVerifyWithGeneratedOrConfiguredKey(t *testing.T) {
 		return true
 	}
 
-	must(s.PutReceiver(t.Context(), &sessions.PutReceiverRequest{Name: "wiki", Url: receiver.URL, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))
+	must(s.PutReceiver(t.Context(), &sessionspb.PutReceiverRequest{Name: "wiki", Url: receiver.URL, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))
 	for i := range 20 {
 		loginAndLogout(fmt.Sprint("user-", i))
 	}
 
 	eventually(t, "a backlog and an error", func() bool {
-		list, _ := s.Receivers(t.Context())
+		list, _ := client.Collect(s.ListReceivers(t.Context()))
 		return len(list) == 1 && list[0].Backlog == 20 && list[0].LastError != ""
 	})
 
@@ -89,7 +90,7 @@ func TestLogoutTokensVerifyWithGeneratedOrConfiguredKey(t *testing.T) {
 	must(key, err)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	must(der, err)
-	must(s.SetLogoutKey(t.Context(), &sessions.SetLogoutKeyRequest{PrivateKey: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))}))
+	must(s.PutLogoutKey(t.Context(), &sessionspb.SetLogoutKeyRequest{PrivateKey: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))}))
 	verifier.Store(oidc.NewVerifier(issuer, &oidc.StaticKeySet{PublicKeys: []crypto.PublicKey{key.Public()}}, config))
 
 	loginAndLogout("ann")

@@ -10,7 +10,7 @@ import (
 
 // Once read, a flash message must not reappear, even if the browser keeps sending its original cookie (gorilla/sessions#243).
 func TestFlashMessageIsShownOnce(t *testing.T) {
-	store := gorillastore.New(cluster.ClientFor(t).Sessions().Saved(), []byte("signing key"))
+	store := gorillastore.New(cluster.ClientFor(t).Sessions(), [][]byte{[]byte("signing key")}, nil)
 	var cookie *http.Cookie
 	for i, want := range []int{0, 1, 0} {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)

@@ -13,51 +13,52 @@ import (
 // inAMinute returns an expiry time for saved sessions.
 func inAMinute() time.Time { return time.Now().Add(time.Minute) }
 
-// A session may be dropped or expire after a request has loaded it. That request's Save must not resurrect the session.
+// A session may be dropped or expire after a request has loaded it. That request's PutSaved must not resurrect the session.
 func TestSaveRejectsDroppedOrExpiredSession(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	s := c.Sessions().Saved()
+	s := c.Sessions()
 	for name, invalidate := range map[string]func(sessions.SavedKey) error{
 		"dropped": func(key sessions.SavedKey) error {
-			_, err := s.Drop(t.Context(), key)
-			return err
+			return s.DeleteSaved(t.Context(), key)
 		},
 		"expired": func(key sessions.SavedKey) error {
-			return s.Save(t.Context(), key, []byte("data"), time.Now().Add(-time.Second))
+			return s.PutSaved(t.Context(), key, []byte("data"), time.Now().Add(-time.Second))
 		},
 		"expired, then dropped": func(key sessions.SavedKey) error {
-			err := s.Save(t.Context(), key, []byte("data"), time.Now().Add(-time.Second))
-			_, errDrop := s.Drop(t.Context(), key)
-			return errors.Join(err, errDrop)
+			err := s.PutSaved(t.Context(), key, []byte("data"), time.Now().Add(-time.Second))
+			if errDelete := s.DeleteSaved(t.Context(), key); !errors.Is(errDelete, client.ErrNotFound) {
+				t.Errorf("DeleteSaved(expired session) = %v, want an ErrNotFound", errDelete)
+			}
+			return err
 		},
 	} {
 		key := sessions.KeyOf(name)
-		if err := errors.Join(s.Save(t.Context(), key, []byte("data"), inAMinute()), invalidate(key)); err != nil {
+		if err := errors.Join(s.PutSaved(t.Context(), key, []byte("data"), inAMinute()), invalidate(key)); err != nil {
 			t.Fatal(err)
 		}
 
-		if err := s.Save(t.Context(), key, []byte("late"), inAMinute()); !errors.Is(err, client.ErrConflict) {
+		if err := s.PutSaved(t.Context(), key, []byte("late"), inAMinute()); !errors.Is(err, client.ErrConflict) {
 			t.Errorf("%s: got %v, want an ErrConflict", name, err)
 		}
-		if _, found, err := s.Find(t.Context(), name); err != nil || found {
-			t.Errorf("%s: Find() = found %v, %v, want not found", name, found, err)
+		if _, err := s.GetSaved(t.Context(), name); !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("%s: GetSaved() = %v, want an ErrNotFound", name, err)
 		}
 	}
 }
 
 func TestSavedSessionSizeLimit(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	s := c.Sessions().Saved()
+	s := c.Sessions()
 
 	data := bytes.Repeat([]byte{0}, 65280) // the maximum size
-	if err := s.Save(t.Context(), sessions.KeyOf(t.Name()), data, inAMinute()); err != nil {
+	if err := s.PutSaved(t.Context(), sessions.KeyOf(t.Name()), data, inAMinute()); err != nil {
 		t.Fatal(err)
 	}
 
-	if got, found, err := s.Find(t.Context(), t.Name()); err != nil || !found || !bytes.Equal(got, data) {
-		t.Errorf("Find() = found %v with %d bytes, %v, want the saved data", found, len(got), err)
+	if got, err := s.GetSaved(t.Context(), t.Name()); err != nil || !bytes.Equal(got.Data, data) {
+		t.Errorf("GetSaved() returned other data than was saved, or the error %v", err)
 	}
-	if err := s.Save(t.Context(), sessions.KeyOf(t.Name()), append(data, 0), inAMinute()); !errors.Is(err, client.ErrInvalid) {
+	if err := s.PutSaved(t.Context(), sessions.KeyOf(t.Name()), append(data, 0), inAMinute()); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("one byte over the limit: got %v, want an ErrInvalid", err)
 	}
 }

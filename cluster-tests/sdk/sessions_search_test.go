@@ -7,30 +7,38 @@ import (
 	"strings"
 	"testing"
 
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-func TestSessionSearchPageTokenFromSDKWorksOverREST(t *testing.T) {
-	s := cluster.ClientFor(t).Sessions()
-	if _, err := s.RevokeUser(t.Context(), t.Name()); err != nil {
+func TestSessionSearchPageTokenFromGRPCWorksOverREST(t *testing.T) {
+	c := cluster.ClientFor(t)
+	s := c.Sessions()
+	if _, err := s.RevokeUser(t.Context(), t.Name(), nil); err != nil {
 		t.Fatal(err)
 	}
 
 	var ids []string
 	for range 2 {
-		login, err := s.Create(t.Context(), sessions.Login{UserID: t.Name(), Device: map[string]any{"os": "tv"}})
+		login, err := s.Create(t.Context(), t.Name(), &sessions.CreateOptions{Device: map[string]any{"os": "tv"}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		ids = append(ids, login.SessionID)
 	}
 
-	page, err := s.Search(t.Context(), sessions.Query{UserID: t.Name(), PageSize: 1})
-	if err != nil || len(page.Sessions) != 1 || page.Sessions[0].ID != ids[0] || page.Sessions[0].Device["os"] != "tv" {
+	found, err := client.Collect(s.Search(t.Context(), &sessions.SearchOptions{UserID: t.Name()}))
+	if err != nil || len(found) != 2 || found[0].ID != ids[0] || found[0].Device["os"] != "tv" {
+		t.Fatalf("got %+v, %v; want both sessions", found, err)
+	}
+
+	page, err := sessionspb.NewSessionsClient(c.Conn()).Search(t.Context(), &sessionspb.SearchSessionsRequest{UserId: t.Name(), PageSize: 1})
+	if err != nil || len(page.Sessions) != 1 || page.Sessions[0].SessionId != ids[0] {
 		t.Fatalf("got %+v, %v; want the first session", page, err)
 	}
 
-	query := url.Values{"user_id": {t.Name()}, "page_token": {page.Next}, "created_after": {"2020-01-01T00:00:00Z"}}
+	query := url.Values{"user_id": {t.Name()}, "page_token": {page.NextPageToken}, "created_after": {"2020-01-01T00:00:00Z"}}
 	if status, body := fetch(t, http.DefaultClient, cluster.URL(0)+"/api/v1/sessions?"+query.Encode()); strings.Contains(body, ids[0]) || !strings.Contains(body, ids[1]) {
 		t.Errorf("got %d %s, want only the second session", status, body)
 	}

@@ -14,9 +14,9 @@ import (
 )
 
 // validate validates a token, and fails the test if the call returns an error.
-func validate(t *testing.T, c *client.Client, token string, options ...sessions.ValidateOption) sessions.Validation {
+func validate(t *testing.T, c *client.Client, token string, opts *sessions.ValidateOptions) sessions.Validation {
 	t.Helper()
-	v, err := c.Sessions().Validate(t.Context(), token, options...)
+	v, err := c.Sessions().Validate(t.Context(), token, opts)
 	if err != nil {
 		t.Fatal(fmt.Errorf("validate: %w", err))
 	}
@@ -26,7 +26,7 @@ func validate(t *testing.T, c *client.Client, token string, options ...sessions.
 // beginSession logs in a user who is named after the test.
 func beginSession(t *testing.T, c *client.Client) sessions.Tokens {
 	t.Helper()
-	login, err := c.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name(), RememberMe: true})
+	login, err := c.Sessions().Create(t.Context(), t.Name(), &sessions.CreateOptions{RememberMe: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -43,7 +43,7 @@ func TestCachedValidationsAreFreshAndSeeRevocations(t *testing.T) {
 	eventually(t, "a cached answer that only a ping can have kept fresh", func() bool {
 		var trace conn.Trace
 		requestedAt := time.Now()
-		v, err := c.Sessions().Validate(conn.WithTrace(t.Context(), &trace), login.Token, sessions.MaxStale(maxStale))
+		v, err := c.Sessions().Validate(conn.WithTrace(t.Context(), &trace), login.Token, &sessions.ValidateOptions{MaxStale: maxStale})
 		if err != nil || !v.Valid || v.Age > maxStale {
 			t.Fatalf("Validate() = %+v, %v, want valid and no older than MaxStale", v, err)
 		}
@@ -58,44 +58,44 @@ func TestCachedValidationsAreFreshAndSeeRevocations(t *testing.T) {
 	}
 
 	eventually(t, "the revocation is seen although answers may be an hour old", func() bool {
-		return !validate(t, c, login.Token, sessions.MaxStale(time.Hour)).Valid
+		return !validate(t, c, login.Token, &sessions.ValidateOptions{MaxStale: time.Hour}).Valid
 	})
 }
 
 func TestClientEvictsCachedSessionOnOwnRevocation(t *testing.T) {
-	for name, invalidate := range map[string]func(s *sessions.Sessions, login sessions.Tokens, user string) error{
-		"logout": func(s *sessions.Sessions, login sessions.Tokens, _ string) error {
-			_, err := s.Logout(t.Context(), login.Token, sessions.Everywhere)
+	for name, invalidate := range map[string]func(s *sessions.Service, login sessions.Tokens, user string) error{
+		"logout": func(s *sessions.Service, login sessions.Tokens, _ string) error {
+			_, err := s.Logout(t.Context(), login.Token, &sessions.LogoutOptions{Everywhere: true})
 			return err
 		},
-		"logout with the refresh token": func(s *sessions.Sessions, login sessions.Tokens, _ string) error {
-			_, err := s.Logout(t.Context(), login.RefreshToken)
+		"logout with the refresh token": func(s *sessions.Service, login sessions.Tokens, _ string) error {
+			_, err := s.Logout(t.Context(), login.RefreshToken, nil)
 			return err
 		},
-		"revoke user": func(s *sessions.Sessions, _ sessions.Tokens, user string) error {
-			_, err := s.RevokeUser(t.Context(), user)
+		"revoke user": func(s *sessions.Service, _ sessions.Tokens, user string) error {
+			_, err := s.RevokeUser(t.Context(), user, nil)
 			return err
 		},
-		"erase user": func(s *sessions.Sessions, _ sessions.Tokens, user string) error {
+		"erase user": func(s *sessions.Service, _ sessions.Tokens, user string) error {
 			_, err := s.EraseUser(t.Context(), user)
 			return err
 		},
-		"rotate": func(s *sessions.Sessions, login sessions.Tokens, _ string) error {
-			_, err := s.Rotate(t.Context(), login.Token)
+		"rotate": func(s *sessions.Service, login sessions.Tokens, _ string) error {
+			_, err := s.Rotate(t.Context(), login.Token, nil)
 			return err
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, _ := dialCluster(t, 0)
 			login := beginSession(t, c)
-			if v := validate(t, c, login.Token, sessions.MaxStale(time.Hour)); !v.Valid {
+			if v := validate(t, c, login.Token, &sessions.ValidateOptions{MaxStale: time.Hour}); !v.Valid {
 				t.Fatalf("Validate() = %+v, want valid", v)
 			}
 
 			if err := invalidate(c.Sessions(), login, t.Name()); err != nil {
 				t.Fatal(err)
 			}
-			if v := validate(t, c, login.Token, sessions.MaxStale(time.Hour)); v.Valid {
+			if v := validate(t, c, login.Token, &sessions.ValidateOptions{MaxStale: time.Hour}); v.Valid {
 				t.Errorf("the token is still valid: %+v", v)
 			}
 		})
@@ -105,11 +105,11 @@ func TestClientEvictsCachedSessionOnOwnRevocation(t *testing.T) {
 func TestOldTokenIsCachedOnlyForGracePeriodAfterRefresh(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	login := beginSession(t, c)
-	if _, err := c.Sessions().Refresh(t.Context(), login.RefreshToken); err != nil {
+	if _, err := c.Sessions().Refresh(t.Context(), login.RefreshToken, nil); err != nil {
 		t.Fatal(err)
 	}
 
-	v := validate(t, c, login.Token, sessions.MaxStale(time.Hour))
+	v := validate(t, c, login.Token, &sessions.ValidateOptions{MaxStale: time.Hour})
 	if left := time.Until(v.Session.ExpiresAt); !v.Valid || left > 11*time.Second {
 		t.Errorf("the old token is valid for another %v, want at most the grace period of 10s", left)
 	}
@@ -118,7 +118,7 @@ func TestOldTokenIsCachedOnlyForGracePeriodAfterRefresh(t *testing.T) {
 func TestClearFlagUnflagsSession(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions()
-	login, err := s.Create(t.Context(), sessions.Login{UserID: t.Name(), IP: "192.0.2.7"})
+	login, err := s.Create(t.Context(), t.Name(), &sessions.CreateOptions{IP: "192.0.2.7"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,7 +131,7 @@ func TestClearFlagUnflagsSession(t *testing.T) {
 		return session.Flagged
 	}
 
-	validate(t, c, login.Token, sessions.FromIP("203.0.113.9"))
+	validate(t, c, login.Token, &sessions.ValidateOptions{IP: "203.0.113.9"})
 	eventually(t, "a use from another network is flagged", flagged)
 	if err := s.ClearFlag(t.Context(), login.SessionID); err != nil || flagged() {
 		t.Errorf("ClearFlag() = %v, flagged = %v, want the flag cleared", err, flagged())
@@ -148,12 +148,12 @@ func TestClearFlagUnflagsSession(t *testing.T) {
 func TestPutPolicyChangesRefreshGrace(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions()
-	before, err := s.Policy(t.Context(), sessions.API)
+	before, err := s.GetPolicy(t.Context(), sessions.API)
 	if err != nil || before.RefreshGrace != 10*time.Second {
-		t.Fatalf("Policy() = %+v, %v, want a refresh grace of 10s", before, err)
+		t.Fatalf("GetPolicy() = %+v, %v, want a refresh grace of 10s", before, err)
 	}
 
-	after, err := s.PutPolicy(t.Context(), sessions.Policy{Type: sessions.API, RefreshGrace: time.Minute})
+	after, err := s.PutPolicy(t.Context(), sessions.API, sessions.PolicyConfig{RefreshGrace: time.Minute}, nil)
 	if err != nil || after.RefreshGrace != time.Minute || after.RefreshTimeout != before.RefreshTimeout {
 		t.Errorf("PutPolicy() = %+v, %v, want only the refresh grace changed", after, err)
 	}
@@ -169,8 +169,8 @@ func TestConcurrentAttributeChangesAllSucceed(t *testing.T) {
 	for i := range changes {
 		all.Go(func() {
 			writer := []*client.Client{c, other}[i%2]
-			change := sessions.AttributeChange{Set: map[string]any{fmt.Sprint("name", i): i}}
-			if _, err := writer.Sessions().SetAttributes(t.Context(), login.SessionID, change); err != nil {
+			set := map[string]any{fmt.Sprint("name", i): i}
+			if _, err := writer.Sessions().UpdateAttributes(t.Context(), login.SessionID, set, nil); err != nil {
 				t.Errorf("change %d: %v", i, err)
 			}
 		})
@@ -186,37 +186,37 @@ func TestConcurrentAttributeChangesAllSucceed(t *testing.T) {
 func TestIntegersThatWouldLosePrecisionAreRejected(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	imprecise := map[string]any{"order": int64(1<<53 + 1)}
-	if _, err := c.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name(), Attributes: imprecise}); !errors.Is(err, client.ErrInvalid) {
+	if _, err := c.Sessions().Create(t.Context(), t.Name(), &sessions.CreateOptions{Attributes: imprecise}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("Create() = %v, want ErrInvalid", err)
 	}
 
 	login := beginSession(t, c)
-	if _, err := c.Sessions().SetAttributes(t.Context(), login.SessionID, sessions.AttributeChange{Set: imprecise}); !errors.Is(err, client.ErrInvalid) {
+	if _, err := c.Sessions().UpdateAttributes(t.Context(), login.SessionID, imprecise, nil); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("SetAttributes() = %v, want ErrInvalid", err)
 	}
 }
 
 func TestSavedSessionsAreFoundScannedAndDropped(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	s := c.Sessions().Saved()
+	s := c.Sessions()
 
 	ctx := t.Context()
 	want := make(map[sessions.SavedKey]string)
 	for _, name := range []string{"a", "b", "c", "d", "e", "f", "g", "h"} { // enough to have some in every shard
 		token := t.Name() + name
 		want[sessions.KeyOf(token)] = name
-		if err := s.Save(ctx, sessions.KeyOf(token), []byte(name), time.Now().Add(time.Minute)); err != nil {
+		if err := s.PutSaved(ctx, sessions.KeyOf(token), []byte(name), time.Now().Add(time.Minute)); err != nil {
 			t.Fatal(err)
 		}
 
-		if b, found, err := s.Find(ctx, token); err != nil || !found || string(b) != name {
-			t.Fatalf("Find() = %q, %v, %v, want the saved data", b, found, err)
+		if saved, err := s.GetSaved(ctx, token); err != nil || string(saved.Data) != name || time.Until(saved.ExpiresAt) <= 0 {
+			t.Fatalf("GetSaved() = %+v, %v, want the saved data and its expiry", saved, err)
 		}
 	}
 
 	found := 0
 	var last sessions.SavedKey
-	for saved, err := range s.Scan(ctx) {
+	for saved, err := range s.ListSaved(ctx) {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -224,26 +224,26 @@ func TestSavedSessionsAreFoundScannedAndDropped(t *testing.T) {
 		if name, ok := want[saved.Key]; ok {
 			found++
 			if string(saved.Data) != name || time.Until(saved.ExpiresAt) > time.Minute {
-				t.Errorf("Scan() yielded data %q with expiry %v, want %q expiring within a minute", saved.Data, saved.ExpiresAt, name)
+				t.Errorf("ListSaved() yielded data %q with expiry %v, want %q expiring within a minute", saved.Data, saved.ExpiresAt, name)
 			}
 		}
 
 		if string(last[:]) >= string(saved.Key[:]) {
-			t.Error("Scan() yielded keys out of order")
+			t.Error("ListSaved() yielded keys out of order")
 		}
 		last = saved.Key
 	}
 
 	if found != len(want) {
-		t.Errorf("Scan() yielded %d saved sessions, want %d", found, len(want))
+		t.Errorf("ListSaved() yielded %d saved sessions, want %d", found, len(want))
 	}
 
 	for key := range want {
-		if existed, err := s.Drop(ctx, key); err != nil || !existed {
-			t.Errorf("Drop() = %v, %v, want true", existed, err)
+		if err := s.DeleteSaved(ctx, key); err != nil {
+			t.Errorf("DeleteSaved() = %v, want no error", err)
 		}
-		if existed, err := s.Drop(ctx, key); err != nil || existed {
-			t.Errorf("second Drop() = %v, %v, want false", existed, err)
+		if err := s.DeleteSaved(ctx, key); !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("second DeleteSaved() = %v, want ErrNotFound", err)
 		}
 	}
 }
@@ -251,16 +251,16 @@ func TestSavedSessionsAreFoundScannedAndDropped(t *testing.T) {
 func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions()
-	p, err := s.Policy(t.Context(), sessions.Mobile)
+	p, err := s.GetPolicy(t.Context(), sessions.Mobile)
 	if err != nil || p.AbsoluteTimeout != 7*24*time.Hour || p.MaxSessions != sessions.NoLimit || p.OnDeviceChange != sessions.RiskStepUp {
-		t.Fatalf("Policy(Mobile) = %+v, %v, want the defaults", p, err)
+		t.Fatalf("GetPolicy(Mobile) = %+v, %v, want the defaults", p, err)
 	}
 
 	before := p.Revision
-	put, err := s.PutPolicy(t.Context(), sessions.Policy{
-		Type: sessions.Mobile, IdleTimeout: sessions.NoIdleTimeout, MaxDevices: 5, OnLimit: sessions.EvictOldest,
-		OnTwoNetworks: sessions.RiskFlag, Revision: before,
-	})
+	put, err := s.PutPolicy(t.Context(), sessions.Mobile, sessions.PolicyConfig{
+		IdleTimeout: sessions.NoIdleTimeout, MaxDevices: 5, OnLimit: sessions.EvictOldest,
+		OnTwoNetworks: sessions.RiskFlag,
+	}, &sessions.PutPolicyOptions{IfRevision: before})
 	if err != nil || put.OnTwoNetworks != sessions.RiskFlag || put.OnNetworkChange != sessions.RiskIgnore || put.Revision != before+1 || put.IdleTimeout != sessions.NoIdleTimeout || put.MaxDevices != 5 || put.AbsoluteTimeout != p.AbsoluteTimeout {
 		t.Fatalf("PutPolicy() = %+v, %v, want the given fields changed and the others kept", put, err)
 	}
@@ -268,19 +268,20 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	put.IdleTimeout = 24 * time.Hour
 	put.MaxDevices = sessions.NoLimit
 	put.OnTwoNetworks = sessions.RiskIgnore
-	if put, err = s.PutPolicy(t.Context(), put); err != nil || put.MaxDevices != sessions.NoLimit || put.IdleTimeout != 24*time.Hour {
-		t.Errorf("PutPolicy(modified result) = %+v, %v, want the modifications applied", put, err)
+	put, err = s.PutPolicy(t.Context(), put.Type, put.PolicyConfig, &sessions.PutPolicyOptions{IfRevision: put.Revision})
+	if err != nil || put.MaxDevices != sessions.NoLimit || put.IdleTimeout != 24*time.Hour {
+		t.Fatalf("PutPolicy(modified result) = %+v, %v, want the modifications applied", put, err)
 	}
 
-	put.Revision--
-	if _, err := s.PutPolicy(t.Context(), put); !errors.Is(err, client.ErrConflict) {
+	stale := &sessions.PutPolicyOptions{IfRevision: put.Revision - 1}
+	if _, err := s.PutPolicy(t.Context(), put.Type, put.PolicyConfig, stale); !errors.Is(err, client.ErrConflict) {
 		t.Errorf("PutPolicy(stale revision) = %v, want ErrConflict", err)
 	}
 
-	if _, err := s.Policy(t.Context(), "desk"); !errors.Is(err, client.ErrNotFound) {
-		t.Errorf("Policy(unknown type) = %v, want ErrNotFound", err)
+	if _, err := s.GetPolicy(t.Context(), "desk"); !errors.Is(err, client.ErrNotFound) {
+		t.Errorf("GetPolicy(unknown type) = %v, want ErrNotFound", err)
 	}
-	if _, err := s.PutPolicy(t.Context(), sessions.Policy{Type: "desk"}); !errors.Is(err, client.ErrInvalid) {
+	if _, err := s.PutPolicy(t.Context(), "desk", sessions.PolicyConfig{}, nil); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("PutPolicy(unknown type) = %v, want ErrInvalid", err)
 	}
 }
@@ -288,19 +289,19 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 func TestRevokeMatchingRevokesAndCountsSessions(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions()
-	login, err := s.Create(t.Context(), sessions.Login{UserID: t.Name(), Type: sessions.API, Device: map[string]any{"model": t.Name()}})
+	login, err := s.Create(t.Context(), t.Name(), &sessions.CreateOptions{Type: sessions.API, Device: map[string]any{"model": t.Name()}})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	before, err := s.Stats(t.Context())
+	before, err := s.GetStats(t.Context())
 	if err != nil || before.Active[sessions.API] < 1 || before.Created[sessions.API] < 1 {
-		t.Fatalf("Stats() = %+v, %v, want an active API session", before, err)
+		t.Fatalf("GetStats() = %+v, %v, want an active API session", before, err)
 	}
 
 	for _, dryRun := range []bool{true, false} {
 		var last sessions.Sweep
-		for progress, err := range s.RevokeMatching(t.Context(), sessions.Filter{Device: t.Name(), DryRun: dryRun}) {
+		for progress, err := range s.RevokeMatching(t.Context(), sessions.Filter{Device: t.Name()}, &sessions.RevokeMatchingOptions{DryRun: dryRun}) {
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -310,17 +311,17 @@ func TestRevokeMatchingRevokesAndCountsSessions(t *testing.T) {
 		if last.Matched != 1 || last.Percent != 100 || last.Next != "" {
 			t.Errorf("RevokeMatching(DryRun: %v) ended with %+v, want complete with 1 match", dryRun, last)
 		}
-		if v := validate(t, c, login.Token); v.Valid != dryRun {
+		if v := validate(t, c, login.Token, nil); v.Valid != dryRun {
 			t.Errorf("after RevokeMatching(DryRun: %v): Validate() = %+v, want valid only after a dry run", dryRun, v)
 		}
 	}
 
-	after, err := s.Stats(t.Context())
+	after, err := s.GetStats(t.Context())
 	if err != nil || after.Ended[sessions.EndedRevoked] <= before.Ended[sessions.EndedRevoked] {
-		t.Errorf("Stats() = %+v, %v, want more revoked sessions than before", after, err)
+		t.Errorf("GetStats() = %+v, %v, want more revoked sessions than before", after, err)
 	}
 
-	for _, err := range s.RevokeMatching(t.Context(), sessions.Filter{}) {
+	for _, err := range s.RevokeMatching(t.Context(), sessions.Filter{}, nil) {
 		if !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("RevokeMatching(empty filter) = %v, want ErrInvalid", err)
 		}
@@ -371,7 +372,7 @@ func TestWatchReceivesCreatedAndEndedEvents(t *testing.T) {
 	}
 
 	login := beginSession(t, c)
-	if _, err := c.Sessions().Logout(t.Context(), login.Token); err != nil {
+	if _, err := c.Sessions().Logout(t.Context(), login.Token, nil); err != nil {
 		t.Fatal(err)
 	}
 

@@ -15,17 +15,17 @@ func TestActivityImportRetriedInNextHourIsDeduplicated(t *testing.T) {
 	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
 		o.awaitReady()
 		ctx := o.t.Context()
-		shop := o.sdk.Activity("shop")
-		o.ok(shop.Put(ctx, nil))
+		shop := o.sdk.Activity().Project("shop")
+		o.ok(o.sdk.Activity().PutProject(ctx, "shop", activity.ProjectConfig{}, nil))
 
 		nextHour := time.Now().Truncate(time.Hour).Add(time.Hour)
 		time.Sleep(time.Until(nextHour) - time.Second)
 		first, _ := o.preferredServer()
 		o.net.Cut(network.Link{From: first.ip, To: clientIPs[0]})
-		o.ok(shop.Import(ctx, activity.FormatSegment, []string{`{"type":"track","userId":"ann","event":"Paid"}`}, 0))
+		o.ok(shop.Import(ctx, activity.FormatSegment, []string{`{"type":"track","userId":"ann","event":"Paid"}`}, nil))
 		o.net.HealAll()
 
-		person, err := shop.Person(ctx, "ann", time.Time{}, time.Time{})
+		person, err := shop.GetPerson(ctx, "ann", nil)
 		o.must(err)
 		if len(person.Events) != 1 {
 			o.t.Errorf("got %d events, want 1", len(person.Events))

@@ -61,8 +61,8 @@ func withChain(t *testing.T, encrypted bool, test func(*testing.T, *chain)) {
 // extend creates the next link of the chain, and pads its URL with the given number of bytes.
 func (c *chain) extend(padding int) {
 	n := c.length.Load() + 1
-	req := &links.CreateRequest{Alias: fmt.Sprint("link", n), LongUrl: fmt.Sprintf("https://example.com/chain%d/%s", n, strings.Repeat("x", padding))}
-	if _, err := c.sdk.Links().Create(c.t.Context(), req); err != nil {
+	target := fmt.Sprintf("https://example.com/chain%d/%s", n, strings.Repeat("x", padding))
+	if _, err := c.sdk.Links().Create(c.t.Context(), target, &links.CreateOptions{Alias: fmt.Sprint("link", n)}); err != nil {
 		c.t.Errorf("link %d: %v", n, err)
 	}
 	c.length.Store(n)
@@ -72,7 +72,7 @@ var chainLink = regexp.MustCompile(`/chain(\d+)/`)
 
 // backUp takes a backup and returns the number of the last link in it. It fails the test if the backup's chain has a gap or lacks
 // a link that was acknowledged before the backup began.
-func (c *chain) backUp(o backup.Options) (last int, _ error) {
+func (c *chain) backUp(o *backup.CreateOptions) (last int, _ error) {
 	ctx := c.t.Context()
 	before := int(c.length.Load())
 	r, err := backup.Create(ctx, c.sdk.Conn(), c.dir, o)
@@ -139,7 +139,7 @@ func TestBackupUnderLoadIsConsistentAcrossShards(t *testing.T) {
 
 				link := network.Link{From: from.ip, To: to.ip}
 				c.net.SetQuality(link, network.Quality{Latency: 200 * time.Millisecond})
-				if _, err := c.backUp(backup.Options{}); err != nil {
+				if _, err := c.backUp(nil); err != nil {
 					t.Error(err)
 				}
 				c.net.SetQuality(link, network.Default)
@@ -158,9 +158,9 @@ func TestBackupSurvivesLeaderChangesButFailsIfAllNodesStop(t *testing.T) {
 		for range length {
 			c.extend(8000)
 		}
-		onFirstProgress := func(f func()) backup.Options {
+		onFirstProgress := func(f func()) *backup.CreateOptions {
 			once := sync.OnceFunc(f)
-			return backup.Options{Rate: 128 << 10, Progress: func(int, int, int64) { once() }}
+			return &backup.CreateOptions{Rate: 128 << 10, Progress: func(int, int, int64) { once() }}
 		}
 		got, err := c.backUp(onFirstProgress(func() {
 			for _, s := range c.list() {
@@ -187,7 +187,7 @@ func TestBackupSurvivesLeaderChangesButFailsIfAllNodesStop(t *testing.T) {
 			s.start()
 		}
 		for begin := time.Now(); err != nil && time.Since(begin) < 5*time.Minute; time.Sleep(5 * time.Second) {
-			_, err = c.backUp(backup.Options{})
+			_, err = c.backUp(nil)
 		}
 		if err != nil {
 			t.Errorf("with two of three nodes: %v", err)
@@ -204,7 +204,7 @@ func TestBackupSucceedsWithAnyOneNodeStopped(t *testing.T) {
 			}
 
 			time.Sleep(time.Second) // until the client has seen the connection close
-			if _, err := c.backUp(backup.Options{}); err != nil {
+			if _, err := c.backUp(nil); err != nil {
 				t.Errorf("without %s: %v", c.list()[i].name, err)
 			}
 		})
@@ -214,11 +214,11 @@ func TestBackupSucceedsWithAnyOneNodeStopped(t *testing.T) {
 func TestPlaintextBackupOfEncryptedClusterRequiresOptIn(t *testing.T) {
 	withChain(t, true, func(t *testing.T, c *chain) {
 		c.extend(0)
-		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "encrypted at rest") {
+		if _, err := c.backUp(nil); err == nil || !strings.Contains(err.Error(), "encrypted at rest") {
 			t.Errorf("got %v, want a rejection", err)
 		}
 
-		if _, err := c.backUp(backup.Options{AllowUnencrypted: true}); err != nil {
+		if _, err := c.backUp(&backup.CreateOptions{AllowUnencrypted: true}); err != nil {
 			t.Error(err)
 		}
 	})
@@ -236,7 +236,7 @@ func TestBackupIsRejectedDuringRestore(t *testing.T) {
 			}
 		}
 
-		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "a restore is unfinished") {
+		if _, err := c.backUp(nil); err == nil || !strings.Contains(err.Error(), "a restore is unfinished") {
 			t.Errorf("got %v, want a rejection", err)
 		}
 	})

@@ -11,10 +11,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
-	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/client/queues"
-	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
 // opCost is the cost of one operation across three nodes and the SDK. None of it depends on the speed of the machine.
@@ -46,15 +44,14 @@ func (o *operator) budgets() []budgetedOp {
 		return value.(string)
 	}
 
-	const flag = `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`
-	_, err := o.sdk.Notifications().PutTemplate(context.Background(), &notifications.Template{
-		TemplateId: "budget", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}},
+	_, err := o.sdk.Notifications().PutTemplate(context.Background(), "budget", notifications.TemplateConfig{
+		Channels: []notifications.Channel{notifications.InApp}, Content: []notifications.Content{{Body: "Hello"}},
 	})
 	if err != nil {
 		o.t.Fatal(err)
 	}
 
-	if _, err := o.sdk.Files().PutSpace(context.Background(), &files.Space{Space: "budget"}); err != nil {
+	if _, err := o.sdk.Files().PutSpace(context.Background(), "budget", files.SpaceConfig{}, nil); err != nil {
 		o.t.Fatal(err)
 	}
 
@@ -66,50 +63,50 @@ func (o *operator) budgets() []budgetedOp {
 			return errorOf(o.check(ctx, fmt.Sprint("new-", n%budgetCallers)))
 		}},
 		{name: "add to a counter", budget: opCost{54, 66, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
-			return errorOf(o.sdk.Counters().Add(ctx, fmt.Sprint("counter-", n%budgetCallers), 1))
+			return errorOf(o.sdk.Counters().Add(ctx, fmt.Sprint("counter-", n%budgetCallers), 1, nil))
 		}},
 		{name: "read a counter", budget: opCost{25, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Counters().Get(ctx, fmt.Sprint("counter-", n%budgetCallers)))
 		}},
 		{name: "create a session", budget: opCost{121, 350, 0.2, 11, 3.8, 5}, do: func(ctx context.Context, n int) error {
-			s, err := o.sdk.Sessions().Create(ctx, sessions.Login{UserID: fmt.Sprint("user-", n)})
+			s, err := o.sdk.Sessions().Create(ctx, fmt.Sprint("user-", n), nil)
 			if err == nil {
 				tokens.Store(n, s.Token)
 			}
 			return err
 		}},
 		{name: "validate a session", budget: opCost{32, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
-			return errorOf(o.sdk.Sessions().Validate(ctx, lookup(&tokens, n)))
+			return errorOf(o.sdk.Sessions().Validate(ctx, lookup(&tokens, n), nil))
 		}},
 		{name: "create a link", budget: opCost{230, 180, 0.2, 14.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
-			l, err := o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: fmt.Sprint("https://example.com/", n)})
+			l, err := o.sdk.Links().Create(ctx, fmt.Sprint("https://example.com/", n), nil)
 			if err == nil {
 				codes.Store(n, l.ShortCode)
 			}
 			return err
 		}},
 		{name: "resolve a link", budget: opCost{56, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
-			return errorOf(o.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: lookup(&codes, n)}))
+			return errorOf(o.sdk.Links().Get(ctx, lookup(&codes, n), nil))
 		}},
 		{name: "enqueue a task", budget: opCost{124, 455, 0.2, 7.3, 3.8, 5}, do: func(ctx context.Context, _ int) error {
-			return errorOf(o.sdk.Queues().Enqueue(ctx, queues.NewTask{Queue: "budget", Payload: make([]byte, 100)}))
+			return errorOf(o.sdk.Queues().Enqueue(ctx, "budget", "", make([]byte, 100), nil))
 		}},
 		{name: "lease and complete a task", budget: opCost{258, 250, 0.2, 4, 7.4, 10}, do: func(ctx context.Context, _ int) error {
-			tasks, err := o.sdk.Queues().Lease(ctx, queues.LeaseRequest{Queue: "budget", Max: 1})
+			tasks, err := o.sdk.Queues().Lease(ctx, "budget", &queues.LeaseOptions{Max: 1})
 			if err != nil || len(tasks) != 1 {
 				return fmt.Errorf("leased %d tasks: %w", len(tasks), err)
 			}
 			return errorOf(o.sdk.Queues().Complete(ctx, tasks[0]))
 		}},
 		{name: "schedule a notification", budget: opCost{460, 580, 3.6, 29, 7.4, 14.6}, do: func(ctx context.Context, n int) error {
-			m := notifications.Message{Template: "budget", At: time.Now().Add(24 * time.Hour)}
-			return errorOf(o.sdk.Notifications().Send(ctx, m, fmt.Sprint("user-", n)))
+			opts := &notifications.SendOptions{At: time.Now().Add(24 * time.Hour)}
+			return errorOf(o.sdk.Notifications().Send(ctx, "budget", []string{fmt.Sprint("user-", n)}, opts))
 		}},
 		{name: "upload a small file", budget: opCost{7000, 2400, 12, 60, 18, 60}, sequential: true, do: func(ctx context.Context, _ int) error {
-			return errorOf(o.sdk.Files().Upload(ctx, "budget", strings.NewReader("hello"), 5, files.UploadOptions{}))
+			return errorOf(o.sdk.Files().Space("budget").Upload(ctx, strings.NewReader("hello"), 5, nil))
 		}},
 		{name: "put a flag", budget: opCost{17600, 4200, 265, 95, 22, 62}, sequential: true, do: func(ctx context.Context, n int) error {
-			return errorOf(o.sdk.Flags("budget").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("flag-", n), Definition: flag}))
+			return errorOf(o.sdk.Flags().Set("budget", nil).Put(ctx, fmt.Sprint("flag-", n), flags.Boolean(true), nil))
 		}},
 	}
 }

@@ -27,9 +27,9 @@ func TestBoundedCounterDecrementsExactlyOnceAcrossLeaderKillsAndSplit(t *testing
 	withWorker(t, 3, func(s *workerFixture) {
 		ctx := s.t.Context()
 		key := stockKey()
-		_, err := s.consumer.Counters().Set(ctx, key, stock)
+		_, err := s.consumer.Counters().Set(ctx, key, stock, nil)
 		s.must(err)
-		var sdks []*counters.Counters
+		var sdks []*counters.Service
 		for i, node := range s.list() {
 			addrs := []string{fmt.Sprintf("%s:%d", node.ip, grpcPort)}
 			sdk, err := client.Dial(ctx, client.Config{Addrs: addrs, Timeout: time.Minute, Dial: s.net.Host(fmt.Sprint("10.0.2.", i+1)).Dial})
@@ -46,7 +46,7 @@ func TestBoundedCounterDecrementsExactlyOnceAcrossLeaderKillsAndSplit(t *testing
 			calling.Go(func() {
 				for range attempts / callers {
 					time.Sleep(time.Duration(500+20*i) * time.Millisecond)
-					c, err := sdks[i%len(sdks)].Add(ctx, key, -1, counters.Min(0))
+					c, err := sdks[i%len(sdks)].Add(ctx, key, -1, &counters.AddOptions{Min: new(int64(0))})
 					if err != nil {
 						s.t.Error(err)
 					}
@@ -95,7 +95,7 @@ func TestBoundedCounterDecrementsExactlyOnceAcrossLeaderKillsAndSplit(t *testing
 			s.t.Errorf("got %d successful decrements, want %d, returning each value from 0 to %d exactly once", len(remaining), stock, stock-1)
 		}
 		if c, err := s.consumer.Counters().Get(ctx, key); err != nil || c.Value != 0 {
-			s.t.Errorf("got %d and %v at the end, want 0", c.Value, err)
+			s.t.Errorf("got %+v and %v at the end, want 0", c, err)
 		}
 	})
 }

@@ -48,7 +48,7 @@ func TestNodeWithRolledBackDiskStopsBeforeLosingWrites(t *testing.T) {
 					o.writeFor(12*time.Second, func() {})
 				}
 				o.must(all[1].stop())
-				o.ok(o.sdk.Counters().Add(o.t.Context(), "acknowledged", 20))
+				o.ok(o.sdk.Counters().Add(o.t.Context(), "acknowledged", 20, nil))
 				o.must(errors.Join(all[0].stop(), all[2].stop()))
 
 				all[1].start()

@@ -37,7 +37,7 @@ func withBrowser(t *testing.T, test func(b *browser)) {
 			return s.net.Host(clientIPs[2]).Dial(ctx, addr)
 		}
 
-		_, err := s.consumer.Files().PutSpace(s.t.Context(), &files.Space{Space: "s"})
+		_, err := s.consumer.Files().PutSpace(s.t.Context(), "s", files.SpaceConfig{}, nil)
 		s.must(err)
 		test(&browser{s, &http.Client{Timeout: 15 * time.Second, Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}})
 	})
@@ -118,7 +118,7 @@ func TestUploadOffsetNeverRegressesAcrossPowerCuts(t *testing.T) {
 		}
 		uploading.Wait()
 
-		content, err := b.consumer.Files().Open(b.t.Context(), created.Get("Holdfast-File-Id"))
+		content, err := b.consumer.Files().Open(b.t.Context(), created.Get("Holdfast-File-Id"), nil)
 		b.must(err)
 		defer content.Close()
 
@@ -148,9 +148,9 @@ func TestDelayedUploadDoesNotResurrectDeletedFile(t *testing.T) {
 		sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprint(node, ":", grpcPort)}, Dial: dial})
 		b.must(err)
 		defer sdk.Close()
-		f, err := sdk.Files().Upload(ctx, "s", strings.NewReader("hello"), 5, files.UploadOptions{Key: "k"})
+		f, err := sdk.Files().Space("s").Upload(ctx, strings.NewReader("hello"), 5, &files.UploadOptions{Key: "k"})
 		b.must(err)
-		b.must(sdk.Files().Delete(ctx, f.FileId))
+		b.must(sdk.Files().Delete(ctx, f.ID))
 		reading.Wait()
 
 		lateConn, err := host.Dial(ctx, fmt.Sprint(node, ":", httpPort))
@@ -165,7 +165,7 @@ func TestDelayedUploadDoesNotResurrectDeletedFile(t *testing.T) {
 			b.t.Errorf("the late request got the status %d, want 404", resp.StatusCode)
 		}
 
-		usage, err := sdk.Files().Usage(ctx, "s")
+		usage, err := sdk.Files().Space("s").GetUsage(ctx)
 		b.must(err)
 		if usage.Files != 0 || usage.Uploading != 0 {
 			b.t.Errorf("the space has %d files and %d uploads, want none", usage.Files, usage.Uploading)
@@ -177,12 +177,12 @@ func TestShareDownloadLimitHoldsAcrossLeaderKill(t *testing.T) {
 	withBrowser(t, func(b *browser) {
 		ctx := b.t.Context()
 		api := b.consumer.Files()
-		f, err := api.Upload(ctx, "s", bytes.NewReader([]byte("hello")), 5, files.UploadOptions{})
+		f, err := api.Space("s").Upload(ctx, bytes.NewReader([]byte("hello")), 5, nil)
 		b.must(err)
 
-		share, err := api.Share(ctx, f.FileId, time.Hour, 3)
+		share, err := api.CreateShare(ctx, f.ID, &files.ShareOptions{ExpiresIn: time.Hour, MaxDownloads: 3})
 		b.must(err)
-		slot, _ := strconv.ParseUint(f.FileId[:4], 16, 16)
+		slot, _ := strconv.ParseUint(f.ID[:4], 16, 16)
 		shard, err := serve.ShardAt(b.list()[0].running().Node, uint16(slot))
 		b.must(err)
 
@@ -194,7 +194,7 @@ func TestShareDownloadLimitHoldsAcrossLeaderKill(t *testing.T) {
 				status := 0
 				for try := 0; try < 30 && (status == 0 || status == http.StatusServiceUnavailable); try++ {
 					time.Sleep(time.Duration(try*(i+1)) * 10 * time.Millisecond) // a node limits the connections of one unauthenticated client
-					status, _ = b.send(b.list()[(i+try)%3], "GET", share.Url, nil)
+					status, _ = b.send(b.list()[(i+try)%3], "GET", share.URL, nil)
 				}
 
 				if status == http.StatusOK {

@@ -21,7 +21,7 @@ import (
 // flagSite is a fixture with three nodes and a flags SDK. Its tests use a single flag, "ramp".
 type flagSite struct {
 	site
-	sdk *flags.Flags
+	sdk *flags.Set
 }
 
 func withFlags(t *testing.T, test func(w *flagSite, nodes []*server)) {
@@ -49,7 +49,7 @@ func withFlags(t *testing.T, test func(w *flagSite, nodes []*server)) {
 
 		host := c.net.Host(clientIPs[0])
 		dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }
-		test(&flagSite{site{c, t, &http.Transport{DialContext: dial, DisableKeepAlives: true}}, cl.Flags("default")}, c.list())
+		test(&flagSite{site{c, t, &http.Transport{DialContext: dial, DisableKeepAlives: true}}, cl.Flags().Set("default", nil)}, c.list())
 	})
 }
 
@@ -59,7 +59,12 @@ func (w *flagSite) put(jsonFields string) {
 	ctx, cancel := context.WithTimeout(w.t.Context(), maxWait)
 	defer cancel()
 
-	item, err := w.sdk.Put(ctx, &flags.PutRequest{Key: "ramp", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, ` + jsonFields + `}`})
+	var cfg flags.Config
+	if err := json.Unmarshal([]byte(`{"variants": {"on": true, "off": false}, `+jsonFields+`}`), &cfg); err != nil {
+		w.t.Fatal(err)
+	}
+
+	item, err := w.sdk.Put(ctx, "ramp", cfg, nil)
 	if err == nil {
 		err = w.sdk.WaitFor(ctx, item.Revision)
 	}

@@ -7,13 +7,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/holdfastdb/holdfast/api/apierror"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/client/flags"
-	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/queues"
-	"github.com/holdfastdb/holdfast/client/sessions"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // If two of the three nodes have full disks, the third becomes the leader, and must reject writes because its followers' disks are full.
@@ -31,7 +28,7 @@ func checkFullDiskBehavior(s *workerFixture, nodes []*server) {
 	must := func(_ any, err error) { t.Helper(); s.must(err) }
 	expectDiskFull := func(_ any, err error) {
 		t.Helper()
-		if r, ok := errors.AsType[*conn.RejectedError](err); !ok || r.Reason != "DISK_FULL" || !errors.Is(err, client.ErrExhausted) {
+		if r, ok := errors.AsType[*apierror.Error](err); !ok || r.Reason != "DISK_FULL" || !errors.Is(err, client.ErrExhausted) {
 			t.Errorf("got %v, want ErrExhausted with the reason DISK_FULL", err)
 		}
 	}
@@ -42,46 +39,44 @@ func checkFullDiskBehavior(s *workerFixture, nodes []*server) {
 		time.Sleep(10 * time.Second)
 	}
 	countAuditRecords := func() (n int) {
-		for record, err := range c.Audit().Records(ctx, &audit.Filter{}) {
+		for record, err := range c.Audit().List(ctx, nil) {
 			must(record, err)
 			n++
 		}
 		return n
 	}
-	user := sessions.Login{UserID: "alice"}
-	newLink := &links.CreateRequest{LongUrl: "https://example.com/"}
-	login, err := c.Sessions().Create(ctx, user)
+	login, err := c.Sessions().Create(ctx, "alice", nil)
 	s.must(err)
-	link, err := c.Links().Create(ctx, newLink)
+	link, err := c.Links().Create(ctx, "https://example.com/", nil)
 	s.must(err)
-	must(c.Flags("shop").Put(ctx, &flags.PutRequest{Key: "f", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))
+	must(c.Flags().Set("shop", nil).Put(ctx, "f", flags.Boolean(true), nil))
 	s.fill("q", 20)
 	purged := s.fill("purged", 20)
 
 	fill(true)
-	expectDiskFull(c.Sessions().Create(ctx, user))
-	expectDiskFull(c.Links().Create(ctx, newLink))
-	if v, err := c.Sessions().Validate(ctx, login.Token); err != nil || !v.Valid {
+	expectDiskFull(c.Sessions().Create(ctx, "alice", nil))
+	expectDiskFull(c.Links().Create(ctx, "https://example.com/", nil))
+	if v, err := c.Sessions().Validate(ctx, login.Token, nil); err != nil || !v.Valid {
 		t.Errorf("got %+v and %v, want a valid session", v, err)
 	}
-	must(c.Sessions().Logout(ctx, login.Token))
-	must(c.Sessions().RevokeUser(ctx, user.UserID))
-	must(c.Sessions().EraseUser(ctx, user.UserID))
-	must(c.Links().Delete(ctx, &links.DeleteRequest{ShortCode: link.ShortCode}))
-	must(c.Links().EraseUser(ctx, user.UserID))
-	s.must(c.Queues().DeleteTask(ctx, purged))
+	must(c.Sessions().Logout(ctx, login.Token, nil))
+	must(c.Sessions().RevokeUser(ctx, "alice", nil))
+	must(c.Sessions().EraseUser(ctx, "alice"))
+	s.must(c.Links().Delete(ctx, link.ShortCode, nil))
+	must(c.Links().EraseUser(ctx, "alice"))
+	s.must(c.Queues().Delete(ctx, purged))
 	before := countAuditRecords()
-	must(c.Flags("shop").Kill(ctx, &flags.KillRequest{Key: "f", Variant: "off"}))
+	must(c.Flags().Set("shop", nil).Kill(ctx, "f", &flags.KillOptions{Variant: "off"}))
 	if countAuditRecords() <= before {
 		t.Error("Flags.Kill wrote no audit record")
 	}
-	tasks, err := c.Queues().Lease(ctx, queues.LeaseRequest{Queue: "q", Max: 20})
+	tasks, err := c.Queues().Lease(ctx, "q", &queues.LeaseOptions{Max: 20})
 	if len(tasks) != 20 {
 		t.Fatalf("leased %d tasks (%v), want 20", len(tasks), err)
 	}
 	var calls sync.WaitGroup // concurrent calls share frames
 	for _, task := range tasks {
-		calls.Go(func() { expectDiskFull(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "q"})) })
+		calls.Go(func() { expectDiskFull(c.Queues().Enqueue(ctx, "q", "", nil, nil)) })
 		calls.Go(func() {
 			if _, err := c.Queues().Complete(ctx, task); err != nil {
 				t.Error(err)
@@ -91,7 +86,7 @@ func checkFullDiskBehavior(s *workerFixture, nodes []*server) {
 	calls.Wait()
 
 	fill(false)
-	must(c.Sessions().Create(ctx, user))
-	must(c.Links().Create(ctx, newLink))
+	must(c.Sessions().Create(ctx, "alice", nil))
+	must(c.Links().Create(ctx, "https://example.com/", nil))
 	s.fill("q", 1)
 }

@@ -17,7 +17,6 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
-	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -256,7 +255,7 @@ func TestExpensiveReadFailsOverFromPartitionedNode(t *testing.T) {
 					ctx, cancel := context.WithTimeout(o.t.Context(), readTimeout)
 					defer cancel()
 
-					for _, err := range o.sdk.Counters().List(ctx, "") {
+					for _, err := range o.sdk.Counters().List(ctx, nil) {
 						o.must(err)
 					}
 				})
@@ -278,7 +277,7 @@ func TestSlowWriteFailsOverFromNodeWithStalledDisk(t *testing.T) {
 		defer resume()
 
 		document := `{"flags": {"beta": {"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}}}`
-		_, err := o.sdk.Flags("shop").Apply(o.t.Context(), &flags.ApplyRequest{Document: document})
+		_, err := o.sdk.Flags().Set("shop", nil).Apply(o.t.Context(), document, nil)
 		o.must(err)
 	})
 }
@@ -324,7 +323,7 @@ func TestWriteThatWaitsForSilentNodeIsNotPreemptedByItsHedges(t *testing.T) {
 		o.net.Cut(link)
 		defer o.net.Heal(link)
 
-		o.must(o.sdk.Suggest("shop").PutRule(o.t.Context(), &suggest.Rule{Name: "spam", Action: suggest.Ban, Words: []string{"spam"}}))
+		o.ok(o.sdk.Suggest().Index("shop").PutRule(o.t.Context(), "spam", suggest.RuleConfig{Action: suggest.Ban, Words: []string{"spam"}}))
 	})
 }
 

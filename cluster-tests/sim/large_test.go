@@ -7,7 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
@@ -22,7 +21,7 @@ func largePayload(n int) []byte {
 func (o *operator) enqueueLarge(ids []string, tasks int) []string {
 	o.t.Helper()
 	for range tasks {
-		id, err := o.sdk.Queues().Enqueue(o.t.Context(), queues.NewTask{Queue: "large", Payload: largePayload(len(ids))})
+		id, err := o.sdk.Queues().Enqueue(o.t.Context(), "large", "", largePayload(len(ids)), nil)
 		o.must(err)
 		ids = append(ids, id)
 	}
@@ -83,7 +82,7 @@ func TestLargeTasksSurvivePowerCutsOfAllNodes(t *testing.T) {
 				}
 
 				for n, id := range ids {
-					task, err := o.sdk.Queues().Task(o.t.Context(), id)
+					task, err := o.sdk.Queues().Get(o.t.Context(), id)
 					if err != nil || !bytes.Equal(task.Payload, largePayload(n)) {
 						t.Fatalf("task %d is lost or has another payload: %v", n, err)
 					}

@@ -18,7 +18,7 @@ func (o *operator) writeFor(d time.Duration, afterRound func()) {
 	o.t.Helper()
 	for begin := time.Now(); time.Since(begin) < d; time.Sleep(500 * time.Millisecond) {
 		for i := range 4 * o.opts.Shards {
-			o.ok(o.sdk.Counters().Add(o.t.Context(), fmt.Sprint("busy", i), 1))
+			o.ok(o.sdk.Counters().Add(o.t.Context(), fmt.Sprint("busy", i), 1, nil))
 		}
 		afterRound()
 	}
@@ -120,7 +120,7 @@ func (o *operator) slowestWrite() time.Duration {
 	var writes sync.WaitGroup
 	for i := range 8 * o.opts.Shards {
 		writes.Go(func() {
-			if _, err := o.sdk.Counters().Add(o.t.Context(), fmt.Sprint("busy", i), 1); err != nil {
+			if _, err := o.sdk.Counters().Add(o.t.Context(), fmt.Sprint("busy", i), 1, nil); err != nil {
 				o.t.Error(err)
 			}
 		})
@@ -198,7 +198,7 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 			const keys = 60
 			for i := range 2 * keys { // the first pass over the keys only opens the connections, and is not measured
 				begin := time.Now()
-				o.ok(sdk.Counters().Add(ctx, fmt.Sprint("k", i%keys), 1))
+				o.ok(sdk.Counters().Add(ctx, fmt.Sprint("k", i%keys), 1, nil))
 				written := time.Now()
 				o.ok(sdk.Counters().Get(ctx, fmt.Sprint("k", i%keys)))
 				if i >= keys {
@@ -233,11 +233,11 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 		}{{"its process is killed", func() { all[0].kill() }}, {"it is cut off", func() { all[0].powerCut(0) }}} {
 			failure.do()
 			begin := time.Now()
-			o.ok(remoteSDK.Counters().Add(ctx, "k0", 1))
+			o.ok(remoteSDK.Counters().Add(ctx, "k0", 1, nil))
 			t.Logf("the leaders' zone fails, and %s: a write from another zone takes %v", failure.how, time.Since(begin).Round(10*time.Millisecond))
 			all[0].start()
 			o.await("zone a leads all groups again", func() bool { return o.groupsLed(all[0]) == 4 })
-			o.ok(remoteSDK.Counters().Add(ctx, "k0", 1))
+			o.ok(remoteSDK.Counters().Add(ctx, "k0", 1, nil))
 		}
 	})
 }

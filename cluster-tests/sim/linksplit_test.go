@@ -27,9 +27,9 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 		for i := range created {
 			writers.Go(func() {
 				for ; !stop.Load(); time.Sleep(5 * time.Millisecond) {
-					l, err := sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: oldTarget, UserId: "alice"})
+					l, err := sdk.Links().Create(ctx, oldTarget, &links.CreateOptions{UserID: "alice"})
 					if err == nil && i%2 == 0 {
-						l, err = sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: l.ShortCode, Alias: new(fmt.Sprint("new-", l.ShortCode))})
+						l, err = sdk.Links().Update(ctx, l.ShortCode, &links.UpdateOptions{Alias: fmt.Sprint("new-", l.ShortCode)})
 					}
 
 					if err != nil {
@@ -55,21 +55,23 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 		writers.Wait()
 
 		var got []string
-		for l, err := range sdk.Links().Search(ctx, &links.SearchRequest{UserId: "alice"}) {
-			if got = append(got, l.GetShortCode()); err != nil {
+		for l, err := range sdk.Links().List(ctx, &links.ListOptions{UserID: "alice"}) {
+			if err != nil {
 				t.Error(err)
+				break
 			}
+			got = append(got, l.ShortCode)
 		}
 		want := slices.Sorted(slices.Values(slices.Concat(created...)))
 		if slices.Sort(got); len(want) == 0 || !slices.Equal(got, want) {
-			t.Errorf("Search returned %d links, which differ from the %d links that were created", len(got), len(want))
+			t.Errorf("List returned %d links, which differ from the %d links that were created", len(got), len(want))
 		}
 		if n, err := sdk.Links().EraseUser(ctx, "alice"); err != nil || n != len(want) {
 			t.Errorf("erased %d links with error %v, want %d", n, err, len(want))
 		}
 		time.Sleep(staleBound)
-		if l, err := sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: "docs"}); err != nil || l.Clicks != 21 {
-			t.Errorf("got %d clicks with error %v, want 21", l.GetClicks(), err)
+		if l, err := sdk.Links().Get(ctx, "docs", nil); err != nil || l.Clicks != 21 {
+			t.Errorf("got %+v with error %v, want 21 clicks", l, err)
 		}
 	})
 }

@@ -20,10 +20,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-func (s *workerFixture) putInboxTemplate() *notifications.Notifications {
+func (s *workerFixture) putInboxTemplate() *notifications.Service {
 	api := s.consumer.Notifications()
-	_, err := api.PutTemplate(s.t.Context(), &notifications.Template{
-		TemplateId: "note", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}},
+	_, err := api.PutTemplate(s.t.Context(), "note", notifications.TemplateConfig{
+		Channels: []notifications.Channel{notifications.InApp}, Content: []notifications.Content{{Body: "Hello"}},
 	})
 	s.must(err)
 	return api
@@ -46,7 +46,7 @@ func TestFrequencyCapHoldsAcrossNodesAndLeaderKill(t *testing.T) {
 	withWorker(t, 3, func(s *workerFixture) {
 		ctx := s.t.Context()
 		api := s.putInboxTemplate()
-		s.must(api.PutPreferences(ctx, "ann", &notifications.Preference{Category: "*", Channel: "*", Settings: &notifications.Settings{FrequencyCap: 3}}))
+		s.must(api.PutPreferences(ctx, "ann", notifications.Preference{Category: "*", Channel: "*", FrequencyCap: 3}))
 
 		var sending sync.WaitGroup
 		for i := range 50 {
@@ -59,7 +59,8 @@ func TestFrequencyCapHoldsAcrossNodesAndLeaderKill(t *testing.T) {
 				time.Sleep(time.Duration(i) * 2 * time.Millisecond)
 
 				// Every other call has an idempotency key, so the SDK sends it to the node that it dialed instead of to the leader.
-				if _, err := sdk.Notifications().Send(ctx, notifications.Message{Template: "note", Key: []string{"", fmt.Sprint(i)}[i%2]}, "ann"); err != nil {
+				opts := &notifications.SendOptions{Key: []string{"", fmt.Sprint(i)}[i%2]}
+				if _, err := sdk.Notifications().Send(ctx, "note", []string{"ann"}, opts); err != nil {
 					s.t.Error(err)
 				}
 			})
@@ -70,14 +71,14 @@ func TestFrequencyCapHoldsAcrossNodesAndLeaderKill(t *testing.T) {
 		time.Sleep(5 * time.Second)
 
 		got := make(map[string]int)
-		for n, err := range api.Log(ctx, "ann") {
+		for n, err := range api.ListLog(ctx, "ann") {
 			s.must(err)
-			got[n.Deliveries[0].State+" "+n.Deliveries[0].Reason]++
+			got[string(n.Deliveries[0].State)+" "+n.Deliveries[0].Reason]++
 		}
 
-		inbox, err := api.Inbox(ctx, "ann", "")
-		if want := map[string]int{"delivered ": 3, "skipped capped": 47}; err != nil || !maps.Equal(got, want) || len(inbox.Items) != 3 {
-			s.t.Errorf("got %v, the inbox {%v} and %v, want %v and three items", got, inbox, err, want)
+		inbox, err := client.Collect(api.ListInbox(ctx, "ann"))
+		if want := map[string]int{"delivered ": 3, "skipped capped": 47}; err != nil || !maps.Equal(got, want) || len(inbox) != 3 {
+			s.t.Errorf("got %v, %d items and %v, want %v and three items", got, len(inbox), err, want)
 		}
 	})
 }
@@ -99,21 +100,21 @@ func TestBulkSendReachesEachUserOnceAcrossLeaderKillAndSplit(t *testing.T) {
 			s.must(all.Wait())
 		}
 
-		eachUser(func(user string) error { return api.PutProfile(ctx, &notifications.Profile{UserId: user}) })
-		job, err := api.SendToAll(ctx, notifications.Message{Template: "note"})
+		eachUser(func(user string) error { return errorOf(api.PutProfile(ctx, user, notifications.ProfileConfig{})) })
+		job, err := api.SendToAll(ctx, "note", nil)
 		s.must(err)
 
-		status := func() *notifications.Status {
-			status, err := api.Status(ctx, job.JobId)
+		status := func() *notifications.Job {
+			status, err := api.GetJob(ctx, job.JobID)
 			s.must(err)
 			return status
 		}
 
-		for status().TotalRecipients == 0 {
+		for status().Recipients == 0 {
 			time.Sleep(time.Millisecond)
 		}
 
-		recipientsBeforeFaults := status().TotalRecipients
+		recipientsBeforeFaults := status().Recipients
 		var splitting sync.WaitGroup
 		splitting.Go(func() { // split the first shard, which the bulk send is currently working through
 			if _, err := s.list()[0].running().Node.Split(ctx, 1, "test"); err != nil {
@@ -121,23 +122,23 @@ func TestBulkSendReachesEachUserOnceAcrossLeaderKillAndSplit(t *testing.T) {
 			}
 		})
 
-		id, _ := hex.DecodeString(job.JobId)
+		id, _ := hex.DecodeString(job.JobID)
 		s.killLeaderOf(keyInSlot(binary.BigEndian.Uint16(id)))
 		splitting.Wait()
 
-		for begin := time.Now(); status().Status != "completed" && time.Since(begin) < 10*time.Minute; {
+		for begin := time.Now(); status().State != notifications.JobCompleted && time.Since(begin) < 10*time.Minute; {
 			time.Sleep(time.Second)
 		}
 
 		shards := len(s.list()[0].running().Node.Topology().Shards)
-		if got := status(); int(got.TotalRecipients) != users || int(got.Deliveries[0].Delivered) != users || int(recipientsBeforeFaults) > users/2 || shards != 4 {
-			s.t.Errorf("got {%v} in %d shards, with %d recipients before the faults; want %d items in 4 shards", got, shards, recipientsBeforeFaults, users)
+		if got := status(); got.Recipients != users || got.Deliveries[0].Delivered != users || recipientsBeforeFaults > users/2 || shards != 4 {
+			s.t.Errorf("got %+v in %d shards, with %d recipients before the faults; want %d items in 4 shards", got, shards, recipientsBeforeFaults, users)
 		}
 
 		eachUser(func(user string) error {
-			inbox, err := api.Inbox(ctx, user, "")
-			if err == nil && len(inbox.Items) != 1 {
-				return fmt.Errorf("%s has %d items, want 1", user, len(inbox.Items))
+			inbox, err := client.Collect(api.ListInbox(ctx, user))
+			if err == nil && len(inbox) != 1 {
+				return fmt.Errorf("%s has %d items, want 1", user, len(inbox))
 			}
 			return err
 		})
@@ -158,7 +159,7 @@ func TestJobCanBeCancelledWhileAnyNodeIsCutOff(t *testing.T) {
 		api := s.putInboxTemplate()
 		o := &operator{Cluster: s.Cluster, t: s.t}
 		for _, isolated := range s.list() {
-			job, err := api.Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(time.Hour)}, "ann", "bob")
+			job, err := api.Send(ctx, "note", []string{"ann", "bob"}, &notifications.SendOptions{At: time.Now().Add(time.Hour)})
 			s.must(err)
 
 			// Connect the SDK through the node that is about to be isolated.
@@ -167,8 +168,8 @@ func TestJobCanBeCancelledWhileAnyNodeIsCutOff(t *testing.T) {
 			defer sdk.Close()
 
 			heal := o.isolate(isolated)
-			if status, err := sdk.Notifications().Cancel(ctx, job.JobId); status.GetStatus() != "cancelled" {
-				s.t.Errorf("without %s: got {%v} and %v, want a cancelled job", isolated.ip, status, err)
+			if status, err := sdk.Notifications().CancelJob(ctx, job.JobID); err != nil || status.State != notifications.JobCancelled {
+				s.t.Errorf("without %s: got %+v and %v, want a cancelled job", isolated.ip, status, err)
 			}
 
 			heal()

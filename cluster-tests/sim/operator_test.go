@@ -16,9 +16,6 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
-	"github.com/holdfastdb/holdfast/client/links"
-	"github.com/holdfastdb/holdfast/client/queues"
-	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 )
 
@@ -135,18 +132,17 @@ func (o *operator) writeEveryType() error {
 		o.writes++
 		key := fmt.Sprint("k", o.writes)
 		collect(o.check(ctx, key))
-		collect(o.sdk.Sessions().Create(ctx, sessions.Login{UserID: key}))
-		collect(o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/" + key}))
-		collect(o.sdk.Queues().Enqueue(ctx, queues.NewTask{Queue: key}))
+		collect(o.sdk.Sessions().Create(ctx, key, nil))
+		collect(o.sdk.Links().Create(ctx, "https://example.com/"+key, nil))
+		collect(o.sdk.Queues().Enqueue(ctx, key, "", nil, nil))
 
-		collect(o.sdk.Counters().Add(ctx, key, 1))
+		collect(o.sdk.Counters().Add(ctx, key, 1, nil))
 		if err := errors.Join(errs...); err != nil {
 			return err
 		}
 	}
 
-	definition := `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`
-	_, err := o.sdk.Flags("shop").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("k", o.writes), Definition: definition})
+	_, err := o.sdk.Flags().Set("shop", nil).Put(ctx, fmt.Sprint("k", o.writes), flags.Boolean(true), nil)
 	return err
 }
 

@@ -64,9 +64,9 @@ func TestLeaseCompletionAndExpiryAreMutuallyExclusive(t *testing.T) {
 		q := cl.Queues()
 		all := make([]queues.NewTask, total)
 		for i := range all {
-			all[i].MaxAttempts = 1000
+			all[i].Options.MaxAttempts = 1000
 			// Workers stop when they find nothing for three seconds, so a task whose lease expires must be ready again at once.
-			all[i].Backoff = &queues.Backoff{Initial: -1}
+			all[i].Options.Backoff = &queues.Backoff{Initial: new(time.Duration(0))}
 		}
 
 		if _, err := q.EnqueueBatch(ctx, "q", all); err != nil {
@@ -100,7 +100,7 @@ func TestLeaseCompletionAndExpiryAreMutuallyExclusive(t *testing.T) {
 			rng := c.random()
 			working.Go(func() {
 				for idle := 0; idle < 3 && !t.Failed(); idle++ {
-					got, err := q.Lease(ctx, queues.LeaseRequest{Queue: "q", Max: batch, Duration: time.Second})
+					got, err := q.Lease(ctx, "q", &queues.LeaseOptions{Max: batch, Duration: time.Second})
 					if err != nil {
 						t.Error(err)
 					}

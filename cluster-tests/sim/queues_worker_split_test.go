@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
@@ -30,17 +31,17 @@ func (s *workerFixture) moveQueue() {
 func TestWorkerKeepsItsLeasesAndRunsEachTaskOnceAcrossSplits(t *testing.T) {
 	withWorker(t, 3, func(s *workerFixture) {
 		var runs atomic.Int64
-		s.run(s.worker(queues.WorkerConfig{Lease: 6 * time.Second}, func(ctx context.Context, task *queues.Task) error {
+		s.run(s.worker(queues.WorkerOptions{Lease: 6 * time.Second}, func(ctx context.Context, task *queues.Task) error {
 			if runs.Add(1); task.Type == "long" {
 				return sleep.For(ctx, 15*time.Second)
 			}
 			return sleep.For(ctx, 50*time.Millisecond)
 		}))
 
-		long := s.enqueue(queues.NewTask{Queue: "q", Type: "long"})
+		long := s.enqueue("q", "long", nil, nil)
 		time.Sleep(time.Second)
 		s.moveQueue() // while the worker is waiting for new tasks
-		s.expect(s.enqueue(queues.NewTask{Queue: "q"}), queues.Completed, 1, 3*time.Second)
+		s.expect(s.enqueue("q", "", nil, nil), queues.Completed, 1, 3*time.Second)
 
 		last := s.fill("q", 300)
 		s.moveQueue() // while the worker is processing the backlog
@@ -58,20 +59,20 @@ func TestWaitCallScheduleAndJobSurviveSplit(t *testing.T) {
 		ctx, cancel := context.WithTimeout(s.t.Context(), 40*time.Second)
 		defer cancel()
 
-		_, err := s.producer.PutSchedule(ctx, queues.NewSchedule{Name: "q", Cron: "@every 20s", Task: queues.NewTask{Queue: "q", Type: "tick"}})
+		_, err := s.producer.PutSchedule(ctx, "q", queues.ScheduleConfig{Cron: "@every 20s", Task: queues.NewTask{Queue: "q", Type: "tick"}}, nil)
 		s.must(err)
 		woken := make(chan error, 1)
 		go func() {
-			woken <- s.consumer.Queues().Wait(ctx, queues.LeaseRequest{Queue: "q", Types: []string{"tick"}})
+			woken <- s.consumer.Queues().Wait(ctx, "q", &queues.LeaseOptions{Types: []string{"tick"}})
 		}()
 
 		s.fill("q", 5000)
-		_, err = s.producer.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: "q", All: true}, 0)
+		_, err = s.producer.StartJob(ctx, &queuespb.JobRequest{Queue: "q", Action: "delete", All: true})
 		s.must(err)
 		s.moveQueue()
 
 		s.must(<-woken)
-		if n, err := s.producer.Count(ctx, queues.Filter{Queue: "q"}); n != 1 {
+		if n, err := s.producer.Count(ctx, "q", nil); n != 1 {
 			s.t.Errorf("got %d tasks, %v; want only the scheduled one", n, err)
 		}
 	})

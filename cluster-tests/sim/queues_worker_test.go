@@ -26,7 +26,7 @@ import (
 type workerFixture struct {
 	*Cluster
 	t        *testing.T
-	producer *queues.Queues
+	producer *queues.Service
 	consumer *client.Client
 }
 
@@ -60,9 +60,9 @@ func (s *workerFixture) must(err error) {
 	}
 }
 
-func (s *workerFixture) enqueue(t queues.NewTask) string {
+func (s *workerFixture) enqueue(queue, taskType string, payload []byte, opts *queues.EnqueueOptions) string {
 	s.t.Helper()
-	id, err := s.producer.Enqueue(s.t.Context(), t)
+	id, err := s.producer.Enqueue(s.t.Context(), queue, taskType, payload, opts)
 	s.must(err)
 	return id
 }
@@ -75,14 +75,14 @@ func (s *workerFixture) fill(queue string, n int) string {
 	return results[n-1].ID
 }
 
-// worker returns a worker, by default for the queue "q".
-func (s *workerFixture) worker(cfg queues.WorkerConfig, h queues.Handler) *queues.Worker {
-	if cfg.Queues == nil {
-		cfg.Queues = []string{"q"}
-	}
+// worker returns a worker for the queue "q".
+func (s *workerFixture) worker(opts queues.WorkerOptions, h queues.Handler) *queues.Worker {
+	return s.workerFor([]string{"q"}, opts, h)
+}
 
-	cfg.Logger = slog.New(slog.DiscardHandler)
-	w := s.consumer.Queues().NewWorker(cfg)
+func (s *workerFixture) workerFor(names []string, opts queues.WorkerOptions, h queues.Handler) *queues.Worker {
+	opts.Logger = slog.New(slog.DiscardHandler)
+	w := s.consumer.Queues().NewWorker(names, &opts)
 	w.HandleDefault(h)
 	return w
 }
@@ -106,7 +106,7 @@ func (s *workerFixture) run(w *queues.Worker) (stop func() error) {
 func (s *workerFixture) expect(id string, state queues.State, attempt int, within time.Duration) *queues.Task {
 	s.t.Helper()
 	for deadline := time.Now().Add(within); ; time.Sleep(100 * time.Millisecond) {
-		task, err := s.producer.Task(s.t.Context(), id)
+		task, err := s.producer.Get(s.t.Context(), id)
 		s.must(err)
 		if task.State == state && task.Attempt == attempt {
 			return task
@@ -152,6 +152,7 @@ func (s *workerFixture) blockingHandler() (h queues.Handler, expectCause func(er
 
 func TestWorkerMapsHandlerOutcomeToTaskState(t *testing.T) {
 	errHandler := errors.New("broken")
+	badFollowUps := []queues.NewTask{{Options: queues.EnqueueOptions{Priority: 11}}}
 	cases := map[string]struct {
 		do      func(*queues.Task) error
 		state   queues.State
@@ -171,18 +172,17 @@ func TestWorkerMapsHandlerOutcomeToTaskState(t *testing.T) {
 		"endless delay": {func(*queues.Task) error { return queues.Postpone(1<<63 - 1) }, queues.Retrying, 1, "delay was rejected"},
 		"full result":   {func(t *queues.Task) error { t.Result = make([]byte, 200_000); return nil }, queues.Completed, 1, ""},
 		"large result":  {func(t *queues.Task) error { t.Result = make([]byte, 1<<20); return nil }, queues.Dead, 1, "at most 200000"},
-		"bad follow-up": {func(t *queues.Task) error { t.FollowUps = []queues.NewTask{{Priority: 11}}; return nil }, queues.Dead, 1, "priority"},
+		"bad follow-up": {func(t *queues.Task) error { t.FollowUps = badFollowUps; return nil }, queues.Dead, 1, "priority"},
 	}
 
 	withWorker(t, 1, func(s *workerFixture) {
-		s.run(s.worker(queues.WorkerConfig{Concurrency: 1}, func(_ context.Context, t *queues.Task) error {
+		s.run(s.worker(queues.WorkerOptions{Concurrency: 1}, func(_ context.Context, t *queues.Task) error {
 			return cases[string(t.Payload)].do(t)
 		}))
 
 		for name, want := range cases {
-			id := s.enqueue(queues.NewTask{
-				Queue: "q", Type: strings.ReplaceAll(name, " ", "-"), Payload: []byte(name), MaxAttempts: 3, Backoff: &queues.Backoff{Initial: time.Hour},
-			})
+			opts := &queues.EnqueueOptions{MaxAttempts: 3, Backoff: &queues.Backoff{Initial: new(time.Hour)}}
+			id := s.enqueue("q", strings.ReplaceAll(name, " ", "-"), []byte(name), opts)
 			if got := s.expect(id, want.state, want.attempt, time.Second).Error; !strings.Contains(got, want.text) {
 				s.t.Errorf("%s: got the error %.200q, want one with %q", name, got, want.text)
 			}
@@ -192,7 +192,7 @@ func TestWorkerMapsHandlerOutcomeToTaskState(t *testing.T) {
 
 func TestWorkerRoutesByTypeThroughMiddleware(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
-		w := s.worker(queues.WorkerConfig{}, nil)
+		w := s.worker(queues.WorkerOptions{}, nil)
 		for _, mark := range []byte("12") {
 			w.Use(func(next queues.Handler) queues.Handler {
 				return func(ctx context.Context, t *queues.Task) error {
@@ -207,30 +207,30 @@ func TestWorkerRoutesByTypeThroughMiddleware(t *testing.T) {
 			return nil
 		}))
 
-		other := s.enqueue(queues.NewTask{Queue: "q", Type: "other"})
+		other := s.enqueue("q", "other", nil, nil)
 		s.run(w)
 
-		id := s.enqueue(queues.NewTask{Queue: "q", Type: "echo", Payload: []byte(`"3"`)})
+		id := s.enqueue("q", "echo", []byte(`"3"`), nil)
 		if got := s.expect(id, queues.Completed, 1, time.Second).Result; string(got) != "123" {
 			s.t.Errorf("got the result %q, want 123", got)
 		}
 
-		s.expect(s.enqueue(queues.NewTask{Queue: "q", Type: "echo", Payload: []byte("{")}), queues.Dead, 1, time.Second)
+		s.expect(s.enqueue("q", "echo", []byte("{"), nil), queues.Dead, 1, time.Second)
 		s.expect(other, queues.Ready, 0, 0)
 	})
 }
 
 func TestWorkerPassesTraceToFollowUps(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
-		s.run(s.worker(queues.WorkerConfig{}, func(_ context.Context, t *queues.Task) error {
+		s.run(s.worker(queues.WorkerOptions{}, func(_ context.Context, t *queues.Task) error {
 			t.FollowUps = []queues.NewTask{{Queue: "next"}}
 			return nil
 		}))
 
-		s.enqueue(queues.NewTask{Queue: "q", TraceContext: map[string]string{"traceparent": "x"}})
+		s.enqueue("q", "", nil, &queues.EnqueueOptions{TraceContext: map[string]string{"traceparent": "x"}})
 		time.Sleep(2 * time.Second)
 
-		tasks, err := s.producer.Lease(s.t.Context(), queues.LeaseRequest{Queue: "next", Max: 2})
+		tasks, err := s.producer.Lease(s.t.Context(), "next", &queues.LeaseOptions{Max: 2})
 		if len(tasks) != 1 || tasks[0].TraceContext["traceparent"] != "x" {
 			s.t.Errorf("got %+v, %v, want one task with the trace", tasks, err)
 		}
@@ -241,8 +241,8 @@ func TestWorkersSharePeriodicTask(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		var runs atomic.Int32
 		for range 3 {
-			cfg := queues.WorkerConfig{Schedules: []queues.NewSchedule{{Name: "tick", Cron: "@every 5s"}}}
-			s.run(s.worker(cfg, func(context.Context, *queues.Task) error { runs.Add(1); return nil }))
+			opts := queues.WorkerOptions{Schedules: map[string]queues.ScheduleConfig{"tick": {Cron: "@every 5s"}}}
+			s.run(s.worker(opts, func(context.Context, *queues.Task) error { runs.Add(1); return nil }))
 		}
 
 		time.Sleep(16 * time.Second)
@@ -258,7 +258,7 @@ func TestWorkerRespectsConcurrencyLimit(t *testing.T) {
 		s.fill("b", 2)
 
 		var started atomic.Int32
-		s.run(s.worker(queues.WorkerConfig{Queues: []string{"empty", "a", "b"}, Concurrency: 7}, func(ctx context.Context, _ *queues.Task) error {
+		s.run(s.workerFor([]string{"empty", "a", "b"}, queues.WorkerOptions{Concurrency: 7}, func(ctx context.Context, _ *queues.Task) error {
 			started.Add(1)
 			return sleep.For(ctx, 2*time.Second)
 		}))
@@ -279,8 +279,8 @@ func TestWorkerServesQueuesRoundRobinOrInStrictOrder(t *testing.T) {
 			s.fill("b", 3)
 			s.fill("a", 3)
 			got := ""
-			cfg := queues.WorkerConfig{Queues: []string{"a", "b"}, Concurrency: 1, StrictOrder: strict}
-			stop := s.run(s.worker(cfg, func(_ context.Context, t *queues.Task) error { got += t.Queue; return nil }))
+			opts := queues.WorkerOptions{Concurrency: 1, StrictOrder: strict}
+			stop := s.run(s.workerFor([]string{"a", "b"}, opts, func(_ context.Context, t *queues.Task) error { got += t.Queue; return nil }))
 			time.Sleep(time.Second)
 
 			s.must(stop())
@@ -293,32 +293,32 @@ func TestWorkerServesQueuesRoundRobinOrInStrictOrder(t *testing.T) {
 
 func TestWorkerServesMoreQueuesThanConnectionHasStreams(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
-		var cfg queues.WorkerConfig
+		var names []string
 		for i := range 270 {
-			cfg.Queues = append(cfg.Queues, fmt.Sprint("q", i))
+			names = append(names, fmt.Sprint("q", i))
 		}
 
 		var runs atomic.Int32
-		s.run(s.worker(cfg, func(context.Context, *queues.Task) error { runs.Add(1); return nil }))
+		s.run(s.workerFor(names, queues.WorkerOptions{}, func(context.Context, *queues.Task) error { runs.Add(1); return nil }))
 		time.Sleep(time.Second)
 
-		_, err := s.consumer.Queues().Queue(s.t.Context(), "q0") // needs a stream
+		_, err := s.consumer.Queues().GetQueue(s.t.Context(), "q0") // needs a stream
 		s.must(err)
 
-		for _, name := range cfg.Queues {
+		for _, name := range names {
 			s.fill(name, 1)
 		}
 
 		time.Sleep(3 * time.Second)
-		if got := int(runs.Load()); got != len(cfg.Queues) {
-			s.t.Errorf("got %d runs, want %d", got, len(cfg.Queues))
+		if got := int(runs.Load()); got != len(names) {
+			s.t.Errorf("got %d runs, want %d", got, len(names))
 		}
 	})
 }
 
 func TestWorkerKeepsLeaseOfLongTask(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
-		s.run(s.worker(queues.WorkerConfig{Lease: time.Second}, sleepingHandler(5*time.Second)))
+		s.run(s.worker(queues.WorkerOptions{Lease: time.Second}, sleepingHandler(5*time.Second)))
 		s.expect(s.fill("q", 1), queues.Completed, 1, 6*time.Second)
 	})
 }
@@ -326,9 +326,9 @@ func TestWorkerKeepsLeaseOfLongTask(t *testing.T) {
 func TestWorkerStopsCancelledTaskAndFreesItsGroup(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		h, expectCause := s.blockingHandler()
-		s.run(s.worker(queues.WorkerConfig{Lease: 9 * time.Second, StopTimeout: -1}, h))
-		first := s.enqueue(queues.NewTask{Queue: "q", Group: "g"})
-		second := s.enqueue(queues.NewTask{Queue: "q", Group: "g"})
+		s.run(s.worker(queues.WorkerOptions{Lease: 9 * time.Second, StopTimeout: new(time.Duration(0))}, h))
+		first := s.enqueue("q", "", nil, &queues.EnqueueOptions{Group: "g"})
+		second := s.enqueue("q", "", nil, &queues.EnqueueOptions{Group: "g"})
 		s.expect(first, queues.Running, 1, time.Second)
 
 		_, err := s.producer.Cancel(s.t.Context(), first)
@@ -341,8 +341,8 @@ func TestWorkerStopsCancelledTaskAndFreesItsGroup(t *testing.T) {
 func TestWorkerReportsTimeoutAsFailure(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		h, expectCause := s.blockingHandler()
-		s.run(s.worker(queues.WorkerConfig{Lease: time.Second}, h))
-		id := s.enqueue(queues.NewTask{Queue: "q", Timeout: 3 * time.Second, Backoff: &queues.Backoff{Initial: time.Hour}})
+		s.run(s.worker(queues.WorkerOptions{Lease: time.Second}, h))
+		id := s.enqueue("q", "", nil, &queues.EnqueueOptions{Timeout: 3 * time.Second, Backoff: &queues.Backoff{Initial: new(time.Hour)}})
 		s.expect(id, queues.Retrying, 1, 4*time.Second)
 		expectCause(context.DeadlineExceeded)
 	})
@@ -351,11 +351,11 @@ func TestWorkerReportsTimeoutAsFailure(t *testing.T) {
 func TestWorkerStopsHandlerBeforeOthersCanLeaseItsTask(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		h, expectCause := s.blockingHandler()
-		s.run(s.worker(queues.WorkerConfig{Lease: 3 * time.Second}, h))
+		s.run(s.worker(queues.WorkerOptions{Lease: 3 * time.Second}, h))
 		s.fill("q", 1)
 		time.Sleep(1500 * time.Millisecond)
 		s.disconnect(s.leaderOf("q"))
-		s.must(s.producer.Wait(s.t.Context(), queues.LeaseRequest{Queue: "q"}))
+		s.must(s.producer.Wait(s.t.Context(), "q", nil))
 		expectCause(queues.ErrLeaseLost)
 	})
 }
@@ -363,11 +363,11 @@ func TestWorkerStopsHandlerBeforeOthersCanLeaseItsTask(t *testing.T) {
 func TestWorkerStopFinishesOrReleasesTasks(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		h, expectCause := s.blockingHandler()
-		w := s.worker(queues.WorkerConfig{Lease: time.Second, StopTimeout: 5 * time.Second}, h)
+		w := s.worker(queues.WorkerOptions{Lease: time.Second, StopTimeout: new(5 * time.Second)}, h)
 		w.Handle("short", sleepingHandler(4*time.Second))
 
 		long := s.fill("q", 1)
-		short := s.enqueue(queues.NewTask{Queue: "q", Type: "short"})
+		short := s.enqueue("q", "short", nil, nil)
 		stop := s.run(w)
 		time.Sleep(time.Second)
 		s.must(stop())
@@ -380,7 +380,7 @@ func TestWorkerStopFinishesOrReleasesTasks(t *testing.T) {
 func TestWorkerStopDoesNotWaitForStuckHandler(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		id := s.fill("q", 1)
-		stop := s.run(s.worker(queues.WorkerConfig{StopTimeout: -1}, func(context.Context, *queues.Task) error {
+		stop := s.run(s.worker(queues.WorkerOptions{StopTimeout: new(time.Duration(0))}, func(context.Context, *queues.Task) error {
 			<-s.t.Context().Done()
 			return nil
 		}))
@@ -396,11 +396,11 @@ func TestWorkerStopDoesNotWaitForStuckHandler(t *testing.T) {
 
 func TestWorkerReleasesLeaseThatArrivesDuringStop(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
-		id, err := s.consumer.Queues().Enqueue(s.t.Context(), queues.NewTask{Queue: "q"}) // also opens the stream
+		id, err := s.consumer.Queues().Enqueue(s.t.Context(), "q", "", nil, nil) // also opens the stream
 		s.must(err)
 		s.net.Cut(network.Link{From: s.leaderOf("q").ip, To: clientIPs[1]})
 
-		stop := s.run(s.worker(queues.WorkerConfig{}, sleepingHandler(0)))
+		stop := s.run(s.worker(queues.WorkerOptions{}, sleepingHandler(0)))
 		s.expect(id, queues.Running, 1, time.Second)
 		time.AfterFunc(time.Second, s.net.HealAll)
 		s.must(stop())
@@ -411,7 +411,7 @@ func TestWorkerReleasesLeaseThatArrivesDuringStop(t *testing.T) {
 func TestWorkerCompletesTaskAfterOutage(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		id := s.fill("q", 1)
-		s.run(s.worker(queues.WorkerConfig{Lease: time.Minute}, sleepingHandler(2*time.Second)))
+		s.run(s.worker(queues.WorkerOptions{Lease: time.Minute}, sleepingHandler(2*time.Second)))
 		time.Sleep(time.Second)
 
 		node := s.leaderOf("q")
@@ -438,7 +438,7 @@ func TestWorkerServesOtherQueuesWhileShardIsUnreachable(t *testing.T) {
 
 		s.fill("q", 100)
 		last := s.fill(other, 10)
-		s.run(s.worker(queues.WorkerConfig{Queues: []string{"q", other}, StrictOrder: true, Concurrency: 2}, sleepingHandler(200*time.Millisecond)))
+		s.run(s.workerFor([]string{"q", other}, queues.WorkerOptions{StrictOrder: true, Concurrency: 2}, sleepingHandler(200*time.Millisecond)))
 		time.Sleep(500 * time.Millisecond)
 		s.disconnect(s.leaderOf("q"))
 		s.expect(last, queues.Completed, 1, 3*time.Second)
@@ -448,7 +448,7 @@ func TestWorkerServesOtherQueuesWhileShardIsUnreachable(t *testing.T) {
 func TestWorkerFindsNewLeaderWhileIdle(t *testing.T) {
 	withWorker(t, 3, func(s *workerFixture) {
 		time.Sleep(10 * time.Second) // until leadership is balanced
-		s.run(s.worker(queues.WorkerConfig{}, sleepingHandler(0)))
+		s.run(s.worker(queues.WorkerOptions{}, sleepingHandler(0)))
 		time.Sleep(time.Second)
 		s.leaderOf("q").powerCut(100)
 		time.Sleep(3 * time.Second)
@@ -461,17 +461,23 @@ func TestWorkerReturnsErrorsThatRetriesCannotFix(t *testing.T) {
 		ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
 		defer cancel()
 
-		for _, cfg := range []queues.WorkerConfig{
-			{Queues: []string{}}, {Queues: []string{"q", ""}}, {Concurrency: -1}, {Lease: 30},
-			{Schedules: []queues.NewSchedule{{Name: "tick", Cron: "often"}}},
+		for _, names := range [][]string{{}, {"q", ""}} {
+			if err := s.workerFor(names, queues.WorkerOptions{}, sleepingHandler(0)).Run(ctx); !errors.Is(err, client.ErrInvalid) {
+				s.t.Errorf("queues %q: got %v, want ErrInvalid", names, err)
+			}
+		}
+
+		for _, opts := range []queues.WorkerOptions{
+			{Concurrency: -1}, {Lease: 30}, {StopTimeout: new(-time.Second)},
+			{Schedules: map[string]queues.ScheduleConfig{"tick": {Cron: "often"}}},
 		} {
-			if err := s.worker(cfg, sleepingHandler(0)).Run(ctx); !errors.Is(err, client.ErrInvalid) {
-				s.t.Errorf("%+v: got %v, want ErrInvalid", cfg, err)
+			if err := s.worker(opts, sleepingHandler(0)).Run(ctx); !errors.Is(err, client.ErrInvalid) {
+				s.t.Errorf("%+v: got %v, want ErrInvalid", opts, err)
 			}
 		}
 
 		time.AfterFunc(time.Second, func() { _ = s.consumer.Close() })
-		if err := s.worker(queues.WorkerConfig{}, sleepingHandler(0)).Run(ctx); !errors.Is(err, client.ErrClosed) {
+		if err := s.worker(queues.WorkerOptions{}, sleepingHandler(0)).Run(ctx); !errors.Is(err, client.ErrClosed) {
 			s.t.Errorf("got %v, want ErrClosed", err)
 		}
 	})
@@ -480,7 +486,7 @@ func TestWorkerReturnsErrorsThatRetriesCannotFix(t *testing.T) {
 func TestWorkerGivesHungTaskOnlyOneSlot(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
 		var started atomic.Int32
-		stop := s.run(s.worker(queues.WorkerConfig{Concurrency: 2}, func(_ context.Context, task *queues.Task) error {
+		stop := s.run(s.worker(queues.WorkerOptions{Concurrency: 2}, func(_ context.Context, task *queues.Task) error {
 			if task.Type == "hung" {
 				started.Add(1)
 				<-s.t.Context().Done()
@@ -488,14 +494,14 @@ func TestWorkerGivesHungTaskOnlyOneSlot(t *testing.T) {
 			return nil
 		}))
 
-		s.enqueue(queues.NewTask{Queue: "q", Type: "hung", Timeout: time.Second})
+		s.enqueue("q", "hung", nil, &queues.EnqueueOptions{Timeout: time.Second})
 		time.Sleep(2 * time.Minute)
-		s.expect(s.enqueue(queues.NewTask{Queue: "q"}), queues.Completed, 1, time.Second)
+		s.expect(s.enqueue("q", "", nil, nil), queues.Completed, 1, time.Second)
 		if n := started.Load(); n != 1 {
 			t.Errorf("the hung handler was started %d times, want once", n)
 		}
 
-		s.enqueue(queues.NewTask{Queue: "q", Type: "hung", Timeout: time.Second})
+		s.enqueue("q", "hung", nil, &queues.EnqueueOptions{Timeout: time.Second})
 		time.Sleep(2 * time.Minute)
 		if err := stop(); !strings.Contains(fmt.Sprint(err), "all its handlers ignore their context") {
 			t.Errorf("with all slots taken, Run returned %v", err)
@@ -505,8 +511,8 @@ func TestWorkerGivesHungTaskOnlyOneSlot(t *testing.T) {
 
 func TestWorkerCompletesTaskAfterOutageLongerThanLease(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
-		s.run(s.worker(queues.WorkerConfig{Lease: 5 * time.Second}, sleepingHandler(2*time.Second)))
-		id := s.enqueue(queues.NewTask{Queue: "q", MaxAttempts: 1})
+		s.run(s.worker(queues.WorkerOptions{Lease: 5 * time.Second}, sleepingHandler(2*time.Second)))
+		id := s.enqueue("q", "", nil, &queues.EnqueueOptions{MaxAttempts: 1})
 		s.expect(id, queues.Running, 1, time.Second)
 
 		node := s.leaderOf("q")
@@ -519,11 +525,11 @@ func TestWorkerCompletesTaskAfterOutageLongerThanLease(t *testing.T) {
 
 func TestWorkerDoesNotTakeOverScheduleOfAnotherQueue(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
-		cleanup := []queues.NewSchedule{{Name: "cleanup", Cron: "@daily"}}
-		s.run(s.worker(queues.WorkerConfig{Schedules: cleanup}, sleepingHandler(0)))
+		cleanup := map[string]queues.ScheduleConfig{"cleanup": {Cron: "@daily"}}
+		s.run(s.worker(queues.WorkerOptions{Schedules: cleanup}, sleepingHandler(0)))
 		time.Sleep(time.Second)
 
-		err := s.worker(queues.WorkerConfig{Queues: []string{"other"}, Schedules: cleanup}, sleepingHandler(0)).Run(s.t.Context())
+		err := s.workerFor([]string{"other"}, queues.WorkerOptions{Schedules: cleanup}, sleepingHandler(0)).Run(s.t.Context())
 		if !errors.Is(err, client.ErrConflict) {
 			t.Errorf("got %v, want a conflict", err)
 		}
@@ -532,9 +538,27 @@ func TestWorkerDoesNotTakeOverScheduleOfAnotherQueue(t *testing.T) {
 
 func TestUnsetBackoffFieldsUseDefaults(t *testing.T) {
 	withWorker(t, 1, func(s *workerFixture) {
-		s.run(s.worker(queues.WorkerConfig{}, func(context.Context, *queues.Task) error { return errors.New("broken") }))
-		id := s.enqueue(queues.NewTask{Queue: "q", Backoff: &queues.Backoff{Max: 5 * time.Minute}})
+		s.run(s.worker(queues.WorkerOptions{}, func(context.Context, *queues.Task) error { return errors.New("broken") }))
+		id := s.enqueue("q", "", nil, &queues.EnqueueOptions{Backoff: &queues.Backoff{Max: new(5 * time.Minute)}})
 		time.Sleep(2 * time.Second)
 		s.expect(id, queues.Retrying, 2, 0)
+	})
+}
+
+func TestRunOneStopsLikeRun(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
+		h, expectCause := s.blockingHandler()
+		w := s.worker(queues.WorkerOptions{Lease: time.Second}, h)
+		id := s.fill("q", 1)
+
+		// The handler outlives its first lease, so only heartbeats keep the attempt from being used up.
+		ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
+		defer cancel()
+		if task, err := w.RunOne(ctx); !errors.Is(err, context.DeadlineExceeded) {
+			s.t.Errorf("got %+v, %v, want the error of the context", task, err)
+		}
+
+		expectCause(queues.ErrStopped)
+		s.expect(id, queues.Ready, 0, 0)
 	})
 }

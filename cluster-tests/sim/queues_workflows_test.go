@@ -16,7 +16,7 @@ import (
 )
 
 // withTwoSDKs runs a test on three nodes with two shards.
-func withTwoSDKs(t *testing.T, test func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues)) {
+func withTwoSDKs(t *testing.T, test func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Service)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 2, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
@@ -32,7 +32,7 @@ func withTwoSDKs(t *testing.T, test func(ctx context.Context, t *testing.T, c *C
 			}
 		}()
 
-		var sdks [2]*queues.Queues
+		var sdks [2]*queues.Service
 		for i := range sdks {
 			sdk, err := c.Dial(ctx, clientIPs[i])
 			if err != nil {
@@ -60,12 +60,12 @@ func killLeaderOf(c *Cluster, key string) {
 }
 
 func TestScheduleRegisteredTwiceFiresOncePerOccurrence(t *testing.T) {
-	withTwoSDKs(t, func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues) {
+	withTwoSDKs(t, func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Service) {
 		start := time.Now().Truncate(time.Minute)
 		var registering sync.WaitGroup
 		for _, sdk := range sdks {
 			registering.Go(func() {
-				if _, err := sdk.PutSchedule(ctx, queues.NewSchedule{Name: "report", Cron: "* * * * *"}); err != nil {
+				if _, err := sdk.PutSchedule(ctx, "report", queues.ScheduleConfig{Cron: "* * * * *"}, nil); err != nil {
 					t.Error(err)
 				}
 			})
@@ -76,7 +76,7 @@ func TestScheduleRegisteredTwiceFiresOncePerOccurrence(t *testing.T) {
 		killLeaderOf(c, "report")
 		time.Sleep(time.Minute)
 
-		got, err := sdks[0].Lease(ctx, queues.LeaseRequest{Queue: "default", Max: 10})
+		got, err := sdks[0].Lease(ctx, "default", &queues.LeaseOptions{Max: 10})
 		if err != nil || len(got) != 3 {
 			t.Fatalf("got %d tasks and error %v, want 3 tasks", len(got), err)
 		}
@@ -94,19 +94,20 @@ func TestScheduleRegisteredTwiceFiresOncePerOccurrence(t *testing.T) {
 }
 
 func TestWorkflowsAndFollowUpsSurviveLeaderKills(t *testing.T) {
-	withTwoSDKs(t, func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues) {
+	withTwoSDKs(t, func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Service) {
 		sdk := sdks[0]
 		var chain []queues.NewTask
 		var want []string
 		for i := range 4 {
 			name := fmt.Sprint("step", i)
-			chain, want = append(chain, queues.NewTask{Name: name, Queue: name, Group: "g", DependsOn: want}), append(want, name)
+			chain = append(chain, queues.NewTask{Name: name, Queue: name, Options: queues.EnqueueOptions{Group: "g", DependsOn: want}})
+			want = append(want, name)
 		}
 
 		var submitting sync.WaitGroup
 		submitting.Go(func() {
 			for sleep.For(ctx, time.Second) == nil {
-				if _, err := sdk.Submit(ctx, "chain", chain); err == nil {
+				if _, err := sdk.SubmitWorkflow(ctx, "chain", chain); err == nil {
 					return
 				}
 			}
@@ -117,11 +118,11 @@ func TestWorkflowsAndFollowUpsSurviveLeaderKills(t *testing.T) {
 		submitting.Wait()
 
 		lease := func(queue string, n int) []*queues.Task {
-			request := queues.LeaseRequest{Queue: queue, Max: 10}
-			got, err := sdk.Lease(ctx, request)
-			for len(got) < n && err == nil && sdk.Wait(ctx, request) == nil {
+			opts := &queues.LeaseOptions{Max: 10}
+			got, err := sdk.Lease(ctx, queue, opts)
+			for len(got) < n && err == nil && sdk.Wait(ctx, queue, opts) == nil {
 				var more []*queues.Task
-				more, err = sdk.Lease(ctx, request)
+				more, err = sdk.Lease(ctx, queue, opts)
 				got = append(got, more...)
 			}
 
@@ -133,12 +134,12 @@ func TestWorkflowsAndFollowUpsSurviveLeaderKills(t *testing.T) {
 
 		for i, name := range want {
 			task := lease(name, 1)[0]
-			if !slices.EqualFunc(task.Dependencies, want[:i], func(d *queues.Dependency, name string) bool { return string(d.Result) == name }) {
+			if !slices.EqualFunc(task.Dependencies, want[:i], func(d queues.Dependency, name string) bool { return string(d.Result) == name }) {
 				t.Errorf("%s: got the dependencies %v, want the results %v", name, task.Dependencies, want[:i])
 			}
 
 			task.Result = []byte(name)
-			task.FollowUps = []queues.NewTask{{Queue: "audit", Type: name, DependsOn: []string{task.ID}}}
+			task.FollowUps = []queues.NewTask{{Queue: "audit", Type: name, Options: queues.EnqueueOptions{DependsOn: []string{task.ID}}}}
 			if _, err := sdk.Complete(ctx, task); err != nil {
 				t.Fatal(err)
 			}
@@ -155,7 +156,7 @@ func TestWorkflowsAndFollowUpsSurviveLeaderKills(t *testing.T) {
 		if slices.Sort(got); !slices.Equal(got, want) {
 			t.Errorf("got the follow-ups %v, want %v", got, want)
 		}
-		if w, err := sdk.Workflow(ctx, "chain"); w.GetState() != "completed" {
+		if w, err := sdk.GetWorkflow(ctx, "chain"); err != nil || w.State != queues.WorkflowCompleted {
 			t.Errorf("got the workflow %v and error %v, want a completed one", w, err)
 		}
 	})

@@ -121,14 +121,14 @@ func (d *disaster) enqueue(shard uint32) (queue, id string) {
 		queue = fmt.Sprint("q", i)
 	}
 
-	id, err := d.sdk.Queues().Enqueue(d.ctx, queues.NewTask{Queue: queue, Type: "t"})
+	id, err := d.sdk.Queues().Enqueue(d.ctx, queue, "t", nil, nil)
 	d.must(err)
 	return queue, id
 }
 
 func (d *disaster) lease(queue string) *queues.Task {
 	d.t.Helper()
-	tasks, err := d.sdk.Queues().Lease(d.ctx, queues.LeaseRequest{Queue: queue, WorkerID: "w"})
+	tasks, err := d.sdk.Queues().Lease(d.ctx, queue, &queues.LeaseOptions{WorkerID: "w"})
 	if len(tasks) != 1 {
 		d.t.Fatalf("leased %d tasks with error %v, want 1", len(tasks), err)
 	}
@@ -138,9 +138,9 @@ func (d *disaster) lease(queue string) *queues.Task {
 func TestRecoveryFromOneSurvivorLeavesNoTraceOfLostWrites(t *testing.T) {
 	withDisaster(t, Options{Nodes: 3, Shards: 1, Encrypted: true}, func(t *testing.T, d *disaster) {
 		survivor, lost := d.list()[2], d.list()[:2]
-		site := flagSite{site{d.Cluster, t, nil}, d.sdk.Flags("default")}
+		site := flagSite{site{d.Cluster, t, nil}, d.sdk.Flags().Set("default", nil)}
 		login := func() sessions.Tokens {
-			tokens, err := d.sdk.Sessions().Create(d.ctx, sessions.Login{UserID: "ada"})
+			tokens, err := d.sdk.Sessions().Create(d.ctx, "ada", nil)
 			d.must(err)
 			return tokens
 		}
@@ -161,7 +161,7 @@ func TestRecoveryFromOneSurvivorLeavesNoTraceOfLostWrites(t *testing.T) {
 			}
 
 			for token, want := range map[string]bool{keptLogin.Token: true, lostLogin.Token: false} {
-				if v, err := d.sdk.Sessions().Validate(d.ctx, token); err != nil || v.Valid != want {
+				if v, err := d.sdk.Sessions().Validate(d.ctx, token, nil); err != nil || v.Valid != want {
 					t.Errorf("%s: validation %+v, %v, want valid: %v", when, v, err, want)
 				}
 			}
@@ -186,7 +186,7 @@ func TestRecoveryFromOneSurvivorLeavesNoTraceOfLostWrites(t *testing.T) {
 		}
 		time.Sleep(40 * time.Second)
 		d.must(lost[0].running().Node.Ready())
-		if _, err := d.sdk.Queues().Task(d.ctx, lostTask); err == nil || !site.sdk.Bool(d.ctx, "ramp", false, flags.Context{}) {
+		if _, err := d.sdk.Queues().Get(d.ctx, lostTask); err == nil || !site.sdk.Bool(d.ctx, "ramp", false, flags.Context{}) {
 			t.Errorf("the SDK went back to the old cluster; reading a lost task: %v", err)
 		}
 		d.net.HealAll()
@@ -247,7 +247,7 @@ func TestRecoveryUsesMostRecentSurvivingReplicaOfEachShard(t *testing.T) {
 				}
 
 				for id, want := range wantKept {
-					if _, err := d.sdk.Queues().Task(d.ctx, id); (err == nil) != want || (!want && !strings.Contains(err.Error(), "not found")) {
+					if _, err := d.sdk.Queues().Get(d.ctx, id); (err == nil) != want || (!want && !strings.Contains(err.Error(), "not found")) {
 						t.Errorf("task %s: got error %v, want it kept: %v", id, err, want)
 					}
 				}

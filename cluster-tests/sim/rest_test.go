@@ -15,11 +15,10 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/proto"
 
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/client/limits"
-	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
 // restShop is a fixture with three nodes, four shards, an SDK and an HTTP client.
@@ -67,7 +66,7 @@ func (s restShop) request(want int, to *server, method, path, body string, heade
 
 func TestConcurrentAttributeChangesAreMerged(t *testing.T) {
 	withREST(t, func(ctx context.Context, s restShop) {
-		id := mustValue(s.sdk.Sessions().Create(ctx, sessions.Login{UserID: "ann"}))(s.t).SessionID
+		id := mustValue(s.sdk.Sessions().Create(ctx, "ann", nil))(s.t).SessionID
 		want := make(map[string]int)
 		var changing sync.WaitGroup
 		for i := range 32 {
@@ -96,10 +95,13 @@ func TestTopAggregatesAllNodesAndListsMissingNodes(t *testing.T) {
 			s.request(http.StatusTooManyRequests, node, "POST", "/json", `{"domain":"edge","descriptors":[{"entries":[{"key":"user","value":"eve"}]}]}`)
 		}
 
-		expect := func(denied uint64, missing ...string) {
+		expect := func(denied float64, missing ...string) {
 			s.t.Helper()
-			got := mustValue(s.sdk.Limits().Top(ctx, limits.TopQuery{Domain: "edge"}))(s.t)
-			s.expect("clients", got.Clients, []limits.LimitedClient{{Client: "user=eve", Policy: "envoy:edge", Denied: denied}})
+			got := mustValue(s.sdk.Limits().GetTop(ctx, &limitspb.LimitTopRequest{Domain: "edge"}))(s.t)
+			want := &limitspb.LimitedClient{Client: "user=eve", Policy: "envoy:edge", Denied: denied}
+			if len(got.Clients) != 1 || !proto.Equal(got.Clients[0], want) {
+				s.t.Errorf("clients: got %v, want only %v", got.Clients, want)
+			}
 			s.expect("all denials", got.TotalDenied, denied)
 			s.expect("missing nodes", got.MissingNodes, missing)
 		}

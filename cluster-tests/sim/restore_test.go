@@ -14,6 +14,7 @@ import (
 	"time"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/client/flags"
@@ -25,6 +26,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	linkrows "github.com/holdfastdb/holdfast/fsm/types/links"
 	queuerows "github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 	restore "github.com/holdfastdb/holdfast/rpc/operations/restore/load"
@@ -82,37 +84,38 @@ const (
 
 // populate creates the shop's settings and customers, and returns the customers.
 func (s shop) populate(ctx context.Context) (list []customer) {
-	t, f, q := s.t, s.sdk.Flags("restored"), s.sdk.Queues()
+	t, f, q := s.t, s.sdk.Flags().Set("restored", nil), s.sdk.Queues()
 	for _, scope := range []string{"client", "ip"} {
 		mustValue(limitspb.NewPoliciesClient(s.sdk.Conn()).CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
 			Name: "shop-" + scope, Scope: scope, Algorithm: "sliding_log", RateLimit: 10, TimeWindow: 3600,
 		}))(t)
 	}
 
-	mustValue(f.Put(ctx, &flags.PutRequest{Key: "sale", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(t)
-	mustValue(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "sale", Control: "off", Metrics: []string{"paid"}}))(t)
-	mustValue(q.PutSchedule(ctx, queues.NewSchedule{Name: "report", Cron: "0 12 * * *"}))(t)
-	mustValue(q.Configure(ctx, "held", queues.Settings{MaxAttempts: new(3)}))(t)
-	mustValue(0, q.Pause(ctx, "held", ""))(t)
-	mustValue(q.Configure(ctx, "step0", queues.Settings{MaxAttempts: new(3)}))(t)
+	mustValue(f.Put(ctx, "sale", flags.Boolean(true), nil))(t)
+	mustValue(f.StartExperiment(ctx, "sale", "off", []string{"paid"}, nil))(t)
+	mustValue(q.PutSchedule(ctx, "report", queues.ScheduleConfig{Cron: "0 12 * * *"}, nil))(t)
+	mustValue(q.UpdateQueue(ctx, "held", queues.QueueConfig{MaxAttempts: new(3)}))(t)
+	mustValue(q.PauseQueue(ctx, "held", nil))(t)
+	mustValue(q.UpdateQueue(ctx, "step0", queues.QueueConfig{MaxAttempts: new(3)}))(t)
 
 	for i := range customers {
 		c := customer{name: fmt.Sprint("customer", i)}
 		c.request = limits.Request{Client: c.name, IP: fmt.Sprint("192.0.2.", i), Weight: 5, Policies: []string{"shop-client", "shop-ip"}}
-		c.reservation = mustValue(s.sdk.Limits().Reserve(ctx, c.request, time.Hour))(t).ID
-		login := sessions.Login{UserID: c.name, Attributes: map[string]any{"cart": i}}
-		c.login, c.loggedOut = mustValue(s.sdk.Sessions().Create(ctx, login))(t), mustValue(s.sdk.Sessions().Create(ctx, login))(t)
-		mustValue(s.sdk.Sessions().Logout(ctx, c.loggedOut.Token))(t)
-		mustValue(0, s.sdk.Sessions().Saved().Save(ctx, sessions.KeyOf(c.name), []byte(c.name), time.Now().Add(time.Hour)))(t)
+		c.reservation = mustValue(s.sdk.Limits().Reserve(ctx, c.request, &limits.ReserveOptions{TTL: time.Hour}))(t).ID
+		login := &sessions.CreateOptions{Attributes: map[string]any{"cart": i}}
+		c.login = mustValue(s.sdk.Sessions().Create(ctx, c.name, login))(t)
+		c.loggedOut = mustValue(s.sdk.Sessions().Create(ctx, c.name, login))(t)
+		mustValue(s.sdk.Sessions().Logout(ctx, c.loggedOut.Token, nil))(t)
+		mustValue(0, s.sdk.Sessions().PutSaved(ctx, sessions.KeyOf(c.name), []byte(c.name), time.Now().Add(time.Hour)))(t)
 		mustValue(f.Expose(ctx, "sale", c.name, []string{"on", "off"}[i%2]))(t)
-		mustValue(s.sdk.Links().Create(ctx, &links.CreateRequest{Alias: c.name, UserId: c.name, LongUrl: oldTarget}))(t)
+		mustValue(s.sdk.Links().Create(ctx, oldTarget, &links.CreateOptions{Alias: c.name, UserID: c.name}))(t)
 		list = append(list, c)
 	}
 
 	s.click(ctx, list)
-	note := &notifications.Template{TemplateId: "note", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}}}
-	mustValue(s.sdk.Notifications().PutTemplate(ctx, note))(t)
-	mustValue(s.sdk.Notifications().Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(notificationDelay)}, list[0].name))(t)
+	note := notifications.TemplateConfig{Channels: []notifications.Channel{notifications.InApp}, Content: []notifications.Content{{Body: "Hello"}}}
+	mustValue(s.sdk.Notifications().PutTemplate(ctx, "note", note))(t)
+	mustValue(s.sdk.Notifications().Send(ctx, "note", []string{list[0].name}, &notifications.SendOptions{At: time.Now().Add(notificationDelay)}))(t)
 	return list
 }
 
@@ -121,7 +124,7 @@ const notificationDelay = 20 * time.Second
 
 // checkNotificationDelivery checks that a restored cluster delivers an overdue notification only after deliveries are resumed.
 func (s shop) checkNotificationDelivery(ctx context.Context, c customer) {
-	items := func() int { return len(mustValue(s.sdk.Notifications().Inbox(ctx, c.name, ""))(s.t).Items) }
+	items := func() int { return len(mustValue(client.Collect(s.sdk.Notifications().ListInbox(ctx, c.name)))(s.t)) }
 	time.Sleep(notificationDelay)
 	s.expect("items before the resume", items(), 0)
 	mustValue(0, restore.ResumeDeliveries(ctx, s.sdk.Conn(), nil))(s.t)
@@ -152,7 +155,7 @@ func (s shop) click(ctx context.Context, list []customer) {
 func (s shop) startCrossShardWrites(ctx context.Context, working *sync.WaitGroup, c customer) {
 	working.Go(func() {
 		for i, code := 0, c.name; sleep.For(ctx, time.Millisecond) == nil; i++ {
-			if l, err := s.sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: code, Alias: new(fmt.Sprint(c.name, "-", i))}); err == nil {
+			if l, err := s.sdk.Links().Update(ctx, code, &links.UpdateOptions{Alias: fmt.Sprint(c.name, "-", i)}); err == nil {
 				code = l.ShortCode
 			}
 		}
@@ -165,9 +168,11 @@ func (s shop) startCrossShardWrites(ctx context.Context, working *sync.WaitGroup
 			var earlier []string
 			for step := range workflowSteps {
 				name := fmt.Sprint("step", step)
-				chain, earlier = append(chain, queues.NewTask{Name: name, Queue: name, Payload: []byte(id), DependsOn: earlier}), append(earlier, name)
+				opts := queues.EnqueueOptions{DependsOn: earlier}
+				chain = append(chain, queues.NewTask{Name: name, Queue: name, Payload: []byte(id), Options: opts})
+				earlier = append(earlier, name)
 			}
-			_, _ = s.sdk.Queues().Submit(ctx, id, chain) // errors do not matter: the expected workflows are derived from the Raft logs
+			_, _ = s.sdk.Queues().SubmitWorkflow(ctx, id, chain) // errors do not matter: the expected workflows are derived from the Raft logs
 		}
 	})
 }
@@ -194,7 +199,9 @@ func (s shop) backUpUnderLoad(ctx context.Context, dir string, list []customer) 
 
 	for range 10 {
 		time.Sleep(200 * time.Millisecond)
-		shards := mustValue(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(s.t).Shards
+		id := mustValue(backup.Create(ctx, s.sdk.Conn(), dir, nil))(s.t).ID
+		all := mustValue(stored.List(dir))(s.t)
+		shards := all[slices.IndexFunc(all, func(m *stored.Manifest) bool { return m.ID == id })].Shards
 		want = s.contentsAt(s.t, func(group uint32) uint64 {
 			return shards[slices.IndexFunc(shards, func(s stored.Shard) bool { return s.ID == group })].Index
 		})
@@ -217,9 +224,9 @@ func (s shop) expect(what string, got, want any) {
 
 // verifyCustomer checks that a customer's reservation, sessions, flag exposure and link still work in the restored cluster.
 func (s shop) verifyCustomer(ctx context.Context, c customer) {
-	t, logins, f := s.t, s.sdk.Sessions(), s.sdk.Flags("restored")
+	t, logins, f := s.t, s.sdk.Sessions(), s.sdk.Flags().Set("restored", nil)
 	status := func(policy string) []limits.State {
-		return mustValue(s.sdk.Limits().Status(ctx, limits.Request{Client: c.name, IP: c.request.IP, Policies: []string{policy}}))(t)
+		return mustValue(s.sdk.Limits().GetStatus(ctx, limits.Request{Client: c.name, IP: c.request.IP, Policies: []string{policy}}))(t).Limits
 	}
 	used := func() (n []uint32) {
 		for _, state := range slices.Concat(status("shop-client"), status("shop-ip")) {
@@ -233,22 +240,22 @@ func (s shop) verifyCustomer(ctx context.Context, c customer) {
 	mustValue(limitspb.NewLimitsClient(s.sdk.Conn()).Commit(ctx, &limitspb.CommitRequest{ReservationId: c.reservation, Actual: new(uint32(2))}))(t)
 	s.expect("committed tokens", used(), "[2 2]")
 
-	s.expect("a session is valid", mustValue(logins.Validate(ctx, c.login.Token))(t).Valid, true)
-	s.expect("an ended session is valid", mustValue(logins.Validate(ctx, c.loggedOut.Token))(t).Valid, false)
-	mustValue(logins.Create(ctx, sessions.Login{UserID: c.name}))(t)
-	s.expect("sessions", len(mustValue(logins.List(ctx, c.name))(t)), 2)
-	saved, _, err := logins.Saved().Find(ctx, c.name)
-	s.expect("saved session", string(mustValue(saved, err)(t)), c.name)
+	s.expect("a session is valid", mustValue(logins.Validate(ctx, c.login.Token, nil))(t).Valid, true)
+	s.expect("an ended session is valid", mustValue(logins.Validate(ctx, c.loggedOut.Token, nil))(t).Valid, false)
+	mustValue(logins.Create(ctx, c.name, nil))(t)
+	s.expect("sessions", len(mustValue(client.Collect(logins.List(ctx, c.name)))(t)), 2)
+	s.expect("saved session", string(mustValue(logins.GetSaved(ctx, c.name))(t).Data), c.name)
 
 	s.expect("flag", f.Bool(ctx, "sale", false, flags.Context{}), true)
 	s.expect("a second exposure counts", mustValue(f.Expose(ctx, "sale", c.name, "on"))(t), false)
 	s.expect("a conversion counts", mustValue(f.Convert(ctx, "sale", c.name, "paid"))(t), true)
 
-	page := mustValue(s.sdk.Links().SearchPage(ctx, &links.SearchRequest{UserId: c.name}))(t)
+	search := linkspb.NewLinksClient(conn.Of(s.sdk.Conn()).Retrying()).Search // the SDK does not return the total
+	page := mustValue(search(ctx, &linkspb.SearchRequest{UserId: c.name}))(t)
 	s.expect("links and their total", fmt.Sprint(len(page.Links), page.GetTotal()), "1 1")
 	for _, l := range page.Links {
-		mustValue(s.sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: l.ShortCode, Alias: new(c.name + "-new")}))(t)
-		s.expect("clicks", mustValue(s.sdk.Links().Stats(ctx, &links.StatsRequest{ShortCode: c.name + "-new"}))(t).Clicks, clicksPerLink)
+		mustValue(s.sdk.Links().Update(ctx, l.ShortCode, &links.UpdateOptions{Alias: c.name + "-new"}))(t)
+		s.expect("clicks", mustValue(s.sdk.Links().GetStats(ctx, c.name+"-new", nil))(t).Clicks, clicksPerLink)
 	}
 }
 
@@ -256,10 +263,10 @@ func (s shop) verifyCustomer(ctx context.Context, c customer) {
 // exactly once.
 func (s shop) finishWorkflows(ctx context.Context, want contents) {
 	t, q := s.t, s.sdk.Queues()
-	s.expect("tasks before the resume", len(mustValue(q.Lease(ctx, queues.LeaseRequest{Queue: "step0"}))(t)), 0)
+	s.expect("tasks before the resume", len(mustValue(q.Lease(ctx, "step0", nil))(t)), 0)
 	_, schedules, err := q.ResumeRestored(ctx)
 	s.expect("resumed schedules", mustValue(schedules, err)(t), 1)
-	s.expect("an older pause stays", mustValue(q.Queue(ctx, "held"))(t).Paused, true)
+	s.expect("an older pause stays", mustValue(q.GetQueue(ctx, "held"))(t).Paused, true)
 
 	wantRuns := make(map[string]int)
 	for key := range want[table{false, queuerows.TypeID, workflowRows}] {
@@ -270,7 +277,7 @@ func (s shop) finishWorkflows(ctx context.Context, want contents) {
 		runs := make(map[string]int)
 		for attempt := 0; len(runs) < len(wantRuns) && attempt < 60; attempt++ {
 			time.Sleep(time.Second)
-			for _, task := range mustValue(q.Lease(ctx, queues.LeaseRequest{Queue: fmt.Sprint("step", step), Max: 100}))(t) {
+			for _, task := range mustValue(q.Lease(ctx, fmt.Sprint("step", step), &queues.LeaseOptions{Max: 100}))(t) {
 				runs[string(task.Payload)]++
 				mustValue(q.Complete(ctx, task))(t)
 			}
@@ -282,10 +289,10 @@ func (s shop) finishWorkflows(ctx context.Context, want contents) {
 // resolveLinks checks that every link in want resolves to its target.
 func (s shop) resolveLinks(ctx context.Context, want contents) {
 	for _, value := range want[table{false, linkrows.TypeID, 'l'}] {
-		var l links.Link
+		var l linkspb.Link
 		mustValue(0, l.UnmarshalVT([]byte(value)))(s.t)
 		if l.ShortCode != "" { // a row without a short code only points to another link
-			s.expect("target of "+l.ShortCode, mustValue(s.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: l.ShortCode}))(s.t).LongUrl, l.LongUrl)
+			s.expect("target of "+l.ShortCode, mustValue(s.sdk.Links().Get(ctx, l.ShortCode, nil))(s.t).LongURL, l.LongUrl)
 		}
 	}
 }
@@ -318,7 +325,7 @@ func TestBackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 			}
 
 			var results []uint32
-			for _, r := range mustValue(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
+			for _, r := range mustValue(s.sdk.Flags().Set("restored", nil).GetExperimentResults(ctx, "sale", nil))(t).Results {
 				results = append(results, r.Exposures, r.Conversions)
 			}
 

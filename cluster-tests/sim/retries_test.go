@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
@@ -20,7 +21,7 @@ func TestDelayedAttemptDoesNotOverwriteALaterWrite(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 2}, func(o *operator) {
 		ctx := o.t.Context()
-		o.ok(o.sdk.Suggest("shop").Put(ctx, nil))
+		o.ok(o.sdk.Suggest().PutIndex(ctx, "shop", suggest.IndexConfig{}, nil))
 
 		var retried int
 		for i := range 60 {
@@ -32,7 +33,7 @@ func TestDelayedAttemptDoesNotOverwriteALaterWrite(t *testing.T) {
 			o.ok(pb.NewDataClient(sdk.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{}, grpc.Peer(&called)))
 			victim := o.list()[slices.IndexFunc(o.list(), func(s *server) bool { return strings.HasPrefix(called.Addr.String(), s.ip+":") })]
 
-			index := sdk.Suggest("shop")
+			index := sdk.Suggest().Index("shop")
 			user := fmt.Sprint("user", i)
 			healed := make(chan func(), 1)
 			time.AfterFunc(time.Duration(i)*100*time.Microsecond, func() { healed <- o.cutOff(victim, false, true) })
@@ -48,7 +49,7 @@ func TestDelayedAttemptDoesNotOverwriteALaterWrite(t *testing.T) {
 			time.Sleep(3 * time.Second)
 			o.awaitHealthy()
 
-			got, err := index.User(ctx, user)
+			got, err := index.GetUser(ctx, user)
 			o.must(err)
 			if !slices.Equal(got.Categories, []string{"second"}) {
 				o.t.Errorf("round %d: got %q, want the second write", i, got.Categories)

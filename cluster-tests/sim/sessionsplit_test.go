@@ -38,14 +38,14 @@ func TestSessionCachesScansAndWatchesFollowSplits(t *testing.T) {
 			var tokens []string
 			for i := range users {
 				name := fmt.Sprint("user-", i)
-				tokens = append(tokens, mustValue(writer.Create(ctx, sessions.Login{UserID: name}))(t).Token)
-				mustValue(0, writer.Saved().Save(ctx, sessions.KeyOf(name), []byte(name), time.Now().Add(time.Hour)))(t)
+				tokens = append(tokens, mustValue(writer.Create(ctx, name, nil))(t).Token)
+				mustValue(0, writer.PutSaved(ctx, sessions.KeyOf(name), []byte(name), time.Now().Add(time.Hour)))(t)
 			}
 			validate := func(want bool) {
 				for range 4 {
 					time.Sleep(maxStale)
 					for _, token := range tokens {
-						s.expect("a token is valid", mustValue(reader.Validate(ctx, token, sessions.MaxStale(maxStale)))(t).Valid, want)
+						s.expect("a token is valid", mustValue(reader.Validate(ctx, token, &sessions.ValidateOptions{MaxStale: maxStale}))(t).Valid, want)
 					}
 				}
 			}
@@ -53,7 +53,7 @@ func TestSessionCachesScansAndWatchesFollowSplits(t *testing.T) {
 
 			var keys []string
 			var child uint32
-			for saved, err := range reader.Saved().Scan(ctx) {
+			for saved, err := range reader.ListSaved(ctx) {
 				if keys = append(keys, mustValue(saved, err)(t).Key.String()); len(keys) == 1 {
 					node := s.list()[0].running().Node
 					child = mustValue(node.Split(ctx, 2, "test"))(t)
@@ -66,7 +66,7 @@ func TestSessionCachesScansAndWatchesFollowSplits(t *testing.T) {
 			time.Sleep(20 * time.Second) // until leadership is balanced
 			validate(true)
 			for _, token := range tokens {
-				mustValue(writer.Logout(ctx, token))(t)
+				mustValue(writer.Logout(ctx, token, nil))(t)
 			}
 			validate(false)
 			cancel()

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client/admin/backup"
-	"github.com/holdfastdb/holdfast/client/flags"
 	restore "github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	stored "github.com/holdfastdb/holdfast/storage/backup"
 )
@@ -35,7 +34,7 @@ func TestBackupDuringSplitContainsParentAndChildRows(t *testing.T) {
 			var splitting sync.WaitGroup
 			splitting.Go(func() { c.splitInOrder(t, uint32(i+1)) })
 			time.Sleep(time.Duration(i*i) * time.Millisecond)
-			if _, err := c.backUp(backup.Options{}); err != nil {
+			if _, err := c.backUp(nil); err != nil {
 				t.Error(err)
 			}
 			splitting.Wait()
@@ -54,7 +53,7 @@ func TestBackupOfSplitShardsRestoresIntoOtherSplitShards(t *testing.T) {
 			list = s.populate(ctx)
 			time.Sleep(5 * time.Second) // until the clicks are stored
 			s.splitInOrder(t, 2, 1, 4)
-			mustValue(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(t)
+			mustValue(backup.Create(ctx, s.sdk.Conn(), dir, nil))(t)
 		})
 
 		b := mustValue(stored.Open(ctx, dir, "", nil))(t)
@@ -72,7 +71,7 @@ func TestBackupOfSplitShardsRestoresIntoOtherSplitShards(t *testing.T) {
 			}
 
 			var exposures uint32
-			for _, r := range mustValue(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
+			for _, r := range mustValue(s.sdk.Flags().Set("restored", nil).GetExperimentResults(ctx, "sale", nil))(t).Results {
 				exposures += r.Exposures
 			}
 

@@ -16,7 +16,6 @@ import (
 	counterspb "github.com/holdfastdb/holdfast/api/pb/counters"
 	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/queues"
@@ -63,7 +62,7 @@ func TestClusterRecoversFromOneSkewedClockAtBoot(t *testing.T) {
 	for _, ahead := range []time.Duration{day, -day} {
 		operate(t, Options{Nodes: 3, Shards: 4}, func(o *operator) {
 			all := o.list()
-			login, err := o.sdk.Sessions().Create(o.t.Context(), sessions.Login{UserID: "alice", AbsoluteTimeout: time.Hour})
+			login, err := o.sdk.Sessions().Create(o.t.Context(), "alice", &sessions.CreateOptions{AbsoluteTimeout: time.Hour})
 			o.must(err)
 			time.Sleep(5 * time.Minute) // let the shard time of idle shards fall far behind the real time
 			o.reboot(ahead, all[2])
@@ -80,7 +79,7 @@ func TestClusterRecoversFromOneSkewedClockAtBoot(t *testing.T) {
 			o.awaitHealthy()
 
 			o.checkLimitRefills()
-			if v, err := o.sdk.Sessions().Validate(o.t.Context(), login.Token); err != nil || !v.Valid {
+			if v, err := o.sdk.Sessions().Validate(o.t.Context(), login.Token, nil); err != nil || !v.Valid {
 				t.Errorf("a session with a one-hour timeout: got %+v, %v; want it valid", v, err)
 			}
 		})
@@ -94,30 +93,30 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		q := o.sdk.Queues()
 		users := o.sdk.Sessions()
 		login := func(ttl time.Duration) sessions.Tokens {
-			tokens, err := users.Create(ctx, sessions.Login{UserID: "alice", AbsoluteTimeout: ttl, IdleTimeout: ttl})
+			tokens, err := users.Create(ctx, "alice", &sessions.CreateOptions{AbsoluteTimeout: ttl, IdleTimeout: ttl})
 			o.must(err)
 			return tokens
 		}
 		valid := func(tokens sessions.Tokens) bool {
-			v, err := users.Validate(ctx, tokens.Token)
+			v, err := users.Validate(ctx, tokens.Token, nil)
 			o.must(err)
 			return v.Valid
 		}
 		leaseAll := func(queue string) []*queues.Task {
-			tasks, err := q.Lease(ctx, queues.LeaseRequest{Queue: queue, Max: 1000, Duration: 12 * time.Hour})
+			tasks, err := q.Lease(ctx, queue, &queues.LeaseOptions{Max: 1000, Duration: 12 * time.Hour})
 			o.must(err)
 			return tasks
 		}
 		expired := login(time.Hour)
 		nextWeek := time.Now().Add(7 * day).Truncate(time.Second)
-		link, err := o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/", ExpiresAt: timestamppb.New(time.Now().Add(time.Hour))})
+		link, err := o.sdk.Links().Create(ctx, "https://example.com/", &links.CreateOptions{ExpiresAt: time.Now().Add(time.Hour)})
 		o.must(err)
-		o.ok(o.sdk.Counters().Add(ctx, "expired", 1, counters.TTL(time.Hour)))
+		o.ok(o.sdk.Counters().Add(ctx, "expired", 1, &counters.AddOptions{TTL: time.Hour}))
 		keys := keyspb.NewKeysClient(o.sdk.Conn())
-		o.ok(keys.CreateKey(ctx, &keyspb.CreateKeyRequest{Name: "expired", Grants: []string{"read"}, ExpiresAt: link.ExpiresAt}))
-		later, err := q.Enqueue(ctx, queues.NewTask{Queue: "later", RunAt: nextWeek})
+		o.ok(keys.CreateKey(ctx, &keyspb.CreateKeyRequest{Name: "expired", Grants: []string{"read"}, ExpiresAt: timestamppb.New(link.ExpiresAt)}))
+		later, err := q.Enqueue(ctx, "later", "", nil, &queues.EnqueueOptions{RunAt: nextWeek})
 		o.must(err)
-		o.ok(q.PutSchedule(ctx, queues.NewSchedule{Name: "often", Cron: "* * * * *", Task: queues.NewTask{Queue: "cron"}}))
+		o.ok(q.PutSchedule(ctx, "often", queues.ScheduleConfig{Cron: "* * * * *", Task: queues.NewTask{Queue: "cron"}}, nil))
 		time.Sleep(2 * time.Minute)
 
 		const ahead = 3 * time.Hour
@@ -127,7 +126,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		revoked := login(day)
 		alive := login(10 * time.Minute)
 		o.ok(users.Revoke(ctx, revoked.SessionID))
-		o.ok(q.Enqueue(ctx, queues.NewTask{Queue: "delayed", Delay: 5 * time.Minute}))
+		o.ok(q.Enqueue(ctx, "delayed", "", nil, &queues.EnqueueOptions{Delay: 5 * time.Minute}))
 		for range 6 { // enough tasks that setting the shard time back takes several steps
 			o.ok(q.EnqueueBatch(ctx, "many", make([]queues.NewTask, 500)))
 		}
@@ -160,7 +159,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		if valid(expired) || valid(revoked) || !valid(alive) {
 			t.Errorf("valid sessions: expired %v, revoked %v, alive %v", valid(expired), valid(revoked), valid(alive))
 		}
-		if l, err := o.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: link.ShortCode}); err != nil || !l.Expired || o.counter("expired") != 0 {
+		if l, err := o.sdk.Links().Get(ctx, link.ShortCode, nil); err != nil || !l.Expired || o.counter("expired") != 0 {
 			t.Errorf("got the link %v, %v and the counter %d; want both expired", l, err, o.counter("expired"))
 		}
 		list, err := keys.ListKeys(ctx, &keyspb.ListKeysRequest{})
@@ -168,7 +167,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		if !slices.ContainsFunc(list.Keys, func(k *keyspb.Key) bool { return k.Name == "expired" && k.ExpiresAt.AsTime().Before(time.Now()) }) {
 			t.Errorf("got the keys %v, want one that has expired", list.Keys)
 		}
-		if task, err := q.Task(ctx, later); err != nil || !task.RunAt.Equal(nextWeek) {
+		if task, err := q.Get(ctx, later); err != nil || !task.RunAt.Equal(nextWeek) {
 			t.Errorf("a task from before the jump: got %+v, %v; want it to run at %v", task, err, nextWeek)
 		}
 		if got := addIdempotent(); got != 1 || len(leaseAll("delayed")) != 0 || len(leaseAll("many")) != 1000 {
@@ -215,7 +214,7 @@ func (o *operator) keepAdding(key string) (stop func() int64) {
 			case <-time.After(time.Millisecond):
 			}
 
-			if _, err := o.sdk.Counters().Add(o.t.Context(), key, 1); errors.Is(err, client.ErrUnavailable) {
+			if _, err := o.sdk.Counters().Add(o.t.Context(), key, 1, nil); errors.Is(err, client.ErrUnavailable) {
 				added-- // ErrUnavailable guarantees that the increment was not applied
 			} else if err != nil {
 				o.t.Error(err)
@@ -230,7 +229,7 @@ func (o *operator) keepAdding(key string) (stop func() int64) {
 }
 
 func (o *operator) checkAudited(ctx context.Context, operation string) {
-	for record, err := range o.sdk.Audit().Records(ctx, &audit.Filter{}) {
+	for record, err := range o.sdk.Audit().List(ctx, nil) {
 		if o.must(err); record.Operation == operation && record.Outcome == "OK" {
 			return
 		}

@@ -14,8 +14,9 @@ import (
 
 	"github.com/coreos/go-oidc/v3/oidc"
 
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/flags"
-	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -76,13 +77,13 @@ func TestFlagWebhooksSurviveCatalogLeaderChange(t *testing.T) {
 		audit := newReceiver(s)
 		defer audit.close()
 
-		f := s.sdk.Flags("shop")
-		mustValue(f.PutWebhook(ctx, &flags.PutWebhookRequest{Name: "audit", Url: audit.url}))(s.t)
+		f := s.sdk.Flags().Set("shop", nil)
+		mustValue(s.sdk.Flags().PutWebhook(ctx, "shop", "audit", flags.WebhookConfig{URL: audit.url}))(s.t)
 		for _, key := range []string{"a", "b"} {
-			mustValue(f.Put(ctx, &flags.PutRequest{Key: key, Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(s.t)
+			mustValue(f.Put(ctx, key, flags.Boolean(true), nil))(s.t)
 		}
 		time.Sleep(5 * time.Second)
-		if list := mustValue(f.Webhooks(ctx))(s.t); len(list) != 1 || list[0].Backlog != 2 || list[0].Error == "" {
+		if list := mustValue(client.Collect(s.sdk.Flags().ListWebhooks(ctx, "shop")))(s.t); len(list) != 1 || list[0].Backlog != 2 || list[0].Error == "" {
 			s.t.Fatalf("got %v, want a backlog of 2 and an error", list)
 		}
 
@@ -106,16 +107,16 @@ func TestBackChannelLogoutsSurviveLeaderChange(t *testing.T) {
 		defer wiki.close()
 
 		logins := s.sdk.Sessions()
-		mustValue(logins.PutReceiver(ctx, &sessions.PutReceiverRequest{Name: "wiki", Url: wiki.url, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))(s.t)
+		mustValue(logins.PutReceiver(ctx, &sessionspb.PutReceiverRequest{Name: "wiki", Url: wiki.url, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))(s.t)
 		ended := make(map[string]string) // users by session
 		for i := range users {
 			user := fmt.Sprint("user-", i)
-			login := mustValue(logins.Create(ctx, sessions.Login{UserID: user}))(s.t)
-			mustValue(logins.Logout(ctx, login.Token))(s.t)
+			login := mustValue(logins.Create(ctx, user, nil))(s.t)
+			mustValue(logins.Logout(ctx, login.Token, nil))(s.t)
 			ended[login.SessionID] = user
 		}
 		time.Sleep(5 * time.Second)
-		if list := mustValue(logins.Receivers(ctx))(s.t); len(list) != 1 || list[0].Backlog != users || list[0].LastError == "" {
+		if list := mustValue(client.Collect(logins.ListReceivers(ctx)))(s.t); len(list) != 1 || list[0].Backlog != users || list[0].LastError == "" {
 			s.t.Fatalf("got %v, want a backlog of %d and an error", list, users)
 		}
 

@@ -17,19 +17,17 @@ const benchProject = "holdfast-bench"
 
 // benchFlagEval evaluates a flag with a rule and a percentage split. Each workload key (see --keys) selects a user.
 func benchFlagEval(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
-	f := cl.Flags(benchProject)
+	f := cl.Flags().Set(benchProject, nil)
 	key := userNames(1)[0]
-	item, err := f.Put(ctx, &flags.PutRequest{Key: key, Definition: `{
-		"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "off",
-		"targeting": {"if": [{"ends_with": [{"var": "email"}, "@staff.example"]}, "on", {"fractional": [["on", 25], ["off", 75]]}]}}`})
+
+	cfg := flags.Boolean(false)
+	cfg.Targeting = []byte(`{"if": [{"ends_with": [{"var": "email"}, "@staff.example"]}, "on", {"fractional": [["on", 25], ["off", 75]]}]}`)
+	item, err := f.Put(ctx, key, cfg, nil)
 	if err != nil {
 		return nil, nil, fmt.Errorf("create the benchmark's flag: %w", err)
 	}
 
-	cleanup := func(ctx context.Context) error {
-		_, err := f.Delete(ctx, &flags.DeleteRequest{Key: key})
-		return err
-	}
+	cleanup := func(ctx context.Context) error { return f.Delete(ctx, key, nil) }
 
 	waitCtx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()

@@ -7,13 +7,13 @@ import (
 	"strconv"
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
-	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-func benchLink(user string, key int) *pb.CreateRequest {
-	return &pb.CreateRequest{UserId: user, LongUrl: "https://example.com/articles/" + strconv.Itoa(key)}
+func createBenchLink(ctx context.Context, cl *client.Client, user string, key int) (*links.Link, error) {
+	return cl.Links().Create(ctx, "https://example.com/articles/"+strconv.Itoa(key), &links.CreateOptions{UserID: user})
 }
 
 func eraseLinks(ctx context.Context, cl *client.Client, user string) error {
@@ -25,9 +25,9 @@ func eraseLinks(ctx context.Context, cl *client.Client, user string) error {
 
 // benchLinkCreate creates links with random codes. The workload's key selects the target URL.
 func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.OpFunc, func(context.Context) error, error) {
-	user, links := userNames(1)[0], cl.Links()
+	user := userNames(1)[0]
 	return func(ctx context.Context, _, key int) error {
-		_, err := links.Create(ctx, benchLink(user, key))
+		_, err := createBenchLink(ctx, cl, user, key)
 		return err
 	}, func(ctx context.Context) error { return eraseLinks(ctx, cl, user) }, nil
 }
@@ -53,9 +53,13 @@ func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Op
 	user := userNames(1)[0]
 	codes := make([]string, r.keys)
 	err = forEachConcurrently(ctx, r.keys, func(ctx context.Context, i int) error {
-		l, err := cl.Links().Create(ctx, benchLink(user, i))
-		codes[i] = l.GetShortCode()
-		return err
+		l, err := createBenchLink(ctx, cl, user, i)
+		if err != nil {
+			return err
+		}
+
+		codes[i] = l.ShortCode
+		return nil
 	})
 	if err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("create the benchmark's links: %w", err), eraseLinks(context.WithoutCancel(ctx), cl, user))

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
@@ -50,7 +51,7 @@ func (n *TaskCounts) violation() error {
 // queueBench runs tasks and records what happens to each. It identifies a task by a serial number in its payload rather than by its
 // id, so that it also detects an enqueue that was applied twice.
 type queueBench struct {
-	api        *queues.Queues
+	api        *queues.Service
 	names      []string
 	stderr     io.Writer
 	keepQueues bool // the verification failed, so the queues are kept
@@ -79,7 +80,7 @@ func (b *queueBench) lifecycle(ctx context.Context, _, key int) error {
 		return err
 	}
 
-	tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: queue, Duration: benchTaskLease})
+	tasks, err := b.api.Lease(ctx, queue, &queues.LeaseOptions{Duration: benchTaskLease})
 	if err != nil {
 		return err
 	}
@@ -95,7 +96,7 @@ func (b *queueBench) enqueue(ctx context.Context, queue string) (id string, err 
 	b.records = append(b.records, taskRecord{})
 	b.mu.Unlock()
 
-	id, err = b.api.Enqueue(ctx, queues.NewTask{Queue: queue, Type: "bench", Payload: []byte(strconv.Itoa(serial))})
+	id, err = b.api.Enqueue(ctx, queue, "bench", []byte(strconv.Itoa(serial)), nil)
 
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -168,7 +169,7 @@ func (b *queueBench) drain(ctx context.Context) error {
 	}
 
 	return forEachConcurrently(ctx, len(b.names), func(_ context.Context, i int) error { // use the outer ctx, so that one queue's error does not cancel the other Lease calls
-		tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: b.names[i], Max: setupConcurrency, Duration: benchTaskLease})
+		tasks, err := b.api.Lease(ctx, b.names[i], &queues.LeaseOptions{Max: setupConcurrency, Duration: benchTaskLease})
 		if err != nil {
 			return err
 		}
@@ -177,11 +178,14 @@ func (b *queueBench) drain(ctx context.Context) error {
 			return err
 		}
 
-		q, err := b.api.Queue(ctx, b.names[i])
-		if n := q.GetBacklog() + q.GetDepth().GetRetrying(); n > 0 {
-			return fmt.Errorf("queue %s has %d unfinished tasks", q.Queue, n)
+		q, err := b.api.GetQueue(ctx, b.names[i])
+		if err != nil {
+			return err
 		}
-		return err
+		if n := q.Backlog + q.Depth.Retrying; n > 0 {
+			return fmt.Errorf("queue %s has %d unfinished tasks", q.Name, n)
+		}
+		return nil
 	})
 }
 
@@ -213,15 +217,15 @@ func (b *queueBench) cleanup(ctx context.Context) error {
 
 func (b *queueBench) delete(ctx context.Context, queue string) error {
 	// A queue that never had a task does not exist, and its deletion would print a warning.
-	if q, err := b.api.Queue(ctx, queue); err == nil && q.GetTotals().GetEnqueued() == 0 {
+	if q, err := b.api.GetQueue(ctx, queue); err == nil && q.Totals.Enqueued == 0 {
 		return nil
 	}
-	if _, err := b.api.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: queue, All: true}, 0); err != nil {
+	if _, err := b.api.StartJob(ctx, &queuespb.JobRequest{Queue: queue, Action: "delete", All: true}); err != nil {
 		return err
 	}
 
 	return retry(ctx, func() error { // the queue cannot be deleted until the job is done
-		if err := b.api.DeleteQueue(ctx, queue); !errors.Is(err, client.ErrNotFound) {
+		if err := b.api.DeleteQueue(ctx, queue, nil); !errors.Is(err, client.ErrNotFound) {
 			return err
 		}
 		return nil

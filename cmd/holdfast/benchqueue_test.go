@@ -7,7 +7,6 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -43,7 +42,7 @@ func TestBenchDetectsLostAndDuplicatedTasks(t *testing.T) {
 	}
 
 	// Task 0 is completed, but the benchmark never sees the response, which is not a violation. Task 1 is duplicated, and task 2 is lost.
-	if b.unconfirmed, err = b.api.Lease(ctx, queues.LeaseRequest{Queue: "faulty"}); err != nil {
+	if b.unconfirmed, err = b.api.Lease(ctx, "faulty", nil); err != nil {
 		t.Fatal(err)
 	}
 

@@ -34,16 +34,16 @@ func forEachConcurrently(ctx context.Context, n int, do func(ctx context.Context
 	return cmp.Or(g.Wait(), context.Cause(ctx))
 }
 
-// benchLogin returns the login that the session workloads use.
-func benchLogin(user string) sessions.Login {
-	return sessions.Login{
-		UserID: user, IP: "192.0.2.1", OnLimit: sessions.EvictOldest,
+// benchLogin returns the options of the logins that the session workloads use.
+func benchLogin(user string) *sessions.CreateOptions {
+	return &sessions.CreateOptions{
+		IP: "192.0.2.1", OnLimit: sessions.EvictOldest,
 		Device: map[string]any{"fingerprint": "d-" + user, "name": "Firefox on Linux"},
 	}
 }
 
 // sessionCleanup returns a function that deletes the sessions of all users for which hasSession returns true.
-func sessionCleanup(api *sessions.Sessions, users []string, hasSession func(i int) bool) func(context.Context) error {
+func sessionCleanup(api *sessions.Service, users []string, hasSession func(i int) bool) func(context.Context) error {
 	return func(ctx context.Context) error {
 		return forEachConcurrently(ctx, len(users), func(ctx context.Context, i int) error {
 			if !hasSession(i) {
@@ -65,7 +65,7 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Op
 	cleanup := sessionCleanup(api, users, func(i int) bool { return tokens[i] != "" })
 
 	err := forEachConcurrently(ctx, r.keys, func(ctx context.Context, i int) error {
-		t, err := api.Create(ctx, benchLogin(users[i]))
+		t, err := api.Create(ctx, users[i], benchLogin(users[i]))
 		tokens[i] = t.Token
 		return err
 	})
@@ -74,13 +74,9 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Op
 		return nil, nil, fmt.Errorf("create the benchmark's sessions: %w", err)
 	}
 
-	var options []sessions.ValidateOption
-	if r.cached > 0 {
-		options = append(options, sessions.MaxStale(r.cached))
-	}
-
+	opts := &sessions.ValidateOptions{MaxStale: r.cached}
 	return func(ctx context.Context, _, key int) error {
-		v, err := api.Validate(ctx, tokens[key], options...)
+		v, err := api.Validate(ctx, tokens[key], opts)
 		if err == nil && !v.Valid {
 			return fmt.Errorf("session not valid: %s", v.Reason)
 		}
@@ -95,7 +91,7 @@ func benchCreate(_ context.Context, cl *client.Client, r *benchRun) (load.OpFunc
 	api := cl.Sessions()
 	return func(ctx context.Context, _, key int) error {
 		attempted[key].Store(true)
-		_, err := api.Create(ctx, benchLogin(users[key]))
+		_, err := api.Create(ctx, users[key], benchLogin(users[key]))
 		return err
 	}, sessionCleanup(api, users, func(i int) bool { return attempted[i].Load() }), nil
 }

@@ -40,7 +40,7 @@ func TestCountersOnCommandLineAndInSDK(t *testing.T) {
 	}
 	defer c.Close()
 	var keys []string
-	for counter, err := range c.Counters().List(t.Context(), "") {
+	for counter, err := range c.Counters().List(t.Context(), nil) {
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -22,13 +22,13 @@ func userOf(r *http.Request) string {
 
 // logIn accepts any user name without authentication. A real shop would check a password first.
 func (s *shop) logIn(w http.ResponseWriter, r *http.Request) error {
-	login := sessions.Login{UserID: r.FormValue("user")}
-	if !validName.MatchString(login.UserID) {
+	user := r.FormValue("user")
+	if !validName.MatchString(user) {
 		return client.ErrInvalid
 	}
 
-	login.IP, login.Device = s.guard.Origin(r)
-	tokens, err := s.holdfast.Sessions().Create(r.Context(), login)
+	ip, device := s.guard.Origin(r)
+	tokens, err := s.holdfast.Sessions().Create(r.Context(), user, &sessions.CreateOptions{IP: ip, Device: device})
 	if err != nil {
 		return err
 	}
@@ -39,7 +39,7 @@ func (s *shop) logIn(w http.ResponseWriter, r *http.Request) error {
 }
 
 func (s *shop) logOut(w http.ResponseWriter, r *http.Request) error {
-	if err := s.guard.Logout(w, r); err != nil {
+	if err := s.guard.Logout(w, r, nil); err != nil {
 		return err
 	}
 	goHome(w, r)

@@ -61,9 +61,11 @@ func run(ctx context.Context, addr, listen string) error {
 		return err
 	}
 
-	s := &shop{holdfast: c, guard: httpsession.New(c.Sessions()), url: "http://" + listener.Addr().String()}
-	s.guard.Optional = true // anonymous visitors may browse
-	s.guard.Secure = false  // the example has no TLS
+	guard := httpsession.New(c.Sessions(), &httpsession.Options{
+		Optional: true, // anonymous visitors may browse
+		Insecure: true, // the example has no TLS
+	})
+	s := &shop{holdfast: c, guard: guard, url: "http://" + listener.Addr().String()}
 	server := &http.Server{Handler: s.routes(), ReadHeaderTimeout: 10 * time.Second}
 	fmt.Println("the shop is at", s.url)
 
@@ -113,7 +115,7 @@ func (s *shop) handle(page func(http.ResponseWriter, *http.Request) error) http.
 func (s *shop) pushMetrics(ctx context.Context) error {
 	for tick := time.Tick(5 * time.Second); ; {
 		sample := fmt.Sprintf("shop_requests_total{instance=%q} %d", s.url, s.requests.Load())
-		if _, err := s.holdfast.Metrics().Push(ctx, sample); err != nil && ctx.Err() == nil {
+		if _, err := s.holdfast.Metrics().Database("").Push(ctx, sample, nil); err != nil && ctx.Err() == nil {
 			slog.Warn("cannot push metrics", "error", err)
 		}
 

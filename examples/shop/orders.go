@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -40,7 +39,7 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	// Reserve one unit. The decrement is atomic and is not applied if the stock would become negative.
-	sale, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), -1, counters.Min(0))
+	sale, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), -1, &counters.AddOptions{Min: new(int64(0))})
 	if err != nil {
 		return err
 	}
@@ -52,7 +51,7 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 
 	err = s.placeOrder(ctx, o)
 	if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) { // no order was created, so put the unit back in stock
-		if _, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), 1); err != nil {
+		if _, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), 1, nil); err != nil {
 			return err
 		}
 	}
@@ -67,18 +66,14 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 
 // placeOrder enqueues the order for the workers and records an activity event.
 func (s *shop) placeOrder(ctx context.Context, o order) error {
-	payload, err := json.Marshal(o)
-	if err != nil {
-		return err
-	}
-
-	task := queues.NewTask{Queue: name, Type: "order", Payload: payload, FairnessKey: o.User, UniqueKey: o.User + "/" + o.ID, UniqueWindow: time.Hour}
-	if _, err := s.holdfast.Queues().Enqueue(ctx, task); err != nil {
+	opts := &queues.EnqueueOptions{FairnessKey: o.User, UniqueKey: o.User + "/" + o.ID, UniqueWindow: time.Hour}
+	if _, err := s.holdfast.Queues().EnqueueJSON(ctx, name, "order", o, opts); err != nil {
 		return err
 	}
 
 	properties := map[string]any{"product": o.Product, "price": catalog()[o.Product]}
-	if err := s.holdfast.Activity(name).Track(ctx, activity.Action{User: o.User, Event: "Order Completed", Properties: properties}); err != nil {
+	completed := activity.Action{User: o.User, Event: "Order Completed", Properties: properties}
+	if err := s.holdfast.Activity().Project(name).Track(ctx, completed); err != nil {
 		slog.Warn("cannot record the order event", "error", err)
 	}
 	return nil
@@ -86,7 +81,7 @@ func (s *shop) placeOrder(ctx context.Context, o order) error {
 
 // runWorker runs a worker that fulfils orders until ctx is done.
 func (s *shop) runWorker(ctx context.Context) error {
-	w := s.holdfast.Queues().NewWorker(queues.WorkerConfig{Queues: []string{name}})
+	w := s.holdfast.Queues().NewWorker([]string{name}, nil)
 	w.Handle("order", queues.JSON(s.fulfil))
 	return w.Run(ctx)
 }
@@ -95,13 +90,13 @@ func (s *shop) runWorker(ctx context.Context) error {
 // keys ensure a single invoice and a single notification.
 func (s *shop) fulfil(ctx context.Context, t *queues.Task, o order) error {
 	text := strings.NewReader(fmt.Sprintf("Invoice for %s\n\n%s: %d euros\n", o.User, o.Product, catalog()[o.Product]))
-	options := files.UploadOptions{Name: "Invoice for " + o.Product, Owner: o.User, Key: "invoice-" + t.ID}
-	if _, err := s.holdfast.Files().Upload(ctx, name, text, text.Size(), options); err != nil {
+	options := &files.UploadOptions{Name: "Invoice for " + o.Product, Owner: o.User, Key: "invoice-" + t.ID}
+	if _, err := s.holdfast.Files().Space(name).Upload(ctx, text, text.Size(), options); err != nil {
 		return err
 	}
 
-	message := notifications.Message{Template: "ordered", Variables: map[string]any{"product": o.Product}, Key: "ordered-" + t.ID}
-	_, err := s.holdfast.Notifications().Send(ctx, message, o.User)
+	message := &notifications.SendOptions{Variables: map[string]any{"product": o.Product}, Key: "ordered-" + t.ID}
+	_, err := s.holdfast.Notifications().Send(ctx, "ordered", []string{o.User}, message)
 	return err
 }
 
@@ -115,7 +110,7 @@ func (s *shop) invoice(w http.ResponseWriter, r *http.Request) error {
 		return client.ErrNotFound
 	}
 
-	content, err := s.holdfast.Files().Open(r.Context(), file.FileId)
+	content, err := s.holdfast.Files().Open(r.Context(), file.ID, nil)
 	if err != nil {
 		return err
 	}

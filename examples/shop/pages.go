@@ -11,6 +11,7 @@ import (
 	"net/url"
 	"slices"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/links"
@@ -26,7 +27,7 @@ type homePage struct {
 	User, Query  string
 	FreeShipping bool
 	Offers       []offer
-	Inbox        *notifications.Inbox
+	Inbox        []*notifications.InboxItem
 	Invoices     []*files.File
 }
 
@@ -41,18 +42,18 @@ type offer struct {
 func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
 	ctx := r.Context()
 	page := homePage{User: userOf(r), Query: r.FormValue("q")}
-	page.FreeShipping = s.holdfast.Flags("default").Bool(ctx, "free-shipping", false, flags.Context{"targetingKey": page.User})
+	page.FreeShipping = s.holdfast.Flags().Set("default", nil).Bool(ctx, "free-shipping", false, flags.Context{"targetingKey": page.User})
 	if page.Offers, err = s.offers(ctx, page.Query); err != nil {
 		return err
 	}
 	if page.User == "" {
 		return homeTemplate.Execute(w, page)
 	}
-	if page.Inbox, err = s.holdfast.Notifications().Inbox(ctx, page.User, ""); err != nil {
+	if page.Inbox, err = client.Collect(s.holdfast.Notifications().ListInbox(ctx, page.User)); err != nil {
 		return err
 	}
 
-	for invoice, err := range s.holdfast.Files().List(ctx, &files.Query{Space: name, Owner: page.User}) {
+	for invoice, err := range s.holdfast.Files().Space(name).List(ctx, &files.ListOptions{Owner: page.User}) {
 		if err != nil {
 			return err
 		}
@@ -65,13 +66,13 @@ func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
 func (s *shop) offers(ctx context.Context, query string) (offers []offer, _ error) {
 	products := slices.Sorted(maps.Keys(catalog()))
 	if query != "" {
-		found, err := s.holdfast.Suggest(name).Complete(ctx, query)
+		found, err := s.holdfast.Suggest().Index(name).Complete(ctx, query, nil)
 		if err != nil {
 			return nil, err
 		}
 
 		products = nil
-		for _, suggestion := range found {
+		for _, suggestion := range found.Suggestions {
 			products = append(products, suggestion.Text)
 		}
 	}
@@ -95,12 +96,12 @@ func (s *shop) share(w http.ResponseWriter, r *http.Request) error {
 
 	// Short links cannot point to a loopback address, so use the URL that the shop would have in production.
 	target := "https://shop.example/?q=" + url.QueryEscape(product)
-	link, err := s.holdfast.Links().Create(r.Context(), &links.CreateRequest{LongUrl: target, UserId: userOf(r)})
+	link, err := s.holdfast.Links().Create(r.Context(), target, &links.CreateOptions{UserID: userOf(r)})
 	if err != nil {
 		return err
 	}
 
 	w.Header().Set("Content-Type", "text/plain")
-	_, err = fmt.Fprintln(w, link.ShortUrl)
+	_, err = fmt.Fprintln(w, link.ShortURL)
 	return err
 }

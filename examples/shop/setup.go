@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
@@ -40,31 +42,30 @@ func ignoreConflict(err error) error {
 
 // setUp creates the shop's settings, and stocks two units of each product that has no stock.
 func setUp(ctx context.Context, c *client.Client) error {
-	_, policyErr := c.Limits().CreatePolicy(ctx, &limits.NewPolicy{Name: name, Scope: "ip", RateLimit: 300, TimeWindow: 60})
-	_, flagErr := c.Flags("default").Put(ctx, &flags.PutRequest{
-		Key: "free-shipping", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`,
-		Revision: new(uint32(0)), // create only: a restart must not overwrite an operator's change
+	_, policyErr := c.Limits().CreatePolicy(ctx, name, limits.PolicyConfig{Limit: 300, Window: time.Minute, Scope: limits.ScopeIP})
+	_, flagErr := c.Flags().Set("default", nil).Put(ctx, "free-shipping", flags.Boolean(true), &flags.WriteOptions{
+		IfRevision: new(uint32(0)), // create only: a restart must not overwrite an operator's change
 	})
 
-	_, templateErr := c.Notifications().PutTemplate(ctx, &notifications.Template{
-		TemplateId: "ordered", Channels: []string{notifications.InApp},
-		Content: []*notifications.Content{{Language: "en", Title: "Your {{.product}} is on its way", Body: "Thank you for your order."}},
+	_, templateErr := c.Notifications().PutTemplate(ctx, "ordered", notifications.TemplateConfig{
+		Channels: []notifications.Channel{notifications.InApp},
+		Content:  []notifications.Content{{Language: "en", Title: "Your {{.product}} is on its way", Body: "Thank you for your order."}},
 	})
 
-	_, spaceErr := c.Files().PutSpace(ctx, &files.Space{Space: name})
-	_, projectErr := c.Activity(name).Put(ctx, nil)
+	_, spaceErr := c.Files().PutSpace(ctx, name, files.SpaceConfig{}, nil)
+	_, projectErr := c.Activity().PutProject(ctx, name, activity.ProjectConfig{}, nil)
 
-	_, indexErr := c.Suggest(name).Put(ctx, &suggest.Settings{Language: new("en")})
+	_, indexErr := c.Suggest().PutIndex(ctx, name, suggest.IndexConfig{Language: "en"}, nil)
 	if err := errors.Join(ignoreConflict(policyErr), ignoreConflict(flagErr), templateErr, spaceErr, projectErr, indexErr); err != nil {
 		return err
 	}
 
 	for product := range catalog() {
-		_, phraseErr := c.Suggest(name).Import(ctx, &suggest.Phrase{Text: product})
-		_, stockErr := c.Counters().Add(ctx, stockKey(product), 2, counters.Max(2))
+		_, phraseErr := c.Suggest().Index(name).Put(ctx, suggest.Phrase{Text: product})
+		_, stockErr := c.Counters().Add(ctx, stockKey(product), 2, &counters.AddOptions{Max: new(int64(2))})
 		if err := errors.Join(phraseErr, stockErr); err != nil {
 			return err
 		}
 	}
-	return c.Limits().Assign(ctx, name, "*")
+	return c.Limits().Assign(ctx, name, []string{limits.Everyone}, nil)
 }

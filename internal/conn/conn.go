@@ -77,6 +77,7 @@ type Conn struct {
 	batchers    map[batcherKey]*batcher
 	refreshedAt time.Time // when the cluster map was last fetched
 	closed      bool
+	beforeClose []func(context.Context)
 }
 
 type batcherKey struct {
@@ -191,8 +192,44 @@ func (c *Conn) waitForCluster(ctx context.Context, limit time.Duration) error {
 
 func retryBackoff() sleep.Backoff { return sleep.Backoff{Min: 10 * time.Millisecond, Max: time.Second} }
 
+// Of returns the Conn behind the result of client.Client.Conn. It panics for any other connection. It lets the SDK's packages export
+// constructors that name no internal type.
+func Of(cc grpc.ClientConnInterface) *Conn {
+	c, ok := cc.(*Conn)
+	if !ok {
+		panic(fmt.Sprintf("holdfast: got a connection of type %T, want the result of client.Client.Conn", cc))
+	}
+	return c
+}
+
+// BeforeClose registers a function that Close calls while the connections still work. All such functions share closeTimeout.
+func (c *Conn) BeforeClose(f func(context.Context)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.beforeClose = append(c.beforeClose, f)
+}
+
+func (c *Conn) runBeforeClose() {
+	c.mu.Lock()
+	hooks := c.beforeClose
+	c.beforeClose = nil
+	c.mu.Unlock()
+
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+	defer cancel()
+
+	for _, f := range hooks {
+		f(ctx)
+	}
+}
+
+// closeTimeout is how long Close lets the functions from BeforeClose run.
+const closeTimeout = time.Second
+
 // Close closes all connections, fails pending operations and waits for the Conn's goroutines. Closing twice is harmless.
 func (c *Conn) Close() error {
+	c.runBeforeClose()
+
 	c.mu.Lock()
 	if c.closed {
 		c.mu.Unlock()

@@ -275,7 +275,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 
 	f.SetReaction("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: reserved}}}}}))
 	c := connect(f, 0)
-	r, err := c.Limits().Reserve(t.Context(), requestForShard(1), 0)
+	r, err := c.Limits().Reserve(t.Context(), requestForShard(1), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -293,9 +293,9 @@ func TestCallsAfterCloseFail(t *testing.T) {
 		"check":   func() error { _, err := l.Check(t.Context(), req); return err },
 		"peek":    func() error { _, err := l.Peek(t.Context(), req); return err },
 		"async":   func() error { _, err := l.Async(t.Context(), req); return err },
-		"status":  func() error { _, err := l.Status(t.Context(), req); return err },
+		"status":  func() error { _, err := l.GetStatus(t.Context(), req); return err },
 		"reset":   func() error { _, err := l.Reset(t.Context(), req); return err },
-		"reserve": func() error { _, err := l.Reserve(t.Context(), req, 0); return err },
+		"reserve": func() error { _, err := l.Reserve(t.Context(), req, nil); return err },
 		"commit":  func() error { return r.Commit(t.Context(), 1) },
 		"refund":  func() error { return r.Refund(t.Context()) },
 		"release": func() error { return l.Release(t.Context(), req, "token") },
@@ -320,7 +320,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 
 func TestARequestThatCannotBeEncodedIsInvalid(t *testing.T) {
 	c := connect(fake.New(t, "n1"), 0)
-	if _, err := c.Queues().Schedule(t.Context(), "\xff"); !errors.Is(err, client.ErrInvalid) {
+	if _, err := c.Queues().GetSchedule(t.Context(), "\xff"); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("got %v, want ErrInvalid", err)
 	}
 }

@@ -41,7 +41,7 @@ func (d *download) connect() error {
 		switch {
 		case err == nil && d.offset > 0 && resp.StatusCode != http.StatusPartialContent:
 			_ = resp.Body.Close()
-			return errors.New("cannot resume the download: a proxy ignores the Range header")
+			return fmt.Errorf("%w: cannot resume the download: a proxy ignores the Range header", ErrUnavailable)
 		case err == nil:
 			d.body = resp.Body
 			return nil

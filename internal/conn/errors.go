@@ -1,56 +1,121 @@
 package conn
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
+	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/holdfastdb/holdfast/api/apierror"
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
-// The SDK's sentinel errors. They are documented in package client.
+// The SDK's sentinel errors. They are documented in package client. Each is an *apierror.Error, so that any error that wraps one
+// has a reason for errors.As.
 var (
-	ErrUnavailable      = errors.New("holdfast: unavailable")
-	ErrOutcomeUnknown   = errors.New("holdfast: outcome unknown, the operation may have been executed")
-	ErrClosed           = errors.New("holdfast: client closed")
-	ErrInvalid          = errors.New("holdfast: invalid request")
-	ErrNotFound         = errors.New("holdfast: not found")
-	ErrGone             = errors.New("holdfast: gone")
-	ErrConflict         = errors.New("holdfast: conflict")
-	ErrApprovalRequired = errors.New("holdfast: approval required")
-	ErrToken            = errors.New("holdfast: token not accepted")
-	ErrExhausted        = errors.New("holdfast: limit reached")
-
-	ErrUnauthenticated = errors.New("holdfast: not authenticated")
-	ErrPermission      = errors.New("holdfast: permission denied")
+	ErrUnavailable      error = &apierror.Error{Reason: "UNAVAILABLE", Message: "unavailable", Retryable: true}
+	ErrOutcomeUnknown   error = &apierror.Error{Reason: "OUTCOME_UNKNOWN", Message: "outcome unknown, the operation may have been executed"}
+	ErrClosed           error = &apierror.Error{Reason: "CLOSED", Message: "client closed"}
+	ErrInvalid          error = &apierror.Error{Reason: "INVALID", Message: "invalid request"}
+	ErrNotFound         error = &apierror.Error{Reason: "NOT_FOUND", Message: "not found"}
+	ErrGone             error = &apierror.Error{Reason: "GONE", Message: "gone"}
+	ErrConflict         error = &apierror.Error{Reason: "CONFLICT", Message: "conflict"}
+	ErrApprovalRequired error = &apierror.Error{Reason: "APPROVAL_REQUIRED", Message: "approval required"}
+	ErrToken            error = &apierror.Error{Reason: "TOKEN_REFUSED", Message: "token not accepted"}
+	ErrExhausted        error = &apierror.Error{Reason: "EXHAUSTED", Message: "limit reached", Retryable: true}
+	ErrUnauthenticated  error = &apierror.Error{Reason: "UNAUTHENTICATED", Message: "not authenticated"}
+	ErrPermission       error = &apierror.Error{Reason: "PERMISSION_DENIED", Message: "permission denied"}
+	ErrInternal         error = &apierror.Error{Reason: "INTERNAL", Message: "internal error"}
 )
 
-// resultErrors maps gRPC status codes to sentinel errors.
-var resultErrors = map[codes.Code]error{
+// kindOfReason has the reasons of gRPC errors that the status code alone would assign to the wrong sentinel error.
+var kindOfReason = map[string]error{
+	"OVERLOADED":        ErrUnavailable,
+	"EXPIRED":           ErrUnavailable,
+	"APPROVAL_REQUIRED": ErrApprovalRequired,
+	"GONE":              ErrGone,
+	"TOKEN_REFUSED":     ErrToken, // about a session token, not the client's credential
+}
+
+// kindOfCode maps gRPC status codes to sentinel errors.
+var kindOfCode = map[codes.Code]error{
 	codes.InvalidArgument:   ErrInvalid,
 	codes.NotFound:          ErrNotFound,
 	codes.Aborted:           ErrConflict,
-	codes.Unauthenticated:   ErrToken,
+	codes.Unauthenticated:   ErrUnauthenticated,
+	codes.PermissionDenied:  ErrPermission,
 	codes.ResourceExhausted: ErrExhausted,
 	codes.Unavailable:       ErrUnavailable,
 	codes.DeadlineExceeded:  ErrOutcomeUnknown,
+	codes.Canceled:          ErrOutcomeUnknown, // the call may have been executed
 }
 
-// RejectedError is an error that a node returned for an operation. It wraps one of the sentinel errors above.
-type RejectedError struct {
-	// Reason and Holder are copied from the holdfast.v1.OpResult fields of the same names.
-	Reason, Holder string
+// newError returns an error of the given kind, which must be a sentinel error. An empty reason means that of kind.
+func newError(kind error, reason, message string) *apierror.Error {
+	general, _ := errors.AsType[*apierror.Error](kind)
 
-	kind    error
-	message string
+	// The text of the error already begins with that of its kind.
+	message = strings.TrimPrefix(message, general.Message+": ")
+	return &apierror.Error{Reason: cmp.Or(reason, general.Reason), Message: message, Retryable: general.Retryable, Kind: kind}
 }
 
-func (e *RejectedError) Error() string { return e.kind.Error() + ": " + e.message }
-func (e *RejectedError) Unwrap() error { return e.kind }
+// FromStatus converts the error of a gRPC call or stream, which must not be nil, to an SDK error.
+func FromStatus(err error) *apierror.Error {
+	s := status.Convert(err)
+
+	var info *errdetails.ErrorInfo
+	var retryAfter time.Duration
+	for _, detail := range s.Details() {
+		switch d := detail.(type) {
+		case *errdetails.ErrorInfo:
+			info = d
+		case *errdetails.RetryInfo:
+			retryAfter = d.GetRetryDelay().AsDuration()
+		}
+	}
+
+	kind := cmp.Or(kindOfReason[info.GetReason()], kindOfCode[s.Code()], ErrInternal)
+	converted := newError(kind, info.GetReason(), s.Message())
+	converted.RetryAfter = retryAfter
+	converted.Holder = info.GetMetadata()["holder"]
+	return converted
+}
+
+// resultError converts the result of a failed operation to an SDK error.
+func resultError(result *pb.OpResult) error {
+	kind := cmp.Or(kindOfCode[codes.Code(result.Code)], ErrInternal)
+	if codes.Code(result.Code) == codes.Unauthenticated && result.Reason != "UNAUTHENTICATED" {
+		kind = ErrToken
+	}
+
+	err := newError(kind, result.Reason, result.Message)
+	err.Holder = result.Holder
+	return err
+}
+
+// overloadError is a frame's rejection by a node that is shedding load. It matches no sentinel error, because the frame's outcome
+// also depends on its other attempts.
+type overloadError struct {
+	error
+	retryAfter time.Duration
+}
+
+// unavailableAfter returns the error of a frame that has timed out without an effect, given the error of its last attempt.
+func unavailableAfter(last error) error {
+	overload, ok := errors.AsType[overloadError](last)
+	if !ok {
+		return fmt.Errorf("%w: %w", ErrUnavailable, last)
+	}
+
+	err := newError(ErrUnavailable, "OVERLOADED", overload.Error())
+	err.RetryAfter = overload.retryAfter
+	return err
+}
 
 // IsAuthError reports whether err is an ErrUnauthenticated or an ErrPermission.
 func IsAuthError(err error) bool {
@@ -59,39 +124,13 @@ func IsAuthError(err error) bool {
 
 // AsAuthError converts a gRPC error to an ErrUnauthenticated or an ErrPermission. It returns nil for any other error.
 func AsAuthError(err error) error {
-	s := status.Convert(err)
-	reason := ""
-	for _, d := range s.Details() {
-		if info, ok := d.(*errdetails.ErrorInfo); ok {
-			reason = info.Reason
-		}
+	if err == nil {
+		return nil
 	}
-	return authError(s.Code(), reason, s.Message())
-}
-
-func authError(code codes.Code, reason, message string) error {
-	switch {
-	case code == codes.PermissionDenied:
-		return &RejectedError{Reason: reason, kind: ErrPermission, message: strings.TrimPrefix(message, "permission denied: ")}
-	case code == codes.Unauthenticated && reason != "TOKEN_REFUSED": // TOKEN_REFUSED is about a session token, not the client's credential
-		return &RejectedError{Reason: reason, kind: ErrUnauthenticated, message: message}
+	if converted := FromStatus(err); IsAuthError(converted) {
+		return converted
 	}
 	return nil
-}
-
-// resultError converts the result of a failed operation to an SDK error.
-func resultError(result *pb.OpResult) error {
-	code := codes.Code(result.Code)
-	badCredential := code == codes.Unauthenticated && result.Reason == "UNAUTHENTICATED"
-	if code == codes.PermissionDenied || badCredential {
-		return authError(code, result.Reason, result.Message)
-	}
-
-	if err := resultErrors[code]; err != nil {
-		message := strings.TrimPrefix(result.Message, "token not accepted: ") // ErrToken's text already has this prefix
-		return &RejectedError{Reason: result.Reason, Holder: result.Holder, kind: err, message: message}
-	}
-	return errors.New("holdfast: " + result.Message)
 }
 
 // RequireReadOnly checks the result of a request for a read-only ticket. A node below feature level 15 ignores that field of the

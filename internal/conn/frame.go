@@ -170,7 +170,7 @@ func (f *frame) handleResponse(resp *pb.FrameResponse, err error) {
 	case resp.Error != nil:
 		f.handleRejection(resp)
 	case len(resp.Results) != len(f.ops):
-		f.fail(fmt.Errorf("holdfast: %d results for %d operations", len(resp.Results), len(f.ops)))
+		f.fail(fmt.Errorf("%w: %d results for %d operations", ErrInternal, len(resp.Results), len(f.ops)))
 	default:
 		f.succeed(resp)
 	}
@@ -196,6 +196,7 @@ func (f *frame) handleRejection(resp *pb.FrameResponse) {
 	}
 
 	err := errors.New(resp.Error.Message)
+	retryAfter := time.Duration(resp.Error.RetryAfterMs) * time.Millisecond
 	switch resp.Error.Reason {
 	case pb.FrameError_REASON_NOT_LEADER:
 		b := f.batcher
@@ -218,8 +219,10 @@ func (f *frame) handleRejection(resp *pb.FrameResponse) {
 	case pb.FrameError_REASON_STALE:
 		// The frame may have been executed, but its results are no longer in the window.
 		f.fail(fmt.Errorf("%w: %w", ErrOutcomeUnknown, err))
-	default: // overloaded, window full, unavailable
-		f.retry(err, time.Duration(resp.Error.RetryAfterMs)*time.Millisecond)
+	case pb.FrameError_REASON_OVERLOADED:
+		f.retry(overloadError{err, retryAfter}, retryAfter)
+	default: // window full, unavailable
+		f.retry(err, retryAfter)
 	}
 }
 
@@ -291,7 +294,7 @@ func (f *frame) giveUp() {
 	case maybeReceived && !f.batcher.query:
 		err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 	default:
-		err = fmt.Errorf("%w: %w", ErrUnavailable, err)
+		err = unavailableAfter(err)
 	}
 
 	f.release()

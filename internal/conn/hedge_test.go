@@ -23,7 +23,7 @@ const healthy, cutOff, silent = "healthy", "cut off", "silent"
 
 // askTwoNodes runs call against two nodes. The first request to arrive hangs, and later ones succeed. It returns the
 // number of nodes that received a request.
-func askTwoNodes(t *testing.T, condition string, call func(context.Context, *activity.Activity) error) (asked int, _ error) {
+func askTwoNodes(t *testing.T, condition string, call func(context.Context, *activity.Service) error) (asked int, _ error) {
 	f := fake.New(t, "n1", "n2")
 	var mu sync.Mutex
 	var called []string
@@ -64,23 +64,23 @@ func askTwoNodes(t *testing.T, condition string, call func(context.Context, *act
 	ctx, cancel := context.WithTimeout(t.Context(), 8*time.Second)
 	defer cancel()
 
-	err := call(ctx, connect(f, 0).Activity("shop"))
+	err := call(ctx, connect(f, 0).Activity())
 	mu.Lock()
 	defer mu.Unlock()
 	return len(slices.Compact(called)), err
 }
 
 func TestWriteOrExpensiveReadIsHedgedOnlyIfNodeIsUnhealthy(t *testing.T) {
-	calls := map[string]func(context.Context, *activity.Activity) error{
-		"a read": func(ctx context.Context, a *activity.Activity) error {
-			_, err := a.Query(ctx, nil)
+	calls := map[string]func(context.Context, *activity.Service) error{
+		"a read": func(ctx context.Context, a *activity.Service) error {
+			_, err := a.Project("shop").Query(ctx, activity.Query{})
 			return err
 		},
-		"a write": func(ctx context.Context, a *activity.Activity) error {
-			_, err := a.Import(ctx, activity.FormatSegment, nil, 0)
+		"a write": func(ctx context.Context, a *activity.Service) error {
+			_, err := a.Project("shop").Import(ctx, activity.FormatSegment, nil, nil)
 			return err
 		},
-		"a cheap write": func(ctx context.Context, a *activity.Activity) error { return a.Delete(ctx) },
+		"a cheap write": func(ctx context.Context, a *activity.Service) error { return a.DeleteProject(ctx, "shop", nil) },
 	}
 
 	for name, call := range calls {
@@ -102,16 +102,16 @@ func TestWriteOrExpensiveReadIsHedgedOnlyIfNodeIsUnhealthy(t *testing.T) {
 }
 
 func TestShortDeadlineCausesFailoverOnlyIfNodeIsUnhealthy(t *testing.T) {
-	twoCalls := func(ctx context.Context, a *activity.Activity) error {
+	twoCalls := func(ctx context.Context, a *activity.Service) error {
 		short, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		defer cancel()
 
-		if _, err := a.Query(short, nil); err == nil {
+		if _, err := a.Project("shop").Query(short, activity.Query{}); err == nil {
 			return errors.New("the first call has succeeded")
 		}
 
 		time.Sleep(2 * time.Second)
-		_, err := a.Query(ctx, nil)
+		_, err := a.Project("shop").Query(ctx, activity.Query{})
 		return err
 	}
 

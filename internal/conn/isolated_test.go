@@ -100,7 +100,7 @@ func TestUnaryCallsTryAnotherNodeIfOneIsIsolated(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 				defer cancel()
 
-				for at, err := range c.Sessions().RevokeMatching(ctx, sessions.Filter{Device: "tv"}) {
+				for at, err := range c.Sessions().RevokeMatching(ctx, sessions.Filter{Device: "tv"}, nil) {
 					if err != nil || at.Matched != 1 {
 						t.Errorf("%+v, %v", at, err)
 					}

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/apierror"
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 )
@@ -67,7 +68,7 @@ func (r Result) Time() time.Time { return time.UnixMilli(r.shardTimeMs) }
 // Decode unmarshals the response into resp, which then shares memory with r.Response.
 func (r Result) Decode(resp proto.Message) error {
 	if err := codec.Unmarshal(r.Response, resp); err != nil {
-		return fmt.Errorf("holdfast: invalid response: %w", err)
+		return fmt.Errorf("%w: invalid response: %w", ErrInternal, err)
 	}
 	return nil
 }
@@ -75,8 +76,7 @@ func (r Result) Decode(resp proto.Message) error {
 // Execute executes an operation on a given shard and returns the encoded response. It retries until ctx ends or
 // Config.Timeout passes, and a command takes effect at most once however often it is retried.
 //
-// After ErrUnavailable the command was not executed. After ErrOutcomeUnknown it may have been, or may still be. If the node
-// returned an error for the operation itself, that is usually a *RejectedError.
+// After ErrUnavailable the command was not executed. After ErrOutcomeUnknown it may have been, or may still be.
 func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, req proto.Message) (Result, error) {
 	if c.cfg.Tracer != nil {
 		return c.executeTraced(ctx, shard, op, req)
@@ -90,7 +90,7 @@ func (c *Conn) execute(ctx context.Context, shard uint32, op Op, req proto.Messa
 	for {
 		result, err := c.executeOnce(ctx, shard, op, req, traceparent)
 
-		rejected, ok := errors.AsType[*RejectedError](err)
+		rejected, ok := errors.AsType[*apierror.Error](err)
 		frameFull := ok && op.query() && rejected.Reason == "FRAME_FULL"
 		if !frameFull {
 			return result, err

@@ -1,6 +1,8 @@
 package conn
 
 import (
+	"fmt"
+	"math"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -20,4 +22,21 @@ func TimeOf(t *timestamppb.Timestamp) time.Time {
 		return time.Time{}
 	}
 	return t.AsTime()
+}
+
+// Whole converts a duration for a request field that counts whole units, such as seconds or days. It returns an ErrInvalid that
+// mentions name if d is negative, too long or not a multiple of unit.
+func Whole(name string, d, unit time.Duration) (uint32, error) {
+	if d < 0 || d/unit > math.MaxUint32 {
+		return 0, fmt.Errorf("%w: %s is %v, which is out of range", ErrInvalid, name, d)
+	}
+	if d%unit != 0 {
+		return 0, fmt.Errorf("%w: %s is %v, but must be a multiple of %v", ErrInvalid, name, d, unit)
+	}
+	return uint32(d / unit), nil
+}
+
+// Seconds converts a number of seconds in a response.
+func Seconds[T uint32 | uint64 | int64 | float64](seconds T) time.Duration {
+	return time.Duration(math.Round(float64(seconds) * float64(time.Second)))
 }

@@ -5,24 +5,15 @@ import (
 	"time"
 )
 
-// Trace describes where an operation was executed. It is zero if the operation was not sent to a shard, for example
-// because limits.Async served it locally from leased tokens.
+// Trace describes where an operation was executed. Its fields are those of client.Trace, which documents them.
 type Trace struct {
-	// Shard is the shard to which the operation was sent.
-	Shard uint32
-	// Client and Seq identify the frame, and Op the position of the operation in it. They are set even if the outcome
-	// is unknown: with them, you can find out from the shard's log whether the operation was executed. Queries have no
-	// Seq.
-	Client [16]byte
-	Seq    uint64
-	Op     int
-	Query  bool
-	// Index is the log entry that executed the operation, and Time the shard time of that entry. They are zero if no
-	// response arrived.
-	Index uint64
-	Time  time.Time
-	// MovedTo is the shard that executed the operation if it was forwarded after a split, and otherwise 0. Index and Time
-	// then belong to that shard, and MovedOp is the position of the operation in the forwarded frame.
+	Shard   uint32
+	Client  [16]byte
+	Seq     uint64
+	Op      int
+	Query   bool
+	Index   uint64
+	Time    time.Time
 	MovedTo uint32
 	MovedOp int
 }

@@ -9,11 +9,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Tracer connects a client to a distributed tracing library. It must be safe for concurrent use.
+// Tracer has the methods of client.Tracer, which documents them.
 type Tracer interface {
-	// Start starts the span of a call to the cluster. The client calls end once, with the error of the call.
 	Start(ctx context.Context, name string) (_ context.Context, end func(error))
-	// Traceparent returns the context's span as a W3C Trace Context traceparent, or "" if there is none.
 	Traceparent(ctx context.Context) string
 }
 

@@ -12,6 +12,7 @@ import (
 	"net"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -41,10 +42,19 @@ type StatusError struct {
 	Header      http.Header
 }
 
-func (e *StatusError) Error() string { return fmt.Sprintf("%v: %s", e.Unwrap(), e.Detail) }
+func (e *StatusError) Error() string { return e.Unwrap().Error() }
 
-// Unwrap returns the sentinel error that corresponds to the status.
+// Unwrap returns the *apierror.Error that corresponds to the response.
 func (e *StatusError) Unwrap() error {
+	err := newError(e.kind(), "", e.Detail)
+	if seconds, parseErr := strconv.Atoi(e.Header.Get("Retry-After")); parseErr == nil {
+		err.RetryAfter = time.Duration(seconds) * time.Second
+	}
+	return err
+}
+
+// kind returns the sentinel error that corresponds to the status.
+func (e *StatusError) kind() error {
 	switch e.Status {
 	case http.StatusUnauthorized:
 		return ErrUnauthenticated

@@ -8,13 +8,12 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/api/apierror"
 	"github.com/holdfastdb/holdfast/api/pb/options"
 )
 
@@ -159,6 +158,8 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, policy options.Ret
 		kind := ErrUnavailable
 		if maybeExecuted && !policy.ReadOnly {
 			kind = ErrOutcomeUnknown
+		} else if last, ok := errors.AsType[*apierror.Error](err); ok && last.Retryable {
+			kind = &apierror.Error{Reason: last.Reason, Retryable: true, RetryAfter: last.RetryAfter, Kind: ErrUnavailable}
 		}
 		return fmt.Errorf("%w: %w: %s", kind, ctx.Err(), message)
 	}
@@ -174,33 +175,5 @@ func unaryError(err error) (_ error, message string) {
 	if errors.Is(err, ErrOutcomeUnknown) { // the connection was lost
 		return err, message
 	}
-
-	if denial := AsAuthError(err); denial != nil {
-		return denial, message
-	}
-
-	kind := resultErrors[status.Code(err)]
-	for _, d := range status.Convert(err).Details() {
-		info, ok := d.(*errdetails.ErrorInfo)
-		if !ok {
-			continue
-		}
-
-		switch info.Reason {
-		case "OVERLOADED", "EXPIRED":
-			kind = ErrUnavailable
-		case "APPROVAL_REQUIRED":
-			kind = ErrApprovalRequired
-		case "GONE":
-			kind = ErrGone
-		}
-	}
-
-	switch {
-	case status.Code(err) == codes.Canceled: // the call may have been executed
-		kind = ErrOutcomeUnknown
-	case kind == nil:
-		return errors.New("holdfast: " + message), message
-	}
-	return fmt.Errorf("%w: %s", kind, message), message
+	return FromStatus(err), message
 }

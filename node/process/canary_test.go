@@ -20,7 +20,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -259,7 +258,7 @@ func (g *authNode) auditExport(key string) string {
 	defer cl.Close()
 
 	var b strings.Builder
-	for r, err := range cl.Audit().Records(g.t.Context(), &audit.Filter{}) {
+	for r, err := range cl.Audit().List(g.t.Context(), nil) {
 		if err != nil {
 			g.t.Fatal(err)
 		}

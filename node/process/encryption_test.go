@@ -71,11 +71,11 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	}
 	defer func() { _ = cl.Close() }()
 
-	store := cl.Sessions().Saved()
+	store := cl.Sessions()
 	value := strings.Repeat(canaryValue, 200)
 	for i := range n.acknowledged.Load() {
-		if got, _, err := store.Find(ctx, fmt.Sprint(i)); err != nil || string(got) != value {
-			t.Fatalf("value %d: got %d bytes, %v; want %d bytes", i, len(got), err, len(value))
+		if got, err := store.GetSaved(ctx, fmt.Sprint(i)); err != nil || string(got.Data) != value {
+			t.Fatalf("value %d: got other data than was saved, or the error %v", i, err)
 		}
 	}
 
@@ -84,7 +84,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	go func() {
 		defer close(stopped)
 		for i := 0; i < 20 || !stop.Load(); i++ {
-			if err := store.Save(ctx, sessions.KeyOf(fmt.Sprint(n.acknowledged.Load())), []byte(value), time.Now().Add(time.Hour)); err != nil {
+			if err := store.PutSaved(ctx, sessions.KeyOf(fmt.Sprint(n.acknowledged.Load())), []byte(value), time.Now().Add(time.Hour)); err != nil {
 				t.Errorf("a write failed: %v", err)
 				return
 			}

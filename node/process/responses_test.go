@@ -5,6 +5,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
@@ -13,7 +14,7 @@ func TestSDKRetriesQueriesWhenResponseFrameIsFull(t *testing.T) {
 	const logins, lists = 100, 64 // the List responses total 12 MB
 	all := holdfasttest.Start(t, 1).Client().Sessions()
 	for range logins {
-		if _, err := all.Create(t.Context(), sessions.Login{UserID: "ann", Device: map[string]any{"agent": strings.Repeat("x", 2000)}}); err != nil {
+		if _, err := all.Create(t.Context(), "ann", &sessions.CreateOptions{Device: map[string]any{"agent": strings.Repeat("x", 2000)}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -21,7 +22,7 @@ func TestSDKRetriesQueriesWhenResponseFrameIsFull(t *testing.T) {
 	var callers sync.WaitGroup
 	for range lists {
 		callers.Go(func() {
-			if list, err := all.List(t.Context(), "ann"); err != nil || len(list) != logins {
+			if list, err := client.Collect(all.List(t.Context(), "ann")); err != nil || len(list) != logins {
 				t.Errorf("got %d sessions and the error %v, want %d", len(list), err, logins)
 			}
 		})

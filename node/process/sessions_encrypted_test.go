@@ -139,8 +139,8 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 			secrets := make(map[string][]byte)
 			withNode(t, dir, tt.keys, logs, func(ctx context.Context, cl *client.Client) {
 				api := cl.Sessions()
-				tokens, err := api.Create(ctx, sessions.Login{
-					UserID: canaries["user"], Type: sessions.API, IP: canaries["ip"], Device: map[string]any{"fingerprint": canaries["device"]},
+				tokens, err := api.Create(ctx, canaries["user"], &sessions.CreateOptions{
+					Type: sessions.API, IP: canaries["ip"], Device: map[string]any{"fingerprint": canaries["device"]},
 					Attributes: map[string]any{canaries["attribute's name"]: canaries["attribute"]}, RememberMe: true,
 					Login: canaries["login"], Service: canaries["service"], Impersonator: canaries["impersonator"],
 				})
@@ -148,16 +148,16 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				if _, err := api.SetAttributes(ctx, tokens.SessionID, sessions.AttributeChange{Set: map[string]any{"later": canaries["attribute later"]}}); err != nil {
+				if _, err := api.UpdateAttributes(ctx, tokens.SessionID, map[string]any{"later": canaries["attribute later"]}, nil); err != nil {
 					t.Fatal(err)
 				}
-				if err := api.Saved().Save(ctx, sessions.KeyOf("a token"), []byte(canaries["saved session"]), time.Now().Add(time.Hour)); err != nil {
+				if err := api.PutSaved(ctx, sessions.KeyOf("a token"), []byte(canaries["saved session"]), time.Now().Add(time.Hour)); err != nil {
 					t.Fatal(err)
 				}
 
 				// Validating the token from another device flags the session as suspicious, which stores that device too.
 				for flagged := false; !flagged; {
-					v, err := api.Validate(ctx, tokens.Token, sessions.OnDevice(map[string]any{"fingerprint": canaries["device later"]}))
+					v, err := api.Validate(ctx, tokens.Token, &sessions.ValidateOptions{Device: map[string]any{"fingerprint": canaries["device later"]}})
 					if err != nil || !v.Valid {
 						t.Fatal(v, err)
 					}
@@ -211,7 +211,7 @@ func TestMissingKeysAreReported(t *testing.T) {
 
 	var tokens sessions.Tokens
 	withNode(t, dir, keys, logs, func(ctx context.Context, cl *client.Client) {
-		if tokens, err = cl.Sessions().Create(ctx, sessions.Login{UserID: "ann"}); err != nil {
+		if tokens, err = cl.Sessions().Create(ctx, "ann", nil); err != nil {
 			t.Fatal(err)
 		}
 	})
@@ -227,17 +227,17 @@ func TestMissingKeysAreReported(t *testing.T) {
 	}
 
 	withNode(t, dir, aead(t, rotated), logs, func(ctx context.Context, cl *client.Client) {
-		if v, err := cl.Sessions().Validate(ctx, tokens.Token); err != nil || !v.Valid || v.Session.UserID != "ann" {
+		if v, err := cl.Sessions().Validate(ctx, tokens.Token, nil); err != nil || !v.Valid || v.Session.UserID != "ann" {
 			t.Errorf("after a rotation of keys: got %+v, error %v; want a valid session", v, err)
 		}
-		if _, err := cl.Sessions().Create(ctx, sessions.Login{UserID: "ann"}); err != nil {
+		if _, err := cl.Sessions().Create(ctx, "ann", nil); err != nil {
 			t.Error(err)
 		}
 	})
 
 	// Revoking sessions needs no key.
 	withNode(t, dir, nil, logs, func(ctx context.Context, cl *client.Client) {
-		if n, err := cl.Sessions().RevokeUser(ctx, "ann"); err != nil || n != 2 {
+		if n, err := cl.Sessions().RevokeUser(ctx, "ann", nil); err != nil || n != 2 {
 			t.Errorf("revoke without keys: got %d sessions, error %v; want 2", n, err)
 		}
 	})

@@ -218,7 +218,7 @@ func TestTracePropagatesFromSDKToApplyAndWorker(t *testing.T) {
 	parent := newTraceparent()
 	ctx := propagation.TraceContext{}.Extract(t.Context(), propagation.MapCarrier{"traceparent": parent})
 
-	id, err := cl.Queues().Enqueue(ctx, queues.NewTask{Queue: "single", Type: "send", Payload: []byte(canary)})
+	id, err := cl.Queues().Enqueue(ctx, "single", "send", []byte(canary), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -230,10 +230,10 @@ func TestTracePropagatesFromSDKToApplyAndWorker(t *testing.T) {
 	}
 	g.wantExemplars(parent, "frame", "request")
 
-	_, errTask := cl.Queues().Task(ctx, id)
-	_, errList := cl.Sessions().List(ctx, canary)
+	_, errTask := cl.Queues().Get(ctx, id)
+	_, errList := client.Collect(cl.Sessions().List(ctx, canary))
 	_, errBatch := cl.Queues().EnqueueBatch(ctx, "batch", []queues.NewTask{{Type: "send"}})
-	_, errFlow := cl.Queues().Submit(ctx, "w", []queues.NewTask{{Name: "a", Queue: "flow", Type: "send"}})
+	_, errFlow := cl.Queues().SubmitWorkflow(ctx, "w", []queues.NewTask{{Name: "a", Queue: "flow", Type: "send"}})
 	if err := errors.Join(errTask, errList, errBatch, errFlow); err != nil {
 		t.Fatal(err)
 	}
@@ -241,7 +241,7 @@ func TestTracePropagatesFromSDKToApplyAndWorker(t *testing.T) {
 	c.waitForChain(parent, ":holdfast.v1.ListSessions", "n1:sessions.List", "n1:read")
 
 	names := []string{"single", "batch", "flow"}
-	w := cl.Queues().NewWorker(queues.WorkerConfig{Queues: names, Logger: slog.New(slog.DiscardHandler)})
+	w := cl.Queues().NewWorker(names, &queues.WorkerOptions{Logger: slog.New(slog.DiscardHandler)})
 	w.Use(tracer.Middleware)
 	w.Handle("send", func(context.Context, *queues.Task) error { return errors.New(canary) })
 

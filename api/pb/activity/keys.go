@@ -1,5 +1,7 @@
 package activity
 
+import "time"
+
 // TypeID identifies this data type in stored data.
 const TypeID = 13
 
@@ -32,6 +34,9 @@ const (
 
 // MaxImportLines is the maximum number of lines in one Import call.
 const MaxImportLines = 10_000
+
+// MaxQueryTime is the longest time that a query or an export may spend queued and running on a node.
+const MaxQueryTime = 90 * time.Second
 
 // Predefined cursors for the event stream.
 const (

@@ -1,46 +1,53 @@
-// Package audit reads the audit log of a cluster.
+// Package audit reads the audit log, which records changes, sensitive reads and denied requests. Get a [Service] from
+// client.Client.Audit.
+//
+//	for record, err := range c.Audit().List(ctx, &auditpb.ListRecordsRequest{Area: "flags"}) { … }
+//
+// Records contain no secrets, and have pseudonyms in place of user ids. [auditpb.AuditRecord] describes their fields.
 package audit
 
 import (
 	"context"
 	"iter"
+	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	auditpb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// The requests and responses. audit.proto describes their fields.
-type (
-	Record    = pb.AuditRecord
-	Filter    = pb.ListRecordsRequest
-	Retention = pb.Retention
-)
+// Service reads the audit log and sets its retention. It is safe for concurrent use.
+type Service struct{ api auditpb.AuditClient }
 
-// Log is the API of the audit log.
-type Log struct{ api pb.AuditClient }
+// New returns the service for the result of client.Client.Conn. Applications call client.Client.Audit instead.
+func New(cc grpc.ClientConnInterface) *Service {
+	return &Service{api: auditpb.NewAuditClient(conn.Of(cc).Retrying())}
+}
 
-// New returns the audit log API for a connection. Applications use client.Client.Audit instead.
-func New(c *conn.Conn) *Log { return &Log{pb.NewAuditClient(c.Retrying())} }
-
-// Records yields the records that match a filter, newest first. The filter may be nil.
-func (l *Log) Records(ctx context.Context, f *Filter) iter.Seq2[*Record, error] {
-	return conn.Pages(f.GetPageToken(), func(token string) ([]*Record, string, error) {
-		req := &Filter{}
-		proto.Merge(req, f)
+// List yields the records that match a filter, newest first. The filter may be nil; [auditpb.ListRecordsRequest] describes its fields.
+func (s *Service) List(ctx context.Context, filter *auditpb.ListRecordsRequest) iter.Seq2[*auditpb.AuditRecord, error] {
+	return conn.Pages(filter.GetPageToken(), func(token string) ([]*auditpb.AuditRecord, string, error) {
+		req := &auditpb.ListRecordsRequest{}
+		proto.Merge(req, filter)
 		req.PageToken = token
-		resp, err := l.api.ListRecords(ctx, req)
+
+		resp, err := s.api.ListRecords(ctx, req)
 		return resp.GetRecords(), resp.GetNextPageToken(), err
 	})
 }
 
-// Retention returns how long records are kept, and how full the log is.
-func (l *Log) Retention(ctx context.Context) (*Retention, error) {
-	return l.api.GetRetention(ctx, &pb.GetRetentionRequest{})
+// GetRetention returns how long records are kept, and how full the log is.
+func (s *Service) GetRetention(ctx context.Context) (*auditpb.Retention, error) {
+	return s.api.GetRetention(ctx, &auditpb.GetRetentionRequest{})
 }
 
-// SetRetention sets how many days records are kept. It also applies to existing records.
-func (l *Log) SetRetention(ctx context.Context, days uint32) (*Retention, error) {
-	return l.api.SetRetention(ctx, &pb.SetRetentionRequest{Days: days})
+// PutRetention sets how long records are kept: 7 to 3650 whole days. It also applies to existing records.
+func (s *Service) PutRetention(ctx context.Context, retention time.Duration) (*auditpb.Retention, error) {
+	days, err := conn.Whole("retention", retention, 24*time.Hour)
+	if err != nil {
+		return nil, err
+	}
+	return s.api.SetRetention(ctx, &auditpb.SetRetentionRequest{Days: days})
 }

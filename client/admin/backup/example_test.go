@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"os"
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/admin/backup"
@@ -17,10 +18,16 @@ func Example() {
 	}
 	defer c.Close()
 
-	result, err := backup.Create(ctx, c.Conn(), "backups", backup.Options{})
+	dir, err := os.MkdirTemp("", "backups")
 	if err != nil {
-		log.Print(err)
-		return
+		log.Fatal(err)
 	}
-	fmt.Printf("%+v\n", result)
+	defer os.RemoveAll(dir)
+
+	result, err := backup.Create(ctx, c.Conn(), dir, &backup.CreateOptions{Rate: 32 << 20})
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println("has an id:", result.ID != "")
+	// Prints: has an id: true
 }

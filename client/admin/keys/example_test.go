@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/admin/keys"
 )
 
+// Only Create and Rotate return a secret.
 func Example() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
@@ -17,10 +18,19 @@ func Example() {
 	}
 	defer c.Close()
 
-	key, err := c.Keys().Create(ctx, &keys.CreateRequest{Name: "shop", Grants: []string{"write:queues:shop-*", "read:flags"}})
+	key, err := c.Keys().Create(ctx, "checkout", []string{"write:queues:checkout-*"}, nil)
 	if err != nil {
-		log.Print(err)
-		return
+		log.Fatal(err)
 	}
-	fmt.Println("only this call returns the secret:", key.Secret)
+	fmt.Println("created", key.Name, "- has a secret:", key.Secret != "")
+
+	for key, err := range c.Keys().List(ctx, &keys.ListOptions{Prefix: "checkout"}) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println("listed", key.Name, "- has a secret:", key.Secret != "")
+	}
+	// Prints:
+	// created checkout - has a secret: true
+	// listed checkout - has a secret: false
 }

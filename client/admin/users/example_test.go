@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/admin/users"
 )
 
+// Export the data of a user who closes their account, and then erase it. This user has no data, which is not an error.
 func Example() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
@@ -17,15 +18,39 @@ func Example() {
 	}
 	defer c.Close()
 
-	for record, err := range c.Users().Export(ctx, "ann") {
+	for record, err := range c.Users().Export(ctx, "former-customer") {
 		if err != nil {
-			log.Print(err)
-			return
+			log.Fatal(err)
 		}
-		fmt.Println(record.Type, record.Kind, record.Data.AsMap())
+		fmt.Println(record.Type, record.Kind, record.Data)
 	}
 
-	if _, err := c.Users().Erase(ctx, "ann", users.All); err != nil {
-		log.Print("repeat the erasure later: ", err)
+	erasure, err := c.Users().Erase(ctx, "former-customer", users.Sessions, users.Links)
+	if err != nil {
+		log.Fatal("repeat the erasure later: ", err)
 	}
+	for _, t := range erasure.Types {
+		fmt.Println("erased from", t.Type)
+	}
+	// Prints:
+	// erased from sessions
+	// erased from links
+}
+
+func ExampleService_Get() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	summary, err := c.Users().Get(ctx, "new-customer", users.Sessions)
+	if err != nil {
+		log.Fatal(err)
+	}
+	for _, t := range summary.Types {
+		fmt.Println(t.Type, t.Records)
+	}
+	// Prints: sessions 0
 }

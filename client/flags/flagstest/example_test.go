@@ -1,6 +1,8 @@
 package flagstest_test
 
 import (
+	"context"
+	"fmt"
 	"testing"
 
 	"github.com/holdfastdb/holdfast/client/flags"
@@ -8,13 +10,16 @@ import (
 )
 
 func Example() {
-	_ = func(t *testing.T) { // the body of a test
-		double := flagstest.New(t)
-		double.Set("new-checkout", false)
-		double.SetFor("new-checkout", "ann", true)
+	t := &testing.T{} // in a test, use its own t
 
-		if !double.Bool(t.Context(), "new-checkout", false, flags.Context{"targetingKey": "ann"}) {
-			t.Error("ann got the old checkout")
-		}
+	double := flagstest.New(t)
+	double.Set("new-checkout", false)
+	double.SetFor("new-checkout", "ann", true)
+
+	for _, user := range []string{"ann", "bob"} {
+		fmt.Println(user, double.Flags.Bool(context.Background(), "new-checkout", false, flags.Context{"targetingKey": user}))
 	}
+	// Output:
+	// ann true
+	// bob false
 }

@@ -1,9 +1,13 @@
-// Package flagstest provides feature flags without a cluster, for tests of code that evaluates them.
+// Package flagstest provides feature flags without a cluster, for tests of code that evaluates them. Pass [Double].Flags to the code
+// under test in place of the set from the client:
 //
 //	double := flagstest.New(t)
 //	double.Set("new-checkout", false)
 //	double.SetFor("new-checkout", "ann", true)
 //	shop := NewShop(double.Flags)
+//
+// The set uses the real evaluator, and the next evaluation sees each change. [Double.Load] adds your real rules from a file, and
+// [Double.Advance] moves the clock of their rollouts. To test code that writes flags, use a cluster from package holdfasttest.
 package flagstest
 
 import (
@@ -19,13 +23,15 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/flags/internal/detached"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
 // Double is a flag set that a test controls. Changes take effect at once. It is safe for concurrent use.
 type Double struct {
-	// Flags is for the code under test. It uses the real evaluator. Its methods that need a cluster fail.
-	*flags.Flags
+	// Flags is for the code under test. Expose and Convert do nothing, and its other methods that need a cluster return
+	// client.ErrUnavailable.
+	Flags *flags.Set
 
 	t     testing.TB
 	apply func(*pb.Update) error
@@ -39,7 +45,11 @@ type Double struct {
 // New returns an empty set, in which evaluations return their defaults.
 func New(t testing.TB) *Double {
 	d := &Double{t: t, loaded: make(map[eval.Name]*eval.Item), overrides: make(map[string]map[string]any)}
-	d.Flags, d.apply = flags.Detached()
+
+	feed := &detached.Feed{}
+	d.Flags = flags.New(feed).Set(detached.Project, nil)
+	d.apply = feed.Apply
+
 	d.change(func() {})
 	return d
 }
@@ -97,7 +107,7 @@ func (d *Double) change(edit func()) {
 		all[name] = d.definition(name, values)
 	}
 
-	u := &pb.Update{Snapshot: true, Revision: d.Revision() + 1, TimeMs: time.Now().Add(d.clockOffset).UnixMilli()}
+	u := &pb.Update{Snapshot: true, Revision: d.Flags.Revision() + 1, TimeMs: time.Now().Add(d.clockOffset).UnixMilli()}
 	for name, item := range all {
 		u.Items = append(u.Items, &pb.Item{Kind: string(name.Kind), Key: name.Key, Definition: item.JSON, KilledVariant: item.Killed})
 	}

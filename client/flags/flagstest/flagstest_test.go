@@ -26,7 +26,7 @@ func TestOverrides(t *testing.T) {
 	} {
 		step.do()
 		for who, want := range map[string]bool{"ann": step.ann, "bob": step.bob} {
-			if got := d.BoolDetails(t.Context(), step.key, !want, flags.Context{"targetingKey": who}); got.Value != want {
+			if got := d.Flags.BoolDetails(t.Context(), step.key, !want, flags.Context{"targetingKey": who}); got.Value != want {
 				t.Errorf("step %d, %s: got %+v, want %t", i, who, got, want)
 			}
 		}

@@ -12,7 +12,7 @@ import (
 
 // emit sends events for the changes since lastStatus, until stop is called. Changes are coalesced while the reader
 // of events is busy, so a slow reader never blocks the watch.
-func emit(f *flags.Flags, lastStatus flags.Status, events chan<- openfeature.Event) (stop func()) {
+func emit(f *flags.Set, lastStatus flags.Status, events chan<- openfeature.Event) (stop func()) {
 	pendingKeys := make(chan []string, 1)
 	pendingKeys <- nil // the status may have changed already
 

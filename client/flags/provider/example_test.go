@@ -8,6 +8,7 @@ import (
 	"github.com/open-feature/go-sdk/openfeature"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/flags/provider"
 )
 
@@ -19,10 +20,17 @@ func Example() {
 	}
 	defer c.Close()
 
-	if err := openfeature.SetProviderAndWait(provider.New(c.Flags("default"))); err != nil {
-		log.Print(err)
-		return
+	shop := c.Flags().Set("flags-openfeature", nil)
+	if _, err := shop.Put(ctx, "new-checkout", flags.Boolean(true), nil); err != nil {
+		log.Fatal(err)
 	}
+
+	if err := openfeature.SetProviderAndWait(provider.New(shop)); err != nil {
+		log.Fatal(err)
+	}
+	defer openfeature.Shutdown()
+
 	ann := openfeature.NewEvaluationContext("ann", map[string]any{"plan": "pro"})
 	fmt.Println(openfeature.NewDefaultClient().Boolean(ctx, "new-checkout", false, ann))
+	// Prints: true
 }

@@ -1,7 +1,10 @@
-// Package provider is the OpenFeature provider for Holdfast. It evaluates flags in the caller's process.
+// Package provider is the OpenFeature provider for Holdfast, for code that reads feature flags through OpenFeature's vendor-neutral API.
 //
-//	err := openfeature.SetProviderAndWait(provider.New(c.Flags("shop")))
+//	err := openfeature.SetProviderAndWait(provider.New(c.Flags().Set("shop", nil)))
 //	on := openfeature.NewDefaultClient().Boolean(ctx, "new-checkout", false, openfeature.NewEvaluationContext("ann", nil))
+//
+// The provider evaluates flags in the caller's process, with the guarantees of the [flags.Set] that it wraps. Use that set to create and
+// change flags. [Provider.Track] records the events of experiments.
 package provider
 
 import (
@@ -21,7 +24,7 @@ const name = "Holdfast"
 // Provider implements openfeature.FeatureProvider. It emits PROVIDER_CONFIGURATION_CHANGED with the affected flags,
 // PROVIDER_STALE when no node has current rules, and PROVIDER_READY when one has them again.
 type Provider struct {
-	flags  *flags.Flags
+	flags  *flags.Set
 	events chan openfeature.Event
 
 	mu   sync.Mutex
@@ -29,7 +32,7 @@ type Provider struct {
 }
 
 // New returns a provider for a flag set.
-func New(f *flags.Flags) *Provider { return &Provider{flags: f, events: make(chan openfeature.Event)} }
+func New(f *flags.Set) *Provider { return &Provider{flags: f, events: make(chan openfeature.Event)} }
 
 // Metadata implements openfeature.FeatureProvider.
 func (p *Provider) Metadata() openfeature.Metadata { return openfeature.Metadata{Name: name} }
@@ -40,7 +43,7 @@ func (p *Provider) Hooks() []openfeature.Hook { return nil }
 // EventChannel implements openfeature.EventHandler.
 func (p *Provider) EventChannel() <-chan openfeature.Event { return p.events }
 
-// Init waits for the first rules (see flags.StartWait). If Init fails, the provider still becomes ready when they arrive.
+// Init waits for the first rules (see flags.SetOptions.StartWait). If Init fails, the provider still becomes ready when they arrive.
 func (p *Provider) Init(openfeature.EvaluationContext) error {
 	status := p.flags.Status(context.Background())
 	p.mu.Lock()
@@ -95,7 +98,7 @@ func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback an
 // the metric of the same name. Events for a flag without an experiment are ignored.
 //
 // Track waits for the cluster, so that a conversion cannot overtake its exposure. It logs errors. To handle them, use
-// Expose and Convert of flags.Flags.
+// Expose and Convert of flags.Set.
 func (p *Provider) Track(ctx context.Context, event string, evalCtx openfeature.EvaluationContext, details openfeature.TrackingEventDetails) {
 	key, _ := details.Attribute("flag").(string)
 	if key == "" {

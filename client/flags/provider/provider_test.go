@@ -58,7 +58,7 @@ func TestEventsAreCoalescedForSlowReader(t *testing.T) {
 		defer p.Shutdown()
 
 		for _, key := range []string{"a", "c", "b", "c"} {
-			d.Set(key, d.Revision())
+			d.Set(key, d.Flags.Revision())
 			synctest.Wait()
 		}
 

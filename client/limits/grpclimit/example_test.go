@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log"
 	"net"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -27,6 +28,15 @@ func Example() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
+	_, err = c.Limits().CreatePolicy(ctx, "grpc-api", limits.PolicyConfig{Limit: 1, Window: time.Hour})
+	if err != nil {
+		log.Fatal(err)
+	}
+	if err := c.Limits().Assign(ctx, "grpc-api", []string{"grpc-key"}, nil); err != nil {
+		log.Fatal(err)
+	}
+
 	l := grpclimit.New(c.Limits(), grpclimit.ByMetadata("x-api-key"))
 	server := grpc.NewServer(grpc.ChainUnaryInterceptor(l.Unary), grpc.ChainStreamInterceptor(l.Stream))
 	grpc_health_v1.RegisterHealthServer(server, health.NewServer()) // your services
@@ -43,7 +53,7 @@ func Example() {
 		log.Fatal(err)
 	}
 	defer conn.Close()
-	ctx = metadata.AppendToOutgoingContext(ctx, "x-api-key", "key-2")
+	ctx = metadata.AppendToOutgoingContext(ctx, "x-api-key", "grpc-key")
 	for range 2 {
 		_, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 		fmt.Println(status.Code(err))

@@ -1,9 +1,15 @@
 // Package grpclimit contains interceptors that rate-limit the calls of a gRPC server.
 //
-//	grpc.NewServer(grpc.ChainUnaryInterceptor(grpclimit.New(c.Limits(), key).Unary))
+//	l := grpclimit.New(c.Limits(), grpclimit.ByMetadata("x-api-key"))
+//	server := grpc.NewServer(grpc.ChainUnaryInterceptor(l.Unary), grpc.ChainStreamInterceptor(l.Stream))
+//
+// The [Key] says who made a call, and the policies in the cluster say how many calls that client may make. Until a policy applies, all
+// calls are allowed; see [limits.Service.CreatePolicy].
 //
 // A denied call fails with RESOURCE_EXHAUSTED and a google.rpc.RetryInfo. Responses also have the trailers ratelimit and
 // ratelimit-policy, in the format of the HTTP headers that package httplimit sets.
+//
+// While the cluster is unavailable, calls are allowed. [Limiter] has the settings to change that, and to save round trips.
 package grpclimit
 
 import (
@@ -45,9 +51,9 @@ func ByMetadata(name string) Key {
 
 // Limiter contains the interceptors Unary and Stream. Set its fields before the first call.
 type Limiter struct {
-	Limits *limits.Limits
+	Limits *limits.Service
 	Key    Key
-	// Leased makes the limiter decide locally from leased tokens, which saves most round trips; see limits.Limits.Async.
+	// Leased makes the limiter decide locally from leased tokens, which saves most round trips; see limits.Service.Async.
 	Leased bool
 	// FailClosed rejects calls while the cluster is unavailable. By default they are allowed (fail open). Errors other
 	// than an outage always reject the call; see limits.IsOutage.
@@ -57,7 +63,7 @@ type Limiter struct {
 }
 
 // New returns a limiter with the default settings.
-func New(l *limits.Limits, key Key) *Limiter { return &Limiter{Limits: l, Key: key} }
+func New(l *limits.Service, key Key) *Limiter { return &Limiter{Limits: l, Key: key} }
 
 // Unary is a grpc.UnaryServerInterceptor.
 func (l *Limiter) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (resp any, _ error) {

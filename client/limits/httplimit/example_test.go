@@ -7,6 +7,7 @@ import (
 	"log"
 	"net/http"
 	"net/http/httptest"
+	"time"
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
@@ -15,11 +16,21 @@ import (
 
 // Limit the requests to a handler by API key.
 func Example() {
-	c, err := client.Dial(context.Background(), client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
+	_, err = c.Limits().CreatePolicy(ctx, "http-api", limits.PolicyConfig{Limit: 1, Window: time.Hour})
+	if err != nil {
+		log.Fatal(err)
+	}
+	if err := c.Limits().Assign(ctx, "http-api", []string{"http-key"}, nil); err != nil {
+		log.Fatal(err)
+	}
+
 	hello := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "hello") })
 	limited := httplimit.New(c.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(hello)
 
@@ -31,7 +42,7 @@ func Example() {
 			log.Fatal(err)
 		}
 
-		req.Header.Set("X-Api-Key", "key-1")
+		req.Header.Set("X-Api-Key", "http-key")
 		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
 			log.Fatal(err)

@@ -2,8 +2,14 @@
 //
 //	limited := httplimit.New(c.Limits(), httplimit.ByIP).Wrap(handler)
 //
+// The [Key] says who sent a request, and the policies in the cluster say how much that client may send. Until a policy applies, all
+// requests are allowed; see [limits.Service.CreatePolicy]. [ByIP] and [ByNetwork] need a policy with the scope [limits.ScopeIP], and
+// [ByHeader] one with the default scope.
+//
 // A denied request gets status 429 with a Retry-After header and a problem document (RFC 9457). Responses also have the
 // headers RateLimit and RateLimit-Policy of draft-ietf-httpapi-ratelimit-headers.
+//
+// While the cluster is unavailable, requests are allowed. [Limiter] has the settings to change that, and to save round trips.
 package httplimit
 
 import (
@@ -53,10 +59,10 @@ func ByHeader(name string) Key {
 
 // Limiter is rate-limiting middleware for net/http. Set its fields before the first request.
 type Limiter struct {
-	Limits *limits.Limits
+	Limits *limits.Service
 	Key    Key
-	// Leased makes the limiter decide locally from leased tokens, which saves most round trips; see limits.Limits.Async. While the
-	// cluster is unavailable, the on_unavailable setting of a policy then decides.
+	// Leased makes the limiter decide locally from leased tokens, which saves most round trips; see limits.Service.Async. While the
+	// cluster is unavailable, the OnUnavailable setting of a policy then decides.
 	Leased bool
 	// OnError handles a request that cannot be checked because the cluster is unavailable. If it is nil, such requests are
 	// allowed (fail open), so that the service does not depend on the limiter. It is not called for other errors: requests
@@ -67,7 +73,7 @@ type Limiter struct {
 }
 
 // New returns a middleware with the default settings.
-func New(l *limits.Limits, key Key) *Limiter {
+func New(l *limits.Service, key Key) *Limiter {
 	return &Limiter{Limits: l, Key: key}
 }
 
@@ -133,8 +139,8 @@ func SetHeaders(h http.Header, d *limits.Decision) {
 		}
 
 		limits = append(limits, limitheader.Limit{
-			Name: s.PolicyName, Quota: s.Limit, Remaining: s.Remaining, Window: s.Window, Calendar: s.Calendar, Concurrency: s.Concurrency,
-			Wait: wait,
+			Name: s.PolicyName, Quota: s.Limit, Remaining: s.Remaining, Window: s.Window, Calendar: string(s.Calendar),
+			Concurrency: s.Concurrency, Wait: wait,
 		})
 	}
 

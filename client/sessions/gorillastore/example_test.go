@@ -18,15 +18,14 @@ func ExampleStore_Renew() {
 		log.Fatal(err)
 	}
 	defer c.Close()
-	store := gorillastore.New(c.Sessions().Saved(), []byte("a random key of at least 32 bytes"))
-	store.Namespace = "blog"
-	store.Users = c.Sessions()
-	store.UserKey = "user_id"
+
+	signingKey := []byte("a random key of at least 32 bytes")
+	store := gorillastore.New(c.Sessions(), [][]byte{signingKey}, &gorillastore.Options{Namespace: "blog", UserKey: "user_id"})
 
 	login := func(w http.ResponseWriter, r *http.Request) {
 		session, err := store.Get(r, "session")
 		if err == nil {
-			session.Values["user_id"] = "ivan"
+			session.Values["user_id"] = "ivan@gorillastore"
 			err = store.Renew(r, w, session)
 		}
 
@@ -36,13 +35,12 @@ func ExampleStore_Renew() {
 	}
 
 	login(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/login", nil))
-	list, err := c.Sessions().List(context.Background(), "ivan")
-	if err != nil {
-		log.Fatal(err)
-	}
-	for _, s := range list {
+	for s, err := range c.Sessions().List(context.Background(), "ivan@gorillastore") {
+		if err != nil {
+			log.Fatal(err)
+		}
 		fmt.Println(s.UserID, s.Service)
 	}
 	// Prints:
-	// ivan blog
+	// ivan@gorillastore blog
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gorilla/securecookie"
 	"github.com/gorilla/sessions"
 
 	"github.com/holdfastdb/holdfast/client"
@@ -17,13 +18,15 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
-// memoryStore is an in-memory implementation of gorillastore.Sessions.
+// memoryStore is an in-memory implementation of the saved sessions of gorillastore.Sessions.
 type memoryStore struct {
+	*holdfast.Service // nil: the methods for users must not be called
+
 	mu      sync.Mutex
 	rows    map[holdfast.SavedKey][]byte
 	expires map[holdfast.SavedKey]time.Time
 	dropped map[holdfast.SavedKey]bool
-	down    bool // Find fails
+	down    bool // GetSaved fails
 }
 
 func newMemoryStore() *memoryStore {
@@ -33,7 +36,7 @@ func newMemoryStore() *memoryStore {
 	}
 }
 
-func (m *memoryStore) Save(_ context.Context, key holdfast.SavedKey, data []byte, expires time.Time) error {
+func (m *memoryStore) PutSaved(_ context.Context, key holdfast.SavedKey, data []byte, expires time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -45,29 +48,36 @@ func (m *memoryStore) Save(_ context.Context, key holdfast.SavedKey, data []byte
 	return nil
 }
 
-func (m *memoryStore) Find(_ context.Context, token string) ([]byte, bool, error) {
+func (m *memoryStore) GetSaved(_ context.Context, token string) (*holdfast.SavedSession, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
 	if m.down {
-		return nil, false, client.ErrUnavailable
+		return nil, client.ErrUnavailable
 	}
 
 	k := holdfast.KeyOf(token)
 	data, found := m.rows[k]
-	return data, found && time.Now().Before(m.expires[k]), nil
+	if !found || !time.Now().Before(m.expires[k]) {
+		return nil, client.ErrNotFound
+	}
+	return &holdfast.SavedSession{Key: k, Data: data, ExpiresAt: m.expires[k]}, nil
 }
 
-func (m *memoryStore) Drop(_ context.Context, key holdfast.SavedKey) (bool, error) {
+func (m *memoryStore) DeleteSaved(_ context.Context, key holdfast.SavedKey) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, found := m.rows[key]
 	delete(m.rows, key)
-	m.dropped[key] = m.dropped[key] || found
-	return found, nil
+	if !found {
+		return client.ErrNotFound
+	}
+
+	m.dropped[key] = true
+	return nil
 }
 
-var key = []byte("a key of 32 bytes to sign cookies")
+var keys = [][]byte{[]byte("a key of 32 bytes to sign cookies")}
 
 // request returns a request with the cookies of a response.
 func request(resp *httptest.ResponseRecorder) *http.Request {
@@ -110,7 +120,7 @@ func login(t *testing.T, s sessions.Store, user string) *httptest.ResponseRecord
 }
 
 func TestSavedSessionsCanBeLoaded(t *testing.T) {
-	s := gorillastore.New(newMemoryStore(), key)
+	s := gorillastore.New(newMemoryStore(), keys, nil)
 	resp := login(t, s, "alice")
 
 	session := open(t, s, request(resp))
@@ -131,7 +141,7 @@ func TestSavedSessionsCanBeLoaded(t *testing.T) {
 }
 
 func TestSessionIsNewWithoutCookie(t *testing.T) {
-	s := gorillastore.New(newMemoryStore(), key)
+	s := gorillastore.New(newMemoryStore(), keys, nil)
 	if session := open(t, s, request(nil)); !session.IsNew || session.ID != "" {
 		t.Errorf("Get = %+v, want a new session without an id", session)
 	}
@@ -140,8 +150,8 @@ func TestSessionIsNewWithoutCookie(t *testing.T) {
 // Applications treat an error of the store as an outage. A browser sends its cookie with every request, so an invalid
 // cookie must not cause an error.
 func TestInvalidCookiesResultInNewSessions(t *testing.T) {
-	s := gorillastore.New(newMemoryStore(), key)
-	foreign := login(t, gorillastore.New(newMemoryStore(), []byte("another key, which is not the right one")), "alice")
+	s := gorillastore.New(newMemoryStore(), keys, nil)
+	foreign := login(t, gorillastore.New(newMemoryStore(), [][]byte{[]byte("another key, which is not the right one")}, nil), "alice")
 	for name, value := range map[string]string{
 		"signed with another key": foreign.Result().Cookies()[0].Value, "nothing": "", "a text": "hello",
 		"a long text": strings.Repeat("x", 10_000), "bytes that are no text": "\xef\x00",
@@ -156,15 +166,15 @@ func TestInvalidCookiesResultInNewSessions(t *testing.T) {
 }
 
 func TestStoreWithoutKeysReturnsError(t *testing.T) {
-	r := request(login(t, gorillastore.New(newMemoryStore(), key), "alice"))
-	if _, err := gorillastore.New(newMemoryStore()).Get(r, "session"); err == nil {
+	r := request(login(t, gorillastore.New(newMemoryStore(), keys, nil), "alice"))
+	if _, err := gorillastore.New(newMemoryStore(), nil, nil).Get(r, "session"); err == nil {
 		t.Error("got no error")
 	}
 }
 
 // If the id were reused, an attacker could plant the cookie of an ended session and then know the id of the next one.
 func TestNewSessionAfterLogoutHasNewID(t *testing.T) {
-	s := gorillastore.New(newMemoryStore(), key)
+	s := gorillastore.New(newMemoryStore(), keys, nil)
 	resp := login(t, s, "alice")
 	before := open(t, s, request(resp)).ID
 	logout(t, s, resp)
@@ -195,7 +205,7 @@ func logout(t *testing.T, s sessions.Store, resp *httptest.ResponseRecorder) {
 // Applications often ignore the error from Get, so a logout must work even if the session failed to load.
 func TestLogoutEndsSessionThatCouldNotBeLoaded(t *testing.T) {
 	m := newMemoryStore()
-	s := gorillastore.New(m, key)
+	s := gorillastore.New(m, keys, nil)
 	resp := login(t, s, "alice")
 	r := request(resp)
 	m.down = true
@@ -214,7 +224,7 @@ func TestLogoutEndsSessionThatCouldNotBeLoaded(t *testing.T) {
 
 // An attacker may have planted the cookie of a session before the user logged in.
 func TestRenewKeepsValuesUnderNewID(t *testing.T) {
-	s := gorillastore.New(newMemoryStore(), key)
+	s := gorillastore.New(newMemoryStore(), keys, nil)
 	visitor := login(t, s, "visitor")
 	r := request(visitor)
 	w := httptest.NewRecorder()
@@ -236,8 +246,7 @@ func TestRenewKeepsValuesUnderNewID(t *testing.T) {
 
 func TestSessionsExpireAfterMaxAge(t *testing.T) {
 	m := newMemoryStore()
-	s := gorillastore.New(m, key)
-	s.Options.MaxAge = 60
+	s := gorillastore.New(m, keys, &gorillastore.Options{Cookie: &sessions.Options{MaxAge: 60}})
 	login(t, s, "alice")
 
 	for _, until := range m.expires {
@@ -248,7 +257,7 @@ func TestSessionsExpireAfterMaxAge(t *testing.T) {
 }
 
 func TestSessionsWithDifferentNamesAreSeparate(t *testing.T) {
-	s := gorillastore.New(newMemoryStore(), key)
+	s := gorillastore.New(newMemoryStore(), keys, nil)
 	resp := login(t, s, "alice")
 	c := resp.Result().Cookies()[0]
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
@@ -264,11 +273,7 @@ func TestSessionsWithDifferentNamesAreSeparate(t *testing.T) {
 func TestLateSaveDoesNotUndoLogout(t *testing.T) {
 	for name, report := range map[string]bool{"by default": false, "as an error": true} {
 		t.Run(name, func(t *testing.T) {
-			s := gorillastore.New(newMemoryStore(), key)
-			if report {
-				s.IgnoreLateSaves = false
-			}
-
+			s := gorillastore.New(newMemoryStore(), keys, &gorillastore.Options{ReportLateSaves: report})
 			resp := login(t, s, "alice")
 			first := request(resp)
 			session := open(t, s, first)
@@ -296,9 +301,7 @@ func TestLateSaveDoesNotUndoLogout(t *testing.T) {
 
 func TestCookieWithoutMaxAgeLastsUntilBrowserCloses(t *testing.T) {
 	m := newMemoryStore()
-	s := gorillastore.New(m, key)
-
-	s.Options.MaxAge = 0
+	s := gorillastore.New(m, keys, &gorillastore.Options{Cookie: &sessions.Options{MaxAge: 0}})
 	resp := login(t, s, "alice")
 	if c := resp.Result().Cookies()[0]; c.Value == "" || c.MaxAge != 0 || !c.Expires.IsZero() {
 		t.Errorf("got cookie %v, want one without Max-Age and Expires", c)
@@ -317,7 +320,7 @@ func TestCookieWithoutMaxAgeLastsUntilBrowserCloses(t *testing.T) {
 
 // Applications change a session's id at login by ending the session and saving it again in the same request.
 func TestSessionEndedAndSavedInOneRequestGetsNewID(t *testing.T) {
-	s := gorillastore.New(newMemoryStore(), key)
+	s := gorillastore.New(newMemoryStore(), keys, nil)
 	resp := login(t, s, "nobody")
 	r := request(resp)
 	session := open(t, s, r)
@@ -334,7 +337,7 @@ func TestSessionEndedAndSavedInOneRequestGetsNewID(t *testing.T) {
 }
 
 func TestResponsesWithCookieAreNotCached(t *testing.T) {
-	resp := login(t, gorillastore.New(newMemoryStore(), key), "alice")
+	resp := login(t, gorillastore.New(newMemoryStore(), keys, nil), "alice")
 	if got := resp.Header().Get("Cache-Control"); got != "no-store" {
 		t.Errorf("Cache-Control is %q, want no-store", got)
 	}
@@ -342,10 +345,9 @@ func TestResponsesWithCookieAreNotCached(t *testing.T) {
 
 func TestNamespacesSeparateApplicationsWithSameKey(t *testing.T) {
 	m := newMemoryStore()
-	shop := gorillastore.New(m, key)
-	blog := gorillastore.New(m, key)
-	plain := gorillastore.New(m, key)
-	shop.Namespace, blog.Namespace = "shop", "blog"
+	shop := gorillastore.New(m, keys, &gorillastore.Options{Namespace: "shop"})
+	blog := gorillastore.New(m, keys, &gorillastore.Options{Namespace: "blog"})
+	plain := gorillastore.New(m, keys, nil)
 
 	for name, app := range map[string]*gorillastore.Store{"shop": shop, "blog": blog, "none": plain} {
 		resp := login(t, app, name)
@@ -360,9 +362,9 @@ func TestNamespacesSeparateApplicationsWithSameKey(t *testing.T) {
 // Older versions save sessions without a namespace tag.
 func TestUntaggedSessionsAreValid(t *testing.T) {
 	m := newMemoryStore()
-	s := gorillastore.New(m, key)
+	s := gorillastore.New(m, keys, nil)
 	resp := login(t, s, "alice")
-	data, err := s.Serializer.Serialize(map[any]any{"user": "bob"})
+	data, err := securecookie.GobEncoder{}.Serialize(map[any]any{"user": "bob"})
 	if err != nil {
 		t.Fatal(err)
 	}

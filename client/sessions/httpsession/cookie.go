@@ -11,18 +11,18 @@ import (
 
 // SetCookie sets the cookies with the tokens of a login, a refresh or a rotation. Call it before you write the response.
 //
-// The access token's cookie lasts until the browser closes or, with sessions.Login.RememberMe, until the token expires. The
+// The access token's cookie lasts until the browser closes or, with RememberMe, until the token expires. The
 // refresh token's cookie is set only with RememberMe, and lasts as long as that token.
 func (g *Guard) SetCookie(w http.ResponseWriter, t sessions.Tokens) {
 	if t.RefreshExpiresAt.IsZero() {
-		g.setCookie(w, g.Cookie, t.Token, 0)
-		g.setCookie(w, g.RefreshCookie, "", -1) // delete any refresh cookie from an earlier login, perhaps of another user
+		g.setCookie(w, g.opts.Cookie, t.Token, 0)
+		g.setCookie(w, g.opts.RefreshCookie, "", -1) // delete any refresh cookie from an earlier login, perhaps of another user
 		return
 	}
 
-	g.setCookie(w, g.Cookie, t.Token, secondsUntil(t.ExpiresAt))
+	g.setCookie(w, g.opts.Cookie, t.Token, secondsUntil(t.ExpiresAt))
 	if t.RefreshToken != "" { // during a rolling upgrade, a rotation may keep the old refresh token and return none
-		g.setCookie(w, g.RefreshCookie, t.RefreshToken, secondsUntil(t.RefreshExpiresAt))
+		g.setCookie(w, g.opts.RefreshCookie, t.RefreshToken, secondsUntil(t.RefreshExpiresAt))
 	}
 }
 
@@ -30,9 +30,9 @@ func secondsUntil(t time.Time) int { return max(int(time.Until(t)/time.Second), 
 
 // Logout ends the session of a request and clears the cookies. It returns no error if the session had already ended.
 // After an error, the user may still be logged in.
-func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, scopes ...sessions.LogoutScope) error {
+func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, opts *sessions.LogoutOptions) error {
 	for _, token := range append(g.tokens(r), g.refreshTokens(r)...) {
-		if _, err := g.Sessions.Logout(r.Context(), token, scopes...); err != nil && !errors.Is(err, client.ErrToken) {
+		if _, err := g.sessions.Logout(r.Context(), token, opts); err != nil && !errors.Is(err, client.ErrToken) {
 			return err
 		}
 	}
@@ -43,8 +43,8 @@ func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, scopes ...session
 
 // ClearCookie deletes the cookies from the browser.
 func (g *Guard) ClearCookie(w http.ResponseWriter) {
-	g.setCookie(w, g.Cookie, "", -1)
-	g.setCookie(w, g.RefreshCookie, "", -1)
+	g.setCookie(w, g.opts.Cookie, "", -1)
+	g.setCookie(w, g.opts.RefreshCookie, "", -1)
 }
 
 // setCookie sets a cookie. It also disables caching of the response, so that a cache does not give the cookie to other
@@ -52,7 +52,7 @@ func (g *Guard) ClearCookie(w http.ResponseWriter) {
 func (g *Guard) setCookie(w http.ResponseWriter, name, value string, maxAge int) {
 	w.Header().Set("Cache-Control", "no-store")
 	http.SetCookie(w, &http.Cookie{
-		Name: name, Value: value, Domain: g.Domain, Path: g.Path, MaxAge: maxAge, SameSite: g.SameSite, Secure: g.Secure,
-		HttpOnly: g.HttpOnly,
+		Name: name, Value: value, Domain: g.opts.Domain, Path: g.opts.Path, MaxAge: maxAge,
+		SameSite: g.opts.SameSite, Secure: !g.opts.Insecure, HttpOnly: !g.opts.AllowScripts,
 	})
 }

@@ -21,14 +21,16 @@ func Example() {
 		log.Fatal(err)
 	}
 	defer c.Close()
-	guard := httpsession.New(c.Sessions())
-	guard.Device = func(r *http.Request) map[string]any { return map[string]any{"user_agent": r.UserAgent()} }
+
+	guard := httpsession.New(c.Sessions(), &httpsession.Options{
+		Device: func(r *http.Request) map[string]any { return map[string]any{"user_agent": r.UserAgent()} },
+	})
 
 	mux := http.NewServeMux()
 	mux.HandleFunc("/login", func(w http.ResponseWriter, r *http.Request) {
-		login := sessions.Login{UserID: "alice", RememberMe: r.FormValue("remember") != ""}
+		login := &sessions.CreateOptions{RememberMe: r.FormValue("remember") != ""}
 		login.IP, login.Device = guard.Origin(r)
-		tokens, err := c.Sessions().Create(r.Context(), login)
+		tokens, err := c.Sessions().Create(r.Context(), "grace@httpsession", login)
 		if err != nil {
 			http.Error(w, "try again later", http.StatusServiceUnavailable)
 			return
@@ -41,7 +43,7 @@ func Example() {
 		_, _ = io.WriteString(w, s.UserID)
 	})))
 	mux.HandleFunc("/logout", func(w http.ResponseWriter, r *http.Request) {
-		if err := guard.Logout(w, r); err != nil {
+		if err := guard.Logout(w, r, nil); err != nil {
 			http.Error(w, "try again later", http.StatusServiceUnavailable)
 		}
 	})

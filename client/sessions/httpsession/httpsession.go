@@ -1,26 +1,25 @@
 // Package httpsession is a middleware that authenticates the requests of a net/http server by their sessions.
 //
-//	guard := httpsession.New(c.Sessions())
-//	guard.MaxStale = 500 * time.Millisecond
+//	guard := httpsession.New(c.Sessions(), &httpsession.Options{MaxStale: 500 * time.Millisecond})
 //	mux.Handle("/account", guard.Wrap(account))
 //
-// The handler gets the session from FromContext. A request without a valid session gets status 401 and a problem
-// document (RFC 9457).
+// The handler gets the session from [FromContext]. A request without a valid session gets status 401 and a problem
+// document (RFC 9457). If the cluster cannot validate the session, the request gets status 503.
 //
 // The login handler creates the session and sets the cookies:
 //
-//	login := sessions.Login{UserID: "alice", RememberMe: r.FormValue("remember") != ""}
-//	login.IP, login.Device = guard.Origin(r)
-//	tokens, err := c.Sessions().Create(r.Context(), login)
+//	ip, device := guard.Origin(r)
+//	tokens, err := c.Sessions().Create(r.Context(), "alice", &sessions.CreateOptions{IP: ip, Device: device, RememberMe: true})
 //	if err == nil { guard.SetCookie(w, tokens) }
 //
-// The logout handler calls guard.Logout.
+// The logout handler calls [Guard.Logout].
 //
 // With RememberMe, the browser also gets a cookie with a refresh token. When the access token has expired, the middleware
 // exchanges the refresh token and sets both cookies again, so the user stays logged in until the refresh token expires.
 package httpsession
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -35,44 +34,53 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// Sessions validates and refreshes tokens and ends sessions. *sessions.Sessions implements it.
+// Sessions is the part of [sessions.Service] that a Guard uses.
 type Sessions interface {
-	Validate(ctx context.Context, token string, options ...sessions.ValidateOption) (sessions.Validation, error)
-	Refresh(ctx context.Context, refreshToken string, where ...sessions.ValidateOption) (sessions.Tokens, error)
-	Logout(ctx context.Context, token string, scopes ...sessions.LogoutScope) (int, error)
+	Validate(ctx context.Context, token string, opts *sessions.ValidateOptions) (sessions.Validation, error)
+	Refresh(ctx context.Context, refreshToken string, opts *sessions.RefreshOptions) (sessions.Tokens, error)
+	Logout(ctx context.Context, token string, opts *sessions.LogoutOptions) (int, error)
 }
 
-// Guard is a middleware. Create it with New, and change its fields before the first request.
-type Guard struct {
-	Sessions Sessions
-	// Cookie is the name of the cookie with the access token. The default is DefaultCookie. Clients without cookies can
+// Options are the options of [New].
+type Options struct {
+	// MaxStale allows validations from a local cache; see [sessions.ValidateOptions]. By default, the cluster validates every request.
+	MaxStale time.Duration
+	// Optional also allows requests without a valid session. For these, [FromContext] returns false.
+	Optional bool
+	// Service restricts access to sessions with this [sessions.CreateOptions.Service]. Use it for several applications on one
+	// cluster. Other sessions are rejected with [sessions.ReasonForeign].
+	Service string
+
+	// Cookie is the name of the cookie with the access token. The default is [DefaultCookie]. Clients without cookies can
 	// send the token in an Authorization header, as a Bearer token.
 	Cookie string
-	// RefreshCookie is the name of the cookie with the refresh token. The default is DefaultRefreshCookie. If it is
-	// empty, the middleware does not refresh tokens.
+	// RefreshCookie is the name of the cookie with the refresh token. The default is [DefaultRefreshCookie].
 	RefreshCookie string
-	// Domain, Path, SameSite, Secure and HttpOnly are the attributes of both cookies. The defaults are Path=/,
-	// SameSite=Lax, Secure and HttpOnly. For development without TLS, set Secure to false.
-	Domain, Path     string
-	SameSite         http.SameSite
-	Secure, HttpOnly bool
-	// Service restricts access to sessions with this sessions.Login.Service, if it is not empty. Use it for several
-	// applications on one cluster. Other sessions are rejected with sessions.ReasonForeign.
-	Service string
-	// MaxStale allows validations from a local cache; see sessions.MaxStale. If it is 0, every request is validated by
-	// the cluster.
-	MaxStale time.Duration
-	// Optional also allows requests without a valid session. For these, FromContext returns false.
-	Optional bool
-	// IP returns the IP address of a request, with or without a port. The default is clientip.Connection. Behind a proxy,
-	// use clientip.XForwardedFor or clientip.Forwarded. Invalid addresses are treated as unknown.
+	// NoRefresh turns off the refresh cookie, so that the middleware does not refresh tokens.
+	NoRefresh bool
+	// Domain, Path and SameSite are the attributes of both cookies. The defaults are this host only, Path=/ and SameSite=Lax.
+	Domain   string
+	Path     string
+	SameSite http.SameSite
+	// Insecure omits the cookies' attribute Secure, for development without TLS.
+	Insecure bool
+	// AllowScripts omits the cookies' attribute HttpOnly, so that scripts can read the tokens.
+	AllowScripts bool
+
+	// IP returns the IP address of a request, with or without a port. The default is [clientip.Connection]. Behind a proxy,
+	// use [clientip.XForwardedFor] or [clientip.Forwarded]. Invalid addresses are treated as unknown.
 	IP func(*http.Request) string
-	// Device returns a description of the device; see sessions.Login. By default the device is unknown. A device that
-	// sessions.CheckDevice rejects is treated as unknown.
+	// Device returns a description of the device; see [sessions.CreateOptions.Device]. By default the device is unknown. A device that
+	// [sessions.CheckDevice] rejects is treated as unknown.
 	Device func(*http.Request) map[string]any
 	// Logger logs requests that could not be validated. The default is slog.Default().
 	Logger *slog.Logger
+}
 
+// Guard is the middleware. It is safe for concurrent use.
+type Guard struct {
+	sessions  Sessions
+	opts      Options            // with the defaults filled in
 	refreshes singleflight.Group // deduplicates refreshes, keyed by refresh token, IP address and device
 }
 
@@ -82,12 +90,26 @@ const (
 	DefaultRefreshCookie = "session_refresh"
 )
 
-// New returns a middleware with the default settings.
-func New(sessions Sessions) *Guard {
-	return &Guard{
-		Sessions: sessions, Cookie: DefaultCookie, RefreshCookie: DefaultRefreshCookie, Path: "/", SameSite: http.SameSiteLaxMode,
-		Secure: true, HttpOnly: true, IP: clientip.Connection, Logger: slog.Default(),
+// New returns a middleware. service is usually the result of client.Client.Sessions.
+func New(service Sessions, opts *Options) *Guard {
+	var o Options
+	if opts != nil {
+		o = *opts
 	}
+
+	o.Cookie = cmp.Or(o.Cookie, DefaultCookie)
+	o.RefreshCookie = cmp.Or(o.RefreshCookie, DefaultRefreshCookie)
+	if o.NoRefresh {
+		o.RefreshCookie = "" // net/http neither reads nor writes a cookie without a name
+	}
+
+	o.Path = cmp.Or(o.Path, "/")
+	o.SameSite = cmp.Or(o.SameSite, http.SameSiteLaxMode)
+	o.Logger = cmp.Or(o.Logger, slog.Default())
+	if o.IP == nil {
+		o.IP = clientip.Connection
+	}
+	return &Guard{sessions: service, opts: o}
 }
 
 // authResult is the session of a request, and the token that was validated.
@@ -114,7 +136,7 @@ func (g *Guard) Wrap(next http.Handler) http.Handler {
 		a, reason, err := g.authenticate(w, r)
 		switch {
 		case err != nil: // fail closed: the session may have ended
-			g.Logger.Warn("cannot validate a session, request rejected", "error", err)
+			g.opts.Logger.Warn("cannot validate a session, request rejected", "error", err)
 			w.Header().Set("Retry-After", "1")
 			writeProblem(w, http.StatusServiceUnavailable, "the session cannot be validated at the moment, try again later", "")
 		case a.session != nil:
@@ -145,19 +167,17 @@ func (g *Guard) authenticate(w http.ResponseWriter, r *http.Request) (a authResu
 	return g.refreshSession(w, r, reason)
 }
 
-// validate validates a token with the request's IP address and device, and enforces Guard.Service.
+// validate validates a token with the request's IP address and device, and enforces Options.Service.
 func (g *Guard) validate(r *http.Request, token string) (sessions.Validation, error) {
 	ip, device := g.Origin(r)
-	options := []sessions.ValidateOption{sessions.MaxStale(g.MaxStale), sessions.FromIP(ip)}
-	if device != nil {
-		options = append(options, sessions.OnDevice(device))
-	}
+	opts := &sessions.ValidateOptions{MaxStale: g.opts.MaxStale, IP: ip, Device: device}
 
-	v, err := g.Sessions.Validate(r.Context(), token, options...)
+	v, err := g.sessions.Validate(r.Context(), token, opts)
 	if errors.Is(err, client.ErrInvalid) { // a newer node may reject a device that CheckDevice accepts: try without it
-		v, err = g.Sessions.Validate(r.Context(), token, options[:2]...)
+		opts.Device = nil
+		v, err = g.sessions.Validate(r.Context(), token, opts)
 	}
-	if err == nil && v.Valid && g.Service != "" && v.Session.Service != g.Service {
+	if err == nil && v.Valid && g.opts.Service != "" && v.Session.Service != g.opts.Service {
 		v = sessions.Validation{Reason: sessions.ReasonForeign}
 	}
 	return v, err
@@ -166,7 +186,7 @@ func (g *Guard) validate(r *http.Request, token string) (sessions.Validation, er
 // reject responds to a request without a valid session. reason is empty if the request has no token.
 func (g *Guard) reject(w http.ResponseWriter, r *http.Request, reason sessions.Reason, next http.Handler) {
 	switch {
-	case g.Optional:
+	case g.opts.Optional:
 		next.ServeHTTP(w, r)
 	case reason == "":
 		w.Header().Set("WWW-Authenticate", "Bearer")

@@ -3,10 +3,10 @@ package httpsession_test
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"reflect"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -20,7 +20,7 @@ import (
 // fakeSessions is a fake of httpsession.Sessions with a result for each token. Other tokens cause an ErrUnavailable.
 type fakeSessions map[string]sessions.Validation
 
-func (a fakeSessions) Validate(_ context.Context, token string, _ ...sessions.ValidateOption) (sessions.Validation, error) {
+func (a fakeSessions) Validate(_ context.Context, token string, _ *sessions.ValidateOptions) (sessions.Validation, error) {
 	v, known := a[token]
 	if !known {
 		return sessions.Validation{}, client.ErrUnavailable
@@ -28,11 +28,11 @@ func (a fakeSessions) Validate(_ context.Context, token string, _ ...sessions.Va
 	return v, nil
 }
 
-func (a fakeSessions) Refresh(context.Context, string, ...sessions.ValidateOption) (sessions.Tokens, error) {
+func (a fakeSessions) Refresh(context.Context, string, *sessions.RefreshOptions) (sessions.Tokens, error) {
 	return sessions.Tokens{}, client.ErrUnavailable
 }
 
-func (a fakeSessions) Logout(_ context.Context, token string, _ ...sessions.LogoutScope) (int, error) {
+func (a fakeSessions) Logout(_ context.Context, token string, _ *sessions.LogoutOptions) (int, error) {
 	v, known := a[token]
 	switch {
 	case !known:
@@ -79,8 +79,7 @@ func TestRequestsNeedValidSession(t *testing.T) {
 		"cluster is unavailable, optional": {cookie: "?", optional: true, code: 503},
 	} {
 		t.Run(name, func(t *testing.T) {
-			guard := httpsession.New(known)
-			guard.Optional = tc.optional
+			guard := httpsession.New(known, &httpsession.Options{Optional: tc.optional})
 			r := httptest.NewRequest(http.MethodGet, "/", nil)
 			if tc.bearerToken != "" {
 				r.Header.Set("Authorization", tc.bearerToken)
@@ -122,30 +121,25 @@ func TestRequestsNeedValidSession(t *testing.T) {
 // optionRecorder records the options of the last validation.
 type optionRecorder struct {
 	fakeSessions
-	options []sessions.ValidateOption
+	opts sessions.ValidateOptions
 }
 
-func (a *optionRecorder) Validate(_ context.Context, _ string, options ...sessions.ValidateOption) (sessions.Validation, error) {
-	a.options = options
+func (a *optionRecorder) Validate(_ context.Context, _ string, opts *sessions.ValidateOptions) (sessions.Validation, error) {
+	a.opts = *opts
 	return known["good"], nil
 }
 
 func TestWrapPassesAddressToValidate(t *testing.T) {
 	var a optionRecorder
-	guard := httpsession.New(&a)
-	guard.MaxStale = time.Second
+	guard := httpsession.New(&a, &httpsession.Options{MaxStale: time.Second})
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.RemoteAddr = "10.0.0.1:1234"
 	r.AddCookie(&http.Cookie{Name: "session", Value: "good"})
 
 	guard.Wrap(whoami).ServeHTTP(httptest.NewRecorder(), r)
-	if len(a.options) != 2 || !equal(a.options[0], sessions.MaxStale(time.Second)) || !equal(a.options[1], sessions.FromIP("10.0.0.1")) {
-		t.Errorf("got options %+v", a.options)
+	if !reflect.DeepEqual(a.opts, sessions.ValidateOptions{MaxStale: time.Second, IP: "10.0.0.1"}) {
+		t.Errorf("got options %+v", a.opts)
 	}
-}
-
-func equal(a, b sessions.ValidateOption) bool {
-	return fmt.Sprint(a) == fmt.Sprint(b)
 }
 
 func TestCookiesHaveMaxAgeOnlyWithRememberMe(t *testing.T) {
@@ -158,24 +152,19 @@ func TestCookiesHaveMaxAgeOnlyWithRememberMe(t *testing.T) {
 		}{
 			"not remembered": {
 				sessions.Tokens{Token: "a", ExpiresAt: access},
-				[]string{"session=a", "session_refresh=; Max-Age=0"},
+				[]string{"session=a; Path=/", "session_refresh=; Path=/; Max-Age=0"},
 			},
 			"remembered": {
 				sessions.Tokens{Token: "a", ExpiresAt: access, RefreshToken: "r", RefreshExpiresAt: refresh},
-				[]string{"session=a; Max-Age=3600", "session_refresh=r; Max-Age=86400"},
+				[]string{"session=a; Path=/; Max-Age=3600", "session_refresh=r; Path=/; Max-Age=86400"},
 			},
 			"remembered, and rotated": {
 				sessions.Tokens{Token: "a", ExpiresAt: access, RefreshExpiresAt: refresh},
-				[]string{"session=a; Max-Age=3600"},
+				[]string{"session=a; Path=/; Max-Age=3600"},
 			},
 		} {
 			w := httptest.NewRecorder()
-			guard := httpsession.New(known)
-			guard.Path = ""
-			guard.SameSite = 0
-			guard.Secure = false
-			guard.HttpOnly = false
-
+			guard := httpsession.New(known, &httpsession.Options{SameSite: http.SameSiteDefaultMode, Insecure: true, AllowScripts: true})
 			guard.SetCookie(w, tc.tokens)
 			if got := w.Header()["Set-Cookie"]; !slices.Equal(got, tc.want) {
 				t.Errorf("%s: got %q, want %q", name, got, tc.want)
@@ -188,19 +177,28 @@ func TestCookiesHaveMaxAgeOnlyWithRememberMe(t *testing.T) {
 	})
 }
 
+func TestNoRefreshSetsNoRefreshCookie(t *testing.T) {
+	end := time.Now().Add(time.Hour)
+	w := httptest.NewRecorder()
+	guard := httpsession.New(known, &httpsession.Options{NoRefresh: true})
+
+	guard.SetCookie(w, sessions.Tokens{Token: "a", ExpiresAt: end, RefreshToken: "r", RefreshExpiresAt: end})
+	if got := w.Result().Cookies(); len(got) != 1 || got[0].Name != httpsession.DefaultCookie {
+		t.Errorf("got the cookies %v, want only the access token's", got)
+	}
+}
+
 func TestCookieAttributes(t *testing.T) {
-	guard := httpsession.New(known)
+	guard := httpsession.New(known, nil)
 	w := httptest.NewRecorder()
 	guard.SetCookie(w, sessions.Tokens{Token: "good"})
 	if got, want := w.Header().Get("Set-Cookie"), "session=good; Path=/; HttpOnly; Secure; SameSite=Lax"; got != want {
 		t.Errorf("default: got %q, want %q", got, want)
 	}
 
-	guard.Domain = "example.com"
-	guard.Path = "/app"
-	guard.SameSite = http.SameSiteStrictMode
-	guard.Secure = false
-	guard.HttpOnly = false
+	guard = httpsession.New(known, &httpsession.Options{
+		Domain: "example.com", Path: "/app", SameSite: http.SameSiteStrictMode, Insecure: true, AllowScripts: true,
+	})
 	w = httptest.NewRecorder()
 
 	guard.SetCookie(w, sessions.Tokens{Token: "good"})
@@ -217,7 +215,7 @@ func TestCookieAttributes(t *testing.T) {
 
 // After a change of the cookie's domain, browsers send both the old and the new cookie.
 func TestAllCookiesWithSameNameAreTried(t *testing.T) {
-	guard := httpsession.New(known)
+	guard := httpsession.New(known, nil)
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.Header.Set("Cookie", "session=; session=ended; session=good")
 
@@ -247,7 +245,7 @@ func TestLogoutEndsAllSessionsOfRequest(t *testing.T) {
 		w := httptest.NewRecorder()
 		r.Header.Set("Cookie", tc.cookies)
 
-		err := httpsession.New(sessions).Logout(w, r)
+		err := httpsession.New(sessions, nil).Logout(w, r, nil)
 		if len(sessions) != tc.left || (err == nil) != tc.cleared || (len(w.Result().Cookies()) == 2) != tc.cleared {
 			t.Errorf("%s: remaining sessions %v, error %v, cookies %v", name, sessions, err, w.Result().Cookies())
 		}
@@ -257,8 +255,7 @@ func TestLogoutEndsAllSessionsOfRequest(t *testing.T) {
 func TestSessionsOfOtherServicesAreRejected(t *testing.T) {
 	guard := httpsession.New(fakeSessions{
 		"shop": {Valid: true, Session: &sessions.Session{Service: "shop"}}, "blog": {Valid: true, Session: &sessions.Session{Service: "blog"}},
-	})
-	guard.Service = "shop"
+	}, &httpsession.Options{Service: "shop"})
 
 	for token, want := range map[string]int{"shop": http.StatusOK, "blog": http.StatusUnauthorized} {
 		r := httptest.NewRequest(http.MethodGet, "/", nil)

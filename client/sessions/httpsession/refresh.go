@@ -48,7 +48,7 @@ func (g *Guard) refreshSession(w http.ResponseWriter, r *http.Request, reason se
 	if rejected && reason != sessions.ReasonRotated { // a request that lost a race with a rotation must not delete the new cookie
 		// Delete the refresh cookie so that later requests do not retry it. Keep the access cookie, which may belong to a newer
 		// login.
-		g.setCookie(w, g.RefreshCookie, "", -1)
+		g.setCookie(w, g.opts.RefreshCookie, "", -1)
 	}
 	return authResult{}, reason, nil
 }
@@ -58,7 +58,7 @@ func (g *Guard) refreshSession(w http.ResponseWriter, r *http.Request, reason se
 func (g *Guard) refresh(r *http.Request, token string) (sessions.Tokens, error) {
 	ip, device := g.Origin(r)
 	result, err, _ := g.refreshes.Do(fmt.Sprint(token, " ", ip, device), func() (any, error) {
-		return g.Sessions.Refresh(context.WithoutCancel(r.Context()), token, sessions.FromIP(ip), sessions.OnDevice(device))
+		return g.sessions.Refresh(context.WithoutCancel(r.Context()), token, &sessions.RefreshOptions{IP: ip, Device: device})
 	})
 	return result.(sessions.Tokens), err
 }

@@ -27,7 +27,7 @@ type refreshableSessions struct {
 	refreshes int
 }
 
-func (f *refreshableSessions) Refresh(ctx context.Context, token string, _ ...sessions.ValidateOption) (sessions.Tokens, error) {
+func (f *refreshableSessions) Refresh(ctx context.Context, token string, _ *sessions.RefreshOptions) (sessions.Tokens, error) {
 	f.mu.Lock()
 	f.refreshes++
 	f.mu.Unlock()
@@ -89,7 +89,7 @@ func TestExpiredAccessTokensAreRefreshed(t *testing.T) {
 				"rotated": rejected(sessions.ReasonRotated),
 			}}
 
-			w := serve(httpsession.New(f), cookies)
+			w := serve(httpsession.New(f, nil), cookies)
 			if w.Code != http.StatusOK || w.Body.String() != "alice good" {
 				t.Errorf("got status %d and %q, want 200 and alice with the new token", w.Code, w.Body)
 			}
@@ -133,7 +133,7 @@ func TestRefreshIsSkippedUnlessItCanSucceed(t *testing.T) {
 			tc.change = func(*http.Request) {}
 		}
 
-		w := serve(httpsession.New(f), tc.cookies+"; session_refresh=refresh", tc.change)
+		w := serve(httpsession.New(f, nil), tc.cookies+"; session_refresh=refresh", tc.change)
 		if w.Code != tc.code || f.refreshes != 0 || len(cookiesOf(w)) != 0 {
 			t.Errorf("%s: got status %d, %d refreshes and cookies %q; want %d and none", name, w.Code, f.refreshes, cookiesOf(w), tc.code)
 		}
@@ -143,8 +143,8 @@ func TestRefreshIsSkippedUnlessItCanSucceed(t *testing.T) {
 // The access token's cookie must not be deleted, because the user may have logged in again while this request was in flight.
 func TestRejectedRefreshTokenIsDeleted(t *testing.T) {
 	for optional, want := range map[bool]int{false: http.StatusUnauthorized, true: http.StatusOK} {
-		guard := httpsession.New(&refreshableSessions{fakeSessions: fakeSessions{"expired": rejected(sessions.ReasonExpired)}})
-		guard.Optional = optional
+		f := &refreshableSessions{fakeSessions: fakeSessions{"expired": rejected(sessions.ReasonExpired)}}
+		guard := httpsession.New(f, &httpsession.Options{Optional: optional})
 		w := serve(guard, "session=expired; session_refresh=old")
 		if got := cookiesOf(w); w.Code != want || !slices.Equal(got, []string{"session_refresh="}) {
 			t.Errorf("optional %v: got status %d and cookies %q, want %d and the refresh token deleted", optional, w.Code, got, want)
@@ -161,7 +161,7 @@ func TestCookiesSurviveOutage(t *testing.T) {
 		// The old tokens have been exchanged, so the browser needs the new ones.
 		"of the validation after a refresh": {&refreshableSessions{}, []string{"session=good", "session_refresh=next"}},
 	} {
-		w := serve(httpsession.New(tc.sessions), "session_refresh=refresh")
+		w := serve(httpsession.New(tc.sessions, nil), "session_refresh=refresh")
 		if got := cookiesOf(w); w.Code != http.StatusServiceUnavailable || !slices.Equal(got, tc.want) {
 			t.Errorf("%s: got status %d and cookies %q, want 503 and %q", name, w.Code, got, tc.want)
 		}
@@ -172,7 +172,7 @@ func TestCookiesSurviveOutage(t *testing.T) {
 func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &refreshableSessions{fakeSessions: fakeSessions{"good": known["good"]}, latency: time.Second}
-		guard := httpsession.New(f)
+		guard := httpsession.New(f, nil)
 		first, cancel := context.WithCancel(t.Context())
 		go serve(guard, "session_refresh=refresh", func(r *http.Request) { *r = *r.WithContext(first) })
 		synctest.Wait()
@@ -201,7 +201,7 @@ func TestLogoutWorksWithRefreshTokenAlone(t *testing.T) {
 	w := httptest.NewRecorder()
 
 	r.Header.Set("Cookie", "session_refresh=refresh")
-	if err := httpsession.New(left).Logout(w, r); err != nil || len(left) != 0 {
+	if err := httpsession.New(left, nil).Logout(w, r, nil); err != nil || len(left) != 0 {
 		t.Errorf("remaining sessions %v, %v", left, err)
 	}
 

@@ -19,7 +19,7 @@ func bearerToken(r *http.Request) (token string, ok bool) {
 }
 
 // tokens returns the access tokens of a request. There can be several: a browser sends all cookies with the same name
-// if they have different domains or paths, for example after Guard.Domain was changed. An old one may come first.
+// if they have different domains or paths, for example after Options.Domain was changed. An old one may come first.
 func (g *Guard) tokens(r *http.Request) []string {
 	if token, ok := bearerToken(r); ok {
 		if token == "" {
@@ -27,7 +27,7 @@ func (g *Guard) tokens(r *http.Request) []string {
 		}
 		return []string{token}
 	}
-	return cookies(r, g.Cookie)
+	return cookies(r, g.opts.Cookie)
 }
 
 // refreshTokens returns the refresh tokens of a request, newest first. Browsers send the newest cookie last. The order
@@ -36,7 +36,7 @@ func (g *Guard) refreshTokens(r *http.Request) []string {
 	if _, ok := bearerToken(r); ok {
 		return nil
 	}
-	tokens := cookies(r, g.RefreshCookie)
+	tokens := cookies(r, g.opts.RefreshCookie)
 	slices.Reverse(tokens)
 	return tokens
 }
@@ -64,21 +64,19 @@ func (g *Guard) Token(r *http.Request) string {
 }
 
 // Origin returns the IP address and the device of a request, as Wrap uses them for validations. Use it for
-// sessions.Login.IP and Device. Unknown values are empty.
+// the IP and Device of [sessions.CreateOptions]. Unknown values are empty.
 func (g *Guard) Origin(r *http.Request) (ip string, device map[string]any) {
-	if g.IP != nil {
-		if a, ok := clientip.Parse(g.IP(r)); ok {
-			ip = a.String()
-		}
+	if a, ok := clientip.Parse(g.opts.IP(r)); ok {
+		ip = a.String()
 	}
 
-	if g.Device == nil {
+	if g.opts.Device == nil {
 		return ip, nil
 	}
 
-	device = g.Device(r)
+	device = g.opts.Device(r)
 	if err := sessions.CheckDevice(device); err != nil {
-		g.Logger.Debug("invalid device in a request, treated as unknown", "error", err)
+		g.opts.Logger.Debug("invalid device in a request, treated as unknown", "error", err)
 		return ip, nil
 	}
 	return ip, device

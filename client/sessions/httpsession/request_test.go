@@ -12,10 +12,10 @@ import (
 )
 
 func newHeaderGuard(sessions httpsession.Sessions) *httpsession.Guard {
-	guard := httpsession.New(sessions)
-	guard.IP = func(r *http.Request) string { return r.Header.Get("X-Real-Ip") }
-	guard.Device = func(r *http.Request) map[string]any { return map[string]any{"user_agent": r.UserAgent()} }
-	return guard
+	return httpsession.New(sessions, &httpsession.Options{
+		IP:     func(r *http.Request) string { return r.Header.Get("X-Real-Ip") },
+		Device: func(r *http.Request) map[string]any { return map[string]any{"user_agent": r.UserAgent()} },
+	})
 }
 
 func TestOriginExtractsTheIPAddress(t *testing.T) {
@@ -37,8 +37,8 @@ func TestOriginExtractsTheIPAddress(t *testing.T) {
 // deviceRejector is a fake of httpsession.Sessions that rejects every device.
 type deviceRejector struct{ fakeSessions }
 
-func (deviceRejector) Validate(_ context.Context, token string, options ...sessions.ValidateOption) (sessions.Validation, error) {
-	if len(options) > 2 {
+func (deviceRejector) Validate(_ context.Context, token string, opts *sessions.ValidateOptions) (sessions.Validation, error) {
+	if opts.Device != nil {
 		return sessions.Validation{}, client.ErrInvalid
 	}
 	return known[token], nil

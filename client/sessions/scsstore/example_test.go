@@ -18,14 +18,14 @@ import (
 )
 
 // A user is logged out on all other devices, for example after a change of the password.
-func ExampleUsers() {
+func ExampleUse() {
 	c, err := client.Dial(context.Background(), client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
 	manager := scs.New()
-	scsstore.Use(manager, c.Sessions().Saved(), scsstore.Namespace("shop"), scsstore.Users(c.Sessions(), "user_id"))
+	scsstore.Use(manager, c.Sessions(), &scsstore.Options{Namespace: "shop", UserKey: "user_id"})
 
 	mux := http.NewServeMux()
 	mux.HandleFunc("/login", func(w http.ResponseWriter, r *http.Request) {
@@ -33,7 +33,7 @@ func ExampleUsers() {
 			http.Error(w, "try again later", http.StatusServiceUnavailable)
 			return
 		}
-		manager.Put(r.Context(), "user_id", "heidi")
+		manager.Put(r.Context(), "user_id", "heidi@scsstore")
 	})
 	mux.HandleFunc("/account", func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, cmp.Or(manager.GetString(r.Context(), "user_id"), "nobody"))
@@ -41,7 +41,7 @@ func ExampleUsers() {
 	mux.HandleFunc("/logout-elsewhere", func(w http.ResponseWriter, r *http.Request) {
 		here, err := scsstore.SessionID(r.Context(), manager)
 		if err == nil {
-			_, err = c.Sessions().RevokeUser(r.Context(), manager.GetString(r.Context(), "user_id"), sessions.Except(here))
+			_, err = c.Sessions().RevokeUser(r.Context(), manager.GetString(r.Context(), "user_id"), &sessions.RevokeUserOptions{Except: here})
 		}
 		if err != nil {
 			http.Error(w, "try again later", http.StatusServiceUnavailable)
@@ -68,6 +68,6 @@ func ExampleUsers() {
 	fmt.Println("laptop:", get(&laptop, "/account"))
 	fmt.Println("phone:", get(&phone, "/account"))
 	// Prints:
-	// laptop: heidi
+	// laptop: heidi@scsstore
 	// phone: nobody
 }

@@ -1,6 +1,7 @@
 package scsstore_test
 
 import (
+	"cmp"
 	"context"
 	"iter"
 	"sync"
@@ -10,8 +11,10 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// memoryStore is an in-memory implementation of scsstore.Sessions.
+// memoryStore is an in-memory implementation of the saved sessions of scsstore.Sessions.
 type memoryStore struct {
+	*sessions.Service // nil: the methods for users must not be called
+
 	mu      sync.Mutex
 	rows    map[sessions.SavedKey]sessions.SavedSession
 	dropped map[sessions.SavedKey]bool
@@ -21,7 +24,7 @@ func newMemoryStore() *memoryStore {
 	return &memoryStore{rows: make(map[sessions.SavedKey]sessions.SavedSession), dropped: make(map[sessions.SavedKey]bool)}
 }
 
-func (m *memoryStore) Save(ctx context.Context, key sessions.SavedKey, data []byte, expires time.Time) error {
+func (m *memoryStore) PutSaved(ctx context.Context, key sessions.SavedKey, data []byte, expires time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -37,34 +40,41 @@ func (m *memoryStore) Save(ctx context.Context, key sessions.SavedKey, data []by
 	return nil
 }
 
-func (m *memoryStore) Find(ctx context.Context, token string) ([]byte, bool, error) {
+func (m *memoryStore) GetSaved(ctx context.Context, token string) (*sessions.SavedSession, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	row, found := m.rows[sessions.KeyOf(token)]
-	return row.Data, found && time.Now().Before(row.ExpiresAt), ctx.Err()
+	if !found || !time.Now().Before(row.ExpiresAt) {
+		return nil, cmp.Or(ctx.Err(), client.ErrNotFound)
+	}
+	return &row, ctx.Err()
 }
 
-func (m *memoryStore) Drop(ctx context.Context, key sessions.SavedKey) (bool, error) {
+func (m *memoryStore) DeleteSaved(ctx context.Context, key sessions.SavedKey) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, found := m.rows[key]
 	delete(m.rows, key)
-	m.dropped[key] = m.dropped[key] || found
-	return found, ctx.Err()
+	if !found {
+		return cmp.Or(ctx.Err(), client.ErrNotFound)
+	}
+
+	m.dropped[key] = true
+	return ctx.Err()
 }
 
-func (m *memoryStore) Scan(ctx context.Context) iter.Seq2[sessions.SavedSession, error] {
-	return func(yield func(sessions.SavedSession, error) bool) {
+func (m *memoryStore) ListSaved(ctx context.Context) iter.Seq2[*sessions.SavedSession, error] {
+	return func(yield func(*sessions.SavedSession, error) bool) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 
 		if ctx.Err() != nil {
-			yield(sessions.SavedSession{}, ctx.Err())
+			yield(nil, ctx.Err())
 			return
 		}
 
 		for _, row := range m.rows {
-			if time.Now().Before(row.ExpiresAt) && !yield(row, nil) {
+			if time.Now().Before(row.ExpiresAt) && !yield(&row, nil) {
 				return
 			}
 		}

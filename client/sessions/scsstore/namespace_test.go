@@ -19,7 +19,9 @@ import (
 func TestNamespacesSeparateApplications(t *testing.T) {
 	m := newMemoryStore()
 	apps := map[string]*scsstore.Store{
-		"shop": scsstore.New(m, scsstore.Namespace("shop")), "blog": scsstore.New(m, scsstore.Namespace("blog")), "": scsstore.New(m),
+		"shop": scsstore.New(m, &scsstore.Options{Namespace: "shop"}),
+		"blog": scsstore.New(m, &scsstore.Options{Namespace: "blog"}),
+		"":     scsstore.New(m, nil),
 	}
 	for name, app := range apps {
 		commit(t, app, "token of "+name, name, time.Minute)
@@ -68,21 +70,21 @@ func TestNamespacesSeparateApplications(t *testing.T) {
 // Older versions save sessions without a namespace tag.
 func TestUntaggedSessionsBelongToDefaultNamespace(t *testing.T) {
 	m := newMemoryStore()
-	if err := m.Save(t.Context(), sessions.KeyOf("token"), []byte("data"), time.Now().Add(time.Minute)); err != nil {
+	if err := m.PutSaved(t.Context(), sessions.KeyOf("token"), []byte("data"), time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
 
-	if got := find(t, scsstore.New(m), "token"); got != "data" {
+	if got := find(t, scsstore.New(m, nil), "token"); got != "data" {
 		t.Errorf("without a namespace: %q", got)
 	}
-	if got := find(t, scsstore.New(m, scsstore.Namespace("shop")), "token"); got != "-" {
+	if got := find(t, scsstore.New(m, &scsstore.Options{Namespace: "shop"}), "token"); got != "-" {
 		t.Errorf("with a namespace: %q", got)
 	}
 }
 
 func TestIterateSkipsSessionsOfGorillastore(t *testing.T) {
 	m := newMemoryStore()
-	gorilla := gorillastore.New(m, []byte("a key of 32 bytes to sign cookies"))
+	gorilla := gorillastore.New(m, [][]byte{[]byte("a key of 32 bytes to sign cookies")}, nil)
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	session, err := gorilla.Get(r, "session")
 	if err != nil {
@@ -95,7 +97,7 @@ func TestIterateSkipsSessionsOfGorillastore(t *testing.T) {
 	}
 
 	manager := scs.New()
-	store := scsstore.New(m)
+	store := scsstore.New(m, nil)
 	manager.Store = store
 	ctx, err := manager.Load(t.Context(), "")
 	if err != nil {

@@ -1,13 +1,13 @@
 // Package scsstore stores the sessions of github.com/alexedwards/scs in Holdfast.
 //
 //	manager := scs.New()
-//	scsstore.Use(manager, c.Sessions().Saved(), scsstore.Namespace("shop"))
+//	scsstore.Use(manager, c.Sessions(), &scsstore.Options{Namespace: "shop"})
 //
 // A session that was logged out or has expired cannot come back. scs saves the whole session at the end of every
 // request. With most stores, a request that started before a logout and ends after it therefore restores the session.
 // This store rejects that save, and the response has no cookie.
 //
-// The Users option links sessions to users, who can then be logged out everywhere.
+// [Options.UserKey] links sessions to users, who can then be logged out everywhere.
 //
 // The cluster stores only the SHA-256 of a token. Do not set scs.SessionManager.HashTokenInStore.
 package scsstore
@@ -28,12 +28,18 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/space"
 )
 
-// Sessions is the storage of a Store. *sessions.Saved implements it.
+// Sessions is the part of [sessions.Service] that a Store uses. The methods for users are called only with [Options.UserKey].
 type Sessions interface {
-	Save(ctx context.Context, key sessions.SavedKey, data []byte, expires time.Time) error
-	Find(ctx context.Context, token string) (data []byte, found bool, err error)
-	Drop(ctx context.Context, key sessions.SavedKey) (bool, error)
-	Scan(ctx context.Context) iter.Seq2[sessions.SavedSession, error]
+	PutSaved(ctx context.Context, key sessions.SavedKey, data []byte, expiresAt time.Time) error
+	GetSaved(ctx context.Context, token string) (*sessions.SavedSession, error)
+	DeleteSaved(ctx context.Context, key sessions.SavedKey) error
+	ListSaved(ctx context.Context) iter.Seq2[*sessions.SavedSession, error]
+
+	Create(ctx context.Context, userID string, opts *sessions.CreateOptions) (sessions.Tokens, error)
+	Validate(ctx context.Context, token string, opts *sessions.ValidateOptions) (sessions.Validation, error)
+	Get(ctx context.Context, id string) (*sessions.Session, error)
+	Logout(ctx context.Context, token string, opts *sessions.LogoutOptions) (int, error)
+	Revoke(ctx context.Context, id string) (bool, error)
 }
 
 // Store implements all store interfaces of scs. Methods without a context wait for at most client.Config.Timeout.
@@ -41,7 +47,7 @@ type Store struct {
 	sessions Sessions
 	store    webstore.Store
 	manager  *scs.SessionManager
-	users    userConfig
+	opts     Options
 }
 
 var (
@@ -50,42 +56,59 @@ var (
 	_ scs.IterableCtxStore = (*Store)(nil)
 )
 
-// Option is an option of Use and New.
-type Option func(*Store)
-
-// Namespace separates applications on the same cluster. An application cannot use, list or end sessions from another
-// namespace. Use the same namespace in all processes of an application. Applications without a namespace share their
-// sessions.
-func Namespace(name string) Option {
-	return func(s *Store) {
-		if name != "" {
-			s.store.Space = space.New("scs", name)
-		}
-		s.store.UserSpace = space.New("scs users", name)
-		s.users.service = name
-	}
+// Options are the options of [Use] and [New].
+type Options struct {
+	// Namespace separates applications on the same cluster. An application cannot use, list or end sessions from another
+	// namespace. Use the same namespace in all processes of an application. Applications without a namespace share their
+	// sessions.
+	Namespace string
+	// UserKey links sessions to users. It is the key under which the session data holds the user id, as a string or a number. If the
+	// manager's codec writes JSON, store ids above 2^53 as strings, because the codec would round them. For example, with the key
+	// "user_id", a session belongs to alice after
+	//
+	//	manager.RenewToken(ctx)
+	//	manager.Put(ctx, "user_id", "alice")
+	//
+	// Such a session appears in [sessions.Service.List], and is revoked by RevokeUser and EraseUser. Sessions without that key are
+	// anonymous. Sessions saved before the application set UserKey remain anonymous until they are saved again.
+	UserKey string
+	// Describe can add details before the session of a user is created, such as the device or the user's session limits. It receives
+	// the session data, so the login handler can pass the device by storing it there. The store overwrites Attributes and the bindings.
+	Describe func(values map[string]any, opts *sessions.CreateOptions)
+	// MaxStale allows the check whether a user's session was revoked to use a local cache; see [sessions.ValidateOptions]. By default,
+	// every check queries the cluster.
+	MaxStale time.Duration
 }
 
-// Use configures a manager to store its sessions in Holdfast. If the manager has its own ErrorFunc, set it before you
-// call Use; see IgnoreLateCommits.
-func Use(manager *scs.SessionManager, sessions Sessions, options ...Option) {
-	s := New(sessions, options...)
-	s.manager, manager.Store = manager, s
+// Use configures a manager to store its sessions in Holdfast. service is usually the result of client.Client.Sessions. If the manager
+// has its own ErrorFunc, set it before you call Use; see [IgnoreLateCommits].
+func Use(manager *scs.SessionManager, service Sessions, opts *Options) {
+	s := New(service, opts)
+	s.manager = manager
+
+	manager.Store = s
 	manager.ErrorFunc = IgnoreLateCommits(manager.ErrorFunc)
 }
 
-// New returns a store. Prefer Use: it also installs IgnoreLateCommits. Without that, a request gets status 500 if its
+// New returns a store. Prefer [Use]: it also installs [IgnoreLateCommits]. Without that, a request gets status 500 if its
 // session ends while the request is handled.
-func New(sessions Sessions, options ...Option) *Store {
-	s := &Store{
-		sessions: sessions, manager: &scs.SessionManager{Codec: scs.GobCodec{}},
-		store: webstore.Store{
-			Saved: sessions, UserSpace: space.New("scs users", ""), Logins: new(singleflight.Group),
-		},
+func New(service Sessions, opts *Options) *Store {
+	s := &Store{sessions: service, manager: &scs.SessionManager{Codec: scs.GobCodec{}}}
+	if opts != nil {
+		s.opts = *opts
 	}
 
-	for _, o := range options {
-		o(s)
+	s.store = webstore.Store{
+		Saved:     service,
+		UserSpace: space.New("scs users", s.opts.Namespace),
+		Logins:    new(singleflight.Group),
+		MaxStale:  s.opts.MaxStale,
+	}
+	if s.opts.Namespace != "" {
+		s.store.Space = space.New("scs", s.opts.Namespace)
+	}
+	if s.opts.UserKey != "" {
+		s.store.Users = service
 	}
 	return s
 }
@@ -138,7 +161,7 @@ func (s *Store) DeleteCtx(ctx context.Context, token string) error {
 // with "sha256:". scs can change and end a session by its reference, but a reference cannot be used to log in.
 func (s *Store) AllCtx(ctx context.Context) (map[string][]byte, error) {
 	all := make(map[string][]byte)
-	for saved, err := range s.sessions.Scan(ctx) {
+	for saved, err := range s.sessions.ListSaved(ctx) {
 		if err != nil {
 			return nil, err
 		}

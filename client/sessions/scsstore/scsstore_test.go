@@ -34,7 +34,7 @@ func find(t *testing.T, s *scsstore.Store, token string) string {
 }
 
 func TestCommittedSessionsCanBeFound(t *testing.T) {
-	s := scsstore.New(newMemoryStore())
+	s := scsstore.New(newMemoryStore(), nil)
 	commit(t, s, "token", "data", time.Minute)
 	if got := find(t, s, "token"); got != "data" {
 		t.Errorf("Find returned unexpected data %q", got)
@@ -42,7 +42,7 @@ func TestCommittedSessionsCanBeFound(t *testing.T) {
 }
 
 func TestFindOfMissingSessionReturnsNoError(t *testing.T) {
-	s := scsstore.New(newMemoryStore())
+	s := scsstore.New(newMemoryStore(), nil)
 	for _, token := range []string{"missing", "", "sha256:", "sha256:zz", strings.Repeat("x", 10_000)} {
 		if got := find(t, s, token); got != "-" {
 			t.Errorf("%.20q: got %q", token, got)
@@ -52,7 +52,7 @@ func TestFindOfMissingSessionReturnsNoError(t *testing.T) {
 
 func TestCommitReplacesDataAndExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := scsstore.New(newMemoryStore())
+		s := scsstore.New(newMemoryStore(), nil)
 		commit(t, s, "token", "first", time.Minute)
 		commit(t, s, "token", "second", time.Hour)
 
@@ -65,7 +65,7 @@ func TestCommitReplacesDataAndExpiry(t *testing.T) {
 
 func TestSessionsExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := scsstore.New(newMemoryStore())
+		s := scsstore.New(newMemoryStore(), nil)
 		commit(t, s, "token", "data", 100*time.Millisecond)
 		time.Sleep(99 * time.Millisecond)
 		if got := find(t, s, "token"); got != "data" {
@@ -80,7 +80,7 @@ func TestSessionsExpire(t *testing.T) {
 }
 
 func TestDeleteEndsSession(t *testing.T) {
-	s := scsstore.New(newMemoryStore())
+	s := scsstore.New(newMemoryStore(), nil)
 	commit(t, s, "token", "data", time.Minute)
 
 	for range 2 { // deleting a missing session is no error
@@ -94,7 +94,7 @@ func TestDeleteEndsSession(t *testing.T) {
 }
 
 func TestCommitAfterDeleteIsConflict(t *testing.T) {
-	s := scsstore.New(newMemoryStore())
+	s := scsstore.New(newMemoryStore(), nil)
 	commit(t, s, "token", "data", time.Minute)
 	if err := s.Delete("token"); err != nil {
 		t.Fatal(err)
@@ -109,7 +109,7 @@ func TestCommitAfterDeleteIsConflict(t *testing.T) {
 }
 
 func TestKeysFromAllWorkForCommitAndDeleteButNotFind(t *testing.T) {
-	s := scsstore.New(newMemoryStore())
+	s := scsstore.New(newMemoryStore(), nil)
 	all, err := s.All()
 	if err != nil || all == nil || len(all) != 0 {
 		t.Fatalf("without sessions: %v, %v; want an empty map", all, err)
@@ -144,7 +144,7 @@ func TestKeysFromAllWorkForCommitAndDeleteButNotFind(t *testing.T) {
 }
 
 func TestCanceledContextIsError(t *testing.T) {
-	s := scsstore.New(newMemoryStore())
+	s := scsstore.New(newMemoryStore(), nil)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 

@@ -47,7 +47,7 @@ func Check(ctx context.Context, conn grpc.ClientConnInterface, afterBackup func(
 	}
 	defer func() { _ = os.RemoveAll(dir) }() // a leftover is only a temporary folder
 
-	if _, err := backup.Create(ctx, conn, dir, backup.Options{AllowUnencrypted: true}); err != nil {
+	if _, err := backup.Create(ctx, conn, dir, &backup.CreateOptions{AllowUnencrypted: true}); err != nil {
 		return nil, fmt.Errorf("back up: %w", err)
 	}
 	if afterBackup != nil {

@@ -11,8 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	"github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
@@ -54,14 +52,14 @@ type queryCase struct {
 }
 
 // randomFilters returns up to two random filters and the equivalent SQL condition.
-func randomFilters(rng *rand.Rand) (filters []*activity.Filter, sql string) {
+func randomFilters(rng *rand.Rand) (filters []activity.Filter, sql string) {
 	sql = "true"
 	for range rng.IntN(3) {
 		f := oneOf(rng,
 			[4]string{"path", "prefix", "/a", "starts_with(path, '/a')"}, [4]string{"browser", "ne", "Firefox", "browser != 'Firefox'"},
 			[4]string{"properties.n", "gt", "2", "(properties->>'n')::INT > 2"}, [4]string{"properties.n", "lt", "8", "(properties->>'n')::INT < 8"},
 			[4]string{"properties.plan", "ne", "free", "(properties->>'plan') IS DISTINCT FROM 'free'"}, [4]string{"user_id", "eq", "", "user_id IS NULL"})
-		filters = append(filters, activity.Where(f[0], f[1], f[2]))
+		filters = append(filters, activity.Filter{Field: f[0], Op: activity.Op(f[1]), Value: f[2]})
 		sql = sql + " AND " + f[3]
 	}
 	return filters, sql
@@ -70,7 +68,7 @@ func randomFilters(rng *rand.Rand) (filters []*activity.Filter, sql string) {
 func randomQueryCase(rng *rand.Rand) queryCase {
 	from := firstEventTime.Add(time.Duration(rng.IntN(48*60)) * time.Minute)
 	to := from.Add(time.Duration(60+rng.IntN(72*60)) * time.Minute)
-	q := &activity.Query{From: timestamppb.New(from), To: timestamppb.New(to), IncludeBots: rng.IntN(2) == 0}
+	q := &activity.Query{From: from, To: to, IncludeBots: rng.IntN(2) == 0}
 	var where string
 	q.Filters, where = randomFilters(rng)
 
@@ -89,9 +87,9 @@ func randomTrend(rng *rand.Rand, q *activity.Query, where string) (sql string) {
 	group := oneOf(rng, [2]string{"", "''"}, [2]string{"event", "event"}, [2]string{"properties.plan", "coalesce(properties->>'plan', '')"})
 	q.Kind, q.Event, q.Sum, q.GroupBy = activity.Trend, oneOf(rng, "", "A", "page"), "n", group[0]
 
-	q.Interval, q.Zone = oneOf(rng, "all", "hour", "day"), oneOf(rng, "UTC", "Europe/Berlin", "America/New_York")
-	start := map[string]string{
-		"all": fmt.Sprint(q.From.Seconds), "hour": "ms // 3600000 * 3600",
+	q.Interval, q.Zone = oneOf(rng, activity.AllTime, activity.Hour, activity.Day), oneOf(rng, "UTC", "Europe/Berlin", "America/New_York")
+	start := map[activity.Interval]string{
+		"all": fmt.Sprint(q.From.Unix()), "hour": "ms // 3600000 * 3600",
 		"day": fmt.Sprintf("epoch_ms(timezone('%s', date_trunc('day', timezone('%[1]s', time)))) // 1000", q.Zone),
 	}[q.Interval]
 
@@ -104,27 +102,27 @@ func randomTrend(rng *rand.Rand, q *activity.Query, where string) (sql string) {
 
 // randomFunnel makes q a random three-step funnel. The equivalent SQL finds matches by brute force, joining all candidate events.
 func randomFunnel(rng *rand.Rand, q *activity.Query, where string) (sql string) {
-	q.Kind, q.WindowSeconds = activity.Funnel, oneOf(rng, 60.0, 1800, 86400)
+	q.Kind, q.Window = activity.Funnel, oneOf(rng, time.Minute, 30*time.Minute, 24*time.Hour)
 	for i := range 3 {
 		filters, condition := randomFilters(rng)
-		q.Steps = append(q.Steps, &activity.Step{Event: oneOf(rng, "A", "B", "page"), Filters: filters})
+		q.Steps = append(q.Steps, activity.Step{Event: oneOf(rng, "A", "B", "page"), Filters: filters})
 		sql += fmt.Sprintf(", step%d AS (SELECT person, ms, message_id AS id FROM ranged WHERE %s AND %s AND event = '%s')", i, where, condition, q.Steps[i].Event)
 	}
 
 	return sql + fmt.Sprintf(` SELECT [count(DISTINCT a.person), count(DISTINCT b.person), count(DISTINCT c.person)]::TEXT FROM step0 a
 		LEFT JOIN step1 b ON b.person = a.person AND b.ms BETWEEN a.ms AND a.ms + %d AND b.id != a.id
-		LEFT JOIN step2 c ON c.person = b.person AND c.ms BETWEEN b.ms AND a.ms + %[1]d AND c.id != a.id AND c.id != b.id`, int(q.WindowSeconds*1000))
+		LEFT JOIN step2 c ON c.person = b.person AND c.ms BETWEEN b.ms AND a.ms + %[1]d AND c.id != a.id AND c.id != b.id`, q.Window.Milliseconds())
 }
 
 // runQueries runs the queries in Holdfast, and formats each result as DuckDB would print it.
-func runQueries(t *testing.T, api *activity.Activity, cases []queryCase) (texts []string) {
+func runQueries(t *testing.T, api *activity.Project, cases []queryCase) (texts []string) {
 	for _, q := range cases {
-		result, err := api.Query(t.Context(), q.Query)
+		result, err := api.Query(t.Context(), *q.Query)
 		must(t, err)
 
 		var text strings.Builder
 		for _, row := range result.Trend {
-			fmt.Fprintln(&text, row.Time.Seconds, row.Group, row.Events, row.People, row.Sessions, row.Sum)
+			fmt.Fprintln(&text, row.Time.Unix(), row.Group, row.Events, row.People, row.Sessions, row.Sum)
 		}
 
 		for _, row := range result.Funnel {
@@ -157,13 +155,13 @@ func TestRandomQueriesMatchDuckDBOnExport(t *testing.T) {
 
 		lines := randomEvents(rng)
 		rng.Shuffle(len(lines), func(i, j int) { lines[i], lines[j] = lines[j], lines[i] })
-		_, err := api.Import(t.Context(), activity.FormatSegment, lines[:len(lines)/2], 0)
+		_, err := api.Import(t.Context(), activity.FormatSegment, lines[:len(lines)/2], nil)
 		must(t, err)
 		run(t, dir, build(t), "activity", "export", "shop", "events", "--addr", n.GRPC)
 
-		must(t, api.Erase(t.Context(), "u1"))
-		must(t, api.Anonymize(t.Context(), "u2"))
-		_, err = api.Import(t.Context(), activity.FormatSegment, lines[len(lines)/3:], 0)
+		must(t, api.Erase(t.Context(), "u1", nil))
+		must(t, api.Erase(t.Context(), "u2", &activity.EraseOptions{Anonymize: true}))
+		_, err = api.Import(t.Context(), activity.FormatSegment, lines[len(lines)/3:], nil)
 		must(t, err)
 
 		cases := make([]queryCase, 150)

@@ -24,29 +24,28 @@ import (
 // filePipeline uploads files to a node that has a file worker, and waits for their processing steps.
 type filePipeline struct {
 	t   *testing.T
-	api *files.Files
+	api *files.Service
 }
 
-func startWorker(t *testing.T, space *files.Space, flags ...string) filePipeline {
+func startWorker(t *testing.T, space *files.SpaceConfig, flags ...string) filePipeline {
 	n := startSingleNode(t)
-	space.Space = "s"
 	p := filePipeline{t, filesOf(t, space, n)}
 	startProgram(t, build(t), append([]string{"file", "worker", "--addr", n.GRPC}, flags...)...)
 	return p
 }
 
 func (p filePipeline) upload(data []byte) (id string) {
-	f, err := p.api.Upload(p.t.Context(), "s", bytes.NewReader(data), int64(len(data)), files.UploadOptions{})
+	f, err := p.api.Space("s").Upload(p.t.Context(), bytes.NewReader(data), int64(len(data)), nil)
 	must(p.t, err)
-	return f.FileId
+	return f.ID
 }
 
 // await returns a file once its processing steps have finished.
 func (p filePipeline) await(id string) (f *files.File) {
 	p.t.Helper()
 	eventually(p.t, "the steps", func() (err error) {
-		if f, err = p.api.Get(p.t.Context(), id); f.GetState() == files.Processing {
-			return fmt.Errorf("got {%v}", f)
+		if f, err = p.api.Get(p.t.Context(), id); err == nil && f.State == files.Processing {
+			return fmt.Errorf("got %+v", f)
 		}
 		return err
 	})
@@ -64,24 +63,24 @@ func TestUnscannedFileIsNeverReportedClean(t *testing.T) {
 
 	must(t, os.WriteFile(config, fmt.Appendf(nil,
 		"Foreground yes\nLocalSocket %s\nDatabaseDirectory %s\nMaxFileSize 5M\nStreamMaxLength 20M\nAlertExceedsMax yes\n", socket, dir), 0o600))
-	p := startWorker(t, &files.Space{Steps: []string{"scan"}}, "--clamd", socket)
+	p := startWorker(t, &files.SpaceConfig{Steps: []string{"scan"}}, "--clamd", socket)
 
 	pendingID := p.upload([]byte("harmless"))
-	if _, err := p.api.Open(t.Context(), pendingID); !errors.Is(err, files.ErrWaiting) {
+	if _, err := p.api.Open(t.Context(), pendingID, nil); !errors.Is(err, files.ErrWaiting) {
 		t.Errorf("without clamd: got %v, want ErrWaiting", err)
 	}
 
 	startProgram(t, "clamd", "--config-file", config)
-	if f := p.await(pendingID); f.Scan != "clean" || string(download(t, p.api, pendingID)) != "harmless" {
-		t.Errorf("once clamd runs: got {%v}, want a clean file", f)
+	if f := p.await(pendingID); f.Scan != "clean" || string(download(t, p.api, pendingID, nil)) != "harmless" {
+		t.Errorf("once clamd runs: got %+v, want a clean file", f)
 	}
 
 	// A file that exceeds one of clamd's size limits must be reported as unscanned, never as clean.
-	for megabytes, want := range map[int]string{1: "infected", 8: "unscanned", 21: "unscanned", 26: "unscanned"} {
+	for megabytes, want := range map[int]files.StepState{1: "infected", 8: "unscanned", 21: "unscanned", 26: "unscanned"} {
 		f := p.process(append(randomBytes(megabytes*1_000_000), marker...))
-		_, err := p.api.Open(t.Context(), f.FileId)
+		_, err := p.api.Open(t.Context(), f.ID, nil)
 		if f.Scan != want || f.Steps[0].State != "done" || !errors.Is(err, sdk.ErrPermission) {
-			t.Errorf("%d MB: got {%v} and %v, want %s and no content", megabytes, f, err, want)
+			t.Errorf("%d MB: got %+v and %v, want %s and no content", megabytes, f, err, want)
 		}
 	}
 }
@@ -111,13 +110,13 @@ func decompressionBomb() []byte {
 }
 
 func TestImageStepRotatesThumbnailsAndRejectsBombs(t *testing.T) {
-	p := startWorker(t, &files.Space{Steps: []string{"image"}, Images: []*files.ImageSize{{Name: "narrow.png", Width: 50}}})
+	p := startWorker(t, &files.SpaceConfig{Steps: []string{"image"}, Images: []files.ImageSize{{Name: "narrow.png", Width: 50}}})
 	f := p.process(rotatedJPEG(t))
 	if f.Metadata["width"] != "200" || f.Metadata["exif.Orientation"] != "6" {
-		t.Fatalf("got {%v}, want an upright width of 200", f)
+		t.Fatalf("got %+v, want an upright width of 200", f)
 	}
 
-	encoded := download(t, p.api, f.FileId, files.Derived("thumbnail.jpg"))
+	encoded := download(t, p.api, f.ID, &files.OpenOptions{Derived: "thumbnail.jpg"})
 	thumbnail, err := jpeg.Decode(bytes.NewReader(encoded))
 	must(t, err)
 
@@ -126,11 +125,11 @@ func TestImageStepRotatesThumbnailsAndRejectsBombs(t *testing.T) {
 		t.Errorf("got a thumbnail of %v with the top %v and the bottom %v, want 128 × 256, white above black, without EXIF", size, top, bottom)
 	}
 
-	if narrow, err := png.DecodeConfig(bytes.NewReader(download(t, p.api, f.FileId, files.Derived("narrow.png")))); err != nil || narrow.Height != 100 {
+	if narrow, err := png.DecodeConfig(bytes.NewReader(download(t, p.api, f.ID, &files.OpenOptions{Derived: "narrow.png"}))); err != nil || narrow.Height != 100 {
 		t.Errorf("got %+v and %v, want a PNG of 50 × 100", narrow, err)
 	}
 	if f := p.process(decompressionBomb()); f.Size != 65 || len(f.Derived) > 0 || !strings.Contains(f.Steps[0].Reason, "50 megapixels") {
-		t.Errorf("got {%v}, want no thumbnail and a reason", f)
+		t.Errorf("got %+v, want no thumbnail and a reason", f)
 	}
 
 	// The worker must survive an image whose color profile declares four billion tags.
@@ -138,7 +137,7 @@ func TestImageStepRotatesThumbnailsAndRejectsBombs(t *testing.T) {
 	segment := slices.Concat([]byte{0xff, 0xe2, 0, byte(len(profile) + 16)}, []byte("ICC_PROFILE\x00\x01\x01"), profile)
 	p.process(slices.Concat(rotatedJPEG(t)[:2], segment, rotatedJPEG(t)[2:]))
 	if f := p.process(rotatedJPEG(t)); len(f.Derived) != 2 {
-		t.Errorf("after a crafted image: got {%v}, want 2 derived files from a worker that is still running", f)
+		t.Errorf("after a crafted image: got %+v, want 2 derived files from a worker that is still running", f)
 	}
 }
 
@@ -155,7 +154,7 @@ trailer <</Root 1 0 R>>
 func TestVideoTranscodingAndDocumentTextSearch(t *testing.T) {
 	testenv.RequireBinary(t, "ffmpeg")
 	testenv.RequireBinary(t, "pdftotext")
-	p := startWorker(t, &files.Space{Steps: []string{"video", "text"}})
+	p := startWorker(t, &files.SpaceConfig{Steps: []string{"video", "text"}})
 	dir := t.TempDir()
 	run(t, dir, "ffmpeg", "-f", "lavfi", "-i", "testsrc=duration=1:size=161x121:rate=10", "-c:v", "libvpx", "odd.webm")
 
@@ -164,21 +163,21 @@ func TestVideoTranscodingAndDocumentTextSearch(t *testing.T) {
 
 	f := p.process(video)
 	if len(f.Derived) != 2 || f.Derived[0].ContentType != "image/jpeg" || f.Metadata["width"] != "161" || !strings.HasPrefix(f.Metadata["duration"], "1.0") {
-		t.Fatalf("got {%v}, want a poster, a video, and the size and duration", f)
+		t.Fatalf("got %+v, want a poster, a video, and the size and duration", f)
 	}
-	if !bytes.Contains(download(t, p.api, f.FileId, files.Derived("video.mp4")), []byte("avc1")) {
+	if !bytes.Contains(download(t, p.api, f.ID, &files.OpenOptions{Derived: "video.mp4"}), []byte("avc1")) {
 		t.Error("video.mp4 has no H.264")
 	}
 	if f := p.process(video[:100]); f.Steps[0].State != "failed" || f.Steps[0].Reason == "" {
-		t.Errorf("got {%v} for a broken video, want a failed step with a reason", f)
+		t.Errorf("got %+v for a broken video, want a failed step with a reason", f)
 	}
 
 	for word, document := range map[string]string{"walruses": pdf, "GRÜßE": "Viele Grüße aus Köln", "müller": "Herr M\xfcller", "hi": "\xff\xfeh\x00i\x00"} {
-		want := []string{p.process([]byte(document)).FileId}
+		want := []string{p.process([]byte(document)).ID}
 		got := []string(nil)
-		for f, err := range p.api.List(t.Context(), &files.Query{Space: "s", Word: word}) {
+		for f, err := range p.api.Space("s").List(t.Context(), &files.ListOptions{Word: word}) {
 			must(t, err)
-			got = append(got, f.FileId)
+			got = append(got, f.ID)
 		}
 
 		if !slices.Equal(got, want) {

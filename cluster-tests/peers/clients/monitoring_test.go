@@ -26,9 +26,6 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	sdk "github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
-	"github.com/holdfastdb/holdfast/client/links"
-	"github.com/holdfastdb/holdfast/client/queues"
-	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
@@ -137,17 +134,17 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	n.post(t, "/api/v1/policies:importEnvoy", `{"yaml": "{domain: edge, descriptors: [{key: k, rate_limit: {unit: day, requests_per_unit: 9}}]}"}`)
 	n.post(t, "/json", `{"domain": "edge", "descriptors": [{"entries": [{"key": "k", "value": "v"}]}]}`)
 
-	check(c.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/"}))
+	check(c.Links().Create(ctx, "https://example.com/", nil))
 	eventually(t, "evaluate the flag", func() error { return n.call(http.MethodPost, "/ofrep/v1/evaluate/flags/beta", struct{}{}, new(any)) })
 	report := &flagspb.UsageReport{Project: "default", Env: "default", Served: []*flagspb.Served{{Key: "beta", Count: 3}}}
 	check(flagspb.NewFlagUsageClient(c.Conn()).ReportUsage(ctx, report))
 
-	login, err := c.Sessions().Create(ctx, sessions.Login{UserID: "ann"})
+	login, err := c.Sessions().Create(ctx, "ann", nil)
 	must(t, err)
 	n.post(t, "/api/v1/sessions/logout", fmt.Sprintf(`{"token": %q}`, login.Token))
 	cli("session receiver put chat https://chat.example.com/logout") // after the logout, so that no back-channel logout is sent
 
-	check(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "mail", Type: "welcome"}))
+	check(c.Queues().Enqueue(ctx, "mail", "welcome", nil, nil))
 	task := n.post(t, "/api/v1/queues/mail/lease", `{}`)["tasks"].([]any)[0].(map[string]any)
 	n.post(t, fmt.Sprintf("/api/v1/tasks/%s/complete", task["task_id"]), fmt.Sprintf(`{"lease_token": %q}`, task["lease_token"]))
 
@@ -168,7 +165,7 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	cli("suggest create shop")
 	cli("suggest try shop mac")
 	cli("metric push samples.txt")
-	_, err = c.Metrics().Compact(ctx, "heat")
+	_, err = c.Metrics().Database("").Compact(ctx, "heat")
 	must(t, err)
 	return n, c
 }

@@ -21,7 +21,7 @@ import (
 )
 
 // activityOf connects to nodes, and creates or finds a project that keeps all events.
-func activityOf(t *testing.T, nodes ...*node) (_ *activity.Activity, writeKey string) {
+func activityOf(t *testing.T, nodes ...*node) (_ *activity.Project, writeKey string) {
 	var addrs []string
 	for _, n := range nodes {
 		addrs = append(addrs, n.GRPC)
@@ -31,9 +31,9 @@ func activityOf(t *testing.T, nodes ...*node) (_ *activity.Activity, writeKey st
 	must(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 
-	project, err := c.Activity("shop").Put(t.Context(), &activity.Project{RetentionDays: new(uint32(0))})
+	project, err := c.Activity().PutProject(t.Context(), "shop", activity.ProjectConfig{Retention: new(time.Duration(0))}, nil)
 	must(t, err)
-	return c.Activity("shop"), project.WriteKey
+	return c.Activity().Project("shop"), project.WriteKey
 }
 
 // leaderFirst returns the nodes, beginning with the leader of the only shard.
@@ -145,7 +145,7 @@ func TestSegmentClientsStoreExactlyOnceAfterLeaderKill(t *testing.T) {
 				return nil
 			})
 
-			_, err := api.Export(t.Context(), time.Time{}, time.Time{})
+			_, err := api.Export(t.Context(), nil)
 			must(t, err)
 			if got := totals(t, api); got != want || !hasKilled() {
 				t.Errorf("totals after flushing to Parquet = %s, want %s; leader killed: %v", got, want, hasKilled())
@@ -155,11 +155,11 @@ func TestSegmentClientsStoreExactlyOnceAfterLeaderKill(t *testing.T) {
 }
 
 // totals summarizes the stored events in the format that the test expects.
-func totals(t *testing.T, api *activity.Activity) string {
-	all, err := api.Query(t.Context(), &activity.Query{Kind: activity.Trend, Sum: "total", IncludeBots: true})
+func totals(t *testing.T, api *activity.Project) string {
+	all, err := api.Query(t.Context(), activity.Query{Kind: activity.Trend, Sum: "total", IncludeBots: true})
 	must(t, err)
-	withPlan := []*activity.Filter{activity.Where("properties.plan", "eq", "pro")}
-	logins, err := api.Query(t.Context(), &activity.Query{Kind: activity.Trend, Event: "identify", Filters: withPlan, IncludeBots: true})
+	withPlan := []activity.Filter{{Field: "properties.plan", Op: activity.Equal, Value: "pro"}}
+	logins, err := api.Query(t.Context(), activity.Query{Kind: activity.Trend, Event: "identify", Filters: withPlan, IncludeBots: true})
 
 	must(t, err)
 	if len(logins.Trend) == 0 || len(all.Trend) == 0 {

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest/phrases"
 	"github.com/holdfastdb/holdfast/internal/testenv"
@@ -29,12 +30,12 @@ func TestSuggestRecallOnMillionRealPhrases(t *testing.T) {
 	must(t, err)
 
 	// Add phrases with low weights, which must be found although a million others compete with them.
-	extra := []*suggest.Phrase{{Text: "shortr", Weight: 1}, {Text: "shortround", Weight: 1}, {Text: "shortround92", Weight: 1}, {Text: "MacBook", Weight: 200}}
+	extra := []suggest.Phrase{{Text: "shortr", Weight: 1}, {Text: "shortround", Weight: 1}, {Text: "shortround92", Weight: 1}, {Text: "MacBook", Weight: 200}}
 	index := phrases.NewIndex(append(all, extra...))
 	for query, wanted := range map[string][]string{"shortr": {"shortr", "shortround", "shortround92"}, "macbok": {"MacBook"}, "samsing": {"Samsung"}} {
 		suggestions, isPartial := index.Complete(query)
 		for _, want := range wanted {
-			if isPartial || !slices.ContainsFunc(suggestions, func(s *suggest.Suggestion) bool { return s.Text == want }) {
+			if isPartial || !slices.ContainsFunc(suggestions, func(s *suggestpb.Suggestion) bool { return s.Text == want }) {
 				t.Errorf("%s: got %v, want %s among them", query, suggestions, want)
 			}
 		}
@@ -114,7 +115,7 @@ func TestSuggestionsOnThreeNodes(t *testing.T) {
 		must(t, nodes[1].call(method, "/api/v1/suggest/shop"+path, body, result))
 	}
 	call(http.MethodPut, "/settings", map[string]any{"public": true}, new(any))
-	call(http.MethodPost, "/phrases", map[string]any{"phrases": []*suggest.Phrase{{Text: "MacBook"}, {Text: "Sussex", Weight: 3}, {Text: "sex shop", Weight: 2}, {Text: "sofa"}}}, new(any))
+	call(http.MethodPost, "/phrases", map[string]any{"phrases": []*suggestpb.SuggestPhrase{{Text: "MacBook"}, {Text: "Sussex", Weight: 3}, {Text: "sex shop", Weight: 2}, {Text: "sofa"}}}, new(any))
 
 	t.Run("the example page works with a public index and with a ticket", func(t *testing.T) {
 		var user struct {

@@ -90,7 +90,7 @@ func randomBytes(size int) []byte {
 }
 
 // filesOf connects to the nodes and returns the files API. It also creates space, unless that is nil.
-func filesOf(t *testing.T, space *files.Space, nodes ...*node) *files.Files {
+func filesOf(t *testing.T, space *files.SpaceConfig, nodes ...*node) *files.Service {
 	var addrs []string
 	for _, n := range nodes {
 		addrs = append(addrs, n.GRPC)
@@ -101,15 +101,15 @@ func filesOf(t *testing.T, space *files.Space, nodes ...*node) *files.Files {
 	t.Cleanup(func() { _ = c.Close() })
 
 	if space != nil {
-		_, err = c.Files().PutSpace(t.Context(), space)
+		_, err = c.Files().PutSpace(t.Context(), "s", *space, nil)
 		must(t, err)
 	}
 	return c.Files()
 }
 
-func download(t *testing.T, api *files.Files, id string, options ...files.OpenOption) []byte {
+func download(t *testing.T, api *files.Service, id string, opts *files.OpenOptions) []byte {
 	t.Helper()
-	content, err := api.Open(t.Context(), id, options...)
+	content, err := api.Open(t.Context(), id, opts)
 	must(t, err)
 	defer content.Close()
 
@@ -204,21 +204,21 @@ func TestTusClientsResumeAfterNodeKill(t *testing.T) {
 		return strings.TrimSpace(string(out))
 	}
 
-	clients := map[string]func(t *testing.T, api *files.Files, base string) (id string){
-		"tus-js-client": func(t *testing.T, api *files.Files, base string) string {
+	clients := map[string]func(t *testing.T, api *files.Service, base string) (id string){
+		"tus-js-client": func(t *testing.T, api *files.Service, base string) string {
 			id := tusJS(base, digest, 1)
 			if got := tusJS(base, strings.Repeat("0", 64), 1); !strings.Contains(got, "SHA-256 differs") {
 				t.Errorf("with a wrong digest: got %q, want an error", got)
 			}
-			if !bytes.Equal(download(t, api, tusJS(base, "", 4)), data) {
+			if !bytes.Equal(download(t, api, tusJS(base, "", 4), nil), data) {
 				t.Error("file uploaded in four parallel parts differs from the original")
 			}
 			return id
 		},
-		"Uppy": func(t *testing.T, api *files.Files, base string) string {
-			ticket, err := api.Ticket(t.Context(), "s", "ann", 0, 0)
+		"Uppy": func(t *testing.T, api *files.Service, base string) string {
+			ticket, err := api.Space("s").CreateTicket(t.Context(), "ann", nil)
 			must(t, err)
-			return uploadInChromium(t, example, base, ticket.Ticket)
+			return uploadInChromium(t, example, base, ticket.Token)
 		},
 	}
 
@@ -226,12 +226,12 @@ func TestTusClientsResumeAfterNodeKill(t *testing.T) {
 		for name, upload := range clients {
 			t.Run(name, func(t *testing.T) {
 				nodes := startCluster(t, flags...)
-				api := filesOf(t, &files.Space{Space: "s"}, nodes...)
+				api := filesOf(t, &files.SpaceConfig{}, nodes...)
 				k, base := startKillingProxy(t, nodes, size*3/4)
 				id := upload(t, api, base)
 				f, err := api.Get(t.Context(), id)
-				if err != nil || f.Sha256 != digest || !bytes.Equal(download(t, api, id), data) {
-					t.Fatalf("the client reports %q; got {%v} and %v, want the digest %s and the same bytes", id, f, err, digest)
+				if err != nil || f.SHA256 != digest || !bytes.Equal(download(t, api, id, nil), data) {
+					t.Fatalf("the client reports %q; got %+v and %v, want the digest %s and the same bytes", id, f, err, digest)
 				}
 
 				// A resumed upload resends only a small part of the file. Restarting from zero would send 7/4 of the size.
@@ -259,15 +259,15 @@ func TestRestoreRecoversFileDeletedAfterBackup(t *testing.T) {
 		old := startSingleNode(t, flags...)
 		data := randomBytes(9 << 20)
 		dir := t.TempDir()
-		api := filesOf(t, &files.Space{Space: "s"}, old)
-		f, err := api.Upload(t.Context(), "s", bytes.NewReader(data), int64(len(data)), files.UploadOptions{})
+		api := filesOf(t, &files.SpaceConfig{}, old)
+		f, err := api.Space("s").Upload(t.Context(), bytes.NewReader(data), int64(len(data)), nil)
 		must(t, err)
 		run(t, dir, build(t), "backup", "create", "backups", "--addr", old.GRPC)
-		must(t, api.Delete(t.Context(), f.FileId))
+		must(t, api.Delete(t.Context(), f.ID))
 
 		restored := startSingleNode(t, append(flags, "--shards", "3")...)
 		run(t, dir, build(t), "backup", "restore", "backups", "--addr", restored.GRPC)
-		if !bytes.Equal(download(t, filesOf(t, nil, restored), f.FileId), data) {
+		if !bytes.Equal(download(t, filesOf(t, nil, restored), f.ID, nil), data) {
 			t.Error("restored file differs from the original")
 		}
 	})
@@ -293,22 +293,22 @@ func TestLargeFileTransferUsesBoundedMemory(t *testing.T) {
 	t.Setenv("GOGC", "") // the Makefile sets GOGC for the compiler, and the node must not inherit it
 
 	n := startSingleNode(t, startBucket(t)...)
-	api := filesOf(t, &files.Space{Space: "s"}, n)
+	api := filesOf(t, &files.SpaceConfig{}, n)
 	content := syntheticFile{randomBytes(1<<20 + 7)}
 	sent := sha256.New()
 	received := sha256.New()
 	_, err = io.Copy(sent, io.NewSectionReader(content, 0, size))
 	must(t, err)
 
-	f, err := api.Upload(t.Context(), "s", content, size, files.UploadOptions{SHA256: fmt.Sprintf("%x", sent.Sum(nil))})
+	f, err := api.Space("s").Upload(t.Context(), content, size, &files.UploadOptions{SHA256: fmt.Sprintf("%x", sent.Sum(nil))})
 	must(t, err)
-	reader, err := api.Open(t.Context(), f.FileId)
+	reader, err := api.Open(t.Context(), f.ID, nil)
 	must(t, err)
 	defer reader.Close()
 
 	_, err = io.Copy(received, reader)
 	if err != nil || f.State != files.Ready || !bytes.Equal(received.Sum(nil), sent.Sum(nil)) {
-		t.Errorf("got {%v}, %v and the digest %x, want %x", f, err, received.Sum(nil), sent.Sum(nil))
+		t.Errorf("got %+v, %v and the digest %x, want %x", f, err, received.Sum(nil), sent.Sum(nil))
 	}
 
 	// Read the node's peak memory from /proc, because getrusage would also count the memory that this process had when it

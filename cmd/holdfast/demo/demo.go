@@ -53,7 +53,7 @@ func (s *Shop) Fill(ctx context.Context) error {
 		if err := part.fill(callCtx); err != nil {
 			return fmt.Errorf("fill %s for the demo: %w", part.name, err)
 		}
-		if _, err := s.Client.Counters().Add(callCtx, filledKey, 1); err != nil {
+		if _, err := s.Client.Counters().Add(callCtx, filledKey, 1, nil); err != nil {
 			return err
 		}
 	}

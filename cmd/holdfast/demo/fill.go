@@ -16,8 +16,10 @@ import (
 	"time"
 
 	core "github.com/holdfastdb/holdfast/api/pb/core"
+	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/client/admin/approvals"
 	"github.com/holdfastdb/holdfast/client/admin/keys"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
@@ -31,11 +33,11 @@ import (
 func (s *Shop) fillLimits(ctx context.Context) error {
 	l := s.Client.Limits()
 	return errors.Join(
-		ignoreConflict(l.CreatePolicy(ctx, &limits.NewPolicy{Name: "customers", RateLimit: 30, TimeWindow: 60, Description: "Requests of one customer"})),
-		ignoreConflict(l.CreatePolicy(ctx, &limits.NewPolicy{
-			Name: "passwords", Algorithm: "sliding_log", RateLimit: 5, TimeWindow: 300, Scope: "ip", Description: "Attempts from one address",
+		ignoreConflict(l.CreatePolicy(ctx, "customers", limits.PolicyConfig{Limit: 30, Window: time.Minute, Description: "Requests of one customer"})),
+		ignoreConflict(l.CreatePolicy(ctx, "passwords", limits.PolicyConfig{
+			Algorithm: limits.SlidingLog, Limit: 5, Window: 5 * time.Minute, Scope: limits.ScopeIP, Description: "Attempts from one address",
 		})),
-		l.Assign(ctx, "customers", "*"),
+		l.Assign(ctx, "customers", []string{limits.Everyone}, nil),
 	)
 }
 
@@ -48,35 +50,37 @@ func (s *Shop) fillSessions(ctx context.Context) (err error) {
 
 func (s *Shop) fillLinks(ctx context.Context) error {
 	l := s.Client.Links()
-	err := ignoreConflict(l.Domains().Add(ctx, &links.DomainRequest{Name: "go.shop.example"}))
+	err := ignoreConflict(l.CreateDomain(ctx, &linkspb.DomainRequest{Name: "go.shop.example"}))
 	for _, p := range products() {
-		request := &links.CreateRequest{LongUrl: "https://shop.example/" + p.category + "/" + p.slug(), Alias: p.slug(), UserId: "marketing", Tags: []string{p.category}}
-		err = cmp.Or(err, ignoreConflict(l.Create(ctx, request)))
+		opts := &links.CreateOptions{Alias: p.slug(), UserID: "marketing", Tags: []string{p.category}}
+		err = cmp.Or(err, ignoreConflict(l.Create(ctx, "https://shop.example/"+p.category+"/"+p.slug(), opts)))
 	}
 	return err
 }
 
 func (s *Shop) fillFlags(ctx context.Context) error {
-	f := s.Client.Flags("default")
-	const onOrOff = `"state": "ENABLED", "variants": {"on": true, "off": false}`
-	err := errorOf(f.PutSegment(ctx, &flags.PutRequest{Key: "testers", Definition: `{"keys": ["ann", "bob"]}`}))
-	for key, definition := range map[string]string{
-		"new-checkout":  `{` + onOrOff + `, "defaultVariant": "off", "targeting": {"fractional": [["on", 50], ["off", 50]]}}`,
-		"free-shipping": `{` + onOrOff + `, "defaultVariant": "on"}`,
-		"banner":        `{"state": "ENABLED", "variants": {"none": "", "sale": "Lamps: 20 % off"}, "defaultVariant": "sale"}`,
+	f := s.Client.Flags().Set("default", nil)
+	checkout := flags.Boolean(false)
+	checkout.Targeting = []byte(`{"fractional": [["on", 50], ["off", 50]]}`)
+
+	err := errorOf(f.PutSegment(ctx, "testers", flags.SegmentConfig{Keys: []string{"ann", "bob"}}, nil))
+	for key, cfg := range map[string]flags.Config{
+		"new-checkout":  checkout,
+		"free-shipping": flags.Boolean(true),
+		"banner":        {Variants: map[string]any{"none": "", "sale": "Lamps: 20 % off"}, DefaultVariant: "sale"},
 	} {
-		err = cmp.Or(err, errorOf(f.Put(ctx, &flags.PutRequest{Key: key, Definition: definition})))
+		err = cmp.Or(err, errorOf(f.Put(ctx, key, cfg, nil)))
 	}
-	return cmp.Or(err, ignoreConflict(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "new-checkout", Control: "off", Metrics: []string{"paid"}})))
+	return cmp.Or(err, ignoreConflict(f.StartExperiment(ctx, "new-checkout", "off", []string{"paid"}, nil)))
 }
 
 func (s *Shop) fillQueues(ctx context.Context) error {
 	q := s.Client.Queues()
 	return errors.Join(
-		errorOf(q.Configure(ctx, "orders", queues.Settings{MaxAttempts: new(3), Retention: new(time.Hour), DeadRetention: new(time.Hour)})),
-		errorOf(q.PutSchedule(ctx, queues.NewSchedule{Name: "restock", Cron: "*/5 * * * *", Task: queues.NewTask{Queue: "chores"}})),
-		errorOf(q.PutSchedule(ctx, queues.NewSchedule{Name: "sales-report", Cron: "30 2 * * *", Zone: "Europe/Berlin", Task: queues.NewTask{Queue: "chores"}})),
-		errorOf(q.Enqueue(ctx, queues.NewTask{Queue: "chores", Type: "reminder", Payload: []byte(`{"to":"ann"}`), Delay: 24 * time.Hour})),
+		errorOf(q.UpdateQueue(ctx, "orders", queues.QueueConfig{MaxAttempts: new(3), Retention: new(time.Hour), DeadRetention: new(time.Hour)})),
+		errorOf(q.PutSchedule(ctx, "restock", queues.ScheduleConfig{Cron: "*/5 * * * *", Task: queues.NewTask{Queue: "chores"}}, nil)),
+		errorOf(q.PutSchedule(ctx, "sales-report", queues.ScheduleConfig{Cron: "30 2 * * *", Zone: "Europe/Berlin", Task: queues.NewTask{Queue: "chores"}}, nil)),
+		errorOf(q.Enqueue(ctx, "chores", "reminder", []byte(`{"to":"ann"}`), &queues.EnqueueOptions{Delay: 24 * time.Hour})),
 		s.submitOrder(ctx, "order-1", "ann", products()[0], false),
 		s.submitOrder(ctx, "order-2", "bob", products()[7], true),
 	)
@@ -84,7 +88,7 @@ func (s *Shop) fillQueues(ctx context.Context) error {
 
 func (s *Shop) fillCounters(ctx context.Context) (err error) {
 	for i, p := range products() {
-		err = cmp.Or(err, errorOf(s.Client.Counters().Set(ctx, "stock/"+p.slug(), int64(200-10*i))))
+		err = cmp.Or(err, errorOf(s.Client.Counters().Set(ctx, "stock/"+p.slug(), int64(200-10*i), nil)))
 	}
 	return err
 }
@@ -92,8 +96,9 @@ func (s *Shop) fillCounters(ctx context.Context) (err error) {
 func (s *Shop) fillNotifications(ctx context.Context) error {
 	n := s.Client.Notifications()
 	put := func(id, category, title, body string) error {
-		return errorOf(n.PutTemplate(ctx, &notifications.Template{
-			TemplateId: id, Category: category, Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Language: "en", Title: title, Body: body}},
+		return errorOf(n.PutTemplate(ctx, id, notifications.TemplateConfig{
+			Category: category, Channels: []notifications.Channel{notifications.InApp},
+			Content: []notifications.Content{{Language: "en", Title: title, Body: body}},
 		}))
 	}
 
@@ -104,25 +109,26 @@ func (s *Shop) fillNotifications(ctx context.Context) error {
 	)
 
 	for _, user := range customers() {
-		err = cmp.Or(err, n.PutProfile(ctx, &notifications.Profile{UserId: user, Email: user + "@example.com", Timezone: "Europe/Berlin"}))
+		err = cmp.Or(err, errorOf(n.PutProfile(ctx, user, notifications.ProfileConfig{Email: user + "@example.com", Zone: "Europe/Berlin"})))
 	}
 
 	return cmp.Or(err,
-		errorOf(n.Send(ctx, notifications.Message{Template: "welcome"}, customers()...)),
-		errorOf(n.SendToAll(ctx, notifications.Message{Template: "sale", Cron: "0 9 * * fri"})),
+		errorOf(n.Send(ctx, "welcome", customers(), nil)),
+		errorOf(n.SendToAll(ctx, "sale", &notifications.SendOptions{Cron: "0 9 * * fri"})),
 	)
 }
 
 func (s *Shop) fillFiles(ctx context.Context) error {
 	f := s.Client.Files()
 	err := errors.Join(
-		errorOf(f.PutSpace(ctx, &files.Space{Space: "photos", Types: []string{"image/*"}, Steps: []string{"image"}})),
-		errorOf(f.PutSpace(ctx, &files.Space{Space: "invoices", ExpireDays: new(uint32(1))})),
+		errorOf(f.PutSpace(ctx, "photos", files.SpaceConfig{ContentTypes: []string{"image/*"}, Steps: []string{"image"}}, nil)),
+		errorOf(f.PutSpace(ctx, "invoices", files.SpaceConfig{TTL: new(24 * time.Hour)}, nil)),
 	)
 
 	for i, p := range products()[:8] {
 		photo := bytes.NewReader(stripedPNG(i))
-		err = cmp.Or(err, errorOf(f.Upload(ctx, "photos", photo, photo.Size(), files.UploadOptions{Name: p.slug() + ".png", Owner: "marketing"})))
+		opts := &files.UploadOptions{Name: p.slug() + ".png", Owner: "marketing"}
+		err = cmp.Or(err, errorOf(f.Space("photos").Upload(ctx, photo, photo.Size(), opts)))
 	}
 	return err
 }
@@ -143,8 +149,8 @@ func stripedPNG(n int) []byte {
 
 // fillActivity adds two weeks of visits, weighted toward recent days.
 func (s *Shop) fillActivity(ctx context.Context) error {
-	project := s.Client.Activity(shopName)
-	if _, err := project.Put(ctx, nil); err != nil {
+	project := s.Client.Activity().Project(shopName)
+	if _, err := s.Client.Activity().PutProject(ctx, shopName, activity.ProjectConfig{}, nil); err != nil {
 		return err
 	}
 
@@ -154,7 +160,7 @@ func (s *Shop) fillActivity(ctx context.Context) error {
 		at := time.Now().Add(-time.Hour - min(rand.N(span), rand.N(2*span)))
 		events = append(events, visitEvents(randomUser(), pickPopular(products()), at, funnelDepth())...)
 	}
-	return errors.Join(project.Track(ctx, events...), errorOf(project.Import(ctx, activity.FormatSegment, signUps(), 0)))
+	return errors.Join(project.Track(ctx, events...), errorOf(project.Import(ctx, activity.FormatSegment, signUps(), nil)))
 }
 
 // signUps returns, as JSON lines, the events of anonymous visitors who open the home page. Some of them then log in as customers.
@@ -191,8 +197,8 @@ func (s *Shop) fillMetrics(ctx context.Context) error {
 	for at := time.Now().Add(-time.Hour); time.Since(at) > time.Minute; at = at.Add(time.Minute / 2) {
 		lines.WriteString(metricSamples(at))
 	}
-	m := s.Client.Metrics()
-	return errors.Join(errorOf(m.Push(ctx, lines.String())), errorOf(m.PutRules(ctx, shopName, metricRules)))
+	m := s.Client.Metrics().Database("")
+	return errors.Join(errorOf(m.Push(ctx, lines.String(), nil)), errorOf(m.PutRuleFile(ctx, shopName, metricRules)))
 }
 
 // metricSamples returns the shop's metrics at a given time. The values depend only on that time, so the series stay continuous across
@@ -209,20 +215,20 @@ func metricSamples(at time.Time) string {
 }
 
 func (s *Shop) fillSuggestions(ctx context.Context) error {
-	index := s.Client.Suggest(shopName)
-	if _, err := index.Put(ctx, &suggest.Settings{Language: new("en")}); err != nil {
+	if _, err := s.Client.Suggest().PutIndex(ctx, shopName, suggest.IndexConfig{Language: "en"}, nil); err != nil {
 		return err
 	}
 
-	var phrases []*suggest.Phrase
+	var phrases []suggest.Phrase
 	for i, p := range products() {
-		phrases = append(phrases, &suggest.Phrase{Text: p.title, Category: p.category, Weight: float64(1000 / (i + 1))})
+		phrases = append(phrases, suggest.Phrase{Text: p.title, Category: p.category, Weight: float64(1000 / (i + 1))})
 	}
 
+	index := s.Client.Suggest().Index(shopName)
 	return errors.Join(
-		errorOf(index.Import(ctx, phrases...)),
-		index.PutRule(ctx, &suggest.Rule{Name: "no-fakes", Action: suggest.Ban, Words: []string{"counterfeit"}}),
-		index.PutRule(ctx, &suggest.Rule{Name: "lamp-sale", Action: suggest.Pin, Prefix: "lam", Text: "Floor Lamp"}),
+		errorOf(index.Put(ctx, phrases...)),
+		errorOf(index.PutRule(ctx, "no-fakes", suggest.RuleConfig{Action: suggest.Ban, Words: []string{"counterfeit"}})),
+		errorOf(index.PutRule(ctx, "lamp-sale", suggest.RuleConfig{Action: suggest.Pin, Prefix: "lam", Text: "Floor Lamp"})),
 	)
 }
 
@@ -230,8 +236,9 @@ func (s *Shop) fillSuggestions(ctx context.Context) error {
 func (s *Shop) fillAccess(ctx context.Context) error {
 	k := s.Client.Keys()
 	return errors.Join(
-		ignoreConflict(k.Create(ctx, &keys.CreateRequest{Name: "storefront", Owner: "ann@example.com", Grants: []string{"write:sessions", "write:queues", "read:flags"}})),
-		ignoreConflict(k.Create(ctx, &keys.CreateRequest{Name: "dashboards", Owner: "bob@example.com", Grants: []string{"read:metrics", "read:activity:shop"}})),
+		ignoreConflict(k.Create(ctx, "storefront", []string{"write:sessions", "write:queues", "read:flags"},
+			&keys.CreateOptions{Owner: "ann@example.com"})),
+		ignoreConflict(k.Create(ctx, "dashboards", []string{"read:metrics", "read:activity:shop"}, &keys.CreateOptions{Owner: "bob@example.com"})),
 	)
 }
 
@@ -239,12 +246,12 @@ func (s *Shop) fillAccess(ctx context.Context) error {
 func (s *Shop) fillApprovals(ctx context.Context) error {
 	const person = "carla"
 	k := s.Client.Keys()
-	err := ignoreConflict(k.Create(ctx, &keys.CreateRequest{Name: person, Owner: person + "@example.com", Grants: []string{"admin:limits"}}))
+	err := ignoreConflict(k.Create(ctx, person, []string{"admin:limits"}, &keys.CreateOptions{Owner: person + "@example.com"}))
 	if err != nil {
 		return err
 	}
 
-	key, err := k.Rotate(ctx, &keys.RotateRequest{Name: person}) // gets a secret even if an earlier Fill created the key
+	key, err := k.Rotate(ctx, person, nil) // gets a secret even if an earlier Fill created the key
 	if err != nil {
 		return err
 	}
@@ -255,10 +262,10 @@ func (s *Shop) fillApprovals(ctx context.Context) error {
 	}
 	defer personClient.Close()
 
-	if err := personClient.Approvals().Protect(ctx, "policy", "passwords"); err != nil {
+	if err := personClient.Approvals().Protect(ctx, approvals.KindPolicy, "passwords"); err != nil {
 		return err
 	}
-	if err := personClient.Limits().Assign(ctx, "passwords", "*"); !errors.Is(err, client.ErrApprovalRequired) {
+	if err := personClient.Limits().Assign(ctx, "passwords", []string{limits.Everyone}, nil); !errors.Is(err, client.ErrApprovalRequired) {
 		return err
 	}
 	return nil

@@ -61,21 +61,21 @@ func (s *Shop) visit(ctx context.Context, n int) error {
 	depth := funnelDepth()
 
 	scraperErr := errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: "scraper"})) // a client that is always over its limit
-	checkout := s.Client.Flags("default").BoolDetails(ctx, "new-checkout", false, flags.Context{"targetingKey": user})
+	checkout := s.Client.Flags().Set("default", nil).BoolDetails(ctx, "new-checkout", false, flags.Context{"targetingKey": user})
 	err := errors.Join(scraperErr,
 		errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: user})),
-		errorOf(s.Client.Flags("default").Expose(ctx, "new-checkout", user, checkout.Variant)),
+		errorOf(s.Client.Flags().Set("default", nil).Expose(ctx, "new-checkout", user, checkout.Variant)),
 		s.clickLink(ctx, p), s.search(ctx, user, p),
 	)
 
 	const visitsPerJourney = 60 // track few visits, or the live traffic would dwarf the seeded history in all charts
 	if n%visitsPerJourney == 0 {
-		err = errors.Join(err, s.Client.Activity(shopName).Track(ctx, visitEvents(user, p, time.Now(), depth)...))
+		err = errors.Join(err, s.Client.Activity().Project(shopName).Track(ctx, visitEvents(user, p, time.Now(), depth)...))
 	}
 
 	const visitsPerSample = 20
 	if n%visitsPerSample == 0 {
-		err = errors.Join(err, errorOf(s.Client.Metrics().Push(ctx, metricSamples(time.Now()))))
+		err = errors.Join(err, errorOf(s.Client.Metrics().Database("").Push(ctx, metricSamples(time.Now()), nil)))
 	}
 	if depth == len(funnel()) {
 		err = errors.Join(err, s.buy(ctx, user, p))
@@ -101,22 +101,22 @@ func (s *Shop) clickLink(ctx context.Context, p product) error {
 
 func (s *Shop) search(ctx context.Context, user string, p product) error {
 	const typedChars = 4
-	index := s.Client.Suggest(shopName)
-	chosen := &suggest.Event{Type: suggest.Searched, Text: p.title, User: user}
+	index := s.Client.Suggest().Index(shopName)
+	chosen := suggest.Event{Type: suggest.Searched, Text: p.title, User: user}
 	if oneIn(3) {
 		chosen.Type = suggest.Clicked
 		chosen.Position = 1
 	}
 
 	return cmp.Or(
-		errorOf(index.Complete(ctx, p.title[:typedChars])),
-		index.Report(ctx, &suggest.Event{Type: suggest.Shown, Text: p.title, User: user, Position: 1}, chosen),
+		errorOf(index.Complete(ctx, p.title[:typedChars], nil)),
+		index.Report(ctx, suggest.Event{Type: suggest.Shown, Text: p.title, User: user, Position: 1}, chosen),
 	)
 }
 
 func (s *Shop) logIn(ctx context.Context, user string) (sessions.Tokens, error) {
-	return s.Client.Sessions().Create(ctx, sessions.Login{
-		UserID: user, IP: fmt.Sprint("203.0.113.", rand.IntN(250)), Device: map[string]any{"user_agent": pickPopular(browsers())},
+	return s.Client.Sessions().Create(ctx, user, &sessions.CreateOptions{
+		IP: fmt.Sprint("203.0.113.", rand.IntN(250)), Device: map[string]any{"user_agent": pickPopular(browsers())},
 	})
 }
 
@@ -126,24 +126,24 @@ func (s *Shop) buy(ctx context.Context, user string, p product) error {
 		return err
 	}
 
-	sale, err := s.Client.Counters().Add(ctx, "stock/"+p.slug(), -1, counters.Min(0))
+	sale, err := s.Client.Counters().Add(ctx, "stock/"+p.slug(), -1, &counters.AddOptions{Min: new(int64(0))})
 	if err != nil || !sale.Applied {
 		return err
 	}
 
-	number, err := s.Client.Counters().Add(ctx, "orders", 1)
+	number, err := s.Client.Counters().Add(ctx, "orders", 1, nil)
 	if err != nil {
 		return err
 	}
 
 	err = errors.Join(
-		errorOf(s.Client.Sessions().Validate(ctx, login.Token)),
-		errorOf(s.Client.Flags("default").Convert(ctx, "new-checkout", user, "paid")),
+		errorOf(s.Client.Sessions().Validate(ctx, login.Token, nil)),
+		errorOf(s.Client.Flags().Set("default", nil).Convert(ctx, "new-checkout", user, "paid")),
 		s.submitOrder(ctx, fmt.Sprint("order-", 1000+number.Value), user, p, oneIn(30)),
 	)
 
 	if oneIn(2) {
-		err = errors.Join(err, errorOf(s.Client.Sessions().Logout(ctx, login.Token)))
+		err = errors.Join(err, errorOf(s.Client.Sessions().Logout(ctx, login.Token, nil)))
 	}
 	return err
 }
@@ -164,14 +164,16 @@ func (s *Shop) submitOrder(ctx context.Context, id, user string, p product, decl
 	}
 
 	step := func(name string, after ...string) queues.NewTask {
-		return queues.NewTask{Queue: "orders", Name: name, Type: name, Payload: payload, FairnessKey: user, DependsOn: after}
+		opts := queues.EnqueueOptions{FairnessKey: user, DependsOn: after}
+		return queues.NewTask{Queue: "orders", Name: name, Type: name, Payload: payload, Options: opts}
 	}
-	return errorOf(s.Client.Queues().Submit(ctx, id, []queues.NewTask{step("charge"), step("invoice", "charge"), step("ship", "charge")}))
+	return errorOf(s.Client.Queues().SubmitWorkflow(ctx, id, []queues.NewTask{step("charge"), step("invoice", "charge"), step("ship", "charge")}))
 }
 
 // runWorker runs the tasks of the shop until ctx is canceled.
 func (s *Shop) runWorker(ctx context.Context) error {
-	w := s.Client.Queues().NewWorker(queues.WorkerConfig{Queues: []string{"orders", "chores"}, ID: "demo", StopTimeout: time.Second, Logger: slog.New(slog.DiscardHandler)})
+	opts := &queues.WorkerOptions{ID: "demo", StopTimeout: new(time.Second), Logger: slog.New(slog.DiscardHandler)}
+	w := s.Client.Queues().NewWorker([]string{"orders", "chores"}, opts)
 	w.Handle("charge", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
 		if o.Declined {
 			return errors.New("the bank has declined the card")
@@ -181,11 +183,13 @@ func (s *Shop) runWorker(ctx context.Context) error {
 
 	w.Handle("invoice", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
 		text := strings.NewReader(fmt.Sprintf("Invoice for %s\n\n%s: %d euros\n", o.ID, o.Product, o.Price))
-		return errorOf(s.Client.Files().Upload(ctx, "invoices", text, text.Size(), files.UploadOptions{Name: o.ID + ".txt", Owner: o.User}))
+		opts := &files.UploadOptions{Name: o.ID + ".txt", Owner: o.User}
+		return errorOf(s.Client.Files().Space("invoices").Upload(ctx, text, text.Size(), opts))
 	}))
 
 	w.Handle("ship", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
-		return errorOf(s.Client.Notifications().Send(ctx, notifications.Message{Template: "shipped", Variables: map[string]any{"product": o.Product}}, o.User))
+		opts := &notifications.SendOptions{Variables: map[string]any{"product": o.Product}}
+		return errorOf(s.Client.Notifications().Send(ctx, "shipped", []string{o.User}, opts))
 	}))
 
 	w.Handle("restock", func(ctx context.Context, _ *queues.Task) error { return s.fillCounters(ctx) })

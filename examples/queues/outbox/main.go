@@ -100,18 +100,20 @@ func relay(ctx context.Context, db *pgxpool.Pool) error {
 
 // moveOne enqueues the oldest row and deletes it. After a crash between these steps, the row is sent again. Holdfast then rejects
 // it as a duplicate, because it remembers the unique key for a day, even if the task has completed.
-func moveOne(ctx context.Context, tx pgx.Tx, q *queues.Queues) error {
+func moveOne(ctx context.Context, tx pgx.Tx, q *queues.Service) error {
 	var id int64
-	task := queues.NewTask{UniqueWindow: 24 * time.Hour}
+	var queue, taskType string
+	var payload []byte
+	opts := &queues.EnqueueOptions{UniqueWindow: 24 * time.Hour}
 	err := tx.QueryRow(ctx, `
 		SELECT id, key::text, queue, type, payload FROM outbox
 		WHERE error IS NULL ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED`,
-	).Scan(&id, &task.UniqueKey, &task.Queue, &task.Type, &task.Payload)
+	).Scan(&id, &opts.UniqueKey, &queue, &taskType, &payload)
 	if err != nil {
 		return err
 	}
 
-	switch _, err = q.Enqueue(ctx, task); {
+	switch _, err = q.Enqueue(ctx, queue, taskType, payload, opts); {
 	case err == nil || errors.Is(err, queues.ErrDuplicate):
 		_, err = tx.Exec(ctx, `DELETE FROM outbox WHERE id = $1`, id)
 	case errors.Is(err, client.ErrInvalid): // mark the row as failed, so that it does not block later rows

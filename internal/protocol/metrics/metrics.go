@@ -1,4 +1,4 @@
-// Package metrics has helpers for time series query results that the server, the CLI and the console share.
+// Package metrics has helpers for time series query results that the server, the SDK, the CLI and the console share.
 package metrics
 
 import (
@@ -10,6 +10,9 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 )
+
+// MaxQueryTime is how long a client lets a node queue and run a query.
+const MaxQueryTime = 90 * time.Second
 
 // Step returns the step of a range query: requested, or if that is 0, a whole number of seconds that gives about 250 points.
 func Step(start, end time.Time, requested time.Duration) time.Duration {

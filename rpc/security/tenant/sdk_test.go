@@ -38,7 +38,7 @@ func eventually(t *testing.T, what string, condition func() bool) {
 func TestSDKEnforcesTenantIsolation(t *testing.T) {
 	cluster := holdfasttest.Start(t, 1)
 	dial := func(name string) *client.Client {
-		key, err := cluster.Client().Keys().Create(t.Context(), &keys.CreateRequest{Name: name, Owner: name, Grants: []string{"admin:*:" + name + "/*"}})
+		key, err := cluster.Client().Keys().Create(t.Context(), name, []string{"admin:*:" + name + "/*"}, &keys.CreateOptions{Owner: name})
 		wantError(t, err, nil)
 		c, err := client.Dial(t.Context(), client.Config{Addrs: cluster.Addrs(), APIKey: key.Secret, AllowPlaintextKey: true})
 		wantError(t, err, nil)
@@ -52,7 +52,7 @@ func TestSDKEnforcesTenantIsolation(t *testing.T) {
 	t.Run("sessions", func(t *testing.T) { useSessions(t, shop.Sessions(), bank.Sessions()) })
 	t.Run("links", func(t *testing.T) { useLinks(t, shop.Links(), bank.Links()) })
 	t.Run("flags", func(t *testing.T) {
-		useFlags(t, shop.Flags("shop"), bank.Flags("shop", flags.StartWait(100*time.Millisecond)))
+		useFlags(t, shop.Flags().Set("shop", nil), bank.Flags().Set("shop", &flags.SetOptions{StartWait: 100 * time.Millisecond}))
 	})
 
 	t.Run("queues", func(t *testing.T) { useQueues(t, shop.Queues(), bank.Queues()) })
@@ -60,26 +60,26 @@ func TestSDKEnforcesTenantIsolation(t *testing.T) {
 
 func TestSDKWorksWithOnlyTheRoleSend(t *testing.T) {
 	cluster := holdfasttest.Start(t, 1)
-	key, err := cluster.Client().Keys().Create(t.Context(), &keys.CreateRequest{Name: "producer", Grants: []string{"send:queues:orders"}})
+	key, err := cluster.Client().Keys().Create(t.Context(), "producer", []string{"send:queues:orders"}, nil)
 	wantError(t, err, nil)
 	c, err := client.Dial(t.Context(), client.Config{Addrs: cluster.Addrs(), APIKey: key.Secret, AllowPlaintextKey: true})
 	wantError(t, err, nil)
 	defer c.Close()
 
-	task := queues.NewTask{Queue: "orders", UniqueKey: "k"}
-	id, err := c.Queues().Enqueue(t.Context(), task)
+	opts := queues.EnqueueOptions{UniqueKey: "k"}
+	id, err := c.Queues().Enqueue(t.Context(), "orders", "", nil, &opts)
 	wantError(t, err, nil)
-	wantError(t, errOf(c.Queues().Task(t.Context(), id)), client.ErrPermission)
+	wantError(t, errOf(c.Queues().Get(t.Context(), id)), client.ErrPermission)
 	wantError(t, errOf(c.Queues().Cancel(t.Context(), id)), client.ErrPermission)
 
-	_, err = c.Queues().Enqueue(t.Context(), task)
+	_, err = c.Queues().Enqueue(t.Context(), "orders", "", nil, &opts)
 	if duplicate, ok := errors.AsType[*queues.DuplicateError](err); !ok || duplicate.Holder != "" {
 		t.Errorf("got %v, want a duplicate without the id of the existing task", err)
 	}
 
-	task.Replace = true
-	wantError(t, errOf(c.Queues().Enqueue(t.Context(), task)), client.ErrPermission)
-	wantError(t, errOf(c.Queues().EnqueueBatch(t.Context(), "orders", []queues.NewTask{task})), client.ErrPermission)
+	opts.Replace = true
+	wantError(t, errOf(c.Queues().Enqueue(t.Context(), "orders", "", nil, &opts)), client.ErrPermission)
+	wantError(t, errOf(c.Queues().EnqueueBatch(t.Context(), "orders", []queues.NewTask{{Queue: "orders", Options: opts}})), client.ErrPermission)
 	wantError(t, errOf(c.Queues().EnqueueBatch(t.Context(), "orders", []queues.NewTask{{}})), nil)
 }
 
@@ -105,13 +105,13 @@ func useLimits(t *testing.T, shop, bank *client.Client) {
 	wantError(t, shop.Limits().Release(ctx, req, d.ReleaseToken), nil)
 }
 
-func useSessions(t *testing.T, shop, bank *sessions.Sessions) {
+func useSessions(t *testing.T, shop, bank *sessions.Service) {
 	ctx := t.Context()
-	login, err := shop.Create(ctx, sessions.Login{UserID: "shop/a"})
+	login, err := shop.Create(ctx, "shop/a", nil)
 	wantError(t, err, nil)
 
-	validate := func(s *sessions.Sessions) sessions.Validation {
-		v, err := s.Validate(ctx, login.Token, sessions.MaxStale(time.Hour))
+	validate := func(s *sessions.Service) sessions.Validation {
+		v, err := s.Validate(ctx, login.Token, &sessions.ValidateOptions{MaxStale: time.Hour})
 		wantError(t, err, nil)
 		return v
 	}
@@ -119,40 +119,40 @@ func useSessions(t *testing.T, shop, bank *sessions.Sessions) {
 		t.Errorf("another tenant has found the session: ended %t, error %v", ended, err)
 	}
 
-	wantError(t, errOf(bank.Saved().Drop(ctx, sessions.KeyOf("token"))), client.ErrPermission)
+	wantError(t, bank.DeleteSaved(ctx, sessions.KeyOf("token")), client.ErrPermission)
 	eventually(t, "a cached validation", func() bool { return validate(shop).Age > 0 })
-	wantError(t, errOf(shop.Logout(ctx, login.Token)), nil)
+	wantError(t, errOf(shop.Logout(ctx, login.Token, nil)), nil)
 	eventually(t, "the end of the session", func() bool { return !validate(shop).Valid })
 }
 
-func useLinks(t *testing.T, shop, bank *links.Links) {
+func useLinks(t *testing.T, shop, bank *links.Service) {
 	ctx := t.Context()
-	req := &links.CreateRequest{LongUrl: "https://example.org/", UserId: "shop/a", Alias: "sale"}
-	wantError(t, errOf(bank.Create(ctx, req)), client.ErrPermission)
-	wantError(t, errOf(shop.Create(ctx, req)), nil)
-	wantError(t, errOf(bank.Resolve(ctx, &links.ResolveRequest{ShortCode: "sale"})), client.ErrNotFound)
-	wantError(t, errOf(bank.Delete(ctx, &links.DeleteRequest{ShortCode: "sale"})), client.ErrNotFound)
-	wantError(t, errOf(shop.Delete(ctx, &links.DeleteRequest{ShortCode: "sale"})), nil)
+	opts := &links.CreateOptions{UserID: "shop/a", Alias: "sale"}
+	wantError(t, errOf(bank.Create(ctx, "https://example.org/", opts)), client.ErrPermission)
+	wantError(t, errOf(shop.Create(ctx, "https://example.org/", opts)), nil)
+	wantError(t, errOf(bank.Get(ctx, "sale", nil)), client.ErrNotFound)
+	wantError(t, bank.Delete(ctx, "sale", nil), client.ErrNotFound)
+	wantError(t, shop.Delete(ctx, "sale", nil), nil)
 }
 
-func useFlags(t *testing.T, shop, bank *flags.Flags) {
-	wantError(t, errOf(shop.Put(t.Context(), &flags.PutRequest{Key: "f", Definition: flag})), nil)
+func useFlags(t *testing.T, shop, bank *flags.Set) {
+	wantError(t, errOf(shop.Put(t.Context(), "f", flags.Boolean(true), nil)), nil)
 	eventually(t, "the flag", func() bool { return shop.Bool(t.Context(), "f", false, flags.Context{}) })
 	if bank.Bool(t.Context(), "f", false, flags.Context{}) {
 		t.Error("another tenant can read the flag")
 	}
 }
 
-func useQueues(t *testing.T, shop, bank *queues.Queues) {
+func useQueues(t *testing.T, shop, bank *queues.Service) {
 	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
 	defer stop()
-	first, err := shop.Enqueue(ctx, queues.NewTask{Queue: "shop/q", Type: "first"})
+	first, err := shop.Enqueue(ctx, "shop/q", "first", nil, nil)
 	wantError(t, err, nil)
-	wantError(t, errOf(bank.Enqueue(ctx, queues.NewTask{Queue: "shop/q"})), client.ErrPermission)
+	wantError(t, errOf(bank.Enqueue(ctx, "shop/q", "", nil, nil)), client.ErrPermission)
 	wantError(t, errOf(bank.Cancel(ctx, first)), client.ErrNotFound)
-	wantError(t, errOf(shop.Enqueue(ctx, queues.NewTask{Queue: "shop/q", Type: "last", DependsOn: []string{first}})), nil)
+	wantError(t, errOf(shop.Enqueue(ctx, "shop/q", "last", nil, &queues.EnqueueOptions{DependsOn: []string{first}})), nil)
 
-	w := shop.NewWorker(queues.WorkerConfig{Queues: []string{"shop/q"}})
+	w := shop.NewWorker([]string{"shop/q"}, nil)
 	w.Handle("first", func(context.Context, *queues.Task) error { return nil })
 	w.Handle("last", func(context.Context, *queues.Task) error {
 		stop()

@@ -4,6 +4,9 @@ package save
 import (
 	"context"
 	"errors"
+	"io"
+
+	"google.golang.org/grpc"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/backup"
 	"github.com/holdfastdb/holdfast/storage/backup"
@@ -11,6 +14,33 @@ import (
 
 // Source streams a backup by calling receive for each part. It returns nil only if all parts were delivered.
 type Source func(ctx context.Context, req *pb.BackupRequest, receive func(*pb.BackupPart) error) error
+
+// FromNode returns a Source that streams a backup over a gRPC connection.
+func FromNode(cc grpc.ClientConnInterface) Source {
+	return func(ctx context.Context, req *pb.BackupRequest, receive func(*pb.BackupPart) error) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+
+		stream, err := pb.NewBackupsClient(cc).Backup(ctx, req)
+		if err != nil {
+			return err
+		}
+
+		for {
+			part, err := stream.Recv()
+			if errors.Is(err, io.EOF) {
+				return nil
+			}
+			if err != nil {
+				return err
+			}
+
+			if err := receive(part); err != nil {
+				return err
+			}
+		}
+	}
+}
 
 // Options are the settings of one backup. All are optional.
 type Options struct {

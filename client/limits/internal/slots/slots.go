@@ -16,7 +16,7 @@ const releaseTimeout = 2 * time.Second
 
 // Release frees the concurrency slots that a decision acquired, even if ctx is canceled. If the release fails, the slots
 // stay in use until the policy's window ends.
-func Release(ctx context.Context, l *limits.Limits, req limits.Request, d *limits.Decision, log *slog.Logger) {
+func Release(ctx context.Context, l *limits.Service, req limits.Request, d *limits.Decision, log *slog.Logger) {
 	if d.ReleaseToken == "" {
 		return
 	}

@@ -44,7 +44,7 @@ func ParseRef(text string) (r Ref, ok bool) {
 
 // Open returns the data of a session that a scan has found. It returns false if the session has ended or belongs to
 // another application.
-func (s *Store) Open(ctx context.Context, saved sessions.SavedSession) (r Ref, data []byte, found bool, err error) {
+func (s *Store) Open(ctx context.Context, saved *sessions.SavedSession) (r Ref, data []byte, found bool, err error) {
 	data, l, ours := s.unpack(saved.Data)
 	r = Ref{saved.Key, l}
 	if !ours || l == nil {
@@ -77,7 +77,7 @@ func (s *Store) lookupUser(ctx context.Context, l *link) (*user, error) {
 // SaveRef replaces the data of a session. It does not change which user the session belongs to.
 func (s *Store) SaveRef(ctx context.Context, r Ref, data []byte, expires time.Time) error {
 	if r.link == nil {
-		return s.Saved.Save(ctx, r.key, s.Space.Pack(data), expires)
+		return s.Saved.PutSaved(ctx, r.key, s.Space.Pack(data), expires)
 	}
 
 	user, err := s.lookupUser(ctx, r.link)
@@ -97,6 +97,5 @@ func (s *Store) DropRef(ctx context.Context, r Ref) error {
 		}
 	}
 
-	_, err := s.Saved.Drop(ctx, r.key)
-	return err
+	return ignoreNotFound(s.Saved.DeleteSaved(ctx, r.key))
 }

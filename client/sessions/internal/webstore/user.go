@@ -66,7 +66,7 @@ func userOf(s *sessions.Session, l *link) (*user, error) {
 	text, _ := s.Attributes[keyAttribute].(string)
 	k, err := base64.RawStdEncoding.DecodeString(text)
 	if err != nil || len(k) != len(key{}) {
-		return nil, fmt.Errorf("holdfast: the attribute %s of session %s is missing or was changed", keyAttribute, s.ID)
+		return nil, fmt.Errorf("%w: the attribute %s of session %s is missing or was changed", client.ErrInvalid, keyAttribute, s.ID)
 	}
 	return &user{s.UserID, l, key(k)}, nil
 }
@@ -87,15 +87,21 @@ const MaxTimeout = 400 * 24 * time.Hour
 
 // Timeout returns the timeout to use for a user session whose saved data expires after d. The result is slightly longer than d,
 // because a session may reach its idle timeout up to a minute early, and the clocks of the application and the cluster may differ.
-func Timeout(d time.Duration) time.Duration { return min(max(d, 0)+2*time.Minute, MaxTimeout) }
+func Timeout(d time.Duration) time.Duration {
+	return min(max(d, 0)+2*time.Minute, MaxTimeout).Truncate(time.Millisecond) // Create rejects finer timeouts
+}
 
 // create creates a session of a user.
-func (s *Store) create(ctx context.Context, token string, login sessions.Login) (*user, error) {
+func (s *Store) create(ctx context.Context, token string, login Login) (*user, error) {
 	var k key
 	_, _ = rand.Read(k[:]) // never fails: crypto/rand stops the process instead
-	login.Attributes = map[string]any{keyAttribute: base64.RawStdEncoding.EncodeToString(k[:])}
-	login.IPBinding, login.DeviceBinding = sessions.BindOff, false // the store does not know the address and device of a request
-	tokens, err := s.Users.Create(ctx, login)
+	login.Options.Attributes = map[string]any{keyAttribute: base64.RawStdEncoding.EncodeToString(k[:])}
+
+	// The store does not know the address and device of a request.
+	login.Options.IPBinding = sessions.BindOff
+	login.Options.DeviceBinding = false
+
+	tokens, err := s.Users.Create(ctx, login.UserID, &login.Options)
 	if err != nil {
 		return nil, err
 	}
@@ -109,7 +115,7 @@ func (s *Store) validate(ctx context.Context, token string, l *link) (*user, err
 		return nil, err
 	}
 
-	v, err := s.Users.Validate(ctx, string(access), sessions.MaxStale(s.MaxStale))
+	v, err := s.Users.Validate(ctx, string(access), &sessions.ValidateOptions{MaxStale: s.MaxStale})
 	if err != nil || !v.Valid {
 		return nil, err
 	}
@@ -123,7 +129,7 @@ func (s *Store) logout(ctx context.Context, token string, l *link) error {
 		return err
 	}
 
-	if _, err = s.Users.Logout(ctx, string(access)); errors.Is(err, client.ErrToken) {
+	if _, err = s.Users.Logout(ctx, string(access), nil); errors.Is(err, client.ErrToken) {
 		return nil // the session ended so long ago that the cluster no longer knows it
 	}
 	return err
@@ -159,7 +165,7 @@ func (k *key) encrypt(text []byte) []byte { return k.aead().Seal(nil, nil, text,
 func (k *key) decrypt(ciphertext []byte) ([]byte, error) {
 	text, err := k.aead().Open(nil, nil, ciphertext, nil)
 	if err != nil {
-		return nil, fmt.Errorf("holdfast: decrypt a saved session: %w", err)
+		return nil, fmt.Errorf("%w: decrypt a saved session: %w", client.ErrInvalid, err)
 	}
 	return text, nil
 }

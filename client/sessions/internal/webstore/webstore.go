@@ -22,20 +22,26 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/space"
 )
 
-// Saved stores the framework's sessions. *sessions.Saved implements it.
+// Saved stores the framework's sessions. *sessions.Service implements it.
 type Saved interface {
-	Save(ctx context.Context, key sessions.SavedKey, data []byte, expires time.Time) error
-	Find(ctx context.Context, token string) (data []byte, found bool, err error)
-	Drop(ctx context.Context, key sessions.SavedKey) (bool, error)
+	PutSaved(ctx context.Context, key sessions.SavedKey, data []byte, expiresAt time.Time) error
+	GetSaved(ctx context.Context, token string) (*sessions.SavedSession, error)
+	DeleteSaved(ctx context.Context, key sessions.SavedKey) error
 }
 
-// Users manages the sessions of users. *sessions.Sessions implements it.
+// Users manages the sessions of users. *sessions.Service implements it.
 type Users interface {
-	Create(ctx context.Context, login sessions.Login) (sessions.Tokens, error)
-	Validate(ctx context.Context, token string, options ...sessions.ValidateOption) (sessions.Validation, error)
+	Create(ctx context.Context, userID string, opts *sessions.CreateOptions) (sessions.Tokens, error)
+	Validate(ctx context.Context, token string, opts *sessions.ValidateOptions) (sessions.Validation, error)
 	Get(ctx context.Context, id string) (*sessions.Session, error)
-	Logout(ctx context.Context, token string, also ...sessions.LogoutScope) (int, error)
+	Logout(ctx context.Context, token string, opts *sessions.LogoutOptions) (int, error)
 	Revoke(ctx context.Context, id string) (bool, error)
+}
+
+// Login describes the user session to create for a session of the framework. UserID is empty if that session belongs to no user.
+type Login struct {
+	UserID  string
+	Options sessions.CreateOptions
 }
 
 // Store stores the sessions of one application.
@@ -48,7 +54,7 @@ type Store struct {
 	Users Users
 	// Logins deduplicates concurrent logins, keyed by token and user id.
 	Logins *singleflight.Group
-	// MaxStale is used for validations of users' sessions; see sessions.MaxStale.
+	// MaxStale is used for validations of users' sessions; see sessions.ValidateOptions.
 	MaxStale time.Duration
 }
 
@@ -70,11 +76,11 @@ func (s *Store) Find(ctx context.Context, token string) (data []byte, found bool
 
 // find returns a saved session. The link is nil if the session belongs to no user. Otherwise, the data is encrypted.
 func (s *Store) find(ctx context.Context, token string) (data []byte, l *link, found bool, err error) {
-	saved, found, err := s.Saved.Find(ctx, s.Space.Token(token))
-	if err != nil || !found {
-		return nil, nil, false, err
+	saved, err := s.Saved.GetSaved(ctx, s.Space.Token(token))
+	if err != nil {
+		return nil, nil, false, ignoreNotFound(err)
 	}
-	data, l, found = s.unpack(saved)
+	data, l, found = s.unpack(saved.Data)
 	return data, l, found, nil
 }
 
@@ -119,10 +125,10 @@ func (s *Store) currentUser(ctx context.Context, token string) (u *user, found b
 
 // Save saves the data of a session. If login has a UserID, the session belongs to that user from now on. Save then
 // creates the user's session if there is none. If the session has ended, the error is a client.ErrConflict.
-func (s *Store) Save(ctx context.Context, token string, data []byte, expires time.Time, login sessions.Login) error {
+func (s *Store) Save(ctx context.Context, token string, data []byte, expires time.Time, login Login) error {
 	key := sessions.KeyOf(s.Space.Token(token))
 	if s.Users == nil {
-		return s.Saved.Save(ctx, key, s.Space.Pack(data), expires)
+		return s.Saved.PutSaved(ctx, key, s.Space.Pack(data), expires)
 	}
 
 	u, _, err := s.currentUser(ctx, token)
@@ -137,7 +143,7 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 				return err
 			}
 		}
-		return s.Saved.Save(ctx, key, s.Space.Pack(data), expires)
+		return s.Saved.PutSaved(ctx, key, s.Space.Pack(data), expires)
 	}
 
 	// Concurrent requests from one web page may all save the session. Deduplicate them, so that only one user session is created.
@@ -156,12 +162,12 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 
 // saveEncrypted saves the data of a session that belongs to a user.
 func (s *Store) saveEncrypted(ctx context.Context, u *user, key sessions.SavedKey, data []byte, expires time.Time) error {
-	return s.Saved.Save(ctx, key, s.UserSpace.Pack(u.link.pack(u.key.encrypt(data))), expires)
+	return s.Saved.PutSaved(ctx, key, s.UserSpace.Pack(u.link.pack(u.key.encrypt(data))), expires)
 }
 
 // assignToUser assigns a session to a user. Unless the session already belongs to that user, assignToUser creates the user's
 // session, saves the data and returns true.
-func (s *Store) assignToUser(ctx context.Context, token string, data []byte, expires time.Time, login sessions.Login) (u *user, created bool, err error) {
+func (s *Store) assignToUser(ctx context.Context, token string, data []byte, expires time.Time, login Login) (u *user, created bool, err error) {
 	u, found, err := s.currentUser(ctx, token) // reload: a concurrent request may have changed the user
 	if err != nil || (u != nil && u.id == login.UserID) {
 		return u, false, err
@@ -173,7 +179,7 @@ func (s *Store) assignToUser(ctx context.Context, token string, data []byte, exp
 	} else if !found {
 		// Save an empty placeholder first, which fails if the session ended during the request. Without the check, a logged-out
 		// user would get a new session.
-		err = s.Saved.Save(ctx, key, s.UserSpace.Pack(nil), expires)
+		err = s.Saved.PutSaved(ctx, key, s.UserSpace.Pack(nil), expires)
 	}
 
 	if err != nil {
@@ -201,6 +207,12 @@ func (s *Store) Drop(ctx context.Context, token string) error {
 		}
 	}
 
-	_, err := s.Saved.Drop(ctx, sessions.KeyOf(s.Space.Token(token)))
+	return ignoreNotFound(s.Saved.DeleteSaved(ctx, sessions.KeyOf(s.Space.Token(token))))
+}
+
+func ignoreNotFound(err error) error {
+	if errors.Is(err, client.ErrNotFound) {
+		return nil
+	}
 	return err
 }

@@ -21,7 +21,7 @@ type savedSessions struct {
 	failSaves bool                         // saving anything but a placeholder fails
 }
 
-func (f *savedSessions) Save(_ context.Context, key sessions.SavedKey, data []byte, _ time.Time) error {
+func (f *savedSessions) PutSaved(_ context.Context, key sessions.SavedKey, data []byte, _ time.Time) error {
 	before, known := f.rows[key]
 	anySpace := space.New("test", "")
 
@@ -37,25 +37,28 @@ func (f *savedSessions) Save(_ context.Context, key sessions.SavedKey, data []by
 	return nil
 }
 
-func (f *savedSessions) Find(_ context.Context, token string) ([]byte, bool, error) {
+func (f *savedSessions) GetSaved(_ context.Context, token string) (*sessions.SavedSession, error) {
 	data := f.rows[sessions.KeyOf(token)]
-	return data, data != nil, nil
+	if data == nil {
+		return nil, client.ErrNotFound
+	}
+	return &sessions.SavedSession{Data: data}, nil
 }
 
-func (f *savedSessions) Drop(_ context.Context, key sessions.SavedKey) (bool, error) {
-	_, known := f.rows[key]
-	if known {
-		f.rows[key] = nil
+func (f *savedSessions) DeleteSaved(_ context.Context, key sessions.SavedKey) error {
+	if f.rows[key] == nil {
+		return client.ErrNotFound
 	}
-	return known, nil
+	f.rows[key] = nil
+	return nil
 }
 
 // userSessions is a fake of Users. Ended sessions are in the list until the user is erased.
 type userSessions struct{ list []*sessions.Session }
 
-func (f *userSessions) Create(_ context.Context, login sessions.Login) (sessions.Tokens, error) {
+func (f *userSessions) Create(_ context.Context, userID string, opts *sessions.CreateOptions) (sessions.Tokens, error) {
 	id := fmt.Sprint("ses_", len(f.list))
-	f.list = append(f.list, &sessions.Session{ID: id, UserID: login.UserID, Attributes: login.Attributes})
+	f.list = append(f.list, &sessions.Session{ID: id, UserID: userID, Attributes: opts.Attributes})
 	return sessions.Tokens{SessionID: id, Token: "hfs_" + id}, nil
 }
 
@@ -68,7 +71,7 @@ func (f *userSessions) Get(_ context.Context, id string) (*sessions.Session, err
 	return nil, client.ErrNotFound
 }
 
-func (f *userSessions) Validate(ctx context.Context, token string, _ ...sessions.ValidateOption) (sessions.Validation, error) {
+func (f *userSessions) Validate(ctx context.Context, token string, _ *sessions.ValidateOptions) (sessions.Validation, error) {
 	s, err := f.Get(ctx, token[len("hfs_"):])
 	return sessions.Validation{Valid: err == nil && s.Ended == "", Session: s}, nil
 }
@@ -84,7 +87,7 @@ func (f *userSessions) end(id string, why sessions.EndReason) bool {
 	return true
 }
 
-func (f *userSessions) Logout(_ context.Context, token string, _ ...sessions.LogoutScope) (int, error) {
+func (f *userSessions) Logout(_ context.Context, token string, _ *sessions.LogoutOptions) (int, error) {
 	if !f.end(token[len("hfs_"):], sessions.EndedLogout) {
 		return 0, client.ErrToken
 	}
@@ -124,7 +127,7 @@ func newFixture(t *testing.T) *fixture {
 
 func (w *fixture) save(token, data, user string) {
 	w.t.Helper()
-	if err := w.Save(w.t.Context(), token, []byte(data), time.Now().Add(time.Hour), sessions.Login{UserID: user}); err != nil {
+	if err := w.Save(w.t.Context(), token, []byte(data), time.Now().Add(time.Hour), Login{UserID: user}); err != nil {
 		w.t.Fatal(err)
 	}
 }
@@ -145,7 +148,7 @@ func (w *fixture) expect(token, want, users string) {
 
 func (w *fixture) expectSaveConflict(token, user string) {
 	w.t.Helper()
-	err := w.Save(w.t.Context(), token, []byte("late"), time.Now().Add(time.Hour), sessions.Login{UserID: user})
+	err := w.Save(w.t.Context(), token, []byte("late"), time.Now().Add(time.Hour), Login{UserID: user})
 	if !errors.Is(err, client.ErrConflict) {
 		w.t.Errorf("a late save of session %s returns %v, want a conflict", token, err)
 	}
@@ -215,7 +218,7 @@ func TestDropEndsUserSession(t *testing.T) {
 func TestFailedSaveLeavesNoUserSession(t *testing.T) {
 	w := newFixture(t)
 	w.saved.failSaves = true
-	err := w.Save(t.Context(), "one", []byte("data"), time.Now().Add(time.Hour), sessions.Login{UserID: "alice"})
+	err := w.Save(t.Context(), "one", []byte("data"), time.Now().Add(time.Hour), Login{UserID: "alice"})
 	if !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("got %v, want ErrUnavailable", err)
 	}
@@ -244,7 +247,7 @@ func (w *fixture) refs() map[string]string {
 	w.t.Helper()
 	all := make(map[string]string)
 	for key, row := range w.saved.rows {
-		ref, data, found, err := w.Open(w.t.Context(), sessions.SavedSession{Key: key, Data: row})
+		ref, data, found, err := w.Open(w.t.Context(), &sessions.SavedSession{Key: key, Data: row})
 		if err != nil {
 			w.t.Fatal(err)
 		}

@@ -96,7 +96,8 @@ func (c opInput) Describe() string { return fmt.Sprint(c.What, " of person ", c.
 
 // Prepare implements models.Preparer.
 func (*load) Prepare(ctx context.Context, proc *models.Process) error {
-	_, err := proc.Client.Activity(project).Put(ctx, &sdk.Project{Partitions: new(uint32(3)), RetentionDays: new(uint32(0))})
+	config := sdk.ProjectConfig{Partitions: new(uint32(3)), Retention: new(time.Duration(0))}
+	_, err := proc.Client.Activity().PutProject(ctx, project, config, nil)
 	return err
 }
 
@@ -140,7 +141,7 @@ func (l *load) send(proc *models.Process) error {
 	p := l.pick(proc, proc.Rand.IntN(2) == 0)
 	device := proc.Rand.IntN(2)
 	err := proc.Do(opInput{"events", p.number}, func(ctx context.Context) (any, error) {
-		_, err := proc.Client.Activity(project).Import(ctx, sdk.FormatSegment, p.eventLines(device), 0)
+		_, err := proc.Client.Activity().Project(project).Import(ctx, sdk.FormatSegment, p.eventLines(device), nil)
 		return nil, err
 	})
 
@@ -156,8 +157,8 @@ func (l *load) exportWhileSending(proc *models.Process) error {
 	return proc.Concurrently(2, func(proc *models.Process, i int) (err error) {
 		if i == 0 && shouldExport {
 			return proc.Do(opInput{What: "export"}, func(ctx context.Context) (any, error) {
-				files, err := proc.Client.Activity(project).Export(ctx, time.Time{}, time.Time{})
-				return len(files), err
+				export, err := proc.Client.Activity().Project(project).Export(ctx, nil)
+				return len(export.GetFiles()), err
 			})
 		}
 
@@ -170,38 +171,42 @@ func (l *load) exportWhileSending(proc *models.Process) error {
 
 // erase erases a person and, once that is acknowledged, checks that the person's timeline is empty.
 func (l *load) erase(proc *models.Process, p *person) error {
-	api := proc.Client.Activity(project)
+	api := proc.Client.Activity().Project(project)
 	l.withLock(func() { p.mayBeErased = true })
-	if err := proc.Do(opInput{"deletion", p.number}, func(ctx context.Context) (any, error) { return nil, api.Erase(ctx, p.user()) }); err != nil {
+	if err := proc.Do(opInput{"deletion", p.number}, func(ctx context.Context) (any, error) { return nil, api.Erase(ctx, p.user(), nil) }); err != nil {
 		return err
 	}
 
 	l.withLock(func() { p.erased = true })
 	return proc.Do(opInput{"timeline", p.number}, func(ctx context.Context) (any, error) {
-		timeline, err := api.Person(ctx, p.user(), time.Time{}, time.Time{})
-		remaining := len(timeline.GetEvents()) + len(timeline.GetAnonymousIds())
+		timeline, err := api.GetPerson(ctx, p.user(), nil)
+		if err != nil {
+			return 0, err
+		}
+
+		remaining := len(timeline.Events) + len(timeline.AnonymousIDs)
 		if remaining > 0 {
 			l.withLock(func() {
-				l.violations = append(l.violations, models.Violationf(Resurrected, "the timeline of %s is {%v}", p.user(), timeline))
+				l.violations = append(l.violations, models.Violationf(Resurrected, "the timeline of %s is %+v", p.user(), timeline))
 			})
 		}
-		return remaining, err
+		return remaining, nil
 	})
 }
 
 // Finish implements models.Finisher. It queries both before and after everything is flushed to Parquet.
 func (l *load) Finish(ctx context.Context, proc *models.Process) models.CheckResult {
 	res := models.CheckResult{Violations: l.violations, Examined: map[string]int{examinedEvents: 0}}
-	api := proc.Client.Activity(project)
+	api := proc.Client.Activity().Project(project)
 	for _, flushFirst := range []bool{false, true} {
 		var err error
 		if flushFirst {
-			_, err = api.Export(ctx, time.Time{}, time.Time{})
+			_, err = api.Export(ctx, nil)
 		}
 
 		var resp *sdk.Result
 		if err == nil {
-			resp, err = api.Query(ctx, &sdk.Query{Kind: sdk.Trend, GroupBy: "properties.of"})
+			resp, err = api.Query(ctx, sdk.Query{Kind: sdk.Trend, GroupBy: "properties.of"})
 		}
 
 		if err != nil {
@@ -215,9 +220,9 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) models.CheckRes
 }
 
 // judge checks the result of the final query, which has a row for each device with events.
-func judge(people []*person, rows []*pb.ActivityTrendRow) (res models.CheckResult) {
+func judge(people []*person, rows []sdk.TrendRow) (res models.CheckResult) {
 	res.Examined = make(map[string]int)
-	byDevice := make(map[string]*pb.ActivityTrendRow)
+	byDevice := make(map[string]sdk.TrendRow)
 	for _, row := range rows {
 		byDevice[row.Group] = row
 	}
@@ -228,22 +233,22 @@ func judge(people []*person, rows []*pb.ActivityTrendRow) (res models.CheckResul
 		}
 
 		for i, isAcknowledged := range p.acknowledged {
-			row := byDevice[p.device(i)]
+			row, hasRow := byDevice[p.device(i)]
 			kind := ""
 
 			switch {
-			case p.erased && row != nil:
+			case p.erased && hasRow:
 				kind = Resurrected
-			case row.GetEvents() > eventsPerDevice:
+			case row.Events > eventsPerDevice:
 				kind = Duplicated
-			case row.GetPeople() > 1:
+			case row.People > 1:
 				kind = IdentitySplit
-			case isAcknowledged && !p.mayBeErased && row.GetEvents() < eventsPerDevice:
+			case isAcknowledged && !p.mayBeErased && row.Events < eventsPerDevice:
 				kind = Lost
 			}
 
-			if res.Examined[examinedEvents] += int(row.GetEvents()); kind != "" {
-				res.Violations = append(res.Violations, models.Violationf(kind, "%s: got {%v} for %+v", p.device(i), row, *p))
+			if res.Examined[examinedEvents] += row.Events; kind != "" {
+				res.Violations = append(res.Violations, models.Violationf(kind, "%s: got %+v for %+v", p.device(i), row, *p))
 			}
 		}
 	}

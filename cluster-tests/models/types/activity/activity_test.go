@@ -3,14 +3,14 @@ package activity
 import (
 	"testing"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	sdk "github.com/holdfastdb/holdfast/client/activity"
 )
 
 func TestJudgeDetectsEachViolationKind(t *testing.T) {
 	sent := [2]bool{true}
 	for name, c := range map[string]struct {
 		person         person
-		events, people uint32
+		events, people int
 		want           string
 	}{
 		"all is well":                {person{acknowledged: sent}, 3, 1, ""},
@@ -21,9 +21,9 @@ func TestJudgeDetectsEachViolationKind(t *testing.T) {
 		"a view stays anonymous":     {person{acknowledged: sent}, 3, 2, IdentitySplit},
 		"an erased person has some":  {person{erased: true, mayBeErased: true}, 1, 1, Resurrected},
 	} {
-		var rows []*pb.ActivityTrendRow
+		var rows []sdk.TrendRow
 		if c.events > 0 {
-			rows = append(rows, &pb.ActivityTrendRow{Group: c.person.device(0), Events: c.events, People: c.people})
+			rows = append(rows, sdk.TrendRow{Group: c.person.device(0), Events: c.events, People: c.people})
 		}
 
 		got := ""

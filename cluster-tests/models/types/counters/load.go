@@ -2,6 +2,7 @@ package counters
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/counters"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
@@ -25,7 +27,7 @@ func (load) Callers() []models.Caller {
 	return []models.Caller{{Step: add}, {Step: randomWrite}, {Step: get, ReadOnly: true}}
 }
 
-func seconds(ttl float64) counters.TTL { return counters.TTL(ttl * float64(time.Second)) }
+func seconds(ttl float64) time.Duration { return time.Duration(ttl * float64(time.Second)) }
 
 func timestamp(t time.Time) *timestamppb.Timestamp {
 	if t.IsZero() {
@@ -40,47 +42,51 @@ func toProtoChange(c counters.Change, err error) (*pb.Change, error) {
 
 func add(proc *models.Process) error {
 	req := &pb.AddRequest{Key: randomKey(proc), Delta: new(proc.Rand.Int64N(7) - 3), Ttl: float64(proc.Rand.IntN(3) * 10)}
-	options := []counters.AddOption{seconds(req.Ttl)}
 
 	if proc.Rand.IntN(2) == 0 {
 		req.Min = new(int64(0))
 		req.Max = new(int64(5))
-		options = append(options, counters.Min(*req.Min), counters.Max(*req.Max))
 	}
 
 	return models.Send(proc, name, pb.OpAdd, req, func(ctx context.Context, req *pb.AddRequest) (*pb.Change, error) {
-		return toProtoChange(proc.Client.Counters().Add(ctx, req.Key, *req.Delta, options...))
+		opts := &counters.AddOptions{Min: req.Min, Max: req.Max, TTL: seconds(req.Ttl)}
+		return toProtoChange(proc.Client.Counters().Add(ctx, req.Key, *req.Delta, opts))
 	})
 }
 
 // randomWrite sends a Delete, a Set or an Add.
 func randomWrite(proc *models.Process) error {
 	req := &pb.SetRequest{Key: randomKey(proc), Value: new(proc.Rand.Int64N(4)), Ttl: float64(proc.Rand.IntN(2) * 5)}
-	options := []counters.SetOption{seconds(req.Ttl)}
 
 	switch proc.Rand.IntN(8) {
 	case 0:
 		return models.Send(proc, name, pb.OpDelete, &pb.DeleteRequest{Key: req.Key}, func(ctx context.Context, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-			deleted, err := proc.Client.Counters().Delete(ctx, req.Key)
-			return &pb.DeleteResponse{Deleted: deleted}, err
+			err := proc.Client.Counters().Delete(ctx, req.Key)
+			if errors.Is(err, client.ErrNotFound) { // the shard reports a missing counter in a regular response
+				return &pb.DeleteResponse{}, nil
+			}
+			return &pb.DeleteResponse{Deleted: err == nil}, err
 		})
 	case 1:
 		req.Value = new(int64(math.MaxInt64)) // so that later Add calls may overflow
 	case 2, 3:
 		req.IfValue = new(proc.Rand.Int64N(3))
-		options = append(options, counters.IfValue(*req.IfValue))
 	default:
 		return add(proc)
 	}
 
 	return models.Send(proc, name, pb.OpSet, req, func(ctx context.Context, req *pb.SetRequest) (*pb.Change, error) {
-		return toProtoChange(proc.Client.Counters().Set(ctx, req.Key, *req.Value, options...))
+		opts := &counters.SetOptions{IfValue: req.IfValue, TTL: seconds(req.Ttl)}
+		return toProtoChange(proc.Client.Counters().Set(ctx, req.Key, *req.Value, opts))
 	})
 }
 
 func get(proc *models.Process) error {
 	return models.Send(proc, name, pb.OpGet, &pb.GetRequest{Key: randomKey(proc)}, func(ctx context.Context, req *pb.GetRequest) (*pb.Counter, error) {
 		c, err := proc.Client.Counters().Get(ctx, req.Key)
-		return &pb.Counter{Key: c.Key, Value: c.Value, ExpiresAt: timestamp(c.ExpiresAt)}, err
+		if err != nil {
+			return &pb.Counter{}, err
+		}
+		return &pb.Counter{Key: c.Key, Value: c.Value, ExpiresAt: timestamp(c.ExpiresAt)}, nil
 	})
 }

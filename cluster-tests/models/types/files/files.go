@@ -62,7 +62,7 @@ type load struct {
 type upload struct {
 	number, size int
 	id           string // empty unless the upload was acknowledged
-	// results holds the processing step's Reason as returned by each Report call, or "" if the call failed. Each call sends a
+	// results holds the processing step's Reason as returned by each ReportStep call, or "" if the call failed. Each call sends a
 	// different Reason, so the returned one shows which call took effect.
 	results               []string
 	deleted, mayBeDeleted bool    // deleted: a deletion was acknowledged; mayBeDeleted: one was attempted
@@ -90,7 +90,7 @@ func (c call) Describe() string { return fmt.Sprint(c.What, " of upload ", c.Upl
 
 // Prepare implements models.Preparer.
 func (*load) Prepare(ctx context.Context, proc *models.Process) error {
-	_, err := proc.Client.Files().PutSpace(ctx, &sdk.Space{Space: space, Steps: []string{processingStep}})
+	_, err := proc.Client.Files().PutSpace(ctx, space, sdk.SpaceConfig{Steps: []string{processingStep}}, nil)
 	return err
 }
 
@@ -132,7 +132,7 @@ func (l *load) step(proc *models.Process) error {
 	results := make([]string, 2)
 	err = proc.Concurrently(len(results), func(proc *models.Process, i int) error {
 		return proc.Do(call{"report", u.number}, func(ctx context.Context) (any, error) {
-			f, err := api.Report(ctx, &sdk.Report{FileId: u.id, Name: processingStep, State: pb.Done, Reason: fmt.Sprint("worker ", i)})
+			f, err := api.ReportStep(ctx, u.id, processingStep, sdk.Done, &sdk.ReportOptions{Reason: fmt.Sprint("worker ", i)})
 			if err == nil {
 				results[i] = f.Steps[0].Reason
 			}
@@ -154,14 +154,14 @@ func (l *load) step(proc *models.Process) error {
 // upload makes one attempt to upload the file. All attempts use the same idempotency key.
 func (u *upload) upload(proc *models.Process) error {
 	data := u.content()
-	o := sdk.UploadOptions{Name: fmt.Sprint(u.number), Key: fmt.Sprint(u.number), SHA256: fmt.Sprintf("%x", sha256.Sum256(data))}
+	o := &sdk.UploadOptions{Name: fmt.Sprint(u.number), Key: fmt.Sprint(u.number), SHA256: fmt.Sprintf("%x", sha256.Sum256(data))}
 	return proc.Do(call{"transfer", u.number}, func(ctx context.Context) (any, error) {
-		f, err := proc.Client.Files().Upload(ctx, space, bytes.NewReader(data), int64(len(data)), o)
+		f, err := proc.Client.Files().Space(space).Upload(ctx, bytes.NewReader(data), int64(len(data)), o)
 		switch {
 		case err == nil && f.Offset != int64(len(data)):
 			u.problems = append(u.problems, fmt.Errorf("its last offset was acknowledged, but it has %d of %d bytes", f.Offset, len(data)))
 		case err == nil:
-			u.id = f.FileId
+			u.id = f.ID
 		case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrOutcomeUnknown):
 			// A part of the upload may have been stored.
 			return nil, fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
@@ -177,7 +177,7 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.Check
 	j.Examined = map[string]int{statFilesCompared: 0, statStepsCompared: 0}
 	api := proc.Client.Files()
 	found := make(map[string][]*sdk.File)
-	for f, err := range api.List(ctx, &sdk.Query{Space: space, PageSize: 1000}) {
+	for f, err := range api.Space(space).List(ctx, &sdk.ListOptions{PageSize: 1000}) {
 		if err != nil {
 			j.Violations = append(j.Violations, models.Violationf(Lost, "list the files: %v", err))
 			return j
@@ -187,7 +187,7 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.Check
 
 	for _, u := range l.uploads {
 		j.Add(u.verify(found[fmt.Sprint(u.number)], func(id string) ([]byte, error) {
-			content, err := api.Open(ctx, id)
+			content, err := api.Open(ctx, id, nil)
 			if err != nil {
 				return nil, err
 			}
@@ -219,12 +219,12 @@ func (u *upload) verify(found []*sdk.File, read func(id string) ([]byte, error))
 
 	results := slices.Clone(u.results)
 	for _, f := range found {
-		if f.State == pb.Uploading && u.id == "" {
+		if f.State == sdk.Uploading && u.id == "" {
 			continue
 		}
 
 		j.Examined[statFilesCompared]++
-		if data, err := read(f.FileId); err != nil || !bytes.Equal(data, u.content()) {
+		if data, err := read(f.ID); err != nil || !bytes.Equal(data, u.content()) {
 			violate(Lost, "got %d other bytes and the error %v", len(data), err)
 			continue
 		}

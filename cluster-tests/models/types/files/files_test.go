@@ -4,13 +4,12 @@ import (
 	"errors"
 	"testing"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	sdk "github.com/holdfastdb/holdfast/client/files"
 )
 
 func TestVerifyDetectsEachViolation(t *testing.T) {
 	fileWithResult := func(result string) *sdk.File {
-		return &sdk.File{State: pb.Ready, Steps: []*pb.FileStep{{Reason: result}}}
+		return &sdk.File{State: sdk.Ready, Steps: []sdk.Step{{Reason: result}}}
 	}
 
 	for name, c := range map[string]struct {
@@ -23,7 +22,7 @@ func TestVerifyDetectsEachViolation(t *testing.T) {
 		"it has other bytes":       {upload{id: "a", size: 1}, []*sdk.File{fileWithResult("")}, Lost},
 		"an offset has gone back":  {upload{problems: []error{errors.New("offset")}}, nil, Lost},
 		"a result is missing":      {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{fileWithResult("")}, Lost},
-		"a step is missing":        {upload{id: "a"}, []*sdk.File{{State: pb.Ready}}, Lost},
+		"a step is missing":        {upload{id: "a"}, []*sdk.File{{State: sdk.Ready}}, Lost},
 		"a step has two results":   {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{fileWithResult("y")}, Duplicated},
 		"a retry has made another": {upload{id: "a"}, []*sdk.File{fileWithResult(""), fileWithResult("")}, Duplicated},
 		"a deleted file is back":   {upload{id: "a", deleted: true, mayBeDeleted: true}, []*sdk.File{fileWithResult("")}, Duplicated},

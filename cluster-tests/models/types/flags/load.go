@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 const (
@@ -34,7 +35,7 @@ const (
 type load struct {
 	ids          atomic.Int64
 	acknowledged atomic.Uint32 // the revision of a recent write
-	sdks         sync.Map      // maps each *flags.Flags to its name in violation messages
+	sdks         sync.Map      // maps each *flags.Set to its name in violation messages
 
 	mu           sync.Mutex
 	observations []observation // not recorded in the history, which would count them as successful operations
@@ -56,8 +57,8 @@ func (l *load) record(v observation) uint32 {
 }
 
 // sdk returns the flag set of a test client's SDK. From the first call on, every update of that set is recorded.
-func (l *load) sdk(proc *models.Process) *flags.Flags {
-	f := proc.Client.Flags(project)
+func (l *load) sdk(proc *models.Process) *flags.Set {
+	f := proc.Client.Flags().Set(project, nil)
 	who := "the SDK of " + proc.Name
 	if _, known := l.sdks.LoadOrStore(f, who); !known {
 		f.OnUpdate(func(flags.Update) { l.record(evaluate(context.Background(), f, who)) })
@@ -66,7 +67,7 @@ func (l *load) sdk(proc *models.Process) *flags.Flags {
 }
 
 // evaluate evaluates all flags. It retries until no update arrives in between, so that all values belong to one revision.
-func evaluate(ctx context.Context, f *flags.Flags, who string) observation {
+func evaluate(ctx context.Context, f *flags.Set, who string) observation {
 	for {
 		v := observation{source: who, revision: f.Revision()}
 		for flag := range v.state {
@@ -90,7 +91,9 @@ func (l *load) change(proc *models.Process) error {
 	}
 
 	return proc.Do(w, func(ctx context.Context) (any, error) {
-		resp, err := w.send(ctx, l.sdk(proc))
+		l.sdk(proc) // start recording the updates of this client
+
+		resp, err := w.send(ctx, pb.NewFlagsClient(conn.Of(proc.Client.Conn()).Retrying()))
 		if errors.Is(err, client.ErrNotFound) {
 			return models.Rejection{Code: fsm.NotFound}, nil
 		}
@@ -104,26 +107,31 @@ func (l *load) change(proc *models.Process) error {
 	})
 }
 
-// send issues the write through the SDK. The variant "on" has the value w.ID and "off" has -w.ID, so an evaluation shows which
-// write defined the flag and whether the flag is killed.
-func (w write) send(ctx context.Context, f *flags.Flags) (interface{ GetRevision() uint32 }, error) {
+// send issues the write. The variant "on" has the value w.ID and "off" has -w.ID, so an evaluation shows which write defined the flag and
+// whether the flag is killed.
+//
+// It uses the generated client with the SDK's retries, because the checker needs the revision of a deletion, and because waiting for the
+// watch, as the SDK's writes do, would widen the interval in which the write may take effect.
+func (w write) send(ctx context.Context, f pb.FlagsClient) (interface{ GetRevision() uint32 }, error) {
 	key := strconv.Itoa(w.Flags[0])
 	definition := fmt.Sprintf(`{"state": "ENABLED", "variants": {"on": %d, "off": %d}, "defaultVariant": "on"}`, w.ID, -w.ID)
 
 	switch w.Action {
 	case put:
-		return f.Put(ctx, &pb.PutRequest{Key: key, Definition: definition})
+		return f.Put(ctx, &pb.PutRequest{Project: project, Key: key, Definition: definition})
 	case remove:
-		return f.Delete(ctx, &pb.DeleteRequest{Key: key, Lift: true})
+		return f.Delete(ctx, &pb.DeleteRequest{Project: project, Key: key, Lift: true})
 	case kill, lift:
-		return f.Kill(ctx, &pb.KillRequest{Key: key, Lift: w.Action == lift})
+		return f.Kill(ctx, &pb.KillRequest{Project: project, Key: key, Lift: w.Action == lift})
 	}
 
 	var members []string
 	for _, flag := range w.Flags {
 		members = append(members, fmt.Sprintf(`"%d": %s`, flag, definition))
 	}
-	return f.Apply(ctx, &pb.ApplyRequest{Document: `{"flags": {` + strings.Join(members, ",") + `}}`, Prune: w.Action == prune})
+
+	document := `{"flags": {` + strings.Join(members, ",") + `}}`
+	return f.Apply(ctx, &pb.ApplyRequest{Project: project, Document: document, Prune: w.Action == prune})
 }
 
 // wait waits until the client's SDK has a recently acknowledged revision, and records what the SDK then serves.
@@ -210,7 +218,7 @@ func (l *load) checkConverged(ctx context.Context, proc *models.Process) error {
 
 	want := max(last.Revision, l.acknowledged.Load())
 	for f, who := range l.sdks.Range {
-		if got := f.(*flags.Flags).Revision(); got != want {
+		if got := f.(*flags.Set).Revision(); got != want {
 			return fmt.Errorf("%s has revision %d, want %d", who, got, want)
 		}
 	}

@@ -109,7 +109,13 @@ func (l *simLoad) read(proc *models.Process) error {
 }
 
 func (l *simLoad) status(proc *models.Process, req sdklimits.Request) error {
-	return proc.Do(Op{Kind: KindStatus, Request: req, Limited: true}, func(ctx context.Context) (any, error) { return proc.Client.Limits().Status(ctx, req) })
+	return proc.Do(Op{Kind: KindStatus, Request: req, Limited: true}, func(ctx context.Context) (any, error) {
+		status, err := proc.Client.Limits().GetStatus(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		return status.Limits, nil
+	})
 }
 
 // step runs one random operation. The case bounds are cumulative percentages.
@@ -163,7 +169,7 @@ func (l *simLoad) reserve(proc *models.Process, req sdklimits.Request) error {
 	var r *sdklimits.Reservation
 	err := proc.Do(Op{Kind: KindReserve, Request: req, Limited: true}, func(ctx context.Context) (any, error) {
 		var err error
-		if r, err = proc.Client.Limits().Reserve(ctx, req, reservationTTL); err != nil {
+		if r, err = proc.Client.Limits().Reserve(ctx, req, &sdklimits.ReserveOptions{TTL: reservationTTL}); err != nil {
 			return nil, err
 		}
 		return r.Decision, nil

@@ -59,11 +59,15 @@ func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, resolve
 	resolved = make(map[string]string)
 	for i := range poolSize {
 		for _, code := range []string{shared.code(i), moving.code(i)} {
-			l, err := cl.Links().Resolve(ctx, &pb.ResolveRequest{ShortCode: code})
-			if err != nil && !errors.Is(err, client.ErrNotFound) {
+			l, err := cl.Links().Get(ctx, code, nil)
+			switch {
+			case errors.Is(err, client.ErrNotFound):
+				resolved[code] = ""
+			case err != nil:
 				return nil, nil, fmt.Errorf("resolve %s: %w", code, err)
+			default:
+				resolved[code] = l.Title
 			}
-			resolved[code] = l.GetTitle()
 		}
 	}
 

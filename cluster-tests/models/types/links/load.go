@@ -3,6 +3,7 @@ package links
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"sync/atomic"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -10,6 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // load is the workload of the test clients. Each link has a unique title that never changes, and the checker
@@ -41,12 +43,39 @@ func newLink(id any) *pb.CreateRequest {
 	return &pb.CreateRequest{Title: fmt.Sprint(id), LongUrl: target(id)}
 }
 
+// Operation numbers in frames. They must match rpc/types/links.
+const (
+	frameCreate   = 1
+	frameUpdate   = 2
+	frameDelete   = 3
+	frameTakeDown = 4
+	frameResolve  = 64
+)
+
+// inFrame returns a function that executes an operation with the SDK's routing and retries. It bypasses package client/links,
+// because the model compares whole messages, including fields that the SDK's structs omit.
+func inFrame[Q conn.RoutedRequest, R any, P conn.Message[R]](proc *models.Process, number uint32) func(context.Context, Q) (P, error) {
+	c := conn.Of(proc.Client.Conn())
+	return func(ctx context.Context, req Q) (P, error) {
+		shard := c.ShardOf(req.RoutingKey())
+		if req.RoutingKey() == "" { // any shard can create a link with a random code
+			shard = c.ShardAt(uint16(rand.Uint32()))
+		}
+
+		resp := P(new(R))
+		if err := c.ExecuteInto(ctx, shard, conn.Op{Type: links.TypeID, Number: number}, req, resp); err != nil {
+			return nil, err
+		}
+		return resp, nil
+	}
+}
+
 // Prepare implements models.Preparer.
 func (*load) Prepare(ctx context.Context, proc *models.Process) error {
 	for i := range movingLinks {
 		req := newLink(moving.code(i))
 		req.Alias = moving.code(i)
-		if _, err := proc.Client.Links().Create(ctx, req); err != nil {
+		if _, err := inFrame[*pb.CreateRequest, pb.Link](proc, frameCreate)(ctx, req); err != nil {
 			return err
 		}
 	}
@@ -77,11 +106,10 @@ func (l *load) create(proc *models.Process) error {
 		}
 	}
 
-	return models.Send(proc, name, links.OpInsert, req, proc.Client.Links().Create)
+	return models.Send(proc, name, links.OpInsert, req, inFrame[*pb.CreateRequest, pb.Link](proc, frameCreate))
 }
 
 func (l *load) change(proc *models.Process) error {
-	sdk := proc.Client.Links()
 	p := anyPool(proc)
 	req := &pb.UpdateRequest{ShortCode: p.pick(proc), LongUrl: new(target(proc.Rand.Uint32()))}
 
@@ -89,13 +117,14 @@ func (l *load) change(proc *models.Process) error {
 	case 0:
 		return l.create(proc)
 	case 1, 2, 3:
-		return models.Send(proc, name, links.OpRemove, &pb.DeleteRequest{ShortCode: shared.pick(proc)}, sdk.Delete)
+		remove := &pb.DeleteRequest{ShortCode: shared.pick(proc)}
+		return models.Send(proc, name, links.OpRemove, remove, inFrame[*pb.DeleteRequest, pb.DeleteResponse](proc, frameDelete))
 	case 4:
 		down := &pb.TakeDownRequest{ShortCode: req.ShortCode, Lift: proc.Rand.IntN(2) == 0}
 		if !down.Lift {
 			down.Reason = "abuse"
 		}
-		return models.Send(proc, name, links.OpEdit, down, sdk.TakeDown)
+		return models.Send(proc, name, links.OpEdit, down, inFrame[*pb.TakeDownRequest, pb.Link](proc, frameTakeDown))
 	case 5:
 		req.Active = new(proc.Rand.IntN(2) == 0)
 		req.Tags = []string{proc.Name}
@@ -104,12 +133,12 @@ func (l *load) change(proc *models.Process) error {
 		req.Alias = new(p.pick(proc))
 	}
 
-	return models.Send(proc, name, links.OpEdit, req, sdk.Update)
+	return models.Send(proc, name, links.OpEdit, req, inFrame[*pb.UpdateRequest, pb.Link](proc, frameUpdate))
 }
 
 func resolve(proc *models.Process) error {
 	a := &pb.Address{Code: anyPool(proc).pick(proc)}
 	return models.Send(proc, name, links.OpLookup, a, func(ctx context.Context, a *pb.Address) (*pb.Link, error) {
-		return proc.Client.Links().Resolve(ctx, &pb.ResolveRequest{ShortCode: a.Code})
+		return inFrame[*pb.ResolveRequest, pb.Link](proc, frameResolve)(ctx, &pb.ResolveRequest{ShortCode: a.Code})
 	})
 }

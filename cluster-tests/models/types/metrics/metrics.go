@@ -75,12 +75,12 @@ func (opInput) DataType() string { return typeName }
 // Describe implements history.Input.
 func (c opInput) Describe() string { return fmt.Sprint(c.What, " of metric ", c.Metric) }
 
-func api(proc *models.Process) *sdk.Metrics { return proc.Client.Metrics().In(database) }
+func api(proc *models.Process) *sdk.Database { return proc.Client.Metrics().Database(database) }
 
 // Prepare implements models.Preparer.
 func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
 	l.firstTimeMs = time.Now().Add(-time.Hour).UnixMilli()
-	_, err := api(proc).Push(ctx, "ready 1")
+	_, err := api(proc).Push(ctx, "ready 1", nil)
 	return err
 }
 
@@ -126,7 +126,7 @@ func (l *load) send(proc *models.Process, metric int) error {
 		}
 	})
 
-	err := proc.Do(opInput{"samples", metric}, func(ctx context.Context) (any, error) { return api(proc).Push(ctx, text) })
+	err := proc.Do(opInput{"samples", metric}, func(ctx context.Context) (any, error) { return api(proc).Push(ctx, text, nil) })
 	if err == nil {
 		l.withLock(func() { l.acknowledged = append(l.acknowledged, fresh...) })
 	}
@@ -162,7 +162,7 @@ func compact(ctx context.Context, proc *models.Process, metric int) error {
 func (l *load) query(ctx context.Context, proc *models.Process, metric int) (int, error) {
 	var expected []sampleKey
 	l.withLock(func() { expected = slices.Clone(l.acknowledged) })
-	result, err := api(proc).Query(ctx, metricName(metric)+"[1m]", time.UnixMilli(l.firstTimeMs+maxSamples))
+	result, err := api(proc).Query(ctx, metricName(metric)+"[1m]", &sdk.QueryOptions{Time: time.UnixMilli(l.firstTimeMs + maxSamples)})
 	if err != nil {
 		return 0, err
 	}
@@ -186,16 +186,16 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) models.CheckRes
 }
 
 // judge checks the query result for one metric against the previously acknowledged samples of all metrics.
-func judge(metric int, expected []sampleKey, result []*sdk.Series) models.CheckResult {
+func judge(metric int, expected []sampleKey, result []sdk.Series) models.CheckResult {
 	found := make(map[sampleKey]bool)
 	exampleByKind := make(map[string]sampleKey)
 	for _, s := range result {
-		for i, at := range s.Times {
-			k := sampleKey{metric, int(s.Labels["s"][0] - '0'), at}
+		for _, sample := range s.Samples {
+			k := sampleKey{metric, int(s.Labels["s"][0] - '0'), sample.Time.UnixMilli()}
 			if found[k] {
 				exampleByKind[Duplicated] = k
 			}
-			if found[k] = true; s.Values[i] != k.value() {
+			if found[k] = true; sample.Value != k.value() {
 				exampleByKind[Changed] = k
 			}
 		}

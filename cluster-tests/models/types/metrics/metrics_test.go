@@ -2,6 +2,7 @@ package metrics
 
 import (
 	"testing"
+	"time"
 
 	sdk "github.com/holdfastdb/holdfast/client/metrics"
 )
@@ -19,8 +20,13 @@ func TestJudgeDetectsEachViolationKind(t *testing.T) {
 		"a retry counts":           {[]int64{1004, 1004}, []float64{5, 5}, Duplicated},
 		"a later write has won it": {[]int64{1004}, []float64{0}, Changed},
 	} {
+		series := sdk.Series{Labels: map[string]string{"s": "2"}}
+		for i, at := range c.times {
+			series.Samples = append(series.Samples, sdk.Sample{Time: time.UnixMilli(at), Value: c.values[i]})
+		}
+
 		got := ""
-		for _, v := range judge(0, expected, []*sdk.Series{{Labels: map[string]string{"s": "2"}, Times: c.times, Values: c.values}}).Violations {
+		for _, v := range judge(0, expected, []sdk.Series{series}).Violations {
 			got += v.Kind
 		}
 		if got != c.want {

@@ -4,16 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/client"
+	sdk "github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
@@ -37,8 +37,8 @@ const deliveryTimeout = 3 * time.Minute
 
 // outcome is a user's final delivery log, together with the messages that the sinks (the webhook and the inbox) received.
 type outcome struct {
-	log *pb.NotificationLog
-	got map[string][]arrival // the messages that arrived, by channel
+	log *deliveryLog
+	got map[sdk.Channel][]arrival // the messages that arrived, by channel
 }
 
 // Finish implements models.Finisher.
@@ -87,14 +87,14 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 			continue
 		}
 
-		status, err := api.Status(ctx, s.job)
+		status, err := api.GetJob(ctx, s.job)
 		if err != nil {
 			return o, err
 		}
 
 		for _, d := range status.Deliveries {
-			if d.Pending > 0 || status.NextRunAt != nil || d.Sent+d.Failed+d.Skipped+d.Unknown != status.TotalRecipients {
-				return o, fmt.Errorf("a job has not ended, or its counts do not add up: {%v}", status)
+			if d.Pending > 0 || !status.NextRunAt.IsZero() || d.Sent+d.Failed+d.Skipped+d.Unknown != status.Recipients {
+				return o, fmt.Errorf("a job has not ended, or its counts do not add up: %+v", status)
 			}
 		}
 	}
@@ -103,24 +103,25 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 		return o, err
 	}
 
-	for _, n := range o.log.Notifications {
-		if slices.ContainsFunc(n.Deliveries, func(d *pb.LoggedDelivery) bool { return d.State == "pending" || d.State == "sending" }) {
-			return o, fmt.Errorf("a delivery has no outcome: {%v}", n)
+	for _, n := range o.log.entries {
+		isUnfinished := func(d sdk.Delivery) bool { return d.State == sdk.DeliveryPending || d.State == sdk.DeliverySending }
+		if slices.ContainsFunc(n.Deliveries, isUnfinished) {
+			return o, fmt.Errorf("a delivery has no outcome: %+v", n)
 		}
 	}
 
-	inbox, err := api.Inbox(ctx, u.id, "")
+	inbox, err := client.Collect(api.ListInbox(ctx, u.id))
 	if err != nil {
 		return o, err
 	}
 
-	o.got = map[string][]arrival{pb.Webhook: l.sink.arrivals(target{u.id, pb.Webhook})}
-	for _, item := range inbox.Items {
-		o.got[pb.InApp] = append(o.got[pb.InApp], arrival{item.Id, strings.Fields(item.Body)})
+	o.got = map[sdk.Channel][]arrival{sdk.Webhook: l.sink.arrivals(target{u.id, sdk.Webhook})}
+	for _, item := range inbox {
+		o.got[sdk.InApp] = append(o.got[sdk.InApp], arrival{item.ID, strings.Fields(item.Body)})
 	}
 
 	// Read the delivery log again: a job whose Send response was lost was not awaited above, and may have just reached the user.
-	if again, err := readLog(ctx, c, u.id); err != nil || !proto.Equal(again, o.log) {
+	if again, err := readLog(ctx, c, u.id); err != nil || !reflect.DeepEqual(again, o.log) {
 		return o, errors.Join(err, errors.New("the log is still changing"))
 	}
 	return o, nil
@@ -143,16 +144,16 @@ func checkUser(u *user, o outcome) models.CheckResult {
 		if !s.failed {
 			maxNotifications++
 		}
-		if s.job != "" && !u.mayBeStopped && deliveryOf(o.log, s.job, pb.InApp) == nil {
+		if s.job != "" && !u.mayBeStopped && deliveryOf(o.log, s.job, sdk.InApp) == nil {
 			v.addViolation(Lost, "send %d succeeded, but is not in the log", s.number)
 		}
 	}
 
-	if len(o.log.Notifications) > maxNotifications {
+	if len(o.log.entries) > maxNotifications {
 		v.addViolation(Twice, "%d sends may have had an effect", maxNotifications)
 	}
 
-	for _, channel := range []string{pb.InApp, pb.Webhook} {
+	for _, channel := range []sdk.Channel{sdk.InApp, sdk.Webhook} {
 		v.checkArrivals(channel)
 		v.checkStop(channel)
 	}
@@ -160,20 +161,28 @@ func checkUser(u *user, o outcome) models.CheckResult {
 }
 
 func (v *userChecker) addViolation(kind, format string, args ...any) {
-	v.Violations = append(v.Violations, models.Violationf(kind, "user %s: %s; the log is {%v}; the sinks have %v", v.id, fmt.Sprintf(format, args...), v.log, v.got))
+	v.Violations = append(v.Violations, models.Violationf(kind, "user %s: %s; the log is %+v; the sinks have %v", v.id, fmt.Sprintf(format, args...), v.log, v.got))
 }
 
-func deliveryOf(log *pb.NotificationLog, job, channel string) *pb.LoggedDelivery {
-	for _, n := range log.Notifications {
-		if i := slices.IndexFunc(n.Deliveries, func(d *pb.LoggedDelivery) bool { return d.Channel == channel }); n.JobId == job && i >= 0 {
-			return n.Deliveries[i]
+func deliveryOf(log *deliveryLog, job string, channel sdk.Channel) *sdk.Delivery {
+	for _, n := range log.entries {
+		if i := slices.IndexFunc(n.Deliveries, func(d sdk.Delivery) bool { return d.Channel == channel }); n.JobID == job && i >= 0 {
+			return &n.Deliveries[i]
 		}
 	}
 	return nil
 }
 
+// attemptsOf returns the number of attempts of a delivery, or 0 if the log does not have it.
+func attemptsOf(log *deliveryLog, job string, channel sdk.Channel) int {
+	if d := deliveryOf(log, job, channel); d != nil {
+		return d.Attempts
+	}
+	return 0
+}
+
 // checkArrivals compares the logged outcomes on a channel with the messages that actually arrived.
-func (v *userChecker) checkArrivals(channel string) {
+func (v *userChecker) checkArrivals(channel sdk.Channel) {
 	arrived := 0
 	for _, s := range v.sends {
 		var ids []string
@@ -197,41 +206,41 @@ func (v *userChecker) checkArrivals(channel string) {
 		}
 
 		v.Examined[coverageDeliveries]++
-		sent := d.State == "sent" || d.State == "delivered"
+		sent := d.State == sdk.DeliverySent || d.State == sdk.DeliveryDelivered
 
-		isCapped := d.Reason == "capped" && v.capped && channel == pb.Webhook
+		isCapped := d.Reason == "capped" && v.capped && channel == sdk.Webhook
 		if isCapped {
 			v.Examined[coverageCapped]++
 		}
 
 		switch {
-		case len(ids) > int(d.Attempts):
+		case len(ids) > d.Attempts:
 			v.addViolation(Twice, "send %d arrived %d times by %s", s.number, len(ids), channel)
-		case sent != (len(ids) > 0) && d.State != "unknown":
+		case sent != (len(ids) > 0) && d.State != sdk.DeliveryUnknown:
 			v.addViolation(Lost, "send %d is %s on %s, but arrived %d times", s.number, d.State, channel, len(ids))
 		case !sent && !isCapped && !v.mayBeStopped:
 			v.addViolation(Lost, "nothing explains that send %d is %s on %s", s.number, d.State, channel)
 		}
 	}
 
-	if v.capped && channel == pb.Webhook && arrived > frequencyCap {
+	if v.capped && channel == sdk.Webhook && arrived > frequencyCap {
 		v.addViolation(Forbidden, "%d messages arrived, and the cap is %d", arrived, frequencyCap)
 	}
 }
 
 // checkStop checks that no attempt started after an opt-out, a cancellation or an acknowledgement returned.
-func (v *userChecker) checkStop(channel string) {
+func (v *userChecker) checkStop(channel sdk.Channel) {
 	if v.logAtStop == nil {
 		return
 	}
 
 	job := v.sends[0].job
-	before := deliveryOf(v.logAtStop, job, channel).GetAttempts()
-	after := deliveryOf(v.log, job, channel).GetAttempts()
+	before := attemptsOf(v.logAtStop, job, channel)
+	after := attemptsOf(v.log, job, channel)
 	if before == 0 {
 		v.Examined[coverageStopped]++
 	}
-	if after > before || len(v.got[channel]) > int(before) {
+	if after > before || len(v.got[channel]) > before {
 		v.addViolation(Forbidden, "%s had %d attempts when it was stopped", channel, before)
 	}
 }

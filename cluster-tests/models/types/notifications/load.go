@@ -57,8 +57,9 @@ type user struct {
 	id     string
 	sends  []*send
 	capped bool // frequencyCap applies to this user
-	// logAtStop is the user's delivery log just after a successful opt-out, cancellation or acknowledgement, if it could be read.
-	logAtStop *pb.NotificationLog
+	// logAtStop is the user's delivery log just after a successful opt-out, cancellation or acknowledgement, or nil if it could not be
+	// read.
+	logAtStop *deliveryLog
 	// mayBeStopped is true if an opt-out, cancellation or acknowledgement may have taken effect.
 	mayBeStopped bool
 }
@@ -90,19 +91,24 @@ func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
 	}
 
 	api := proc.Client.Notifications()
-	if _, err := api.PutProvider(ctx, &sdk.Provider{Name: "sink", Kind: "webhook", Url: url}); err != nil {
+	if _, err := api.PutProvider(ctx, &pb.Provider{Name: "sink", Kind: "webhook", Url: url}); err != nil {
 		return err
 	}
 
-	channels := []string{sdk.InApp, sdk.Webhook}
-	content := []*sdk.Content{{Body: "{{.number}}"}}
-	for _, t := range []*sdk.Template{
-		{TemplateId: plain, Channels: channels, Content: content},
-		{TemplateId: digested, Channels: channels, DigestSeconds: 0.5, Content: []*sdk.Content{{Body: "{{range .items}}{{.number}} {{end}}"}}},
-		{TemplateId: delayed, Channels: channels, Content: content, Variants: []*sdk.Variant{{Name: "later", DelaySeconds: 0.5}}},
-		{TemplateId: critical, Channels: channels, Content: content, Priority: 5, EscalateSeconds: 0.5},
+	const delay = 500 * time.Millisecond
+	channels := []sdk.Channel{sdk.InApp, sdk.Webhook}
+	content := []sdk.Content{{Body: "{{.number}}"}}
+	digest := []sdk.Content{{Body: "{{range .items}}{{.number}} {{end}}"}}
+	for _, t := range []struct {
+		id     string
+		config sdk.TemplateConfig
+	}{
+		{plain, sdk.TemplateConfig{Channels: channels, Content: content}},
+		{digested, sdk.TemplateConfig{Channels: channels, Content: digest, DigestWindow: delay}},
+		{delayed, sdk.TemplateConfig{Channels: channels, Content: content, Variants: []sdk.Variant{{Name: "later", Delay: delay}}}},
+		{critical, sdk.TemplateConfig{Channels: channels, Content: content, Priority: 5, EscalateAfter: delay}},
 	} {
-		if _, err := api.PutTemplate(ctx, t); err != nil {
+		if _, err := api.PutTemplate(ctx, t.id, t.config); err != nil {
 			return err
 		}
 	}
@@ -137,8 +143,10 @@ func (l *load) send(proc *models.Process, template string, to ...*user) (*send, 
 	l.mu.Unlock()
 
 	err := proc.Do(call{fmt.Sprint("send ", s.number, " of ", template), ids[0]}, func(ctx context.Context) (any, error) {
-		job, err := proc.Client.Notifications().Send(ctx, sdk.Message{Template: template, Variables: map[string]int64{"number": s.number}}, ids...)
-		s.job = job.GetJobId()
+		sent, err := proc.Client.Notifications().Send(ctx, template, ids, &sdk.SendOptions{Variables: map[string]int64{"number": s.number}})
+		if err == nil {
+			s.job = sent.JobID
+		}
 		return s.job, err
 	})
 
@@ -146,7 +154,7 @@ func (l *load) send(proc *models.Process, template string, to ...*user) (*send, 
 	return s, err
 }
 
-func putPreference(proc *models.Process, u *user, p *sdk.Preference) error {
+func putPreference(proc *models.Process, u *user, p sdk.Preference) error {
 	return proc.Do(call{"preference", u.id}, func(ctx context.Context) (any, error) {
 		return nil, proc.Client.Notifications().PutPreferences(ctx, u.id, p)
 	})
@@ -161,7 +169,7 @@ func (l *load) deliver(proc *models.Process) error {
 	case 0:
 		template = digested
 	case 1:
-		capped := &sdk.Preference{Category: pb.Any, Channel: sdk.Webhook, Settings: &sdk.Settings{FrequencyCap: frequencyCap}}
+		capped := sdk.Preference{Category: sdk.Any, Channel: sdk.Webhook, FrequencyCap: frequencyCap}
 		if err := putPreference(proc, users[0], capped); err != nil {
 			return err
 		}
@@ -212,15 +220,18 @@ func (l *load) stop(proc *models.Process) error {
 
 	switch action {
 	case optOut:
-		err = putPreference(proc, first, &sdk.Preference{Category: pb.Any, Channel: pb.Any, Enabled: new(false)})
+		err = putPreference(proc, first, sdk.Preference{Category: sdk.Any, Channel: sdk.Any, Enabled: new(false)})
 	case cancel:
 		err = proc.Do(call{"cancel", first.id}, func(ctx context.Context) (any, error) {
-			status, err := api.Cancel(ctx, s.job)
-			return status.GetStatus(), err
+			job, err := api.CancelJob(ctx, s.job)
+			if err != nil {
+				return "", err
+			}
+			return string(job.State), nil
 		})
 	case acknowledge:
 		err = proc.Do(call{"acknowledge", first.id}, func(ctx context.Context) (any, error) {
-			return nil, api.Record(ctx, &sdk.Event{JobId: s.job, UserId: first.id, Type: "acknowledged"})
+			return nil, api.RecordEvent(ctx, s.job, first.id, "", sdk.EventAcknowledged)
 		})
 	}
 
@@ -233,20 +244,26 @@ func (l *load) stop(proc *models.Process) error {
 	return err
 }
 
+// deliveryLog holds the notifications of a user.
+type deliveryLog struct{ entries []sdk.LogEntry }
+
 // readLog returns the whole delivery log of a user.
-func readLog(ctx context.Context, c *client.Client, user string) (*pb.NotificationLog, error) {
-	log := &pb.NotificationLog{}
-	for n, err := range c.Notifications().Log(ctx, user) {
+func readLog(ctx context.Context, c *client.Client, user string) (*deliveryLog, error) {
+	log := &deliveryLog{}
+	for n, err := range c.Notifications().ListLog(ctx, user) {
 		if err != nil {
 			return nil, err
 		}
-		log.Notifications = append(log.Notifications, n)
+		log.entries = append(log.entries, *n)
 	}
 	return log, nil
 }
 
 // target is a user on one channel.
-type target struct{ user, channel string }
+type target struct {
+	user    string
+	channel sdk.Channel
+}
 
 // arrival is a message that a sink has received.
 type arrival struct {
@@ -278,7 +295,7 @@ func (s *sink) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	to := target{m.User, pb.Webhook}
+	to := target{m.User, sdk.Webhook}
 	s.got[to] = append(s.got[to], arrival{r.Header.Get("Webhook-Id"), strings.Fields(m.Body)})
 	if s.requests%31 == 0 {
 		panic(http.ErrAbortHandler)

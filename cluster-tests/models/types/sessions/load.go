@@ -216,13 +216,13 @@ func rejectionToResponse(out Response, err error) (Response, error) {
 }
 
 // do calls doWithResponse and discards the response.
-func (c *clientGroup) do(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Response, error)) error {
+func (c *clientGroup) do(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Service) (Response, error)) error {
 	_, err := c.doWithResponse(proc, in, call)
 	return err
 }
 
 // doWithResponse runs an operation, records it in the history, and stores the tokens and the version from its response.
-func (c *clientGroup) doWithResponse(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Response, error)) (out Response, err error) {
+func (c *clientGroup) doWithResponse(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Service) (Response, error)) (out Response, err error) {
 	err = proc.Do(in, func(ctx context.Context) (any, error) {
 		var err error
 		out, err = rejectionToResponse(call(ctx, proc.Client.Sessions()))
@@ -277,7 +277,7 @@ func (c *clientGroup) create(proc *models.Process, user string) (Response, error
 func (c *clientGroup) createInLogin(proc *models.Process, user, login string) (Response, error) {
 	role := c.role(user)
 	in := Op{Kind: KindLogin, User: user, ShortLived: role == shortLivedUser}
-	req := sessions.Login{UserID: user, RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: longTTL, RefreshTimeout: longTTL}
+	req := &sessions.CreateOptions{RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: longTTL, RefreshTimeout: longTTL}
 
 	switch role {
 	case evictUser:
@@ -314,22 +314,22 @@ func (c *clientGroup) createInLogin(proc *models.Process, user, login string) (R
 		req.RefreshTimeout = 0
 	}
 
-	return c.doWithResponse(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-		t, err := s.Create(ctx, req)
+	return c.doWithResponse(proc, in, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		t, err := s.Create(ctx, user, req)
 		return tokensResponse(t), err
 	})
 }
 
 func (c *clientGroup) validate(proc *models.Process, sess *clientSession, token string, forged bool) error {
 	in := Op{Kind: KindValidate, User: sess.user, Session: sess.id, Token: token, Forged: forged}
-	var options []sessions.ValidateOption
+	opts := &sessions.ValidateOptions{}
 	if proc.Rand.IntN(3) == 0 && !forged {
 		in.MaxStale = c.maxStale
-		options = append(options, sessions.MaxStale(c.maxStale))
+		opts.MaxStale = c.maxStale
 	}
 
-	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-		v, err := s.Validate(ctx, token, options...)
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		v, err := s.Validate(ctx, token, opts)
 		out := Response{Valid: v.Valid, Reason: string(v.Reason), Age: v.Age}
 		if v.Session != nil {
 			out.EndReason = string(v.Session.Ended)
@@ -344,8 +344,8 @@ func (c *clientGroup) validate(proc *models.Process, sess *clientSession, token 
 }
 
 func (c *clientGroup) list(proc *models.Process, user string) error {
-	return c.do(proc, Op{Kind: KindList, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Response, err error) {
-		list, err := s.List(ctx, user)
+	return c.do(proc, Op{Kind: KindList, User: user}, func(ctx context.Context, s *sessions.Service) (out Response, err error) {
+		list, err := client.Collect(s.List(ctx, user))
 		for _, info := range list {
 			out.SessionIDs, out.Devices = append(out.SessionIDs, info.ID), append(out.Devices, deviceOf(info))
 		}
@@ -354,8 +354,8 @@ func (c *clientGroup) list(proc *models.Process, user string) error {
 }
 
 func (c *clientGroup) history(proc *models.Process, user string) error {
-	return c.do(proc, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Response, err error) {
-		list, err := s.History(ctx, user)
+	return c.do(proc, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *sessions.Service) (out Response, err error) {
+		list, err := client.Collect(s.ListHistory(ctx, user))
 		for _, info := range list {
 			out.SessionIDs, out.Devices, out.EndReasons = append(out.SessionIDs, info.ID), append(out.Devices, deviceOf(info)), append(out.EndReasons, string(info.Ended))
 		}
@@ -365,7 +365,7 @@ func (c *clientGroup) history(proc *models.Process, user string) error {
 
 // get reads a session by its id. A missing session is recorded as a response rather than an error.
 func (c *clientGroup) get(proc *models.Process, sess *clientSession) error {
-	return c.do(proc, Op{Kind: KindGet, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
+	return c.do(proc, Op{Kind: KindGet, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Service) (Response, error) {
 		info, err := s.Get(ctx, sess.id)
 		if errors.Is(err, client.ErrNotFound) {
 			return Response{}, nil
@@ -400,9 +400,15 @@ func forge(token string) (string, bool) {
 }
 
 func (c *clientGroup) find(proc *models.Process, token string) error {
-	return c.do(proc, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *sessions.Sessions) (out Response, err error) {
-		data, found, err := s.Saved().Find(ctx, token)
-		return Response{Found: found, Value: string(data)}, err
+	return c.do(proc, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *sessions.Service) (out Response, err error) {
+		saved, err := s.GetSaved(ctx, token)
+		if errors.Is(err, client.ErrNotFound) {
+			return Response{}, nil
+		}
+		if err != nil {
+			return Response{}, err
+		}
+		return Response{Found: true, Value: string(saved.Data)}, nil
 	})
 }
 
@@ -436,7 +442,7 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.Che
 
 	listed := make(map[string]bool)
 	for _, user := range l.users() {
-		list, err := proc.Client.Sessions().List(ctx, user)
+		list, err := client.Collect(proc.Client.Sessions().List(ctx, user))
 		if err != nil {
 			res.Violations = append(res.Violations, models.Violationf(models.KindSum, "list the sessions of %s: %v", user, err))
 		}

@@ -2,10 +2,11 @@ package sessions
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"slices"
 	"time"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
@@ -93,7 +94,7 @@ func (c *clientGroup) erase(proc *models.Process) error {
 	c.untrackOldest(user)
 	sess := c.pick(proc, user)
 
-	err = c.do(proc, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
+	err = c.do(proc, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Service) (Response, error) {
 		n, err := s.EraseUser(ctx, user)
 		return Response{EndedCount: n}, err
 	})
@@ -128,7 +129,7 @@ func (c *clientGroup) logoutAcrossServices(proc *models.Process) error {
 	first := &clientSession{user: user, id: created[0].Session, login: login}
 	other := &clientSession{user: user, id: created[1].Session, login: login}
 	time.Sleep(time.Millisecond) // so that the history shows the logout starting strictly after the logins returned
-	if err := c.logoutWithScopes(proc, first, created[0].Token, sessions.WholeLogin); err != nil {
+	if err := c.logoutWithOptions(proc, first, created[0].Token, sessions.LogoutOptions{WholeLogin: true}); err != nil {
 		return err
 	}
 
@@ -283,16 +284,16 @@ func (c *clientGroup) refresh(proc *models.Process, sess *clientSession) error {
 }
 
 func (c *clientGroup) exchange(proc *models.Process, sess *clientSession, token string) (Response, error) {
-	return c.doWithResponse(proc, Op{Kind: KindRefresh, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-		t, err := s.Refresh(ctx, token)
+	return c.doWithResponse(proc, Op{Kind: KindRefresh, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		t, err := s.Refresh(ctx, token, nil)
 		return tokensResponse(t), err
 	})
 }
 
 func (c *clientGroup) rotate(proc *models.Process, sess *clientSession) error {
 	token := pickToken(proc, sess.tokens)
-	out, err := c.doWithResponse(proc, Op{Kind: KindRotate, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-		t, err := s.Rotate(ctx, token)
+	out, err := c.doWithResponse(proc, Op{Kind: KindRotate, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		t, err := s.Rotate(ctx, token, nil)
 		return tokensResponse(t), err
 	})
 	if err != nil || out.Refresh == "" || len(sess.refresh) == 0 {
@@ -306,29 +307,29 @@ func (c *clientGroup) rotate(proc *models.Process, sess *clientSession) error {
 func (c *clientGroup) logout(proc *models.Process, sess *clientSession, token string, everywhere bool) error {
 	switch {
 	case everywhere:
-		return c.logoutWithScopes(proc, sess, token, sessions.Everywhere)
+		return c.logoutWithOptions(proc, sess, token, sessions.LogoutOptions{Everywhere: true})
 	case sess.login != "" && proc.Rand.IntN(3) > 0:
-		return c.logoutWithScopes(proc, sess, token, sessions.WholeLogin)
+		return c.logoutWithOptions(proc, sess, token, sessions.LogoutOptions{WholeLogin: true})
 	}
-	return c.logoutWithScopes(proc, sess, token)
+	return c.logoutWithOptions(proc, sess, token, sessions.LogoutOptions{})
 }
 
-// logoutWithScopes logs out the token's session, and any other sessions that scopes select.
-func (c *clientGroup) logoutWithScopes(proc *models.Process, sess *clientSession, token string, scopes ...sessions.LogoutScope) error {
-	in := Op{Kind: KindLogout, User: sess.user, Session: sess.id, Token: token, Everywhere: slices.Contains(scopes, sessions.Everywhere)}
-	if slices.Contains(scopes, sessions.WholeLogin) {
+// logoutWithOptions logs out the token's session, and any other sessions that opts selects.
+func (c *clientGroup) logoutWithOptions(proc *models.Process, sess *clientSession, token string, opts sessions.LogoutOptions) error {
+	in := Op{Kind: KindLogout, User: sess.user, Session: sess.id, Token: token, Everywhere: opts.Everywhere}
+	if opts.WholeLogin {
 		in.WholeLogin = true
 		in.Login = sess.login
 	}
 
-	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-		n, err := s.Logout(ctx, token, scopes...)
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		n, err := s.Logout(ctx, token, &opts)
 		return Response{EndedCount: n}, err
 	})
 }
 
 func (c *clientGroup) revoke(proc *models.Process, sess *clientSession) error {
-	return c.do(proc, Op{Kind: KindRevoke, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
+	return c.do(proc, Op{Kind: KindRevoke, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Service) (Response, error) {
 		found, err := s.Revoke(ctx, sess.id)
 		out := Response{}
 		if found {
@@ -341,9 +342,9 @@ func (c *clientGroup) revoke(proc *models.Process, sess *clientSession) error {
 // revokeUser ends the sessions of a user: all of them, all except one, or those of one login.
 func (c *clientGroup) revokeUser(proc *models.Process, sess *clientSession, except, login string) error {
 	in := Op{Kind: KindRevokeUser, User: sess.user, Except: except, Login: login}
-	options := []sessions.RevokeOption{sessions.Except(except), sessions.OfLogin(login)}
-	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-		n, err := s.RevokeUser(ctx, sess.user, options...)
+	opts := &sessions.RevokeUserOptions{Except: except, Login: login}
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		n, err := s.RevokeUser(ctx, sess.user, opts)
 		return Response{EndedCount: n}, err
 	})
 }
@@ -351,22 +352,26 @@ func (c *clientGroup) revokeUser(proc *models.Process, sess *clientSession, exce
 // setAttribute changes an attribute, usually as a compare-and-set on the last version that clients saw.
 func (c *clientGroup) setAttribute(proc *models.Process, sess *clientSession) error {
 	in := Op{Kind: KindSet, User: sess.user, Session: sess.id, Value: c.unique("value", proc)}
-	change := sessions.AttributeChange{Set: map[string]any{attributeName: in.Value}}
+	opts := &sessions.UpdateAttributesOptions{}
 	if proc.Rand.IntN(3) > 0 {
 		in.Version = &sess.version
-		change.IfVersion = &sess.version
+		opts.IfVersion = &sess.version
 	}
 
-	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-		a, err := s.SetAttributes(ctx, sess.id, change)
-		return Response{Session: sess.id, Version: a.Version, Value: in.Value}, err
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		a, err := s.UpdateAttributes(ctx, sess.id, map[string]any{attributeName: in.Value}, opts)
+		out := Response{Session: sess.id, Value: in.Value}
+		if err == nil {
+			out.Version = a.Version
+		}
+		return out, err
 	})
 }
 
 func (c *clientGroup) save(proc *models.Process, token string) error {
 	value := c.unique("data", proc)
-	return c.do(proc, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-		return Response{}, s.Saved().Save(ctx, sessions.KeyOf(token), []byte(value), time.Now().Add(longTTL))
+	return c.do(proc, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		return Response{}, s.PutSaved(ctx, sessions.KeyOf(token), []byte(value), time.Now().Add(longTTL))
 	})
 }
 
@@ -396,9 +401,12 @@ func (c *clientGroup) savedSessionStep(proc *models.Process) error {
 	case n < 8:
 		return c.save(proc, token)
 	default:
-		return c.do(proc, Op{Kind: KindDrop, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
-			found, err := s.Saved().Drop(ctx, sessions.KeyOf(token))
-			return Response{Found: found}, err
+		return c.do(proc, Op{Kind: KindDrop, Token: token}, func(ctx context.Context, s *sessions.Service) (Response, error) {
+			err := s.DeleteSaved(ctx, sessions.KeyOf(token))
+			if errors.Is(err, client.ErrNotFound) {
+				return Response{}, nil
+			}
+			return Response{Found: err == nil}, err
 		})
 	}
 }

@@ -91,14 +91,14 @@ func (opInput) DataType() string { return typeName }
 // Describe implements history.Input.
 func (c opInput) Describe() string { return c.What + " " + c.Text }
 
-func api(proc *models.Process) *sdk.Index { return proc.Client.Suggest(index) }
+func api(proc *models.Process) *sdk.Index { return proc.Client.Suggest().Index(index) }
 
 // Prepare implements models.Preparer.
 func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
-	if _, err := api(proc).Put(ctx, nil); err != nil {
+	if _, err := proc.Client.Suggest().PutIndex(ctx, index, sdk.IndexConfig{}, nil); err != nil {
 		return err
 	}
-	_, err := api(proc).Import(ctx, &sdk.Phrase{Text: reportedPhrase})
+	_, err := api(proc).Put(ctx, sdk.Phrase{Text: reportedPhrase})
 	return err
 }
 
@@ -141,17 +141,17 @@ func (l *load) step(proc *models.Process) error {
 // importGroup imports a new group of phrases.
 func (l *load) importGroup(proc *models.Process) error {
 	var group int
-	var phrases []*sdk.Phrase
+	var phrases []sdk.Phrase
 	l.withLock(func() {
 		group, l.groups = len(l.groups), append(l.groups, make([]phrase, groupSize))
 		for i := range groupSize {
 			l.groups[group][i].text = fmt.Sprint(prefixOf(group), i)
-			phrases = append(phrases, &sdk.Phrase{Text: l.groups[group][i].text})
+			phrases = append(phrases, sdk.Phrase{Text: l.groups[group][i].text})
 		}
 	})
 
 	err := proc.Do(opInput{"import", prefixOf(group)}, func(ctx context.Context) (any, error) {
-		_, err := api(proc).Import(ctx, phrases...)
+		_, err := api(proc).Put(ctx, phrases...)
 		return nil, err
 	})
 	if err == nil {
@@ -213,10 +213,10 @@ func (l *load) remove(proc *models.Process, group, i int) error {
 // reportSearch reports one search, and sometimes repeats the report with the same idempotency key.
 func (l *load) reportSearch(proc *models.Process) error {
 	l.withLock(func() { l.reportsSent++ })
-	event := &sdk.Event{Type: sdk.Searched, Text: reportedPhrase, User: fmt.Sprint("user", proc.Rand.IntN(5))}
+	event := &pb.SuggestEvent{Type: pb.Searched, Text: reportedPhrase, User: fmt.Sprint("user", proc.Rand.IntN(5))}
 	key := rand.Text()
 	report := func(ctx context.Context) (any, error) {
-		return send(ctx, proc, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}}, conn.WithKey(key))
+		return send(ctx, proc, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*pb.SuggestEvent{event}}, conn.WithKey(key))
 	}
 	if err := proc.Do(opInput{"report", reportedPhrase}, report); err != nil {
 		return err
@@ -236,7 +236,7 @@ func (l *load) query(ctx context.Context, proc *models.Process, group int) (int,
 	var before []phrase
 	l.withLock(func() { before = slices.Clone(l.groups[group]) })
 	began := time.Now()
-	resp, err := api(proc).Complete(ctx, prefixOf(group))
+	resp, err := api(proc).Complete(ctx, prefixOf(group), nil)
 	if err != nil {
 		return 0, err
 	}
@@ -246,17 +246,17 @@ func (l *load) query(ctx context.Context, proc *models.Process, group int) (int,
 		for i := range before {
 			before[i].removalStarted = l.groups[group][i].removalStarted
 		}
-		l.result.Add(judge(before, began, resp))
+		l.result.Add(judge(before, began, resp.Suggestions))
 	})
-	return len(resp), nil
+	return len(resp.Suggestions), nil
 }
 
 // judge checks the result of a query against what was guaranteed when the query began.
-func judge(expected []phrase, began time.Time, resp []*sdk.Suggestion) models.CheckResult {
+func judge(expected []phrase, began time.Time, resp []sdk.Suggestion) models.CheckResult {
 	res := models.CheckResult{Examined: map[string]int{examinedResults: 1}}
 	reached := func(t time.Time) bool { return !t.IsZero() && !began.Before(t) }
 	for _, p := range expected {
-		switch isShown := slices.ContainsFunc(resp, func(s *sdk.Suggestion) bool { return s.Text == p.text }); {
+		switch isShown := slices.ContainsFunc(resp, func(s sdk.Suggestion) bool { return s.Text == p.text }); {
 		case isShown && reached(p.goneFrom):
 			res.Violations = append(res.Violations, models.Violationf(RemovedButShown, "%s is returned %v after its removal", p.text, began.Sub(p.goneFrom)))
 		case !isShown && reached(p.shownFrom) && !p.removalStarted:
@@ -281,7 +281,7 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) models.CheckRes
 		err = errors.Join(err, callErr)
 	}
 
-	stats, callErr := api(proc).StatsOf(ctx, reportedPhrase)
+	stats, callErr := api(proc).GetPhraseStats(ctx, reportedPhrase)
 	switch err, got := errors.Join(err, callErr), int(stats.GetSearched()); {
 	case err != nil:
 		l.result.Violations = append(l.result.Violations, models.Violationf(Missing, "read the index: %v", err))

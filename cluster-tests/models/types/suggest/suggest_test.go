@@ -10,10 +10,10 @@ import (
 func TestJudgeDetectsEachViolationKind(t *testing.T) {
 	now := time.Unix(1e9, 0)
 	later := now.Add(time.Second)
-	shown := []*sdk.Suggestion{{Text: "a"}}
+	shown := []sdk.Suggestion{{Text: "a"}}
 	for name, c := range map[string]struct {
 		expected phrase
-		resp     []*sdk.Suggestion
+		resp     []sdk.Suggestion
 		want     string
 	}{
 		"all is well":                   {phrase{shownFrom: now}, shown, ""},

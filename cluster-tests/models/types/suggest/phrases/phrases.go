@@ -19,6 +19,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
@@ -38,20 +39,20 @@ const phraseCount = 1_000_000
 
 // phraseSet collects up to phraseCount phrases. If several have the same normalized form, it keeps only the first.
 type phraseSet struct {
-	all  []*suggest.Phrase
+	all  []suggest.Phrase
 	seen map[string]bool
 }
 
 func (s *phraseSet) add(text string, weight float64) {
 	if form := normal.Form(text); form != "" && !s.seen[form] && len(s.all) < phraseCount {
-		s.seen[form], s.all = true, append(s.all, &suggest.Phrase{Text: text, Weight: max(float64(int(weight)), 1)})
+		s.seen[form], s.all = true, append(s.all, suggest.Phrase{Text: text, Weight: max(float64(int(weight)), 1)})
 	}
 }
 
 // Million returns a million phrases with distinct normalized forms. Dictionary words come first, weighted by Zipf's law.
 // City names follow, alone and with their country and region, weighted by population. testdata is the path of this package's
 // testdata directory, which holds the npm manifest for the city list.
-func Million(ctx context.Context, testdata string) ([]*suggest.Phrase, error) {
+func Million(ctx context.Context, testdata string) ([]suggest.Phrase, error) {
 	dir, err := os.MkdirTemp("", "holdfast-phrases-*")
 	if err != nil {
 		return nil, err
@@ -158,7 +159,7 @@ type Misspelling struct{ Wrong, Right string }
 
 // Misspellings returns codespell's misspellings that have exactly one correction, provided that the list all contains that
 // correction.
-func Misspellings(all []*suggest.Phrase) (list []Misspelling, _ error) {
+func Misspellings(all []suggest.Phrase) (list []Misspelling, _ error) {
 	known := make(map[string]bool, len(all))
 	for _, p := range all {
 		known[normal.Form(p.Text)] = true
@@ -182,7 +183,7 @@ type Index struct {
 }
 
 // NewIndex builds an index of the given phrases in the same way as a Holdfast node.
-func NewIndex(all []*suggest.Phrase) *Index {
+func NewIndex(all []suggest.Phrase) *Index {
 	converted := make([]corpus.Phrase, len(all))
 	for i, p := range all {
 		slow := machine.WeightAt(uint64(p.Weight*machine.UnitWeight), fsm.Time(time.Now().UnixMilli()), machine.PopularityHalfLife)
@@ -194,7 +195,7 @@ func NewIndex(all []*suggest.Phrase) *Index {
 }
 
 // Complete returns the ten best suggestions for text, which must not be empty.
-func (x *Index) Complete(text string) (_ []*suggest.Suggestion, isPartial bool) {
+func (x *Index) Complete(text string) (_ []*pb.Suggestion, isPartial bool) {
 	query := x.query
 	query.Forms = []string{normal.Form(text)}
 	return rank.Suggest(&query)
@@ -205,7 +206,7 @@ func (x *Index) Recall(list []Misspelling) float64 {
 	found := 0
 	for _, m := range list {
 		resp, _ := x.Complete(m.Wrong)
-		if slices.ContainsFunc(resp, func(s *suggest.Suggestion) bool { return normal.Form(s.Text) == m.Right }) {
+		if slices.ContainsFunc(resp, func(s *pb.Suggestion) bool { return normal.Form(s.Text) == m.Right }) {
 			found++
 		}
 	}

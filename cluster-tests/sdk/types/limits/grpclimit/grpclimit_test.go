@@ -236,7 +236,7 @@ func TestLeasedDecisionsHaveRetryInfoButNoRateLimitTrailer(t *testing.T) {
 }
 
 // closedLimits returns the Limits API of a closed client. All its calls fail, which simulates an outage.
-func closedLimits(t *testing.T) *limits.Limits {
+func closedLimits(t *testing.T) *limits.Service {
 	t.Helper()
 	c := cluster.ClientFor(t)
 	if err := c.Close(); err != nil {

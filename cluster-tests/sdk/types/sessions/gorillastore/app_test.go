@@ -98,7 +98,7 @@ func (a *app) get(t *testing.T, b *http.Client, path string) response {
 const anonymous = "<nil>"
 
 func TestOlderRequestsDoNotUndoLogoutOrLogin(t *testing.T) {
-	a := newApp(t, gorillastore.New(sdk.Sessions().Saved(), []byte("a key of 32 bytes to sign cookies")))
+	a := newApp(t, gorillastore.New(sdk.Sessions(), [][]byte{[]byte("a key of 32 bytes to sign cookies")}, nil))
 	for name, want := range map[string]string{"logout": anonymous, "logout, and a login": "bob"} {
 		t.Run(name, func(t *testing.T) {
 			b := a.browser(t)

@@ -4,17 +4,18 @@ import (
 	"net/http"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
 func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
-	store := gorillastore.New(sdk.Sessions().Saved(), []byte("a key of 32 bytes to sign cookies"))
-	store.Users = sdk.Sessions()
-	store.UserKey = "user"
-	store.Describe = func(r *http.Request, login *sessions.Login) {
-		login.Device = map[string]any{"user_agent": r.UserAgent()}
-	}
+	store := gorillastore.New(sdk.Sessions(), [][]byte{[]byte("a key of 32 bytes to sign cookies")}, &gorillastore.Options{
+		UserKey: "user",
+		Describe: func(r *http.Request, login *sessions.CreateOptions) {
+			login.Device = map[string]any{"user_agent": r.UserAgent()}
+		},
+	})
 
 	a := newApp(t, store)
 	laptop := a.browser(t)
@@ -24,13 +25,13 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 	a.get(t, phone, "/login?user=carol")
 	a.get(t, other, "/login?user=dave")
 
-	list, err := sdk.Sessions().List(t.Context(), "carol")
+	list, err := client.Collect(sdk.Sessions().List(t.Context(), "carol"))
 	if err != nil || len(list) != 2 || list[0].Device["user_agent"] == nil {
 		t.Fatalf("carol has the sessions %+v, %v; want two with a device", list, err)
 	}
 
 	currentID := a.get(t, laptop, "/id").user
-	if n, err := sdk.Sessions().RevokeUser(t.Context(), "carol", sessions.Except(currentID)); err != nil || n != 1 {
+	if n, err := sdk.Sessions().RevokeUser(t.Context(), "carol", &sessions.RevokeUserOptions{Except: currentID}); err != nil || n != 1 {
 		t.Errorf("revoked %d sessions, %v; want all but %s", n, err, currentID)
 	}
 
@@ -41,7 +42,7 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 	}
 
 	a.get(t, laptop, "/logout")
-	if list, err := sdk.Sessions().List(t.Context(), "carol"); err != nil || len(list) != 0 {
+	if list, err := client.Collect(sdk.Sessions().List(t.Context(), "carol")); err != nil || len(list) != 0 {
 		t.Errorf("after the logout carol has the sessions %+v, %v", list, err)
 	}
 }

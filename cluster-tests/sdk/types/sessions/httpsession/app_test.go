@@ -19,9 +19,9 @@ import (
 func newApp(t *testing.T, guard *httpsession.Guard) *httptest.Server {
 	mux := http.NewServeMux()
 	mux.HandleFunc("/login", func(w http.ResponseWriter, r *http.Request) {
-		login := sessions.Login{UserID: r.FormValue("user"), RememberMe: r.FormValue("remember") != ""}
+		login := &sessions.CreateOptions{RememberMe: r.FormValue("remember") != ""}
 		login.IP, login.Device = guard.Origin(r)
-		tokens, err := sdk.Sessions().Create(r.Context(), login)
+		tokens, err := sdk.Sessions().Create(r.Context(), r.FormValue("user"), login)
 		if err != nil {
 			t.Error(err)
 		}
@@ -30,7 +30,7 @@ func newApp(t *testing.T, guard *httpsession.Guard) *httptest.Server {
 	})
 
 	mux.HandleFunc("/logout", func(w http.ResponseWriter, r *http.Request) {
-		if err := guard.Logout(w, r); err != nil {
+		if err := guard.Logout(w, r, nil); err != nil {
 			t.Error(err)
 		}
 	})
@@ -72,9 +72,7 @@ func addressOf(a *httptest.Server) *url.URL {
 func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 	for name, stale := range map[string]time.Duration{"asking the cluster": 0, "from memory": 300 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
-			guard := newHeaderGuard(sdk.Sessions())
-			guard.MaxStale = stale
-
+			guard := newHeaderGuard(sdk.Sessions(), stale)
 			a := newApp(t, guard)
 			page := func(b *http.Client, want int, user string) {
 				var requests sync.WaitGroup
@@ -112,8 +110,8 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 // The access token has expired, so the browser has deleted its cookie. Several tabs load pages from two processes of the
 // application at the same time. All of them use the same refresh token.
 func TestTabsStayLoggedInWhenAccessTokenHasExpired(t *testing.T) {
-	one := newApp(t, httpsession.New(sdk.Sessions()))
-	two := newApp(t, httpsession.New(sdk.Sessions()))
+	one := newApp(t, httpsession.New(sdk.Sessions(), nil))
+	two := newApp(t, httpsession.New(sdk.Sessions(), nil))
 	b := browser(one, nil)
 	get(t, b, one.URL+"/login?user=alice&remember=1")
 

@@ -19,17 +19,17 @@ var whoami = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 })
 
 func TestRotatePreservesRefreshExpiry(t *testing.T) {
-	login, err := sdk.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name(), RememberMe: true})
+	login, err := sdk.Sessions().Create(t.Context(), t.Name(), &sessions.CreateOptions{RememberMe: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	rotated, err := sdk.Sessions().Rotate(t.Context(), login.Token)
+	rotated, err := sdk.Sessions().Rotate(t.Context(), login.Token, nil)
 	if err != nil || !rotated.RefreshExpiresAt.Equal(login.RefreshExpiresAt) || rotated.RefreshToken == "" {
 		t.Errorf("rotated to %+v, %v; want RefreshExpiresAt %v", rotated, err, login.RefreshExpiresAt)
 	}
 
-	plain, err := sdk.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name()})
+	plain, err := sdk.Sessions().Create(t.Context(), t.Name(), nil)
 	if err != nil || !plain.RefreshExpiresAt.IsZero() {
 		t.Errorf("a login without RememberMe has %+v, %v; want no RefreshExpiresAt", plain, err)
 	}

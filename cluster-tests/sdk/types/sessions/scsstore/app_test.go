@@ -27,7 +27,7 @@ type app struct {
 	resume  chan struct{}
 }
 
-func newApp(t *testing.T, sessions scsstore.Sessions, options ...scsstore.Option) *app {
+func newApp(t *testing.T, sessions scsstore.Sessions, opts *scsstore.Options) *app {
 	a := &app{manager: scs.New(), entered: make(chan struct{}), resume: make(chan struct{})}
 	a.manager.IdleTimeout = time.Hour // so that every request saves
 
@@ -36,7 +36,7 @@ func newApp(t *testing.T, sessions scsstore.Sessions, options ...scsstore.Option
 		http.Error(w, "cannot save the session", http.StatusInternalServerError)
 	}
 
-	scsstore.Use(a.manager, sessions, options...)
+	scsstore.Use(a.manager, sessions, opts)
 	mux := http.NewServeMux()
 	mux.HandleFunc("/login", func(_ http.ResponseWriter, r *http.Request) {
 		if err := a.manager.RenewToken(r.Context()); err != nil {
@@ -148,7 +148,7 @@ func (a *app) startSlowRequests(t *testing.T, b *http.Client, requests int) (fin
 func TestOlderRequestsDoNotUndoLogoutOrLogin(t *testing.T) {
 	for nextPath, want := range map[string]string{"/logout": "", "/login?user=bob": "bob"} {
 		t.Run(nextPath, func(t *testing.T) {
-			a := newApp(t, sdk.Sessions().Saved())
+			a := newApp(t, sdk.Sessions(), nil)
 			b := browser(t)
 			get(t, b, a.URL+"/login?user=alice")
 			if _, user := get(t, b, a.URL+"/whoami"); user != "alice" {
@@ -180,7 +180,7 @@ func TestOlderRequestsDoNotUndoLogoutOrLogin(t *testing.T) {
 
 // The browser has deleted the cookie of the expired session, so the logout request does not identify that session.
 func TestOlderRequestsDoNotRestoreExpiredSession(t *testing.T) {
-	a := newApp(t, sdk.Sessions().Saved())
+	a := newApp(t, sdk.Sessions(), nil)
 	a.manager.IdleTimeout = time.Second
 	b := browser(t)
 	get(t, b, a.URL+"/login?user=alice")
@@ -207,7 +207,7 @@ func TestOlderRequestsDoNotRestoreExpiredSession(t *testing.T) {
 func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 	apps := map[string]*app{}
 	for _, name := range []string{"shop", "blog"} {
-		apps[name] = newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(name))
+		apps[name] = newApp(t, sdk.Sessions(), &scsstore.Options{Namespace: name})
 	}
 
 	const visitors = 10
@@ -262,10 +262,10 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 }
 
 func TestSavedKeyIsRejectedAsCookie(t *testing.T) {
-	a := newApp(t, sdk.Sessions().Saved())
+	a := newApp(t, sdk.Sessions(), nil)
 	get(t, browser(t), a.URL+"/login?user=alice")
 
-	for saved, err := range sdk.Sessions().Saved().Scan(t.Context()) {
+	for saved, err := range sdk.Sessions().ListSaved(t.Context()) {
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
@@ -19,8 +20,8 @@ func TestWebApplicationSurvivesLeaderFailure(t *testing.T) {
 	cluster := holdfasttest.Start(t, 3)
 	all := cluster.Client().Sessions()
 	other := cluster.Client().Sessions()
-	one := newApp(t, all.Saved(), scsstore.Users(all, "user"))
-	two := newApp(t, other.Saved(), scsstore.Users(other, "user"))
+	one := newApp(t, all, &scsstore.Options{UserKey: "user"})
+	two := newApp(t, other, &scsstore.Options{UserKey: "user"})
 
 	alice := browser(t)
 	bob := browser(t)
@@ -83,7 +84,7 @@ func TestWebApplicationSurvivesLeaderFailure(t *testing.T) {
 		t.Errorf("there are sessions of %v, %v", users, err)
 	}
 	for user, want := range map[string]int{"alice": 0, "bob": 1} {
-		if list, err := all.List(t.Context(), user); err != nil || len(list) != want {
+		if list, err := client.Collect(all.List(t.Context(), user)); err != nil || len(list) != want {
 			t.Errorf("%s has %d sessions, %v; want %d", user, len(list), err, want)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
@@ -15,11 +16,11 @@ import (
 // A user with two browsers is logged out everywhere, while one of the browsers has requests in flight.
 func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 	for name, end := range map[string]func(context.Context, string) (int, error){
-		"revoked": func(ctx context.Context, user string) (int, error) { return sdk.Sessions().RevokeUser(ctx, user) },
+		"revoked": func(ctx context.Context, user string) (int, error) { return sdk.Sessions().RevokeUser(ctx, user, nil) },
 		"erased":  sdk.Sessions().EraseUser,
 	} {
 		t.Run(name, func(t *testing.T) {
-			a := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(name), scsstore.Users(sdk.Sessions(), "user"))
+			a := newApp(t, sdk.Sessions(), &scsstore.Options{Namespace: name, UserKey: "user"})
 			alice := name + "-alice"
 			bob := name + "-bob"
 			laptop := browser(t)
@@ -31,7 +32,7 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 				get(t, b, a.URL+"/login?user="+user)
 			}
 			get(t, visitor, a.URL+"/count")
-			if list, err := sdk.Sessions().List(t.Context(), alice); err != nil || len(list) != 2 || list[0].Service != name {
+			if list, err := client.Collect(sdk.Sessions().List(t.Context(), alice)); err != nil || len(list) != 2 || list[0].Service != name {
 				t.Fatalf("alice has the sessions %+v, %v; want two of service %s", list, err, name)
 			}
 
@@ -52,7 +53,7 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 			if _, n := get(t, visitor, a.URL+"/count"); n != "2" {
 				t.Errorf("the session of a visitor has n=%s, want 2", n)
 			}
-			if list, err := sdk.Sessions().List(t.Context(), alice); err != nil || len(list) != 0 {
+			if list, err := client.Collect(sdk.Sessions().List(t.Context(), alice)); err != nil || len(list) != 0 {
 				t.Errorf("alice has the sessions %+v, %v", list, err)
 			}
 			var left []string
@@ -69,11 +70,9 @@ func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 
 // Users log in and out, and each user loads web pages that send many concurrent requests.
 func TestUserSessionListReflectsLoginsAndLogouts(t *testing.T) {
-	a := newApp(t, sdk.Sessions().Saved(), scsstore.Users(sdk.Sessions(), "user"), scsstore.Describe(
-		func(values map[string]any, login *sessions.Login) {
-			login.Device = map[string]any{"name": values["user"]}
-		},
-	))
+	a := newApp(t, sdk.Sessions(), &scsstore.Options{UserKey: "user", Describe: func(values map[string]any, login *sessions.CreateOptions) {
+		login.Device = map[string]any{"name": values["user"]}
+	}})
 
 	var all sync.WaitGroup
 	for i := range 8 {
@@ -92,17 +91,17 @@ func TestUserSessionListReflectsLoginsAndLogouts(t *testing.T) {
 				}
 				page.Wait()
 
-				if list, err := sdk.Sessions().List(t.Context(), user); err != nil || len(list) != 1 || list[0].Device["name"] != user {
+				if list, err := client.Collect(sdk.Sessions().List(t.Context(), user)); err != nil || len(list) != 1 || list[0].Device["name"] != user {
 					t.Errorf("%s has the sessions %+v, %v; want one", user, list, err)
 				}
 
 				get(t, b, a.URL+"/logout")
-				if list, err := sdk.Sessions().List(t.Context(), user); err != nil || len(list) != 0 {
+				if list, err := client.Collect(sdk.Sessions().List(t.Context(), user)); err != nil || len(list) != 0 {
 					t.Errorf("after the logout %s has the sessions %+v, %v", user, list, err)
 				}
 			}
 
-			history, err := sdk.Sessions().History(t.Context(), user)
+			history, err := client.Collect(sdk.Sessions().ListHistory(t.Context(), user))
 			if err != nil || len(history) != 3 {
 				t.Errorf("the history of %s has %d sessions, %v; want 3", user, len(history), err)
 			}
@@ -117,11 +116,11 @@ func TestUserSessionListReflectsLoginsAndLogouts(t *testing.T) {
 	all.Wait()
 }
 
-// The user logged in before the application was configured with scsstore.Users. The first saves of the session after that
+// The user logged in before the application was configured with Options.UserKey. The first saves of the session after that
 // change come from many concurrent requests.
 func TestConcurrentRequestsCreateOneUserSession(t *testing.T) {
-	before := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(t.Name()))
-	now := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(t.Name()), scsstore.Users(sdk.Sessions(), "user"))
+	before := newApp(t, sdk.Sessions(), &scsstore.Options{Namespace: t.Name()})
+	now := newApp(t, sdk.Sessions(), &scsstore.Options{Namespace: t.Name(), UserKey: "user"})
 	b := browser(t)
 	user := t.Name()
 	get(t, b, before.URL+"/login?user="+user)
@@ -133,7 +132,7 @@ func TestConcurrentRequestsCreateOneUserSession(t *testing.T) {
 			}
 		}
 
-		if list, err := sdk.Sessions().List(t.Context(), user); err != nil || len(list) != 1 {
+		if list, err := client.Collect(sdk.Sessions().List(t.Context(), user)); err != nil || len(list) != 1 {
 			t.Errorf("the user has %d sessions, %v; want 1", len(list), err)
 		}
 	}

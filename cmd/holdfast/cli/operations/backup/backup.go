@@ -11,9 +11,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	sdk "github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/storage/backup"
+	"github.com/holdfastdb/holdfast/storage/backup/save"
 )
 
 // New returns the command holdfast backup.
@@ -108,7 +108,7 @@ func (w *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
 
 	bar := c.Progress("backing up", 0)
 	begin := time.Now()
-	result, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
+	result, err := save.ToDir(ctx, dir, save.FromNode(cluster.Conn()), save.Options{
 		Ring: ring, AllowUnencrypted: w.plain, Rate: int64(w.rate),
 		Progress: func(shard, shards int, bytes int64) {
 			bar.SetMessage(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, cli.FormatSize(bytes), rateText(bytes, time.Since(begin))))

@@ -9,7 +9,6 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 )
@@ -57,7 +56,7 @@ func TestEncryptedBackupNeedsItsKeys(t *testing.T) {
 
 func TestBackupIsAudited(t *testing.T) {
 	shell.Must(t, "backup", "create", t.TempDir())
-	for r, err := range shell.Client().Audit().Records(t.Context(), &audit.Filter{}) {
+	for r, err := range shell.Client().Audit().List(t.Context(), nil) {
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -9,12 +9,11 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/queues"
-	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
 func TestSessionTokensRemainValidAfterRestore(t *testing.T) {
-	issued, err := shell.ClientFor(t).Sessions().Create(t.Context(), sessions.Login{UserID: "ann"})
+	issued, err := shell.ClientFor(t).Sessions().Create(t.Context(), "ann", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -28,7 +27,7 @@ func TestSessionTokensRemainValidAfterRestore(t *testing.T) {
 		t.Errorf("restore printed %q, want a row for sessions", out)
 	}
 
-	if v, err := target.ClientFor(t).Sessions().Validate(t.Context(), issued.Token); err != nil || !v.Valid {
+	if v, err := target.ClientFor(t).Sessions().Validate(t.Context(), issued.Token, nil); err != nil || !v.Valid {
 		t.Errorf("got %+v and error %v, want a valid session", v, err)
 	}
 
@@ -43,16 +42,16 @@ func TestResumeCancelsTasksThatWereDue(t *testing.T) {
 	source.Cluster, target.Cluster = holdfasttest.Start(t, 1), holdfasttest.Start(t, 1)
 	ctx := t.Context()
 	original := source.ClientFor(t).Queues()
-	for _, task := range []queues.NewTask{{Type: "leased"}, {Type: "ready"}, {Type: "tomorrow", Delay: 24 * time.Hour}} {
-		task.Queue = "mail"
-		if _, err := original.Enqueue(ctx, task); err != nil {
+	tomorrow := queues.EnqueueOptions{Delay: 24 * time.Hour}
+	for _, task := range []queues.NewTask{{Type: "leased"}, {Type: "ready"}, {Type: "tomorrow", Options: tomorrow}} {
+		if _, err := original.Enqueue(ctx, "mail", task.Type, nil, &task.Options); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if _, err := original.Enqueue(ctx, queues.NewTask{Queue: "files", Type: "scan"}); err != nil { // file processing steps are never cancelled
+	if _, err := original.Enqueue(ctx, "files", "scan", nil, nil); err != nil { // file processing steps are never cancelled
 		t.Fatal(err)
 	}
-	if _, err := original.Lease(ctx, queues.LeaseRequest{Queue: "mail", Max: 1}); err != nil {
+	if _, err := original.Lease(ctx, "mail", &queues.LeaseOptions{Max: 1}); err != nil {
 		t.Fatal(err)
 	}
 
@@ -71,7 +70,7 @@ func TestResumeCancelsTasksThatWereDue(t *testing.T) {
 	if err := json.Unmarshal([]byte(target.Must(t, "backup", "resume", "--drop-due-before", "now", "-o", "json")), &got); err != nil {
 		t.Fatal(err)
 	}
-	queue, err := target.ClientFor(t).Queues().Queue(ctx, "mail")
+	queue, err := target.ClientFor(t).Queues().GetQueue(ctx, "mail")
 	if err != nil || got.CancelledTasks != 2 || queue.Paused || queue.Depth.Scheduled != 1 {
 		t.Errorf("got %+v, the queue %v and error %v; want two cancelled tasks, and one scheduled task in a running queue", got, queue, err)
 	}

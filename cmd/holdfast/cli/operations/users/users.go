@@ -7,19 +7,25 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/users"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/admin/users"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 const typesHelp = "sessions, links, notifications, files, activity and suggest, separated by commas; or all"
 
 // restrictedNote marks a type in which the credential reaches only some containers.
 const restrictedNote = "only in the containers that your grants match"
+
+// maxCallTime is how much longer than other calls a node may work on these.
+const maxCallTime = time.Minute
 
 // New returns the command.
 func New(c *cli.CLI) *cobra.Command {
@@ -33,9 +39,9 @@ func New(c *cli.CLI) *cobra.Command {
 
 // withUsers returns a RunE function that connects and calls run with the user id. It sets no timeout, because an export or
 // a confirmation can take any time.
-func withUsers(c *cli.CLI, run func(ctx context.Context, api *users.Users, id string) error) func(*cobra.Command, []string) error {
+func withUsers(c *cli.CLI, run func(ctx context.Context, api pb.UsersClient, id string) error) func(*cobra.Command, []string) error {
 	return c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
-		return run(ctx, cl.Users(), args[0])
+		return run(ctx, pb.NewUsersClient(conn.Of(cl.Conn()).Retrying()), args[0])
 	})
 }
 
@@ -45,9 +51,9 @@ func newShow(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast user show ann\n  holdfast user show ann --types sessions,files -o json",
 	}
 
-	types := cmd.Flags().StringSlice("types", []string{users.All}, typesHelp)
-	cmd.RunE = withUsers(c, func(ctx context.Context, api *users.Users, id string) error {
-		summary, err := api.Get(ctx, id, *types...)
+	types := cmd.Flags().StringSlice("types", []string{string(users.All)}, typesHelp)
+	cmd.RunE = withUsers(c, func(ctx context.Context, api pb.UsersClient, id string) error {
+		summary, err := api.GetUser(ctx, &pb.GetUserRequest{UserId: id, Types: *types}, conn.MayTake(maxCallTime))
 		if err != nil {
 			return err
 		}
@@ -56,7 +62,7 @@ func newShow(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-func summaryTable(summary *users.Summary) *cli.Table {
+func summaryTable(summary *pb.UserSummary) *cli.Table {
 	t := &cli.Table{Header: []string{"type", "records", "details"}}
 	for _, typ := range summary.Types {
 		var details []string
@@ -84,10 +90,15 @@ func newExport(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast user export ann > ann.jsonl\n  holdfast user export ann --types notifications -o json",
 	}
 
-	types := cmd.Flags().StringSlice("types", []string{users.All}, typesHelp)
-	cmd.RunE = withUsers(c, func(ctx context.Context, api *users.Users, id string) error {
+	types := cmd.Flags().StringSlice("types", []string{string(users.All)}, typesHelp)
+	cmd.RunE = withUsers(c, func(ctx context.Context, api pb.UsersClient, id string) error {
+		records := conn.Pages("", func(token string) ([]*pb.UserRecord, string, error) {
+			page, err := api.ExportUser(ctx, &pb.ExportUserRequest{UserId: id, Types: *types, PageToken: token}, conn.MayTake(maxCallTime))
+			return page.GetRecords(), page.GetNextPageToken(), err
+		})
+
 		list := &listPrinter{CLI: c}
-		for record, err := range api.Export(ctx, id, *types...) {
+		for record, err := range records {
 			if err != nil {
 				return err
 			}
@@ -106,7 +117,7 @@ type listPrinter struct {
 	started bool
 }
 
-func (p *listPrinter) add(record *users.Record) error {
+func (p *listPrinter) add(record *pb.UserRecord) error {
 	encoded, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(record)
 	if err != nil {
 		return fmt.Errorf("encode the record: %w", err)
@@ -150,9 +161,9 @@ func newErase(c *cli.CLI) *cobra.Command {
 	yes := cmd.Flags().Bool("yes", false, "do not ask for confirmation")
 	_ = cmd.MarkFlagRequired("types") // the flag exists
 
-	cmd.RunE = withUsers(c, func(ctx context.Context, api *users.Users, id string) error {
+	cmd.RunE = withUsers(c, func(ctx context.Context, api pb.UsersClient, id string) error {
 		if !*yes {
-			summary, err := api.Get(ctx, id, *types...)
+			summary, err := api.GetUser(ctx, &pb.GetUserRequest{UserId: id, Types: *types}, conn.MayTake(maxCallTime))
 			if err != nil {
 				return err
 			}
@@ -161,7 +172,7 @@ func newErase(c *cli.CLI) *cobra.Command {
 			}
 		}
 
-		erasure, err := api.Erase(ctx, id, *types...)
+		erasure, err := api.EraseUser(ctx, &pb.EraseUserRequest{UserId: id, Types: *types}, conn.MayTake(maxCallTime))
 		if err != nil {
 			return err
 		}
@@ -180,7 +191,7 @@ func newErase(c *cli.CLI) *cobra.Command {
 }
 
 // confirm shows the summary on standard error, and returns an error unless the user agrees to the erasure.
-func confirm(c *cli.CLI, cmd *cobra.Command, id string, summary *users.Summary) error {
+func confirm(c *cli.CLI, cmd *cobra.Command, id string, summary *pb.UserSummary) error {
 	prompt := &cli.CLI{Stdout: c.Stderr}
 	if err := prompt.PrintTable(summaryTable(summary)); err != nil {
 		return err

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/holdfastdb/holdfast/client/admin/approvals"
+	approvalspb "github.com/holdfastdb/holdfast/api/pb/admin/approvals"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -52,7 +52,7 @@ func NewApproval(c *cli.CLI) *cobra.Command {
 }
 
 func approvalTable(response proto.Message) *cli.Table {
-	a := response.(*approvals.Approval)
+	a := response.(*approvalspb.Approval)
 	t := &cli.Table{}
 	t.Add("state", a.State)
 	t.Add("operation", path.Base(a.Method))

@@ -10,9 +10,10 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	auditpb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -41,12 +42,12 @@ func New(c *cli.CLI) *cobra.Command {
 }
 
 func newExport(c *cli.CLI) *cobra.Command {
-	req := &audit.Filter{PageSize: 1000}
+	req := &auditpb.ListRecordsRequest{PageSize: 1000}
 	cmd := &cobra.Command{
 		Use: "export", Short: "Write all matching records as JSON lines, newest first", Args: cobra.NoArgs,
 		Example: "  holdfast audit export > audit.jsonl\n  holdfast audit export --after-id 4711 --until 1m",
 		RunE: c.Connected(func(ctx context.Context, cl *client.Client, _ []string) error {
-			for r, err := range cl.Audit().Records(ctx, req) {
+			for r, err := range cl.Audit().List(ctx, req) {
 				if err != nil {
 					return err
 				}
@@ -80,11 +81,13 @@ func newRetention(c *cli.CLI) *cobra.Command {
 	cmd.Flags().Uint32Var(&days, "days", 0, "keep records for this many days, 7 to 3650")
 
 	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) (err error) {
-		var r *audit.Retention
+		api := auditpb.NewAuditClient(conn.Of(cl.Conn()).Retrying())
+
+		var r *auditpb.Retention
 		if cmd.Flags().Changed("days") {
-			r, err = cl.Audit().SetRetention(ctx, days)
+			r, err = api.SetRetention(ctx, &auditpb.SetRetentionRequest{Days: days})
 		} else {
-			r, err = cl.Audit().Retention(ctx)
+			r, err = api.GetRetention(ctx, &auditpb.GetRetentionRequest{})
 		}
 
 		if err != nil {

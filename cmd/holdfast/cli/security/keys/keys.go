@@ -14,6 +14,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -117,7 +118,7 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 
 			req.Name = args[0]
 			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				key, err := cl.Keys().Create(ctx, req)
+				key, err := keysClient(cl).CreateKey(ctx, req)
 				if err != nil {
 					return err
 				}
@@ -138,6 +139,11 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 	return cmd
 }
 
+// keysClient returns the generated client with the SDK's retries, for the commands whose flags fill in a request.
+func keysClient(cl *client.Client) pb.KeysClient {
+	return pb.NewKeysClient(conn.Of(cl.Conn()).Retrying())
+}
+
 func newRotate(c *cli.CLI) *cobra.Command {
 	req := new(pb.RotateKeyRequest)
 	cmd := &cobra.Command{
@@ -146,7 +152,7 @@ func newRotate(c *cli.CLI) *cobra.Command {
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
 			req.Name = args[0]
-			key, err := cl.Keys().Rotate(ctx, req)
+			key, err := keysClient(cl).RotateKey(ctx, req)
 			if err != nil {
 				return err
 			}
@@ -194,7 +200,7 @@ func newList(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List API keys and the names of certificates", Example: "  holdfast key list\n  holdfast key list -o json", Args: cobra.NoArgs,
 		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
-			list, err := cl.Keys().List(ctx)
+			list, err := client.Collect(cl.Keys().List(ctx, nil))
 			if err != nil {
 				return err
 			}

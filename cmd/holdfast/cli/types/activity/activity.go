@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	protocol "github.com/holdfastdb/holdfast/internal/protocol/activity"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
@@ -75,11 +76,20 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
+// project gives a command access to one project.
+type project struct {
+	*activity.Project
+	name string
+	// rpc is for the commands that print the messages of the API. It retries like the SDK.
+	rpc pb.ActivityClient
+}
+
 // inProject returns the RunE of a command whose first argument is a project. The RunE connects to the cluster, and calls run with the
-// project's client and the remaining arguments. It does not set a timeout.
-func inProject(c *cli.CLI, run func(ctx context.Context, api *activity.Activity, args []string) error) func(*cobra.Command, []string) error {
+// project and the remaining arguments. It does not set a timeout.
+func inProject(c *cli.CLI, run func(ctx context.Context, api *project, args []string) error) func(*cobra.Command, []string) error {
 	return c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
-		return run(ctx, cl.Activity(args[0]), args[1:])
+		rpc := pb.NewActivityClient(conn.Of(cl.Conn()).Retrying())
+		return run(ctx, &project{Project: cl.Activity().Project(args[0]), name: args[0], rpc: rpc}, args[1:])
 	})
 }
 
@@ -155,19 +165,14 @@ func newTail(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "tail PROJECT", Short: "Show events as they arrive, until Ctrl-C", Args: cobra.ExactArgs(1),
 		Example: "  holdfast activity tail shop\n  holdfast activity tail shop --all -o json",
-		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, _ []string) error {
+		RunE: inProject(c, func(ctx context.Context, api *project, _ []string) error {
 			cursor := activity.Now
 			if all {
 				cursor = ""
 			}
 
-			for batch, err := range api.Stream(ctx, cursor) {
-				if err == nil {
-					err = printEvents(c, batch.Events)
-				}
-				if err != nil && ctx.Err() == nil {
-					return err
-				}
+			if err := tail(ctx, c, api, cursor); ctx.Err() == nil {
+				return err
 			}
 			return nil
 		}),
@@ -175,6 +180,26 @@ func newTail(c *cli.CLI) *cobra.Command {
 
 	cmd.Flags().BoolVar(&all, "all", false, "start at the oldest available event")
 	return cmd
+}
+
+// tail prints the events after cursor until an error occurs.
+func tail(ctx context.Context, c *cli.CLI, api *project, cursor string) error {
+	const longPollTimeout = 20 * time.Second
+
+	// The first call does not long-poll, because a retry with the cursor "now" would skip the events that arrived in the meantime.
+	req := &pb.ActivityStreamRequest{Project: api.name, Cursor: cursor}
+	for {
+		batch, err := api.rpc.Stream(ctx, req, conn.MayTake(longPollTimeout))
+		if err != nil {
+			return err
+		}
+		if err := printEvents(c, batch.Events); err != nil {
+			return err
+		}
+
+		req.Cursor = batch.Cursor
+		req.WaitSeconds = longPollTimeout.Seconds()
+	}
 }
 
 // printEvents prints one line per event, even with -o json, so that other programs can consume the output as a stream.
@@ -208,8 +233,9 @@ func newPerson(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{Use: "person PROJECT ID", Short: "Show the events of a person", Args: cobra.ExactArgs(2), Example: "  holdfast activity person shop ann --from 7d"}
 	p := addTimeRangeFlags(cmd)
 	kind := cmd.Flags().String("kind", "", idKindHelp)
-	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
-		person, err := api.WithIDKind(*kind).Person(ctx, args[0], p.from.Time, p.to.Time)
+	cmd.RunE = inProject(c, func(ctx context.Context, api *project, args []string) error {
+		req := &pb.ActivityPersonRequest{Project: api.name, Id: args[0], Kind: *kind, From: p.from.in(time.UTC), To: p.to.in(time.UTC)}
+		person, err := readPerson(ctx, api, req)
 		if err != nil {
 			return err
 		}
@@ -227,29 +253,41 @@ func newPerson(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
+// readPerson returns a person with the events of all pages.
+func readPerson(ctx context.Context, api *project, req *pb.ActivityPersonRequest) (*pb.ActivityPerson, error) {
+	var events []*pb.ActivityEvent
+	for {
+		page, err := api.rpc.GetPerson(ctx, req, conn.MayTake(pb.MaxQueryTime))
+		if err != nil {
+			return nil, err
+		}
+
+		events = append(events, page.Events...)
+		if page.NextPageToken == "" {
+			page.Events = events
+			return page, nil
+		}
+		req.PageToken = page.NextPageToken
+	}
+}
+
 func newForget(c *cli.CLI) *cobra.Command {
 	var anonymize, wait bool
 	var kind string
 	cmd := &cobra.Command{
 		Use: "forget PROJECT ID", Aliases: []string{"erase"}, Short: "Erase or anonymize a person's past events (GDPR user erasure)", Args: cobra.ExactArgs(2),
 		Example: "  holdfast activity forget shop ann --wait",
-		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
-			api = api.WithIDKind(kind)
-			forget := api.Erase
-			if anonymize {
-				forget = api.Anonymize
-			}
-
-			if err := forget(ctx, args[0]); err != nil {
+		RunE: inProject(c, func(ctx context.Context, api *project, args []string) error {
+			if err := api.Erase(ctx, args[0], &activity.EraseOptions{IDKind: activity.IDKind(kind), Anonymize: anonymize}); err != nil {
 				return err
 			}
 
-			pending, err := api.Pending(ctx)
+			pending, err := api.CountPendingErasures(ctx)
 			progress := c.Progress("rewriting files", 0)
 			for err == nil && wait && pending > 0 {
 				progress.SetMessage(fmt.Sprint(pending, " deletions are left"))
 				if err = sleep.For(ctx, time.Second); err == nil {
-					pending, err = api.Pending(ctx)
+					pending, err = api.CountPendingErasures(ctx)
 				}
 			}
 

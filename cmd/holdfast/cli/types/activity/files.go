@@ -40,7 +40,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 		Long: "The file has an event in Segment's JSON on each line, or is an access log in the Combined Log Format. It may be gzipped.\n" +
 			"With - as FILE, it is read from standard input. Events keep their times. The exit code is 1 if any line was rejected.",
 		Example: "  holdfast activity import shop events.jsonl.gz\n  holdfast activity import site access.log --format access-log",
-		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
+		RunE: inProject(c, func(ctx context.Context, api *project, args []string) error {
 			file := os.Stdin
 			size := int64(0)
 
@@ -74,7 +74,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 // importer sends the lines of a file in batches.
 type importer struct {
 	c      *cli.CLI
-	api    *activity.Activity
+	api    *project
 	format string
 
 	lines            []string
@@ -120,18 +120,18 @@ func (i *importer) run(ctx context.Context, file io.Reader) error {
 
 func (i *importer) send(ctx context.Context) error {
 	const maxReportedErrors = 20
-	resp, err := i.api.Import(ctx, i.format, i.lines, i.linesSent)
+	resp, err := i.api.Import(ctx, activity.Format(i.format), i.lines, &activity.ImportOptions{LinesBefore: uint64(i.linesSent)})
 	if err != nil {
 		return err
 	}
 
 	for _, line := range resp.Rejected {
 		if i.rejected++; i.rejected <= maxReportedErrors {
-			i.c.Warnf("line %d is rejected: %s", i.linesSent+int(line.Index)+1, line.Reason)
+			i.c.Warnf("line %d is rejected: %s", i.linesSent+line.Index+1, line.Reason)
 		}
 	}
 
-	i.stored += int(resp.Stored)
+	i.stored += resp.Stored
 	i.lines, i.batchBytes, i.linesSent = nil, 0, i.linesSent+len(i.lines)
 	return nil
 }
@@ -155,36 +155,36 @@ func newExport(c *cli.CLI) *cobra.Command {
 	p := addTimeRangeFlags(cmd)
 	cmd.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "base URLs for downloads, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
 
-	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
+	cmd.RunE = inProject(c, func(ctx context.Context, api *project, args []string) error {
 		if err := os.MkdirAll(args[0], 0o700); err != nil {
 			return cli.UsageErrorf("%w", err)
 		}
 
-		files, err := api.Export(ctx, p.from.Time, p.to.Time)
+		export, err := api.Export(ctx, &activity.ExportOptions{From: p.from.Time, To: p.to.Time})
 		if err != nil {
 			return err
 		}
 
 		var events, size int64
-		for _, f := range files {
+		for _, f := range export.Files {
 			events += int64(f.Events)
 			size += int64(f.Bytes)
 		}
 
-		if err := download(ctx, api, files, args[0], c.Progress("downloading", size)); err != nil {
+		if err := download(ctx, api, export.Files, args[0], c.Progress("downloading", size)); err != nil {
 			return fmt.Errorf("%w; run the same command again to continue", err)
 		}
 
 		t := &cli.Table{Header: []string{"files", "events", "size"}}
-		t.Add(fmt.Sprint(len(files)), fmt.Sprint(events), cli.FormatBytes(float64(size)))
-		return c.Print(&pb.ActivityExport{Files: files}, t)
+		t.Add(fmt.Sprint(len(export.Files)), fmt.Sprint(events), cli.FormatBytes(float64(size)))
+		return c.Print(export, t)
 	})
 
 	return cmd
 }
 
 // download makes dir match the export: it downloads the given files, and deletes files of earlier exports that are not among them.
-func download(ctx context.Context, api *activity.Activity, files []*activity.File, dir string, progress *cli.Progress) error {
+func download(ctx context.Context, api *project, files []*pb.ActivityFile, dir string, progress *cli.Progress) error {
 	defer progress.Done()
 	for _, f := range files {
 		path := filepath.Join(dir, filepath.Base(f.Name))
@@ -203,7 +203,7 @@ func download(ctx context.Context, api *activity.Activity, files []*activity.Fil
 
 	entries, err := os.ReadDir(dir)
 	for _, entry := range entries {
-		isListed := slices.ContainsFunc(files, func(f *activity.File) bool { return f.Name == entry.Name() })
+		isListed := slices.ContainsFunc(files, func(f *pb.ActivityFile) bool { return f.Name == entry.Name() })
 		if exportedName.MatchString(entry.Name()) && !isListed {
 			err = errors.Join(err, os.Remove(filepath.Join(dir, entry.Name())))
 		}
@@ -215,8 +215,8 @@ func download(ctx context.Context, api *activity.Activity, files []*activity.Fil
 var exportedName = regexp.MustCompile(`^(events-[\dT-]{13}-[\da-f]{32}|identities-\d+)\.parquet$`)
 
 // downloadFile downloads f to a temporary file and renames it to path, so that a failure leaves no partial file.
-func downloadFile(ctx context.Context, api *activity.Activity, f *activity.File, path string, progress *cli.Progress) error {
-	content, err := api.Open(ctx, f)
+func downloadFile(ctx context.Context, api *project, f *pb.ActivityFile, path string, progress *cli.Progress) error {
+	content, err := api.OpenFile(ctx, f)
 	if err != nil {
 		return err
 	}

@@ -12,8 +12,8 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
-	"github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	protocol "github.com/holdfastdb/holdfast/internal/protocol/activity"
 )
 
@@ -27,7 +27,7 @@ func queryCommand(c *cli.CLI, cmd *cobra.Command, req *pb.ActivityQuestion, pars
 	where := cmd.Flags().StringArray("where", nil, "FIELD=VALUE, or !=, >, < or ^= for a prefix, on a column or properties.NAME; repeatable")
 	cmd.Flags().BoolVar(&req.IncludeBots, "include-bots", false, "also count the events of bots")
 
-	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) (err error) {
+	cmd.RunE = inProject(c, func(ctx context.Context, api *project, args []string) (err error) {
 		if req.Filters, err = protocol.ParseFilters(*where); err == nil && parseArgs != nil {
 			err = parseArgs(args)
 		}
@@ -36,7 +36,8 @@ func queryCommand(c *cli.CLI, cmd *cobra.Command, req *pb.ActivityQuestion, pars
 		}
 
 		req.From, req.To = p.from.in(zoneOf(req)), p.to.in(zoneOf(req))
-		resp, err := api.Query(ctx, req)
+		req.Project = api.name
+		resp, err := api.rpc.Query(ctx, req, conn.MayTake(pb.MaxQueryTime))
 		if err != nil {
 			return err
 		}

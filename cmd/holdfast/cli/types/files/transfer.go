@@ -15,9 +15,11 @@ import (
 
 	"github.com/spf13/cobra"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 func newPut(c *cli.CLI) *cobra.Command {
@@ -68,7 +70,7 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 
 	bar := c.Progress("uploading", stat.Size())
 	o.Progress = func(sent int64) { bar.Set(sent, stat.Size()) }
-	f, err := cl.Files().Upload(ctx, space, content, stat.Size(), o)
+	f, err := upload(ctx, cl, space, content, stat.Size(), &o)
 	bar.Done()
 
 	if canResume := ctx.Err() != nil || errors.Is(err, client.ErrUnavailable); canResume && err != nil {
@@ -80,6 +82,15 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 		return err
 	}
 	return c.Print(f, infoTable(f))
+}
+
+// upload stores a file, and returns its description as the message that the other commands print.
+func upload(ctx context.Context, cl *client.Client, space string, content io.ReaderAt, size int64, o *files.UploadOptions) (*pb.FileInfo, error) {
+	f, err := cl.Files().Space(space).Upload(ctx, content, size, o)
+	if err != nil {
+		return nil, err
+	}
+	return pb.NewFilesClient(conn.Of(cl.Conn()).Retrying()).GetFile(ctx, &pb.FileRequest{FileId: f.ID})
 }
 
 // cachedUploadKey returns the idempotency key for an upload, and caches it on disk until forgetKey is called, so that rerunning the
@@ -142,18 +153,12 @@ func get(ctx context.Context, c *cli.CLI, cl *client.Client, id, path, derived s
 		return cli.UsageErrorf("a file could garble the terminal: give a PATH, or redirect the output")
 	}
 
-	var options []files.OpenOption
 	size := f.Size
 	if derived != "" {
-		options = append(options, files.Derived(derived))
 		size = 0 // unknown
 	}
 
-	if unscanned {
-		options = append(options, files.Unscanned{})
-	}
-
-	content, err := cl.Files().Open(ctx, id, options...)
+	content, err := cl.Files().Open(ctx, id, &files.OpenOptions{Derived: derived, Unscanned: unscanned})
 	if err != nil {
 		return err
 	}

@@ -46,7 +46,7 @@ func (s *scope) experiment() *cobra.Command {
 	req := &pb.ResultsRequest{}
 	results := s.command("results KEY", "Compare each variant with the control", example+"results new-checkout --confidence 0.99", func(ctx context.Context, c invocation) error {
 		req.Key = c.args[0]
-		resp, err := c.flags.Results(ctx, req)
+		resp, err := pb.NewExperimentsClient(c.retrying).GetResults(ctx, scoped(s, req))
 		if err != nil {
 			return err
 		}

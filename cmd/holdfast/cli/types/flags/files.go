@@ -75,9 +75,9 @@ func (s *scope) applyFile(ctx context.Context, c invocation, req *pb.ApplyReques
 
 	var resp *pb.WriteResponse
 	if len(req.Document) <= maxDocumentBytes {
-		resp, err = c.flags.Apply(ctx, req)
+		resp, err = c.flags.Apply(ctx, scoped(s, req))
 	} else {
-		resp, err = s.applyInParts(ctx, c.flags, req)
+		resp, err = s.applyInParts(ctx, c.flags, scoped(s, req))
 	}
 
 	if err != nil {
@@ -91,7 +91,7 @@ func (s *scope) export() *cobra.Command {
 	return bindOptions(s.command("export [FILE]", "Write the flags and segments to a file or standard output, as JSON or YAML",
 		"  holdfast flag export flags.yaml --project shop\n  holdfast flag export --project shop --flagd",
 		func(ctx context.Context, c invocation) error {
-			resp, err := c.flags.Export(ctx, req)
+			resp, err := c.flags.Export(ctx, scoped(s, req))
 			if err != nil {
 				return err
 			}

@@ -10,12 +10,15 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // scope is the state that the commands share: the CLI, and the flag set selected by --project and --env.
@@ -50,9 +53,22 @@ func New(c *cli.CLI) *cobra.Command {
 
 // invocation holds the arguments and connections of one run of a command.
 type invocation struct {
-	args  []string
-	flags *flags.Flags
-	api   pb.FlagsClient // the generated client, for reads that need the raw response, such as a single page
+	args     []string
+	retrying grpc.ClientConnInterface // retries calls as the SDK does, with an idempotency key for writes
+	flags    pb.FlagsClient           // uses retrying
+	api      pb.FlagsClient           // does not retry; for reads only
+}
+
+// scoped fills in the project of a request and, if it has that field, the environment. It returns req.
+func scoped[Req proto.Message](s *scope, req Req) Req {
+	m := req.ProtoReflect()
+	fields := m.Descriptor().Fields()
+
+	m.Set(fields.ByName("project"), protoreflect.ValueOfString(s.project))
+	if env := fields.ByName("env"); env != nil {
+		m.Set(env, protoreflect.ValueOfString(s.env))
+	}
+	return req
 }
 
 // command returns a command that connects to the cluster and calls run. The number of arguments is derived from use, the usage line,
@@ -74,7 +90,10 @@ func (s *scope) command(use, short, example string, run func(context.Context, in
 			if hasFile {
 				ctx = cmd.Context()
 			}
-			return run(flags.WithActor(ctx, actor()), invocation{args, cl.Flags(s.project, flags.Env(s.env)), pb.NewFlagsClient(cl.Conn())})
+
+			retrying := conn.Of(cl.Conn()).Retrying()
+			c := invocation{args: args, retrying: retrying, flags: pb.NewFlagsClient(retrying), api: pb.NewFlagsClient(cl.Conn())}
+			return run(flags.WithActor(ctx, actor()), c)
 		})
 	}
 	return cmd

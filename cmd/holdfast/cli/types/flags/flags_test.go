@@ -43,7 +43,7 @@ func TestFlagLifecycleCommands(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
-	sdk := shell.ClientFor(t).Flags(p.name)
+	sdk := shell.ClientFor(t).Flags().Set(p.name, nil)
 	for i, step := range []struct {
 		line, prints string
 		on           bool

@@ -41,7 +41,7 @@ func (s *scope) readFlagd(ctx context.Context, c invocation, o flagdfile.Options
 	path := c.args[0]
 	text, err := readFileWith(path, yamljson.StreamToJSON)
 	if err == nil && o.SkipInvalid {
-		o.Existing, err = fetchSet(ctx, c.flags)
+		o.Existing, err = s.fetchSet(ctx, c.flags)
 	}
 	if err != nil {
 		return "", err

@@ -9,7 +9,6 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
-	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -19,10 +18,10 @@ type kind struct {
 	path, key, definition      string   // command path, sample key and sample definition for the examples in the help
 	listOptions, deleteOptions cli.Help // extra options of the list and delete commands, respectively
 
-	put     func(*flags.Flags, context.Context, *pb.PutRequest) (*pb.Item, error)
-	get     func(*flags.Flags, context.Context, string) (*pb.Item, error)
-	delete  func(*flags.Flags, context.Context, *pb.DeleteRequest) (*pb.WriteResponse, error)
-	revert  func(*flags.Flags, context.Context, *pb.RevertRequest) (*pb.Item, error)
+	put     func(pb.FlagsClient, context.Context, *pb.PutRequest, ...grpc.CallOption) (*pb.Item, error)
+	get     func(pb.FlagsClient, context.Context, *pb.GetRequest, ...grpc.CallOption) (*pb.Item, error)
+	delete  func(pb.FlagsClient, context.Context, *pb.DeleteRequest, ...grpc.CallOption) (*pb.WriteResponse, error)
+	revert  func(pb.FlagsClient, context.Context, *pb.RevertRequest, ...grpc.CallOption) (*pb.Item, error)
 	list    func(pb.FlagsClient, context.Context, *pb.ListRequest, ...grpc.CallOption) (*pb.ListResponse, error)
 	history func(pb.FlagsClient, context.Context, *pb.HistoryRequest, ...grpc.CallOption) (*pb.HistoryResponse, error)
 }
@@ -32,7 +31,7 @@ func flagKind() kind {
 		name: "flag", path: "flag", key: "banner", definition: `{"state":"ENABLED","variants":{"red":"#f00","off":""},"defaultVariant":"red"}`,
 		listOptions:   cli.Help{"text": "only flags with this text in their key or description", "owner": "only flags of this owner", "state": "enabled, disabled or killed"},
 		deleteOptions: liftHelp,
-		put:           (*flags.Flags).Put, get: (*flags.Flags).Get, delete: (*flags.Flags).Delete, revert: (*flags.Flags).Revert,
+		put:           pb.FlagsClient.Put, get: pb.FlagsClient.Get, delete: pb.FlagsClient.Delete, revert: pb.FlagsClient.Revert,
 		list: pb.FlagsClient.List, history: pb.FlagsClient.History,
 	}
 }
@@ -41,7 +40,7 @@ func segmentKind() kind {
 	return kind{
 		name: "segment", path: "flag segment", key: "testers", definition: `{"keys":["ann","bob"]}`,
 		listOptions: cli.Help{"text": "only segments with this text in their key"},
-		put:         (*flags.Flags).PutSegment, get: (*flags.Flags).GetSegment, delete: (*flags.Flags).DeleteSegment, revert: (*flags.Flags).RevertSegment,
+		put:         pb.FlagsClient.PutSegment, get: pb.FlagsClient.GetSegment, delete: pb.FlagsClient.DeleteSegment, revert: pb.FlagsClient.RevertSegment,
 		list: pb.FlagsClient.ListSegments, history: pb.FlagsClient.SegmentHistory,
 	}
 }
@@ -65,21 +64,21 @@ func (s *scope) put(k kind) *cobra.Command {
 			req.Key = c.args[0]
 			req.Definition = c.args[1]
 			if strings.HasPrefix(strings.TrimSpace(req.Definition), "{") {
-				return s.printItem(k.put(c.flags, ctx, req))
+				return s.printItem(k.put(c.flags, ctx, scoped(s, req)))
 			}
 
 			if req.Definition, err = readFile(c.args[1]); err != nil {
 				return err
 			}
 
-			item, err := k.put(c.flags, ctx, req)
+			item, err := k.put(c.flags, ctx, scoped(s, req))
 			return s.printItem(item, withFilePosition(c.args[1], err))
 		}), req, writeHelp)
 }
 
 func (s *scope) get(k kind) *cobra.Command {
 	return s.command("get KEY", "Show a "+k.name+" and its definition", k.examples("get KEY"), func(ctx context.Context, c invocation) error {
-		item, err := k.get(c.flags, ctx, c.args[0])
+		item, err := k.get(c.flags, ctx, scoped(s, &pb.GetRequest{Key: c.args[0]}))
 		if err := s.printItem(item, err); err != nil || s.Format != "table" {
 			return err
 		}
@@ -109,7 +108,7 @@ func (s *scope) delete(k kind) *cobra.Command {
 	req := &pb.DeleteRequest{}
 	return bindOptions(s.command("delete KEY", "Delete a "+k.name+"; revert brings it back", k.examples("delete KEY"), func(ctx context.Context, c invocation) error {
 		req.Key = c.args[0]
-		resp, err := k.delete(c.flags, ctx, req)
+		resp, err := k.delete(c.flags, ctx, scoped(s, req))
 		if err != nil {
 			return err
 		}
@@ -127,7 +126,7 @@ func (s *scope) deleteSet() (cmd *cobra.Command) {
 				return cli.UsageErrorf("name the set with both --project and --env")
 			}
 
-			resp, err := c.flags.DeleteSet(ctx, req)
+			resp, err := c.flags.DeleteSet(ctx, scoped(s, req))
 			if err != nil {
 				return err
 			}
@@ -166,7 +165,7 @@ func (s *scope) revert(k kind) *cobra.Command {
 	return bindOptions(s.command("revert KEY", "Write an earlier definition of a "+k.name+" again", k.examples("revert KEY", "revert KEY --to-revision 3"),
 		func(ctx context.Context, c invocation) error {
 			req.Key = c.args[0]
-			return s.printItem(k.revert(c.flags, ctx, req))
+			return s.printItem(k.revert(c.flags, ctx, scoped(s, req)))
 		}), req, writeHelp, cli.Help{"to_revision": "revision to go back to (default: the previous definition)"})
 }
 
@@ -175,7 +174,7 @@ func (s *scope) promote() *cobra.Command {
 	cmd := bindOptions(s.command("promote KEY", "Copy a flag to another environment", "  holdfast flag promote banner --env staging --to-env production --dry-run",
 		func(ctx context.Context, c invocation) error {
 			req.Key = c.args[0]
-			resp, err := c.flags.Promote(ctx, req)
+			resp, err := c.flags.Promote(ctx, scoped(s, req))
 			if err != nil {
 				return err
 			}
@@ -238,7 +237,7 @@ func (s *scope) explainAll() *cobra.Command {
 
 func (s *scope) copies() *cobra.Command {
 	return s.command("copies", "Show which revision each node has, and has sent to SDKs", "  holdfast flag copies --project shop", func(ctx context.Context, c invocation) error {
-		resp, err := c.flags.Copies(ctx)
+		resp, err := c.flags.ListCopies(ctx, scoped(s, &pb.ListCopiesRequest{}))
 		if err != nil {
 			return err
 		}
@@ -282,7 +281,7 @@ func (s *scope) split() *cobra.Command {
 		"  holdfast flag split flagd-0.15 --project shop",
 		func(ctx context.Context, c invocation) error {
 			req.Split = c.args[0]
-			resp, err := c.flags.SetSplit(ctx, req)
+			resp, err := c.flags.SetSplit(ctx, scoped(s, req))
 			if err != nil || len(resp.Sets) > 0 {
 				return s.printSets(resp, err)
 			}

@@ -9,7 +9,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
@@ -34,8 +33,8 @@ type plan struct {
 
 // applyInParts applies a document that is too large for one request. It validates the whole document locally and then writes
 // it in several requests, so unlike Apply it is not atomic.
-func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyRequest) (*pb.WriteResponse, error) {
-	base, err := fetchSet(ctx, f)
+func (s *scope) applyInParts(ctx context.Context, f pb.FlagsClient, req *pb.ApplyRequest) (*pb.WriteResponse, error) {
+	base, err := s.fetchSet(ctx, f)
 	if err != nil {
 		return nil, err
 	}
@@ -77,8 +76,8 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyR
 }
 
 // fetchSet downloads the current flag set. A set that does not exist is returned as an empty set.
-func fetchSet(ctx context.Context, f *flags.Flags) (*eval.Set, error) {
-	resp, err := f.Export(ctx, nil)
+func (s *scope) fetchSet(ctx context.Context, f pb.FlagsClient) (*eval.Set, error) {
+	resp, err := f.Export(ctx, scoped(s, &pb.ExportRequest{}))
 	if errors.Is(err, client.ErrNotFound) {
 		return setOf(0, nil), nil
 	}
@@ -190,7 +189,7 @@ func (p *plan) changes() *pb.WriteResponse {
 
 // partWriter executes a plan as a series of requests, and combines their responses.
 type partWriter struct {
-	flags    *flags.Flags
+	flags    pb.FlagsClient
 	req      *pb.ApplyRequest
 	combined *pb.WriteResponse // the combined response so far
 }
@@ -218,7 +217,7 @@ func (w *partWriter) write(ctx context.Context, p *plan, onProgress func(int64))
 			remove = w.flags.DeleteSegment
 		}
 
-		resp, err := remove(ctx, &pb.DeleteRequest{Key: item.Key, Reason: w.req.Reason})
+		resp, err := remove(ctx, &pb.DeleteRequest{Project: w.req.Project, Env: w.req.Env, Key: item.Key, Reason: w.req.Reason})
 		if err != nil {
 			return err
 		}
@@ -232,7 +231,10 @@ func (w *partWriter) write(ctx context.Context, p *plan, onProgress func(int64))
 
 // put writes one part. If the user gave an expected revision, each part expects the revision that the previous part created.
 func (w *partWriter) put(ctx context.Context, items ...*eval.Item) error {
-	req := &pb.ApplyRequest{Document: string(setOf(0, items).Document()), Reason: w.req.Reason, DryRun: w.req.DryRun}
+	req := &pb.ApplyRequest{
+		Project: w.req.Project, Env: w.req.Env,
+		Document: string(setOf(0, items).Document()), Reason: w.req.Reason, DryRun: w.req.DryRun,
+	}
 	if w.req.Revision != nil {
 		req.Revision = &w.combined.Revision
 	}

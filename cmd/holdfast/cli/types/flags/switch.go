@@ -8,10 +8,10 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -56,13 +56,13 @@ func (s *scope) putDefinition(ctx context.Context, c invocation, req *pb.PutRequ
 
 	req.Key = c.args[0]
 	req.Definition = string(text)
-	return s.printItem(c.flags.Put(ctx, req))
+	return s.printItem(c.flags.Put(ctx, scoped(s, req)))
 }
 
 func (s *scope) switchCommands() []*cobra.Command {
 	return []*cobra.Command{
-		s.switchCommand("on", "Make a boolean flag without targeting serve true", (*flags.Flags).On),
-		s.switchCommand("off", "Make a boolean flag without targeting serve false", (*flags.Flags).Off),
+		s.switchCommand("on", "Make a boolean flag without targeting serve true", pb.FlagsClient.On),
+		s.switchCommand("off", "Make a boolean flag without targeting serve false", pb.FlagsClient.Off),
 		s.stateCommand("enable", "Undo disable", "ENABLED"),
 		s.stateCommand("disable", "Make clients use the default in their code", "DISABLED"),
 	}
@@ -73,7 +73,7 @@ func (s *scope) switchCommands() []*cobra.Command {
 func (s *scope) stateCommand(name, short, state string) *cobra.Command {
 	req := &pb.PutRequest{}
 	return bindOptions(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c invocation) error {
-		item, err := c.flags.Get(ctx, c.args[0])
+		item, err := c.flags.Get(ctx, scoped(s, &pb.GetRequest{Key: c.args[0]}))
 		if err != nil {
 			return err
 		}
@@ -93,12 +93,15 @@ func (s *scope) stateCommand(name, short, state string) *cobra.Command {
 	}), req, writeHelp)
 }
 
-// switchCommand returns the command "on" or "off", which calls the SDK method do.
-func (s *scope) switchCommand(name, short string, do func(*flags.Flags, context.Context, *pb.SwitchRequest) (*pb.Item, error)) *cobra.Command {
+// switchMethod is the method On or Off of the generated client.
+type switchMethod func(pb.FlagsClient, context.Context, *pb.SwitchRequest, ...grpc.CallOption) (*pb.Item, error)
+
+// switchCommand returns the command "on" or "off", which calls do.
+func (s *scope) switchCommand(name, short string, do switchMethod) *cobra.Command {
 	req := &pb.SwitchRequest{}
 	return bindOptions(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c invocation) error {
 		req.Key = c.args[0]
-		return s.printItem(do(c.flags, ctx, req))
+		return s.printItem(do(c.flags, ctx, scoped(s, req)))
 	}), req, writeHelp)
 }
 
@@ -108,6 +111,6 @@ func (s *scope) kill() *cobra.Command {
 		"  holdfast flag kill new-checkout --reason outage\n  holdfast flag kill new-checkout --lift",
 		func(ctx context.Context, c invocation) error {
 			req.Key = c.args[0]
-			return s.printItem(c.flags.Kill(ctx, req))
+			return s.printItem(c.flags.Kill(ctx, scoped(s, req)))
 		}), req, writeHelp, cli.Help{"variant": "variant to serve (default: the off variant)", "lift": "end the kill"})
 }

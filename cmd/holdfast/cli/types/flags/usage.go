@@ -10,12 +10,14 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 func (s *scope) usage() *cobra.Command {
 	req := &pb.UsageRequest{}
 	return bindOptions(s.command("usage KEY", "Show how often each variant of a flag was served", "  holdfast flag usage new-checkout --days 7", func(ctx context.Context, c invocation) error {
-		resp, err := c.flags.Usage(ctx, c.args[0], req.Days)
+		req.Key = c.args[0]
+		resp, err := pb.NewFlagUsageClient(c.retrying).GetUsage(ctx, scoped(s, req))
 		if err != nil {
 			return err
 		}
@@ -33,9 +35,14 @@ func (s *scope) usage() *cobra.Command {
 func (s *scope) stale() *cobra.Command {
 	req := &pb.ListStaleRequest{}
 	cmd := s.command("stale", "List flags that can be deleted: unused, or always the same variant", "  holdfast flag stale --days 60", func(ctx context.Context, c invocation) error {
+		stale := conn.Pages("", func(token string) ([]*pb.StaleFlag, string, error) {
+			page, err := pb.NewFlagUsageClient(c.retrying).ListStale(ctx, scoped(s, &pb.ListStaleRequest{Days: req.Days, PageToken: token}))
+			return page.GetFlags(), page.GetNextPageToken(), err
+		})
+
 		resp := &pb.ListStaleResponse{}
 		t := &cli.Table{Header: []string{"key", "reason", "variant", "last reported", "owners"}}
-		for f, err := range c.flags.Stale(ctx, req.Days) {
+		for f, err := range stale {
 			if err != nil {
 				return err
 			}

@@ -7,14 +7,14 @@ import (
 
 	"github.com/spf13/cobra"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links/linkfile"
 )
 
 func newExport(c *cli.CLI) *cobra.Command {
-	req := &links.SearchRequest{PageSize: 1000}
+	req := &pb.SearchRequest{PageSize: 1000}
 	var format string
 	cmd := &cobra.Command{
 		Use: "export [FILE]", Short: "Write links as CSV or JSON, with all settings and the hashes of passwords",
@@ -40,8 +40,8 @@ func newExport(c *cli.CLI) *cobra.Command {
 
 				n := 0
 				progress := c.Progress("exporting", 0)
-				counted := func(yield func(*links.CreateRequest, error) bool) {
-					all(func(l *links.CreateRequest, err error) bool {
+				counted := func(yield func(*pb.CreateRequest, error) bool) {
+					all(func(l *pb.CreateRequest, err error) bool {
 						n++
 						progress.Add(1)
 						return yield(l, err)

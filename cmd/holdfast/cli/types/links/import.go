@@ -14,12 +14,13 @@ import (
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/protobuf/proto"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links/linkfile"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
@@ -94,11 +95,11 @@ func readFile(name string, r io.Reader) ([]byte, error) {
 
 // importer sends links in batches. Its exported fields form the report that is printed at the end.
 type importer struct {
-	links        *links.Links
-	domain       *string                            // --domain, or nil to keep the domains in the file
-	user         string                             // --user
-	pathPrefixes map[string]string                  // the path prefix of each domain's base URL, keyed by domain
-	planned      map[[2]string]*links.CreateRequest // in a dry run, the links that would be created, keyed by domain and code
+	links        *links.Service
+	domain       *string                         // --domain, or nil to keep the domains in the file
+	user         string                          // --user
+	pathPrefixes map[string]string               // the path prefix of each domain's base URL, keyed by domain
+	planned      map[[2]string]*pb.CreateRequest // in a dry run, the links that would be created, keyed by domain and code
 
 	DryRun         bool       `json:"dry_run"`
 	RandomCodes    int        `json:"random_codes"` // number of imported links that have no short code in the file
@@ -126,9 +127,9 @@ type item struct {
 func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress) error {
 	defer progress.Done()
 	im.pathPrefixes = make(map[string]string)
-	im.planned = make(map[[2]string]*links.CreateRequest)
+	im.planned = make(map[[2]string]*pb.CreateRequest)
 
-	for d, err := range im.links.Domains().List(ctx) {
+	for d, err := range im.links.ListDomains(ctx) {
 		if err != nil && !errors.Is(err, client.ErrPermission) {
 			return err
 		}
@@ -171,14 +172,14 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 
 // prepare applies --domain and --user to a link. It returns an error if the link is too large, or if importing it twice would create a
 // duplicate.
-func (im *importer) prepare(l *links.CreateRequest) error {
+func (im *importer) prepare(l *pb.CreateRequest) error {
 	if im.domain != nil {
 		l.Domain = *im.domain
 	}
 
 	l.UserId = cmp.Or(l.UserId, im.user)
 	l.Reuse = l.Alias == ""
-	l.Imported = cmp.Or(l.Imported, new(links.Imported))
+	l.Imported = cmp.Or(l.Imported, new(pb.Imported))
 
 	isInactive := (l.Active != nil && !*l.Active) || l.Imported.TakedownReason != ""
 	switch {
@@ -191,7 +192,7 @@ func (im *importer) prepare(l *links.CreateRequest) error {
 }
 
 // hasPassword reports whether a link has a password or a password hash.
-func hasPassword(l *links.CreateRequest) bool {
+func hasPassword(l *pb.CreateRequest) bool {
 	return l.Password != "" || l.Imported.PasswordHash != ""
 }
 
@@ -239,7 +240,7 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 	return nil
 }
 
-func domainAndCode(l *links.CreateRequest) [2]string { return [2]string{l.Domain, l.Alias} }
+func domainAndCode(l *pb.CreateRequest) [2]string { return [2]string{l.Domain, l.Alias} }
 
 // detectDuplicates marks the links whose short code already appears on an earlier line of the file. It is needed only in a dry run,
 // which creates nothing, so the server cannot detect these conflicts.
@@ -270,18 +271,13 @@ var errTaken = errors.New("the code is taken by a link with another target, owne
 
 // create sends the links of a batch, and retries until each is created or has a permanent error.
 func (im *importer) create(ctx context.Context, batch []*item) error {
-	send := im.links.CreateBatch
-	if im.DryRun {
-		send = im.links.CheckBatch
-	}
-
 	for stalls := 0; ; {
 		var pending []*item
-		req := new(links.CreateBatchRequest)
+		var reqs []*pb.CreateRequest
 		for _, it := range batch {
 			if it.Err == nil && it.Link != nil && !it.created {
 				pending = append(pending, it)
-				req.Links = append(req.Links, it.Link)
+				reqs = append(reqs, it.Link)
 			}
 		}
 
@@ -292,7 +288,7 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 			return err
 		}
 
-		resp, err := send(ctx, req)
+		resp, err := im.links.Import(ctx, reqs, &links.BatchOptions{DryRun: im.DryRun})
 		if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) {
 			return err
 		}
@@ -321,14 +317,14 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 // compareWithExisting handles an item whose code is taken. If the existing link has the same target, owner and password
 // protection, the item is treated as already imported, with a warning if other settings differ.
 func (im *importer) compareWithExisting(ctx context.Context, it *item) error {
-	old, err := im.links.Resolve(ctx, &links.ResolveRequest{ShortCode: it.Link.Alias, Domain: it.Link.Domain})
+	old, err := im.links.Get(ctx, it.Link.Alias, &links.GetOptions{Domain: it.Link.Domain})
 	if errors.Is(err, client.ErrNotFound) {
 		return nil
 	} else if err != nil {
 		return err
 	}
 
-	if !sameTarget(old.LongUrl, it.Link.LongUrl) || old.UserId != it.Link.UserId || old.HasPassword != hasPassword(it.Link) {
+	if !sameTarget(old.LongURL, it.Link.LongUrl) || old.UserID != it.Link.UserId || old.HasPassword != hasPassword(it.Link) {
 		it.Err = errTaken
 		return nil
 	}
@@ -351,21 +347,24 @@ func sameTarget(stored, fromFile string) bool {
 
 // differences compares the existing link old with the imported link req, and returns the names of the settings that differ. It
 // compares only settings that affect visitors.
-func differences(old *links.Link, req *links.CreateRequest) (fields []string) {
-	sameRule := func(a, b *links.Rule) bool {
-		return sameTarget(a.LongUrl, b.LongUrl) && strings.EqualFold(a.Device, b.Device) &&
+func differences(old *links.Link, req *pb.CreateRequest) (fields []string) {
+	sameRule := func(a links.Rule, b *pb.Rule) bool {
+		return sameTarget(a.LongURL, b.LongUrl) && strings.EqualFold(string(a.Device), b.Device) &&
 			strings.EqualFold(a.Country, b.Country) && strings.EqualFold(a.Language, b.Language)
 	}
 
+	u := req.Utm
+	utm := links.UTM{Source: u.GetSource(), Medium: u.GetMedium(), Campaign: u.GetCampaign(), Term: u.GetTerm(), Content: u.GetContent()}
+
 	for name, same := range map[string]bool{
-		"active":          old.GetActive() == (req.Active == nil || *req.Active),
-		"expires_at":      old.ExpiresAt.AsTime().UnixMilli() == req.ExpiresAt.AsTime().UnixMilli(),
-		"max_clicks":      old.GetMaxClicks() == req.GetMaxClicks(),
-		"clicks":          req.MaxClicks == nil || old.Clicks >= req.Imported.Clicks,
+		"active":          old.Active == (req.Active == nil || *req.Active),
+		"expires_at":      old.ExpiresAt.UnixMilli() == conn.TimeOf(req.ExpiresAt).UnixMilli(),
+		"max_clicks":      old.MaxClicks == int(req.GetMaxClicks()),
+		"clicks":          req.MaxClicks == nil || old.Clicks >= int(req.Imported.Clicks),
 		"takedown_reason": (old.TakedownReason == "") == (req.Imported.TakedownReason == ""),
-		"redirect_status": old.RedirectStatus == cmp.Or(req.RedirectStatus, http.StatusFound),
+		"redirect_status": old.RedirectStatus == cmp.Or(int(req.RedirectStatus), http.StatusFound),
 		"forward_query":   old.ForwardQuery == req.ForwardQuery,
-		"utm":             proto.Equal(cmp.Or(old.Utm, new(links.UTM)), cmp.Or(req.Utm, new(links.UTM))),
+		"utm":             old.UTM == utm,
 		"rules":           slices.EqualFunc(old.Rules, req.Rules, sameRule),
 	} {
 		if !same {

@@ -6,7 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -38,7 +37,7 @@ func TestStatsShowClickUntilDeleted(t *testing.T) {
 
 	await(`referrer +example.org +1\b`)
 	await(`hour,.*\+09:00,1,`, "--csv", "--interval", "hour", "--time-zone", "Asia/Tokyo")
-	if resp, err := shell.Client().Links().Stats(t.Context(), &links.StatsRequest{ShortCode: "counted"}); resp.GetClicks() != 1 {
+	if resp, err := shell.Client().Links().GetStats(t.Context(), "counted", nil); err != nil || resp.Clicks != 1 {
 		t.Errorf("SDK: got %v and error %v, want 1 click", resp, err)
 	}
 

@@ -28,7 +28,7 @@ func (c *commands) newPush() *cobra.Command {
 		Use: "push FILE", Short: "Store the samples in a file in Prometheus' text format", Args: cobra.ExactArgs(1),
 		Long:    "With - as FILE, it is read from standard input. Lines without a time get the current one. If some lines are rejected, the\nothers are stored, and the exit code is 1. Times are in milliseconds, unlike those of metric export.",
 		Example: "  holdfast metric push samples.txt\n  curl -s localhost:9100/metrics | holdfast metric push -",
-		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Database, args []string) error {
 			file := os.Stdin
 			if args[0] != "-" {
 				var err error
@@ -52,12 +52,12 @@ func nextLines(r *bufio.Reader) ([]byte, error) {
 	return append(text, rest...), err
 }
 
-func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Reader) error {
+func (c *commands) push(ctx context.Context, api *metrics.Database, r *bufio.Reader) error {
 	progress := c.Progress("storing samples", 0)
 	defer progress.Done()
 
 	// Validate the database name with an empty push, so that any later ErrInvalid can be attributed to the file's lines.
-	if _, err := api.Push(ctx, ""); err != nil {
+	if _, err := api.Push(ctx, "", nil); err != nil {
 		return err
 	}
 
@@ -73,7 +73,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 		}
 
 		// gRPC strings must be UTF-8. Replace invalid bytes with NUL, so that the server rejects only the affected lines.
-		count, err := api.PushAt(ctx, strings.ToValidUTF8(string(text), "\x00"), began)
+		count, err := api.Push(ctx, strings.ToValidUTF8(string(text), "\x00"), &metrics.PushOptions{Time: began})
 		switch {
 		case errors.Is(err, client.ErrInvalid) && linesBefore > 0:
 			c.Warnf("counting from line %d: %v", linesBefore+1, err)
@@ -102,7 +102,7 @@ func (c *commands) newExport() *cobra.Command {
 		Use: "export SELECTOR", Short: "Print samples as OpenMetrics, oldest first", Args: cobra.ExactArgs(1),
 		Long:    "It leaves out native histograms, which the format does not have. With -o json, it prints a line for each series and part of the range.",
 		Example: "  holdfast metric export '{job=\"node\"}' --start 7d > node.txt\n  promtool tsdb create-blocks-from openmetrics node.txt data",
-		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Database, args []string) error {
 			const defaultRange, maxFutureSkew = 14 * 24 * time.Hour, 10 * time.Minute
 			if end.IsZero() {
 				end = time.Now().Add(maxFutureSkew)
@@ -117,7 +117,7 @@ func (c *commands) newExport() *cobra.Command {
 				return cli.UsageErrorf("export does not support YAML: use -o table or -o json")
 			}
 
-			return c.export(api.Export(ctx, args[0], start.Add(-time.Millisecond), end, resolution))
+			return c.export(api.Export(ctx, args[0], start.Add(-time.Millisecond), end, &metrics.ExportOptions{Resolution: resolution}))
 		}),
 	}
 
@@ -138,8 +138,9 @@ func (c *commands) export(parts iter.Seq2[*metrics.Result, error]) error {
 			return errors.Join(err, out.Flush())
 		}
 
-		c.printNewNotes(part, printed)
-		for _, s := range part.Series {
+		result := resultToProto(part)
+		c.printNewNotes(result, printed)
+		for _, s := range result.Series {
 			c.writeSeries(out, s)
 			progress.Add(int64(len(s.Values)))
 		}
@@ -155,8 +156,22 @@ func (c *commands) export(parts iter.Seq2[*metrics.Result, error]) error {
 	return out.Flush()
 }
 
+// resultToProto converts the series and notes of a result to the message whose format the output has.
+func resultToProto(result *metrics.Result) *pb.MetricAnswer {
+	m := &pb.MetricAnswer{Notes: result.Notes}
+	for _, s := range result.Series {
+		series := &pb.MetricSeries{Labels: s.Labels, Histograms: uint32(s.OmittedHistograms)}
+		for _, sample := range s.Samples {
+			series.Times = append(series.Times, sample.Time.UnixMilli())
+			series.Values = append(series.Values, sample.Value)
+		}
+		m.Series = append(m.Series, series)
+	}
+	return m
+}
+
 // writeSeries writes one series. Write errors are reported by out.Flush.
-func (c *commands) writeSeries(out *bufio.Writer, s *metrics.Series) {
+func (c *commands) writeSeries(out *bufio.Writer, s *pb.MetricSeries) {
 	if c.Format == "json" {
 		line, _ := protojson.MarshalOptions{UseProtoNames: true}.Marshal(s) // cannot fail: s was decoded from a response
 		_, _ = fmt.Fprintf(out, "%s\n", line)

@@ -79,9 +79,9 @@ func (c *commands) newGroup(use, short string, subcommands ...cli.RPCCommand) *c
 }
 
 // withClient returns a RunE that connects to the cluster and calls run with a client for --database. It sets no timeout.
-func (c *commands) withClient(run func(ctx context.Context, api *metrics.Metrics, args []string) error) func(*cobra.Command, []string) error {
+func (c *commands) withClient(run func(ctx context.Context, api *metrics.Database, args []string) error) func(*cobra.Command, []string) error {
 	return c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
-		return run(ctx, cl.Metrics().In(c.database), args)
+		return run(ctx, cl.Metrics().Database(c.database), args)
 	})
 }
 
@@ -184,8 +184,8 @@ func (c *commands) newRules() *cobra.Command {
 
 	cmd.AddCommand(c.newApply(), &cobra.Command{
 		Use: "get NAME", Short: "Print a rule file", Example: "  holdfast metric rules get alerts > alerts.yml", Args: cobra.ExactArgs(1),
-		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
-			file, err := api.GetRules(ctx, args[0])
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Database, args []string) error {
+			file, err := api.GetRuleFile(ctx, args[0])
 			switch {
 			case err != nil:
 				return err
@@ -205,7 +205,7 @@ func (c *commands) newApply() *cobra.Command {
 	var name string
 	cmd := &cobra.Command{
 		Use: "apply FILE", Short: "Create or replace a rule file in Prometheus' format", Example: "  holdfast metric rules apply alerts.yml", Args: cobra.ExactArgs(1),
-		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Database, args []string) error {
 			if name == "" && args[0] == "-" {
 				return cli.UsageErrorf("rules from standard input need --name")
 			}
@@ -218,7 +218,7 @@ func (c *commands) newApply() *cobra.Command {
 				return cli.UsageErrorf("%w", err)
 			}
 
-			file, err := api.PutRules(ctx, name, strings.ToValidUTF8(string(text), "\uFFFD"))
+			file, err := api.PutRuleFile(ctx, name, strings.ToValidUTF8(string(text), "\uFFFD"))
 			if err != nil {
 				return err
 			}

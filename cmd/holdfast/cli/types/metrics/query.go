@@ -11,8 +11,10 @@ import (
 	"github.com/guptarohit/asciigraph"
 	"github.com/spf13/cobra"
 
-	"github.com/holdfastdb/holdfast/client/metrics"
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	protocol "github.com/holdfastdb/holdfast/internal/protocol/metrics"
 )
 
@@ -33,20 +35,33 @@ func (timeFlag) Type() string { return "time" }
 // maxLegendRows limits the number of series listed below a chart.
 const maxLegendRows = 100
 
+// queryRange holds the flags of the query command. If start is zero, the query is an instant query at end.
+type queryRange struct {
+	start, end       time.Time
+	step, resolution time.Duration
+}
+
 func (c *commands) newQuery() *cobra.Command {
-	var timeRange metrics.Range
+	var timeRange queryRange
 	cmd := &cobra.Command{
 		Use: "query EXPR", Short: "Evaluate an expression in PromQL; with --start, draw it", Args: cobra.ExactArgs(1),
 		Example: "  holdfast metric query 'up == 0'\n  holdfast metric query 'sum(rate(http_requests_total[5m]))' --start 6h",
-		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
-			if timeRange.End.IsZero() && !timeRange.Start.IsZero() {
-				timeRange.End = time.Now()
-			}
-			if c.Format == "table" && !timeRange.Start.IsZero() {
-				timeRange.MaxSeries = maxLegendRows
+		RunE: c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
+			if timeRange.end.IsZero() && !timeRange.start.IsZero() {
+				timeRange.end = time.Now()
 			}
 
-			result, err := api.QueryRange(ctx, args[0], timeRange)
+			req := &pb.MetricQuery{
+				Database: c.database, Query: args[0], Start: conn.Timestamp(timeRange.start), End: conn.Timestamp(timeRange.end),
+				StepSeconds: timeRange.step.Seconds(), MaxSourceResolutionSeconds: timeRange.resolution.Seconds(),
+			}
+			if c.Format == "table" && !timeRange.start.IsZero() {
+				req.PageSize = maxLegendRows
+			}
+
+			// Use the generated client, because -o json prints its response.
+			api := pb.NewMetricsClient(conn.Of(cl.Conn()).Retrying())
+			result, err := api.Query(ctx, req, conn.MayTake(protocol.MaxQueryTime))
 			if err != nil {
 				return err
 			}
@@ -55,7 +70,7 @@ func (c *commands) newQuery() *cobra.Command {
 			switch {
 			case c.Format != "table":
 				return c.Print(result, nil)
-			case timeRange.Start.IsZero():
+			case timeRange.start.IsZero():
 				return c.PrintTable(samplesTable(result.Series))
 			}
 
@@ -66,16 +81,16 @@ func (c *commands) newQuery() *cobra.Command {
 		}),
 	}
 
-	cmd.Flags().Var(timeFlag{&timeRange.Start}, "start", "beginning of a range: a time, a date, or a duration before now, such as 6h")
-	cmd.Flags().Var(timeFlag{&timeRange.End}, "end", "end of the range, or the only time (default now)")
-	cmd.Flags().Var((*cli.Duration)(&timeRange.Step), "step", "distance between the points of a range (default: about 250 points)")
-	cmd.Flags().Var((*cli.Duration)(&timeRange.Resolution), "resolution", "read the coarsest rollups up to this, such as 1h")
+	cmd.Flags().Var(timeFlag{&timeRange.start}, "start", "beginning of a range: a time, a date, or a duration before now, such as 6h")
+	cmd.Flags().Var(timeFlag{&timeRange.end}, "end", "end of the range, or the only time (default now)")
+	cmd.Flags().Var((*cli.Duration)(&timeRange.step), "step", "distance between the points of a range (default: about 250 points)")
+	cmd.Flags().Var((*cli.Duration)(&timeRange.resolution), "resolution", "read the coarsest rollups up to this, such as 1h")
 	return cmd
 }
 
 // printNewNotes prints the notes of a query result as warnings. printed tracks the notes that were already shown, so that each appears
 // only once.
-func (c *commands) printNewNotes(result *metrics.Result, printed map[string]bool) {
+func (c *commands) printNewNotes(result *pb.MetricAnswer, printed map[string]bool) {
 	for _, note := range protocol.Notes(result) {
 		if !printed[note] {
 			printed[note] = true
@@ -92,7 +107,7 @@ func numberText(value float64) string {
 	return strconv.FormatFloat(value, 'g', 15, 64)
 }
 
-func samplesTable(series []*metrics.Series) *cli.Table {
+func samplesTable(series []*pb.MetricSeries) *cli.Table {
 	t := &cli.Table{Header: []string{"series", "time", "value"}}
 	for _, s := range series {
 		for i, value := range s.Values {
@@ -109,7 +124,7 @@ const chartWidth, chartHeight = 64, 12
 var seriesSymbols = []string{"─", "*", "o", "+", "x", "#"}
 
 // draw prints an ASCII chart of the series, followed by a legend with each one's minimum, maximum and last value.
-func (c *commands) draw(series []*metrics.Series, timeRange metrics.Range) error {
+func (c *commands) draw(series []*pb.MetricSeries, timeRange queryRange) error {
 	t := &cli.Table{Header: []string{"", "series", "min", "max", "last"}}
 	var drawn [][]float64
 	for _, s := range series {
@@ -135,13 +150,13 @@ func (c *commands) draw(series []*metrics.Series, timeRange metrics.Range) error
 
 // resampleToColumns returns one value per chart column: the maximum in that column, so that spikes stay visible, or NaN if it has
 // no sample.
-func resampleToColumns(s *metrics.Series, timeRange metrics.Range) []float64 {
+func resampleToColumns(s *pb.MetricSeries, timeRange queryRange) []float64 {
 	all := slices.Repeat([]float64{math.NaN()}, chartWidth)
-	start := timeRange.Start.UnixMilli()
-	span := max(timeRange.End.Sub(timeRange.Start).Milliseconds(), 1)
+	start := timeRange.start.UnixMilli()
+	span := max(timeRange.end.Sub(timeRange.start).Milliseconds(), 1)
 
 	columnOf := func(t int64) int64 { return min(max(t-start, 0)*chartWidth/span, chartWidth-1) }
-	step := protocol.Step(timeRange.Start, timeRange.End, timeRange.Step).Milliseconds()
+	step := protocol.Step(timeRange.start, timeRange.end, timeRange.step).Milliseconds()
 	for i, value := range s.Values {
 		for column := columnOf(s.Times[i]); column <= columnOf(s.Times[i]+step-1) && !math.IsInf(value, 0); column++ {
 			if math.IsNaN(all[column]) || value > all[column] {
@@ -153,7 +168,7 @@ func resampleToColumns(s *metrics.Series, timeRange metrics.Range) []float64 {
 }
 
 // chart renders resampled series as an ASCII chart. It overwrites their values.
-func chart(series [][]float64, timeRange metrics.Range) string {
+func chart(series [][]float64, timeRange queryRange) string {
 	finite := slices.DeleteFunc(slices.Concat(series...), math.IsNaN)
 
 	// asciigraph converts values to integer rows, so normalize them to [0, 1]. Halving first keeps max-min from overflowing.
@@ -171,14 +186,14 @@ func chart(series [][]float64, timeRange metrics.Range) string {
 
 	sets[0] = asciigraph.DefaultCharSet
 	layout := "15:04"
-	if timeRange.End.Sub(timeRange.Start) > 24*time.Hour {
+	if timeRange.end.Sub(timeRange.start) > 24*time.Hour {
 		layout = "Jan 2 15:04"
 	}
 
 	return asciigraph.PlotMany(series,
 		asciigraph.Height(chartHeight), asciigraph.SeriesChars(sets...),
 		asciigraph.YAxisValueFormatter(func(part float64) string { return strconv.FormatFloat(2*(low+part*span), 'g', 5, 64) }),
-		asciigraph.XAxisRange(float64(timeRange.Start.Unix()), float64(timeRange.End.Unix())),
+		asciigraph.XAxisRange(float64(timeRange.start.Unix()), float64(timeRange.end.Unix())),
 		asciigraph.XAxisValueFormatter(func(seconds float64) string { return time.Unix(int64(seconds), 0).UTC().Format(layout) }),
 	)
 }

@@ -13,14 +13,18 @@ import (
 
 	"github.com/spf13/cobra"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/client"
 	sdk "github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // sendFlags are the flags of notify send.
 type sendFlags struct {
-	sdk.Message
+	sdk.SendOptions
+	template                string
+	channels                []string
 	users, where, variables []string
 	all                     bool
 	at                      string
@@ -35,7 +39,7 @@ func newSend(c *cli.CLI) *cobra.Command {
   holdfast notify send offer --where plan=free --where plan=trial --local-time 2027-03-28T09:00
   holdfast notify send report --all --cron '0 8 * * MON' --zone Europe/Berlin`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			opts.Template = args[0]
+			opts.template = args[0]
 			criteria, err := opts.parse()
 			if err != nil {
 				return err
@@ -53,7 +57,7 @@ func newSend(c *cli.CLI) *cobra.Command {
 	f.StringArrayVar(&opts.where, "where", nil, "ATTRIBUTE=VALUE: send to the users who have one of the given values in each attribute; repeatable")
 	f.StringArrayVar(&opts.variables, "var", nil, "NAME=TEXT, or NAME:=JSON for a number, a list or an object; repeatable")
 	f.Uint32Var(&opts.Priority, "priority", 0, "1 to 5, instead of the template's")
-	f.StringSliceVar(&opts.Channels, "channel", nil, "channels, instead of the template's")
+	f.StringSliceVar(&opts.channels, "channel", nil, "channels, instead of the template's")
 	f.StringVar(&opts.at, "at", "", "when to send: a time in RFC 3339, or a duration from now")
 	f.StringVar(&opts.LocalTime, "local-time", "", "when to send, in the zone of each recipient, such as 2027-03-28T09:00")
 	f.StringVar(&opts.Cron, "cron", "", "send at these times until the job is cancelled")
@@ -63,7 +67,7 @@ func newSend(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// parse validates the flags, fills in the message, and returns the --where criteria.
+// parse validates the flags, fills in the options, and returns the --where criteria.
 func (opts *sendFlags) parse() (criteria map[string][]string, _ error) {
 	if len(slices.DeleteFunc([]bool{len(opts.users) > 0, len(opts.where) > 0, opts.all}, func(given bool) bool { return !given })) != 1 {
 		return nil, cli.UsageErrorf("choose the recipients: use exactly one of --user, --where and --all")
@@ -92,6 +96,10 @@ func (opts *sendFlags) parse() (criteria map[string][]string, _ error) {
 		}
 	}
 
+	for _, channel := range opts.channels {
+		opts.Channels = append(opts.Channels, sdk.Channel(channel))
+	}
+
 	opts.Variables = variables
 	opts.ExpiresIn = time.Duration(opts.expiresIn)
 	if opts.at == "" {
@@ -111,31 +119,39 @@ func (opts *sendFlags) parse() (criteria map[string][]string, _ error) {
 	return criteria, nil
 }
 
-func (opts *sendFlags) send(ctx context.Context, c *cli.CLI, api *sdk.Notifications, criteria map[string][]string) (err error) {
+// statusOfNewJob is the status in every response to a send.
+const statusOfNewJob = string(sdk.JobPending)
+
+// send starts the job, and prints it as the response of the API.
+func (opts *sendFlags) send(ctx context.Context, c *cli.CLI, api *sdk.Service, criteria map[string][]string) (err error) {
 	if len(opts.users) > 0 {
 		// Always set an idempotency key. Without one, the SDK would send the call in a frame (its batching protocol), which cannot
 		// carry the server's warnings.
 		opts.Key = cmp.Or(opts.Key, cryptorand.Text())
-		job, err := api.Send(ctx, opts.Message, opts.users...)
+		sent, err := api.Send(ctx, opts.template, opts.users, &opts.SendOptions)
 		if err != nil {
 			return err
 		}
 
-		for _, rejected := range job.Rejected {
+		job := &pb.SendResponse{JobId: sent.JobID, Status: statusOfNewJob, EstimatedDelivery: conn.Timestamp(sent.StartsAt)}
+		for _, rejected := range sent.Rejected {
+			job.Rejected = append(job.Rejected, &pb.RejectedUser{Index: uint32(rejected.Index), Reason: rejected.Reason, Detail: rejected.Detail})
 			c.Warnf("--user %q was left out: %s", opts.users[rejected.Index], rejected.Detail)
 		}
 		return c.Print(job, &cli.Table{Header: []string{"job", "status", "begins"}, Rows: [][]string{{job.JobId, job.Status, cli.FormatTime(job.EstimatedDelivery)}}})
 	}
 
-	var job *sdk.BulkJob
+	var sent *sdk.BulkResult
 	if opts.all {
-		job, err = api.SendToAll(ctx, opts.Message)
+		sent, err = api.SendToAll(ctx, opts.template, &opts.SendOptions)
 	} else {
-		job, err = api.SendWhere(ctx, opts.Message, criteria)
+		sent, err = api.SendWhere(ctx, opts.template, criteria, &opts.SendOptions)
 	}
 
 	if err != nil {
 		return err
 	}
+
+	job := &pb.BulkResponse{JobId: sent.JobID, Status: statusOfNewJob, EstimatedUsers: uint32(sent.EstimatedUsers)}
 	return c.Print(job, &cli.Table{Header: []string{"job", "status", "estimated users"}, Rows: [][]string{{job.JobId, job.Status, fmt.Sprint(job.EstimatedUsers)}}})
 }

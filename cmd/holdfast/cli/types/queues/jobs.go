@@ -105,7 +105,7 @@ func waitForJob(ctx context.Context, c *cli.CLI, cl *client.Client, job *pb.Job)
 	for !job.Done {
 		bar.Set(int64(job.Examined), int64(job.Total))
 		_ = sleep.For(ctx, jobPollInterval) // if ctx is done, the next call fails
-		next, err := cl.Queues().Job(ctx, job.Queue, job.JobId)
+		next, err := cl.Queues().GetJob(ctx, job.Queue, job.JobId)
 		if err != nil {
 			return job, fmt.Errorf("%w; the job continues, see holdfast queue job get %s %s", err, job.Queue, job.JobId)
 		}

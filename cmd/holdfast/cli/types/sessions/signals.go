@@ -16,7 +16,7 @@ func newRiskSignals(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "signs", Short: "List the latest risk signals, such as a session used from another network", Example: "  holdfast session signs -o json", Args: cobra.NoArgs,
 		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) error {
-			resp, err := cl.Sessions().RiskSignals(ctx)
+			resp, err := cl.Sessions().GetRiskSignals(ctx)
 			if err != nil {
 				return err
 			}

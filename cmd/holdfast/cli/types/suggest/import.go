@@ -52,7 +52,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 
 // parseLine parses and validates a tab-separated line: text, then optional weight, category and aliases. It returns nil for a
 // blank line.
-func parseLine(line string) (*suggest.Phrase, error) {
+func parseLine(line string) (*pb.SuggestPhrase, error) {
 	const weight, category, aliases = 1, 2, 3 // column indexes
 	if strings.TrimSpace(line) == "" {
 		return nil, nil
@@ -63,7 +63,7 @@ func parseLine(line string) (*suggest.Phrase, error) {
 
 	columns := strings.Split(strings.TrimRight(strings.TrimPrefix(line, "\ufeff"), "\r\n\t"), "\t")
 	columns = append(columns, make([]string, max(aliases-len(columns), 0))...)
-	p := &suggest.Phrase{Text: strings.TrimSpace(columns[0]), Category: strings.TrimSpace(columns[category])}
+	p := &pb.SuggestPhrase{Text: strings.TrimSpace(columns[0]), Category: strings.TrimSpace(columns[category])}
 	p.Aliases = slices.DeleteFunc(columns[aliases:], func(alias string) bool { return alias == "" })
 
 	if text := strings.TrimSpace(columns[weight]); text != "" {
@@ -82,7 +82,7 @@ type maxWeights struct {
 }
 
 // observe records p and reports whether it is new or has a larger weight than its earlier occurrences.
-func (w *maxWeights) observe(p *suggest.Phrase) bool {
+func (w *maxWeights) observe(p *pb.SuggestPhrase) bool {
 	form := normal.Form(p.Text)
 	weight := cmp.Or(p.Weight, 1)
 	if w.byForm[form] > 0 {
@@ -99,18 +99,17 @@ func (w *maxWeights) observe(p *suggest.Phrase) bool {
 // importAll imports the lines of r in batches and prints a summary. Invalid lines are skipped and cause exit code 1.
 func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string, r *bufio.Reader, dryRun bool) error {
 	const maxReportedErrors = 100
-	api := cl.Suggest(index)
-	if _, err := api.Get(ctx); err != nil {
+	if _, err := cl.Suggest().GetIndex(ctx, index); err != nil {
 		return err
 	}
 
 	progress := c.Progress("importing phrases", 0)
 	defer progress.Done()
 
-	total := &suggest.Imported{}
+	total := &pb.StoredSuggestPhrases{}
 	rejected := 0
 
-	var batch []*suggest.Phrase
+	var batch []suggest.Phrase
 	heaviest := &maxWeights{byForm: make(map[string]float64)}
 	for number, isLast := 1, false; !isLast; number++ {
 		line, err := r.ReadString('\n')
@@ -125,21 +124,21 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 				total.Rejected = append(total.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(number), Reason: err.Error()})
 			}
 		case p != nil && heaviest.observe(p):
-			batch = append(batch, p)
+			batch = append(batch, suggest.Phrase{Text: p.Text, Weight: p.Weight, Category: p.Category, Aliases: p.Aliases})
 		}
 
 		if len(batch) < pb.MaxBatch && !isLast {
 			continue
 		}
 
-		stored := &suggest.Imported{Stored: uint32(len(batch))}
+		stored := &suggest.PutResult{Stored: len(batch)}
 		if !dryRun {
-			if stored, err = api.Import(ctx, batch...); err != nil {
-				return fmt.Errorf("%d phrases are surely stored: %w", total.Stored+stored.Stored, err)
+			if stored, err = cl.Suggest().Index(index).Put(ctx, batch...); err != nil {
+				return fmt.Errorf("%d phrases are surely stored: %w", int(total.Stored)+stored.Stored, err)
 			}
 		}
 
-		total.Stored += stored.Stored
+		total.Stored += uint32(stored.Stored)
 		rejected += len(stored.Rejected)
 		batch = batch[:0]
 		progress.Add(int64(stored.Stored))

@@ -123,8 +123,9 @@ func newBan(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast suggest ban shop counterfeit",
 		RunE: c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, args []string) error {
 			hash := sha256.Sum256([]byte(args[1])) // the audit log shows names, and a word may be personal
-			rule := &suggest.Rule{Index: args[0], Name: fmt.Sprintf("ban-%x", hash[:6]), Action: suggest.Ban, Words: args[1:]}
-			if err := cl.Suggest(args[0]).PutRule(ctx, rule); err != nil {
+			rule := &pb.SuggestRule{Index: args[0], Name: fmt.Sprintf("ban-%x", hash[:6]), Action: pb.Ban, Words: args[1:]}
+			ban := suggest.RuleConfig{Action: suggest.Ban, Words: rule.Words}
+			if _, err := cl.Suggest().Index(rule.Index).PutRule(ctx, rule.Name, ban); err != nil {
 				return err
 			}
 			return c.Print(rule, rulesTable(rule))

@@ -79,7 +79,7 @@ func decodeJPEG(r io.Reader) (image.Image, error) {
 // decodeRequest is the worker's request to a decoder process.
 type decodeRequest struct {
 	ContentType string
-	Sizes       []*files.ImageSize
+	Sizes       []files.ImageSize
 }
 
 // requestFileName is the file in the decoder's directory that contains the decodeRequest. derivedPrefix starts the name of each
@@ -87,22 +87,22 @@ type decodeRequest struct {
 const requestFileName, derivedPrefix = "order.json", "derived-"
 
 // convertImage implements the "image" processing step. It runs a decoder process, and uploads the resized images that the process writes.
-func convertImage(ctx context.Context, j *job) (*files.Report, error) {
+func convertImage(ctx context.Context, j *job) (*stepReport, error) {
 	if _, isKnown := formatOf(j.file.ContentType); !isKnown {
-		return newReport(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
+		return newReport(files.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
 	}
 	if j.file.Size > maxImageBytes {
-		return newReport(pb.Failed, "the image has more than %d MiB", maxImageBytes>>20), nil
+		return newReport(files.Failed, "the image has more than %d MiB", maxImageBytes>>20), nil
 	}
 
-	space, err := j.files.Space(ctx, j.file.Space)
+	space, err := j.files.GetSpace(ctx, j.file.Space)
 	if err != nil {
 		return nil, err
 	}
 
 	req := decodeRequest{j.file.ContentType, space.Images}
-	if !slices.ContainsFunc(req.Sizes, func(size *files.ImageSize) bool { return size.Name == pb.Thumbnail }) {
-		req.Sizes = append(req.Sizes, &files.ImageSize{Name: pb.Thumbnail, Width: thumbnailSide, Height: thumbnailSide})
+	if !slices.ContainsFunc(req.Sizes, func(size files.ImageSize) bool { return size.Name == pb.Thumbnail }) {
+		req.Sizes = append(req.Sizes, files.ImageSize{Name: pb.Thumbnail, Width: thumbnailSide, Height: thumbnailSide})
 	}
 
 	text, err := json.Marshal(req)
@@ -113,14 +113,14 @@ func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 	decodeCtx, cancel := context.WithTimeout(ctx, decoderTimeout)
 	defer cancel()
 
-	report := &files.Report{State: pb.Done}
+	report := &stepReport{State: files.Done}
 	output, err := j.execute(decodeCtx, maxOutput, j.Decoder[0], j.Decoder[1:]...)
 	if decodeCtx.Err() != nil {
-		return newReport(pb.Failed, "decoding took longer than %v", decoderTimeout), nil
+		return newReport(files.Failed, "decoding took longer than %v", decoderTimeout), nil
 	}
 
 	if err := cmp.Or(err, json.Unmarshal(output, &report.Metadata)); err != nil {
-		return newReport(pb.Failed, "%v", err), nil
+		return newReport(files.Failed, "%v", err), nil
 	}
 
 	for _, size := range req.Sizes {
@@ -225,14 +225,14 @@ func applyOrientation(picture image.Image, orientation string) image.Image {
 }
 
 // render scales an image down to fit size, preserving its aspect ratio, and encodes it without metadata.
-func render(picture image.Image, size *files.ImageSize) ([]byte, error) {
+func render(picture image.Image, size files.ImageSize) ([]byte, error) {
 	width, height := float64(picture.Bounds().Dx()), float64(picture.Bounds().Dy())
 	if scale := min(cmp.Or(float64(size.Width), width)/width, cmp.Or(float64(size.Height), height)/height); scale < 1 {
 		picture = imaging.Resize(picture, max(1, int(math.Round(width*scale))), max(1, int(math.Round(height*scale))), imaging.CatmullRom)
 	}
 
 	var out bytes.Buffer
-	if size.Format == "png" {
+	if size.Format == files.PNG {
 		err := png.Encode(&out, picture)
 		return out.Bytes(), err
 	}

@@ -11,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/queues"
 )
@@ -20,9 +19,9 @@ import (
 const pingTimeout, scanTimeout = 5 * time.Second, 10 * time.Minute
 
 // scan implements the "scan" processing step by streaming the file to clamd, the ClamAV daemon.
-func scan(ctx context.Context, j *job) (*files.Report, error) {
+func scan(ctx context.Context, j *job) (*stepReport, error) {
 	if j.file.Size > j.ScanLimit {
-		return newReport(pb.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
+		return newReport(files.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
 	}
 
 	// If clamd is down, postpone the task instead of failing it, so that an outage does not use up the task's attempts.
@@ -135,16 +134,16 @@ func sendChunks(clamd io.Writer, content io.Reader) (sendErr, readErr error) {
 }
 
 // verdictOf converts clamd's response to a report. A file is clean only if clamd received all of it.
-func verdictOf(resp string, sentAll bool) (*files.Report, error) {
+func verdictOf(resp string, sentAll bool) (*stepReport, error) {
 	signature, isFound := strings.CutSuffix(strings.TrimPrefix(resp, "stream: "), " FOUND")
 	isUnreadable := strings.HasPrefix(signature, "Heuristics.Limits.Exceeded") || strings.HasPrefix(signature, "Heuristics.Encrypted")
 	switch {
 	case resp == "stream: OK" && sentAll:
-		return &files.Report{State: pb.Clean}, nil
+		return &stepReport{State: files.Clean}, nil
 	case isFound && isUnreadable, strings.Contains(resp, "size limit exceeded"):
-		return newReport(pb.Unscanned, "clamd could not check all of it: %s", signature), nil
+		return newReport(files.Unscanned, "clamd could not check all of it: %s", signature), nil
 	case isFound:
-		return newReport(pb.Infected, "%s", signature), nil
+		return newReport(files.Infected, "%s", signature), nil
 	}
 	return nil, fmt.Errorf("clamd returned %q", resp)
 }

@@ -28,10 +28,10 @@ const (
 )
 
 // extractWords implements the "text" processing step. It reports a document's most frequent words for the search index.
-func extractWords(ctx context.Context, j *job) (*files.Report, error) {
+func extractWords(ctx context.Context, j *job) (*stepReport, error) {
 	if j.file.ContentType != "application/pdf" {
 		text, err := j.read(ctx, maxTextBytes)
-		return &files.Report{State: pb.Done, Words: frequentWords(decodeText(text))}, err
+		return &stepReport{State: files.Done, Words: frequentWords(decodeText(text))}, err
 	}
 
 	if report := skipIfMissing("pdftotext"); report != nil {
@@ -43,9 +43,9 @@ func extractWords(ctx context.Context, j *job) (*files.Report, error) {
 
 	text, err := j.execute(ctx, maxTextBytes, "pdftotext", "-enc", "UTF-8", inputName, "-")
 	if err != nil {
-		return newReport(pb.Failed, "%v", err), nil
+		return newReport(files.Failed, "%v", err), nil
 	}
-	return &files.Report{State: pb.Done, Words: frequentWords(string(text))}, nil
+	return &stepReport{State: files.Done, Words: frequentWords(string(text))}, nil
 }
 
 // decodeText converts data to UTF-8. It detects UTF-8, and UTF-16 with a byte order mark, and treats anything else as Windows-1252.

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strconv"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/client/files"
 )
 
@@ -24,10 +23,10 @@ func demuxerOf(contentType string) string {
 }
 
 // convertVideo implements the "video" processing step. It uses ffmpeg to create a poster image and an H.264 MP4.
-func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
+func convertVideo(ctx context.Context, j *job) (*stepReport, error) {
 	demuxer := demuxerOf(j.file.ContentType)
 	if demuxer == "" {
-		return newReport(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
+		return newReport(files.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
 	}
 
 	if report := skipIfMissing("ffprobe", "ffmpeg"); report != nil {
@@ -40,7 +39,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 	input := []string{"-v", "error", "-protocol_whitelist", "file,pipe", "-max_pixels", strconv.Itoa(maxPixels), "-f", demuxer, "-i", inputName}
 	metadata, err := j.probe(ctx, input)
 	if err != nil {
-		return newReport(pb.Failed, "%v", err), nil
+		return newReport(files.Failed, "%v", err), nil
 	}
 
 	// H.264 requires even dimensions. Both outputs drop the metadata, which may include the recording location.
@@ -56,7 +55,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 		{videoName, []string{"-map", "0:a:0?", "-c:v", "libx264", "-preset", "veryfast", "-pix_fmt", "yuv420p", "-c:a", "aac", "-movflags", "+faststart"}},
 	} {
 		if _, err := j.execute(ctx, 0, "ffmpeg", slices.Concat(common, output.options, []string{derivedPrefix + output.name})...); err != nil {
-			return newReport(pb.Failed, "%v", err), nil
+			return newReport(files.Failed, "%v", err), nil
 		}
 		if err := j.putDerived(ctx, output.name); err != nil {
 			return nil, err
@@ -67,7 +66,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 		converted, _ := j.probe(ctx, []string{"-v", "error", "-f", "mov", "-i", derivedPrefix + videoName}) // on error, the duration is left empty
 		metadata["duration"] = converted["duration"]
 	}
-	return &files.Report{State: pb.Done, Metadata: metadata}, nil
+	return &stepReport{State: files.Done, Metadata: metadata}, nil
 }
 
 const videoName = "video.mp4"
@@ -112,5 +111,5 @@ func (j *job) putDerived(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	return j.files.PutDerived(ctx, j.file.FileId, name, content, stat.Size())
+	return j.files.PutDerived(ctx, j.file.ID, name, content, stat.Size())
 }

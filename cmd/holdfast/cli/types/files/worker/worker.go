@@ -44,7 +44,16 @@ const postponeDelay = 5 * time.Second
 
 // step is a processing step, such as a virus scan. It processes the job's file and returns a report. If it returns an error, the task
 // is retried.
-type step func(context.Context, *job) (*files.Report, error)
+type step func(context.Context, *job) (*stepReport, error)
+
+// stepReport is the result of a step. files.ReportOptions describes its fields.
+type stepReport struct {
+	State    files.StepState
+	Reason   string
+	Metadata map[string]string
+	Words    []string
+	SHA256   string
+}
 
 // Run processes tasks until ctx is cancelled.
 func Run(ctx context.Context, c *client.Client, cfg Config) error {
@@ -55,7 +64,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 		cfg.Log.Info("files with the step scan wait, because this worker has no --clamd")
 	}
 
-	w := c.Queues().NewWorker(queues.WorkerConfig{Queues: []string{files.Queue}, Concurrency: cfg.Concurrency, Logger: cfg.Log})
+	w := c.Queues().NewWorker([]string{files.Queue}, &queues.WorkerOptions{Concurrency: cfg.Concurrency, Logger: cfg.Log})
 	for name, run := range steps {
 		w.Handle(name, queues.JSON(func(ctx context.Context, _ *queues.Task, task files.Task) error {
 			j := &job{Config: cfg, files: c.Files()}
@@ -74,7 +83,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 // job is one run of a processing step on one file.
 type job struct {
 	Config
-	files *files.Files
+	files *files.Service
 	file  *files.File
 	dir   string // for temporary files
 }
@@ -84,7 +93,7 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 	if j.file, err = j.files.Get(ctx, task.FileID); errors.Is(err, client.ErrNotFound) {
 		// Get also returns ErrNotFound if the worker's key has no grant for the file's space. Check access to the space, so that a
 		// missing grant is not mistaken for a deleted file, which would complete the task.
-		if _, err = j.files.Space(ctx, task.Space); errors.Is(err, client.ErrNotFound) {
+		if _, err = j.files.GetSpace(ctx, task.Space); errors.Is(err, client.ErrNotFound) {
 			return nil
 		}
 		return err
@@ -95,8 +104,8 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 	}
 
 	// A failed step runs again if an operator retries its task.
-	needsRun := func(s *pb.FileStep) bool { return s.Name == name && s.State != pb.Done && s.State != pb.Skipped }
-	if !slices.ContainsFunc(j.file.Steps, needsRun) || j.file.State == pb.Refused {
+	needsRun := func(s files.Step) bool { return s.Name == name && s.State != files.Done && s.State != files.Skipped }
+	if !slices.ContainsFunc(j.file.Steps, needsRun) || j.file.State == files.Refused {
 		return nil
 	}
 
@@ -118,15 +127,14 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 		return err
 	}
 
-	report.FileId = task.FileID
-	report.Name = name
-	_, err = j.files.Report(ctx, report)
+	opts := &files.ReportOptions{Reason: report.Reason, Metadata: report.Metadata, Words: report.Words, SHA256: report.SHA256}
+	_, err = j.files.ReportStep(ctx, task.FileID, name, report.State, opts)
 	return err
 }
 
 // newReport returns a report with the given state and a formatted reason.
-func newReport(state, format string, args ...any) *files.Report {
-	return &files.Report{State: state, Reason: sanitizeText(fmt.Sprintf(format, args...), maxReason)}
+func newReport(state files.StepState, format string, args ...any) *stepReport {
+	return &stepReport{State: state, Reason: sanitizeText(fmt.Sprintf(format, args...), maxReason)}
 }
 
 const maxReason = 300 // bytes
@@ -138,7 +146,7 @@ func sanitizeText(text string, limit int) string {
 }
 
 func (j *job) open(ctx context.Context) (io.ReadCloser, error) {
-	return j.files.Open(ctx, j.file.FileId, files.Unscanned{})
+	return j.files.Open(ctx, j.file.ID, &files.OpenOptions{Unscanned: true})
 }
 
 // inputName is the name of the downloaded file in the job's directory. It has no extension, so that external tools cannot infer a
@@ -163,10 +171,10 @@ func (j *job) download(ctx context.Context) error {
 }
 
 // skipIfMissing returns a "skipped" report if one of the programs is not installed, and nil otherwise.
-func skipIfMissing(programs ...string) *files.Report {
+func skipIfMissing(programs ...string) *stepReport {
 	for _, program := range programs {
 		if _, err := exec.LookPath(program); err != nil {
-			return newReport(pb.Skipped, "%s is not installed on the worker", program)
+			return newReport(files.Skipped, "%s is not installed on the worker", program)
 		}
 	}
 	return nil
@@ -198,7 +206,7 @@ func (b *prefixWriter) Write(p []byte) (int, error) {
 }
 
 // computeDigest implements the "digest" processing step. It hashes a file that was concatenated from partial uploads.
-func computeDigest(ctx context.Context, j *job) (*files.Report, error) {
+func computeDigest(ctx context.Context, j *job) (*stepReport, error) {
 	content, err := j.open(ctx)
 	if err != nil {
 		return nil, err
@@ -207,5 +215,5 @@ func computeDigest(ctx context.Context, j *job) (*files.Report, error) {
 
 	digest := sha256.New()
 	_, err = io.Copy(digest, content)
-	return &files.Report{State: pb.Done, Sha256: hex.EncodeToString(digest.Sum(nil))}, err
+	return &stepReport{State: files.Done, SHA256: hex.EncodeToString(digest.Sum(nil))}, err
 }

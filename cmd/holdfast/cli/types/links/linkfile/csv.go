@@ -17,7 +17,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/holdfastdb/holdfast/client/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/internal/protocol/spreadsheet"
 )
 
@@ -38,7 +38,7 @@ var (
 )
 
 // WriteCSV writes links as CSV. It stops at the first error.
-func WriteCSV(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
+func WriteCSV(w io.Writer, all iter.Seq2[*pb.CreateRequest, error]) error {
 	out := csv.NewWriter(w)
 	if err := out.Write(ownColumns); err != nil {
 		return err
@@ -63,7 +63,7 @@ func WriteCSV(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 	return out.Error()
 }
 
-func cellsOf(l *links.CreateRequest) []string {
+func cellsOf(l *pb.CreateRequest) []string {
 	tags := strings.Join(l.Tags, "|")
 	status := ""
 

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 )
 
 // The server's limits; see links.proto.
@@ -14,7 +14,7 @@ const maxTitleBytes, maxTags, maxTagBytes = 512, 20, 64
 
 // fitToLimits truncates or drops fields that the server would reject and that do not affect the redirect. It returns a
 // warning for each.
-func fitToLimits(l *links.CreateRequest) (warnings []string) {
+func fitToLimits(l *pb.CreateRequest) (warnings []string) {
 	if title := truncateUTF8(l.Title, maxTitleBytes); title != l.Title {
 		l.Title = title
 		warnings = append(warnings, fmt.Sprintf("the title was reduced to what fits into %d bytes of UTF-8", maxTitleBytes))

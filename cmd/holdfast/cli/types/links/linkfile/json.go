@@ -14,11 +14,11 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
-	"github.com/holdfastdb/holdfast/client/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 )
 
 // WriteJSON writes links in the form of a CreateBatchRequest, one per line. It stops at the first error.
-func WriteJSON(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
+func WriteJSON(w io.Writer, all iter.Seq2[*pb.CreateRequest, error]) error {
 	out := bufio.NewWriter(w)
 	_, _ = out.WriteString(`{"links":[`) // Flush returns the error
 
@@ -174,7 +174,7 @@ func jsonRecord(raw []byte) Record {
 	}
 
 	if fields["long_url"] != nil && fields["link"] == nil { // our own format, in which an unknown field is an error
-		l := new(links.CreateRequest)
+		l := new(pb.CreateRequest)
 		return Record{Link: l, Err: protojson.Unmarshal(raw, l)}
 	}
 

@@ -9,16 +9,16 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/holdfastdb/holdfast/client/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 )
 
 // Record is a link in a file, or the reason why a part of the file cannot be read.
 type Record struct {
-	Line, Offset int                  // where the record begins
-	Link         *links.CreateRequest // incomplete or nil if Err is set
-	Warning      string               // describes a dropped setting, or concerns the whole file if Link and Err are nil
-	CodeIsPath   bool                 // the short code was taken from a short URL's path, so it may include a prefix
-	Ignored      []string             // the names of the columns that were not understood
+	Line, Offset int               // where the record begins
+	Link         *pb.CreateRequest // incomplete or nil if Err is set
+	Warning      string            // describes a dropped setting, or concerns the whole file if Link and Err are nil
+	CodeIsPath   bool              // the short code was taken from a short URL's path, so it may include a prefix
+	Ignored      []string          // the names of the columns that were not understood
 	Err          error
 }
 

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/holdfastdb/holdfast/client/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 )
 
 const (
@@ -108,7 +108,7 @@ func TestFormatsAreDetectedAndBadLinesReported(t *testing.T) {
 			for i, r := range got {
 				line, want, _ := strings.Cut(file.want[i], " ")
 				ok := r.Err != nil && strings.Contains(r.Err.Error(), want)
-				if l := new(links.CreateRequest); protojson.Unmarshal([]byte(want), l) == nil {
+				if l := new(pb.CreateRequest); protojson.Unmarshal([]byte(want), l) == nil {
 					ok = r.Err == nil && proto.Equal(r.Link, l)
 				}
 				if !ok || fmt.Sprint(r.Line) != line {
@@ -151,9 +151,9 @@ func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
 			return
 		}
 
-		want := &links.CreateRequest{
+		want := &pb.CreateRequest{
 			Alias: text, LongUrl: "https://e.com/", Title: text, Tags: []string{text}, UserId: text,
-			Rules: []*links.Rule{{LongUrl: text}}, Imported: &links.Imported{TakedownReason: text},
+			Rules: []*pb.Rule{{LongUrl: text}}, Imported: &pb.Imported{TakedownReason: text},
 		}
 
 		// An import shortens tags and titles that the server would reject, so they would not round-trip. A real export never contains
@@ -167,9 +167,9 @@ func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
 		}
 
 		var b bytes.Buffer
-		for _, write := range []func(io.Writer, iter.Seq2[*links.CreateRequest, error]) error{WriteJSON, WriteCSV} {
+		for _, write := range []func(io.Writer, iter.Seq2[*pb.CreateRequest, error]) error{WriteJSON, WriteCSV} {
 			b.Reset()
-			err := write(&b, func(yield func(*links.CreateRequest, error) bool) { yield(want, nil) })
+			err := write(&b, func(yield func(*pb.CreateRequest, error) bool) { yield(want, nil) })
 			if got := slices.Collect(Read(b.Bytes())); err != nil || len(got) != 1 || got[0].Err != nil || !proto.Equal(got[0].Link, want) {
 				t.Fatalf("got %v, %v from %q, want %v", got, err, &b, want)
 			}

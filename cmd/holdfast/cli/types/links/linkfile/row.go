@@ -15,7 +15,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/holdfastdb/holdfast/client/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 )
 
 // synonyms maps the column names of other services to Holdfast's. Keys and values are in lower case and without separators; see
@@ -77,17 +77,17 @@ func recordOf(names, cells []string) Record {
 }
 
 // link returns the link with its settings. Title and tags are not checked; see fitToLimits.
-func (r *row) link() *links.CreateRequest {
-	l := &links.CreateRequest{
+func (r *row) link() *pb.CreateRequest {
+	l := &pb.CreateRequest{
 		Alias: r.text("short_code"), Domain: r.trimmed("domain"), LongUrl: r.trimmed("long_url"), Title: r.cell("title"),
 		Tags: r.tags(), UserId: r.text("user_id"), ExpiresAt: r.time("expires_at"), MaxClicks: r.number("max_clicks"),
 		Active: r.boolean("active"), RedirectStatus: orZero(r.number("redirect_status")),
 		ForwardQuery: orZero(r.boolean("forward_query")), Password: r.text("password"), Rules: r.rules(),
-		Utm: &links.UTM{
+		Utm: &pb.UTM{
 			Source: r.text("utm_source"), Medium: r.text("utm_medium"), Campaign: r.text("utm_campaign"),
 			Term: r.text("utm_term"), Content: r.text("utm_content"),
 		},
-		Imported: &links.Imported{
+		Imported: &pb.Imported{
 			PasswordHash: r.trimmed("password_hash"), TakedownReason: r.text("takedown_reason"),
 		},
 	}
@@ -263,7 +263,7 @@ func (r *row) tags() []string {
 	return tags
 }
 
-func (r *row) rules() (rules []*links.Rule) {
+func (r *row) rules() (rules []*pb.Rule) {
 	if text := r.trimmed("rules"); text != "" {
 		d := json.NewDecoder(strings.NewReader(text))
 		d.DisallowUnknownFields()
@@ -274,14 +274,14 @@ func (r *row) rules() (rules []*links.Rule) {
 
 	for _, device := range []string{"android", "ios", "desktop"} { // Shlink 3
 		if to := r.trimmed("deviceLongUrls." + device); to != "" {
-			rules = append(rules, &links.Rule{Device: device, LongUrl: to})
+			rules = append(rules, &pb.Rule{Device: device, LongUrl: to})
 		}
 	}
 	return rules
 }
 
 // splitShortURL takes the code from the short URL, and also the domain if there is no column for it.
-func (r *row) splitShortURL(l *links.CreateRequest) {
+func (r *row) splitShortURL(l *pb.CreateRequest) {
 	text := r.trimmed("short_url")
 	if !strings.Contains(text, "://") { // Bitly
 		text = "https://" + text

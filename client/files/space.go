@@ -1,0 +1,93 @@
+package files
+
+import (
+	"context"
+	"iter"
+	"time"
+
+	filespb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// Space is a handle for the files of one space. It is safe for concurrent use.
+type Space struct {
+	service *Service
+	name    string
+}
+
+// Space returns a handle for a space, without calling the cluster. Create the space with [Service.PutSpace].
+func (s *Service) Space(name string) *Space { return &Space{service: s, name: name} }
+
+// ListOptions select the files that match all given fields.
+type ListOptions struct {
+	Owner string
+	Tag   string
+	// ContentType is a type such as "image/png" or "image/*".
+	ContentType string
+	// SHA256 is the digest of the content, in hex.
+	SHA256 string
+	// Word is a search term that a processing step has extracted.
+	Word string
+	// PageSize is the number of files to fetch per request. The default is 100, the maximum 1000.
+	PageSize uint32
+}
+
+// List yields the files of the space, newest first. It reads one page at a time, so the result is not a consistent snapshot.
+func (s *Space) List(ctx context.Context, opts *ListOptions) iter.Seq2[*File, error] {
+	o := valueOf(opts)
+	infos := conn.Pages("", func(token string) ([]*filespb.FileInfo, string, error) {
+		resp, err := s.service.api.ListFiles(ctx, &filespb.ListFilesRequest{
+			Space:     s.name,
+			Owner:     o.Owner,
+			Tag:       o.Tag,
+			Type:      o.ContentType,
+			Sha256:    o.SHA256,
+			Word:      o.Word,
+			PageSize:  o.PageSize,
+			PageToken: token,
+		})
+		return resp.GetFiles(), resp.GetNextPageToken(), err
+	})
+	return conn.Convert(infos, fileOf)
+}
+
+// GetUsage returns a [filespb.FileUsage] with what the space stores, and its daily uploads of the last 30 days.
+func (s *Space) GetUsage(ctx context.Context) (*filespb.FileUsage, error) {
+	return s.service.api.GetUsage(ctx, &filespb.FileSpaceRequest{Space: s.name})
+}
+
+// Ticket is a short-lived signed token for one user's browser.
+type Ticket struct {
+	// Token is sent as "Authorization: Bearer". Requests that only read also accept it as ?ticket=.
+	Token     string
+	ExpiresAt time.Time
+}
+
+// TicketOptions are the options of [Space.CreateTicket].
+type TicketOptions struct {
+	// ExpiresIn is the lifetime of the ticket, up to 7 days. The default is an hour.
+	ExpiresIn time.Duration
+	// MaxBytes limits the size of each upload. By default, only the limit of the space applies.
+	MaxBytes int64
+	// ReadOnly limits the ticket to listing and downloading. Put only such tickets into URLs, such as those of images.
+	ReadOnly bool
+}
+
+// CreateTicket returns a token that lets a user upload to the space and manage their own files there.
+func (s *Space) CreateTicket(ctx context.Context, userID string, opts *TicketOptions) (*Ticket, error) {
+	o := valueOf(opts)
+	ticket, err := s.service.api.CreateTicket(ctx, &filespb.FileTicketRequest{
+		Space:     s.name,
+		UserId:    userID,
+		ExpiresIn: o.ExpiresIn.Seconds(),
+		MaxBytes:  o.MaxBytes,
+		ReadOnly:  o.ReadOnly,
+	})
+	if o.ReadOnly {
+		ticket, err = conn.RequireReadOnly(ticket, err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &Ticket{Token: ticket.Ticket, ExpiresAt: conn.TimeOf(ticket.ExpiresAt)}, nil
+}

@@ -1,0 +1,104 @@
+package files
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+
+	filespb "github.com/holdfastdb/holdfast/api/pb/files"
+)
+
+// Queue is the name of the task queue for all processing steps. A task's type is the name of its step, and its payload is a [Task].
+const Queue = filespb.Queue
+
+// Task is the JSON payload of a task in [Queue].
+type Task struct {
+	FileID string `json:"file_id"`
+	Space  string `json:"space"`
+}
+
+// StepState is the progress or the result of a processing step.
+type StepState string
+
+// The states of a processing step.
+const (
+	Waiting StepState = filespb.Waiting // the step has no task yet
+	Running StepState = filespb.Running // the step has a task
+	Done    StepState = filespb.Done
+	Skipped StepState = filespb.Skipped // the step does not apply to the file
+	Failed  StepState = filespb.Failed
+)
+
+// The results of a virus scan.
+const (
+	Clean     StepState = filespb.Clean
+	Infected  StepState = filespb.Infected
+	Unscanned StepState = filespb.Unscanned // the scanner could not check the whole file
+)
+
+// Step is a processing step of one file, such as a virus scan.
+type Step struct {
+	Name  string
+	State StepState
+	// Reason is the explanation that was reported with the result.
+	Reason string
+	// TaskID is the id of the step's task in [Queue].
+	TaskID string
+}
+
+// DerivedFile is an output of a processing step, such as a thumbnail. To read it, set [OpenOptions.Derived].
+type DerivedFile struct {
+	Name string
+	// Size is in bytes.
+	Size        int64
+	ContentType string
+	URL         string
+}
+
+// ReportOptions are the options of [Service.ReportStep].
+type ReportOptions struct {
+	// Reason explains the result, such as why the step has failed.
+	Reason string
+	// Metadata is added to that of the file.
+	Metadata map[string]string
+	// Words are search terms for [ListOptions.Word]: at most 200 per step, and 400 per file.
+	Words []string
+	// SHA256 is the digest of the file in hex. Only the "digest" step may set it.
+	SHA256 string
+}
+
+// ReportStep stores the result of a processing step and returns the updated file. The result is Done, Skipped or Failed, or for the
+// "scan" step, Clean, Infected or Unscanned. Once a step has a result, later reports are ignored. ReportStep requires the admin role.
+func (s *Service) ReportStep(ctx context.Context, fileID, step string, result StepState, opts *ReportOptions) (*File, error) {
+	o := valueOf(opts)
+	info, err := s.api.ReportStep(ctx, &filespb.FileStepReport{
+		FileId:   fileID,
+		Name:     step,
+		State:    string(result),
+		Reason:   o.Reason,
+		Metadata: o.Metadata,
+		Words:    o.Words,
+		Sha256:   o.SHA256,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return fileOf(info), nil
+}
+
+// PutDerived stores size bytes of content as a derived file, such as a thumbnail. If a derived file with that name exists, it is not
+// overwritten, so a task may safely run twice. PutDerived requires the admin role.
+func (s *Service) PutDerived(ctx context.Context, fileID, name string, content io.ReaderAt, size int64) error {
+	transfer := s.c.NewTransfer()
+	for {
+		resp, err := transfer.Send(ctx, http.MethodPut, derivedPath(fileID, name), nil, io.NewSectionReader(content, 0, size), size)
+		if err == nil {
+			_ = resp.Body.Close() // the status has confirmed that the file is stored
+			return nil
+		}
+		if err := transfer.Retry(ctx, err); err != nil {
+			return fmt.Errorf("store %s of the file %s: %w", name, fileID, err)
+		}
+	}
+}

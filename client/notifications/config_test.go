@@ -1,0 +1,46 @@
+package notifications
+
+import (
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
+)
+
+func TestTemplateConfigSurvivesGetAndPut(t *testing.T) {
+	want := &notificationspb.Template{}
+	fake.FillMessage(want)
+	template := templateOf(want)
+	want.Version = "" // set by the server
+
+	if got := template.request(template.ID); !proto.Equal(got, want) {
+		t.Errorf("got {%v}, want {%v}", got, want)
+	}
+}
+
+func TestProfileConfigSurvivesGetAndPut(t *testing.T) {
+	want := &notificationspb.Recipient{}
+	fake.FillMessage(want)
+	profile := profileOf(want)
+
+	// The server sets these fields.
+	want.Suppressed = nil
+	want.Devices = nil
+
+	if got := profile.request(profile.UserID); !proto.Equal(got, want) {
+		t.Errorf("got {%v}, want {%v}", got, want)
+	}
+}
+
+func TestPreferenceSurvivesListAndPut(t *testing.T) {
+	listed := &notificationspb.Preferences{}
+	fake.FillMessage(listed)
+	want := &notificationspb.Preference{}
+	fake.FillMessage(want)
+
+	if got := preferencesOf(listed)[0].message(); !proto.Equal(got, want) {
+		t.Errorf("got {%v}, want {%v}", got, want)
+	}
+}

@@ -1,0 +1,84 @@
+package notifications
+
+import (
+	"context"
+	"iter"
+	"time"
+
+	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// InboxItem is a message on the channel InApp.
+type InboxItem struct {
+	ID        string
+	JobID     string
+	Title     string
+	Body      string
+	Read      bool
+	CreatedAt time.Time
+}
+
+func inboxItemOf(item *notificationspb.InboxItem) *InboxItem {
+	return &InboxItem{
+		ID:        item.Id,
+		JobID:     item.JobId,
+		Title:     item.Title,
+		Body:      item.Body,
+		Read:      item.Read,
+		CreatedAt: conn.TimeOf(item.CreatedAt),
+	}
+}
+
+// ListInbox yields the items of a user's inbox, newest first. Items are kept for 30 days.
+func (s *Service) ListInbox(ctx context.Context, userID string) iter.Seq2[*InboxItem, error] {
+	items := conn.Pages("", func(token string) ([]*notificationspb.InboxItem, string, error) {
+		resp, err := s.api.GetInbox(ctx, &notificationspb.RecipientPageRequest{UserId: userID, PageToken: token})
+		return resp.GetItems(), resp.GetNextPageToken(), err
+	})
+	return conn.Convert(items, inboxItemOf)
+}
+
+// CountUnread returns the number of unread items in a user's inbox.
+func (s *Service) CountUnread(ctx context.Context, userID string) (int, error) {
+	resp, err := s.api.GetInbox(ctx, &notificationspb.RecipientPageRequest{UserId: userID, PageSize: 1})
+	return int(resp.GetUnread()), err
+}
+
+// MarkRead marks 1 to 1000 items of a user's inbox as read, and returns the number of unread ones.
+func (s *Service) MarkRead(ctx context.Context, userID string, itemIDs ...string) (unread int, _ error) {
+	resp, err := s.api.MarkRead(ctx, &notificationspb.MarkReadRequest{UserId: userID, Ids: itemIDs})
+	return int(resp.GetUnread()), err
+}
+
+// MarkAllRead marks all items of a user's inbox as read.
+func (s *Service) MarkAllRead(ctx context.Context, userID string) error {
+	_, err := s.api.MarkRead(ctx, &notificationspb.MarkReadRequest{UserId: userID, All: true})
+	return err
+}
+
+// Ticket is a short-lived signed token for one user's browser.
+type Ticket struct {
+	// Token is sent as "Authorization: Bearer". Requests that only read also accept it as ?ticket=.
+	Token     string
+	ExpiresAt time.Time
+}
+
+// TicketOptions are the options of [Service.CreateTicket].
+type TicketOptions struct {
+	// ReadOnly limits the ticket to reading the inbox. Put only such tickets into URLs, such as that of the inbox's event stream.
+	ReadOnly bool
+}
+
+// CreateTicket returns a token that lets a user's browser access the inbox and record events for an hour.
+func (s *Service) CreateTicket(ctx context.Context, userID string, opts *TicketOptions) (*Ticket, error) {
+	o := valueOf(opts)
+	ticket, err := s.api.IssueTicket(ctx, &notificationspb.InboxTicketRequest{UserId: userID, ReadOnly: o.ReadOnly})
+	if o.ReadOnly {
+		ticket, err = conn.RequireReadOnly(ticket, err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &Ticket{Token: ticket.Ticket, ExpiresAt: conn.TimeOf(ticket.ExpiresAt)}, nil
+}
