@@ -18,7 +18,7 @@ import (
 const module = "github.com/holdfastdb/holdfast/"
 
 // layers are the top-level folders. A package may import its own layer and those after it.
-var layers = []string{"cluster-tests", "examples", "cmd", "client", "node", "console", "rpc", "fsm", "storage", "internal", "api"}
+var layers = []string{"cluster-tests", "examples", "cmd", "embedded", "client", "node", "console", "rpc", "fsm", "storage", "internal", "api"}
 
 // sdkExceptions lists the SDK packages that may link server code. The value is the reason for the exception.
 var sdkExceptions = map[string]string{
@@ -40,7 +40,6 @@ var importersOfAllTypes = map[string]string{
 // typeExceptions lists the other allowed imports of a data type. The key is the importing folder and the data type, and the
 // value is the reason.
 var typeExceptions = map[[2]string]string{
-	{"client/holdfasttest", "limits"}:                 "it creates quotas for users' tests",
 	{"client/otelholdfast", "queues"}:                 "it traces the handlers of workers",
 	{"rpc", "limits"}:                                 "REST can respond to a check with status 429 and its headers",
 	{"rpc/security/keys", "sessions"}:                 "logins of the console are stored as sessions",
@@ -54,7 +53,7 @@ var typeExceptions = map[[2]string]string{
 var testKits = []string{
 	"cmd/holdfast/cli/clitest", "client/holdfasttest", "client/internal/fakeclient", "rpc/serve/servetest", "fsm/fsmtest",
 	"fsm/catalog/catalogtest", "fsm/message/messagetest", "storage/storagetest", "internal/conn/fake", "internal/testenv",
-	"internal/testenv/memnet", "internal/testenv/testproc",
+	"internal/testenv/memnet", "internal/testenv/testproc", "node/process/processtest",
 }
 
 // file is a parsed Go file, the input of the architecture rules.
@@ -86,6 +85,9 @@ func within(pkg string, folders ...string) bool {
 
 // layerOf returns the position of a package in layers, or -1.
 func layerOf(pkg string) int {
+	if pkg == "client/holdfasttest" { // it is built on embedded nodes, but lives where users of the SDK look for it
+		pkg = "embedded"
+	}
 	return slices.IndexFunc(layers, func(layer string) bool { return within(pkg, layer) })
 }
 
@@ -129,7 +131,7 @@ func forbidden(from, to string) string {
 		return "in node, only process connects a node to its servers"
 	case inSDK(from) && !inSDK(to):
 		return "the SDK must not link the server"
-	case within(from, "examples") && !within(to, "client", "api"):
+	case within(from, "examples") && !within(to, "embedded", "client", "api"):
 		return "examples use only what is promised to users"
 	case within(from, "fsm") && !within(to, "fsm", "api/pb") && !slices.Contains(pureLeaves, to):
 		return "state machines only compute"
@@ -345,6 +347,10 @@ func TestCheckImports(t *testing.T) {
 		{"client/x.go", "client/holdfasttest", true},
 		{"client/x_test.go", "client/holdfasttest", true},
 		{"client/holdfasttest/x.go", "node", false},
+		{"client/holdfasttest/x.go", "embedded", false},
+		{"client/x.go", "embedded", true},
+		{"embedded/x.go", "client", false},
+		{"embedded/x.go", "client/holdfasttest", true},
 		{"internal/protocol/codec/x_test.go", "node", true},
 		{"examples/x.go", "internal/conn", true},
 		{"fsm/x.go", "storage", true},

@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -311,6 +312,9 @@ func (m *clockMonitor) restore() (stored time.Duration) {
 // WallClock returns the uncorrected time of this node's clock.
 func (n *Node) WallClock() time.Time { return n.cfg.Clock() }
 
+// SkipClock returns the clock with which a test skips time on this node, or nil; see serve.ClockOf.
+func (n *Node) SkipClock() *timeskip.Clock { return n.skipClock }
+
 // ClockOffset returns how far this node's clock is ahead of the median of the others. It returns false before the first
 // comparison.
 func (n *Node) ClockOffset() (time.Duration, bool) {
@@ -323,7 +327,7 @@ func (n *Node) ClockOffset() (time.Duration, bool) {
 // Now returns the time from which deadlines in a group are computed: the later of this node's corrected clock and the group's latest
 // known shard time. Otherwise a node whose clock is behind could set deadlines that have already passed in the group.
 func (n *Node) Now(group uint32) fsm.Time {
-	now := fsm.Time(n.clock.now().UnixMilli())
+	now := fsm.Time(n.clock.now().Add(n.skipClock.Offset()).UnixMilli())
 	if g, ok := n.Group(group); ok {
 		return max(now, g.Applied().Time)
 	}

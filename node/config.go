@@ -78,6 +78,8 @@ type Config struct {
 	// SettingOwners are the kinds of settings that the data types keep in the catalog.
 	SettingOwners catalog.SettingOwners
 	Timing        shard.Timing
+	// CampaignIfAlone makes a replica that opens as the only voter of its group lead at once, instead of after a heartbeat timeout.
+	CampaignIfAlone bool
 	// LogBytes is the size at which a Raft log database rotates its write-ahead log; 0 derives it from the disk size.
 	LogBytes int
 	// LargeValueBytes is the size from which a value is stored separately from its key; 0 means the default of package storage.
@@ -114,7 +116,8 @@ type Config struct {
 	MemoryWeights map[string]int
 	// OpenFiles is roughly how many files each database of the node keeps open; 0 means the database's default.
 	OpenFiles int
-	// OnFatal is called with the reason when the node must stop. The default logs the error and exits.
+	// OnFatal is called with the reason when the node must stop. The default logs the error and exits. After an error
+	// other than ErrRemoved it must not return, because a database cannot continue; see Node.Abort.
 	OnFatal func(error)
 	// The remaining fields are for simulations. WrapLog can wrap the Raft logs. BeforeSync is called before each sync
 	// of a Raft log. OnCommit is called with entries of a group before they are applied, including entries that are replayed after a
@@ -162,7 +165,7 @@ func (c *Config) certificateExpired() bool {
 func (c *Config) dirOptions() datadir.Options {
 	return datadir.Options{
 		Path: c.Dir, FS: c.FS, Encryption: c.Encryption, BoltLog: c.BoltLog, Logger: c.Logger,
-		AllowNew: c.Bootstrap || len(c.Join) > 0,
+		AllowNew: c.Bootstrap || len(c.Join) > 0, OnFatal: c.OnFatal,
 	}
 }
 

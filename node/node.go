@@ -13,6 +13,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/gossip"
@@ -68,6 +69,7 @@ type Node struct {
 
 	// Health.
 	clock        *localClock
+	skipClock    *timeskip.Clock // nil unless a test skips time
 	clockMonitor clockMonitor
 	space        spaceMonitor
 	readiness    readiness
@@ -87,6 +89,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	cfg.setDefaults()
 
 	n := &Node{cfg: cfg, log: cfg.Logger, memory: divideMemory(cfg.Memory), clock: newLocalClock(cfg.Clock), reconcileNow: sleep.NewWakeup()}
+	n.skipClock = timeskip.FromContext(ctx)
 	n.cfg.OnFatal = func(err error) { cfg.OnFatal(datadir.WithAdvice(cfg.Dir, err)) }
 	n.ctx, n.stop = context.WithCancel(context.Background())
 	defer func() {
@@ -114,6 +117,10 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	space.check()
 	if err := newJoiner(n).enter(ctx); err != nil {
 		return nil, datadir.WithAdvice(cfg.Dir, err)
+	}
+
+	if g, ok := n.Group(catalogGroup); ok && cfg.CampaignIfAlone {
+		g.CampaignIfAlone()
 	}
 
 	n.loop.Go(newReconciler(n).run)
@@ -312,6 +319,17 @@ func (n *Node) close() error {
 	return errors.Join(errs...)
 }
 
+// Abort disconnects a node from its peers after a fatal error, in a process that does not exit. To the peers, the node has crashed.
+//
+// Unlike Close, Abort neither waits for the node's goroutines nor closes its databases: a goroutine that is blocked in Config.OnFatal
+// may hold their locks, and others would panic on a closed database.
+func (n *Node) Abort() {
+	n.stop()
+	go n.peerServer.Stop()
+	go n.net.Close()
+	go func() { _ = n.gossip.Close() }() // the fatal error is the one that matters
+}
+
 // DataDir returns the node's data directory.
 func (n *Node) DataDir() *datadir.Dir { return n.dir }
 
@@ -320,6 +338,9 @@ func (n *Node) ID() string { return n.dir.NodeID() }
 
 // ClusterID returns the ID of the node's cluster, or "" if the node has not joined one yet.
 func (n *Node) ClusterID() string { return n.identity.clusterID() }
+
+// ClientAddrs returns the addresses that the node publishes for gRPC and HTTP clients.
+func (n *Node) ClientAddrs() (grpc, http string) { return n.cfg.GRPC, n.cfg.HTTP }
 
 // GossipAddr returns the address through which other nodes can join.
 func (n *Node) GossipAddr() string { return n.gossip.Addr() }

@@ -224,7 +224,7 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 
 		// Clock and disk.
 		Clock: n.cfg.Clock, ClockSkewed: n.clock.wrong, ConfirmedTime: n.clockMonitor.confirmedTime, DiskFull: n.space.full.Load,
-		QuorumDiskLow: func() bool { return n.space.lowSpace(group) },
+		SkipClock: n.skipClock, QuorumDiskLow: func() bool { return n.space.lowSpace(group) },
 
 		// Leadership.
 		CanLead:     func(ctx context.Context, replicaID string) bool { return n.balancer.canLead(ctx, group, replicaID) },
@@ -250,7 +250,17 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 	if n.cfg.OnCommit != nil {
 		cfg.OnCommit = func(entries []*raft.Log) { n.cfg.OnCommit(group, entries) }
 	}
-	return shard.Open(cfg)
+
+	g, err := shard.Open(cfg)
+	if err != nil {
+		return nil, err
+	}
+
+	// An existing catalog waits until Open has read the topology. Before that, nothing confirms the clock of its leader.
+	if n.cfg.CampaignIfAlone && (group != catalogGroup || spec.bootstrap) {
+		g.CampaignIfAlone()
+	}
+	return g, nil
 }
 
 // Types of the functions that several components depend on.

@@ -4,6 +4,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	_ "net/http/pprof" // registers its handlers with http.DefaultServeMux
 	"strings"
 	"testing"
 
@@ -75,7 +76,7 @@ func TestCrossOriginWritesAreRejected(t *testing.T) {
 }
 
 func TestCrossOriginProfilingRequestsAreRejected(t *testing.T) {
-	rest, err := New(Options{Metrics: NewMetrics(), Profiles: true}).newREST(&serve.Table{})
+	rest, err := New(Options{Metrics: NewMetrics(), Profiles: http.DefaultServeMux}).newREST(&serve.Table{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/http/pprof"
 	"slices"
 	"strings"
 
@@ -23,14 +22,15 @@ import (
 	"github.com/holdfastdb/holdfast/api/openapi"
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/api/pb/options"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // newREST returns the HTTP handler of an open node. It serves the REST API, which is generated from the protobuf
-// services, and its OpenAPI description.
-func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
+// services, and its OpenAPI description. clock is nil unless a test skips time.
+func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handler, error) {
 	known := routes(s.serviceNames())
 	for pattern := range known {
 		s.segments.add(pattern)
@@ -65,7 +65,9 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	for _, t := range s.options.Types {
 		gateways = append(gateways, t.REST...)
 		if t.ModifyResponse != nil {
-			options = append(options, runtime.WithForwardResponseOption(t.ModifyResponse))
+			options = append(options, runtime.WithForwardResponseOption(func(ctx context.Context, w http.ResponseWriter, m proto.Message) error {
+				return t.ModifyResponse(timeskip.NewContext(ctx, clock), w, m)
+			}))
 		}
 	}
 
@@ -94,13 +96,14 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		_, _ = io.WriteString(w, openapi.Description)
 	})
 
+	profiles := func(w http.ResponseWriter, r *http.Request) { s.options.Profiles.ServeHTTP(w, r) }
 	for pattern, handle := range map[string]http.HandlerFunc{
-		"GET /debug/pprof/":        pprof.Index,
-		"GET /debug/pprof/profile": withoutReadDeadline(pprof.Profile),
-		"GET /debug/pprof/trace":   withoutReadDeadline(pprof.Trace),
+		"GET /debug/pprof/":        profiles,
+		"GET /debug/pprof/profile": withoutReadDeadline(profiles),
+		"GET /debug/pprof/trace":   withoutReadDeadline(profiles),
 	} {
 		s.segments.add(pattern) // other nodes may serve profiles even if this one does not
-		if s.options.Profiles {
+		if s.options.Profiles != nil {
 			mux.Handle(pattern, requireRole(access.Admin, strictSameOrigin(handle)))
 		}
 	}

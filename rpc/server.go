@@ -41,8 +41,9 @@ type Options struct {
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
 	Keys fieldcrypt.AEAD
 	Log  *slog.Logger
-	// Profiles serves net/http/pprof at /debug/pprof/.
-	Profiles bool
+	// Profiles, if not nil, serves /debug/pprof/ to admins. This package does not import net/http/pprof, because that would publish
+	// profiles on the http.DefaultServeMux of every program that embeds a node.
+	Profiles http.Handler
 	// Hosts lists the host names to accept in HTTP requests, in addition to localhost and IP addresses.
 	Hosts []string
 	// Origins lists the origins of web pages that may use the serve.Protocol. "*" allows all.
@@ -190,7 +191,7 @@ func (s *Server) Open(n cluster.Node) error {
 		return err
 	}
 
-	if open.rest, err = s.newREST(table); err != nil {
+	if open.rest, err = s.newREST(table, serve.ClockOf(n)); err != nil {
 		return err
 	}
 

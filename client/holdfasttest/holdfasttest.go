@@ -1,46 +1,84 @@
 // Package holdfasttest starts complete Holdfast clusters for tests. The nodes run in the test process, listen on
 // loopback, and store their data in a temporary directory.
+//
+// A test that needs to move time or stop nodes starts a cluster of its own:
+//
+//	cluster := holdfasttest.Start(t, 1)
+//	c := cluster.Client()
+//	… // create a session
+//	cluster.Advance(time.Hour)
+//	… // it has expired
+//
+// Other tests can share one cluster, which [Main] starts. They get their clients from [Cluster.ClientFor], and keep their data apart with
+// [Name].
 package holdfasttest
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"path/filepath"
+	"slices"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/embedded"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/node/process/processtest"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// Cluster is a running cluster. It stops when the test ends.
+// Cluster is a running cluster. Its methods fail the test that started it if they meet an error.
 type Cluster struct {
-	t    testing.TB
-	dirs []string
+	processSource
+
+	t     testing.TB
+	dir   string
+	clock *timeskip.Clock // nil if tests share the cluster
 
 	mu    sync.Mutex
-	nodes []*process.Process // nil for stopped nodes
+	nodes []*member // nil for stopped nodes
+}
+
+// processSource is embedded under an unexported name, to keep it out of the API.
+type processSource = processtest.Source
+
+// member is a running node.
+type member struct {
+	*embedded.Node
+	process *process.Process
 }
 
 // timing shortens elections and makes replicas compare state checksums every second.
 var timing = shard.Timing{Heartbeat: 250 * time.Millisecond, Commit: 50 * time.Millisecond, Checksum: time.Second}
 
-const startTimeout = 2 * time.Minute
+const (
+	shards = 4
+	// timeout limits each wait for the cluster. It is long enough for a very busy machine.
+	timeout = 2 * time.Minute
+)
 
-// Start starts a cluster and waits until it is healthy.
+// Start starts a cluster with the given number of nodes, and waits until it is healthy. The cluster stops when the test ends. Use one
+// node unless the test stops nodes: it starts much faster.
 func Start(t testing.TB, nodes int) *Cluster {
 	t.Helper()
-	c := &Cluster{t: t, nodes: make([]*process.Process, nodes)}
-	dir := t.TempDir()
+	return start(t, nodes, timeskip.New())
+}
+
+func start(t testing.TB, nodes int, clock *timeskip.Clock) *Cluster {
+	t.Helper()
+	if nodes < 1 {
+		t.Fatalf("holdfasttest: a cluster needs at least one node, not %d", nodes)
+	}
+
+	c := &Cluster{t: t, dir: t.TempDir(), clock: clock, nodes: make([]*member, nodes)}
+	c.processSource = c.processOf
 	t.Cleanup(c.stopAll)
 
 	for i := range nodes {
-		c.dirs = append(c.dirs, filepath.Join(dir, fmt.Sprintf("n%d", i+1)))
 		c.StartNode(i)
 	}
 
@@ -48,97 +86,94 @@ func Start(t testing.TB, nodes int) *Cluster {
 	return c
 }
 
-// StartNode starts a node. A node that was stopped keeps its data.
+// StartNode restarts the stopped node with index i, with its data but on new ports. It waits until the node serves, so together with that
+// node a majority must be running.
 func (c *Cluster) StartNode(i int) {
 	c.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
+	name := fmt.Sprintf("n%d", i+1)
+	cfg := embedded.Config{Dir: filepath.Join(c.dir, name), Name: name, Shards: shards, Replicas: min(3, len(c.nodes))}
+	for _, m := range c.runningNodes() {
+		cfg.Join = append(cfg.Join, m.GossipAddr())
+	}
+
+	m := &member{}
+	ctx := process.WithTestHooks(timeskip.NewContext(context.Background(), c.clock), process.TestHooks{
+		Configure: func(cfg *process.Config) { cfg.Node.Timing = timing },
+		Started:   func(p *process.Process) { m.process = p },
+	})
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	cfg := process.Config{
-		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0",
-		Node: node.Config{
-			Name: fmt.Sprintf("n%d", i+1), Dir: c.dirs[i], Gossip: "127.0.0.1:0", Shards: 4, Replicas: min(3, len(c.nodes)), Timing: timing,
-			Logger: slog.New(slog.DiscardHandler), Bootstrap: i == 0,
-			OnFatal: func(err error) {
-				if !errors.Is(err, node.ErrRemoved) {
-					c.t.Errorf("node %d failed: %v", i+1, err)
-				}
-			},
-		},
-	}
-
-	for _, p := range c.runningNodes() {
-		cfg.Node.Join = append(cfg.Node.Join, p.Node.GossipAddr())
-	}
-
-	p, err := process.Start(ctx, cfg)
-	if err != nil {
-		c.t.Fatalf("start node %d: %v", i+1, err)
+	var err error
+	if m.Node, err = embedded.Start(ctx, cfg); err != nil {
+		c.t.Fatalf("holdfasttest: node %d: %v", i, err)
 	}
 
 	c.mu.Lock()
-	c.nodes[i] = p
-	c.mu.Unlock()
+	defer c.mu.Unlock()
+	c.nodes[i] = m
 }
 
-// StopNode shuts a node down.
+// StopNode shuts down the node with index i, which starts at 0. It does nothing if the node is stopped.
 func (c *Cluster) StopNode(i int) {
 	c.t.Helper()
 	c.mu.Lock()
-	p := c.nodes[i]
+	m := c.nodes[i]
 	c.nodes[i] = nil
 	c.mu.Unlock()
 
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-	defer cancel()
-
-	if err := p.Close(ctx); err != nil {
-		c.t.Errorf("stop node %d: %v", i+1, err)
+	if m == nil {
+		return
+	}
+	if err := m.Close(); err != nil && !errors.Is(err, embedded.ErrRemoved) {
+		c.t.Errorf("holdfasttest: node %d failed: %v", i, err)
 	}
 }
 
-func (c *Cluster) runningNodes() []*process.Process {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	var list []*process.Process
-	for _, p := range c.nodes {
-		if p != nil {
-			list = append(list, p)
-		}
+func (c *Cluster) stopAll() {
+	for i := range c.nodes {
+		c.StopNode(i)
 	}
-	return list
 }
 
-// Node returns a node by its index, which starts at 0. It returns nil if the node is stopped.
-func (c *Cluster) Node(i int) *process.Process {
+func (c *Cluster) runningNodes() []*member {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.nodes[i]
+	return slices.DeleteFunc(slices.Clone(c.nodes), func(m *member) bool { return m == nil })
 }
 
-// Addrs returns the gRPC addresses of the running nodes.
+func (c *Cluster) processOf(i int) *process.Process {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if c.nodes[i] == nil {
+		return nil
+	}
+	return c.nodes[i].process
+}
+
+// Addrs returns the gRPC addresses of the running nodes, for client.Config.
 func (c *Cluster) Addrs() []string {
 	var addrs []string
-	for _, p := range c.runningNodes() {
-		addrs = append(addrs, p.GRPCAddr())
+	for _, m := range c.runningNodes() {
+		addrs = append(addrs, m.GRPCAddr())
 	}
 	return addrs
 }
 
-// URL returns the base URL of a node's REST API.
-func (c *Cluster) URL(i int) string { return "http://" + c.Node(i).HTTPAddr() }
+// URL returns the base URL of the REST API of the node with index i, which must be running.
+func (c *Cluster) URL(i int) string { return "http://" + c.processOf(i).HTTPAddr() }
 
 // WaitHealthy waits until all running nodes are ready and every shard has all its voters.
 func (c *Cluster) WaitHealthy() {
 	c.t.Helper()
-	for deadline := time.Now().Add(startTimeout); ; time.Sleep(10 * time.Millisecond) {
+	for deadline := time.Now().Add(timeout); ; time.Sleep(10 * time.Millisecond) {
 		err := c.checkHealth()
 		if err == nil {
 			return
 		}
 		if time.Now().After(deadline) {
-			c.t.Fatalf("the cluster is not healthy: %v", err)
+			c.t.Fatalf("holdfasttest: the cluster is not healthy: %v", err)
 		}
 	}
 }
@@ -146,12 +181,12 @@ func (c *Cluster) WaitHealthy() {
 // checkHealth returns an error unless all nodes have joined, the running ones are ready, and every shard has all its voters.
 func (c *Cluster) checkHealth() error {
 	running := c.runningNodes()
-	for _, p := range running {
-		if err := p.Node.Ready(); err != nil {
+	for _, m := range running {
+		if err := m.process.Node.Ready(); err != nil {
 			return err
 		}
 
-		t := p.Node.Topology()
+		t := m.process.Node.Topology()
 		if len(t.Nodes) != len(c.nodes) {
 			return fmt.Errorf("%d of %d nodes have joined", len(t.Nodes), len(c.nodes))
 		}
@@ -185,31 +220,20 @@ func (c *Cluster) Client() *client.Client {
 	return c.ClientFor(c.t)
 }
 
-// ClientFor returns a client of the cluster. It is closed when t ends.
+// ClientFor returns a client of the cluster that is closed when t ends. It is for tests that share a cluster.
 func (c *Cluster) ClientFor(t testing.TB) *client.Client {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 
 	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs()})
 	if err != nil {
-		t.Fatalf("connect: %v", err)
+		t.Fatalf("holdfasttest: connect: %v", err)
 	}
 	t.Cleanup(func() {
 		if err := cl.Close(); err != nil {
-			t.Errorf("close the client: %v", err)
+			t.Errorf("holdfasttest: close the client: %v", err)
 		}
 	})
 	return cl
-}
-
-func (c *Cluster) stopAll() {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	defer cancel()
-
-	for _, p := range c.runningNodes() {
-		if err := p.Close(ctx); err != nil {
-			c.t.Errorf("stop a node: %v", err)
-		}
-	}
 }

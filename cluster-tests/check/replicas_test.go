@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/node/process/processtest"
 )
 
 // The replicas of a real cluster exchange checksums of their states over the network, and the checksums match.
@@ -33,7 +34,7 @@ func TestRealClusterReplicaChecksumsMatch(t *testing.T) {
 
 	// Wait until all five Raft groups, including the catalog, have compared checksums taken after the rate limit checks above.
 	applied := make(map[uint32]uint64)
-	for _, s := range c.Node(0).Node.LocalStatus().Groups {
+	for _, s := range processtest.Of(c, 0).Node.LocalStatus().Groups {
 		applied[s.Group] = s.Applied
 	}
 
@@ -41,7 +42,7 @@ func TestRealClusterReplicaChecksumsMatch(t *testing.T) {
 		equal := 0
 		sums := make(map[uint32]fsm.StateHash)
 		for i := range 3 {
-			for _, s := range c.Node(i).Node.LocalStatus().Groups {
+			for _, s := range processtest.Of(c, i).Node.LocalStatus().Groups {
 				if s.Diverged != 0 {
 					t.Fatalf("node %d, group %d: Diverged = %d, want 0", i+1, s.Group, s.Diverged)
 				}
@@ -71,7 +72,7 @@ func TestRealClusterNodesSeeEveryPolicyChange(t *testing.T) {
 	followers := make([]Follower, 3)
 	read := func() {
 		for i := range followers {
-			view := c.Node(i).Node.CatalogView()
+			view := processtest.Of(c, i).Node.CatalogView()
 			if err := followers[i].Read(view); err != nil {
 				t.Error(err)
 			}

@@ -171,7 +171,7 @@ func TestModuleWorksFromOutside(t *testing.T) {
 
 	t.Run("an embedded node", func(t *testing.T) {
 		dir := u.newModule(t, map[string]string{"main.go": programOf(t, "docs/embedding.md")})
-		if got := u.shell(t, dir, "go build -o service . && ./service && ./service"); got != "EMBEDDED" {
+		if got := u.shell(t, dir, "go build -o service . && ./service && ./service"); got != "run 1\nrun 2\n" {
 			t.Errorf("got %q, want a counter that survives the restart", got)
 		}
 	})

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/cluster-tests/sdk/sdktest"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
@@ -16,7 +17,7 @@ import (
 func TestExamplesPrintDocumentedOutput(t *testing.T) {
 	testenv.Slow(t)
 	for clientID, quota := range map[string]uint32{"alice": 2, "bob": 10, "carol": 1000, "dave": 1000, "erin": 1000, "key-1": 1, "key-2": 1} {
-		defer cluster.Quota("of-"+clientID, "client", clientID, quota)()
+		defer sdktest.Quota(t, cluster, "of-"+clientID, "client", clientID, quota)()
 	}
 
 	var overlay struct{ Replace map[string]string } // see go help build

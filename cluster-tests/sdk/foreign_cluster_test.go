@@ -13,6 +13,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/node/process/processtest"
 )
 
 func TestNodeRejectsRequestsForAnotherCluster(t *testing.T) {
@@ -22,9 +23,9 @@ func TestNodeRejectsRequestsForAnotherCluster(t *testing.T) {
 	// then discovers to a different cluster.
 	const configured = "configured:7400"
 	targets := map[string]string{
-		configured:                 cluster.Addrs()[0],
-		cluster.Addrs()[0]:         foreign.Addrs()[0],
-		cluster.Node(0).HTTPAddr(): foreign.Node(0).HTTPAddr(),
+		configured:                            cluster.Addrs()[0],
+		cluster.Addrs()[0]:                    foreign.Addrs()[0],
+		processtest.Of(cluster, 0).HTTPAddr(): processtest.Of(foreign, 0).HTTPAddr(),
 	}
 	dial := func(ctx context.Context, addr string) (net.Conn, error) {
 		return (&net.Dialer{}).DialContext(ctx, "tcp", targets[addr])

@@ -10,13 +10,15 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/sdk/sdktest"
+	"github.com/holdfastdb/holdfast/node/process/processtest"
 )
 
 func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 	const quota = 1_000_000
 	cluster := holdfasttest.Start(t, 1)
-	defer cluster.Quota("clients", "client", "*", quota)()
-	defer cluster.Quota("regions", "region", "*", quota)()
+	defer sdktest.Quota(t, cluster, "clients", "client", "*", quota)()
+	defer sdktest.Quota(t, cluster, "regions", "region", "*", quota)()
 	api := cluster.Client().Limits()
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -55,7 +57,7 @@ func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 		})
 	}
 
-	node := cluster.Node(0).Node
+	node := processtest.Of(cluster, 0).Node
 	for _, s := range node.Topology().Shards {
 		if _, err := node.Split(ctx, s.ID, "test"); err != nil {
 			t.Fatal(err)

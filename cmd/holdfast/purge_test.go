@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/node/process/processtest"
 )
 
 func TestPurgeRemovesDeletedDataFromTheNodesThatConfirm(t *testing.T) {
@@ -21,7 +22,7 @@ func TestPurgeRemovesDeletedDataFromTheNodesThatConfirm(t *testing.T) {
 	c := holdfasttest.Start(t, 3)
 	var dirs []string
 	for i := range 3 {
-		dirs = append(dirs, filepath.Dir(c.Node(i).Node.DataDir().State().Path))
+		dirs = append(dirs, filepath.Dir(processtest.Of(c, i).Node.DataDir().State().Path))
 	}
 
 	addr := c.Addrs()[0]

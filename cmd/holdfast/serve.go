@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/http"
+	"net/http/pprof"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -455,10 +457,23 @@ func (c *serverConfig) nodeMemory() int {
 	return int(c.memory)
 }
 
+// profiles returns the handler for --pprof, or nil without that flag.
+func (c *serverConfig) profiles() http.Handler {
+	if !c.pprof {
+		return nil
+	}
+
+	mux := http.NewServeMux()
+	mux.HandleFunc("/debug/pprof/", pprof.Index)
+	mux.HandleFunc("/debug/pprof/profile", pprof.Profile)
+	mux.HandleFunc("/debug/pprof/trace", pprof.Trace)
+	return mux
+}
+
 // processConfig converts the flags to the configuration of a process.
 func (c *serverConfig) processConfig(logger *slog.Logger) process.Config {
 	return process.Config{
-		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
+		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.profiles(),
 		Options: c.types, Listeners: c.listeners(), TrustedProxies: c.trustedProxies, GeoIP: c.geoip, Credentials: c.credentials.Options,
 		Console: c.console.options(),
 		Backup:  backup.Options{Version: buildVersion().Version},

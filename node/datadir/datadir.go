@@ -39,6 +39,8 @@ type Options struct {
 	// AllowNew allows a directory that does not belong to a cluster yet.
 	AllowNew bool
 	Logger   *slog.Logger
+	// OnFatal is called if Open cannot read the state database; see storage.Options.
+	OnFatal func(error)
 }
 
 // Dir is an open data directory. It keeps no file open. Its methods are safe for concurrent use.

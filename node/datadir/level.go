@@ -171,7 +171,7 @@ func (d *Dir) storedTopology(ctx context.Context) (t catalog.Topology, found boo
 	}
 
 	state, err := storage.Open(storage.Options{
-		FS: noLockFS{d.disk}, Dir: d.path(stateDir), Keys: keys, Divide: registry.Divide, ReadOnly: true, OnFatal: ExitUnreadable,
+		FS: noLockFS{d.disk}, Dir: d.path(stateDir), Keys: keys, Divide: registry.Divide, ReadOnly: true, OnFatal: d.options.OnFatal,
 	})
 	if err != nil {
 		return t, false, err

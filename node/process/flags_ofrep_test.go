@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/node/process/processtest"
 )
 
 // closingListener is a listener that closes every connection as soon as it is accepted.
@@ -43,7 +44,7 @@ func TestNodeWithoutCatalogServesOFREP(t *testing.T) {
 			}
 			return l, err
 		},
-		Node: node.Config{Name: "late", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Join: []string{c.Node(0).Node.GossipAddr()}},
+		Node: node.Config{Name: "late", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Join: []string{processtest.Of(c, 0).Node.GossipAddr()}},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -62,8 +62,8 @@ type Config struct {
 	Listen func(ctx context.Context, addr string) (net.Listener, error)
 	// Dial opens connections to notification providers. Default: TCP.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
-	// Profiles enables the net/http/pprof endpoints.
-	Profiles bool
+	// Profiles serves /debug/pprof/; see rpc.Options. It may be nil.
+	Profiles http.Handler
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
 	Keys fieldcrypt.AEAD
 	// Credentials configures the admin key and OIDC.
@@ -117,6 +117,11 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 			}
 		}
 	}()
+
+	hooks, _ := ctx.Value(hooksKey{}).(TestHooks)
+	if hooks.Configure != nil {
+		hooks.Configure(&cfg)
+	}
 
 	if cfg.Listen == nil {
 		cfg.Listen = func(ctx context.Context, addr string) (net.Listener, error) {
@@ -242,7 +247,26 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		cancel() // there are no requests to wait for
 		return nil, errors.Join(err, p.Close(stopped))
 	}
+
+	if hooks.Started != nil {
+		hooks.Started(p)
+	}
 	return p, nil
+}
+
+// TestHooks give a test kit access to a process that other code starts. Both functions may be nil.
+type TestHooks struct {
+	// Configure may change the configuration before Start uses it.
+	Configure func(*Config)
+	// Started is called with the process before Start returns it.
+	Started func(*Process)
+}
+
+type hooksKey struct{}
+
+// WithTestHooks returns a context that makes Start call the hooks.
+func WithTestHooks(ctx context.Context, hooks TestHooks) context.Context {
+	return context.WithValue(ctx, hooksKey{}, hooks)
 }
 
 // ListenError means that the process cannot listen on an address.
@@ -384,4 +408,23 @@ func (p *Process) Close(ctx context.Context) error {
 	})
 
 	return p.closeErr
+}
+
+// Abort stops serving after a fatal error, in a process that does not exit. It does not wait for anything; see node.Node.Abort.
+func (p *Process) Abort() {
+	p.Node.Abort()
+	for _, server := range p.http {
+		_ = server.Close() // fails only if a listener is already closed
+	}
+
+	stopped, cancel := context.WithCancel(context.Background())
+	cancel() // requests in flight may never finish
+
+	// These goroutines have no owner, because they may wait for one that is blocked for good.
+	go p.server.GRPC.Stop()
+	go p.closeOnce.Do(func() {
+		p.stopReload()
+		p.CloseThirdPartyServers(stopped)
+		p.server.Close(stopped)
+	})
 }

@@ -12,6 +12,7 @@ import (
 	"maps"
 	"net"
 	"net/http"
+	_ "net/http/pprof" // registers its handlers with http.DefaultServeMux
 	"os"
 	"path/filepath"
 	"regexp"
@@ -61,7 +62,7 @@ type authNode struct {
 func startAuthNode(t testing.TB, change func(*process.Config)) *authNode {
 	t.Helper()
 	cfg := process.Config{
-		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Auth: true, Profiles: true, Origins: []string{"*"},
+		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Auth: true, Profiles: http.DefaultServeMux, Origins: []string{"*"},
 		Console: console.Options{Path: console.DefaultPath},
 		Node: node.Config{
 			Name: "n1", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Bootstrap: true, Shards: 1, Replicas: 1,

@@ -9,6 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/inject"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 )
 
 // maxJump is how far a leader may advance shard time without confirmation from another node. Shard time never goes back, so after
@@ -72,7 +73,10 @@ func (c *clock) now() fsm.Time {
 }
 
 // Now returns the shard time, in Unix milliseconds, at which an entry proposed now would execute.
-func (g *Group) Now() fsm.Time { return max(g.clock.now(), g.machine.Applied().Time) }
+func (g *Group) Now() fsm.Time { return max(g.leaderTime(), g.machine.Applied().Time) }
+
+// leaderTime returns the timestamp for an entry. Group.clock itself follows the real time, even if a test has skipped some.
+func (g *Group) leaderTime() fsm.Time { return g.clock.now() + g.skipped() }
 
 // trustedTime returns the latest time known to have been reached: shard time, or a time that another node confirms. If ask is
 // true, it may wait briefly for other nodes.
@@ -85,17 +89,17 @@ func (g *Group) trustedTime(ask bool) fsm.Time {
 	confirmed, ok := g.cfg.ConfirmedTime(ask)
 	switch {
 	case ok:
-		return max(state, fsm.Time(confirmed.UnixMilli()))
+		return max(state-g.skipped(), fsm.Time(confirmed.UnixMilli()))
 	case state == 0: // the group is new
 		return fsm.Time(g.cfg.Clock().UnixMilli())
 	}
-	return state
+	return state - g.skipped()
 }
 
 // startClock sets the leader's clock for a new term.
 func (g *Group) startClock() {
 	wall := fsm.Time(g.cfg.Clock().UnixMilli())
-	g.clock.start(g.trustedTime(wall > g.machine.Applied().Time+maxJump))
+	g.clock.start(g.trustedTime(wall+g.skipped() > g.machine.Applied().Time+maxJump))
 	if g.clock.isHeldBack() {
 		g.log.Warn("no other node confirms this node's clock, so shard time does not jump forward to it; compare the clocks")
 	}
@@ -132,4 +136,36 @@ func (g *Group) ResetTime(ctx context.Context) error {
 		return fsm.ErrNotLeader
 	}
 	return fromRaft(in.wait(ctx, g.appendEntry(&fsm.Entry{Kind: fsm.StartRewind}, smallEntryBytes)))
+}
+
+// skipped returns how much time a test has skipped.
+func (g *Group) skipped() fsm.Time { return fsm.Time(g.cfg.SkipClock.Offset().Milliseconds()) }
+
+// outlastSkips moves the deadlines of frames beyond any time that a test can skip to, unless they have passed in real time. A skip then
+// neither expires a frame in flight, nor the client record that deduplicates its retry.
+func (g *Group) outlastSkips(frames []fsm.Frame) {
+	now := g.clock.now()
+	for i := range frames {
+		if frames[i].Deadline >= now {
+			frames[i].Deadline += fsm.Time(timeskip.MaxOffset.Milliseconds())
+		}
+	}
+}
+
+// ExpireDue brings shard time up to date and deletes all expired rows now, instead of at the next sweep. It fails with fsm.ErrNotLeader
+// if this replica is not the leader, or stops being it.
+func (g *Group) ExpireDue(ctx context.Context) error {
+	if !g.IsLeader() {
+		return fsm.ErrNotLeader
+	}
+	if err := g.awaitNoop(ctx); err != nil {
+		return err
+	}
+
+	for g.sweepDue() && ctx.Err() == nil {
+		if err := g.appendEntry(&fsm.Entry{Kind: fsm.Sweep}, smallEntryBytes).Error(); err != nil {
+			return fromRaft(err)
+		}
+	}
+	return ctx.Err()
 }

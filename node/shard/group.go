@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/storage"
@@ -86,6 +87,8 @@ type Config struct {
 	Tracer     *tracing.Tracer // may be nil
 	// Clock is the node's wall clock; nil means time.Now.
 	Clock func() time.Time
+	// SkipClock has the offset of shard time from Clock. It is nil unless a test skips time.
+	SkipClock *timeskip.Clock
 	// ClockSkewed reports whether this node's clock disagrees with most other nodes; nil means never. A replica with a
 	// skewed clock would make shard time jump or stand still, so it leads only if no other replica can.
 	ClockSkewed func() bool

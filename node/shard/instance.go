@@ -135,7 +135,7 @@ func (g *Group) appendEntry(e *fsm.Entry, size int) entryFuture {
 	g.clock.stampMu.RLock()
 	defer g.clock.stampMu.RUnlock()
 
-	e.Time = g.clock.now()
+	e.Time = g.leaderTime()
 	carriesLevel := e.Kind == fsm.Commands || e.Kind == fsm.Sweep || (e.Kind == fsm.TermStart && g.cfg.Level() >= fsm.RulesLevel)
 	if carriesLevel {
 		e.Level = min(g.cfg.Level(), fsm.Level)

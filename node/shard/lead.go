@@ -271,7 +271,7 @@ func (g *Group) Status() Status {
 	reads, writes := g.cfg.State.OpCounts()
 	var ahead time.Duration
 	if g.IsLeader() {
-		ahead = time.UnixMilli(int64(g.Now())).Sub(g.cfg.Clock())
+		ahead = time.UnixMilli(int64(g.Now() - g.skipped())).Sub(g.cfg.Clock())
 	}
 
 	return Status{

@@ -74,6 +74,9 @@ func (g *Group) Overloaded() bool { return g.queue.overloaded() }
 
 // appendFrames passes one Commands entry to Raft. size is an upper bound for the encoded size of the frames.
 func (g *Group) appendFrames(frames []fsm.Frame, size int) entryFuture {
+	if g.cfg.SkipClock != nil {
+		g.outlastSkips(frames)
+	}
 	return g.appendEntry(&fsm.Entry{Kind: fsm.Commands, Frames: frames}, smallEntryBytes+size)
 }
 

@@ -106,7 +106,7 @@ func (g *Group) readBarrier(ctx context.Context) error {
 	}
 
 	// An idle shard needs an entry to advance its time, and that entry makes the remaining steps unnecessary.
-	if lag := g.clock.now() - g.machine.Applied().Time; lag > maxLag {
+	if lag := g.leaderTime() - g.machine.Applied().Time; lag > maxLag {
 		return g.awaitNoop(ctx)
 	}
 

@@ -175,6 +175,13 @@ func (g *Group) Campaign() error {
 	return errors.Join(r.ReloadConfig(longer), r.ReloadConfig(usual))
 }
 
+// CampaignIfAlone starts an election now if this replica is the only voter, because there is no leader that it could hear from.
+func (g *Group) CampaignIfAlone() {
+	if slices.Equal(g.Voters(), []string{g.cfg.ReplicaID}) {
+		_ = g.Campaign() // on failure, the heartbeat timeout starts the election
+	}
+}
+
 // retryPreVote waits briefly and reports whether a failed pre-vote request should be retried. Right after a split, the other
 // replicas of the child are about to open, and Raft by itself would wait a whole election timeout before trying again.
 func (g *Group) retryPreVote() bool {

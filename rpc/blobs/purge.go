@@ -8,6 +8,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
@@ -18,6 +19,7 @@ const purgeInterval = 5 * time.Second
 // PurgeWhenLowOnSpace is the leaderjob.Job that deletes dropped blobs immediately while their shard is low on disk space. This skips the
 // grace period that lets downloads and queries finish, because keeping the shard writable matters more.
 func (s *Store) PurgeWhenLowOnSpace(ctx context.Context, _ uint32, r serve.Replica) {
+	leaderjob.Idle(ctx)
 	for sleep.For(ctx, sleep.UntilTick(purgeInterval)) == nil {
 		if !r.LowOnSpace() || !serve.AllHaveLevel(s.node, fsm.IsolationLevel) {
 			continue

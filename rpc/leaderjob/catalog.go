@@ -22,7 +22,8 @@ func Start(ctx context.Context, n serve.Node, kind string, interval time.Duratio
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	stopWatch := OnFirstUse(n, kind, func() {
-		running.Go(func() { WhileLeading(ctx, n, Options{Interval: interval}, jobs...) })
+		startCtx := withWork(ctx, serve.ClockOf(n).Begin())
+		running.Go(func() { WhileLeading(startCtx, n, Options{Interval: interval}, jobs...) })
 	})
 
 	return func() {

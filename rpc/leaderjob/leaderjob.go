@@ -12,11 +12,13 @@ import (
 	"sync"
 	"time"
 
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Job is a function that runs on the leader of a group. It must return when ctx is done.
+// Job is a function that runs on the leader of a group. It must return when ctx is done. Once it has started, it must call Queue.Wait or
+// Idle.
 type Job func(ctx context.Context, group uint32, r serve.Replica)
 
 // Options selects the groups that jobs run for, and how quickly a leadership change is noticed.
@@ -41,6 +43,20 @@ type leadership struct {
 func WhileLeading(ctx context.Context, n serve.Node, o Options, jobs ...Job) {
 	var running sync.WaitGroup
 	defer running.Wait()
+
+	// A test that skips time must not miss the jobs of a group whose leadership has not been noticed yet.
+	clock := serve.ClockOf(n)
+	ctx = timeskip.NewContext(ctx, clock)
+	pollNow := make(chan struct{})
+	defer clock.OnWake(func() {
+		// The loop receives only between polls, so the second send completes after a whole poll.
+		for range 2 {
+			select {
+			case pollNow <- struct{}{}:
+			case <-ctx.Done():
+			}
+		}
+	})()
 
 	tick := time.NewTimer(sleep.UntilTick(o.Interval))
 	defer tick.Stop()
@@ -70,14 +86,20 @@ func WhileLeading(ctx context.Context, n serve.Node, o Options, jobs ...Job) {
 			leaderships[group] = leadership{r, termOf(n, group), cancel}
 
 			for _, job := range jobs {
-				running.Go(func() { job(jobCtx, group, r) })
+				starting := clock.Begin()
+				running.Go(func() {
+					defer starting.End()
+					job(withWork(jobCtx, starting), group, r)
+				})
 			}
 		}
 
+		Idle(ctx)
 		select {
 		case <-tick.C:
 			tick.Reset(sleep.UntilTick(o.Interval))
 		case <-o.Wake:
+		case <-pollNow:
 		case <-ctx.Done():
 			return
 		}

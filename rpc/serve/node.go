@@ -9,6 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -107,6 +108,18 @@ type Replica interface {
 	// ReadLocal runs queries against this replica's applied state, which may be stale. It contacts no other node.
 	ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
 }
+
+// ClockOf returns the clock with which a test skips time on a node. It is nil for all other nodes.
+func ClockOf(n Node) *timeskip.Clock {
+	if skipper, ok := n.(interface{ SkipClock() *timeskip.Clock }); ok {
+		return skipper.SkipClock()
+	}
+	return nil
+}
+
+// Now returns a node's wall clock. Use it instead of time.Now for a time that is stored, or compared with a stored time or with shard
+// time, so that tests can skip it. Timeouts, caches and anything that other systems check use time.Now.
+func Now(n Node) time.Time { return ClockOf(n).Now() }
 
 // AwaitCatalog waits until this node has applied all catalog changes that were committed before the call. A node that
 // has just started may accept requests and lead shards while its catalog is still behind.

@@ -95,7 +95,7 @@ type shiftedStorage struct {
 func (*shiftedStorage) Close() error { return nil }
 
 func (s *shiftedStorage) AppenderV2(context.Context) storage.AppenderV2 {
-	return &appender{s, ingest.NewBatch(store.Unmetered), make(map[string]bool)}
+	return &appender{s, ingest.NewBatch(time.Now(), store.Unmetered), make(map[string]bool)}
 }
 
 type appender struct {

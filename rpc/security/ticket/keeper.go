@@ -97,6 +97,9 @@ func (k *Keeper) HasRevoked() bool {
 	return len(stored.GetSecret()) > 0 && !slices.ContainsFunc(keysOf(stored), isFirst)
 }
 
+// Now returns the time against which Verify checks the expiry of a ticket.
+func (k *Keeper) Now() time.Time { return serve.Now(k.node) }
+
 // Sign signs a ticket with the current key.
 func (k *Keeper) Sign(t Ticket) string { return Sign(k.SigningKey(), t) }
 
@@ -115,7 +118,7 @@ func (k *Keeper) Issue(ctx context.Context, t Ticket) (string, error) {
 // Verify decodes a token that any unrevoked key has signed for this area and action. It returns ErrInvalid or ErrExpired otherwise.
 func (k *Keeper) Verify(area access.Area, action, text string) (Ticket, error) {
 	for _, key := range k.Keys() {
-		t, err := Verify(key, area, action, text)
+		t, err := Verify(key, area, action, text, k.Now())
 		if !errors.Is(err, ErrInvalid) {
 			return t, err
 		}

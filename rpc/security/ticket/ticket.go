@@ -77,8 +77,8 @@ func signature(key []byte, area access.Area, action string, body []byte) []byte 
 }
 
 // Verify decodes a token. It returns ErrInvalid unless key signed the token for this area and action, and ErrExpired if it has
-// expired.
-func Verify(key []byte, area access.Area, action, text string) (Ticket, error) {
+// expired by now.
+func Verify(key []byte, area access.Area, action, text string, now time.Time) (Ticket, error) {
 	encoded, isTicket := strings.CutPrefix(text, Prefix)
 	raw, err := base64.RawURLEncoding.Strict().DecodeString(encoded)
 	if !isTicket || err != nil || len(raw) < signatureSize || len(key) == 0 || strings.ContainsAny(encoded, "\r\n") { // the decoder skips line breaks
@@ -102,7 +102,7 @@ func Verify(key []byte, area access.Area, action, text string) (Ticket, error) {
 	if d.Finish("ticket") != nil || len(texts) == 0 {
 		return Ticket{}, ErrInvalid
 	}
-	if !time.Now().Before(expires) {
+	if !now.Before(expires) {
 		return Ticket{}, ErrExpired
 	}
 	return Ticket{Area: area, Action: action, Name: texts[0], Details: texts[1:], Expires: expires, ReadOnly: readOnly}, nil

@@ -17,15 +17,15 @@ func TestVerifyChecksKeyAreaActionAndExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		want := Ticket{Area: "files", Action: "read", Name: "a/b", Details: []string{"", "\x00\xff"}, Expires: time.Unix(time.Now().Unix()+60, 0)}
 		text := Sign(key, want)
-		if got, err := Verify(key, "files", "read", text); err != nil || !reflect.DeepEqual(got, want) {
+		if got, err := Verify(key, "files", "read", text, time.Now()); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("got %+v and %v, want %+v", got, err, want)
 		}
 
-		_, otherKey := Verify([]byte("other"), "files", "read", text)
-		_, otherArea := Verify(key, "links", "read", text)
+		_, otherKey := Verify([]byte("other"), "files", "read", text, time.Now())
+		_, otherArea := Verify(key, "links", "read", text, time.Now())
 
-		_, otherAction := Verify(key, "files", "write", text)
-		_, noKey := Verify(nil, "files", "read", Sign(nil, want))
+		_, otherAction := Verify(key, "files", "write", text, time.Now())
+		_, noKey := Verify(nil, "files", "read", Sign(nil, want), time.Now())
 		for i, err := range []error{otherKey, otherArea, otherAction, noKey} {
 			if !errors.Is(err, ErrInvalid) {
 				t.Errorf("case %d: got %v, want ErrInvalid", i, err)
@@ -33,7 +33,7 @@ func TestVerifyChecksKeyAreaActionAndExpiry(t *testing.T) {
 		}
 
 		time.Sleep(time.Minute)
-		if _, err := Verify(key, "files", "read", text); !errors.Is(err, ErrExpired) {
+		if _, err := Verify(key, "files", "read", text, time.Now()); !errors.Is(err, ErrExpired) {
 			t.Errorf("after expiry: got %v, want ErrExpired", err)
 		}
 	})
@@ -45,7 +45,7 @@ func TestReadOnlyTicketGrantsOnlyReadAndIsInvalidForOlderNodes(t *testing.T) {
 	readOnly.ReadOnly = true
 
 	for want, issued := range map[string]Ticket{"write:files:s": full, "read:files:s": readOnly} {
-		got, err := Verify(key, "files", "user", Sign(key, issued))
+		got, err := Verify(key, "files", "user", Sign(key, issued), time.Now())
 		if err != nil || got.Grants()[0].String() != want {
 			t.Errorf("got %v and %v, want %s", got.Grants(), err, want)
 		}
@@ -67,7 +67,7 @@ func FuzzOnlyTheSignedTextIsValid(f *testing.F) {
 	f.Add(goldenTicket + "\n")
 
 	f.Fuzz(func(t *testing.T, text string) {
-		if got, err := Verify(key, "files", "read", text); (err == nil) != (text == goldenTicket) {
+		if got, err := Verify(key, "files", "read", text, time.Now()); (err == nil) != (text == goldenTicket) {
 			t.Errorf("%q: got %+v and %v", text, got, err)
 		}
 	})

@@ -86,6 +86,18 @@ func (r *Set) Notify(queue string) {
 	}
 }
 
+// NotifyAll is like Notify for every queue.
+func (r *Set) NotifyAll() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	for _, lists := range r.queues {
+		for _, l := range lists {
+			l.changed.Signal()
+		}
+	}
+}
+
 // Wait blocks until one of the queues has a task that matches filter, and returns that queue's name, or "" if ctx is done.
 // want is the maximum number of tasks that the worker will lease.
 func (r *Set) Wait(ctx context.Context, queues []string, filter string, want int) (string, error) {

@@ -75,7 +75,7 @@ func (s *service) sign(p *project.Project, t ticket.Ticket) string {
 func (s *service) verify(p *project.Project, text string) (ticket.Ticket, error) {
 	t, err := s.tickets.Verify(Area, downloadAction+string(p.ID()), text)
 	if errors.Is(err, ticket.ErrInvalid) && !s.tickets.HasRevoked() {
-		return ticket.Verify(p.Secret(), Area, downloadAction, text)
+		return ticket.Verify(p.Secret(), Area, downloadAction, text, s.tickets.Now())
 	}
 	return t, err
 }
@@ -91,7 +91,7 @@ func (s *service) urlOf(ctx context.Context, p *project.Project, f exportFile) s
 	}
 
 	details := []string{strconv.Itoa(f.partition), fmt.Sprint(f.Bytes), fmt.Sprint(f.applied)}
-	signed := s.sign(p, ticket.Ticket{Area: Area, Action: downloadAction, Name: string(f.Blob), Details: details, Expires: time.Now().Add(urlLifetime)})
+	signed := s.sign(p, ticket.Ticket{Area: Area, Action: downloadAction, Name: string(f.Blob), Details: details, Expires: serve.Now(s.env.Node).Add(urlLifetime)})
 	return base + "/api/v1/activity/" + url.PathEscape(p.Settings.Project) + "/files/" + signed + "/" + f.name
 }
 

@@ -94,7 +94,7 @@ func (s *service) export(ctx context.Context, p *project.Project, req *pb.Activi
 
 // flush waits until a partition's files reflect all earlier events and erasures and contain nothing expired, and then lists them.
 func (s *service) flush(ctx context.Context, p *project.Project, partition []byte, deadline time.Time) (*state.Listed, error) {
-	cutoff := p.RetentionCutoff(time.Now().UnixMilli())
+	cutoff := p.RetentionCutoff(serve.Now(s.env.Node).UnixMilli())
 	hasExpired := func(f *state.File) bool { return f.MinTime < cutoff }
 	for isFlushed := false; ; isFlushed = true {
 		listed, err := s.store.List(ctx, partition)

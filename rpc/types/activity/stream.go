@@ -279,7 +279,7 @@ func (s *service) applyDeletions(ctx context.Context, p *project.Project, partit
 		return err
 	}
 
-	kept, cutoff := from.taken[:0], p.RetentionCutoff(time.Now().UnixMilli())
+	kept, cutoff := from.taken[:0], p.RetentionCutoff(serve.Now(s.env.Node).UnixMilli())
 	for _, e := range from.taken {
 		if e.Time >= cutoff && tombstones.Apply(&e) != machine.Erased {
 			kept = append(kept, e)

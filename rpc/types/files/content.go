@@ -84,7 +84,7 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	case err != nil && !mayInspect(r, f):
 		return withRetryAfter(w, err)
 	case err == nil && settings.GetPublic():
-		caching = cacheControl(machine.ExpiryOf(f))
+		caching = cacheControl(machine.ExpiryOf(f), serve.Now(s.node))
 	}
 
 	if name := r.PathValue("name"); name != "" {
@@ -108,10 +108,10 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 }
 
 // cacheControl returns the Cache-Control value for a public file that expires at expiresAt, in Unix milliseconds. 0 means never.
-func cacheControl(expiresAt int64) string {
+func cacheControl(expiresAt int64, now time.Time) string {
 	maxAge := maxCacheAge
 	if expiresAt != 0 {
-		maxAge = min(maxAge, max(time.Until(time.UnixMilli(expiresAt)), 0))
+		maxAge = min(maxAge, max(time.UnixMilli(expiresAt).Sub(now), 0))
 	}
 	return fmt.Sprintf("public, max-age=%d, immutable", maxAge/time.Second)
 }

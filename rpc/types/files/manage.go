@@ -200,7 +200,7 @@ func (s *service) createTicket(ctx context.Context, req *pb.FileTicketRequest) (
 	}
 
 	// Ticket expiry has a resolution of seconds. Round up, so that a ticket never expires early.
-	expires := time.Now().Add(time.Duration(lifetime)*time.Millisecond + time.Second - 1).Truncate(time.Second)
+	expires := serve.Now(s.node).Add(time.Duration(lifetime)*time.Millisecond + time.Second - 1).Truncate(time.Second)
 	ticket, err := s.spaces.Ticket(ctx, req.Space, secret.Holder{User: req.UserId, MaxBytes: req.MaxBytes, ReadOnly: req.ReadOnly}, expires)
 	return &pb.FileTicket{Ticket: ticket, ExpiresAt: timestamppb.New(expires), ReadOnly: req.ReadOnly}, err
 }

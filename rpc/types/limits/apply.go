@@ -236,7 +236,7 @@ func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, list
 	}
 
 	for i := range commands {
-		warnIfIneffective(ctx, &p, &commands[i])
+		warnIfIneffective(ctx, &p, &commands[i], serve.Now(a.node))
 		a.add("assign", p.Name, summarizeClients(commands[i].Clients), catalog.Call(catalog.OpAssign, commands[i]))
 	}
 

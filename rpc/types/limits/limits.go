@@ -71,7 +71,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	l.leases = newLeaser(l)
 	env.Register(l.decisions.total, l.rules.total)
 
-	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, env.Log)
+	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, serve.ClockOf(env.Node).Now, env.Log)
 	if err != nil {
 		return nil, err
 	}

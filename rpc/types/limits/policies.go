@@ -416,7 +416,7 @@ func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsReque
 			return none, err
 		}
 
-		warnIfIneffective(ctx, &p, &a)
+		warnIfIneffective(ctx, &p, &a, serve.Now(s.node))
 		a.Actor = serve.Actor(ctx)
 		return catalog.Call(catalog.OpAssign, a), nil
 	})
@@ -436,12 +436,12 @@ var ipv4Like = regexp.MustCompile(`^\d+\.[\d.*/ -]+$`)
 
 // warnIfIneffective adds a warning to the response if an assignment will probably not apply to the requests that the user
 // intends.
-func warnIfIneffective(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
+func warnIfIneffective(ctx context.Context, p *catalog.Policy, a *catalog.Assign, now time.Time) {
 	const ipv6ClientBits = 64 // prefix length by which package httplimit identifies IPv6 clients
 	if (a.Blocked || a.Unlimited) && (!p.Active || p.Shadow || p.Rollout < 100) {
 		serve.Warnf(ctx, "policy %s is inactive, in shadow mode or not rolled out to 100 %%, so this may have no effect", p.Name)
 	}
-	if a.To != 0 && a.To <= fsm.Time(time.Now().UnixMilli()) {
+	if a.To != 0 && a.To <= fsm.Time(now.UnixMilli()) {
 		serve.Warnf(ctx, "effective_to has passed, so the assignment has no effect")
 	}
 

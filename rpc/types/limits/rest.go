@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -23,12 +24,13 @@ func limitHeaders(ctx context.Context, w http.ResponseWriter, m proto.Message) e
 		return nil
 	}
 
+	now := timeskip.FromContext(ctx).Now()
 	var limits []limitheader.Limit
 	for _, l := range resp.Limits {
 		if !l.Shadow {
 			limits = append(limits, limitheader.Limit{
 				Name: l.PolicyName, Quota: l.Limit, Remaining: l.RemainingQuota, Window: duration(l.Window), Calendar: l.Calendar,
-				Concurrency: l.Concurrency, Wait: timeUntilQuota(l),
+				Concurrency: l.Concurrency, Wait: timeUntilQuota(l, now),
 			})
 		}
 	}
@@ -44,11 +46,11 @@ func limitHeaders(ctx context.Context, w http.ResponseWriter, m proto.Message) e
 }
 
 // timeUntilQuota returns the time until more quota is available.
-func timeUntilQuota(l *pb.LimitState) time.Duration {
+func timeUntilQuota(l *pb.LimitState, now time.Time) time.Duration {
 	if l.Denied && l.RetryAfter >= 0 {
 		return duration(l.RetryAfter)
 	}
-	return time.Until(l.ResetTime.AsTime())
+	return l.ResetTime.AsTime().Sub(now)
 }
 
 func duration(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }

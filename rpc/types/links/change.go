@@ -52,7 +52,7 @@ func (s *service) update(ctx context.Context, req *pb.UpdateRequest) (*pb.Link, 
 		return nil, err
 	}
 
-	warnIfExpired(ctx, req.ExpiresAt)
+	s.warnIfExpired(ctx, req.ExpiresAt)
 
 	// The command goes into the Raft log, so it carries a hash in place of the password.
 	edit := &pb.Edit{Address: a, Update: proto.CloneOf(req)}

@@ -91,11 +91,11 @@ func (s *service) checkCreate(req *pb.CreateRequest, o origin) (*pb.Domain, erro
 		err = s.checkAlias(req.Alias, d)
 	}
 
-	return d, cmp.Or(err, s.checkTarget("long_url", &req.LongUrl, o), s.checkSettings(req, &req.Tags, req.MaxClicks, o), checkImported(req))
+	return d, cmp.Or(err, s.checkTarget("long_url", &req.LongUrl, o), s.checkSettings(req, &req.Tags, req.MaxClicks, o), s.checkImported(req))
 }
 
 // checkImported validates the fields that only an imported link has.
-func checkImported(req *pb.CreateRequest) error {
+func (s *service) checkImported(req *pb.CreateRequest) error {
 	imported := req.Imported
 	if imported.GetPasswordHash() != "" {
 		if req.Password != "" {
@@ -112,7 +112,7 @@ func checkImported(req *pb.CreateRequest) error {
 
 	// Links are listed newest first, so a link from the future would stay at the top. One day of tolerance allows for exports whose
 	// timestamps have no time zone.
-	if imported.GetCreatedAt().GetSeconds() > time.Now().Add(24*time.Hour).Unix() {
+	if imported.GetCreatedAt().GetSeconds() > serve.Now(s.node).Add(24*time.Hour).Unix() {
 		return serve.Invalidf("created_at is in the future: correct it, or leave it out")
 	}
 	return cmp.Or(checkTime("created_at", imported.GetCreatedAt()), serve.CheckText("takedown_reason", imported.GetTakedownReason()))

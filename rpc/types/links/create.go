@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"time"
 
 	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
@@ -74,13 +73,13 @@ func (s *service) create(ctx context.Context, req *pb.CreateRequest) (*pb.Link, 
 		return nil, err
 	}
 
-	warnIfExpired(ctx, req.ExpiresAt)
+	s.warnIfExpired(ctx, req.ExpiresAt)
 	return s.toResponse(l, originOf(ctx)), nil
 }
 
 // warnIfExpired adds a warning to the response if the expiry time is in the past.
-func warnIfExpired(ctx context.Context, at *timestamppb.Timestamp) {
-	if at != nil && at.AsTime().Before(time.Now()) {
+func (s *service) warnIfExpired(ctx context.Context, at *timestamppb.Timestamp) {
+	if at != nil && at.AsTime().Before(serve.Now(s.node)) {
 		serve.Warnf(ctx, "expires_at has passed, so the link rejects its visitors")
 	}
 }

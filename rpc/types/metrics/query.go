@@ -26,10 +26,10 @@ const maxResponseBytes = 3 << 20
 // any stored series.
 const maxTokenBytes = 128 << 10
 
-func parseQuery(req *pb.MetricQuery) (query.Request, error) {
+func parseQuery(req *pb.MetricQuery, now time.Time) (query.Request, error) {
 	const maxSeconds = 100 * 365 * 24 * 3600 // seconds
 	var c check.Fields
-	r := query.Request{Expr: req.Query, End: time.Now(), RawOnly: req.OnlyRaw}
+	r := query.Request{Expr: req.Query, End: now, RawOnly: req.OnlyRaw}
 	r.Step = time.Duration(c.Millis("step_seconds", req.StepSeconds, 0, maxSeconds)) * time.Millisecond
 	r.Resolution = time.Duration(c.Millis("max_source_resolution_seconds", req.MaxSourceResolutionSeconds, 0, maxSeconds)) * time.Millisecond
 
@@ -57,7 +57,7 @@ func parseQuery(req *pb.MetricQuery) (query.Request, error) {
 }
 
 func (s *service) query(ctx context.Context, req *pb.MetricQuery) (*pb.MetricAnswer, error) {
-	request, err := parseQuery(req)
+	request, err := parseQuery(req, serve.Now(s.node))
 	if err != nil {
 		return nil, err
 	}

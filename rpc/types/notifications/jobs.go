@@ -7,7 +7,6 @@ import (
 	"encoding/hex"
 	"fmt"
 	"math"
-	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -81,11 +80,11 @@ func (s *service) status(ctx context.Context, req *pb.NotificationJobRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	return showJob(found.Job, found.Totals), nil
+	return s.showJob(found.Job, found.Totals), nil
 }
 
 // showJob returns the status of a job. totals may be nil.
-func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
+func (s *service) showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 	resp := &pb.JobStatus{
 		JobId: hex.EncodeToString(j.Id), TemplateId: j.Plan.Template, CreatedAt: timestamp(j.CreatedAt), Cron: j.Cron, NextRunAt: timestamp(j.Due),
 		TotalRecipients: clampCount(totals.GetRecipients()), Status: statusProcessing,
@@ -99,7 +98,7 @@ func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 		finished += c.Sent + c.Failed + c.Skipped + c.Unknown
 	}
 
-	switch now := time.Now().UnixMilli(); {
+	switch now := serve.Now(s.node).UnixMilli(); {
 	case j.Cancelled:
 		resp.Status = statusCancelled
 	case j.Due == 0 && pending == 0:
@@ -144,7 +143,7 @@ func (s *service) cancel(ctx context.Context, req *pb.NotificationJobRequest) (*
 		return nil, serve.Errorf(serve.PermissionDenied, "this job may include other tenants' users: cancel it as its sender, or as an admin of its template")
 	}
 
-	if resp := showJob(found.Job, found.Totals); resp.Status == statusCompleted {
+	if resp := s.showJob(found.Job, found.Totals); resp.Status == statusCompleted {
 		serve.Warnf(ctx, "the job had already completed, so there was nothing to cancel")
 		return resp, nil
 	}
@@ -215,7 +214,7 @@ func (s *service) listOpenJobs(ctx context.Context, req *pb.ListOpenJobsRequest)
 	jobs, last, err := s.openJobs(ctx, &state.ListJobs{After: after, Owners: tenant.From(ctx, serve.Read, Area).Patterns(), Limit: uint32(size)})
 	resp := &pb.ListOpenJobsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(last)}
 	for _, j := range jobs {
-		status := showJob(j, nil)
+		status := s.showJob(j, nil)
 		status.Deliveries = nil
 		resp.Jobs = append(resp.Jobs, status)
 	}

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
@@ -28,7 +27,7 @@ func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewReques
 	c.Add(checkTemplateID(req.TemplateId))
 	variables := encodeVariables(&c, req.Variables)
 
-	at := cmp.Or(c.Time("at", req.At), time.Now().UnixMilli())
+	at := cmp.Or(c.Time("at", req.At), serve.Now(s.node).UnixMilli())
 	if at > serve.MaxTimestampMillis-machine.Retention {
 		c.Failf("at is too far in the future")
 	}

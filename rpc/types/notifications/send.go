@@ -279,7 +279,7 @@ func (s *service) planStart(ctx context.Context, req jobRequest, j *state.Job) e
 
 	var c check.Fields
 	c.Add(s.checkZone("zone", req.GetZone()))
-	plan, now := j.Plan, time.Now()
+	plan, now := j.Plan, serve.Now(s.node)
 	plan.Zone, plan.Start = req.GetZone(), c.TimeCeil("scheduled_at", req.GetScheduledAt())
 
 	if c.Text("cron", req.GetCron()) != "" && c.Err == nil {

@@ -31,7 +31,7 @@ func (s *service) stats(ctx context.Context, req *pb.TemplateStatsRequest) (*pb.
 		return nil, err
 	}
 
-	today := uint32(time.Now().UnixMilli() / machine.Day)
+	today := uint32(serve.Now(s.node).UnixMilli() / machine.Day)
 	days, err := s.readDays(ctx, req.TemplateId, today+1-cmp.Or(req.Days, defaultDays))
 	if err != nil {
 		return nil, err

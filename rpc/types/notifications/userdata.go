@@ -87,7 +87,7 @@ func (s *service) exportJobs(ctx context.Context, u serve.User, cursor string) (
 	}
 
 	for _, j := range jobs {
-		status := showJob(j, nil)
+		status := s.showJob(j, nil)
 		status.Deliveries = nil
 		if status.Variables, err = variablesOf(j.Plan); err != nil {
 			return nil, "", err

@@ -26,8 +26,8 @@ const (
 
 // taskFor validates and converts a task for the given queue. It clears the task's own queue field, because the command carries the
 // name.
-func taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) {
-	t, err := newTask(req)
+func (e *Engine) taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) {
+	t, err := newTask(req, serve.ClockOf(e.node))
 	if err != nil {
 		return nil, err
 	}
@@ -40,7 +40,7 @@ func taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) {
 }
 
 func (e *Engine) planEnqueue(req *pb.NewTask, w serve.RequestIdentity, by string) (serve.Step, error) {
-	t, err := taskFor(req.Queue, req)
+	t, err := e.taskFor(req.Queue, req)
 	if err = cmp.Or(CheckName("queue", req.Queue), allowEnqueue(w.Principal, req.Queue, req), err); err != nil {
 		return serve.Step{}, err
 	}
@@ -92,7 +92,7 @@ func (e *Engine) newBatch(p *access.Principal, req *pb.EnqueueBatchRequest, maxT
 		r := &pb.EnqueueResult{}
 		b.response.Results = append(b.response.Results, r)
 
-		t, err := taskFor(req.Queue, given)
+		t, err := e.taskFor(req.Queue, given)
 		if err := cmp.Or(check.Readable(req.Unreadable, i), err); err != nil {
 			b.reject(err, r)
 		} else {

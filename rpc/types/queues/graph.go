@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -35,7 +36,7 @@ type vertex struct {
 }
 
 // newWorkflow validates a request and converts it to a workflow whose members (its tasks) are in topological order.
-func newWorkflow(req *pb.SubmitRequest) (*state.Workflow, error) {
+func newWorkflow(req *pb.SubmitRequest, clock *timeskip.Clock) (*state.Workflow, error) {
 	if n := len(req.Tasks); n == 0 || n > maxMembers {
 		return nil, serve.Invalidf("the workflow has %d tasks: it needs 1 to %d", n, maxMembers)
 	}
@@ -46,7 +47,7 @@ func newWorkflow(req *pb.SubmitRequest) (*state.Workflow, error) {
 	g := &graph{vertices: make(map[string]*vertex)}
 	last := make(map[[2]string]*vertex) // by queue and group
 	for i, t := range req.Tasks {
-		m, err := newMember(t)
+		m, err := newMember(t, clock)
 		if err != nil {
 			return nil, serve.Invalidf("tasks[%d]: %v", i, err)
 		}
@@ -72,7 +73,7 @@ func newWorkflow(req *pb.SubmitRequest) (*state.Workflow, error) {
 	return &state.Workflow{Ref: workflowRef(req.WorkflowId), Hash: hash, Members: g.sorted}, err
 }
 
-func newMember(t *pb.NewTask) (*state.Member, error) {
+func newMember(t *pb.NewTask, clock *timeskip.Clock) (*state.Member, error) {
 	if err := cmp.Or(CheckName("name", t.GetName()), CheckName("queue", t.GetQueue())); err != nil {
 		return nil, err
 	}
@@ -83,7 +84,7 @@ func newMember(t *pb.NewTask) (*state.Member, error) {
 	alone := proto.CloneOf(t)
 	alone.Name = ""
 	alone.DependsOn = nil
-	n, err := newTask(alone)
+	n, err := newTask(alone, clock)
 	if err != nil {
 		return nil, err
 	}

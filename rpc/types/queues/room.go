@@ -40,11 +40,15 @@ func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica)
 
 		watchCtx, cancelWatch := context.WithCancel(ctx)
 		stop := leaderjob.WatchEvents(r, queues.TypeID, cancelWatch, func(queue []byte) { waiterSet.Notify(string(queue)) })
+		stopWaking := serve.ClockOf(e.node).OnWake(waiterSet.NotifyAll)
 
 		e.waiterSets.Store(shard, waiterSet)
+		leaderjob.Idle(ctx)
 		<-watchCtx.Done()
+
 		e.waiterSets.CompareAndDelete(shard, waiterSet)
 		stop()
+		stopWaking()
 		waiterSet.Close() // the waiters poll again
 	}
 }

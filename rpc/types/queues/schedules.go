@@ -36,7 +36,7 @@ func (e *Engine) scheduleOps() []serve.Op {
 		serve.On(serve.Handled("ResumeSchedule", 0, serve.Write, serve.ConfigChange, e.resumeSchedule).WithAuditDiff(get), (*pb.ScheduleRequest).GetName),
 		serve.On(serve.Handled("RunSchedule", 0, serve.Write, serve.DataChange, e.runSchedule), (*pb.ScheduleRequest).GetName).Since(queues.FairnessLevel),
 		serve.Handled("ListSchedules", 0, serve.Read, serve.DataRead, e.listSchedules).Filtered(),
-		serve.Handled("Preview", 0, serve.Read, serve.Traffic, preview).Filtered(),
+		serve.Handled("Preview", 0, serve.Read, serve.Traffic, e.preview).Filtered(),
 	}
 }
 
@@ -133,7 +133,7 @@ func (e *Engine) putSchedule(ctx context.Context, req *pb.PutScheduleRequest) (*
 	if s.Next, err = e.nextOccurrence(s.Name, s.Cron, s.Zone); err != nil {
 		return nil, err
 	}
-	if s.Task, err = newTask(t); err != nil {
+	if s.Task, err = newTask(t, serve.ClockOf(e.node)); err != nil {
 		return nil, err
 	}
 	if err := e.checkLevel(s.Task); err != nil {
@@ -263,9 +263,9 @@ func (e *Engine) scheduleNames(ctx context.Context, prefix, after string) ([]str
 	return names, err
 }
 
-func preview(_ context.Context, req *pb.PreviewRequest) (*pb.PreviewResponse, error) {
+func (e *Engine) preview(_ context.Context, req *pb.PreviewRequest) (*pb.PreviewResponse, error) {
 	c, err := parseCron(req.Cron, req.Zone)
-	at := time.Now()
+	at := serve.Now(e.node)
 
 	switch {
 	case err != nil:

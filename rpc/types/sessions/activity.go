@@ -3,6 +3,7 @@ package sessions
 import (
 	"context"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -79,6 +80,9 @@ func newActivityBatcher(env serve.Env, policies *policies) *activityBatcher {
 	batcher.travel.tracked = make(map[sessions.Key]networkHistory)
 	batcher.ctx, batcher.stop = context.WithCancel(context.Background())
 	env.Node.HandleGather(topicRiskSignals, batcher.recent.report)
+	if clock := serve.ClockOf(env.Node); clock != nil {
+		context.AfterFunc(batcher.ctx, clock.OnWake(batcher.flushAll))
+	}
 	return batcher
 }
 
@@ -167,17 +171,39 @@ func (batcher *activityBatcher) send(group uint32, pending *shardBatch) {
 		}
 
 		batcher.mu.Lock()
-		updates := pending.pendingUpdates
-		pending.pendingUpdates = newPendingUpdates()
-		if pending.sending = len(updates.uses)+len(updates.marks)+len(updates.amends) > 0; !pending.sending {
-			batcher.mu.Unlock()
-			return
-		}
+		hasUpdates := len(pending.uses)+len(pending.marks)+len(pending.amends) > 0
+		pending.sending = hasUpdates
 		batcher.mu.Unlock()
 
-		if err := batcher.store(group, updates); err != nil {
-			batcher.log.Debug("failed to store uses of sessions", "group", group, "error", err)
+		if !hasUpdates {
+			return
 		}
+		batcher.flush(group, pending)
+	}
+}
+
+// flush writes a shard's pending updates.
+func (batcher *activityBatcher) flush(group uint32, pending *shardBatch) {
+	defer serve.ClockOf(batcher.node).Begin().End()
+
+	batcher.mu.Lock()
+	updates := pending.pendingUpdates
+	pending.pendingUpdates = newPendingUpdates()
+	batcher.mu.Unlock()
+
+	if err := batcher.store(group, updates); err != nil {
+		batcher.log.Debug("failed to store uses of sessions", "group", group, "error", err)
+	}
+}
+
+// flushAll writes the pending updates of all shards. Before a test skips time, that keeps a session that was just used from timing out.
+func (batcher *activityBatcher) flushAll() {
+	batcher.mu.Lock()
+	shards := maps.Clone(batcher.shards)
+	batcher.mu.Unlock()
+
+	for group, pending := range shards {
+		batcher.flush(group, pending)
 	}
 }
 

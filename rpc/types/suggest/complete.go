@@ -18,10 +18,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
 )
 
-func queryOf(req *pb.SuggestQuery) (*rank.Query, error) {
+func queryOf(req *pb.SuggestQuery, now time.Time) (*rank.Query, error) {
 	const defaultLimit, maxAlternatives = 10, 8
 	var c check.Fields
-	query := &rank.Query{Limit: int(cmp.Or(req.Limit, defaultLimit)), Phonetic: req.Input == pb.Voice, Explain: req.Explain, EndsWord: strings.TrimRightFunc(req.Q, unicode.IsSpace) != req.Q}
+	query := &rank.Query{
+		Limit: int(cmp.Or(req.Limit, defaultLimit)), Phonetic: req.Input == pb.Voice, Explain: req.Explain,
+		EndsWord: strings.TrimRightFunc(req.Q, unicode.IsSpace) != req.Q, Now: now,
+	}
 	c.Between("limit", float64(query.Limit), 1, rank.MaxLimit)
 	c.AtMost("alt", len(req.Alt), maxAlternatives, "entries")
 
@@ -67,7 +70,7 @@ func (s *service) complete(ctx context.Context, req *pb.SuggestQuery) (*pb.Sugge
 	}
 
 	user, userErr := userFor(ctx, req.User)
-	query, err := queryOf(req)
+	query, err := queryOf(req, serve.Now(s.env.Node))
 	if err := cmp.Or(userErr, err); err != nil {
 		return nil, err
 	}
@@ -116,5 +119,5 @@ func (s *service) suggestions(ctx context.Context, x index.Index, c *copies.Copy
 
 // rulesOf returns an index's ban, pin and boost rules, for requests that do not need the index's in-memory copy.
 func (s *service) rulesOf(x index.Index) *rank.Rules {
-	return copies.Compile(s.indexes.RulesOf(x.Name()), time.Now())
+	return copies.Compile(s.indexes.RulesOf(x.Name()), serve.Now(s.env.Node))
 }

@@ -77,7 +77,7 @@ func (n *node) wantSameAsFreshCopy(queries ...string) {
 		got, err := pb.NewSuggestClient(n.Conn).Complete(n.t.Context(), req)
 		n.must(err)
 
-		rankQuery, _ := queryOf(req)
+		rankQuery, _ := queryOf(req, time.Now())
 		rankQuery.View = c.View
 		rankQuery.Trends = c.Trends
 		rankQuery.Rules = c.Rules

@@ -36,6 +36,7 @@ type eventSummary struct {
 	byUser  map[string]*state.Visit
 	// ticketUser is the user of the client's ticket, or "".
 	ticketUser string
+	now        time.Time
 }
 
 // report implements Report. It aggregates the events and sends them to the partitions of their phrases and users.
@@ -49,7 +50,7 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 		return nil, err
 	}
 
-	sum := &eventSummary{Index: x, ticketUser: holder, byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
+	sum := &eventSummary{Index: x, ticketUser: holder, now: serve.Now(s.env.Node), byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
 	countByType := make(map[string]float64)
 	rejected, err := check.Batch(ctx, "events", req.Events, req.Unreadable, func(e *pb.SuggestEvent) error {
 		user, err := userFor(ctx, e.User)
@@ -216,7 +217,7 @@ func (sum *eventSummary) group() uint32 {
 	if sum.ticketUser == "" {
 		return 0
 	}
-	hash := sum.Hash(index.ForVoter, fmt.Sprint(time.Now().UnixMilli()/machine.Day, " ", sum.ticketUser))
+	hash := sum.Hash(index.ForVoter, fmt.Sprint(sum.now.UnixMilli()/machine.Day, " ", sum.ticketUser))
 	return 1 + uint32(hash.Uint64()%machine.Groups)
 }
 

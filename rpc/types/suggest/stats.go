@@ -5,7 +5,6 @@ import (
 	"context"
 	"slices"
 	"strings"
-	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
@@ -71,7 +70,7 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 		return nil, err
 	}
 
-	sum, before := &state.Counts{}, time.Now().UnixMilli()/machine.Day-days
+	sum, before := &state.Counts{}, serve.Now(s.env.Node).UnixMilli()/machine.Day-days
 	var top []*state.Top
 	for _, row := range rows {
 		for _, day := range row.Days {

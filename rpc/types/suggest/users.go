@@ -197,7 +197,7 @@ func (s *service) createTicket(ctx context.Context, x index.Index, req *pb.Sugge
 		return nil, c.Err
 	}
 
-	expires := time.Now().Add(ttl).Truncate(time.Second)
+	expires := serve.Now(s.env.Node).Add(ttl).Truncate(time.Second)
 	text, err := s.tickets.Issue(ctx, ticket.Ticket{
 		Area: Area, Action: ticketAction, Name: req.Index, Details: []string{req.User, string(x.Id)}, Expires: expires, ReadOnly: req.ReadOnly,
 	})

@@ -38,6 +38,7 @@ const (
 
 // Collector serves the ingestion routes and imports. It is safe for concurrent use.
 type Collector struct {
+	node     serve.Node
 	table    *serve.Table
 	projects *project.Set
 	store    *store.Store
@@ -58,7 +59,7 @@ const (
 
 // New returns a Collector.
 func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
-	c := &Collector{table: env.Table, projects: projects, store: s, web: env.Web}
+	c := &Collector{node: env.Node, table: env.Table, projects: projects, store: s, web: env.Web}
 	c.events = env.NewCounterVec("holdfast_activity_events_total",
 		"Events that this node has stored, including duplicates, or has rejected.", "outcome")
 
@@ -100,7 +101,7 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 
 // receive stores the events of a request, and returns how many were rejected.
 func (c *Collector) receive(r *http.Request, kind string) (rejected int, _ error) {
-	a := &segment.RequestInfo{Received: time.Now().UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
+	a := &segment.RequestInfo{Received: serve.Now(c.node).UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
 	a.Address, _ = forwarded.Parse(r.RemoteAddr) // non-TCP connections have no address
 	a.IsBrowser = strings.HasPrefix(a.Agent, "Mozilla/") && (len(r.PathValue("call")) == 1 || r.Header.Get("Origin") != "")
 	p, request, err := c.read(r, a)

@@ -10,7 +10,6 @@ import (
 	"net/url"
 	"slices"
 	"strings"
-	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -55,7 +54,7 @@ func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (
 	}
 
 	a := &segment.RequestInfo{
-		Received: time.Now().UnixMilli(), Timestamp: timestamp, NoSkewCorrection: true,
+		Received: serve.Now(c.node).UnixMilli(), Timestamp: timestamp, NoSkewCorrection: true,
 		Visitors: c.web.Visitors, DropProperties: p.Settings.DropProperties,
 	}
 

@@ -37,6 +37,7 @@ var (
 
 // Engine runs queries. It is safe for concurrent use.
 type Engine struct {
+	node  serve.Node
 	store *store.Store
 	// memory is the memory limit of one query, in bytes.
 	memory  int
@@ -48,7 +49,7 @@ func New(env serve.Env, s *store.Store) *Engine {
 	const minMemory, defaultMemory = 128 << 20, 1 << 30
 	const concurrency, maxWaiting = 2, 128
 	slots := querylimit.New(querylimit.Config{Noun: "activity queries", MaxConcurrent: concurrency, MaxPending: maxWaiting, Draining: env.Draining})
-	return &Engine{store: s, memory: max(cmp.Or(env.Memory, defaultMemory)/4, minMemory), limiter: slots}
+	return &Engine{node: env.Node, store: s, memory: max(cmp.Or(env.Memory, defaultMemory)/4, minMemory), limiter: slots}
 }
 
 // Cap returns the cap on running and queued queries.

@@ -5,7 +5,6 @@ import (
 	"iter"
 	"slices"
 	"sync"
-	"time"
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
@@ -39,7 +38,7 @@ type scan struct {
 const weightCost, tombstoneCost = 3, 160
 
 func (s *scan) run(ctx context.Context) error {
-	s.From = max(s.From, s.project.RetentionCutoff(time.Now().UnixMilli()))
+	s.From = max(s.From, s.project.RetentionCutoff(serve.Now(s.node).UnixMilli()))
 	lists, err := calls.Map(ctx, store.PartitionConcurrency, s.project.Partitions, s.store.List)
 	if err != nil {
 		return err

@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net/http"
 	"strings"
-	"time"
 
 	tusd "github.com/tus/tusd/v2/pkg/handler"
 	"google.golang.org/protobuf/proto"
@@ -154,7 +153,7 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 	}
 
 	// An upload URL cannot be revoked, so it must expire. Otherwise it could delete the file at any time.
-	if f.Phase == state.Phase_FINISHED && time.Now().UnixMilli() > f.FinishedAt+machine.UploadLifetime {
+	if f.Phase == state.Phase_FINISHED && s.signer.Now().UnixMilli() > f.FinishedAt+machine.UploadLifetime {
 		return nil, tusd.ErrNotFound
 	}
 	if machine.StateOf(f) == pb.Refused {

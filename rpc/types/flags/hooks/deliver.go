@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
@@ -37,6 +38,7 @@ func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 	var running sync.WaitGroup
 	defer running.Wait()
 
+	leaderjob.Idle(ctx)
 	workers := make(map[uint64]context.CancelFunc)
 	for sleep.For(ctx, sleep.UntilTick(pollInterval)) == nil {
 		all := s.settings.All()

@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -37,6 +38,7 @@ type watcher struct {
 	cluster  string
 	revision uint32
 	deliver  func(*pb.Update) error
+	skipped  sleep.Wakeup // a test has skipped time; nil until the watcher has caught up
 }
 
 // Watch streams a set from the node's copy: first a snapshot, or the changes since the requested revision, and then each
@@ -71,6 +73,10 @@ func (s *Store) Watch(ctx context.Context, req *pb.WatchRequest, send func(*pb.U
 	markSent, untrack := s.Track(ctx, id, "holdfast")
 	defer untrack()
 
+	// The client evaluates rules at the time of the last update, so it needs a heartbeat when time is skipped.
+	w.skipped = sleep.NewWakeup()
+	defer serve.ClockOf(s.node).OnWake(w.skipped.Signal)()
+
 	markSent(w.revision)
 	for first := true; err == nil; first = false {
 		if err = w.update(r, first); err == nil {
@@ -93,6 +99,8 @@ func (w *watcher) next(ctx context.Context, revision uint32, timeout time.Durati
 		select {
 		case <-r.changed:
 		case <-timedOut:
+			return r, nil
+		case <-w.skipped:
 			return r, nil
 		case <-w.closing:
 			return nil, errClosing

@@ -194,7 +194,7 @@ func (l racingCatalog) WatchCatalog(func()) (stop func()) {
 }
 
 func TestServiceSeesDomainAddedWhileStarting(t *testing.T) {
-	s, err := New(racingCatalog{catalogtest.New(t, catalog.Type())}, nil, slog.New(slog.DiscardHandler))
+	s, err := New(racingCatalog{catalogtest.New(t, catalog.Type())}, nil, time.Now, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -53,8 +53,8 @@ type Service struct {
 }
 
 // New returns a service. It watches the catalog for changes to domains until Close is called.
-func New(source policy.Source, counters Counters, log *slog.Logger) (*Service, error) {
-	s := &Service{counters: counters, source: source, log: log, now: time.Now}
+func New(source policy.Source, counters Counters, now func() time.Time, log *slog.Logger) (*Service, error) {
+	s := &Service{counters: counters, source: source, log: log, now: now}
 	s.domains.Store(&map[string]*Domain{})
 	s.stop = source.WatchCatalog(func() { _ = s.refresh() }) // the node itself stops if its catalog is unreadable
 	if err := s.refresh(); err != nil {                      // after WatchCatalog, so that no change is missed

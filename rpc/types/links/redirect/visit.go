@@ -211,7 +211,7 @@ func (v *visit) fail(err error) {
 // chooses the target, and finally enforces the click limit.
 func (v *visit) follow(l *cache.Link) {
 	switch {
-	case !l.Usable(v.now):
+	case !l.Usable(v.dataTime()):
 		v.show(pageGone)
 		return
 	case !v.allowsMethod(l):
@@ -322,7 +322,7 @@ func (v *visit) redirectAndRecord(l *cache.Link, to []string, admitted bool) {
 
 	if !v.isPreviewOrHead() {
 		v.parts.Clicks.Record(clicks.Click{
-			Link: &l.Ref, At: v.now, Addr: v.addr, Admitted: admitted,
+			Link: &l.Ref, At: v.dataTime(), Addr: v.addr, Admitted: admitted,
 			UserAgent: v.header("User-Agent"), Referrer: v.header("Referer"), AcceptLanguage: v.header("Accept-Language"),
 		})
 	}
@@ -330,3 +330,6 @@ func (v *visit) redirectAndRecord(l *cache.Link, to []string, admitted bool) {
 	v.redirects.Inc()
 	v.redirect(status, to, caching, referrer)
 }
+
+// dataTime returns the time of the visit for expiry and statistics; see serve.Now.
+func (v *visit) dataTime() time.Time { return v.now.Add(v.clock.Offset()) }

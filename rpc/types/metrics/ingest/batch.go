@@ -97,8 +97,8 @@ type series struct {
 }
 
 // NewBatch returns an empty batch.
-func NewBatch(meter store.Meter) *Batch {
-	return &Batch{Now: time.Now().UnixMilli(), metrics: make(map[string]*metric), meter: meter}
+func NewBatch(now time.Time, meter store.Meter) *Batch {
+	return &Batch{Now: now.UnixMilli(), metrics: make(map[string]*metric), meter: meter}
 }
 
 // Err returns why the whole batch is rejected. Decoders should stop once it is not nil.

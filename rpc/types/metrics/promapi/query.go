@@ -15,7 +15,7 @@ import (
 )
 
 func (a *API) instantQuery(c *call) (any, error) {
-	return a.run(c, query.Request{End: c.time("time", time.Now())})
+	return a.run(c, query.Request{End: c.time("time", a.Engine.Now())})
 }
 
 func (a *API) rangeQuery(c *call) (any, error) {

@@ -48,7 +48,7 @@ type Source struct {
 
 // Source returns a Source for a database without acquiring a concurrency slot.
 func (e *Engine) Source(ctx context.Context, d database.Database) *Source {
-	s := &Source{engine: e, ctx: ctx, database: d, now: time.Now().UnixMilli(), buckets: make(map[bucket]bool)}
+	s := &Source{engine: e, ctx: ctx, database: d, now: e.Now().UnixMilli(), buckets: make(map[bucket]bool)}
 	s.Names = sync.OnceValues(func() ([]*state.Named, error) { return e.store.MetricNames(ctx, d, s.Meter) })
 	return s
 }
@@ -283,3 +283,6 @@ func (s *seriesSet) Next() bool {
 func (s *seriesSet) At() storage.Series                { return s.current }
 func (*seriesSet) Err() error                          { return nil }
 func (s *seriesSet) Warnings() annotations.Annotations { return s.notes }
+
+// Now returns the default time of a query; see serve.Now.
+func (e *Engine) Now() time.Time { return e.store.Now() }

@@ -3,6 +3,7 @@ package receive
 import (
 	"net/http"
 	"testing"
+	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"github.com/prometheus/prometheus/prompb"
@@ -58,7 +59,7 @@ func FuzzNoBodyIsAnErrorOfTheServer(f *testing.F) {
 			"OTLP in JSON":     otlpDecoder(t.Context(), typeJSON),
 			"OTLP in protobuf": otlpDecoder(t.Context(), typeProtobuf),
 		} {
-			b := ingest.NewBatch(store.Unmetered)
+			b := ingest.NewBatch(time.Now(), store.Unmetered)
 			b.Now = seedTime
 			status, isRejected := withStatus(decode(body, b)).(*runtime.HTTPStatusError) //nolint:errorlint // it is not wrapped
 			if isRejected && status.HTTPStatus >= http.StatusInternalServerError {

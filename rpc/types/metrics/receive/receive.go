@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
-	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"github.com/klauspost/compress/gzip"
@@ -159,14 +158,14 @@ func (c *Receiver) requestTime(ctx context.Context) (int64, error) {
 		return 0, err
 	}
 
-	now := wrapperspb.Int64(time.Now().UnixMilli())
+	now := wrapperspb.Int64(serve.Now(c.node).UnixMilli())
 	err = calls.Remember(ctx, c.node, shard, "time", now)
 	return now.Value, err
 }
 
 // store decodes body and stores its samples in the named database. Samples without a timestamp get defaultTime.
 func (c *Receiver) store(ctx context.Context, name string, body []byte, defaultTime int64, decode decoder) (*ingest.Batch, error) {
-	b := ingest.NewBatch(func(size int) error { return reserve(ctx, size) })
+	b := ingest.NewBatch(serve.Now(c.node), func(size int) error { return reserve(ctx, size) })
 	b.DefaultTime = defaultTime
 	if err := errors.Join(decode(body, b), b.Err(), serve.CheckCredential(ctx)); err != nil {
 		return nil, err

@@ -55,7 +55,7 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 		began := time.Now()
 		alerts, err := e.evaluate(ctx, r)
 
-		shouldRetry := isTemporary(err) && time.Since(time.UnixMilli(e.tick)) < retryTimeout
+		shouldRetry := isTemporary(err) && serve.Now(e.node).Sub(time.UnixMilli(e.tick)) < retryTimeout
 		if shouldRetry || ctx.Err() != nil {
 			return nil, errors.Join(err, ctx.Err())
 		}
@@ -243,7 +243,7 @@ func (e *evaluation) write(ctx context.Context, key string, results promql.Vecto
 		return nil
 	}
 
-	b := ingest.NewBatch(store.Unmetered)
+	b := ingest.NewBatch(serve.Now(e.node), store.Unmetered)
 	at := e.at().UnixMilli()
 
 	written := make([]labels.Labels, len(results))

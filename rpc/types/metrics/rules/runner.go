@@ -89,7 +89,7 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 	groups := r.Files.groupsIn(container.Children(r.Files.settings.All(), d.Name))
 	states, err := calls.Map(ctx, concurrency, groups, func(ctx context.Context, g *Group) (*State, error) {
 		s, err := r.read(ctx, d.GroupPartition(g.stored.Id, g.Name))
-		s.addGroupErrors(g, time.Now().UnixMilli())
+		s.addGroupErrors(g, serve.Now(r.node).UnixMilli())
 
 		size := 0
 		for _, a := range s.Alerts {

@@ -7,6 +7,7 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/klauspost/compress/zstd"
 	"google.golang.org/protobuf/proto"
@@ -203,3 +204,6 @@ func IsCounter(e *state.Entry) bool {
 	}
 	return slices.ContainsFunc([]string{"_total", "_count", "_sum", "_bucket"}, func(suffix string) bool { return strings.HasSuffix(e.GetName(), suffix) })
 }
+
+// Now returns the node's wall clock; see serve.Now.
+func (s *Store) Now() time.Time { return serve.Now(s.node) }

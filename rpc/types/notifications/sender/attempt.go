@@ -124,7 +124,9 @@ func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ e
 // provider; startAttempt releases it.
 func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page) {
 	p.steps.Add(1)
+	working := serve.ClockOf(t.Node).Begin()
 	t.wg.Go(func() {
+		defer working.End()
 		attempt, release := t.newAttempt()
 		defer release()
 

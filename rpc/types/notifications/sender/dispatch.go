@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
@@ -295,7 +296,11 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 	if preferred == nil {
 		return nil, nil
 	}
+
 	// Only a parked delivery may wait longer, because its queue holds no other provider's deliveries.
+	if preferred.provider.Config.Name == d.Parked {
+		leaderjob.Idle(ctx)
+	}
 	if preferred.provider.Config.Name != d.Parked || preferred.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(parkedWaitTimeout), true) != provider.Acquired {
 		return nil, preferred.provider
 	}

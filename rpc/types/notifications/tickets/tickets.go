@@ -57,7 +57,7 @@ func Open(env serve.Env) (*Signer, error) {
 }
 
 func (s *Signer) link(path, user string, details ...string) string {
-	t := ticket.Ticket{Area: Area, Action: path, Name: user, Details: details, Expires: time.Now().Add(linkTTL)}
+	t := ticket.Ticket{Area: Area, Action: path, Name: user, Details: details, Expires: s.Now().Add(linkTTL)}
 	return s.publicURL + path + "?ticket=" + s.Sign(t)
 }
 
@@ -76,7 +76,7 @@ func (s *Signer) verifyLink(r *http.Request, path string, details int) (ticket.T
 
 // ForInbox returns a ticket that lets a user's browser read the inbox and, unless readOnly is set, mark items and record events.
 func (s *Signer) ForInbox(ctx context.Context, user string, readOnly bool) (text string, expires time.Time, err error) {
-	expires = time.Now().Add(inboxTicketTTL).Truncate(time.Second)
+	expires = s.Now().Add(inboxTicketTTL).Truncate(time.Second)
 	text, err = s.Issue(ctx, ticket.Ticket{Area: Area, Action: inboxAction, Name: user, Expires: expires, ReadOnly: readOnly})
 	return text, expires, err
 }

@@ -48,6 +48,7 @@ func (s *service) supervise(ctx context.Context) {
 	}
 
 	leaderjob.WhileLeading(ctx, s.Node, leaderjob.Options{Interval: checkInterval}, func(ctx context.Context, shard uint32, replica serve.Replica) {
+		leaderjob.Idle(ctx)
 		for ctx.Err() == nil {
 			s.deliverUntilChanged(ctx, shard, replica)
 		}

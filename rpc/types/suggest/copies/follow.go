@@ -98,7 +98,7 @@ func (f *follower) refresh(ctx context.Context) {
 	if f.corpus != nil {
 		f.compileRules()
 		f.corpus.Bans = f.compiled.AllBans()
-		f.next.View, f.next.Trends = f.corpus.View(), f.rising.Trends(f.corpus.Bans)
+		f.next.View, f.next.Trends = f.corpus.View(), f.rising.Trends(f.corpus.Bans, serve.Now(f.set.node))
 		if f.isChanged {
 			f.next.Rules = f.compiled.Resolve(f.next.View)
 			f.isChanged = false
@@ -131,7 +131,7 @@ func (f *follower) confirmCatalog(ctx context.Context) error {
 
 func (f *follower) compileRules() {
 	current := f.set.indexes.RulesOf(f.index.Name())
-	now := time.Now()
+	now := serve.Now(f.set.node)
 	isSame := func(a, b serve.Setting[*pb.SuggestRule]) bool { return a.Revision == b.Revision && a.Name == b.Name }
 	if f.compiled != nil && f.compiled.ValidAt(now) && slices.EqualFunc(current, f.rules, isSame) {
 		return

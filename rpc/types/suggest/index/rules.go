@@ -5,7 +5,6 @@ import (
 	"context"
 	"slices"
 	"strings"
-	"time"
 	"unicode"
 	"unicode/utf8"
 
@@ -140,7 +139,7 @@ func (s *Set) PutRule(ctx context.Context, req *pb.SuggestRule) error {
 	if slices.ContainsFunc(req.Words, func(word string) bool { return strings.HasSuffix(word, "*") || strings.Contains(word, ",") }) {
 		serve.Warnf(ctx, "* and commas have no meaning in a word: give each word by itself")
 	}
-	if req.Until != nil && req.Until.AsTime().Before(time.Now()) {
+	if req.Until != nil && req.Until.AsTime().Before(serve.Now(s.node)) {
 		serve.Warnf(ctx, "until has passed, so the rule has no effect")
 	}
 

@@ -52,6 +52,8 @@ type Query struct {
 	Phonetic, Explain  bool
 	// EndsWord means that the text ends with a space.
 	EndsWord bool
+	// Now is the time at which the ages of searches are measured.
+	Now time.Time
 }
 
 // candidate is a suggestion with the components of its rank.
@@ -102,7 +104,7 @@ func Suggest(query *Query) (_ []*pb.Suggestion, isPartial bool) {
 		c := &all[i]
 		suggestions[i] = &pb.Suggestion{Text: c.Text, Kind: c.kind, Edits: uint32(c.Edits), Category: c.Category}
 		if query.Explain {
-			suggestions[i].Why = c.why()
+			suggestions[i].Why = c.why(r.Now)
 		}
 	}
 
@@ -302,7 +304,7 @@ func (r *ranking) collectAdjusted() {
 
 	for i := range r.User.recent {
 		if m, matches := r.User.recent[i].match(r.words, r.sounds); matches && r.Personal > 0 {
-			m.Score = singleSearchScore(time.Now(), machine.PopularityHalfLife)
+			m.Score = singleSearchScore(r.Now, machine.PopularityHalfLife)
 			r.add(m, pb.Recent)
 		}
 	}
@@ -347,7 +349,7 @@ func formatRounded(number float64) string {
 }
 
 // why explains the candidate's rank, for queries that set explain.
-func (c *candidate) why() string {
+func (c *candidate) why(now time.Time) string {
 	switch {
 	case c.kind == pb.Pinned:
 		return "pinned by the rule " + c.rule
@@ -355,7 +357,7 @@ func (c *candidate) why() string {
 		return "a recent search of the user"
 	}
 
-	parts := []string{formatRounded(factorOf(c.Score-singleSearchScore(time.Now(), machine.PopularityHalfLife))) + " searches, by their age"}
+	parts := []string{formatRounded(factorOf(c.Score-singleSearchScore(now, machine.PopularityHalfLife))) + " searches, by their age"}
 	editCost := int32(c.Edits) * corpus.EditPenalty
 	for _, part := range []struct {
 		score  int32

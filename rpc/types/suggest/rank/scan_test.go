@@ -269,7 +269,7 @@ func compareWithReference(t *testing.T, size, queries int) {
 	fx := &fixture{rng: rand.New(rand.NewPCG(1, 0)), corpus: corpus.New(nil, true), indexByForm: make(map[string]int)}
 	fx.change(2*size, size)
 
-	req := Query{Trends: new(TrendTracker).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}
+	req := Query{Trends: new(TrendTracker).Trends(corpus.Bans{}, time.Now()), Now: time.Now(), Rules: Compile(nil, time.Now()), Limit: 10}
 	compared := 0
 	for i := range queries {
 		if i%50 == 0 {

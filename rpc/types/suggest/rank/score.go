@@ -128,9 +128,9 @@ type Trends struct {
 
 // Trends returns the trending phrases that are not banned. The result is cached until the next full minute, or until a phrase or the
 // bans change.
-func (r *TrendTracker) Trends(bans corpus.Bans) *Trends {
+func (r *TrendTracker) Trends(bans corpus.Bans, now time.Time) *Trends {
 	const maxTrends = 1000
-	now := time.Now().Truncate(time.Minute) // so that all nodes compute the same trends
+	now = now.Truncate(time.Minute) // so that all nodes compute the same trends
 	if r.latest != nil && !r.isChanged && r.latest.at.Equal(now) && r.bans == bans.Version {
 		return r.latest
 	}

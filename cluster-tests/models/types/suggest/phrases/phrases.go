@@ -191,7 +191,7 @@ func NewIndex(all []suggest.Phrase) *Index {
 	}
 
 	c := corpus.New(converted, true)
-	return &Index{c.Bytes(), rank.Query{View: c.View(), Trends: new(rank.TrendTracker).Trends(corpus.Bans{}), Rules: rank.Compile(nil, time.Now()), Limit: 10, Trending: 1}}
+	return &Index{c.Bytes(), rank.Query{View: c.View(), Trends: new(rank.TrendTracker).Trends(corpus.Bans{}, time.Now()), Rules: rank.Compile(nil, time.Now()), Limit: 10, Trending: 1}}
 }
 
 // Complete returns the ten best suggestions for text, which must not be empty.

@@ -22,6 +22,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/limits/grpclimit"
+	"github.com/holdfastdb/holdfast/cluster-tests/sdk/sdktest"
 )
 
 // service is the service behind the rate limiter. It implements gRPC's health API, which has both a unary and a streaming method.
@@ -139,7 +140,7 @@ func retryInfo(err error) (time.Duration, bool) {
 func TestCallsOverLimitFailWithResourceExhausted(t *testing.T) {
 	forUnaryAndStream(t, func(t *testing.T, kind string, call func(*testClient, string) outcome, messages int) {
 		name := "grpc-" + kind
-		defer cluster.Quota(name, "client", "key-of-"+kind, 2)()
+		defer sdktest.Quota(t, cluster, name, "client", "key-of-"+kind, 2)()
 
 		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key")))
 		checkTrailer := func(o outcome, key, pattern string) {
@@ -191,7 +192,7 @@ func TestCallsWithoutKeyAreNotLimited(t *testing.T) {
 
 // A key function sees the method, so it can exempt some methods.
 func TestKeyFuncExemptsMethodsAndSetsWeight(t *testing.T) {
-	defer cluster.Quota("grpc-weighed", "client", "weigher", 10)()
+	defer sdktest.Quota(t, cluster, "grpc-weighed", "client", "weigher", 10)()
 	c := serve(t, grpclimit.New(sdk.Limits(), func(_ context.Context, method string) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, method == grpc_health_v1.Health_Check_FullMethodName
 	}))
@@ -210,7 +211,7 @@ func TestKeyFuncExemptsMethodsAndSetsWeight(t *testing.T) {
 func TestLeasedDecisionsHaveRetryInfoButNoRateLimitTrailer(t *testing.T) {
 	forUnaryAndStream(t, func(t *testing.T, kind string, call func(*testClient, string) outcome, _ int) {
 		clientID := "leaser-of-" + kind
-		defer cluster.Quota("grpc-leased-"+kind, "client", clientID, 3)()
+		defer sdktest.Quota(t, cluster, "grpc-leased-"+kind, "client", clientID, 3)()
 
 		l := grpclimit.New(cluster.ClientFor(t).Limits(), grpclimit.ByMetadata("x-api-key"))
 		l.Leased = true
@@ -282,7 +283,7 @@ func TestOutageFailsOpenUnlessFailClosedIsSet(t *testing.T) {
 func TestConcurrencySlotIsReleasedWhenCallEnds(t *testing.T) {
 	forUnaryAndStream(t, func(t *testing.T, kind string, call func(*testClient, string) outcome, _ int) {
 		name := "grpc-slots-" + kind
-		defer cluster.Quota(name, "client", name, 1)()
+		defer sdktest.Quota(t, cluster, name, "client", name, 1)()
 
 		change := &pb.UpdatePolicyRequest{PolicyId: name, Algorithm: new("concurrency"), Calendar: new(""), TimeWindow: new(3600.0)}
 		if _, err := pb.NewPoliciesClient(sdk.Conn()).UpdatePolicy(t.Context(), change); err != nil {

@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/limits/httplimit"
+	"github.com/holdfastdb/holdfast/cluster-tests/sdk/sdktest"
 )
 
 // countingHandler is a handler that counts its requests.
@@ -60,7 +61,7 @@ func parseRateLimit(t *testing.T, value, name string) (tokens, resetSeconds int)
 }
 
 func TestRequestsOverLimitGet429(t *testing.T) {
-	defer cluster.Quota("http", "client", "key-of-http", 2)()
+	defer sdktest.Quota(t, cluster, "http", "client", "key-of-http", 2)()
 	next := &countingHandler{}
 
 	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
@@ -123,7 +124,7 @@ func TestRequestsWithoutKeyAreNotLimited(t *testing.T) {
 }
 
 func TestEachAddressHasItsOwnQuota(t *testing.T) {
-	defer cluster.Quota("by-ip", "ip", "*", 1)()
+	defer sdktest.Quota(t, cluster, "by-ip", "ip", "*", 1)()
 	h := httplimit.New(sdk.Limits(), httplimit.ByIP).Wrap(&countingHandler{})
 	statusFor := func(addr string) int {
 		req := httptest.NewRequest(http.MethodGet, "/", nil)
@@ -140,7 +141,7 @@ func TestEachAddressHasItsOwnQuota(t *testing.T) {
 }
 
 func TestMalformedValuesDoNotBypassLimit(t *testing.T) {
-	defer cluster.Quota("strict", "client", "*", 1)()
+	defer sdktest.Quota(t, cluster, "strict", "client", "*", 1)()
 	for name, path := range map[string]string{"long": strings.Repeat("x", 600), "not UTF-8": "%ff", "with a NUL": "%00"} {
 		h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(&countingHandler{})
 		leased := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key"))
@@ -191,7 +192,7 @@ func TestCanceledRequestIsNotServed(t *testing.T) {
 }
 
 func TestKeyFuncSetsRequestWeight(t *testing.T) {
-	defer cluster.Quota("weighed", "client", "weigher", 10)()
+	defer sdktest.Quota(t, cluster, "weighed", "client", "weigher", 10)()
 	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, true
 	}).Wrap(&countingHandler{})
@@ -204,7 +205,7 @@ func TestKeyFuncSetsRequestWeight(t *testing.T) {
 }
 
 func TestLeasedDecisionsHaveNoRateLimitHeaders(t *testing.T) {
-	defer cluster.Quota("leased", "client", "leaser", 3)()
+	defer sdktest.Quota(t, cluster, "leased", "client", "leaser", 3)()
 	next := &countingHandler{}
 	l := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key")) // a new client has no cached leases or denials
 	l.Leased = true
@@ -283,7 +284,7 @@ func TestOnErrorHandlesRequestsDuringOutage(t *testing.T) {
 }
 
 func TestConcurrencySlotIsReleasedWhenHandlerReturnsOrPanics(t *testing.T) {
-	defer cluster.Quota("http-slots", "client", "key-of-slots", 1)()
+	defer sdktest.Quota(t, cluster, "http-slots", "client", "key-of-slots", 1)()
 	change := &pb.UpdatePolicyRequest{PolicyId: "http-slots", Algorithm: new("concurrency"), Calendar: new(""), TimeWindow: new(3600.0)}
 	if _, err := pb.NewPoliciesClient(sdk.Conn()).UpdatePolicy(t.Context(), change); err != nil {
 		t.Fatal(err)

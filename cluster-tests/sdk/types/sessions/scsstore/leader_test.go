@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
+	"github.com/holdfastdb/holdfast/node/process/processtest"
 )
 
 // A web application runs in two processes on a real cluster while the leader of the session's shard stops. All users
@@ -97,7 +98,7 @@ func leaderOf(t *testing.T, cluster *holdfasttest.Cluster, token string) int {
 
 	slot := binary.BigEndian.Uint16(key[:])
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-		n := cluster.Node(0).Node
+		n := processtest.Of(cluster, 0).Node
 		for _, s := range n.Topology().Shards {
 			if slot < s.First || slot > s.Last {
 				continue
@@ -105,7 +106,7 @@ func leaderOf(t *testing.T, cluster *holdfasttest.Cluster, token string) int {
 
 			leader, _, _ := n.Leader(s.ID)
 			for i := range 3 {
-				if cluster.Node(i).Node.ID() == leader {
+				if processtest.Of(cluster, i).Node.ID() == leader {
 					return i
 				}
 			}

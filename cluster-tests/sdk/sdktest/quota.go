@@ -1,20 +1,23 @@
-package holdfasttest
+// Package sdktest has the fixtures that the tests of the SDK share.
+package sdktest
 
 import (
 	"context"
+	"testing"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
 // Quota creates a policy with the given name and scope that allows n tokens per calendar year, so no tokens are refilled
 // while a test runs. clientID is the client that the policy applies to, or "*" for all clients. The returned function
 // deletes the policy. Any error fails the test immediately.
-func (c *Cluster) Quota(policy, scope, clientID string, n uint32) (remove func()) {
+func Quota(t testing.TB, c *holdfasttest.Cluster, policy, scope, clientID string, n uint32) (remove func()) {
 	ctx := context.Background()
 	must := func(err error) {
 		if err != nil {
-			c.t.Fatalf("policy %s: %v", policy, err)
+			t.Fatalf("policy %s: %v", policy, err)
 		}
 	}
 
