@@ -133,7 +133,7 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 	defer resp.Body.Close()
 	location, err := url.Parse(resp.Header.Get("Location"))
 	if err != nil {
-		return fmt.Errorf("%w: the node returned an invalid Location", conn.ErrInvalid)
+		return fmt.Errorf("%w: the node returned an invalid Location", conn.ErrInternal)
 	}
 
 	u.id, u.path = resp.Header.Get(filespb.HeaderFileID), location.Path // the path works on every node
@@ -174,7 +174,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	defer resp.Body.Close()
 	offset, err := strconv.ParseInt(resp.Header.Get("Upload-Offset"), 10, 64)
 	if err != nil || offset < u.offset || offset > u.size {
-		return fmt.Errorf("%w: the node returned the offset %q after %d", conn.ErrConflict, resp.Header.Get("Upload-Offset"), u.offset)
+		return fmt.Errorf("%w: the node returned the offset %q after %d", conn.ErrInternal, resp.Header.Get("Upload-Offset"), u.offset)
 	}
 	if offset > u.offset {
 		u.transfer.RecordProgress()

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
@@ -14,21 +15,36 @@ import (
 )
 
 // StartJob starts a bulk operation on the tasks of a queue that exist now and match the filters of a [queuespb.JobRequest]. Queue and
-// Action ("retry", "cancel" or "delete") are required, and so is All if no filter is set. A nil TaskIds is not a filter, and an
-// empty one is a client.ErrInvalid.
+// Action ("retry", "cancel" or "delete") are required, and so is All if no filter is set. TaskIds is a client.ErrInvalid; use
+// [Service.StartJobFor] to select tasks by id.
 //
 // A small job is done when StartJob returns. A larger job continues in the background, and GetJob returns its progress.
 func (s *Service) StartJob(ctx context.Context, req *queuespb.JobRequest) (*queuespb.Job, error) {
-	if err := checkTaskIDs(req); err != nil {
+	if err := rejectTaskIDs(req); err != nil {
 		return nil, err
 	}
 	return s.queues().StartJob(ctx, req)
 }
 
+// StartJobFor is like [Service.StartJob], but the job acts only on the tasks with the given ids, at most 1,000. It needs no other
+// filter. A nil or empty list of ids is a client.ErrInvalid.
+func (s *Service) StartJobFor(ctx context.Context, req *queuespb.JobRequest, ids []string) (*queuespb.Job, error) {
+	if err := rejectTaskIDs(req); err != nil {
+		return nil, err
+	}
+	if len(ids) == 0 { // the job would select tasks regardless of their id
+		return nil, fmt.Errorf("%w: the list of task ids is empty", conn.ErrInvalid)
+	}
+
+	withIDs := &queuespb.JobRequest{TaskIds: ids}
+	proto.Merge(withIDs, req)
+	return s.queues().StartJob(ctx, withIDs)
+}
+
 // Redrive starts a job that retries the dead tasks that match a [queuespb.JobRequest]. Only Queue is required. It is
 // [Service.StartJob] with the action "retry" and the state Dead.
 func (s *Service) Redrive(ctx context.Context, req *queuespb.JobRequest) (*queuespb.Job, error) {
-	if err := checkTaskIDs(req); err != nil {
+	if err := rejectTaskIDs(req); err != nil {
 		return nil, err
 	}
 	return s.queues().Redrive(ctx, req)
@@ -36,16 +52,17 @@ func (s *Service) Redrive(ctx context.Context, req *queuespb.JobRequest) (*queue
 
 // Discard is like [Service.Redrive], but deletes the dead tasks.
 func (s *Service) Discard(ctx context.Context, req *queuespb.JobRequest) (*queuespb.Job, error) {
-	if err := checkTaskIDs(req); err != nil {
+	if err := rejectTaskIDs(req); err != nil {
 		return nil, err
 	}
 	return s.queues().Discard(ctx, req)
 }
 
-// checkTaskIDs rejects an empty list of ids. On the wire it looks like no list, so the job would select tasks regardless of their id.
-func checkTaskIDs(req *queuespb.JobRequest) error {
-	if ids := req.GetTaskIds(); ids != nil && len(ids) == 0 {
-		return fmt.Errorf("%w: the list of task ids is empty", conn.ErrInvalid)
+// rejectTaskIDs rejects a request that has TaskIds. Otherwise a program that collects ids in that field would work until the day it
+// finds none: a nil list is not a filter, so the job would then select tasks regardless of their id.
+func rejectTaskIDs(req *queuespb.JobRequest) error {
+	if req.GetTaskIds() != nil {
+		return fmt.Errorf("%w: pass task ids to StartJobFor, not in TaskIds", conn.ErrInvalid)
 	}
 	return nil
 }

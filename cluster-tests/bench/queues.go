@@ -74,7 +74,7 @@ func (q holdfastQueue) work(ctx context.Context, handle handler) error {
 	for {
 		tasks, err := q.api.Lease(ctx, q.name, opts)
 		if err == nil && len(tasks) == 0 {
-			err = q.api.Wait(ctx, request)
+			err = q.api.Wait(ctx, q.name, opts)
 		}
 		if err != nil {
 			return errors.Join(err, running.Wait())

@@ -212,13 +212,13 @@ func TestJobWithIDsAffectsOnlyGivenTasks(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	noIDs := &queuespb.JobRequest{Queue: name, Action: "delete", Group: "g", TaskIds: []string{}}
-	if _, err := q.StartJob(ctx, noIDs); !errors.Is(err, client.ErrInvalid) {
+	noIDs := &queuespb.JobRequest{Queue: name, Action: "delete", Group: "g"}
+	if _, err := q.StartJobFor(ctx, noIDs, nil); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("no ids: got %v, want ErrInvalid", err)
 	}
 
-	oneID := &queuespb.JobRequest{Queue: name, Action: "cancel", TaskIds: []string{added[0].ID}}
-	if job, err := q.StartJob(ctx, oneID); job.GetChanged() != 1 {
+	oneID := &queuespb.JobRequest{Queue: name, Action: "cancel"}
+	if job, err := q.StartJobFor(ctx, oneID, []string{added[0].ID}); job.GetChanged() != 1 {
 		t.Errorf("one id: got %v, %v, want one change", job, err)
 	}
 

@@ -18,6 +18,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"math"
 	"net/http"
 	"time"
 
@@ -46,11 +47,19 @@ type Sessions interface {
 
 // Options are the options of [New].
 type Options struct {
-	// Cookie has the cookie attributes of new sessions. The default is Path=/, SameSite=Lax, Secure, HttpOnly and a MaxAge of 30 days.
+	// Domain, Path and SameSite are the attributes of the cookie. The defaults are this host only, Path=/ and SameSite=Lax.
+	Domain   string
+	Path     string
+	SameSite http.SameSite
+	// Insecure omits the cookie's attribute Secure, for development without TLS.
+	Insecure bool
+	// AllowScripts omits the cookie's attribute HttpOnly, so that scripts can read it.
+	AllowScripts bool
+	// MaxAge is the initial MaxAge of each session, rounded up to seconds. The default is 30 days.
 	//
-	// If a session's MaxAge is positive, the cookie and the session expire that many seconds after the last save. If it is 0, the
-	// cookie lasts until the browser closes, and the session expires after DefaultMaxAge. If it is negative, saving the session ends it.
-	Cookie *gorilla.Options
+	// If a session's MaxAge is positive, the cookie and the session expire that long after the last save. If it is 0, the cookie lasts
+	// until the browser closes, and the session expires after DefaultMaxAge. If it is negative, saving the session ends it.
+	MaxAge *time.Duration
 	// DefaultMaxAge is the time after which a session with a MaxAge of 0 expires. The default is one day.
 	DefaultMaxAge time.Duration
 	// Namespace separates applications on the same cluster. An application does not accept sessions from another
@@ -96,10 +105,14 @@ func New(service Sessions, keyPairs [][]byte, opts *Options) *Store {
 		o.Serializer = securecookie.GobEncoder{}
 	}
 
-	const thirtyDays = 30 * 24 * 3600
-	cookie := gorilla.Options{Path: "/", MaxAge: thirtyDays, Secure: true, HttpOnly: true, SameSite: http.SameSiteLaxMode}
-	if o.Cookie != nil {
-		cookie = *o.Cookie
+	maxAge := cmp.Or(o.MaxAge, new(30*24*time.Hour))
+	cookie := gorilla.Options{
+		Domain:   o.Domain,
+		Path:     cmp.Or(o.Path, "/"),
+		MaxAge:   int(math.Ceil(maxAge.Seconds())),
+		Secure:   !o.Insecure,
+		HttpOnly: !o.AllowScripts,
+		SameSite: cmp.Or(o.SameSite, http.SameSiteLaxMode),
 	}
 
 	codecs := securecookie.CodecsFromPairs(keyPairs...)

@@ -246,7 +246,7 @@ func TestRenewKeepsValuesUnderNewID(t *testing.T) {
 
 func TestSessionsExpireAfterMaxAge(t *testing.T) {
 	m := newMemoryStore()
-	s := gorillastore.New(m, keys, &gorillastore.Options{Cookie: &sessions.Options{MaxAge: 60}})
+	s := gorillastore.New(m, keys, &gorillastore.Options{MaxAge: new(time.Minute)})
 	login(t, s, "alice")
 
 	for _, until := range m.expires {
@@ -301,7 +301,7 @@ func TestLateSaveDoesNotUndoLogout(t *testing.T) {
 
 func TestCookieWithoutMaxAgeLastsUntilBrowserCloses(t *testing.T) {
 	m := newMemoryStore()
-	s := gorillastore.New(m, keys, &gorillastore.Options{Cookie: &sessions.Options{MaxAge: 0}})
+	s := gorillastore.New(m, keys, &gorillastore.Options{MaxAge: new(time.Duration(0))})
 	resp := login(t, s, "alice")
 	if c := resp.Result().Cookies()[0]; c.Value == "" || c.MaxAge != 0 || !c.Expires.IsZero() {
 		t.Errorf("got cookie %v, want one without Max-Age and Expires", c)

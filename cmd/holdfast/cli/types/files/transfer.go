@@ -87,6 +87,12 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 // upload stores a file, and returns its description as the message that the other commands print.
 func upload(ctx context.Context, cl *client.Client, space string, content io.ReaderAt, size int64, o *files.UploadOptions) (*pb.FileInfo, error) {
 	f, err := cl.Files().Space(space).Upload(ctx, content, size, o)
+
+	// The SDK reports a file that is unreadable or has shrunk as an invalid request, but the command line is not at fault.
+	readFailed := errors.Is(err, io.EOF) || errors.As(err, new(*os.PathError))
+	if readFailed && errors.Is(err, client.ErrInvalid) {
+		return nil, &cli.ExitError{Code: cli.ExitRejected, Err: err}
+	}
 	if err != nil {
 		return nil, err
 	}

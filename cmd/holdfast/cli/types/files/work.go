@@ -2,6 +2,7 @@ package files
 
 import (
 	"context"
+	"errors"
 	"io"
 	"log/slog"
 	"os"
@@ -10,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/files/worker"
 )
@@ -48,7 +50,13 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 			cfg.Decoder = []string{executable, "file", decoderName}
 			cfg.Log = slog.New(slog.NewTextHandler(c.Stderr, nil))
 
-			return c.Connect(ctx, func(cl *client.Client) error { return worker.Run(ctx, cl, cfg) })
+			return c.Connect(ctx, func(cl *client.Client) error {
+				err := worker.Run(ctx, cl, cfg)
+				if errors.Is(err, queues.ErrStopped) { // it matches client.ErrUnavailable, but the cause is a hung step, not the cluster
+					return &cli.ExitError{Code: cli.ExitRejected, Err: err}
+				}
+				return err
+			})
 		},
 	}
 
