@@ -14,8 +14,9 @@
 //
 // # Performance
 //
-// The client sends operations directly to the leader of their shard. Concurrent operations for the same shard are batched into one
-// message, so it is efficient to call the client from many goroutines.
+// The client sends operations directly to the leader of their shard, or through another node if it cannot reach the leader; see
+// Config.NoDiscovery. Concurrent operations for the same shard are batched into one message, so it is efficient to call the client from
+// many goroutines.
 package client
 
 import (
@@ -49,12 +50,17 @@ import (
 // Config configures a Client. Only Addrs is required.
 type Config struct {
 	// Addrs are the gRPC addresses of one or more nodes. The client discovers the other nodes. Even when it is idle, it watches
-	// one node for membership and address changes. It also refreshes its list of nodes every 15 to 19 seconds. It must be able to
-	// reach all nodes, because it sends operations straight to their leaders.
+	// one node for membership and address changes. It also refreshes its list of nodes every 15 to 19 seconds. It sends
+	// operations straight to their shard's leader. If it cannot reach a leader, it notices within about two seconds and sends them
+	// through another node or one of these addresses, until the leader responds again.
 	//
 	// The client sticks to the first cluster that it reaches. It switches to a different cluster at these addresses only if no
 	// node of the original cluster responds and the client has never seen both clusters running at the same time.
 	Addrs []string
+	// NoDiscovery makes the client connect only to Addrs and HTTPURLs, and never to the addresses that the nodes advertise. Set it
+	// behind a TCP load balancer, kubectl port-forward or a published container port. The node at the other end relays operations to
+	// their leaders, with the same guarantees. Uploads and downloads then fail with ErrInvalid unless HTTPURLs is set.
+	NoDiscovery bool
 	// HTTPURLs are the base URLs for uploading and downloading files, such as https://holdfast.example.com. By default, the client
 	// uses the HTTP ports that the nodes advertise, with TLS if its gRPC connections have it. Creds does not apply to HTTP connections.
 	HTTPURLs []string
@@ -131,7 +137,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	c, err := conn.Dial(ctx, conn.Config{
 		Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, AllowOffline: cfg.AllowOffline, Creds: cfg.Creds, Dial: cfg.Dial,
 		APIKey: cfg.APIKey, Token: cfg.Token, AllowPlaintextKey: cfg.AllowPlaintextKey, TLS: cfg.TLS, TLSFiles: conn.TLSFiles(cfg.TLSFiles),
-		Tracer: cfg.Tracer, OnWarning: cfg.OnWarning, HTTPURLs: cfg.HTTPURLs,
+		Tracer: cfg.Tracer, OnWarning: cfg.OnWarning, HTTPURLs: cfg.HTTPURLs, NoDiscovery: cfg.NoDiscovery,
 	})
 	if err != nil {
 		return nil, err

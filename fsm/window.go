@@ -83,6 +83,9 @@ var oneShotPrefix = [4]byte{}
 
 func isOneShot(id *[16]byte) bool { return [4]byte(id[:4]) == oneShotPrefix }
 
+// FromSDK reports whether an SDK sent the frame. The frames that nodes create have either a one-shot client or no fingerprint.
+func (f *Frame) FromSDK() bool { return f.Fingerprint != 0 && !isOneShot(&f.Client) }
+
 // recordCounter returns the shard's count of records for the given client's kind (one-shot or ordinary).
 func (m *Machine) recordCounter(id *[16]byte) *uint64 {
 	if isOneShot(id) {

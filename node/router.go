@@ -26,6 +26,8 @@ type replica interface {
 	// Leader returns the replica that leads, or "" if it is unknown.
 	Leader() (replicaID string, term uint64)
 	IsLeader() bool
+	// Overloaded reports whether a new frame would queue for too long.
+	Overloaded() bool
 }
 
 // router sends each request to the node that leads the request's group, and retries while the leader is unknown or changing.
@@ -121,7 +123,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 func (r *router) proposeOnce(ctx context.Context, group uint32, f *fsm.Frame, request []byte) (fsm.FrameOutcome, error) {
 	g, here := r.local(group)
 	if here && g.IsLeader() {
-		return g.Propose(ctx, f)
+		return proposeLocal(ctx, g, f)
 	}
 
 	out, err := r.askLeader(ctx, group, callPropose, request, f.Client != [16]byte{}, fsm.ErrOutcomeUnknown)
@@ -129,6 +131,15 @@ func (r *router) proposeOnce(ctx context.Context, group uint32, f *fsm.Frame, re
 		r.notePosition(group, fsm.Applied{Index: out.Index, Time: out.Time})
 	}
 	return out, err
+}
+
+// proposeLocal proposes a frame at this node's replica. An SDK's frame that another node has relayed is shed like one that arrives
+// directly. Otherwise relayed frames could keep the queue so long that all direct ones are rejected.
+func proposeLocal(ctx context.Context, g replica, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	if f.FromSDK() && g.Overloaded() {
+		return fsm.FrameOutcome{}, fsm.ErrOverloaded
+	}
+	return g.Propose(ctx, f)
 }
 
 // notePosition records a group's applied index and shard time from a peer's response, for timeOf.
@@ -333,7 +344,7 @@ func (r *router) servePropose(ctx context.Context, request []byte) ([]byte, erro
 	if err != nil {
 		return encodeResponse(nil, err), nil
 	}
-	out, err := g.Propose(r.tracer.Extract(ctx), f)
+	out, err := proposeLocal(r.tracer.Extract(ctx), g, f)
 	return encodeResponse(&out, err), nil
 }
 

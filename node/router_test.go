@@ -20,9 +20,10 @@ import (
 
 // fakeReplica is a group's replica on a fake node.
 type fakeReplica struct {
-	leading bool
-	leader  string
-	propose func(f *fsm.Frame) (fsm.FrameOutcome, error)
+	leading    bool
+	leader     string
+	overloaded bool
+	propose    func(f *fsm.Frame) (fsm.FrameOutcome, error)
 }
 
 func (g *fakeReplica) Propose(_ context.Context, f *fsm.Frame) (fsm.FrameOutcome, error) {
@@ -33,6 +34,7 @@ func (g *fakeReplica) Query(_ context.Context, calls []fsm.Call) ([]fsm.Result, 
 }
 func (g *fakeReplica) Leader() (string, uint64) { return g.leader, 1 }
 func (g *fakeReplica) IsLeader() bool           { return g.leading }
+func (g *fakeReplica) Overloaded() bool         { return g.overloaded }
 
 // fakeNodes connects routers directly. Calls can fail before or after they are served.
 type fakeNodes struct {
@@ -418,5 +420,29 @@ func golden(t *testing.T, name, got string) {
 	}
 	if got != string(want) {
 		t.Errorf("%s is\n%s\nwant\n%s", name, got, want)
+	}
+}
+
+// Frames of nodes belong to requests that were admitted earlier, and must be able to finish.
+func TestOverloadedLeaderShedsOnlyTheRelayedFramesOfSDKs(t *testing.T) {
+	nodes := &fakeNodes{routers: make(map[string]*router)}
+	execute := func(*fsm.Frame) (fsm.FrameOutcome, error) { return fsm.FrameOutcome{}, nil }
+	nodes.add("leader", &fakeReplica{leading: true, overloaded: true, propose: execute}, "")
+	relay := nodes.add("relay", nil, "leader")
+
+	id := [16]byte{1}
+	for _, test := range []struct {
+		sender string
+		frame  fsm.Frame
+		want   error
+	}{
+		{"an SDK", fsm.Frame{Client: id, Seq: 1, Fingerprint: 7}, fsm.ErrOverloaded},
+		{"a gateway", fsm.Frame{Client: id, Seq: 1}, nil},
+		{"a one-shot client", fsm.Frame{Client: fsm.OneShotClientID(id), Seq: 1, Fingerprint: 7}, nil},
+	} {
+		test.frame.Calls = []fsm.Call{fsm.Noop()}
+		if _, err := relay.propose(t.Context(), 1, &test.frame); !errors.Is(err, test.want) {
+			t.Errorf("got %v for a frame of %s, want %v", err, test.sender, test.want)
+		}
 	}
 }

@@ -41,9 +41,10 @@ type feed struct {
 // entries may have missed events. If the stream breaks or hangs, confirmedAt stops advancing and the entries become stale. An entry
 // never moves to another stream.
 //
-// A split closes the stream. If the client then queries the shard for a session that has moved, the leader sends an invalidation
-// for that session before the next pong.
+// A split closes the stream, and the leader rejects a new one whose endSlot is out of date. A session that has moved to another shard
+// is therefore never confirmed by this shard's pongs, whichever node validated it.
 type eventStream struct {
+	endSlot     uint32       // exclusive end of the shard's slots
 	confirmedAt atomic.Int64 // when the last acknowledged ping was sent
 
 	mu           sync.Mutex
@@ -75,7 +76,10 @@ func (f *feed) add(e *cacheEntry) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	e.startedAt = f.cache.now()
-	e.stream = f.stream
+	if f.stream != nil && uint32(e.id.Slot()) < f.stream.endSlot {
+		e.stream = f.stream
+	}
+
 	user := userOf(e.id)
 	f.byUser[user] = append(f.byUser[user], e)
 }
@@ -164,7 +168,8 @@ func (f *feed) listen(ctx context.Context, leader grpc.ClientConnInterface) erro
 		return err
 	}
 
-	s := &eventStream{}
+	_, lastSlot, _ := f.cache.c.SlotsOf(f.shard)
+	s := &eventStream{endSlot: uint32(lastSlot) + 1}
 	var pings sync.WaitGroup
 	pings.Go(func() { cancel(f.ping(ctx, st, s)) })
 	defer pings.Wait()
@@ -223,7 +228,7 @@ func (f *feed) ping(ctx context.Context, st followClient, s *eventStream) error 
 			continue
 		}
 
-		if err := st.Send(&pb.FollowRequest{Shard: f.shard, Ping: number}); err != nil {
+		if err := st.Send(&pb.FollowRequest{Shard: f.shard, Ping: number, EndSlot: s.endSlot}); err != nil {
 			return err
 		}
 	}

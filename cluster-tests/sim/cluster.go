@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"net"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -306,6 +307,43 @@ func (c *Cluster) Dial(ctx context.Context, ip string) (*client.Client, error) {
 		cfg.Addrs = append(cfg.Addrs, fmt.Sprintf("%s:%d", s.ip, grpcPort))
 	}
 	return client.Dial(ctx, cfg)
+}
+
+// balancerIP is the address of a TCP load balancer in front of all servers.
+const balancerIP = "10.0.2.1"
+
+// DialThroughBalancer connects an SDK that uses only a load balancer's addresses. It is a violation if the SDK dials another address.
+func (c *Cluster) DialThroughBalancer(ctx context.Context, ip string) (*client.Client, error) {
+	host := c.net.Host(ip)
+	var connections atomic.Uint64
+	dial := func(ctx context.Context, addr string) (net.Conn, error) {
+		to, port, err := net.SplitHostPort(addr)
+		if err != nil || to != balancerIP {
+			c.violate(check.KindNode, "a client without discovery dialed %s", addr)
+			return nil, fmt.Errorf("no route to %s", addr)
+		}
+
+		// The balancer takes the servers in turn, and skips those that do not accept a connection in time.
+		servers := c.list()
+		for range servers {
+			s := servers[connections.Add(1)%uint64(len(servers))]
+			attempt, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
+			conn, err := host.Dial(attempt, net.JoinHostPort(s.ip, port))
+			cancel()
+			if err == nil {
+				return conn, nil
+			}
+		}
+		return nil, errors.New("the load balancer has no backend")
+	}
+
+	return client.Dial(ctx, client.Config{
+		Addrs:       []string{fmt.Sprintf("%s:%d", balancerIP, grpcPort)},
+		HTTPURLs:    []string{fmt.Sprintf("http://%s:%d", balancerIP, httpPort)},
+		NoDiscovery: true,
+		Dial:        dial,
+		OnWarning:   models.OnWarning,
+	})
 }
 
 // Stop stops all servers and waits for the simulation's goroutines to exit.

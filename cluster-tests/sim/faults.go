@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -42,6 +43,7 @@ var faults = []fault{
 	{"power cut at a vote", 2, true, powerCutAt(disk.Votes, 4)},
 	{"leader replaced without noticing", 3, true, staleLeader},
 	{"clock wrong by hours", 2, true, clockSkew(2 * time.Hour)},
+	{"clients cut off from one node", 4, true, clientsCutOff},
 }
 
 // crash returns a fault that stops s by calling stop, and restarts it after downtime.
@@ -158,6 +160,52 @@ func partition(incoming, outgoing bool) func(*nemesis) func(context.Context) boo
 		}
 
 		return cut(n, links, n.between(time.Second, 25*time.Second))
+	}
+}
+
+// clientsCutOff keeps all clients from reaching one server. The servers still reach each other, so that server keeps its leaderships.
+func clientsCutOff(n *nemesis) func(context.Context) bool {
+	s := n.server()
+	d := n.between(3*time.Second, 40*time.Second)
+
+	var requests, responses []network.Link
+	for _, ip := range clientIPs {
+		requests = append(requests, network.Link{From: ip, To: s.ip})
+		responses = append(responses, network.Link{From: s.ip, To: ip})
+	}
+
+	var apply func(context.Context) bool
+	switch n.rng.IntN(4) {
+	case 0:
+		apply = cut(n, requests, d)
+	case 1:
+		apply = cut(n, responses, d)
+	case 2:
+		apply = cut(n, slices.Concat(requests, responses), d)
+	default:
+		apply = firewall(n, requests, d)
+	}
+
+	return func(ctx context.Context) bool {
+		n.c.wakeClients()
+		return apply(ctx)
+	}
+}
+
+// firewall returns a fault that resets the connections on links, and refuses new ones for d.
+func firewall(n *nemesis, links []network.Link, d time.Duration) func(context.Context) bool {
+	return func(ctx context.Context) bool {
+		resets := 0
+		for _, l := range links {
+			n.c.net.Refuse(l, true)
+			resets += n.c.net.Reset(l.From, l.To)
+		}
+
+		hold(ctx, d)
+		for _, l := range links {
+			n.c.net.Refuse(l, false)
+		}
+		return resets > 0
 	}
 }
 

@@ -15,7 +15,10 @@ import (
 
 // clientIPs are the addresses of the SDK hosts. The last is reserved for read-only clients, because an SDK that also
 // writes learns of a new leader too quickly to expose stale reads.
-var clientIPs = []string{"10.0.1.1", "10.0.1.2", "10.0.1.3", "10.0.1.4"}
+var clientIPs = []string{"10.0.1.1", "10.0.1.2", balancedClientIP, "10.0.1.4"}
+
+// balancedClientIP is the host whose SDK connects only to a load balancer, so that most of its operations are relayed.
+const balancedClientIP = "10.0.1.3"
 
 // sinkIP is the address of the workloads' own HTTP servers, which receive outgoing requests from the nodes.
 const sinkIP = "10.0.1.20"
@@ -33,7 +36,12 @@ type load struct {
 func startLoad(ctx context.Context, c *Cluster) (*load, error) {
 	l := &load{c: c, history: history.New()}
 	for _, ip := range clientIPs {
-		cl, err := c.Dial(ctx, ip)
+		dial := c.Dial
+		if ip == balancedClientIP {
+			dial = c.DialThroughBalancer
+		}
+
+		cl, err := dial(ctx, ip)
 		if err != nil {
 			return l, err
 		}

@@ -124,7 +124,7 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	const seed = 1
 	opts := FromSeed(seed)
 	opts.Types = all.Types()
-	opts.Faults = []string{"kill", "power cut at an entry", "responses lost", "leader replaced without noticing"}
+	opts.Faults = []string{"kill", "power cut at an entry", "responses lost", "leader replaced without noticing", "clients cut off from one node"}
 	opts.Duration = 90 * time.Second
 	opts.FaultInterval = 10 * time.Second
 

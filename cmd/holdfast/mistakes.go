@@ -16,7 +16,9 @@ func envVarOf(flag string) string {
 }
 
 // otherVariables lists the environment variables, without envPrefix, that are valid although they correspond to no server flag.
-var otherVariables = []string{"SESSION_KEYSET", "ENCRYPTION_KEYSET", "API_KEY", "API_KEY_FILE", "ADDR", "ACTOR", "ALLOW_PLAINTEXT_KEY", "TLS_CA"}
+var otherVariables = []string{
+	"SESSION_KEYSET", "ENCRYPTION_KEYSET", "API_KEY", "API_KEY_FILE", "ADDR", "ACTOR", "ALLOW_PLAINTEXT_KEY", "TLS_CA", "NO_DISCOVERY",
+}
 
 // serviceLink matches the variables that Kubernetes sets for a service whose name begins with holdfast.
 var serviceLink = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT|PORT)(_|$)`)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
@@ -42,6 +43,8 @@ type batcher struct {
 	shard uint32
 	query bool         // whether the operations are queries rather than commands
 	wake  sleep.Wakeup // wakes run
+
+	clock atomic.Pointer[shardClock] // from the latest relayed frame of commands; may be nil
 
 	mu              sync.Mutex
 	waiting         []*operation        // not yet in a frame, oldest first

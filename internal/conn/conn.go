@@ -25,6 +25,7 @@ import (
 // Config configures a Conn. The fields are documented on client.Config.
 type Config struct {
 	Addrs        []string
+	NoDiscovery  bool
 	HTTPURLs     []string
 	Timeout      time.Duration
 	DialTimeout  time.Duration
@@ -52,6 +53,7 @@ type Conn struct {
 	// These fields do their own synchronization.
 	routes             atomic.Pointer[routes]
 	unresponsive       unresponsiveNodes
+	reachability       *reachability
 	received           receivedMaps
 	excluded           sync.Map     // set of addresses of nodes that were excluded by a recovery from quorum loss
 	polls              atomic.Int32 // number of LongPoll calls in progress
@@ -75,7 +77,10 @@ type Conn struct {
 	conns       map[string]*grpc.ClientConn // by address
 	streams     map[string]*stream          // by address
 	batchers    map[batcherKey]*batcher
-	refreshedAt time.Time // when the cluster map was last fetched
+	openStreams map[*grpc.ClientConn]int // number of streams from NewStream that have not ended
+	retired     int                      // number of retired connections that are still open
+	redialedAt  time.Time                // when redial last replaced a connection
+	refreshedAt time.Time                // when the cluster map was last fetched
 	closed      bool
 	beforeClose []func(context.Context)
 }
@@ -109,12 +114,14 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 
 	c := &Conn{
 		cfg:              cfg,
+		reachability:     newReachability(),
 		online:           make(chan struct{}),
 		refreshRequested: sleep.NewWakeup(),
 		refreshing:       make(chan struct{}, 1),
 		foreignOrigins:   make(map[string]bool),
 		conns:            make(map[string]*grpc.ClientConn),
 		streams:          make(map[string]*stream),
+		openStreams:      make(map[*grpc.ClientConn]int),
 		batchers:         make(map[batcherKey]*batcher),
 	}
 
@@ -288,6 +295,9 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 	if conn := c.conns[addr]; conn != nil {
 		return conn, nil
 	}
+	if !c.mayDial(addr) {
+		return nil, fmt.Errorf("%w: %q is not a configured address", ErrUnavailable, addr)
+	}
 
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(c.creds),
@@ -330,9 +340,42 @@ func (c *Conn) retireLocked(addr string) {
 	conn := c.conns[addr]
 	delete(c.conns, addr)
 	delete(c.streams, addr)
+	c.retired++
 
 	c.goroutines.Go(func() {
-		_ = sleep.For(c.ctx, maxTimeout)
+		// A stream such as a backup has no time limit.
+		for sleep.For(c.ctx, maxTimeout) == nil {
+			if !c.hasOpenStreams(conn) {
+				break
+			}
+		}
 		_ = conn.Close()
+
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.retired--
 	})
+}
+
+// trackStream keeps conn open until done is called, even if it is retired. done may be called more than once.
+func (c *Conn) trackStream(conn *grpc.ClientConn) (done func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.openStreams[conn]++
+
+	return sync.OnceFunc(func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+
+		c.openStreams[conn]--
+		if c.openStreams[conn] == 0 {
+			delete(c.openStreams, conn)
+		}
+	})
+}
+
+func (c *Conn) hasOpenStreams(conn *grpc.ClientConn) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.openStreams[conn] > 0
 }

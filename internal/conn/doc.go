@@ -12,7 +12,8 @@
 //   - Each frame carries AckUpTo, the sequence number up to which the client will send no more retries. The shard may overwrite
 //     only acknowledged results, so a batcher never runs a full window ahead of its oldest unfinished frame.
 //   - The first leader that responds assigns the frame a deadline in shard time, and retries repeat that deadline. The shard
-//     never executes a frame after its deadline, which is what allows it to forget idle clients.
+//     never executes a frame after its deadline, which is what allows it to forget idle clients. Before the client sends a frame
+//     through a relay, it sets the deadline itself, from the shard time of a recent response.
 //   - A frame tracks whether a leader may have received it. If such a frame times out, its commands fail with
 //     ErrOutcomeUnknown. ErrUnavailable means that they were not executed.
 //
@@ -21,7 +22,7 @@
 // # Reads
 //
 // Queries travel in frames of their own, without a sequence number, and are simply executed again when they are retried.
-// Linearizability does not depend on the client's routing: a node rejects frames for a shard that it does not lead, and a
+// Linearizability does not depend on the client's routing: only a shard's leader executes its queries, and a
 // leader confirms its leadership before it reads (node/shard).
 //
 // # Routing and splits
@@ -31,10 +32,19 @@
 // still retried at its original shard, because only that shard has the client window. The node then forwards the operations whose keys
 // have moved. Responses carry the number of shards, which prompts the client to refresh its table.
 //
+// # Relays
+//
+// Frames, long polls and subscriptions follow a path to the leader, which is normally direct. If a connection fails or a response is
+// overdue, the client probes the node. While the probe gets no response, the path leads to another node, the relay, which forwards
+// to the leader. A frame is the same on every path, so the shard deduplicates its copies. The probe repeats every second, and its
+// first response restores the direct path. With Config.NoDiscovery, the configured addresses are the only ones that the client dials,
+// and so the relays for all other leaders. Such an address may be a load balancer, so it is dialed again if its node is unhealthy.
+//
 // # Goroutines and locking
 //
 // A Conn runs refreshLoop, watchNodes, reloadTLS if TLSFiles are set, one goroutine per batcher, a reader and a writer per
-// stream, and short-lived goroutines for retries, map fetches and health checks. Close cancels them and waits for them.
+// stream, a probe per unreachable node, and short-lived goroutines for retries, map fetches and health checks. Close cancels them
+// and waits for them.
 //
 // Conn, batcher, frame, operation and stream each have a mutex for the fields declared below it. A batcher makes the first
 // attempt of a frame with batcher.mu held, so in the lock order batcher.mu comes before the other four mutexes, which are never nested.
@@ -43,6 +53,6 @@
 // # Files
 //
 // An operation passes through operation.go, batcher.go, frame.go (retries) and stream.go, in that order. routes.go has the
-// routing table and refresh.go keeps it current. Plain gRPC calls, which do not use frames, are in unary.go and hedge.go, and
-// HTTP uploads and downloads in transfer.go.
+// routing table, refresh.go keeps it current, and path.go chooses between the leader and a relay. Plain gRPC calls, which do not
+// use frames, are in unary.go and hedge.go, and HTTP uploads and downloads in transfer.go.
 package conn

@@ -7,12 +7,13 @@ import (
 
 	"google.golang.org/grpc"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Subscribe keeps a subscription to a shard's leader alive. It calls listen with a connection to the leader, and whenever listen
-// returns true, Subscribe backs off, refreshes the routes and calls listen again. Subscribe returns when listen returns false, ctx ends
-// or c is closed.
+// Subscribe keeps a subscription to a shard's leader alive. It calls listen with a connection to the leader or to a relay, and
+// whenever listen returns true, Subscribe backs off, refreshes the routes and calls listen again. Subscribe returns when listen
+// returns false, ctx ends or c is closed.
 func (c *Conn) Subscribe(ctx context.Context, shard uint32, listen func(ctx context.Context, leader grpc.ClientConnInterface) (again bool)) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -21,7 +22,8 @@ func (c *Conn) Subscribe(ctx context.Context, shard uint32, listen func(ctx cont
 	backoff := sleep.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	for {
 		start := time.Now()
-		if !listen(ctx, leaderConn{c, shard}) {
+		to := c.pathTo(shard)
+		if !listen(ctx, leaderConn{c: c, to: to}) {
 			return
 		}
 
@@ -32,22 +34,31 @@ func (c *Conn) Subscribe(ctx context.Context, shard uint32, listen func(ctx cont
 		if backoff.Sleep(ctx) != nil {
 			return
 		}
+
+		// A relay may be cut off from the cluster, or too old to relay.
+		if to.relayed {
+			c.unresponsive.add(to.addr)
+			c.checkInBackground(to.addr)
+		}
+
 		_ = c.refresh(ctx) // on an error, try the previous leader again
+		if to.addr != "" && c.pathTo(shard) == to {
+			c.awaitProbe(ctx, to.addr)
+		}
 	}
 }
 
-// leaderConn is a grpc.ClientConnInterface that sends calls to the current leader of a shard.
+// leaderConn is a grpc.ClientConnInterface that sends calls along a path to a shard's leader.
 type leaderConn struct {
-	c     *Conn
-	shard uint32
+	c  *Conn
+	to path
 }
 
 func (l leaderConn) node() (*grpc.ClientConn, error) {
-	addr := l.c.routes.Load().leaders[l.shard]
-	if addr == "" {
+	if l.to.addr == "" {
 		return nil, errNoLeader
 	}
-	return l.c.node(addr)
+	return l.c.node(l.to.addr)
 }
 
 // Invoke implements grpc.ClientConnInterface.
@@ -64,6 +75,10 @@ func (l leaderConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method
 	conn, err := l.node()
 	if err != nil {
 		return nil, err
+	}
+
+	if l.to.relayed {
+		ctx = WithHeader(ctx, pb.HeaderRelay, "yes")
 	}
 
 	ctx, cancel := context.WithCancelCause(ctx)

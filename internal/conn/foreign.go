@@ -31,7 +31,8 @@ func (c *Conn) confirmReplacement(ctx context.Context, foreign []*pb.ClusterMapR
 	}
 
 	// A normal fetch asks only a few members. Ask all of them before concluding that the cluster is gone.
-	maps, err := c.fetchMaps(ctx, c.routes.Load().addrs)
+	members, _ := partition(c.routes.Load().addrs, c.mayDial)
+	maps, err := c.fetchMaps(ctx, members)
 	switch {
 	case slices.ContainsFunc(maps, c.isOwn):
 		return maps, nil

@@ -19,7 +19,8 @@ import (
 //	results, or a permanent rejection       the frame completes
 //	not sent, or a temporary rejection      retry
 //	stream broke, or outcome unknown        set maybeReceived and retry
-//	no response, and the leader changed     set maybeReceived and retry
+//	no response, and the path changed       set maybeReceived and retry
+//	the shard time, from askForTime         set the deadline and retry
 //
 // These events can race. The first one increments generation (see endAttempt), so the later ones are ignored. Independently,
 // timeoutTimer can fail the frame at any point. The outcome is then unknown if a leader may have received the frame, that is, if sent
@@ -41,17 +42,18 @@ type frame struct {
 	ended            bool        // the frame has its final outcome
 	generation       int         // incremented when an attempt starts or ends, to detect events of earlier attempts
 	leaderCheckTimer *time.Timer // calls checkLeader for the current attempt
-	sent             bool        // an attempt is in progress
+	sent             bool        // an attempt with the operations is in progress
 	maybeReceived    bool        // a leader may have received the frame in an earlier attempt
+	sentUnbounded    bool        // such an attempt had no deadline, so it can be executed whenever it arrives
 	rerouted         bool        // the frame was retried; retries with a server's retry-after delay do not set this
 	lastErr          error       // why the last attempt failed
 }
 
-// leaderCheckDelay is how long an attempt waits for a response before it checks whether the shard has a new leader. Waiting for
-// a connection error is not enough: the connection stays open when a machine disappears, a process is suspended or a disk hangs.
+// leaderCheckDelay is how long an attempt waits for a response before it checks whether there is a new path to the leader. Waiting
+// for a connection error is not enough: the connection stays open when a machine disappears, a process is suspended or a disk hangs.
 const leaderCheckDelay = 500 * time.Millisecond
 
-// errUnresponsive means that the node did not respond and is no longer the leader.
+// errUnresponsive means that the node did not respond and is no longer on the path to the leader.
 var errUnresponsive = errors.New("the node is not responding")
 
 // endAttempt ends the attempt with the given generation. It returns true to exactly one caller, which decides what happens next.
@@ -71,27 +73,32 @@ func (f *frame) endAttempt(generation int) bool {
 }
 
 // scheduleLeaderCheck arranges for checkLeader to run if the attempt has no response after leaderCheckDelay.
-func (f *frame) scheduleLeaderCheck(addr string, generation int) {
+func (f *frame) scheduleLeaderCheck(to path, generation int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
 	if f.generation == generation && !f.ended {
 		f.leaderCheckTimer = time.AfterFunc(leaderCheckDelay, func() {
-			f.batcher.conn.Go(func(context.Context) { f.checkLeader(addr, generation) })
+			f.batcher.conn.Go(func(context.Context) { f.checkLeader(to, generation) })
 		})
 	}
 }
 
-// checkLeader refreshes the routes for an attempt that has no response. If the node at addr is still the leader, the attempt
-// keeps waiting. Otherwise the frame is retried.
-func (f *frame) checkLeader(addr string, generation int) {
+// checkLeader probes the node and refreshes the routes for an attempt that has no response. If the path to the leader is still the
+// same, the attempt keeps waiting. Otherwise the frame is retried.
+func (f *frame) checkLeader(to path, generation int) {
 	c := f.batcher.conn
-	c.unresponsive.add(addr)
+	c.probe(to.addr)
+	if to.relayed {
+		c.checkInBackground(to.addr) // the relay may be cut off from the cluster, or only wait for a slow leader
+	} else {
+		c.unresponsive.add(to.addr)
+	}
 	f.refreshRoutes()
 
-	leader := c.routes.Load().leaders[f.batcher.shard]
-	if leader == addr {
-		f.scheduleLeaderCheck(addr, generation)
+	next := c.pathTo(f.batcher.shard)
+	if next == to {
+		f.scheduleLeaderCheck(to, generation)
 		return
 	}
 
@@ -100,7 +107,7 @@ func (f *frame) checkLeader(addr string, generation int) {
 	}
 
 	f.markMaybeReceived()
-	if leader == "" {
+	if next.addr == "" {
 		f.retry(errUnresponsive, 0)
 	} else {
 		f.retry(errUnresponsive, immediately)
@@ -115,35 +122,58 @@ func (f *frame) refreshRoutes() {
 	_ = f.batcher.conn.refresh(ctx)
 }
 
-// attempt sends the frame to the last known leader.
+// attempt sends the frame along the current path to the leader.
 func (f *frame) attempt() {
-	c := f.batcher.conn
-	addr := c.routes.Load().leaders[f.batcher.shard]
-	if addr == "" {
+	to := f.batcher.conn.pathTo(f.batcher.shard)
+	if to.addr == "" {
 		f.retry(errNoLeader, 0)
 		return
 	}
+
+	// A node relays commands only if they already have a deadline.
+	if to.relayed && !f.batcher.query && f.request.DeadlineMs == 0 {
+		shardTimeMs, ok := f.batcher.clock.Load().now()
+		if !ok {
+			f.askForTime(to)
+			return
+		}
+		f.setDeadline(shardTimeMs)
+	}
+
+	f.send(to, f.newRequest(to))
+}
+
+// newRequest returns the request for an attempt. gRPC may still be sending that of an earlier attempt, so each needs its own copy.
+func (f *frame) newRequest(to path) *pb.FrameRequest {
+	return &pb.FrameRequest{
+		Client: f.request.Client, Shard: f.request.Shard, Seq: f.request.Seq, AckUpTo: f.request.AckUpTo,
+		DeadlineMs: f.request.DeadlineMs, Ops: f.request.Ops, Query: f.request.Query, TimeoutMs: f.request.TimeoutMs,
+		Relay: to.relayed,
+	}
+}
+
+// send starts an attempt. req has either the frame's operations, or none if it comes from askForTime.
+func (f *frame) send(to path, req *pb.FrameRequest) {
+	hasOps := len(req.Ops) > 0
 
 	f.mu.Lock()
 	f.generation++
 	ended := f.ended
 	generation := f.generation
-	f.sent = true
+	f.sent = hasOps
 	f.mu.Unlock()
 
 	if ended {
 		return
 	}
 
-	// gRPC may still be sending the request of an earlier attempt, so each attempt needs its own copy.
-	req := &pb.FrameRequest{
-		Client: f.request.Client, Shard: f.request.Shard, Seq: f.request.Seq, AckUpTo: f.request.AckUpTo,
-		DeadlineMs: f.request.DeadlineMs, Ops: f.request.Ops, Query: f.request.Query, TimeoutMs: f.request.TimeoutMs,
-	}
-
-	err := c.send(addr, req, func(resp *pb.FrameResponse, err error) {
-		if f.endAttempt(generation) {
-			f.handleResponse(resp, err)
+	err := f.batcher.conn.send(to.addr, req, func(resp *pb.FrameResponse, err error) {
+		switch {
+		case !f.endAttempt(generation):
+		case err == nil && !hasOps:
+			f.handleTime(to, resp)
+		default:
+			f.handleResponse(to, resp, err)
 		}
 	})
 	if err != nil {
@@ -153,25 +183,29 @@ func (f *frame) attempt() {
 		return
 	}
 
-	f.scheduleLeaderCheck(addr, generation)
+	f.scheduleLeaderCheck(to, generation)
 }
 
 // handleResponse acts on the result of an attempt: either a response or the error that ended its stream.
-func (f *frame) handleResponse(resp *pb.FrameResponse, err error) {
+func (f *frame) handleResponse(to path, resp *pb.FrameResponse, err error) {
 	f.batcher.conn.noteShardCount(resp.GetShards())
 	switch {
 	case IsAuthError(err):
 		f.handleDenied(err)
 	case errors.Is(err, errNotSent):
+		f.batcher.conn.probe(to.addr)
 		f.retry(err, 0)
 	case err != nil:
 		f.markMaybeReceived()
 		f.retry(err, 0)
 	case resp.Error != nil:
-		f.handleRejection(resp)
+		f.handleRejection(to, resp)
 	case len(resp.Results) != len(f.ops):
 		f.fail(fmt.Errorf("%w: %d results for %d operations", ErrInternal, len(resp.Results), len(f.ops)))
 	default:
+		if to.relayed && !f.batcher.query {
+			f.batcher.clock.Store(&shardClock{shardTimeMs: resp.ShardTimeMs, at: f.packedAt.Round(0)})
+		}
 		f.succeed(resp)
 	}
 }
@@ -188,7 +222,7 @@ func (f *frame) handleDenied(err error) {
 }
 
 // handleRejection retries or fails a frame that the node has rejected as a whole.
-func (f *frame) handleRejection(resp *pb.FrameResponse) {
+func (f *frame) handleRejection(to path, resp *pb.FrameResponse) {
 	// Retries keep the deadline that the first leader assigned. If each attempt got a new one, the shard could forget the frame's
 	// results while a retry can still be executed.
 	if resp.DeadlineMs != 0 {
@@ -200,6 +234,12 @@ func (f *frame) handleRejection(resp *pb.FrameResponse) {
 	switch resp.Error.Reason {
 	case pb.FrameError_REASON_NOT_LEADER:
 		b := f.batcher
+		if to.relayed { // the node cannot reach the leader either, or is too old to relay
+			b.conn.avoid(to.addr)
+			f.retry(err, 0)
+			return
+		}
+
 		hint := resp.Error.LeaderHint
 		hasNewLeader := hint != "" && hint != b.conn.routes.Load().leaders[b.shard]
 		if hasNewLeader {
@@ -212,8 +252,7 @@ func (f *frame) handleRejection(resp *pb.FrameResponse) {
 		f.markMaybeReceived()
 		f.retry(err, 0)
 	case pb.FrameError_REASON_EXPIRED:
-		// The shard looks in the client window before it checks the deadline, so this proves that no earlier attempt was executed.
-		f.fail(fmt.Errorf("%w: not executed in time", ErrUnavailable))
+		f.handleExpired()
 	case pb.FrameError_REASON_INVALID:
 		f.fail(fmt.Errorf("%w: %w", ErrInvalid, err))
 	case pb.FrameError_REASON_STALE:
@@ -226,11 +265,30 @@ func (f *frame) handleRejection(resp *pb.FrameResponse) {
 	}
 }
 
-// markMaybeReceived records that a leader may have received the frame.
+// handleExpired fails a frame whose deadline has passed. The shard looks in the client window before it checks the deadline, so no
+// earlier attempt was executed. One without a deadline may still be in transit, however.
+func (f *frame) handleExpired() {
+	f.batcher.clock.Store(nil) // the deadline may have come from it
+
+	f.mu.Lock()
+	kind := ErrUnavailable
+	if f.sentUnbounded {
+		kind = ErrOutcomeUnknown
+	}
+	f.mu.Unlock()
+
+	f.fail(fmt.Errorf("%w: not executed in time", kind))
+}
+
+// markMaybeReceived records that a leader may have received the attempt that has just ended.
 func (f *frame) markMaybeReceived() {
 	f.mu.Lock()
-	f.maybeReceived = true
-	f.mu.Unlock()
+	defer f.mu.Unlock()
+
+	if f.sent {
+		f.maybeReceived = true
+		f.sentUnbounded = f.sentUnbounded || f.request.DeadlineMs == 0
+	}
 }
 
 // immediately, passed to retry, skips the backoff and the refresh because the new leader is already known.
@@ -370,4 +428,58 @@ func (f *frame) release() {
 	}
 
 	b.signal()
+}
+
+const (
+	// timeQueryTimeout is how long a relay may take to get the shard time from the leader.
+	timeQueryTimeout = 3 * time.Second
+	// maxShardTimeLag is how far the shard time of a query can be behind the leader's clock.
+	maxShardTimeLag = 250 * time.Millisecond
+	// maxClockAge is how long a shardClock is used. The estimate can be ahead by as much, which nodes tolerate as clock skew.
+	maxClockAge = 5 * time.Second
+)
+
+// askForTime starts an attempt that only asks a relay for the shard time. It has no effect, so if the shard has no leader, the frame
+// still fails with ErrUnavailable.
+func (f *frame) askForTime(to path) {
+	f.send(to, &pb.FrameRequest{
+		Client: f.request.Client, Shard: f.request.Shard, TimeoutMs: uint32(timeQueryTimeout.Milliseconds()),
+		Query: true, Relay: true,
+	})
+}
+
+// handleTime acts on the response to askForTime.
+func (f *frame) handleTime(to path, resp *pb.FrameResponse) {
+	switch {
+	case resp.Error == nil:
+		f.setDeadline(resp.ShardTimeMs)
+		f.retry(nil, immediately)
+	case resp.Error.Reason == pb.FrameError_REASON_INVALID: // the node is too old to relay, but may be the leader
+		f.send(to, f.newRequest(to))
+	default:
+		f.handleRejection(to, resp)
+	}
+}
+
+// setDeadline gives the frame a deadline, given the current shard time.
+func (f *frame) setDeadline(shardTimeMs int64) {
+	remaining := max(time.Until(f.retryDeadline), 0)
+	f.request.DeadlineMs = shardTimeMs + (remaining + maxShardTimeLag).Milliseconds()
+}
+
+// shardClock estimates the shard time from a recent response, which saves busy clients the round trip of askForTime.
+type shardClock struct {
+	shardTimeMs int64
+	// at is no later than the frame's execution. It has no monotonic reading, because that clock stops while a machine is suspended.
+	at time.Time
+}
+
+// now returns the estimate, or false if c is nil or too old.
+func (c *shardClock) now() (shardTimeMs int64, ok bool) {
+	if c == nil {
+		return 0, false
+	}
+
+	age := time.Since(c.at)
+	return c.shardTimeMs + age.Milliseconds(), age >= 0 && age < maxClockAge
 }

@@ -65,7 +65,7 @@ func (c *Conn) checkInBackground(addr string) {
 	c.Go(func(ctx context.Context) {
 		defer c.healthCheckRunning.Store(false)
 		if c.isUnhealthy(ctx, addr) {
-			c.unresponsive.add(addr)
+			c.avoid(addr)
 		}
 		_ = sleep.For(ctx, healthCheckInterval) // fails only when the Conn is closed
 	})
@@ -109,7 +109,7 @@ func (c *Conn) hedge(ctx context.Context, policy options.Retry, trigger hedgeTri
 	var pending []*destination
 	send := func() {
 		to := new(destination)
-		to.set(c.usableAddrs()[0])
+		to.set(cmp.Or(c.usableAddrs()...))
 		pending = append(pending, to)
 
 		calls.Go(func() {
@@ -134,7 +134,7 @@ func (c *Conn) hedge(ctx context.Context, policy options.Retry, trigger hedgeTri
 		case <-triggered:
 			stopWaiting()
 			for _, to := range pending {
-				c.unresponsive.add(to.get())
+				c.avoid(to.get())
 			}
 
 			// Allow two calls even with a single address, which may be a load balancer.

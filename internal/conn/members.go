@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -37,11 +36,10 @@ func (c *Conn) watchNodes(ctx context.Context) {
 
 // watchAnyNode tries random nodes until one responds, and returns the error that ended the last stream.
 func (c *Conn) watchAnyNode(ctx context.Context) (err error) {
-	addrs := c.routes.Load().addrs
-	order := rand.Perm(len(addrs))
-	for _, i := range order[:min(len(order), maxFanout)] {
+	addrs := c.shuffledAddrs()
+	for _, addr := range addrs[:min(len(addrs), maxFanout)] {
 		var responded bool
-		if responded, err = c.watchAt(ctx, addrs[i]); responded {
+		if responded, err = c.watchAt(ctx, addr); responded {
 			break // addrs may be stale by now
 		}
 	}
@@ -78,6 +76,8 @@ func (c *Conn) watchAt(ctx context.Context, addr string) (responded bool, _ erro
 // retireFormerNodes closes the connections to nodes that have left or changed address. gRPC would otherwise redial them forever.
 func (c *Conn) retireFormerNodes() {
 	wanted := c.candidates(c.routes.Load().addrs)
+	c.reachability.retain(wanted)
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 

@@ -187,6 +187,15 @@ func (c *Conn) fetchFromNode(ctx context.Context, addr string) mapResult {
 
 	before := c.ClusterID()
 	m, err := c.callClusterMap(ctx, addr)
+	switch {
+	case isNoResponse(err):
+		c.probe(addr)
+	case err == nil && c.isOwn(m):
+		c.reachability.set(addr, true)
+	case err == nil:
+		c.reachability.forget(addr) // a node of another cluster is no relay
+	}
+
 	switch denial := AsAuthError(err); {
 	case denial != nil:
 		err = denial
@@ -216,6 +225,7 @@ func (c *Conn) callClusterMap(ctx context.Context, addr string) (*pb.ClusterMapR
 	// A node that still has the cluster ID from before a recovery would serve stale data.
 	if clusterid.Replaces(c.ClusterID(), m.ClusterId) {
 		c.excluded.Store(addr, true)
+		c.redial(addr)
 		return m, errors.New("the cluster was recovered without this node")
 	}
 
@@ -233,7 +243,7 @@ func (c *Conn) withLateMaps(fresh []*pb.ClusterMapResponse) []*pb.ClusterMapResp
 		switch {
 		case !c.isOwn(r.m):
 			c.foreignOrigins[originOf(r.m)] = true
-			c.unresponsive.add(r.addr)
+			c.avoid(r.addr)
 		case !isStale && !slices.Contains(maps, r.m):
 			maps = slices.Insert(maps, 0, r.m) // at the front, because for equal Raft terms the last map in the list wins
 		}

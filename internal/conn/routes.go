@@ -63,20 +63,42 @@ func (c *Conn) ShardOf(routingKey string) uint32 {
 // ShardAt returns the shard that owns a hash slot.
 func (c *Conn) ShardAt(slot uint16) uint32 { return c.routes.Load().shardAt(slot) }
 
-// usableAddrs returns the addresses to try, in order (see candidates). It omits nodes that a recovery has excluded, because they would
+// usableAddrs returns the addresses for calls that any node can serve, in the order in which to try them. The list may be empty.
+func (c *Conn) usableAddrs() []string { return c.usable(c.routes.Load().addrs) }
+
+// shuffledAddrs is like usableAddrs, but has the live nodes in random order, which spreads streams over them.
+func (c *Conn) shuffledAddrs() []string {
+	r := c.routes.Load()
+	members := slices.Clone(r.addrs)
+	rand.Shuffle(r.live, func(i, j int) { members[i], members[j] = members[j], members[i] })
+	return c.usable(members)
+}
+
+// usable returns the candidates with the unreachable ones last. It omits nodes that a recovery has excluded, because they would
 // serve stale data.
-func (c *Conn) usableAddrs() []string {
-	members := c.routes.Load().addrs
-	return slices.DeleteFunc(c.candidates(members), func(addr string) bool {
+func (c *Conn) usable(members []string) []string {
+	addrs := slices.DeleteFunc(c.candidates(members), func(addr string) bool {
 		_, excluded := c.excluded.Load(addr)
 		return excluded && len(members) > 0 && !slices.Contains(members, addr)
 	})
+
+	// Until an advertised address has responded, they may all be on a network that the client cannot reach.
+	if !slices.ContainsFunc(members, c.reachability.responds) {
+		responding, others := partition(addrs, c.reachability.responds)
+		addrs = c.unresponsive.moveToEnd(append(responding, others...))
+	}
+
+	unreachable, others := partition(addrs, c.reachability.isUnreachable)
+	return append(others, unreachable...)
 }
 
-// candidates returns the addresses of all nodes in the order in which to try them: the members, then the configured addresses.
-// Recently unresponsive nodes are moved to the end.
+// errNoUsableAddr is the error of a call while usableAddrs is empty.
+var errNoUsableAddr = status.Error(codes.Unavailable, "the configured addresses lead to nodes that the cluster was recovered without")
+
+// candidates returns the addresses that the client may dial, in the order in which to try them: the members, then the configured
+// addresses. Recently unresponsive nodes are moved to the end.
 func (c *Conn) candidates(members []string) []string {
-	addrs := slices.Clone(members)
+	addrs, _ := partition(members, c.mayDial)
 	for _, a := range c.cfg.Addrs {
 		if !slices.Contains(addrs, a) {
 			addrs = append(addrs, a)
@@ -85,13 +107,10 @@ func (c *Conn) candidates(members []string) []string {
 	return c.unresponsive.moveToEnd(addrs)
 }
 
-// Nodes yields a connection to each node. Live nodes come first, in random order, which spreads streams over them.
+// Nodes yields a connection to each node that the client may dial. Live nodes come first, in random order.
 func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
 	return func(yield func(grpc.ClientConnInterface) bool) {
-		addrs := c.usableAddrs()
-		rand.Shuffle(min(c.routes.Load().live, len(addrs)), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
-
-		for _, addr := range addrs {
+		for _, addr := range c.shuffledAddrs() {
 			if node, err := c.node(addr); err == nil && !yield(node) {
 				return
 			}
@@ -211,7 +230,7 @@ func (c *Conn) setLeader(shard uint32, addr string) {
 // Invoke implements grpc.ClientConnInterface for calls that do not use frames. It sends the call to the first reachable node. A
 // call that was sent is never resent here: if the connection is then lost, the error is an ErrOutcomeUnknown.
 func (c *Conn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
-	var err error
+	err := errNoUsableAddr
 	for _, addr := range c.usableAddrs() {
 		var conn *grpc.ClientConn
 		if conn, err = c.node(addr); err != nil {
@@ -237,7 +256,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, req, resp any, opts ..
 		// Missing a short deadline does not show that the node is unresponsive, so it only triggers a health check.
 		timedOut := s.Code() == codes.DeadlineExceeded && time.Since(start) >= hedgeDelay
 		if s.Code() == codes.Unavailable || timedOut {
-			c.unresponsive.add(addr) // the next call tries another node first
+			c.avoid(addr)
 		} else if s.Code() == codes.DeadlineExceeded {
 			c.checkInBackground(addr)
 		}
@@ -255,7 +274,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, req, resp any, opts ..
 
 // NewStream implements grpc.ClientConnInterface. The stream goes to the first node that can be reached.
 func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-	var err error
+	err := errNoUsableAddr
 	for _, addr := range c.usableAddrs() {
 		var conn *grpc.ClientConn
 		if conn, err = c.node(addr); err != nil {
@@ -263,7 +282,13 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 		}
 
 		var stream grpc.ClientStream
-		if stream, err = conn.NewStream(ctx, desc, method, opts...); status.Code(err) != codes.Unavailable {
+		done := c.trackStream(conn)
+		stream, err = conn.NewStream(ctx, desc, method, append(slices.Clip(opts), grpc.OnFinish(func(error) { done() }))...)
+		if err != nil {
+			done()
+		}
+
+		if status.Code(err) != codes.Unavailable {
 			return stream, err
 		}
 		c.unresponsive.add(addr)

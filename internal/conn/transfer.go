@@ -31,6 +31,8 @@ const (
 	laterStallTimeout = 25 * time.Second
 )
 
+const httpURLAdvice = "set --http-url or HTTPURLs"
+
 var errStalled = errors.New("the transfer stalled: the node is not responding")
 
 // StatusError is an HTTP response with a status other than 2xx.
@@ -136,9 +138,9 @@ type Transfer struct {
 // NewTransfer returns a Transfer.
 func (c *Conn) NewTransfer() *Transfer { return &Transfer{c: c} }
 
-// baseURLs returns the configured HTTP URLs, or else those of the live nodes.
+// baseURLs returns the configured HTTP URLs, or else those of the live nodes if the client may dial them.
 func (c *Conn) baseURLs() (list []string) {
-	if len(c.cfg.HTTPURLs) > 0 {
+	if len(c.cfg.HTTPURLs) > 0 || c.cfg.NoDiscovery {
 		return slices.Clone(c.cfg.HTTPURLs)
 	}
 
@@ -163,6 +165,9 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 	if t.c.ctx.Err() != nil {
 		return nil, ErrClosed
 	}
+	if t.c.cfg.NoDiscovery && len(t.c.cfg.HTTPURLs) == 0 {
+		return nil, fmt.Errorf("%w: uploads and downloads without discovery need a URL: %s", ErrInvalid, httpURLAdvice)
+	}
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	w := &watchdog{cancel: cancel, limit: laterStallTimeout}
@@ -185,6 +190,9 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 	resp, err := t.c.transport.RoundTrip(req)
 	if err != nil {
 		w.end()
+		if len(t.c.cfg.HTTPURLs) == 0 && !slices.ContainsFunc(t.c.routes.Load().addrs, t.c.reachability.responds) {
+			err = fmt.Errorf("%w (if the addresses that the nodes advertise are unreachable, %s)", err, httpURLAdvice)
+		}
 		return nil, fmt.Errorf("%w: %s: %w", ErrUnavailable, t.baseURL, err)
 	}
 

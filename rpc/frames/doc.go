@@ -1,5 +1,6 @@
 // Package frames is the server side of the SDK's streams; internal/conn is the client side. A stream carries frames. A frame
-// holds either commands or queries, from one client and for one shard, and only that shard's leader accepts it.
+// holds either commands or queries, from one client and for one shard, and only that shard's leader executes it. Another node
+// rejects it, unless the client asks that node to relay it; see relay.go.
 //
 // # Commands
 //
@@ -29,12 +30,12 @@
 //
 // # Goroutines and locking
 //
-// Each stream has a reader and a writer goroutine, which Server.Wait waits for. Each frame of queries runs on a goroutine of its
-// own, which the reader waits for. The outcome of a frame of commands is handled in the shard's callback, which must not block,
-// so any remaining work moves to a goroutine that is bounded by serve.RequestTimeout (completeAsync). A frame's work and reply structs
-// belong to one of these goroutines at a time and need no lock. The owner may fan out to more goroutines, which work on
-// disjoint operations, and waits for them. stream.mu guards the queue of responses, and is acquired before the memory
-// budget's lock.
+// Each stream has a reader and a writer goroutine, which Server.Wait waits for. Each frame of queries and each relayed frame runs on
+// a goroutine of its own, which the reader waits for. The outcome of any other frame of commands is handled in the shard's callback,
+// which must not block, so any remaining work moves to a goroutine that is bounded by serve.RequestTimeout (completeAsync). A
+// frame's work and reply structs belong to one of these goroutines at a time and need no lock. The owner may fan out to more
+// goroutines, which work on disjoint operations, and waits for them. stream.mu guards the queue of responses, and is acquired before
+// the memory budget's lock.
 //
 // # Files
 //

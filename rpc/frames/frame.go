@@ -27,15 +27,17 @@ func (s *stream) handleFrame(req *pb.PackedFrame) {
 		return
 	}
 
-	// Only the leader may execute a frame. The rejection carries a leader hint for the client.
+	// Only the leader may execute a frame. Other nodes relay it, or reject it with a leader hint for the client.
 	replica, ok := s.server.node.Replica(req.Shard)
 	mayExecute := ok && (replica.IsLeader() || (req.Query && inject.On(inject.FollowerReads)))
-	if !mayExecute {
+	switch {
+	case !mayExecute && !s.server.mayRelay(req):
 		s.reject(req, pb.FrameError_REASON_NOT_LEADER, "this node does not lead the shard")
 		return
-	}
-
-	if !req.Query && !s.admit(req, replica) {
+	case req.Query:
+	case mayExecute && !s.admit(req, replica):
+		return
+	case !mayExecute && !s.admitRelayed(req):
 		return
 	}
 
@@ -61,14 +63,18 @@ func (s *stream) handleFrame(req *pb.PackedFrame) {
 	f.Fingerprint = fingerprint(req)
 	f.Owner = s.owner
 
-	if req.Query {
-		s.queries.Go(func() { s.handleQueries(req, w, replica, start) })
-		return
-	}
-
-	onOutcome := func(out fsm.FrameOutcome, err error) { s.handleOutcome(req, w, out, err, start) }
-	if err := replica.ProposeAsync(w.callers.Context(s.ctx), f, onOutcome); err != nil {
-		s.rejectWithError(req, w, err)
+	switch {
+	case req.Query && mayExecute:
+		s.handlers.Go(func() { s.handleQueries(req, w, replica, start) })
+	case req.Query:
+		s.handlers.Go(func() { s.handleQueries(req, w, remoteShard{node: s.server.node, id: req.Shard}, start) })
+	case mayExecute:
+		onOutcome := func(out fsm.FrameOutcome, err error) { s.handleOutcome(req, w, out, err, start) }
+		if err := replica.ProposeAsync(w.callers.Context(s.ctx), f, onOutcome); err != nil {
+			s.rejectWithError(req, w, err)
+		}
+	default:
+		s.handlers.Go(func() { s.relayCommands(req, w, start) })
 	}
 }
 
@@ -90,12 +96,13 @@ func validateFrame(req *pb.PackedFrame) error {
 		size += len(o)
 	}
 
+	asksForTime := req.Query && req.Relay
 	switch {
 	case len(req.Client) != clientIDBytes:
 		return fmt.Errorf("malformed frame: the client ID has %d bytes, but must have %d", len(req.Client), clientIDBytes)
 	case req.Shard == 0:
 		return errors.New("malformed frame: the shard is not set")
-	case len(req.Ops) == 0:
+	case len(req.Ops) == 0 && !asksForTime:
 		return errors.New("malformed frame: it has no operations")
 	case len(req.Ops) > fsm.MaxOps:
 		return fmt.Errorf("malformed frame: it has %d operations, at most %d are allowed", len(req.Ops), fsm.MaxOps)
@@ -124,24 +131,30 @@ func validateFrame(req *pb.PackedFrame) error {
 // admit assigns a deadline to a frame of commands and applies admission control. If the shard is overloaded, or a read-only
 // principal is over its rate limit, admit rejects the frame before any work is spent on it and returns false.
 func (s *stream) admit(req *pb.PackedFrame, replica serve.Replica) bool {
-	now := int64(replica.Now())
+	now := replica.Now()
 	if req.DeadlineMs == 0 {
 		timeout := cmp.Or(req.TimeoutMs, defaultFrameTimeout)
-		req.DeadlineMs = now + int64(timeout)
+		req.DeadlineMs = int64(now) + int64(timeout)
+	}
+	if isTooFarAhead(req.DeadlineMs, now) {
+		req.DeadlineMs = expiredDeadline
 	}
 
-	// A deadline this far ahead was assigned before shard time was reset. The frame may have been executed, so the shard must still
-	// see it. Mark it as expired: the shard then returns its stored results if there are any, but never executes it.
-	if req.DeadlineMs > now+fsm.MaxDeadline+maxSkew {
-		req.DeadlineMs = 1
-	}
-
-	shouldShed := replica.Overloaded() || (s.principal.ReadOnly() && !s.server.readOnly.allow(req.Shard))
+	shouldShed := replica.Overloaded() || (s.principal.ReadOnly() && !s.server.readOnly.allow(req.Shard, 1))
 	if shouldShed {
 		s.reject(req, pb.FrameError_REASON_OVERLOADED, fsm.ErrOverloaded.Error())
 		return false
 	}
 	return true
+}
+
+// expiredDeadline is a deadline that has always passed. A shard returns the stored results of such a frame, but never executes it.
+const expiredDeadline = 1
+
+// isTooFarAhead reports whether a deadline must have been assigned before shard time was reset. The frame may have been executed, so
+// the shard must still see it, with expiredDeadline.
+func isTooFarAhead(deadlineMs int64, now fsm.Time) bool {
+	return deadlineMs > int64(now)+fsm.MaxDeadline+maxSkew
 }
 
 // fingerprint hashes a frame's operations, so that the shard can detect a sequence number that is reused for different ones. That
@@ -276,7 +289,7 @@ func (s *stream) completeAsync(req *pb.PackedFrame, w *work, r *reply, start tim
 
 // handleQueries executes a frame of queries and responds to it. All queries for this shard read one consistent view of it. Queries for
 // other shards are sent to those shards' leaders.
-func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Replica, start time.Time) {
+func (s *stream) handleQueries(req *pb.PackedFrame, w *work, shard querier, start time.Time) {
 	timeout := serve.RequestTimeout
 	if req.TimeoutMs != 0 {
 		timeout = min(timeout, time.Duration(req.TimeoutMs)*time.Millisecond)
@@ -300,10 +313,14 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 		}
 	}
 
+	if len(w.ops) == 0 {
+		calls = append(calls, timeQuery)
+	}
+
 	var results []fsm.Result
 	var applied fsm.Applied
 	if len(calls) > 0 {
-		results, applied, err = replica.Query(w.callers.Context(ctx), calls)
+		results, applied, err = shard.Query(w.callers.Context(ctx), calls)
 		if err != nil {
 			if !fsm.IsSafeToRetry(err) {
 				err = fsm.ErrClosed // queries have no effect, so a retry is safe

@@ -27,6 +27,8 @@ const (
 	resultMemory = 128
 	// responseCopies is how many copies of the results exist in memory while a response is being built.
 	responseCopies = 3
+	// relayCopies is how many copies of the operations exist in memory while a frame is being relayed.
+	relayCopies = 3
 	// stallTimeout is how long a client may leave a response unread before its stream is closed and its memory released.
 	stallTimeout = 15 * time.Second
 )
@@ -37,8 +39,13 @@ var errStalled = status.Error(codes.ResourceExhausted, "the client is not readin
 func requestMemory(req *pb.PackedFrame) int64 {
 	// Unknown fields count twice, because they are also copied.
 	n := opMemory*(1+len(req.Ops)) + len(req.Client) + 2*len(req.ProtoReflect().GetUnknown())
+	copies := 1
+	if req.Relay {
+		copies = relayCopies
+	}
+
 	for _, o := range req.Ops {
-		n += len(o)
+		n += copies * len(o)
 	}
 	return int64(n)
 }

@@ -6,7 +6,8 @@ import (
 )
 
 // The rate limit for frames of commands from read-only principals. A shard keeps a client window for about three minutes after a frame of
-// commands, even if every operation in it was denied. At this rate, read-only principals can fill less than a third of fsm.MaxClients.
+// commands, even if every operation in it was denied. At this rate, read-only principals can fill less than a third of fsm.MaxClients
+// at the leader, and another third through all other nodes together.
 // The only commands that they legitimately send are reports of feature flag usage.
 const (
 	readOnlyInterval = 10 * time.Millisecond
@@ -19,13 +20,13 @@ type readOnlyLimiter struct {
 	fullAt map[uint32]time.Time // by shard: when its bucket will be full again
 }
 
-// allow takes a token from the shard's bucket, and reports whether there was one.
-func (l *readOnlyLimiter) allow(shard uint32) bool {
+// allow takes tokens from the shard's bucket, and reports whether it had enough.
+func (l *readOnlyLimiter) allow(shard uint32, tokens int) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	now := time.Now()
-	owed := max(l.fullAt[shard].Sub(now), 0) + readOnlyInterval
+	owed := max(l.fullAt[shard].Sub(now), 0) + time.Duration(tokens)*readOnlyInterval
 	if owed > readOnlyBurst*readOnlyInterval {
 		return false
 	}

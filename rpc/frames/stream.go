@@ -72,7 +72,7 @@ type stream struct {
 	principal *access.Principal
 	account   access.Account
 	inflight  chan struct{}  // semaphore with one element for each frame whose response has not been sent
-	queries   sync.WaitGroup // goroutines that run handleQueries
+	handlers  sync.WaitGroup // goroutines that run handleQueries or relayCommands
 	wake      sleep.Wakeup   // wakes the writer
 
 	memory      atomic.Int64        // bytes held by the stream's requests and responses
@@ -119,7 +119,7 @@ func (srv *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameR
 
 	srv.streams.Go(func() {
 		defer func() {
-			s.queries.Wait()
+			s.handlers.Wait()
 			<-writerDone
 			s.reservation.Release()
 		}()

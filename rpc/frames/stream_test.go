@@ -308,7 +308,7 @@ func TestQueriesEndAfterTheirTimeout(t *testing.T) {
 				Client: make([]byte, 16), Shard: 1, Query: true, TimeoutMs: ms,
 				Ops: packed(&pb.Op{Type: toyType, Method: toyAsk}, &pb.Op{Type: toyType, Method: toyAsk}),
 			})
-			st.queries.Wait()
+			st.handlers.Wait()
 
 			if took := time.Since(begin); took != want {
 				t.Errorf("timeout of %d ms: the query took %v, want %v", ms, took, want)

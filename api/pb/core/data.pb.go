@@ -25,7 +25,7 @@ type FrameError_Reason int32
 
 const (
 	FrameError_REASON_UNSPECIFIED FrameError_Reason = 0
-	// This node does not lead the shard. Nothing was done. Send the frame to leader_hint, if it is set.
+	// This node does not lead the shard, and has not relayed the frame. Nothing was done. Send the frame to leader_hint, if it is set.
 	FrameError_REASON_NOT_LEADER FrameError_Reason = 1
 	// The shard is overloaded. Nothing was done. Retry after retry_after_ms.
 	FrameError_REASON_OVERLOADED FrameError_Reason = 3
@@ -115,7 +115,12 @@ type FrameRequest struct {
 	// Repeated in the response, to match it to the request.
 	Id uint64 `protobuf:"varint,8,opt,name=id,proto3" json:"id,omitempty"`
 	// How long the client waits, in milliseconds, at most 60,000. The first node computes deadline_ms from it.
-	TimeoutMs     uint32 `protobuf:"varint,9,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	TimeoutMs uint32 `protobuf:"varint,9,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	// Asks a node that does not lead the shard to forward the frame to the leader. Older nodes ignore it.
+	//
+	// Commands are relayed only if deadline_ms is set. To compute it, add the timeout to the shard_time_ms of a recent response. A frame
+	// with query and relay, but without operations, returns only that time.
+	Relay         bool `protobuf:"varint,10,opt,name=relay,proto3" json:"relay,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -211,6 +216,13 @@ func (x *FrameRequest) GetTimeoutMs() uint32 {
 		return x.TimeoutMs
 	}
 	return 0
+}
+
+func (x *FrameRequest) GetRelay() bool {
+	if x != nil {
+		return x.Relay
+	}
+	return false
 }
 
 // Op is an operation of a frame.
@@ -1081,7 +1093,7 @@ var File_holdfast_v1_data_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\n" +
-	"\x16holdfast/v1/data.proto\x12\vholdfast.v1\"\xf3\x01\n" +
+	"\x16holdfast/v1/data.proto\x12\vholdfast.v1\"\x89\x02\n" +
 	"\fFrameRequest\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\fR\x06client\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x10\n" +
@@ -1093,7 +1105,9 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x05query\x18\a \x01(\bR\x05query\x12\x0e\n" +
 	"\x02id\x18\b \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\t \x01(\rR\ttimeoutMs\"l\n" +
+	"timeout_ms\x18\t \x01(\rR\ttimeoutMs\x12\x14\n" +
+	"\x05relay\x18\n" +
+	" \x01(\bR\x05relay\"l\n" +
 	"\x02Op\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\rR\x04type\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\rR\x06method\x12\x18\n" +

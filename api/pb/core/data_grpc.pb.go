@@ -31,7 +31,8 @@ const (
 // Data is the protocol of the SDKs. A stream transports frames, each with many operations that are executed exactly
 // once.
 type DataClient interface {
-	// Frames executes frames for the shards that this node leads. Responses can have a different order than requests.
+	// Frames executes frames for the shards that this node leads, and relays frames that ask for it to other leaders. Responses can
+	// have a different order than requests.
 	Frames(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FrameRequest, FrameResponse], error)
 	// ClusterMap returns the nodes, the shards and their leaders.
 	ClusterMap(ctx context.Context, in *ClusterMapRequest, opts ...grpc.CallOption) (*ClusterMapResponse, error)
@@ -96,7 +97,8 @@ type Data_WatchNodesClient = grpc.ServerStreamingClient[WatchNodesResponse]
 // Data is the protocol of the SDKs. A stream transports frames, each with many operations that are executed exactly
 // once.
 type DataServer interface {
-	// Frames executes frames for the shards that this node leads. Responses can have a different order than requests.
+	// Frames executes frames for the shards that this node leads, and relays frames that ask for it to other leaders. Responses can
+	// have a different order than requests.
 	Frames(grpc.BidiStreamingServer[FrameRequest, FrameResponse]) error
 	// ClusterMap returns the nodes, the shards and their leaders.
 	ClusterMap(context.Context, *ClusterMapRequest) (*ClusterMapResponse, error)

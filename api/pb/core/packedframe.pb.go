@@ -34,6 +34,7 @@ type PackedFrame struct {
 	Query         bool                   `protobuf:"varint,7,opt,name=query,proto3" json:"query,omitempty"`
 	Id            uint64                 `protobuf:"varint,8,opt,name=id,proto3" json:"id,omitempty"`
 	TimeoutMs     uint32                 `protobuf:"varint,9,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	Relay         bool                   `protobuf:"varint,10,opt,name=relay,proto3" json:"relay,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -131,11 +132,18 @@ func (x *PackedFrame) GetTimeoutMs() uint32 {
 	return 0
 }
 
+func (x *PackedFrame) GetRelay() bool {
+	if x != nil {
+		return x.Relay
+	}
+	return false
+}
+
 var File_holdfast_v1_packedframe_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_packedframe_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/v1/packedframe.proto\x12\vholdfast.v1\"\xe1\x01\n" +
+	"\x1dholdfast/v1/packedframe.proto\x12\vholdfast.v1\"\xf7\x01\n" +
 	"\vPackedFrame\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\fR\x06client\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x10\n" +
@@ -147,7 +155,9 @@ const file_holdfast_v1_packedframe_proto_rawDesc = "" +
 	"\x05query\x18\a \x01(\bR\x05query\x12\x0e\n" +
 	"\x02id\x18\b \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\t \x01(\rR\ttimeoutMsB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
+	"timeout_ms\x18\t \x01(\rR\ttimeoutMs\x12\x14\n" +
+	"\x05relay\x18\n" +
+	" \x01(\bR\x05relayB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
 
 var (
 	file_holdfast_v1_packedframe_proto_rawDescOnce sync.Once

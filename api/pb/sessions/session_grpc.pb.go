@@ -98,8 +98,8 @@ type SessionsClient interface {
 	PutPolicy(ctx context.Context, in *PutSessionPolicyRequest, opts ...grpc.CallOption) (*SessionPolicy, error)
 	// Follow streams the events of a shard's sessions, in order.
 	//
-	// Only the shard's leader serves it. The response to a ping comes after the events of all changes that were
-	// acknowledged before the ping was sent. The stream ends when the shard splits.
+	// Only the shard's leader serves it, unless the call has the header holdfast-relay. The response to a ping comes after the
+	// events of all changes that were acknowledged before the ping was sent. The stream ends when the shard splits.
 	Follow(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FollowRequest, FollowResponse], error)
 }
 
@@ -362,8 +362,8 @@ type SessionsServer interface {
 	PutPolicy(context.Context, *PutSessionPolicyRequest) (*SessionPolicy, error)
 	// Follow streams the events of a shard's sessions, in order.
 	//
-	// Only the shard's leader serves it. The response to a ping comes after the events of all changes that were
-	// acknowledged before the ping was sent. The stream ends when the shard splits.
+	// Only the shard's leader serves it, unless the call has the header holdfast-relay. The response to a ping comes after the
+	// events of all changes that were acknowledged before the ping was sent. The stream ends when the shard splits.
 	Follow(grpc.BidiStreamingServer[FollowRequest, FollowResponse]) error
 	mustEmbedUnimplementedSessionsServer()
 }

@@ -12,13 +12,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/certs"
 )
 
-// credentials holds the TLS and authentication flags for connecting to a cluster. There is no flag for the API key itself, because
-// other users of a machine can read command lines.
+// credentials holds the TLS, authentication and discovery flags for connecting to a cluster. There is no flag for the API key itself,
+// because other users of a machine can read command lines.
 type credentials struct {
 	flags          *pflag.FlagSet
 	keyFile        string
 	files          client.TLSFiles
 	tls, plaintext bool
+	noDiscovery    bool
 }
 
 func (c *credentials) addFlags(to *pflag.FlagSet) {
@@ -29,6 +30,7 @@ func (c *credentials) addFlags(to *pflag.FlagSet) {
 	f.StringVar(&c.files.Cert, "tls-cert", "", "file with a client certificate, used instead of an API key in the environment")
 	f.StringVar(&c.files.Key, "tls-key", "", "file with the key of the client certificate")
 	f.BoolVar(&c.plaintext, "allow-plaintext-key", false, "send the API key to other machines even without TLS")
+	f.BoolVar(&c.noDiscovery, "no-discovery", false, "connect only to --addr, such as a load balancer or a forwarded port")
 	c.flags = f
 	to.AddFlagSet(f)
 }
@@ -64,7 +66,7 @@ func (c *credentials) config(ctx context.Context) (client.Config, error) {
 		return client.Config{}, err
 	}
 
-	cfg := client.Config{TLSFiles: c.files, AllowPlaintextKey: c.plaintext}
+	cfg := client.Config{TLSFiles: c.files, AllowPlaintextKey: c.plaintext, NoDiscovery: c.noDiscovery}
 	hasCertificate := c.files.Cert != ""
 	if c.tls || hasCertificate {
 		cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}

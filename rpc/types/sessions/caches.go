@@ -35,7 +35,7 @@ func (c *caches) add(shard uint32, f *follower) (remove func()) {
 // uncacheMoved keeps an SDK from caching a session that a split has moved out of the shard that the SDK queried. The validation is
 // forwarded to the new shard, but the SDK would wait for an invalidation on the old shard's stream, and that stream's pongs would make
 // the SDK treat the cached result as fresh. uncacheMoved therefore sends an invalidation on that stream before the validation runs.
-// This also protects SDKs that are unaware of splits.
+// It protects SDKs that send no FollowRequest.EndSlot, and so never use a relay.
 //
 // Other streams need no event: a stream from before the split, or from another leader, no longer acknowledges pings.
 func (s *service) uncacheMoved(queriedShard uint32, k sessions.Key) {

@@ -6,7 +6,9 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
@@ -31,7 +33,8 @@ func (s *service) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.Fo
 	}
 
 	replica, ok := s.node.Replica(first.Shard)
-	if !ok || !replica.IsLeader() {
+	isLeader := ok && replica.IsLeader()
+	if !isLeader && len(metadata.ValueFromIncomingContext(stream.Context(), corepb.HeaderRelay)) == 0 {
 		return fsm.ErrNotLeader
 	}
 
@@ -46,14 +49,18 @@ func (s *service) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.Fo
 		f.userID = s.userID
 	}
 
-	stop := replica.Watch(f.applied)
-	defer stop()
-
 	if !first.WithUserIds {
 		defer s.caches.add(first.Shard, f)()
 	}
 
-	confirm, err := s.newReadBarrier(ctx, replica, first)
+	var confirm readBarrier
+	if isLeader {
+		stop := replica.Watch(f.applied)
+		defer stop()
+		confirm, err = s.newReadBarrier(ctx, replica, first)
+	} else {
+		confirm, err = s.followRemote(ctx, first, f)
+	}
 	if err != nil {
 		return err
 	}
@@ -89,7 +96,7 @@ func (s *service) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.Fo
 				return err
 			}
 		case ping := <-f.pings:
-			err := confirm()
+			err := confirm(ctx)
 			if err == nil {
 				err = f.send(stream, ping)
 			}
@@ -102,9 +109,17 @@ func (s *service) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.Fo
 
 var errSplit = fmt.Errorf("%w: the shard has split: fetch the cluster map and follow both parts", fsm.ErrClosed)
 
-// newReadBarrier returns a function that waits until the replica has reported the events of all acknowledged changes. The
-// function fails once the shard has split or its Raft term has changed.
-func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req *pb.FollowRequest) (func() error, error) {
+// hasSplit reports whether a shard no longer owns all slots below endSlot, which is a FollowRequest.EndSlot.
+func hasSplit(lastSplit fsm.SplitState, endSlot uint32) bool {
+	return endSlot > uint32(lastSplit.Slots().Last)+1
+}
+
+// readBarrier waits until the events of all acknowledged changes have been reported. It fails once the shard has split or its Raft
+// term has changed.
+type readBarrier func(context.Context) error
+
+// newReadBarrier returns the readBarrier for a watch of the leader's replica.
+func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req *pb.FollowRequest) (readBarrier, error) {
 	_, term, _ := s.node.Leader(req.Shard)
 	lastSplit := replica.Applied().LastSplit
 	if known, ok := serve.SlotsOf(s.node, req.Shard); !ok || !lastSplit.Slots().Covers(known) { // uncacheMoved needs a topology that includes the split
@@ -115,11 +130,11 @@ func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req
 		}
 	}
 
-	if req.EndSlot > uint32(lastSplit.Slots().Last)+1 {
+	if hasSplit(lastSplit, req.EndSlot) {
 		return nil, errSplit
 	}
 
-	return func() error {
+	return func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 		defer cancel()
 

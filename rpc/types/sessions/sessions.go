@@ -55,9 +55,10 @@ type service struct {
 	activity       *activityBatcher
 	attributeLocks sessionLocks // serializes changes of attributes
 	caches         caches
+	eventLogs      eventLogs
 	tag            atomic.Pointer[clusterTag]
 	closing        <-chan struct{} // closed when streams must end
-	streams        sync.WaitGroup  // goroutines that receive from Follow streams
+	streams        sync.WaitGroup  // goroutines that receive from Follow streams, or poll a leader for them
 }
 
 func open(env serve.Env) (*service, error) {
@@ -70,6 +71,8 @@ func open(env serve.Env) (*service, error) {
 	s.activity = newActivityBatcher(env, policies)
 	env.OnClose(s.activity.close)
 	env.OnClose(s.streams.Wait)
+	env.OnClose(s.eventLogs.close)
+	env.Node.HandleLeader(topicEvents, s.serveEvents)
 	env.Register(newCollector(s.node))
 	return s, nil
 }

@@ -1,0 +1,215 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"iter"
+	"net"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/cluster-tests/check/roundtrip"
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+)
+
+// operateWithRelays is like operate, on a cluster in which one node has no replica of the only shard. It first waits until the
+// leaders have been balanced, because a new leader would end long polls and event streams.
+func operateWithRelays(t *testing.T, test func(o *operator)) {
+	operate(t, Options{Nodes: 4, Shards: 1}, func(o *operator) {
+		time.Sleep(2 * time.Minute)
+		test(o)
+	})
+}
+
+func TestEveryKindOfCallWorksWhileTheLeaderIsUnreachable(t *testing.T) {
+	operateWithRelays(t, func(o *operator) {
+		o.must(o.writeEveryType())
+
+		leader := o.leader(1)
+		links := []network.Link{{From: clientIPs[0], To: leader.ip}, {From: leader.ip, To: clientIPs[0]}}
+		for _, l := range links {
+			o.net.Cut(l)
+		}
+
+		o.checkWithin(2 * time.Second)
+		o.checkWithin(50 * time.Millisecond)
+		o.makeEveryKindOfCall()
+		if o.leader(1) != leader {
+			t.Fatal("the leader has changed, so the calls may not have been relayed")
+		}
+
+		// Once the leader is reachable again, the client needs no other node.
+		o.net.HealAll()
+		time.Sleep(5 * time.Second)
+		for _, s := range o.list() {
+			if s != leader {
+				o.net.Cut(network.Link{From: clientIPs[0], To: s.ip})
+			}
+		}
+		o.checkWithin(50 * time.Millisecond)
+	})
+}
+
+func TestEveryKindOfCallWorksThroughALoadBalancer(t *testing.T) {
+	operateWithRelays(t, func(o *operator) {
+		var err error
+		o.sdk, err = o.DialThroughBalancer(o.t.Context(), balancedClientIP)
+		o.must(err)
+		defer o.sdk.Close()
+
+		o.makeEveryKindOfCall()
+
+		// One of these nodes has the client's connection.
+		for _, s := range o.list() {
+			heal := o.isolate(s)
+			o.checkWithin(8 * time.Second)
+			heal()
+			o.awaitHealthy()
+			time.Sleep(10 * time.Second)
+		}
+
+		o.ok(o.list()[0].running().Node.Split(o.t.Context(), 1, "test"))
+		for range 10 {
+			o.must(o.writeEveryType())
+		}
+
+		if violations := o.recordedViolations(); len(violations) > 0 {
+			t.Error(violations)
+		}
+	})
+}
+
+func TestEveryKindOfCallWorksThroughAPublishedPort(t *testing.T) {
+	operateWithRelays(t, func(o *operator) {
+		var published *server
+		for _, s := range o.list() {
+			if _, hasReplica := s.running().Node.Group(1); !hasReplica {
+				published = s
+			}
+		}
+
+		// Packets for the advertised addresses are dropped.
+		host := o.net.Host(clientIPs[1])
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			if port, ok := strings.CutPrefix(addr, "localhost:"); ok {
+				return host.Dial(ctx, net.JoinHostPort(published.ip, port))
+			}
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
+
+		var err error
+		o.sdk, err = client.Dial(o.t.Context(), client.Config{
+			Addrs:    []string{fmt.Sprint("localhost:", grpcPort)},
+			HTTPURLs: []string{fmt.Sprint("http://localhost:", httpPort)},
+			Dial:     dial,
+		})
+		o.must(err)
+		defer o.sdk.Close()
+
+		o.checkWithin(2 * time.Second)
+		o.checkWithin(50 * time.Millisecond)
+		o.makeEveryKindOfCall()
+	})
+}
+
+// checkWithin makes a rate-limit check, which must succeed within limit.
+func (o *operator) checkWithin(limit time.Duration) {
+	o.t.Helper()
+	begin := time.Now()
+	o.ok(o.check(o.t.Context(), "timed"))
+	if took := time.Since(begin); took > limit {
+		o.t.Errorf("a check took %v, want at most %v", took, limit)
+	}
+}
+
+// makeEveryKindOfCall uses every way in which the SDK talks to a cluster of one shard.
+func (o *operator) makeEveryKindOfCall() {
+	ctx, cancel := context.WithTimeout(o.t.Context(), 2*time.Minute)
+	defer cancel()
+
+	// Frames, a unary call, leased tokens and the flag stream.
+	o.must(o.writeEveryType())
+	o.ok(o.sdk.Limits().Async(ctx, limits.Request{Client: "leased"}))
+	o.await("the new flag arrives", func() bool { return o.sdk.Flags().Set("shop", nil).Bool(ctx, fmt.Sprint("k", o.writes), false, nil) })
+
+	o.longPoll(ctx)
+	o.followSessions(ctx)
+	o.transferFile(ctx)
+	o.ok(roundtrip.Check(ctx, o.sdk.Conn(), nil))
+}
+
+func (o *operator) longPoll(ctx context.Context) {
+	waited := make(chan error, 1)
+	go func() { waited <- o.sdk.Queues().Wait(ctx, "polled", nil) }()
+
+	time.Sleep(10 * time.Second)
+	if len(waited) > 0 {
+		o.t.Fatalf("the long poll ended with %v before there was a task", <-waited)
+	}
+
+	o.ok(o.sdk.Queues().Enqueue(ctx, "polled", "", nil, nil))
+	o.must(<-waited)
+}
+
+// followSessions checks that the cache and Watch both learn of a logout by another client.
+func (o *operator) followSessions(ctx context.Context) {
+	other, err := o.Dial(ctx, clientIPs[3])
+	o.must(err)
+	defer other.Close()
+
+	next, stop := iter.Pull(o.sdk.Sessions().Watch(ctx))
+	defer stop()
+	expect := func(want sessions.EventKind) {
+		if e, _ := next(); e.Kind != want {
+			o.t.Fatalf("got the event %+v, want %s", e, want)
+		}
+	}
+
+	expect(sessions.EventFollowed)
+	login, err := other.Sessions().Create(ctx, "followed", nil)
+	o.must(err)
+	expect(sessions.EventCreated)
+
+	validate := func(maxStale time.Duration) sessions.Validation {
+		v, err := o.sdk.Sessions().Validate(ctx, login.Token, &sessions.ValidateOptions{MaxStale: maxStale})
+		o.must(err)
+		return v
+	}
+
+	// The first validation starts the cache's stream. After that, only pongs can keep an entry fresh for longer than MaxStale.
+	for range 2 {
+		validate(200 * time.Millisecond)
+		time.Sleep(425 * time.Millisecond)
+	}
+	if v := validate(200 * time.Millisecond); !v.Valid || v.Age == 0 {
+		o.t.Errorf("got %+v, want a valid session from the cache", v)
+	}
+
+	o.ok(other.Sessions().Logout(ctx, login.Token, nil))
+	expect(sessions.EventEnded)
+	time.Sleep(10 * time.Millisecond)
+	if v := validate(time.Hour); v.Valid {
+		o.t.Errorf("got %+v after the logout, want an invalid session", v)
+	}
+}
+
+func (o *operator) transferFile(ctx context.Context) {
+	o.ok(o.sdk.Files().PutSpace(ctx, "relayed", files.SpaceConfig{}, nil))
+	file, err := o.sdk.Files().Space("relayed").Upload(ctx, strings.NewReader("hello"), 5, nil)
+	o.must(err)
+
+	body, err := o.sdk.Files().Open(ctx, file.ID, nil)
+	o.must(err)
+	defer body.Close()
+
+	if content, err := io.ReadAll(body); err != nil || string(content) != "hello" {
+		o.t.Errorf("downloaded %q, %v, want hello", content, err)
+	}
+}
