@@ -1,10 +1,47 @@
-// Package client is the Go SDK of Holdfast.
+// Package client is the Go SDK of Holdfast. Create one [Client] per process, and get the API of each data type from it:
 //
 //	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
-//	d, err := c.Limits().Check(ctx, limits.Request{Client: "alice"})
-//	if d.Allowed { … }
+//	if err != nil { … }
+//	defer c.Close()
 //
-// The API of each data type is in its own subpackage.
+//	d, err := c.Limits().Check(ctx, limits.Request{Client: "alice"})
+//
+// # Packages
+//
+// Each data type has a package, whose Service a method of [Client] returns:
+//
+//   - [limits]: rate limits, with middleware in limits/httplimit and limits/grpclimit
+//   - [sessions]: logins, with middleware in sessions/httpsession, and stores in sessions/scsstore and sessions/gorillastore
+//   - [links]: short links
+//   - [flags]: feature flags, with an OpenFeature provider in flags/provider and a test double in flags/flagstest
+//   - [queues]: background tasks, workers, schedules and workflows
+//   - [counters]: atomic counters
+//   - [notifications]: push, e-mail, SMS and inboxes
+//   - [files]: uploads and downloads
+//   - [activity]: product analytics
+//   - [metrics]: time series
+//   - [suggest]: autocomplete
+//
+// For administration, there are [keys], [users], [audit], [approvals] and [github.com/holdfastdb/holdfast/client/admin/backup].
+// Package [github.com/holdfastdb/holdfast/client/otelholdfast] adds tracing, and
+// [github.com/holdfastdb/holdfast/client/clientip] finds the address of an HTTP client behind proxies.
+//
+// To test your service, start a cluster inside the test with [github.com/holdfastdb/holdfast/client/holdfasttest].
+//
+// # Conventions
+//
+// A call takes a context, its required arguments, and a pointer to its options, which may be nil. A verb means the same in every package:
+//
+//   - Get reads an item, Update changes the given fields, and Delete removes it. A missing item is an [ErrNotFound], unless the
+//     method says otherwise.
+//   - Create adds an item. If its name is taken, the error is an [ErrConflict].
+//   - Put creates or replaces an item. Configure creates it or changes the given settings, and keeps the others.
+//   - List returns an iterator that fetches pages as it goes. [Collect] turns it into a slice.
+//
+// # Errors
+//
+// Test an error with errors.Is and a variable such as [ErrNotFound], or get its reason from an [Error] with errors.As. An expected
+// negative result, such as a denied rate-limit check, is not an error.
 //
 // # Retries
 //
@@ -133,16 +170,23 @@ type Client struct {
 // Dial connects to a cluster and waits until a node responds. If no node responds within Config.DialTimeout, the error is an
 // ErrUnavailable that lists the error of every address. If a node rejects the credential, Dial returns an ErrUnauthenticated at
 // once, even with AllowOffline.
-func Dial(ctx context.Context, cfg Config) (*Client, error) {
+func Dial(ctx context.Context, config Config) (*Client, error) {
 	c, err := conn.Dial(ctx, conn.Config{
-		Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, AllowOffline: cfg.AllowOffline, Creds: cfg.Creds, Dial: cfg.Dial,
-		APIKey: cfg.APIKey, Token: cfg.Token, AllowPlaintextKey: cfg.AllowPlaintextKey, TLS: cfg.TLS, TLSFiles: conn.TLSFiles(cfg.TLSFiles),
-		Tracer: cfg.Tracer, OnWarning: cfg.OnWarning, HTTPURLs: cfg.HTTPURLs, NoDiscovery: cfg.NoDiscovery,
+		Addrs: config.Addrs, Timeout: config.Timeout, DialTimeout: config.DialTimeout, AllowOffline: config.AllowOffline,
+		APIKey: config.APIKey, Token: config.Token, AllowPlaintextKey: config.AllowPlaintextKey,
+		Creds: config.Creds, Dial: config.Dial, TLS: config.TLS, TLSFiles: conn.TLSFiles(config.TLSFiles),
+		Tracer: config.Tracer, OnWarning: config.OnWarning, HTTPURLs: config.HTTPURLs, NoDiscovery: config.NoDiscovery,
 	})
 	if err != nil {
 		return nil, err
 	}
-	return &Client{conn: c, limits: limits.New(c), sessions: sessions.New(c, &sessions.Options{CacheBytes: cfg.SessionCache}), flags: flags.New(c)}, nil
+
+	return &Client{
+		conn:     c,
+		limits:   limits.New(c),
+		sessions: sessions.New(c, &sessions.Options{CacheBytes: config.SessionCache}),
+		flags:    flags.New(c),
+	}, nil
 }
 
 // Limits returns the API of rate limits.

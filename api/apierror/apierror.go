@@ -8,7 +8,8 @@ import "time"
 type Error struct {
 	// Reason is the stable name of the error, the same as over REST and gRPC: INVALID, NOT_FOUND, GONE, CONFLICT, LEASE_LOST,
 	// DUPLICATE, APPROVAL_REQUIRED, TOKEN_REFUSED, UNAUTHENTICATED, PERMISSION_DENIED, EXHAUSTED, DISK_FULL, OVERLOADED, EXPIRED,
-	// UNAVAILABLE, OUTCOME_UNKNOWN or INTERNAL. It is CLOSED if the client was closed. Later versions may add reasons.
+	// UNAVAILABLE, OUTCOME_UNKNOWN or INTERNAL. The SDK adds CLOSED for a closed client, and CANCELLED for queues.ErrCancelled.
+	// Later versions may add reasons.
 	Reason string
 	// Message describes the error for people. The text of the outermost error may have more detail.
 	Message string

@@ -32,7 +32,7 @@ type Project struct {
 	name string
 }
 
-// Project returns a handle for a project, without calling the cluster. Create the project with [Service.PutProject].
+// Project returns a handle for a project, without calling the cluster. Create the project with [Service.ConfigureProject].
 func (s *Service) Project(name string) *Project { return &Project{c: s.c, api: s.api, name: name} }
 
 // GetUsage returns an [activitypb.ActivityUsage] with how many bytes the project stores, and its quota. A project that has reached its
@@ -41,7 +41,7 @@ func (p *Project) GetUsage(ctx context.Context) (*activitypb.ActivityUsage, erro
 	return p.api.GetUsage(ctx, &activitypb.ActivityRequest{Project: p.name})
 }
 
-// ProjectConfig holds the settings of a project. In [Service.PutProject], a nil field keeps its value, or gets the default if the
+// ProjectConfig holds the settings of a project. In [Service.ConfigureProject], a nil field keeps its value, or gets the default if the
 // project is new.
 type ProjectConfig struct {
 	// Partitions is from 1 to 256, and cannot be changed later. The default is 4.
@@ -63,7 +63,7 @@ type ProjectInfo struct {
 	ProjectConfig
 	// WriteKey is the credential for Segment's and RudderStack's clients. It is public, and can only add events.
 	WriteKey string
-	// Revision changes with every put; see [PutProjectOptions].
+	// Revision changes with every ConfigureProject; see [ConfigureProjectOptions].
 	Revision uint32
 }
 
@@ -102,16 +102,16 @@ func projectInfoOf(project *activitypb.ActivityProject) *ProjectInfo {
 	return &ProjectInfo{Name: project.Project, ProjectConfig: config, WriteKey: project.WriteKey, Revision: project.GetRevision()}
 }
 
-// PutProjectOptions are the options of [Service.PutProject].
-type PutProjectOptions struct {
+// ConfigureProjectOptions are the options of [Service.ConfigureProject].
+type ConfigureProjectOptions struct {
 	// IfRevision makes the call fail with client.ErrConflict unless the project has this revision. 0 means that it must not exist.
 	IfRevision *uint32
 	// NewWriteKey rotates the write key. The old key is revoked immediately.
 	NewWriteKey bool
 }
 
-// PutProject creates a project, or changes the settings that config gives and keeps the others.
-func (s *Service) PutProject(ctx context.Context, name string, config ProjectConfig, opts *PutProjectOptions) (*ProjectInfo, error) {
+// ConfigureProject creates a project, or changes the settings that config gives and keeps the others.
+func (s *Service) ConfigureProject(ctx context.Context, name string, config ProjectConfig, opts *ConfigureProjectOptions) (*ProjectInfo, error) {
 	req, err := config.request(name)
 	if err != nil {
 		return nil, err

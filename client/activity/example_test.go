@@ -19,7 +19,7 @@ func Example() {
 	defer c.Close()
 
 	// Create the project once, when the service is deployed.
-	_, err = c.Activity().PutProject(ctx, "bookshop", activity.ProjectConfig{}, nil)
+	_, err = c.Activity().ConfigureProject(ctx, "bookshop", activity.ProjectConfig{}, nil)
 	if err != nil {
 		log.Print(err)
 		return
@@ -28,10 +28,10 @@ func Example() {
 	shop := c.Activity().Project("bookshop")
 	earlier := time.Now().Add(-time.Hour)
 	err = shop.Track(ctx,
-		activity.Action{User: "ann", Event: "Signed Up", At: earlier},
-		activity.Action{User: "bob", Event: "Signed Up", At: earlier},
-		activity.Action{User: "ann", Event: "Order Completed", Properties: map[string]any{"total": 35}},
-		activity.Action{User: "bob", Event: "Order Completed", Properties: map[string]any{"total": 9}},
+		activity.Action{UserID: "ann", Event: "Signed Up", At: earlier},
+		activity.Action{UserID: "bob", Event: "Signed Up", At: earlier},
+		activity.Action{UserID: "ann", Event: "Order Completed", Properties: map[string]any{"total": 35}},
+		activity.Action{UserID: "bob", Event: "Order Completed", Properties: map[string]any{"total": 9}},
 	)
 	if err != nil {
 		log.Print(err)
@@ -61,7 +61,7 @@ func ExampleProject_GetPerson() {
 
 	// This project keeps events for 90 days, and never stores e-mail addresses.
 	config := activity.ProjectConfig{Retention: new(90 * 24 * time.Hour), DropProperties: []string{"email"}}
-	_, err = c.Activity().PutProject(ctx, "forum", config, nil)
+	_, err = c.Activity().ConfigureProject(ctx, "forum", config, nil)
 	if err != nil {
 		log.Print(err)
 		return
@@ -69,13 +69,13 @@ func ExampleProject_GetPerson() {
 
 	forum := c.Activity().Project("forum")
 	properties := map[string]any{"plan": "pro", "email": "ann@example.com"}
-	err = forum.Track(ctx, activity.Action{User: "ann", Event: "Subscribed", Properties: properties})
+	err = forum.Track(ctx, activity.Action{UserID: "ann", Event: "Subscribed", Properties: properties})
 	if err != nil {
 		log.Print(err)
 		return
 	}
 
-	person, err := forum.GetPerson(ctx, "ann", &activity.PersonOptions{IDKind: activity.UserID})
+	person, err := forum.GetPerson(ctx, "ann", &activity.GetPersonOptions{IDKind: activity.UserID})
 	if err != nil {
 		log.Print(err)
 		return

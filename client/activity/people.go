@@ -29,8 +29,8 @@ type Person struct {
 	Events []Event
 }
 
-// PersonOptions are the options of [Project.GetPerson].
-type PersonOptions struct {
+// GetPersonOptions are the options of [Project.GetPerson].
+type GetPersonOptions struct {
 	// IDKind says what the id is. Use UserID to show people their own data.
 	IDKind IDKind
 	// From is inclusive and To is exclusive. A zero time leaves that side unbounded.
@@ -38,7 +38,7 @@ type PersonOptions struct {
 }
 
 // GetPerson returns a person with all their events. An unknown id is not an error, but a person without events.
-func (p *Project) GetPerson(ctx context.Context, id string, opts *PersonOptions) (*Person, error) {
+func (p *Project) GetPerson(ctx context.Context, id string, opts *GetPersonOptions) (*Person, error) {
 	o := valueOf(opts)
 	req := &activitypb.ActivityPersonRequest{
 		Project: p.name,
@@ -63,17 +63,17 @@ func (p *Project) GetPerson(ctx context.Context, id string, opts *PersonOptions)
 	}
 }
 
-// EraseOptions are the options of [Project.Erase].
-type EraseOptions struct {
+// EraseUserOptions are the options of [Project.EraseUser].
+type EraseUserOptions struct {
 	// IDKind says what the id is. Without it, erasing an anonymous id that is linked to a user fails with client.ErrConflict.
 	IDKind IDKind
 	// Anonymize keeps the events under a random id, without their properties.
 	Anonymize bool
 }
 
-// Erase deletes all of a person's past events, including those that arrive late (GDPR user erasure). Once it returns, no result
-// includes them. The Parquet files are rewritten in the background; see [Project.CountPendingErasures]. If Erase fails, call it again.
-func (p *Project) Erase(ctx context.Context, id string, opts *EraseOptions) error {
+// EraseUser deletes all of a person's past events, including those that arrive late (GDPR user erasure). Once it returns, no result
+// includes them. The Parquet files are rewritten in the background; see [Project.CountPendingErasures]. If EraseUser fails, call it again.
+func (p *Project) EraseUser(ctx context.Context, id string, opts *EraseUserOptions) error {
 	o := valueOf(opts)
 	req := &activitypb.EraseActivityPersonRequest{Project: p.name, Id: id, Kind: string(o.IDKind), Mode: activitypb.Erase}
 	if o.Anonymize {

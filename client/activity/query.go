@@ -119,7 +119,7 @@ func (q Query) request(project string) *activitypb.ActivityQuestion {
 		Zone:          q.Zone,
 		Sum:           q.Sum,
 		GroupBy:       q.GroupBy,
-		WindowSeconds: q.Window.Seconds(),
+		WindowSeconds: conn.FloatSeconds(q.Window),
 		Start:         q.Start.message(),
 		Depth:         q.Depth,
 		ExperimentId:  q.ExperimentID,

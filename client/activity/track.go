@@ -16,8 +16,8 @@ import (
 
 // Action is a user event to be recorded with [Project.Track].
 type Action struct {
-	// User is the id of the user.
-	User string
+	// UserID is the id of the user.
+	UserID string
 	// Event is the name of the event, such as "Signed Up".
 	Event string
 	// Properties must be nil or encode as a JSON object.
@@ -37,7 +37,7 @@ func (p *Project) Track(ctx context.Context, actions ...Action) (rejectErr error
 		lines := make([]string, len(batch))
 		for i, action := range batch {
 			line, err := json.Marshal(map[string]any{
-				"type": "track", "messageId": rand.Text(), "userId": action.User, "event": action.Event,
+				"type": "track", "messageId": rand.Text(), "userId": action.UserID, "event": action.Event,
 				"properties": action.Properties, "timestamp": cmp.Or(action.At, time.Now()).Format(time.RFC3339Nano),
 			})
 			if err != nil {

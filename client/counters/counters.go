@@ -45,7 +45,7 @@ type Change struct {
 type AddOptions struct {
 	// Min and Max are inclusive bounds for the sum. If it is outside them, the counter is unchanged and Change.Applied is false.
 	Min, Max *int64
-	// TTL is the time until the counter expires, in whole milliseconds. It applies only if this call creates the counter. By default,
+	// TTL is the time until the counter expires. It applies only if this call creates the counter. By default,
 	// the counter does not expire.
 	TTL time.Duration
 }
@@ -55,7 +55,7 @@ type SetOptions struct {
 	// IfValue makes the call a compare-and-swap: if the counter has another value, it is unchanged and Change.Applied is false. 0 also
 	// matches a counter that does not exist.
 	IfValue *int64
-	// TTL is the time until the counter expires, in whole milliseconds. By default, it does not expire, even if it had a TTL before.
+	// TTL is the time until the counter expires. By default, it does not expire, even if it had a TTL before.
 	TTL time.Duration
 }
 
@@ -79,11 +79,8 @@ func (s *Service) Add(ctx context.Context, key string, delta int64, opts *AddOpt
 	if opts == nil {
 		opts = &AddOptions{}
 	}
-	if err := checkTTL(opts.TTL); err != nil {
-		return Change{}, err
-	}
 
-	return s.change(ctx, pb.OpAdd, &pb.AddRequest{Key: key, Delta: &delta, Min: opts.Min, Max: opts.Max, Ttl: opts.TTL.Seconds()})
+	return s.change(ctx, pb.OpAdd, &pb.AddRequest{Key: key, Delta: &delta, Min: opts.Min, Max: opts.Max, Ttl: conn.FloatSeconds(opts.TTL)})
 }
 
 // Set creates or replaces a counter, including its TTL.
@@ -91,19 +88,8 @@ func (s *Service) Set(ctx context.Context, key string, value int64, opts *SetOpt
 	if opts == nil {
 		opts = &SetOptions{}
 	}
-	if err := checkTTL(opts.TTL); err != nil {
-		return Change{}, err
-	}
 
-	return s.change(ctx, pb.OpSet, &pb.SetRequest{Key: key, Value: &value, IfValue: opts.IfValue, Ttl: opts.TTL.Seconds()})
-}
-
-// checkTTL rejects a TTL that the cluster would round. conn.Whole does not fit, because its milliseconds end at 49 days.
-func checkTTL(ttl time.Duration) error {
-	if ttl%time.Millisecond != 0 {
-		return fmt.Errorf("%w: TTL is %v, but must be a multiple of 1ms", conn.ErrInvalid, ttl)
-	}
-	return nil
+	return s.change(ctx, pb.OpSet, &pb.SetRequest{Key: key, Value: &value, IfValue: opts.IfValue, Ttl: conn.FloatSeconds(opts.TTL)})
 }
 
 func (s *Service) change(ctx context.Context, number uint32, req conn.RoutedRequest) (Change, error) {

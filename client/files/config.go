@@ -11,7 +11,7 @@ import (
 
 const day = 24 * time.Hour
 
-// SpaceConfig holds the settings of a space. In [Service.PutSpace], a nil field keeps its value, or gets the default if the space is
+// SpaceConfig holds the settings of a space. In [Service.ConfigureSpace], a nil field keeps its value, or gets the default if the space is
 // new. To empty a list, give an empty slice that is not nil.
 type SpaceConfig struct {
 	// MaxBytes is the maximum size of a file. The default is 10 GiB.
@@ -71,7 +71,7 @@ const (
 type SpaceInfo struct {
 	Name string
 	SpaceConfig
-	// Revision changes with every put; see [SpaceOptions].
+	// Revision changes with every ConfigureSpace; see [SpaceOptions].
 	Revision uint32
 	// WebhookDelivery is the outcome of the most recent request to WebhookURL, or nil if there is none.
 	WebhookDelivery *WebhookDelivery
@@ -162,15 +162,15 @@ func spaceInfoOf(space *filespb.FileSpace) *SpaceInfo {
 	return info
 }
 
-// SpaceOptions are the options of [Service.PutSpace] and [Service.DeleteSpace].
+// SpaceOptions are the options of [Service.ConfigureSpace] and [Service.DeleteSpace].
 type SpaceOptions struct {
-	// IfRevision makes the call fail with client.ErrConflict unless the space has this revision. For a put, 0 means that the space must
-	// not exist.
+	// IfRevision makes the call fail with client.ErrConflict unless the space has this revision. For ConfigureSpace, 0 means that
+	// it must not exist.
 	IfRevision *uint32
 }
 
-// PutSpace creates a space, or changes the settings that config gives and keeps the others.
-func (s *Service) PutSpace(ctx context.Context, name string, config SpaceConfig, opts *SpaceOptions) (*SpaceInfo, error) {
+// ConfigureSpace creates a space, or changes the settings that config gives and keeps the others.
+func (s *Service) ConfigureSpace(ctx context.Context, name string, config SpaceConfig, opts *SpaceOptions) (*SpaceInfo, error) {
 	req, err := config.request(name)
 	if err != nil {
 		return nil, err

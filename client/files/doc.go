@@ -1,7 +1,7 @@
 // Package files uploads, downloads and manages files. Each file belongs to a space, a named container with a quota and other
 // settings, comparable to an S3 bucket.
 //
-//	_, err := c.Files().PutSpace(ctx, "reports", files.SpaceConfig{}, nil)
+//	_, err := c.Files().ConfigureSpace(ctx, "reports", files.SpaceConfig{}, nil)
 //	file, err := c.Files().Space("reports").Upload(ctx, content, size, &files.UploadOptions{Name: "march.pdf"})
 //	reader, err := c.Files().Open(ctx, file.ID, nil)
 //

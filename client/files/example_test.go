@@ -22,7 +22,7 @@ func Example() {
 	defer c.Close()
 
 	// Create the space once, when the service is deployed.
-	_, err = c.Files().PutSpace(ctx, "reports", files.SpaceConfig{}, nil)
+	_, err = c.Files().ConfigureSpace(ctx, "reports", files.SpaceConfig{}, nil)
 	if err != nil {
 		log.Print(err)
 		return
@@ -57,7 +57,7 @@ func ExampleService_PutSpace() {
 	defer c.Close()
 
 	config := files.SpaceConfig{ContentTypes: []string{"image/*"}, TTL: new(30 * 24 * time.Hour)}
-	space, err := c.Files().PutSpace(ctx, "screenshots", config, nil)
+	space, err := c.Files().ConfigureSpace(ctx, "screenshots", config, nil)
 	if err != nil {
 		log.Print(err)
 		return
@@ -65,7 +65,7 @@ func ExampleService_PutSpace() {
 
 	// Allow all types, unless someone else has changed the space in the meantime. The TTL is not given, so it is kept.
 	config = files.SpaceConfig{ContentTypes: []string{}}
-	space, err = c.Files().PutSpace(ctx, "screenshots", config, &files.SpaceOptions{IfRevision: &space.Revision})
+	space, err = c.Files().ConfigureSpace(ctx, "screenshots", config, &files.SpaceOptions{IfRevision: &space.Revision})
 	if err != nil {
 		log.Print(err)
 		return
@@ -82,7 +82,7 @@ func ExampleSpace_List() {
 	}
 	defer c.Close()
 
-	_, err = c.Files().PutSpace(ctx, "contracts", files.SpaceConfig{}, nil)
+	_, err = c.Files().ConfigureSpace(ctx, "contracts", files.SpaceConfig{}, nil)
 	if err != nil {
 		log.Print(err)
 		return

@@ -60,7 +60,7 @@ func clientWithDelays(t *testing.T, urls []string, delays []time.Duration) *file
 func TestTransferFailsOverEarlyFromUnresponsiveNode(t *testing.T) {
 	transfers := map[string]func(context.Context, *files.Service) error{
 		"sending": func(ctx context.Context, api *files.Service) error {
-			return api.PutDerived(ctx, "id", "name", strings.NewReader("content"), 7)
+			return api.UploadDerived(ctx, "id", "name", strings.NewReader("content"), 7)
 		},
 		"receiving": func(ctx context.Context, api *files.Service) error {
 			content, err := api.Open(ctx, "id", nil)

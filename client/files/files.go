@@ -201,8 +201,8 @@ func shareOf(share *filespb.FileShare) *Share {
 	}
 }
 
-// ShareOptions are the options of [Service.CreateShare].
-type ShareOptions struct {
+// CreateShareOptions are the options of [Service.CreateShare].
+type CreateShareOptions struct {
 	// ExpiresIn is the lifetime of the share. The default is a day.
 	ExpiresIn time.Duration
 	// MaxDownloads limits the number of GET requests, including range requests. By default, there is no limit.
@@ -210,9 +210,9 @@ type ShareOptions struct {
 }
 
 // CreateShare creates a secret download URL for a file.
-func (s *Service) CreateShare(ctx context.Context, fileID string, opts *ShareOptions) (*Share, error) {
+func (s *Service) CreateShare(ctx context.Context, fileID string, opts *CreateShareOptions) (*Share, error) {
 	o := valueOf(opts)
-	req := &filespb.CreateFileShareRequest{FileId: fileID, ExpiresIn: o.ExpiresIn.Seconds(), MaxDownloads: o.MaxDownloads}
+	req := &filespb.CreateFileShareRequest{FileId: fileID, ExpiresIn: conn.FloatSeconds(o.ExpiresIn), MaxDownloads: o.MaxDownloads}
 	share, err := s.api.CreateShare(ctx, req)
 	if err != nil {
 		return nil, err

@@ -15,7 +15,7 @@ type Space struct {
 	name    string
 }
 
-// Space returns a handle for a space, without calling the cluster. Create the space with [Service.PutSpace].
+// Space returns a handle for a space, without calling the cluster. Create the space with [Service.ConfigureSpace].
 func (s *Service) Space(name string) *Space { return &Space{service: s, name: name} }
 
 // ListOptions select the files that match all given fields.
@@ -63,8 +63,8 @@ type Ticket struct {
 	ExpiresAt time.Time
 }
 
-// TicketOptions are the options of [Space.CreateTicket].
-type TicketOptions struct {
+// CreateTicketOptions are the options of [Space.CreateTicket].
+type CreateTicketOptions struct {
 	// ExpiresIn is the lifetime of the ticket, up to 7 days. The default is an hour.
 	ExpiresIn time.Duration
 	// MaxBytes limits the size of each upload. By default, only the limit of the space applies.
@@ -74,12 +74,12 @@ type TicketOptions struct {
 }
 
 // CreateTicket returns a token that lets a user upload to the space and manage their own files there.
-func (s *Space) CreateTicket(ctx context.Context, userID string, opts *TicketOptions) (*Ticket, error) {
+func (s *Space) CreateTicket(ctx context.Context, userID string, opts *CreateTicketOptions) (*Ticket, error) {
 	o := valueOf(opts)
 	ticket, err := s.service.api.CreateTicket(ctx, &filespb.FileTicketRequest{
 		Space:     s.name,
 		UserId:    userID,
-		ExpiresIn: o.ExpiresIn.Seconds(),
+		ExpiresIn: conn.FloatSeconds(o.ExpiresIn),
 		MaxBytes:  o.MaxBytes,
 		ReadOnly:  o.ReadOnly,
 	})

@@ -56,8 +56,8 @@ type DerivedFile struct {
 	URL         string
 }
 
-// ReportOptions are the options of [Service.ReportStep].
-type ReportOptions struct {
+// ReportStepOptions are the options of [Service.ReportStep].
+type ReportStepOptions struct {
 	// Reason explains the result, such as why the step has failed.
 	Reason string
 	// Metadata is added to that of the file.
@@ -70,7 +70,7 @@ type ReportOptions struct {
 
 // ReportStep stores the result of a processing step and returns the updated file. The result is Done, Skipped or Failed, or for the
 // "scan" step, Clean, Infected or Unscanned. Once a step has a result, later reports are ignored. ReportStep requires the admin role.
-func (s *Service) ReportStep(ctx context.Context, fileID, step string, result StepState, opts *ReportOptions) (*File, error) {
+func (s *Service) ReportStep(ctx context.Context, fileID, step string, result StepState, opts *ReportStepOptions) (*File, error) {
 	o := valueOf(opts)
 	info, err := s.api.ReportStep(ctx, &filespb.FileStepReport{
 		FileId:   fileID,
@@ -87,9 +87,9 @@ func (s *Service) ReportStep(ctx context.Context, fileID, step string, result St
 	return fileOf(info), nil
 }
 
-// PutDerived stores size bytes of content as a derived file, such as a thumbnail. If a derived file with that name exists, it is not
-// overwritten, so a task may safely run twice. PutDerived requires the admin role.
-func (s *Service) PutDerived(ctx context.Context, fileID, name string, content io.ReaderAt, size int64) error {
+// UploadDerived stores size bytes of content as a derived file, such as a thumbnail. If a derived file with that name exists, it is not
+// overwritten, so a task may safely run twice. UploadDerived requires the admin role.
+func (s *Service) UploadDerived(ctx context.Context, fileID, name string, content io.ReaderAt, size int64) error {
 	transfer := s.c.NewTransfer()
 	for {
 		resp, err := transfer.Send(ctx, http.MethodPut, derivedPath(fileID, name), nil, io.NewSectionReader(content, 0, size), size)

@@ -48,11 +48,11 @@ type Config struct {
 // Boolean returns the Config of a flag with the variants "on" (true) and "off" (false) that serves value to everyone. [Set.On] and
 // [Set.Off] switch such a flag.
 func Boolean(value bool) Config {
-	cfg := Config{Variants: map[string]any{"on": true, "off": false}, DefaultVariant: "off"}
+	config := Config{Variants: map[string]any{"on": true, "off": false}, DefaultVariant: "off"}
 	if value {
-		cfg.DefaultVariant = "on"
+		config.DefaultVariant = "on"
 	}
-	return cfg
+	return config
 }
 
 // State says whether a flag is in use.
@@ -143,16 +143,16 @@ func (c Config) encode() (string, error) {
 	return encodeDefinition(c)
 }
 
-func encodeDefinition(cfg any) (string, error) {
-	text, err := json.Marshal(cfg)
+func encodeDefinition(config any) (string, error) {
+	text, err := json.Marshal(config)
 	if err != nil {
 		return "", fmt.Errorf("%w: cannot encode the definition: %w", conn.ErrInvalid, err)
 	}
 	return string(text), nil
 }
 
-// decodeDefinition reads the definition of an item into cfg.
-func decodeDefinition(item *flagspb.Item, cfg any) error {
+// decodeDefinition reads the definition of an item into config.
+func decodeDefinition(item *flagspb.Item, config any) error {
 	// The response to a retried write has no definition if the history no longer has that version.
 	if item.Definition == "" {
 		return nil
@@ -160,9 +160,9 @@ func decodeDefinition(item *flagspb.Item, cfg any) error {
 
 	decoder := json.NewDecoder(strings.NewReader(item.Definition))
 	decoder.UseNumber()
-	if err := decoder.Decode(cfg); err != nil {
+	if err := decoder.Decode(config); err != nil {
 		// The item may be the response to a write, so the error must not claim that the call had no effect.
-		return fmt.Errorf("%w: cannot read the definition of %q in the response; upgrade the SDK: %w", conn.ErrOutcomeUnknown, item.Key, err)
+		return fmt.Errorf("%w: cannot read the definition of %q in the response; upgrade the SDK: %w", conn.ErrInternal, item.Key, err)
 	}
 	return nil
 }

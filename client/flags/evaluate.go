@@ -12,7 +12,7 @@ import (
 
 // Context is the evaluation context: the attributes of the user or request that a flag is evaluated for. Percentage splits
 // hash the attribute "targetingKey". A Context may be nil.
-type Context = map[string]any
+type Context map[string]any
 
 // Details is the result of an evaluation.
 type Details[T any] struct {

@@ -88,15 +88,15 @@ func (f *Set) ListExperiments(ctx context.Context) iter.Seq2[*Experiment, error]
 	return conn.Convert(pages, experimentOf)
 }
 
-// ResultsOptions are the options of [Set.GetExperimentResults].
-type ResultsOptions struct {
+// GetExperimentResultsOptions are the options of [Set.GetExperimentResults].
+type GetExperimentResultsOptions struct {
 	// Confidence is the confidence level of intervals and verdicts, from 0.5 to 0.9999. The default is 0.95.
 	Confidence float64
 }
 
 // GetExperimentResults compares each variant of an experiment with the control; see [flagspb.ExperimentResults]. It returns
 // client.ErrNotFound if the flag has no experiment.
-func (f *Set) GetExperimentResults(ctx context.Context, key string, opts *ResultsOptions) (*flagspb.ExperimentResults, error) {
+func (f *Set) GetExperimentResults(ctx context.Context, key string, opts *GetExperimentResultsOptions) (*flagspb.ExperimentResults, error) {
 	return f.experiments().GetResults(ctx, &flagspb.ResultsRequest{
 		Project: f.project, Env: f.env, Key: key,
 		Confidence: orZero(opts).Confidence,

@@ -25,10 +25,10 @@ type WriteOptions struct {
 	Reason string
 }
 
-// Put creates or replaces a flag. A killed flag stays killed. It returns client.ErrInvalid if cfg is invalid or refers to a flag or
+// Put creates or replaces a flag. A killed flag stays killed. It returns client.ErrInvalid if config is invalid or refers to a flag or
 // segment that does not exist. To create a flag only if it is missing, set IfRevision to 0.
-func (f *Set) Put(ctx context.Context, key string, cfg Config, opts *WriteOptions) (*Flag, error) {
-	definition, err := cfg.encode()
+func (f *Set) Put(ctx context.Context, key string, config Config, opts *WriteOptions) (*Flag, error) {
+	definition, err := config.encode()
 	if err != nil {
 		return nil, err
 	}
@@ -125,9 +125,9 @@ func (f *Set) LiftKill(ctx context.Context, key string, opts *WriteOptions) (*Fl
 	}))
 }
 
-// PutSegment creates or replaces a segment. It returns client.ErrInvalid if cfg is invalid.
-func (f *Set) PutSegment(ctx context.Context, key string, cfg SegmentConfig, opts *WriteOptions) (*Segment, error) {
-	definition, err := encodeDefinition(cfg)
+// PutSegment creates or replaces a segment. It returns client.ErrInvalid if config is invalid.
+func (f *Set) PutSegment(ctx context.Context, key string, config SegmentConfig, opts *WriteOptions) (*Segment, error) {
+	definition, err := encodeDefinition(config)
 	if err != nil {
 		return nil, err
 	}

@@ -8,6 +8,7 @@ import (
 
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
@@ -25,6 +26,8 @@ type rules struct {
 	shardTime    time.Time // shard time in the last update
 	receivedAt   time.Time // local time at which that update arrived
 	minShardTime time.Time // lower bound for now(): the latest time that evaluations may have seen before that update
+
+	clock *timeskip.Clock // nil unless a test skips time
 }
 
 // maxMessageDelay is the largest step back in shard time that is attributed to a delayed message. A larger step means that a node's
@@ -36,6 +39,9 @@ const maxMessageDelay = time.Minute
 func (r *rules) now() time.Time {
 	if !r.fromCluster {
 		return time.Now()
+	}
+	if r.clock != nil { // the nodes read the same clock, and an update would report a skip too late
+		return r.clock.Now()
 	}
 	if now := r.shardTime.Add(time.Since(r.receivedAt)); now.After(r.minShardTime) {
 		return now
@@ -70,6 +76,9 @@ func (f *Set) apply(u *flagspb.Update) error {
 	r := &rules{
 		Status: Status{Ready: true, Revision: u.Revision}, set: old.set, dependsOnTime: old.dependsOnTime, fromCluster: true, clusterID: u.ClusterId,
 		shardTime: time.UnixMilli(u.TimeMs), receivedAt: received,
+	}
+	if f.c != nil {
+		r.clock = f.c.SkipClock()
 	}
 
 	if u.Isolated {

@@ -169,10 +169,10 @@ type WebhookConfig struct {
 
 // PutWebhook creates or replaces a webhook of a project. A new webhook receives only later changes. If the cluster generates a signing
 // secret, PutWebhook returns it. It cannot be read again.
-func (s *Service) PutWebhook(ctx context.Context, project, name string, cfg WebhookConfig) (secret string, err error) {
+func (s *Service) PutWebhook(ctx context.Context, project, name string, config WebhookConfig) (secret string, err error) {
 	resp, err := s.webhooks().PutWebhook(ctx, &flagspb.PutWebhookRequest{
 		Project: project, Name: name,
-		Url: cfg.URL, Envs: cfg.Envs, Secret: cfg.Secret,
+		Url: config.URL, Envs: config.Envs, Secret: config.Secret,
 	})
 	return resp.GetSecret(), err
 }

@@ -20,15 +20,15 @@ var (
 
 const day = 24 * time.Hour
 
-// UsageOptions are the options of [Set.GetUsage].
-type UsageOptions struct {
+// GetUsageOptions are the options of [Set.GetUsage].
+type GetUsageOptions struct {
 	// Period is how far back to report: 1 to 90 whole days in UTC, including today. The default is 30 days.
 	Period time.Duration
 }
 
 // GetUsage reports how often each variant of a flag was served; see [flagspb.Usage]. Clients report their evaluations once a minute, and
 // when they are closed. It returns client.ErrNotFound if there is no such flag.
-func (f *Set) GetUsage(ctx context.Context, key string, opts *UsageOptions) (*flagspb.Usage, error) {
+func (f *Set) GetUsage(ctx context.Context, key string, opts *GetUsageOptions) (*flagspb.Usage, error) {
 	days, err := conn.Whole("Period", orZero(opts).Period, day)
 	if err != nil {
 		return nil, err

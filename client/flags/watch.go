@@ -41,7 +41,7 @@ func (f *Set) watch(ctx context.Context, o SetOptions) {
 			var healthy bool
 			healthy, err = f.watchNode(ctx, node)
 			if status.Code(err) == codes.InvalidArgument {
-				f.markStale(o, fmt.Errorf("%w: %s", conn.ErrInvalid, status.Convert(err).Message()))
+				f.markStale(o, conn.FromStream(err))
 				return
 			}
 
@@ -57,7 +57,7 @@ func (f *Set) watch(ctx context.Context, o SetOptions) {
 
 		if !anyHealthy {
 			f.useStandby()
-			f.markStale(o, cmp.Or(authErr, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err)))
+			f.markStale(o, cmp.Or(authErr, fmt.Errorf("cannot watch the flags: %w", conn.FromStream(err))))
 		}
 
 		if backoff.Sleep(ctx) != nil {

@@ -24,6 +24,10 @@ import (
 //     schedule enqueues only as many as its catch-up setting allows, by default just the latest. Advance in steps to get each one.
 //   - Scheduled notifications and their retries have been sent, unless they expired in between.
 //   - Nodes evaluate flags, and date activity events and metric samples, at the new time.
+//   - Clients from [Cluster.Client] and [Cluster.ClientFor] evaluate flags at the new time too. They have emptied their session caches,
+//     and given back their leased rate-limit tokens.
+//
+// Work that never pauses, such as that of a test that keeps sending in the background, is awaited only for a limited number of steps.
 //
 // Calls in flight are not affected: they neither time out nor take effect twice. For that reason, the results that the cluster stores to
 // deduplicate retries, including those of idempotency keys, never expire in a cluster from Start.
@@ -35,8 +39,8 @@ import (
 //     the retries of logout notices and flag webhooks.
 //   - A handler's context. If its task's lease has timed out, the worker finds out when it next extends the lease or reports the outcome.
 //     So to test a retry, wait until the task shows the failure, and advance then.
-//   - The SDK's caches. Leased rate-limit tokens and denials last for their real duration, and a validation that allows a stale result may
-//     still find an expired session valid. Flags that the SDK evaluates locally get the new time in a message that Advance does not wait for.
+//   - The caches of a client that the test has dialed itself. Its leased rate-limit tokens last for up to a second, a validation with
+//     MaxStale may still find an expired session valid, and its flags get the new time in a message that Advance does not wait for.
 func (c *Cluster) Advance(d time.Duration) {
 	c.t.Helper()
 	switch {
@@ -80,7 +84,7 @@ func (c *Cluster) settle(ctx context.Context) error {
 			}
 		}
 
-		if sleep.For(ctx, 10*time.Millisecond) != nil {
+		if sleep.For(ctx, pollInterval) != nil {
 			return errors.Join(err, ctx.Err())
 		}
 	}

@@ -1,16 +1,3 @@
-// Package holdfasttest starts complete Holdfast clusters for tests. The nodes run in the test process, listen on
-// loopback, and store their data in a temporary directory.
-//
-// A test that needs to move time or stop nodes starts a cluster of its own:
-//
-//	cluster := holdfasttest.Start(t, 1)
-//	c := cluster.Client()
-//	… // create a session
-//	cluster.Advance(time.Hour)
-//	… // it has expired
-//
-// Other tests can share one cluster, which [Main] starts. They get their clients from [Cluster.ClientFor], and keep their data apart with
-// [Name].
 package holdfasttest
 
 import (
@@ -31,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-// Cluster is a running cluster. Its methods fail the test that started it if they meet an error.
+// Cluster is a running cluster. If a method meets an error, it fails the test that it is given, or else the one that started the cluster.
 type Cluster struct {
 	processSource
 
@@ -87,7 +74,7 @@ func start(t testing.TB, nodes int, clock *timeskip.Clock) *Cluster {
 }
 
 // StartNode restarts the stopped node with index i, with its data but on new ports. It waits until the node serves, so together with that
-// node a majority must be running.
+// node a majority must be running. Existing clients learn the new ports from a node that has kept running.
 func (c *Cluster) StartNode(i int) {
 	c.t.Helper()
 	name := fmt.Sprintf("n%d", i+1)
@@ -152,7 +139,7 @@ func (c *Cluster) processOf(i int) *process.Process {
 	return c.nodes[i].process
 }
 
-// Addrs returns the gRPC addresses of the running nodes, for client.Config.
+// Addrs returns the gRPC addresses of the running nodes, for client.Config. Prefer [Cluster.Client], whose caches follow Advance.
 func (c *Cluster) Addrs() []string {
 	var addrs []string
 	for _, m := range c.runningNodes() {
@@ -167,7 +154,7 @@ func (c *Cluster) URL(i int) string { return "http://" + c.processOf(i).HTTPAddr
 // WaitHealthy waits until all running nodes are ready and every shard has all its voters.
 func (c *Cluster) WaitHealthy() {
 	c.t.Helper()
-	for deadline := time.Now().Add(timeout); ; time.Sleep(10 * time.Millisecond) {
+	for deadline := time.Now().Add(timeout); ; time.Sleep(pollInterval) {
 		err := c.checkHealth()
 		if err == nil {
 			return
@@ -223,17 +210,24 @@ func (c *Cluster) Client() *client.Client {
 // ClientFor returns a client of the cluster that is closed when t ends. It is for tests that share a cluster.
 func (c *Cluster) ClientFor(t testing.TB) *client.Client {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	cl := c.dial(t)
+	t.Cleanup(func() {
+		if err := cl.Close(); err != nil {
+			t.Errorf("holdfasttest: close the client: %v", err)
+		}
+	})
+	return cl
+}
+
+// dial returns a client that follows Advance. The caller must close it.
+func (c *Cluster) dial(t testing.TB) *client.Client {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(timeskip.NewContext(context.Background(), c.clock), timeout)
 	defer cancel()
 
 	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs()})
 	if err != nil {
 		t.Fatalf("holdfasttest: connect: %v", err)
 	}
-	t.Cleanup(func() {
-		if err := cl.Close(); err != nil {
-			t.Errorf("holdfasttest: close the client: %v", err)
-		}
-	})
 	return cl
 }

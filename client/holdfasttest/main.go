@@ -6,6 +6,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 )
@@ -17,7 +18,8 @@ import (
 //		os.Exit(holdfasttest.Main(m, 1, func(c *holdfasttest.Cluster) { cluster = c }))
 //	}
 //
-// The tests share the cluster, so they cannot call Advance. A method of the cluster panics where it would fail a test.
+// The tests share the cluster, so they cannot call Advance. A method of the cluster that takes no testing.TB panics where it would fail
+// a test.
 func Main(m *testing.M, nodes int, started func(*Cluster)) (code int) {
 	tb := &packageTB{}
 	defer func() {
@@ -49,13 +51,19 @@ func Name(t testing.TB) string {
 // packageTB is a testing.TB whose lifetime spans all tests of the package. It implements only the methods that Cluster uses.
 type packageTB struct {
 	testing.TB
+	failed atomic.Bool
+
+	mu       sync.Mutex // parallel tests may call Cluster.Client
 	cleanups []func()
-	failed   atomic.Bool
 }
 
 func (tb *packageTB) Helper() {}
 
-func (tb *packageTB) Cleanup(f func()) { tb.cleanups = append(tb.cleanups, f) }
+func (tb *packageTB) Cleanup(f func()) {
+	tb.mu.Lock()
+	defer tb.mu.Unlock()
+	tb.cleanups = append(tb.cleanups, f)
+}
 
 func (tb *packageTB) TempDir() string {
 	dir, err := os.MkdirTemp("", "holdfast")

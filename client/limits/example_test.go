@@ -203,7 +203,7 @@ func ExampleService_UpdatePolicy() {
 	}
 	fmt.Println(p.Algorithm, p.Limit, p.Window)
 
-	p, err = c.Limits().UpdatePolicy(ctx, "signups", &limits.UpdatePolicyOptions{Limit: new(uint32(20)), IfRevision: p.Revision})
+	p, err = c.Limits().UpdatePolicy(ctx, "signups", &limits.UpdatePolicyOptions{Limit: new(uint32(20)), IfRevision: &p.Revision})
 	if err != nil {
 		log.Fatal(err)
 	}

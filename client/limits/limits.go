@@ -52,11 +52,12 @@ type Service struct {
 // New returns the service for the result of client.Client.Conn. Applications call client.Client.Limits instead.
 func New(cc grpc.ClientConnInterface) *Service {
 	c := conn.Of(cc)
-	l := &Service{c: c, policies: limitspb.NewPoliciesClient(c.Retrying())}
+	s := &Service{c: c, policies: limitspb.NewPoliciesClient(c.Retrying())}
 
-	l.leases = lease.New(l.requestLease, lease.Key.Hash)
-	c.BeforeClose(l.leases.Close)
-	return l
+	s.leases = lease.New(s.requestLease, lease.Key.Hash)
+	c.BeforeClose(s.leases.Close)
+	c.OnSkip(s.leases.Flush)
+	return s
 }
 
 // Request describes a request to check. The policies in the cluster decide which limits apply to it.
@@ -178,22 +179,22 @@ func (req *Request) routingKey() string {
 }
 
 // call executes an operation on the shard of a routing key.
-func (l *Service) call(ctx context.Context, key string, method uint32, req, resp proto.Message) error {
-	return l.c.ExecuteInto(ctx, l.c.ShardOf(key), conn.Op{Type: typeID, Number: method}, req, resp)
+func (s *Service) call(ctx context.Context, key string, method uint32, req, resp proto.Message) error {
+	return s.c.ExecuteInto(ctx, s.c.ShardOf(key), conn.Op{Type: typeID, Number: method}, req, resp)
 }
 
 // Check takes tokens from all limits that apply to the request. If one of them denies the request, it takes none. Check
 // returns when the decision is on disk on a majority of the shard's nodes. Retries never take tokens twice.
-func (l *Service) Check(ctx context.Context, req Request) (Decision, error) {
-	return l.decide(ctx, &req, methodCheck)
+func (s *Service) Check(ctx context.Context, req Request) (Decision, error) {
+	return s.decide(ctx, &req, methodCheck)
 }
 
 // Peek returns what Check would return, but takes no tokens.
-func (l *Service) Peek(ctx context.Context, req Request) (Decision, error) {
-	return l.decide(ctx, &req, methodPeek)
+func (s *Service) Peek(ctx context.Context, req Request) (Decision, error) {
+	return s.decide(ctx, &req, methodPeek)
 }
 
-func (l *Service) decide(ctx context.Context, req *Request, method uint32) (Decision, error) {
+func (s *Service) decide(ctx context.Context, req *Request, method uint32) (Decision, error) {
 	if err := req.normalize(); err != nil {
 		return Decision{}, err
 	}
@@ -202,7 +203,7 @@ func (l *Service) decide(ctx context.Context, req *Request, method uint32) (Deci
 	resp := limitspb.CheckResponseFromVTPool()
 	defer resp.ReturnToVTPool()
 
-	if err := l.call(ctx, req.routingKey(), method, req.toProto(), resp); err != nil {
+	if err := s.call(ctx, req.routingKey(), method, req.toProto(), resp); err != nil {
 		return Decision{}, err
 	}
 	return decisionFromProto(resp), nil
@@ -215,23 +216,23 @@ func (l *Service) decide(ctx context.Context, req *Request, method uint32) (Deci
 //
 // If the cluster is unreachable, the policy's OnUnavailable setting decides and Decision.Fallback is set. That requires
 // an earlier successful call for the same request. Errors that are not an outage, such as a revoked key, are returned; see [IsOutage].
-func (l *Service) Async(ctx context.Context, req Request) (Decision, error) {
+func (s *Service) Async(ctx context.Context, req Request) (Decision, error) {
 	if len(req.Policies) > 0 {
-		return l.Check(ctx, req)
+		return s.Check(ctx, req)
 	}
 	if err := req.normalize(); err != nil {
 		return Decision{}, err
 	}
 
 	key := lease.Key{Client: req.Client, APIKey: req.APIKey, Resource: req.Resource, IP: req.IP, Region: req.Region}
-	d, err := l.leases.Take(ctx, key, max(req.Weight, 1))
+	d, err := s.leases.Take(ctx, key, max(req.Weight, 1))
 	if err == lease.ErrNotLeasable { //nolint:errorlint // never wrapped, and this path is hot
-		decision, err := l.Check(ctx, req)
+		decision, err := s.Check(ctx, req)
 
 		// During an outage, use the fallback from the last lease response, if there was one.
 		hasFallback := false
 		if ctx.Err() == nil && fallbackApplies(err) {
-			d, hasFallback = l.leases.TakeFallback(key, max(req.Weight, 1))
+			d, hasFallback = s.leases.TakeFallback(key, max(req.Weight, 1))
 		}
 		if !hasFallback {
 			return decision, err
@@ -273,7 +274,7 @@ type Status struct {
 
 // GetStatus returns the state of the limits that apply to the request, and takes no tokens. req.Policies may name one policy, which
 // then is the only one that applies.
-func (l *Service) GetStatus(ctx context.Context, req Request) (*Status, error) {
+func (s *Service) GetStatus(ctx context.Context, req Request) (*Status, error) {
 	if err := req.normalize(); err != nil {
 		return nil, err
 	}
@@ -288,7 +289,7 @@ func (l *Service) GetStatus(ctx context.Context, req Request) (*Status, error) {
 		PolicyId: policy,
 	}
 	var resp limitspb.LimitStatusResponse
-	if err := l.call(ctx, req.routingKey(), methodStatus, m, &resp); err != nil {
+	if err := s.call(ctx, req.routingKey(), methodStatus, m, &resp); err != nil {
 		return nil, err
 	}
 	return &Status{Limits: statesFromProto(resp.Policies)}, nil
@@ -296,7 +297,7 @@ func (l *Service) GetStatus(ctx context.Context, req Request) (*Status, error) {
 
 // Reset restores the full quota of the limits that apply to the request, or only of the policy in req.Policies. A request that sets
 // only Client resets all limits of that client. Reset returns the number of limits that were reset.
-func (l *Service) Reset(ctx context.Context, req Request) (int, error) {
+func (s *Service) Reset(ctx context.Context, req Request) (int, error) {
 	if err := req.normalize(); err != nil {
 		return 0, err
 	}
@@ -311,7 +312,7 @@ func (l *Service) Reset(ctx context.Context, req Request) (int, error) {
 		PolicyId: policy,
 	}
 	var resp limitspb.LimitResetResponse
-	if err := l.call(ctx, req.routingKey(), methodReset, m, &resp); err != nil {
+	if err := s.call(ctx, req.routingKey(), methodReset, m, &resp); err != nil {
 		return 0, err
 	}
 	return int(resp.Reset_), nil
@@ -320,7 +321,7 @@ func (l *Service) Reset(ctx context.Context, req Request) (int, error) {
 // Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies:
 // tokens beyond the limit become debt, which reduces the quota of later checks. A negative number refunds tokens.
 // req.Weight is ignored. Record returns the state of the limits that apply. Retries never charge twice.
-func (l *Service) Record(ctx context.Context, req Request, tokens int32) ([]State, error) {
+func (s *Service) Record(ctx context.Context, req Request, tokens int32) ([]State, error) {
 	if err := req.normalize(); err != nil {
 		return nil, err
 	}
@@ -330,7 +331,7 @@ func (l *Service) Record(ctx context.Context, req Request, tokens int32) ([]Stat
 	}
 
 	var resp limitspb.RecordResponse
-	if err := l.call(ctx, req.routingKey(), methodRecord, m, &resp); err != nil {
+	if err := s.call(ctx, req.routingKey(), methodRecord, m, &resp); err != nil {
 		return nil, err
 	}
 	return statesFromProto(resp.Limits), nil
@@ -344,38 +345,38 @@ type Reservation struct {
 	// ExpiresAt is when the tokens are refunded, unless Commit or Refund is called first.
 	ExpiresAt time.Time
 
-	l   *Service
-	key string
+	service *Service
+	key     string
 }
 
 // ReserveOptions are the optional arguments of [Service.Reserve].
 type ReserveOptions struct {
-	// TTL is how long the reservation lasts, in whole seconds. The default is one minute, the maximum one hour.
+	// TTL is how long the reservation lasts, rounded up to seconds. The default is one minute, the maximum one hour.
 	TTL time.Duration
 }
 
 // Reserve takes req.Weight tokens as an estimate, for work whose cost is not known yet. Call Commit when you know the
 // cost, or Refund if the work was not done. Otherwise the tokens are refunded when the reservation expires.
-func (l *Service) Reserve(ctx context.Context, req Request, opts *ReserveOptions) (*Reservation, error) {
+func (s *Service) Reserve(ctx context.Context, req Request, opts *ReserveOptions) (*Reservation, error) {
 	if err := req.normalize(); err != nil {
 		return nil, err
 	}
 
 	opts = cmp.Or(opts, &ReserveOptions{})
-	ttl, err := conn.Whole("TTL", opts.TTL, time.Second)
+	ttl, err := conn.CeilSeconds("TTL", opts.TTL)
 	if err != nil {
 		return nil, err
 	}
 
 	m := &limitspb.ReserveRequest{Check: req.toProto(), TtlSeconds: ttl}
 	var resp limitspb.ReserveResponse
-	if err := l.call(ctx, req.routingKey(), methodReserve, m, &resp); err != nil {
+	if err := s.call(ctx, req.routingKey(), methodReserve, m, &resp); err != nil {
 		return nil, err
 	}
 
 	return &Reservation{
 		Decision: decisionFromProto(resp.Check), ID: resp.ReservationId, ExpiresAt: conn.TimeOf(resp.ExpiresAt),
-		l: l, key: req.routingKey(),
+		service: s, key: req.routingKey(),
 	}, nil
 }
 
@@ -386,7 +387,7 @@ func (r *Reservation) Commit(ctx context.Context, actual uint32) error {
 		return nil
 	}
 	var resp limitspb.CommitResponse
-	return r.l.call(ctx, r.key, methodCommit, &limitspb.CommitRequest{ReservationId: r.ID, Actual: &actual}, &resp)
+	return r.service.call(ctx, r.key, methodCommit, &limitspb.CommitRequest{ReservationId: r.ID, Actual: &actual}, &resp)
 }
 
 // Refund gives all reserved tokens back to the limits.
@@ -395,7 +396,7 @@ func (r *Reservation) Refund(ctx context.Context) error {
 		return nil
 	}
 	var resp limitspb.RefundResponse
-	return r.l.call(ctx, r.key, methodRefund, &limitspb.RefundRequest{ReservationId: r.ID}, &resp)
+	return r.service.call(ctx, r.key, methodRefund, &limitspb.RefundRequest{ReservationId: r.ID}, &resp)
 }
 
 // holdsNothing reports whether there is nothing to commit or refund, because no limit applied.
@@ -403,18 +404,18 @@ func (r *Reservation) holdsNothing() bool { return r.Allowed && r.ID == "" }
 
 // Release frees the slots of concurrency limits that a check has taken. req is the request of that check, and token its
 // Decision.ReleaseToken.
-func (l *Service) Release(ctx context.Context, req Request, token string) error {
+func (s *Service) Release(ctx context.Context, req Request, token string) error {
 	if err := req.normalize(); err != nil {
 		return err
 	}
 	var resp limitspb.ReleaseResponse
-	return l.call(ctx, req.routingKey(), methodRelease, &limitspb.ReleaseRequest{ReleaseToken: token}, &resp)
+	return s.call(ctx, req.routingKey(), methodRelease, &limitspb.ReleaseRequest{ReleaseToken: token}, &resp)
 }
 
 // GetTop reports the clients that were denied most often in the last minutes, in the whole cluster. It does not include decisions
 // that Async made locally. req may be nil; [limitspb.LimitTopRequest] describes the filters and the paging.
-func (l *Service) GetTop(ctx context.Context, req *limitspb.LimitTopRequest) (*limitspb.LimitTopResponse, error) {
-	return limitspb.NewLimitsClient(l.c.Retrying()).Top(ctx, cmp.Or(req, &limitspb.LimitTopRequest{}))
+func (s *Service) GetTop(ctx context.Context, req *limitspb.LimitTopRequest) (*limitspb.LimitTopResponse, error) {
+	return limitspb.NewLimitsClient(s.c.Retrying()).Top(ctx, cmp.Or(req, &limitspb.LimitTopRequest{}))
 }
 
 // IsOutage reports whether an error from a check means that the cluster is temporarily unable to decide. Other errors,
@@ -462,10 +463,10 @@ var fallbackModes = map[limitspb.OnUnavailable]lease.Mode{
 }
 
 // requestLease requests a lease of tokens. The same call gives the unused tokens of earlier leases back to the cluster.
-func (l *Service) requestLease(ctx context.Context, k lease.Key, req lease.Request) (lease.Grant, error) {
+func (s *Service) requestLease(ctx context.Context, k lease.Key, req lease.Request) (lease.Grant, error) {
 	check := Request{Client: k.Client, APIKey: k.APIKey, Resource: k.Resource, IP: k.IP, Region: k.Region}
 	var resp limitspb.LeaseResponse
-	if err := l.call(ctx, check.routingKey(), methodLease, req.Message(k), &resp); err != nil {
+	if err := s.call(ctx, check.routingKey(), methodLease, req.Message(k), &resp); err != nil {
 		if IsOutage(err) {
 			return lease.Grant{}, err
 		}
@@ -480,19 +481,19 @@ func (l *Service) requestLease(ctx context.Context, k lease.Key, req lease.Reque
 		Fallback: lease.Fallback{Mode: fallbackModes[resp.OnUnavailable]},
 	}
 
-	for _, s := range resp.State.GetLimits() {
-		if s.Shadow {
+	for _, limit := range resp.State.GetLimits() {
+		if limit.Shadow {
 			continue
 		}
-		if s.Denied {
-			g.RetryAfter = max(g.RetryAfter, durationOf(s.RetryAfter))
+		if limit.Denied {
+			g.RetryAfter = max(g.RetryAfter, durationOf(limit.RetryAfter))
 		}
 
 		// The local fallback enforces a single rate, so keep the lowest.
-		if g.Fallback.Rate == 0 || float64(s.Limit)/s.Window < float64(g.Fallback.Rate)/g.Fallback.Window.Seconds() {
-			g.Fallback.Rate = s.Limit
-			g.Fallback.Window = durationOf(s.Window)
-			g.Fallback.Burst = s.Limit
+		if g.Fallback.Rate == 0 || float64(limit.Limit)/limit.Window < float64(g.Fallback.Rate)/g.Fallback.Window.Seconds() {
+			g.Fallback.Rate = limit.Limit
+			g.Fallback.Window = durationOf(limit.Window)
+			g.Fallback.Burst = limit.Limit
 		}
 	}
 

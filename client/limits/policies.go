@@ -74,7 +74,7 @@ type PolicyConfig struct {
 	// Limit is the number of tokens per window, 1 to 1,000,000,000. For Concurrency, it is the number of slots. The maximum for
 	// SlidingLog and Concurrency is 10,000.
 	Limit uint32
-	// Window is the length of the window in whole milliseconds, at most 366 days. For Concurrency, it is how long a request can hold
+	// Window is the length of the window, at most 366 days. For Concurrency, it is how long a request can hold
 	// its slot. Leave it out if Calendar is set.
 	Window time.Duration
 	// Algorithm is TokenBucket by default.
@@ -122,22 +122,19 @@ type Policy struct {
 //
 // Like all changes to policies and assignments, it requires the admin role, and returns when all live nodes have applied the change,
 // or after two seconds.
-func (l *Service) CreatePolicy(ctx context.Context, name string, cfg PolicyConfig) (*Policy, error) {
-	if err := checkWindow(cfg.Window); err != nil {
-		return nil, err
-	}
-	return policyResult(l.policies.CreatePolicy(ctx, cfg.toProto(name)))
+func (s *Service) CreatePolicy(ctx context.Context, name string, config PolicyConfig) (*Policy, error) {
+	return policyResult(s.policies.CreatePolicy(ctx, config.toProto(name)))
 }
 
 // GetPolicy returns a policy. If there is none of that name, the error is a client.ErrNotFound.
-func (l *Service) GetPolicy(ctx context.Context, name string) (*Policy, error) {
-	return policyResult(l.policies.GetPolicy(ctx, &limitspb.GetPolicyRequest{PolicyId: name}))
+func (s *Service) GetPolicy(ctx context.Context, name string) (*Policy, error) {
+	return policyResult(s.policies.GetPolicy(ctx, &limitspb.GetPolicyRequest{PolicyId: name}))
 }
 
 // ListPolicies yields all policies, oldest first.
-func (l *Service) ListPolicies(ctx context.Context) iter.Seq2[*Policy, error] {
+func (s *Service) ListPolicies(ctx context.Context) iter.Seq2[*Policy, error] {
 	all := conn.Pages("", func(token string) ([]*limitspb.Policy, string, error) {
-		resp, err := l.policies.ListPolicies(ctx, &limitspb.ListPoliciesRequest{PageToken: token})
+		resp, err := s.policies.ListPolicies(ctx, &limitspb.ListPoliciesRequest{PageToken: token})
 		return resp.GetPolicies(), resp.GetNextPageToken(), err
 	})
 	return conn.Convert(all, policyFromProto)
@@ -162,25 +159,23 @@ type UpdatePolicyOptions struct {
 	OnUnavailable  *OnUnavailable
 	Description    *string
 
-	// IfRevision makes the call fail with client.ErrConflict if the policy has another revision. 0 accepts any.
-	IfRevision uint32
+	// IfRevision makes the call fail with client.ErrConflict unless the policy has this revision.
+	IfRevision *uint32
 }
 
 // UpdatePolicy changes the given fields of a policy. If there is none of that name, the error is a client.ErrNotFound.
-func (l *Service) UpdatePolicy(ctx context.Context, name string, opts *UpdatePolicyOptions) (*Policy, error) {
+func (s *Service) UpdatePolicy(ctx context.Context, name string, opts *UpdatePolicyOptions) (*Policy, error) {
 	opts = cmp.Or(opts, &UpdatePolicyOptions{})
-	if opts.Window != nil {
-		if err := checkWindow(*opts.Window); err != nil {
-			return nil, err
-		}
+	if opts.IfRevision != nil && *opts.IfRevision == 0 { // the cluster would take 0 for no condition
+		return nil, fmt.Errorf("%w: no policy has the revision 0", conn.ErrConflict)
 	}
-	return policyResult(l.policies.UpdatePolicy(ctx, opts.toProto(name)))
+	return policyResult(s.policies.UpdatePolicy(ctx, opts.toProto(name)))
 }
 
 // DeletePolicy removes a policy and its assignments. If there is none of that name, the error is a client.ErrNotFound. If it has more
 // than 10,000 clients, unassign them first.
-func (l *Service) DeletePolicy(ctx context.Context, name string) error {
-	_, err := l.policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: name})
+func (s *Service) DeletePolicy(ctx context.Context, name string) error {
+	_, err := s.policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: name})
 	return err
 }
 
@@ -205,7 +200,7 @@ type AssignOptions struct {
 // that of Everyone.
 //
 // If some clients are invalid, the others are still assigned, and the error is a client.ErrInvalid.
-func (l *Service) Assign(ctx context.Context, policy string, clients []string, opts *AssignOptions) error {
+func (s *Service) Assign(ctx context.Context, policy string, clients []string, opts *AssignOptions) error {
 	opts = cmp.Or(opts, &AssignOptions{})
 	req := &limitspb.AssignClientsRequest{
 		PolicyId: policy, ClientIds: clients,
@@ -219,7 +214,7 @@ func (l *Service) Assign(ctx context.Context, policy string, clients []string, o
 		req.OverrideBurstCapacity = new(opts.Burst)
 	}
 
-	resp, err := l.policies.AssignClients(ctx, req)
+	resp, err := s.policies.AssignClients(ctx, req)
 	if err != nil {
 		return err
 	}
@@ -228,8 +223,8 @@ func (l *Service) Assign(ctx context.Context, policy string, clients []string, o
 
 // Unassign removes the assignments of 1 to 1000 clients to a policy. A client that has none is not an error. If some clients are
 // invalid, the others are still unassigned, and the error is a client.ErrInvalid.
-func (l *Service) Unassign(ctx context.Context, policy string, clients []string) error {
-	resp, err := l.policies.UnassignClients(ctx, &limitspb.UnassignClientsRequest{PolicyId: policy, ClientIds: clients})
+func (s *Service) Unassign(ctx context.Context, policy string, clients []string) error {
+	resp, err := s.policies.UnassignClients(ctx, &limitspb.UnassignClientsRequest{PolicyId: policy, ClientIds: clients})
 	if err != nil {
 		return err
 	}
@@ -246,23 +241,15 @@ func rejectedClientsError(rejected []*limitspb.RejectedClient) error {
 	return fmt.Errorf("%w: skipped %d of the clients, the first at index %d: %s", conn.ErrInvalid, len(rejected), first.Index, first.Reason)
 }
 
-// checkWindow rejects a window that the cluster would round. conn.Whole does not fit, because its milliseconds end at 49 days.
-func checkWindow(window time.Duration) error {
-	if window%time.Millisecond != 0 {
-		return fmt.Errorf("%w: Window is %v, but must be a multiple of 1ms", conn.ErrInvalid, window)
-	}
-	return nil
-}
-
-func (cfg *PolicyConfig) toProto(name string) *limitspb.CreatePolicyRequest {
+func (config *PolicyConfig) toProto(name string) *limitspb.CreatePolicyRequest {
 	req := &limitspb.CreatePolicyRequest{
-		Name: name, Description: cfg.Description,
-		RateLimit: cfg.Limit, TimeWindow: cfg.Window.Seconds(), Algorithm: string(cfg.Algorithm), BurstCapacity: cfg.Burst,
-		Calendar: string(cfg.Calendar), TimeZone: cfg.TimeZone,
-		Scope: string(cfg.Scope), Resource: cfg.Resource, Priority: cfg.Priority,
-		Shadow: cfg.Shadow, RolloutPercent: cfg.RolloutPercent, OnUnavailable: string(cfg.OnUnavailable),
+		Name: name, Description: config.Description,
+		RateLimit: config.Limit, TimeWindow: conn.FloatSeconds(config.Window), Algorithm: string(config.Algorithm), BurstCapacity: config.Burst,
+		Calendar: string(config.Calendar), TimeZone: config.TimeZone,
+		Scope: string(config.Scope), Resource: config.Resource, Priority: config.Priority,
+		Shadow: config.Shadow, RolloutPercent: config.RolloutPercent, OnUnavailable: string(config.OnUnavailable),
 	}
-	if cfg.Disabled {
+	if config.Disabled {
 		req.Active = new(false)
 	}
 	return req
@@ -270,14 +257,17 @@ func (cfg *PolicyConfig) toProto(name string) *limitspb.CreatePolicyRequest {
 
 func (o *UpdatePolicyOptions) toProto(name string) *limitspb.UpdatePolicyRequest {
 	req := &limitspb.UpdatePolicyRequest{
-		PolicyId: name, ExpectedRevision: o.IfRevision, Name: o.Name, Description: o.Description,
+		PolicyId: name, Name: o.Name, Description: o.Description,
 		RateLimit: o.Limit, Algorithm: (*string)(o.Algorithm), BurstCapacity: o.Burst,
 		Calendar: (*string)(o.Calendar), TimeZone: o.TimeZone,
 		Scope: (*string)(o.Scope), Resource: o.Resource, Priority: o.Priority,
 		Shadow: o.Shadow, RolloutPercent: o.RolloutPercent, OnUnavailable: (*string)(o.OnUnavailable),
 	}
+	if o.IfRevision != nil {
+		req.ExpectedRevision = *o.IfRevision
+	}
 	if o.Window != nil {
-		req.TimeWindow = new(o.Window.Seconds())
+		req.TimeWindow = new(conn.FloatSeconds(*o.Window))
 	}
 	if o.Disabled != nil {
 		req.Active = new(!*o.Disabled)

@@ -9,18 +9,8 @@ import (
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
-
-// wantAllFieldsSet fails if the API has a field that the SDK cannot set.
-func wantAllFieldsSet(t *testing.T, m proto.Message) {
-	t.Helper()
-	fields := m.ProtoReflect().Descriptor().Fields()
-	for i := range fields.Len() {
-		if !m.ProtoReflect().Has(fields.Get(i)) {
-			t.Errorf("%s is not set", fields.Get(i).FullName())
-		}
-	}
-}
 
 func TestPolicyConfigKeepsAllFields(t *testing.T) {
 	stored := &limitspb.Policy{
@@ -33,12 +23,9 @@ func TestPolicyConfigKeepsAllFields(t *testing.T) {
 		Scope: "client+ip", Resource: "/a*", Priority: -3, Active: new(false), Shadow: true, RolloutPercent: new(uint32(0)),
 		OnUnavailable: "deny", Description: "text", Name: "copy",
 	}
-	wantAllFieldsSet(t, want)
+	fake.RequireAllFields(t, want)
 
 	cfg := policyFromProto(stored).PolicyConfig
-	if err := checkWindow(cfg.Window); err != nil {
-		t.Error(err)
-	}
 	if got := cfg.toProto("copy"); !proto.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
@@ -49,7 +36,7 @@ func TestUpdateSendsExactlyTheGivenFields(t *testing.T) {
 		Name: new("new"), Limit: new(uint32(5)), Window: new(1500 * time.Millisecond), Algorithm: new(LeakyBucket), Burst: new(uint32(0)),
 		Calendar: new(CalendarDay), TimeZone: new("UTC"), Scope: new(ScopeIP), Resource: new(""), Priority: new(int32(-3)),
 		Disabled: new(true), Shadow: new(true), RolloutPercent: new(uint32(10)), OnUnavailable: new(FailOpen),
-		Description: new("text"), IfRevision: 7,
+		Description: new("text"), IfRevision: new(uint32(7)),
 	}
 	want := &limitspb.UpdatePolicyRequest{
 		Name: new("new"), RateLimit: new(uint32(5)), TimeWindow: new(1.5), Algorithm: new("leaky_bucket"), BurstCapacity: new(uint32(0)),
@@ -57,7 +44,7 @@ func TestUpdateSendsExactlyTheGivenFields(t *testing.T) {
 		Active: new(false), Shadow: new(true), RolloutPercent: new(uint32(10)), OnUnavailable: new("allow"),
 		Description: new("text"), ExpectedRevision: 7, PolicyId: "old",
 	}
-	wantAllFieldsSet(t, want)
+	fake.RequireAllFields(t, want)
 
 	if got := all.toProto("old"); !proto.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
@@ -67,17 +54,20 @@ func TestUpdateSendsExactlyTheGivenFields(t *testing.T) {
 	}
 }
 
-func TestDurationsAreNeverRounded(t *testing.T) {
-	l := &Service{} // has no connection, so a call that is not rejected panics
-	window := 1500 * time.Microsecond
+func TestWindowIsRoundedUpToMilliseconds(t *testing.T) {
+	window := 1200 * time.Microsecond
+	created := (&PolicyConfig{Window: window}).toProto("api")
+	updated := (&UpdatePolicyOptions{Window: &window}).toProto("api")
 
-	_, createErr := l.CreatePolicy(t.Context(), "api", PolicyConfig{Limit: 1, Window: window})
-	_, updateErr := l.UpdatePolicy(t.Context(), "api", &UpdatePolicyOptions{Window: &window})
-	_, reserveErr := l.Reserve(t.Context(), Request{Client: "alice"}, &ReserveOptions{TTL: 1500 * time.Millisecond})
+	if created.GetTimeWindow() != 0.002 || updated.GetTimeWindow() != 0.002 {
+		t.Errorf("got the windows %v and %v, want 0.002", created.GetTimeWindow(), updated.GetTimeWindow())
+	}
+}
 
-	for call, err := range map[string]error{"CreatePolicy": createErr, "UpdatePolicy": updateErr, "Reserve": reserveErr} {
-		if !errors.Is(err, conn.ErrInvalid) {
-			t.Errorf("%s: got %v, want ErrInvalid", call, err)
-		}
+func TestRevisionZeroIsAConditionThatFails(t *testing.T) {
+	service := &Service{} // has no connection, so a call that is not rejected panics
+	_, err := service.UpdatePolicy(t.Context(), "api", &UpdatePolicyOptions{IfRevision: new(uint32(0))})
+	if !errors.Is(err, conn.ErrConflict) {
+		t.Errorf("got %v, want ErrConflict", err)
 	}
 }

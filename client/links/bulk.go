@@ -65,25 +65,7 @@ func problemError(p *linkspb.Problem) error {
 	if p == nil {
 		return nil
 	}
-
-	var kind error
-	switch p.Reason {
-	case "INVALID":
-		kind = conn.ErrInvalid
-	case "NOT_FOUND":
-		kind = conn.ErrNotFound
-	case "CONFLICT":
-		kind = conn.ErrConflict
-	case "PERMISSION_DENIED":
-		kind = conn.ErrPermission
-	case "EXHAUSTED", "DISK_FULL":
-		kind = conn.ErrExhausted
-	case "UNAVAILABLE", "OVERLOADED", "EXPIRED":
-		kind = conn.ErrUnavailable
-	default: // other reasons do not rule out that the link was created
-		kind = conn.ErrOutcomeUnknown
-	}
-	return fmt.Errorf("%w: %s", kind, p.Detail)
+	return conn.FromReason(p.Reason, p.Detail)
 }
 
 // Import is like [Service.CreateBatch], but takes the [linkspb.CreateRequest] messages that [Service.Export] yields. They can carry

@@ -27,7 +27,7 @@ func Example() {
 		log.Fatal(err)
 	}
 
-	image, err := c.Links().GetQRCode(ctx, link.ShortCode, &links.QRCodeOptions{Format: links.SVG})
+	image, err := c.Links().GetQRCode(ctx, link.ShortCode, &links.GetQRCodeOptions{Format: links.SVG})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/holdfastdb/holdfast/api/apierror"
 	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
@@ -146,10 +147,12 @@ func TestBatchErrorsMatchTheErrorsOfCalls(t *testing.T) {
 		"DISK_FULL":       conn.ErrExhausted,
 		"OVERLOADED":      conn.ErrUnavailable,
 		"OUTCOME_UNKNOWN": conn.ErrOutcomeUnknown,
-		"INTERNAL":        conn.ErrOutcomeUnknown,
+		"INTERNAL":        conn.ErrInternal,
+		"FROM_THE_FUTURE": conn.ErrOutcomeUnknown,
 	} {
-		if got := problemError(&linkspb.Problem{Reason: reason}); !errors.Is(got, want) {
-			t.Errorf("%s: got %v, want %v", reason, got, want)
+		err := problemError(&linkspb.Problem{Reason: reason})
+		if got, ok := errors.AsType[*apierror.Error](err); !ok || got.Reason != reason || !errors.Is(err, want) {
+			t.Errorf("%s: got %#v, want that reason and %v", reason, err, want)
 		}
 	}
 }

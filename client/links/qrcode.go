@@ -27,8 +27,8 @@ const (
 	CorrectionHigh     ErrorCorrection = "H"
 )
 
-// QRCodeOptions are the options of [Service.GetQRCode].
-type QRCodeOptions struct {
+// GetQRCodeOptions are the options of [Service.GetQRCode].
+type GetQRCodeOptions struct {
 	// Domain is the domain of the link. Empty means the default domain.
 	Domain string
 	// Format is PNG by default.
@@ -47,7 +47,7 @@ type Image struct {
 }
 
 // GetQRCode returns the short URL of a link as a QR code. If there is no such link, the error is a client.ErrNotFound.
-func (s *Service) GetQRCode(ctx context.Context, code string, opts *QRCodeOptions) (*Image, error) {
+func (s *Service) GetQRCode(ctx context.Context, code string, opts *GetQRCodeOptions) (*Image, error) {
 	o := orZero(opts)
 	if err := checkUint32("Size", o.Size); err != nil {
 		return nil, err

@@ -150,7 +150,7 @@ func parseTime(text string) (time.Time, error) {
 
 	t, err := time.Parse(time.RFC3339, text)
 	if err != nil {
-		return time.Time{}, fmt.Errorf("%w: invalid response: %w", conn.ErrUnavailable, err)
+		return time.Time{}, fmt.Errorf("%w: invalid response: %w", conn.ErrInternal, err)
 	}
 	return t, nil
 }

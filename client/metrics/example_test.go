@@ -75,7 +75,7 @@ func ExampleService_PutDatabase() {
 	}
 	defer c.Close()
 
-	if _, err := c.Metrics().PutDatabase(ctx, "load-tests", metrics.DatabaseConfig{QuotaBytes: new(int64(1 << 30))}, nil); err != nil {
+	if _, err := c.Metrics().ConfigureDatabase(ctx, "load-tests", metrics.DatabaseConfig{QuotaBytes: new(int64(1 << 30))}, nil); err != nil {
 		log.Fatal(err)
 	}
 
@@ -85,14 +85,14 @@ func ExampleService_PutDatabase() {
 	}
 	*db.QuotaBytes *= 2
 
-	unchanged := &metrics.PutDatabaseOptions{IfRevision: &db.Revision}
-	changed, err := c.Metrics().PutDatabase(ctx, db.Name, db.DatabaseConfig, unchanged)
+	unchanged := &metrics.ConfigureDatabaseOptions{IfRevision: &db.Revision}
+	changed, err := c.Metrics().ConfigureDatabase(ctx, db.Name, db.DatabaseConfig, unchanged)
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Println(*changed.QuotaBytes>>30, "GiB")
 
-	_, err = c.Metrics().PutDatabase(ctx, db.Name, db.DatabaseConfig, unchanged)
+	_, err = c.Metrics().ConfigureDatabase(ctx, db.Name, db.DatabaseConfig, unchanged)
 	fmt.Println("conflict:", errors.Is(err, client.ErrConflict))
 	// Prints:
 	// 2 GiB

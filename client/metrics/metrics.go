@@ -60,7 +60,7 @@ type DatabaseConfig struct {
 type DatabaseInfo struct {
 	Name string
 	DatabaseConfig
-	// Revision changes with every PutDatabase.
+	// Revision changes with every ConfigureDatabase.
 	Revision uint32
 }
 
@@ -68,14 +68,16 @@ func databaseFromProto(m *metricspb.MetricDatabase) *DatabaseInfo {
 	return &DatabaseInfo{Name: m.Database, DatabaseConfig: DatabaseConfig{QuotaBytes: m.QuotaBytes}, Revision: m.GetRevision()}
 }
 
-// PutDatabaseOptions are the options of [Service.PutDatabase].
-type PutDatabaseOptions struct {
+// ConfigureDatabaseOptions are the options of [Service.ConfigureDatabase].
+type ConfigureDatabaseOptions struct {
 	// IfRevision makes the call fail with client.ErrConflict unless the database has this revision. 0 means that it must not exist.
 	IfRevision *uint32
 }
 
-// PutDatabase creates a database or changes its settings, and returns it. The database keeps its metrics.
-func (s *Service) PutDatabase(ctx context.Context, name string, config DatabaseConfig, opts *PutDatabaseOptions) (*DatabaseInfo, error) {
+// ConfigureDatabase creates a database or changes its settings, and returns it. The database keeps its metrics.
+func (s *Service) ConfigureDatabase(
+	ctx context.Context, name string, config DatabaseConfig, opts *ConfigureDatabaseOptions,
+) (*DatabaseInfo, error) {
 	req := &metricspb.MetricDatabase{Database: name, QuotaBytes: config.QuotaBytes, Revision: orZero(opts).IfRevision}
 	resp, err := s.api.PutDatabase(ctx, req)
 	if err != nil {

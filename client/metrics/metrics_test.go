@@ -32,9 +32,9 @@ func TestDatabaseSurvivesGetAndPut(t *testing.T) {
 		want := &DatabaseInfo{Name: "shop", DatabaseConfig: DatabaseConfig{QuotaBytes: quota}, Revision: 3}
 		read := databaseFromProto(&metricspb.MetricDatabase{Database: "shop", QuotaBytes: quota, Revision: new(uint32(3))})
 
-		put, err := s.PutDatabase(t.Context(), read.Name, read.DatabaseConfig, &PutDatabaseOptions{IfRevision: &read.Revision})
+		put, err := s.ConfigureDatabase(t.Context(), read.Name, read.DatabaseConfig, &ConfigureDatabaseOptions{IfRevision: &read.Revision})
 		if err != nil || !reflect.DeepEqual(put, want) {
-			t.Errorf("PutDatabase() = %+v, %v, want %+v", put, err, want)
+			t.Errorf("ConfigureDatabase() = %+v, %v, want %+v", put, err, want)
 		}
 	}
 }
@@ -60,9 +60,9 @@ func TestInvalidQueriesAreRejectedByTheSDK(t *testing.T) {
 
 	errs := make(map[string]error)
 	_, errs["no start"] = db.QueryRange(ctx, "up", time.Time{}, end, nil)
-	_, errs["fractional step"] = db.QueryRange(ctx, "up", start, end, &QueryRangeOptions{Step: 1500 * time.Microsecond})
+	_, errs["negative step"] = db.QueryRange(ctx, "up", start, end, &QueryRangeOptions{Step: -time.Second})
 	_, errs["negative resolution"] = db.Query(ctx, "up", &QueryOptions{Resolution: -time.Hour})
-	_, errs["export"] = first(db.Export(ctx, "up", start, end, &ExportOptions{Resolution: time.Microsecond}))
+	_, errs["export"] = first(db.Export(ctx, "up", start, end, &ExportOptions{Resolution: -time.Microsecond}))
 
 	for name, err := range errs {
 		if !errors.Is(err, conn.ErrInvalid) {

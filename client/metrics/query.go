@@ -55,10 +55,10 @@ func resultFromProto(m *metricspb.MetricAnswer) *Result {
 	return result
 }
 
-// checkMilliseconds rejects a duration that is negative or that the cluster would round.
-func checkMilliseconds(name string, d time.Duration) error {
-	if d < 0 || d%time.Millisecond != 0 {
-		return fmt.Errorf("%w: %s is %v, but must be a positive multiple of 1ms", conn.ErrInvalid, name, d)
+// checkNotNegative rejects a negative duration.
+func checkNotNegative(name string, d time.Duration) error {
+	if d < 0 {
+		return fmt.Errorf("%w: %s is %v, but must not be negative", conn.ErrInvalid, name, d)
 	}
 	return nil
 }
@@ -78,13 +78,13 @@ type QueryOptions struct {
 // Query evaluates a PromQL expression at one time. It may take 90 seconds longer than client.Config.Timeout.
 func (d *Database) Query(ctx context.Context, expr string, opts *QueryOptions) (*Result, error) {
 	o := orZero(opts)
-	if err := checkMilliseconds("Resolution", o.Resolution); err != nil {
+	if err := checkNotNegative("Resolution", o.Resolution); err != nil {
 		return nil, err
 	}
 
 	resp, err := d.query(ctx, &metricspb.MetricQuery{
 		Database: d.name, Query: expr, End: conn.Timestamp(o.Time),
-		MaxSourceResolutionSeconds: o.Resolution.Seconds(), PageSize: o.MaxSeries,
+		MaxSourceResolutionSeconds: conn.FloatSeconds(o.Resolution), PageSize: o.MaxSeries,
 	})
 	if err != nil {
 		return nil, err
@@ -109,13 +109,13 @@ func (d *Database) QueryRange(ctx context.Context, expr string, start, end time.
 	}
 
 	o := orZero(opts)
-	if err := cmp.Or(checkMilliseconds("Step", o.Step), checkMilliseconds("Resolution", o.Resolution)); err != nil {
+	if err := cmp.Or(checkNotNegative("Step", o.Step), checkNotNegative("Resolution", o.Resolution)); err != nil {
 		return nil, err
 	}
 
 	resp, err := d.query(ctx, &metricspb.MetricQuery{
 		Database: d.name, Query: expr, Start: conn.Timestamp(start), End: conn.Timestamp(end),
-		StepSeconds: o.Step.Seconds(), MaxSourceResolutionSeconds: o.Resolution.Seconds(), PageSize: o.MaxSeries,
+		StepSeconds: conn.FloatSeconds(o.Step), MaxSourceResolutionSeconds: conn.FloatSeconds(o.Resolution), PageSize: o.MaxSeries,
 	})
 	if err != nil {
 		return nil, err
@@ -143,7 +143,7 @@ func (d *Database) Export(ctx context.Context, selector string, start, end time.
 	// The time window adapts to the data: it is halved if a response is too large or needs paging, and doubled after a small
 	// response.
 	return func(yield func(*Result, error) bool) {
-		if err := checkMilliseconds("Resolution", resolution); err != nil {
+		if err := checkNotNegative("Resolution", resolution); err != nil {
 			yield(nil, err)
 			return
 		}
@@ -154,7 +154,7 @@ func (d *Database) Export(ctx context.Context, selector string, start, end time.
 			windowMs = min(windowMs, endMs-fromMs)
 			part, err := d.query(ctx, &metricspb.MetricQuery{
 				Database: d.name, Query: fmt.Sprintf("%s\n[%dms]", selector, windowMs), End: conn.Timestamp(time.UnixMilli(fromMs + windowMs)),
-				OnlyRaw: resolution == 0, MaxSourceResolutionSeconds: resolution.Seconds(), PageSize: math.MaxUint32, PageToken: token,
+				OnlyRaw: resolution == 0, MaxSourceResolutionSeconds: conn.FloatSeconds(resolution), PageSize: math.MaxUint32, PageToken: token,
 			})
 
 			mayBeTooLarge := errors.Is(err, conn.ErrInvalid) && windowMs > minWindowMs

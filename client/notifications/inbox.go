@@ -64,14 +64,14 @@ type Ticket struct {
 	ExpiresAt time.Time
 }
 
-// TicketOptions are the options of [Service.CreateTicket].
-type TicketOptions struct {
+// CreateTicketOptions are the options of [Service.CreateTicket].
+type CreateTicketOptions struct {
 	// ReadOnly limits the ticket to reading the inbox. Put only such tickets into URLs, such as that of the inbox's event stream.
 	ReadOnly bool
 }
 
 // CreateTicket returns a token that lets a user's browser access the inbox and record events for an hour.
-func (s *Service) CreateTicket(ctx context.Context, userID string, opts *TicketOptions) (*Ticket, error) {
+func (s *Service) CreateTicket(ctx context.Context, userID string, opts *CreateTicketOptions) (*Ticket, error) {
 	o := valueOf(opts)
 	ticket, err := s.api.IssueTicket(ctx, &notificationspb.InboxTicketRequest{UserId: userID, ReadOnly: o.ReadOnly})
 	if o.ReadOnly {

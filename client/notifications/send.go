@@ -60,7 +60,7 @@ type RejectedUser struct {
 
 // Send starts a job that sends a template to up to 100,000 users. Invalid ids are skipped and listed in the result. The error is
 // client.ErrNotFound if the template does not exist, and client.ErrInvalid if a variable is missing.
-func (s *Service) Send(ctx context.Context, template string, users []string, opts *SendOptions) (*SendResult, error) {
+func (s *Service) Send(ctx context.Context, template string, userIDs []string, opts *SendOptions) (*SendResult, error) {
 	o := valueOf(opts)
 	variables, err := structOf(o.Variables)
 	if err != nil {
@@ -69,7 +69,7 @@ func (s *Service) Send(ctx context.Context, template string, users []string, opt
 
 	req := &notificationspb.SendRequest{
 		TemplateId:  template,
-		UserIds:     users,
+		UserIds:     userIDs,
 		Variables:   variables,
 		Priority:    o.Priority,
 		Channels:    convertStrings[string](o.Channels),
@@ -77,7 +77,7 @@ func (s *Service) Send(ctx context.Context, template string, users []string, opt
 		LocalTime:   o.LocalTime,
 		Cron:        o.Cron,
 		Zone:        o.Zone,
-		ExpiresIn:   o.ExpiresIn.Seconds(),
+		ExpiresIn:   conn.FloatSeconds(o.ExpiresIn),
 	}
 	resp, err := s.send(ctx, req, o.Key)
 	if err != nil {
@@ -145,7 +145,7 @@ func (s *Service) bulk(ctx context.Context, template string, segment *notificati
 		LocalTime:   o.LocalTime,
 		Cron:        o.Cron,
 		Zone:        o.Zone,
-		ExpiresIn:   o.ExpiresIn.Seconds(),
+		ExpiresIn:   conn.FloatSeconds(o.ExpiresIn),
 	}
 	resp, err := s.api.Bulk(ctx, req, conn.WithKey(o.Key))
 	if err != nil {

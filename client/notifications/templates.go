@@ -78,8 +78,8 @@ func (c TemplateConfig) request(id string) *notificationspb.Template {
 		Route:           string(c.Route),
 		Priority:        c.Priority,
 		Mandatory:       c.Mandatory,
-		DigestSeconds:   c.DigestWindow.Seconds(),
-		EscalateSeconds: c.EscalateAfter.Seconds(),
+		DigestSeconds:   conn.FloatSeconds(c.DigestWindow),
+		EscalateSeconds: conn.FloatSeconds(c.EscalateAfter),
 		Content:         contentMessages(c.Content),
 	}
 
@@ -88,7 +88,7 @@ func (c TemplateConfig) request(id string) *notificationspb.Template {
 			Name:         v.Name,
 			Weight:       v.Weight,
 			Content:      contentMessages(v.Content),
-			DelaySeconds: v.Delay.Seconds(),
+			DelaySeconds: conn.FloatSeconds(v.Delay),
 		})
 	}
 	return req
@@ -174,14 +174,14 @@ func (s *Service) DeleteTemplate(ctx context.Context, id string) error {
 	return err
 }
 
-// StatsOptions are the options of [Service.GetTemplateStats].
-type StatsOptions struct {
+// GetTemplateStatsOptions are the options of [Service.GetTemplateStats].
+type GetTemplateStatsOptions struct {
 	// Period is how far to look back, in whole days. The default is 30 days, the maximum 366.
 	Period time.Duration
 }
 
 // GetTemplateStats returns a [notificationspb.TemplateStats] with a template's daily delivery counts, and a comparison of its variants.
-func (s *Service) GetTemplateStats(ctx context.Context, id string, opts *StatsOptions) (*notificationspb.TemplateStats, error) {
+func (s *Service) GetTemplateStats(ctx context.Context, id string, opts *GetTemplateStatsOptions) (*notificationspb.TemplateStats, error) {
 	days, err := conn.Whole("Period", valueOf(opts).Period, 24*time.Hour)
 	if err != nil {
 		return nil, err

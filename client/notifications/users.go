@@ -79,9 +79,9 @@ func (s *Service) GetProfile(ctx context.Context, userID string) (*Profile, erro
 	return profileOf(recipient), nil
 }
 
-// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure). Erasing an unknown user is
+// EraseUser deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure). Erasing an unknown user is
 // not an error.
-func (s *Service) Erase(ctx context.Context, userID string) error {
+func (s *Service) EraseUser(ctx context.Context, userID string) error {
 	_, err := s.api.Erase(ctx, &notificationspb.RecipientRequest{UserId: userID})
 	return err
 }

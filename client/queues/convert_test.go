@@ -1,29 +1,15 @@
 package queues
 
 import (
-	"slices"
 	"testing"
 	"time"
 
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
-
-// requireAllFields fails unless all fields of m are set, except for the given ones. A field that is added to the API thus fails the
-// tests until the SDK converts it.
-func requireAllFields(t *testing.T, m proto.Message, except ...protoreflect.Name) {
-	t.Helper()
-	fields := m.ProtoReflect().Descriptor().Fields()
-	for i := range fields.Len() {
-		field := fields.Get(i)
-		if !m.ProtoReflect().Has(field) && !slices.Contains(except, field.Name()) {
-			t.Fatalf("%s is not set", field.FullName())
-		}
-	}
-}
 
 func TestScheduleConfigSurvivesGetAndPut(t *testing.T) {
 	task := &queuespb.NewTask{
@@ -51,13 +37,13 @@ func TestScheduleConfigSurvivesGetAndPut(t *testing.T) {
 		Attributes:   map[string]*queuespb.Attribute{"size": {Type: "Number", Value: "7"}},
 		TraceContext: map[string]string{"traceparent": "parent"},
 	}
-	requireAllFields(t, task)
-	requireAllFields(t, task.Backoff)
-	requireAllFields(t, task.Attributes["size"])
+	fake.RequireAllFields(t, task)
+	fake.RequireAllFields(t, task.Backoff)
+	fake.RequireAllFields(t, task.Attributes["size"])
 
 	// The exceptions are shorthands for fields of the task, and conditions of the call.
 	want := &queuespb.PutScheduleRequest{Name: "report", Cron: "@daily", Zone: "Asia/Tokyo", Task: task, CatchUp: new(uint32(0))}
-	requireAllFields(t, want, "queue", "type", "payload", "keep_queue", "paused")
+	fake.RequireAllFields(t, want, "queue", "type", "payload", "keep_queue", "paused")
 
 	stored := scheduleOf(&queuespb.Schedule{Name: "report", Cron: "@daily", Zone: "Asia/Tokyo", Task: task, CatchUp: 0})
 	if got := stored.proto(stored.Name); !proto.Equal(got, want) {
@@ -79,7 +65,7 @@ func TestQueueConfigSurvivesGetAndUpdate(t *testing.T) {
 		DeadRetention:    new(6.0),
 	}
 	// The cluster keeps the quota and the SQS settings if a request omits them.
-	requireAllFields(t, want, "max_tasks", "max_bytes", "default_quota", "sqs", "keep_sqs", "paused")
+	fake.RequireAllFields(t, want, "max_tasks", "max_bytes", "default_quota", "sqs", "keep_sqs", "paused")
 
 	stored := queueOf(&queuespb.Queue{Queue: "mail", Settings: want})
 	if got := stored.proto(stored.Name); !proto.Equal(got, want) {

@@ -31,7 +31,7 @@
 //   - [Service.Get], [Service.List] and [Service.Await] read tasks and their results.
 //   - [Service.PutSchedule] enqueues a task periodically (a cron job).
 //   - [Service.SubmitWorkflow] enqueues tasks that depend on each other.
-//   - [Service.GetQueue] returns statistics, and [Service.UpdateQueue] sets defaults and concurrency limits.
+//   - [Service.GetQueue] returns statistics, and [Service.ConfigureQueue] sets defaults and concurrency limits.
 //   - [Service.Redrive] retries dead tasks, and [Service.StartJob] changes any tasks in bulk.
 //   - [Service.Lease] and [Service.Complete] are for programs that do not use a Worker.
 package queues

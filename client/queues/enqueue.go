@@ -196,7 +196,7 @@ func (s *Service) enqueueChunk(ctx context.Context, queue string, chunk []*queue
 	var resp queuespb.EnqueueBatchResponse
 	err := s.callShard(ctx, s.c.ShardOf(queue), queuespb.FrameEnqueueBatch, &queuespb.EnqueueBatchRequest{Queue: queue, Tasks: chunk}, &resp)
 	if err == nil && len(resp.Results) != len(chunk) {
-		err = fmt.Errorf("%w: %d results for %d tasks", conn.ErrOutcomeUnknown, len(resp.Results), len(chunk))
+		err = fmt.Errorf("%w: %d results for %d tasks", conn.ErrInternal, len(resp.Results), len(chunk))
 	}
 
 	for i := range results {
@@ -213,12 +213,9 @@ func (s *Service) enqueueChunk(ctx context.Context, queue string, chunk []*queue
 	return err
 }
 
+// batchError converts the error of one task of a batch.
 func batchError(r *queuespb.EnqueueResult) error {
-	switch r.Reason {
-	case "DUPLICATE":
-		return &DuplicateError{Holder: r.DuplicateOf}
-	case "EXHAUSTED":
-		return fmt.Errorf("%w: %s", conn.ErrExhausted, r.Error)
-	}
-	return fmt.Errorf("%w: %s", conn.ErrInvalid, r.Error)
+	err := conn.FromReason(r.Reason, r.Error)
+	err.Holder = r.DuplicateOf
+	return convertError(err)
 }

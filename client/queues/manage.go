@@ -9,10 +9,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// QueueConfig has the settings of a queue. In [Service.UpdateQueue], a nil field keeps its value. In a [Queue], it means that the
+// QueueConfig has the settings of a queue. In [Service.ConfigureQueue], a nil field keeps its value. In a [Queue], it means that the
 // default applies.
 //
-// Quotas and the settings for SQS clients are administrative, and UpdateQueue leaves them unchanged; see [queuespb.ConfigureRequest].
+// Quotas and the settings for SQS clients are administrative, and ConfigureQueue leaves them unchanged; see [queuespb.ConfigureRequest].
 type QueueConfig struct {
 	// These are the defaults for new tasks, and for finished tasks that are retried; see [EnqueueOptions].
 	MaxAttempts *int
@@ -129,9 +129,9 @@ func (s *Service) ListQueues(ctx context.Context, opts *ListQueuesOptions) iter.
 	}), queueOf)
 }
 
-// UpdateQueue changes the settings that are set in cfg. It creates the queue if it does not exist yet.
-func (s *Service) UpdateQueue(ctx context.Context, name string, cfg QueueConfig) (*Queue, error) {
-	return queueResult(s.queues().Configure(ctx, cfg.proto(name)))
+// ConfigureQueue changes the settings that are set in config. It creates the queue if it does not exist yet.
+func (s *Service) ConfigureQueue(ctx context.Context, name string, config QueueConfig) (*Queue, error) {
+	return queueResult(s.queues().Configure(ctx, config.proto(name)))
 }
 
 // DeleteQueueOptions has the optional arguments of [Service.DeleteQueue].
@@ -155,7 +155,7 @@ type PauseOptions struct {
 }
 
 // PauseQueue stops workers from leasing tasks. Tasks can still be enqueued and completed. If the queue does not exist, the error is a
-// client.ErrNotFound: to pause a queue before its first task, call UpdateQueue first.
+// client.ErrNotFound: to pause a queue before its first task, call ConfigureQueue first.
 func (s *Service) PauseQueue(ctx context.Context, name string, opts *PauseOptions) (*Queue, error) {
 	return queueResult(s.queues().Pause(ctx, &queuespb.PauseRequest{Queue: name, Type: orZero(opts).Type}))
 }

@@ -19,11 +19,11 @@ import (
 // These errors also match client.ErrConflict. Compare them with errors.Is.
 var (
 	// ErrLeaseLost means that the worker's lease on the task is no longer valid. Another worker may have leased the task since.
-	ErrLeaseLost = fmt.Errorf("%w: the lease was lost", conn.ErrConflict)
+	ErrLeaseLost error = conn.FromReason("LEASE_LOST", "the lease was lost")
 	// ErrDuplicate means that another task in the queue has the same [EnqueueOptions.UniqueKey]. The error is a [*DuplicateError].
-	ErrDuplicate = fmt.Errorf("%w: the unique key is taken", conn.ErrConflict)
+	ErrDuplicate error = conn.FromReason("DUPLICATE", "the unique key is taken")
 	// ErrCancelled means that a task was cancelled while it was running.
-	ErrCancelled = fmt.Errorf("%w: the task was cancelled", conn.ErrConflict)
+	ErrCancelled error = &apierror.Error{Reason: "CANCELLED", Message: "the task was cancelled", Kind: conn.ErrConflict}
 )
 
 // DuplicateError is an ErrDuplicate with the id of the task that holds the unique key. Holder is empty if the client may not
@@ -37,7 +37,12 @@ func (e *DuplicateError) Error() string {
 	return ErrDuplicate.Error() + " by task " + e.Holder
 }
 
-func (e *DuplicateError) Unwrap() error { return ErrDuplicate }
+// Unwrap returns a *client.Error that has the holder, and ErrDuplicate.
+func (e *DuplicateError) Unwrap() []error {
+	withHolder := conn.FromReason("DUPLICATE", "the unique key is taken")
+	withHolder.Holder = e.Holder
+	return []error{withHolder, ErrDuplicate}
+}
 
 // Service is the API of the task queues of a cluster. It is safe for concurrent use.
 //

@@ -55,8 +55,8 @@ type PutScheduleOptions struct {
 
 // PutSchedule creates or replaces a schedule. A paused schedule stays paused, and the next run time is kept if Cron and Zone are
 // unchanged, so every process of a service may call it at startup.
-func (s *Service) PutSchedule(ctx context.Context, name string, cfg ScheduleConfig, opts *PutScheduleOptions) (*Schedule, error) {
-	req := cfg.proto(name)
+func (s *Service) PutSchedule(ctx context.Context, name string, config ScheduleConfig, opts *PutScheduleOptions) (*Schedule, error) {
+	req := config.proto(name)
 	req.KeepQueue = orZero(opts).KeepQueue
 	return scheduleResult(s.schedules().PutSchedule(ctx, req))
 }
@@ -126,7 +126,7 @@ func (s *Service) PreviewSchedule(ctx context.Context, cron string, opts *Previe
 	times := make([]time.Time, len(resp.Times))
 	for i, text := range resp.Times {
 		if times[i], err = time.Parse(time.RFC3339, text); err != nil {
-			return nil, fmt.Errorf("%w: invalid response: %w", conn.ErrUnavailable, err)
+			return nil, fmt.Errorf("%w: invalid response: %w", conn.ErrInternal, err)
 		}
 	}
 	return times, nil

@@ -102,6 +102,9 @@ func (s *Service) NewWorker(queues []string, opts *WorkerOptions) *Worker {
 	return &Worker{service: s, queues: slices.Clone(queues), opts: o, handlers: make(map[string]Handler)}
 }
 
+// Queues returns the names of the worker's queues.
+func (w *Worker) Queues() []string { return slices.Clone(w.queues) }
+
 // Handle registers the handler of a type. It panics if h is nil or the type has a handler already.
 func (w *Worker) Handle(taskType string, h Handler) {
 	if h == nil || w.handlers[taskType] != nil {
@@ -152,9 +155,9 @@ type run struct {
 // context and is still running. That handler's task is released too, so the process should exit.
 func (w *Worker) Run(ctx context.Context) error {
 	return w.supervise(ctx, func(r *run) {
-		for name, cfg := range w.opts.Schedules {
-			cfg.Task.Queue = cmp.Or(cfg.Task.Queue, w.queues[0])
-			r.wg.Go(func() { r.putSchedule(name, cfg) })
+		for name, config := range w.opts.Schedules {
+			config.Task.Queue = cmp.Or(config.Task.Queue, w.queues[0])
+			r.wg.Go(func() { r.putSchedule(name, config) })
 		}
 
 		slots := newSlots(w.opts.Concurrency, len(w.queues), w.opts.StrictOrder)
@@ -270,9 +273,9 @@ func (r *run) abort(err error) {
 }
 
 // putSchedule stores one of WorkerOptions.Schedules, retrying until it succeeds or the worker stops.
-func (r *run) putSchedule(name string, cfg ScheduleConfig) {
+func (r *run) putSchedule(name string, config ScheduleConfig) {
 	for failures := 0; ; failures++ {
-		_, err := r.service.PutSchedule(r.leasingCtx, name, cfg, &PutScheduleOptions{KeepQueue: true})
+		_, err := r.service.PutSchedule(r.leasingCtx, name, config, &PutScheduleOptions{KeepQueue: true})
 		switch {
 		case err == nil || r.leasingCtx.Err() != nil:
 			return

@@ -198,7 +198,7 @@ func TestPutPolicyIsRetriedUnlessItWasRejected(t *testing.T) {
 					return &pb.SessionPolicy{Type: "web"}, nil
 				}
 
-				_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(t.Context(), sessions.Web, sessions.PolicyConfig{}, nil)
+				_, err := fakeclient.Dial(f, 0).Sessions().ConfigurePolicy(t.Context(), sessions.Web, sessions.PolicyConfig{}, nil)
 				if !errors.Is(err, tt.want) || tries != tt.tries {
 					t.Errorf("got %v after %d attempts", err, tries)
 				}
@@ -216,8 +216,8 @@ func TestCanceledPutPolicyHasUnknownOutcome(t *testing.T) {
 		return nil, errors.New("too late")
 	}
 
-	_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(ctx, sessions.Web, sessions.PolicyConfig{}, nil)
+	_, err := fakeclient.Dial(f, 0).Sessions().ConfigurePolicy(ctx, sessions.Web, sessions.PolicyConfig{}, nil)
 	if !errors.Is(err, client.ErrOutcomeUnknown) {
-		t.Errorf("PutPolicy = %v, want ErrOutcomeUnknown", err)
+		t.Errorf("ConfigurePolicy = %v, want ErrOutcomeUnknown", err)
 	}
 }

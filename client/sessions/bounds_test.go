@@ -94,7 +94,7 @@ func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 		"sweep: addresses": {512, sweep(sessions.Filter{IPRange: large}, nil)},
 		"sweep: from":      {512, sweep(sessions.Filter{Type: sessions.Web}, &sessions.RevokeMatchingOptions{From: large})},
 		"policy": {512, func() error {
-			_, err := s.PutPolicy(ctx, sessions.Web, sessions.PolicyConfig{OnBurst: sessions.RiskAction(large)}, nil)
+			_, err := s.ConfigurePolicy(ctx, sessions.Web, sessions.PolicyConfig{OnBurst: sessions.RiskAction(large)}, nil)
 			return err
 		}},
 		"save": {65280, func() error {

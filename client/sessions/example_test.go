@@ -162,7 +162,7 @@ func ExampleService_PutPolicy() {
 	}
 
 	policy.IdleTimeout = 15 * time.Minute
-	_, err = c.Sessions().PutPolicy(ctx, sessions.API, policy.PolicyConfig, &sessions.PutPolicyOptions{IfRevision: policy.Revision})
+	_, err = c.Sessions().ConfigurePolicy(ctx, sessions.API, policy.PolicyConfig, &sessions.ConfigurePolicyOptions{IfRevision: &policy.Revision})
 	if err != nil {
 		log.Fatal(err)
 	}

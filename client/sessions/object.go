@@ -52,7 +52,7 @@ func decodeObject(b []byte) (map[string]any, error) {
 
 	var o structpb.Struct
 	if err := (*vtstruct.Struct)(&o).UnmarshalVT(b); err != nil {
-		return nil, fmt.Errorf("%w: invalid response: %w", conn.ErrUnavailable, err)
+		return nil, fmt.Errorf("%w: invalid response: %w", conn.ErrInternal, err)
 	}
 	return o.AsMap(), nil
 }

@@ -22,7 +22,7 @@ const (
 	RiskRevoke RiskAction = "revoke"  // revoke the session
 )
 
-// PolicyConfig holds the defaults for one session type and the action for each risk signal. In [Service.PutPolicy], a zero field keeps
+// PolicyConfig holds the defaults for one session type and the action for each risk signal. In [Service.ConfigurePolicy], a zero field keeps
 // its current value.
 type PolicyConfig struct {
 	// IdleTimeout, AbsoluteTimeout and RefreshTimeout are the defaults for the fields of [CreateOptions]. IdleTimeout may be
@@ -82,23 +82,34 @@ func (s *Service) GetPolicy(ctx context.Context, sessionType Type) (*Policy, err
 	return nil, fmt.Errorf("%w: no session type %q", conn.ErrNotFound, sessionType)
 }
 
-// PutPolicyOptions are the options of [Service.PutPolicy].
-type PutPolicyOptions struct {
-	// IfRevision makes the change conditional: if the policy has another revision, nothing changes and the error is a
-	// client.ErrConflict. 0 means no condition, so the first change of a policy cannot be conditional.
-	IfRevision uint32
+// ConfigurePolicyOptions are the options of [Service.ConfigurePolicy].
+type ConfigurePolicyOptions struct {
+	// IfRevision makes the call fail with client.ErrConflict unless the policy has this revision. 0 means that it must not have been
+	// configured yet. That condition is checked by a separate read, so two concurrent first changes can both succeed.
+	IfRevision *uint32
 }
 
-// PutPolicy changes the policy of a session type and returns it. Zero fields of config keep their current values. RefreshGrace and the
+// ConfigurePolicy changes the policy of a session type and returns it. Zero fields of config keep their current values. RefreshGrace and the
 // actions for risk signals apply to all sessions; the other fields apply only to new sessions.
 //
 // After a client.ErrOutcomeUnknown, call GetPolicy to see whether the change was made.
-func (s *Service) PutPolicy(ctx context.Context, sessionType Type, config PolicyConfig, opts *PutPolicyOptions) (*Policy, error) {
+func (s *Service) ConfigurePolicy(ctx context.Context, sessionType Type, config PolicyConfig, opts *ConfigurePolicyOptions) (*Policy, error) {
 	req, err := policyRequest(sessionType, config)
 	if err != nil {
 		return nil, err
 	}
-	req.ExpectedRevision = orZero(opts).IfRevision
+
+	revision := orZero(opts).IfRevision
+	req.ExpectedRevision = orZero(revision)
+	if revision != nil && *revision == 0 { // the cluster takes 0 for no condition
+		current, err := s.GetPolicy(ctx, sessionType)
+		if err != nil {
+			return nil, err
+		}
+		if current.Revision != 0 {
+			return nil, fmt.Errorf("%w: the policy has the revision %d, not 0", conn.ErrConflict, current.Revision)
+		}
+	}
 
 	resp, err := s.admin().PutPolicy(ctx, req)
 	if err != nil {

@@ -51,8 +51,8 @@ func TestPolicySurvivesGetAndPut(t *testing.T) {
 	}
 }
 
-func TestNegativeAndFractionalTimeoutsAreRejected(t *testing.T) {
-	for _, d := range []time.Duration{-time.Second, time.Second + time.Microsecond} {
+func TestNegativeTimeoutsAreRejected(t *testing.T) {
+	for _, d := range []time.Duration{-time.Second, -time.Microsecond} {
 		for _, o := range []CreateOptions{{IdleTimeout: d}, {AbsoluteTimeout: d}, {RefreshTimeout: d}} {
 			if _, err := createRequest("alice", o); !errors.Is(err, conn.ErrInvalid) {
 				t.Errorf("%+v: got %v, want an ErrInvalid", o, err)
@@ -64,5 +64,12 @@ func TestNegativeAndFractionalTimeoutsAreRejected(t *testing.T) {
 				t.Errorf("%+v: got %v, want an ErrInvalid", c, err)
 			}
 		}
+	}
+}
+
+func TestTimeoutsAreRoundedUpToMilliseconds(t *testing.T) {
+	req, err := policyRequest(Web, PolicyConfig{AbsoluteTimeout: time.Second + time.Microsecond})
+	if err != nil || req.GetAbsoluteTimeout() != 1.001 {
+		t.Errorf("got %v, %v, want an absolute timeout of 1.001", req, err)
 	}
 }

@@ -88,15 +88,15 @@ func limitToProto(n int) *uint32 {
 	return new(uint32(max(n, 0)))
 }
 
-// timeoutToProto converts a timeout to its wire form, in seconds: 0 (the default) becomes nil. The cluster stores milliseconds.
+// timeoutToProto converts a timeout to its wire form, in seconds: 0 (the default) becomes nil.
 func timeoutToProto(name string, d time.Duration) (*float64, error) {
 	switch {
 	case d == 0:
 		return nil, nil
-	case d < 0 || d%time.Millisecond != 0:
-		return nil, fmt.Errorf("%w: %s is %v, but must be a positive multiple of 1ms", conn.ErrInvalid, name, d)
+	case d < 0:
+		return nil, fmt.Errorf("%w: %s is %v, but must not be negative", conn.ErrInvalid, name, d)
 	}
-	return new(d.Seconds()), nil
+	return new(conn.FloatSeconds(d)), nil
 }
 
 // idleTimeoutToProto is like timeoutToProto, but also accepts NoIdleTimeout, which becomes 0.
@@ -108,7 +108,7 @@ func idleTimeoutToProto(d time.Duration) (*float64, error) {
 }
 
 // CreateOptions are the options of [Service.Create]. Timeouts, limits and IPBinding default to the [Policy] of the session's type.
-// Timeouts are whole milliseconds, from 1 second to 400 days.
+// Timeouts are from 1 second to 400 days.
 type CreateOptions struct {
 	// Type is [Web] by default.
 	Type Type
@@ -248,14 +248,14 @@ func session(m *pb.HeldSession) (*Session, error) {
 
 	var id sessiontoken.ID
 	if copy(id[:], m.SessionId) != len(id) || len(m.SessionId) != len(id) {
-		return nil, fmt.Errorf("%w: invalid response: a session id of %d bytes", conn.ErrUnavailable, len(m.SessionId))
+		return nil, fmt.Errorf("%w: invalid response: a session id of %d bytes", conn.ErrInternal, len(m.SessionId))
 	}
 
 	p := pb.SessionProfileFromVTPool() // safe to recycle: the strings that s takes from p point into the clone below, not into p
 	defer p.ReturnToVTPool()
 
 	if err := codec.Unmarshal(slices.Clone(m.Profile), p); err != nil {
-		return nil, fmt.Errorf("%w: invalid response: %w", conn.ErrUnavailable, err)
+		return nil, fmt.Errorf("%w: invalid response: %w", conn.ErrInternal, err)
 	}
 
 	s := &Session{

@@ -31,7 +31,9 @@ type Options struct {
 // New returns the service for the connection of a client. Applications call client.Client.Sessions instead.
 func New(cc grpc.ClientConnInterface, opts *Options) *Service {
 	c := conn.Of(cc)
-	return &Service{c: c, cache: newCache(c, orZero(opts).CacheBytes)}
+	s := &Service{c: c, cache: newCache(c, orZero(opts).CacheBytes)}
+	c.OnSkip(func(context.Context) { s.cache.invalidateAll() })
+	return s
 }
 
 // orZero returns a copy of the options, or their zero value if opts is nil.

@@ -47,7 +47,7 @@ type Event struct {
 	At    time.Time
 	Shard uint32
 	Index uint64
-	// Err is the reason for an EventLost.
+	// Err is the reason for an EventLost. It matches *client.Error.
 	Err error
 }
 
@@ -145,7 +145,7 @@ func (w *watcher) listen(ctx context.Context, leader grpc.ClientConnInterface) (
 	}
 
 	if followed, err := w.follow(ctx, leader); followed {
-		w.emit(ctx, Event{Kind: EventLost, Err: err})
+		w.emit(ctx, Event{Kind: EventLost, Err: conn.FromStream(err)})
 	} else if denial := conn.AsAuthError(err); denial != nil {
 		w.emit(ctx, Event{Kind: EventLost, Err: denial})
 	}

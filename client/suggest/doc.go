@@ -1,6 +1,6 @@
 // Package suggest provides autocomplete that tolerates typos and learns from users' searches.
 //
-// Phrases are kept in indexes, usually one for each language and market. Create an index with [Service.PutIndex], and then use its
+// Phrases are kept in indexes, usually one for each language and market. Create an index with [Service.ConfigureIndex], and then use its
 // [Index] handle:
 //
 //	products := c.Suggest().Index("products")

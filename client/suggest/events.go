@@ -26,8 +26,8 @@ type Event struct {
 	Type EventType
 	// Text is the phrase.
 	Text string
-	// User is optional. All events without a user count as coming from a single user, and are not added to any history.
-	User string
+	// UserID is optional. All events without a user count as coming from a single user, and are not added to any history.
+	UserID string
 	// Position is the place in the list of suggestions, starting at 1, or 0 if it is unknown.
 	Position int
 }
@@ -45,26 +45,26 @@ func reportRequest(index string, events []Event) *suggestpb.SuggestEvents {
 	req := &suggestpb.SuggestEvents{Index: index, Unreadable: make(map[uint32]string)}
 	for i, e := range events {
 		switch {
-		case !utf8.ValidString(e.Text) || !utf8.ValidString(e.User):
+		case !utf8.ValidString(e.Text) || !utf8.ValidString(e.UserID):
 			req.Unreadable[uint32(i)] = "text and user must be UTF-8"
 			e = Event{}
 		case !fitsUint32(e.Position):
 			req.Unreadable[uint32(i)] = "position is out of range"
 			e = Event{}
 		}
-		req.Events = append(req.Events, &suggestpb.SuggestEvent{Type: string(e.Type), Text: e.Text, User: e.User, Position: uint32(e.Position)})
+		req.Events = append(req.Events, &suggestpb.SuggestEvent{Type: string(e.Type), Text: e.Text, User: e.UserID, Position: uint32(e.Position)})
 	}
 	return req
 }
 
-// StatsOptions are the options of [Index.GetStats].
-type StatsOptions struct {
+// GetStatsOptions are the options of [Index.GetStats].
+type GetStatsOptions struct {
 	// Period is the time to cover, in whole days in UTC and including today. The default is 30 days, the maximum 90.
 	Period time.Duration
 }
 
 // GetStats returns the event counts, the top phrases and the experiment results of the index, as a [suggestpb.SuggestStats].
-func (x *Index) GetStats(ctx context.Context, opts *StatsOptions) (*suggestpb.SuggestStats, error) {
+func (x *Index) GetStats(ctx context.Context, opts *GetStatsOptions) (*suggestpb.SuggestStats, error) {
 	days, err := conn.Whole("Period", orZero(opts).Period, 24*time.Hour)
 	if err != nil {
 		return nil, err

@@ -19,7 +19,7 @@ func Example() {
 	}
 	defer c.Close()
 
-	if _, err := c.Suggest().PutIndex(ctx, "products", suggest.IndexConfig{Language: "en"}, nil); err != nil {
+	if _, err := c.Suggest().ConfigureIndex(ctx, "products", suggest.IndexConfig{Language: "en"}, nil); err != nil {
 		log.Fatal(err)
 	}
 
@@ -36,7 +36,7 @@ func Example() {
 		fmt.Println(s.Text, s.Edits)
 	}
 
-	if err := products.Report(ctx, suggest.Event{Type: suggest.Clicked, Text: "MacBook Air", User: "shopper-7", Position: 1}); err != nil {
+	if err := products.Report(ctx, suggest.Event{Type: suggest.Clicked, Text: "MacBook Air", UserID: "shopper-7", Position: 1}); err != nil {
 		log.Fatal(err)
 	}
 	// Prints:
@@ -52,7 +52,7 @@ func ExampleService_PutIndex() {
 	}
 	defer c.Close()
 
-	if _, err := c.Suggest().PutIndex(ctx, "recipes", suggest.IndexConfig{Language: "de"}, nil); err != nil {
+	if _, err := c.Suggest().ConfigureIndex(ctx, "recipes", suggest.IndexConfig{Language: "de"}, nil); err != nil {
 		log.Fatal(err)
 	}
 
@@ -62,7 +62,7 @@ func ExampleService_PutIndex() {
 	}
 
 	index.MinUsers = 50
-	index, err = c.Suggest().PutIndex(ctx, index.Name, index.IndexConfig, &suggest.PutIndexOptions{IfRevision: &index.Revision})
+	index, err = c.Suggest().ConfigureIndex(ctx, index.Name, index.IndexConfig, &suggest.ConfigureIndexOptions{IfRevision: &index.Revision})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -80,7 +80,7 @@ func ExampleIndex_PutRule() {
 	}
 	defer c.Close()
 
-	if _, err := c.Suggest().PutIndex(ctx, "watches", suggest.IndexConfig{}, nil); err != nil {
+	if _, err := c.Suggest().ConfigureIndex(ctx, "watches", suggest.IndexConfig{}, nil); err != nil {
 		log.Fatal(err)
 	}
 
@@ -112,7 +112,7 @@ func ExampleIndex_Put() {
 	}
 	defer c.Close()
 
-	if _, err := c.Suggest().PutIndex(ctx, "cities", suggest.IndexConfig{}, nil); err != nil {
+	if _, err := c.Suggest().ConfigureIndex(ctx, "cities", suggest.IndexConfig{}, nil); err != nil {
 		log.Fatal(err)
 	}
 
@@ -143,7 +143,7 @@ func ExampleIndex_CreateTicket() {
 	}
 	defer c.Close()
 
-	if _, err := c.Suggest().PutIndex(ctx, "books", suggest.IndexConfig{}, nil); err != nil {
+	if _, err := c.Suggest().ConfigureIndex(ctx, "books", suggest.IndexConfig{}, nil); err != nil {
 		log.Fatal(err)
 	}
 
@@ -152,7 +152,7 @@ func ExampleIndex_CreateTicket() {
 		log.Fatal(err)
 	}
 
-	ticket, err := books.CreateTicket(ctx, "reader-3", &suggest.TicketOptions{TTL: 15 * time.Minute, ReadOnly: true})
+	ticket, err := books.CreateTicket(ctx, "reader-3", &suggest.CreateTicketOptions{TTL: 15 * time.Minute, ReadOnly: true})
 	if err != nil {
 		log.Fatal(err)
 	}

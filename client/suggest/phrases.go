@@ -23,8 +23,8 @@ const (
 type CompleteOptions struct {
 	// Limit is the maximum number of suggestions, up to 50. The default is 10.
 	Limit int
-	// User personalizes the result: it adds the user's recent searches, boosts their categories and selects their profile.
-	User string
+	// UserID personalizes the result: it adds the user's recent searches, boosts their categories and selects their profile.
+	UserID string
 	// Input is Text by default.
 	Input Input
 	// Alternatives are up to eight other transcriptions from a speech recognizer.
@@ -79,7 +79,7 @@ func (x *Index) Complete(ctx context.Context, text string, opts *CompleteOptions
 		Index:   x.name,
 		Q:       text,
 		Limit:   uint32(o.Limit),
-		User:    o.User,
+		User:    o.UserID,
 		Input:   string(o.Input),
 		Alt:     o.Alternatives,
 		Explain: o.Explain,

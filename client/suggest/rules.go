@@ -41,22 +41,22 @@ type Rule struct {
 	RuleConfig
 }
 
-func (cfg RuleConfig) toProto(index, name string) *suggestpb.SuggestRule {
+func (config RuleConfig) toProto(index, name string) *suggestpb.SuggestRule {
 	return &suggestpb.SuggestRule{
 		Index:  index,
 		Name:   name,
-		Action: string(cfg.Action),
-		Words:  cfg.Words,
-		Text:   cfg.Text,
-		Prefix: cfg.Prefix,
-		Factor: cfg.Factor,
-		From:   conn.Timestamp(cfg.From),
-		Until:  conn.Timestamp(cfg.Until),
+		Action: string(config.Action),
+		Words:  config.Words,
+		Text:   config.Text,
+		Prefix: config.Prefix,
+		Factor: config.Factor,
+		From:   conn.Timestamp(config.From),
+		Until:  conn.Timestamp(config.Until),
 	}
 }
 
 func ruleFromProto(r *suggestpb.SuggestRule) *Rule {
-	cfg := RuleConfig{
+	config := RuleConfig{
 		Action: Action(r.Action),
 		Words:  r.Words,
 		Text:   r.Text,
@@ -65,12 +65,12 @@ func ruleFromProto(r *suggestpb.SuggestRule) *Rule {
 		From:   conn.TimeOf(r.From),
 		Until:  conn.TimeOf(r.Until),
 	}
-	return &Rule{Name: r.Name, RuleConfig: cfg}
+	return &Rule{Name: r.Name, RuleConfig: config}
 }
 
 // PutRule creates or replaces a rule. It returns once the rule is in effect on all live nodes.
-func (x *Index) PutRule(ctx context.Context, name string, cfg RuleConfig) (*Rule, error) {
-	resp, err := x.api.PutRule(ctx, cfg.toProto(x.name, name))
+func (x *Index) PutRule(ctx context.Context, name string, config RuleConfig) (*Rule, error) {
+	resp, err := x.api.PutRule(ctx, config.toProto(x.name, name))
 	if err != nil {
 		return nil, err
 	}

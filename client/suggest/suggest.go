@@ -28,10 +28,10 @@ type Index struct {
 	name string
 }
 
-// Index returns the handle for an index, without calling the cluster. [Service.PutIndex] creates the index.
+// Index returns the handle for an index, without calling the cluster. [Service.ConfigureIndex] creates the index.
 func (s *Service) Index(name string) *Index { return &Index{api: s.api, name: name} }
 
-// IndexConfig holds the settings of an index. In [Service.PutIndex], a field that has its zero value keeps the current setting, or
+// IndexConfig holds the settings of an index. In [Service.ConfigureIndex], a field that has its zero value keeps the current setting, or
 // selects the default for a new index.
 type IndexConfig struct {
 	// Language is a tag such as de or de-AT. The default is en.
@@ -68,37 +68,37 @@ type Profile struct {
 type IndexInfo struct {
 	Name string
 	IndexConfig
-	// Revision changes with every put. Pass it as IfRevision to detect concurrent changes.
+	// Revision changes with every ConfigureIndex. Pass it as IfRevision to detect concurrent changes.
 	Revision uint32
 }
 
-func (cfg IndexConfig) toProto(name string) (*suggestpb.SuggestIndex, error) {
-	if err := checkUint32("MinUsers", cfg.MinUsers); err != nil {
+func (config IndexConfig) toProto(name string) (*suggestpb.SuggestIndex, error) {
+	if err := checkUint32("MinUsers", config.MinUsers); err != nil {
 		return nil, err
 	}
 
-	req := &suggestpb.SuggestIndex{Index: name, Public: cfg.Public, SearchUrl: cfg.SearchURL, QuotaBytes: cfg.QuotaBytes}
-	if cfg.Language != "" {
-		req.Language = new(cfg.Language)
+	req := &suggestpb.SuggestIndex{Index: name, Public: config.Public, SearchUrl: config.SearchURL, QuotaBytes: config.QuotaBytes}
+	if config.Language != "" {
+		req.Language = new(config.Language)
 	}
-	if cfg.MinUsers != 0 {
-		req.MinUsers = new(uint32(cfg.MinUsers))
+	if config.MinUsers != 0 {
+		req.MinUsers = new(uint32(config.MinUsers))
 	}
-	if cfg.MaxStale != 0 {
-		req.MaxStale = new(cfg.MaxStale.Seconds())
+	if config.MaxStale != 0 {
+		req.MaxStale = new(conn.FloatSeconds(config.MaxStale))
 	}
 
-	for _, p := range cfg.Profiles {
+	for _, p := range config.Profiles {
 		req.Profiles = append(req.Profiles, &suggestpb.SuggestProfile{Name: p.Name, Share: p.Share, Trending: p.Trending, Personal: p.Personal})
 	}
-	if cfg.Profiles != nil && len(cfg.Profiles) == 0 {
+	if config.Profiles != nil && len(config.Profiles) == 0 {
 		req.Clear = []string{"profiles"}
 	}
 	return req, nil
 }
 
 func indexFromProto(x *suggestpb.SuggestIndex) *IndexInfo {
-	cfg := IndexConfig{
+	config := IndexConfig{
 		Language:   x.GetLanguage(),
 		Public:     x.Public,
 		MinUsers:   int(x.GetMinUsers()),
@@ -107,20 +107,20 @@ func indexFromProto(x *suggestpb.SuggestIndex) *IndexInfo {
 		QuotaBytes: x.QuotaBytes,
 	}
 	for _, p := range x.Profiles {
-		cfg.Profiles = append(cfg.Profiles, Profile{Name: p.Name, Share: p.Share, Trending: p.Trending, Personal: p.Personal})
+		config.Profiles = append(config.Profiles, Profile{Name: p.Name, Share: p.Share, Trending: p.Trending, Personal: p.Personal})
 	}
-	return &IndexInfo{Name: x.Index, IndexConfig: cfg, Revision: x.GetRevision()}
+	return &IndexInfo{Name: x.Index, IndexConfig: config, Revision: x.GetRevision()}
 }
 
-// PutIndexOptions are the options of [Service.PutIndex].
-type PutIndexOptions struct {
+// ConfigureIndexOptions are the options of [Service.ConfigureIndex].
+type ConfigureIndexOptions struct {
 	// IfRevision makes the call fail with a client.ErrConflict unless the index has this revision. 0 means that it must not exist.
 	IfRevision *uint32
 }
 
-// PutIndex creates an index, or changes the settings that cfg gives. It keeps the phrases, rules and users of an existing index.
-func (s *Service) PutIndex(ctx context.Context, name string, cfg IndexConfig, opts *PutIndexOptions) (*IndexInfo, error) {
-	req, err := cfg.toProto(name)
+// ConfigureIndex creates an index, or changes the settings that config gives. It keeps the phrases, rules and users of an existing index.
+func (s *Service) ConfigureIndex(ctx context.Context, name string, config IndexConfig, opts *ConfigureIndexOptions) (*IndexInfo, error) {
+	req, err := config.toProto(name)
 	if err != nil {
 		return nil, err
 	}

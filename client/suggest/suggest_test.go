@@ -9,23 +9,12 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
-
-// requireAllFields fails the test if m lacks a field, so that a field that is added to the API is also added to the test.
-func requireAllFields(t *testing.T, m proto.Message, except ...protoreflect.Name) {
-	t.Helper()
-	fields := m.ProtoReflect().Descriptor().Fields()
-	for i := range fields.Len() {
-		if f := fields.Get(i); !m.ProtoReflect().Has(f) && !slices.Contains(except, f.Name()) {
-			t.Fatalf("the test does not set %s", f.FullName())
-		}
-	}
-}
 
 // stubAPI accepts every request. Like a node that predates read-only tickets, it ignores that field.
 type stubAPI struct{ suggestpb.SuggestClient }
@@ -64,8 +53,8 @@ func TestIndexConfigSurvivesGetAndPut(t *testing.T) {
 		QuotaBytes: new(int64(0)),
 		Revision:   new(uint32(7)),
 	}
-	requireAllFields(t, profile)
-	requireAllFields(t, stored, "clear")
+	fake.RequireAllFields(t, profile)
+	fake.RequireAllFields(t, stored, "clear")
 
 	info := indexFromProto(stored)
 	got, err := info.toProto(info.Name)
@@ -105,7 +94,7 @@ func TestRuleConfigSurvivesGetAndPut(t *testing.T) {
 		From:   &timestamppb.Timestamp{Seconds: 1000},
 		Until:  &timestamppb.Timestamp{Seconds: 2000},
 	}
-	requireAllFields(t, stored)
+	fake.RequireAllFields(t, stored)
 
 	rule := ruleFromProto(stored)
 	if got := rule.toProto("shop", rule.Name); !proto.Equal(got, stored) {
@@ -141,10 +130,10 @@ func TestCreateTicketNeverWeakensTheOptions(t *testing.T) {
 	if got, err := index.CreateTicket(t.Context(), "ann", nil); err != nil || got.Token == "" {
 		t.Errorf("without options: got %v, %v, want a ticket", got, err)
 	}
-	if got, err := index.CreateTicket(t.Context(), "ann", &TicketOptions{ReadOnly: true}); !errors.Is(err, conn.ErrUnavailable) {
+	if got, err := index.CreateTicket(t.Context(), "ann", &CreateTicketOptions{ReadOnly: true}); !errors.Is(err, conn.ErrUnavailable) {
 		t.Errorf("read-only from an old node: got %v, %v, want an ErrUnavailable", got, err)
 	}
-	if got, err := index.CreateTicket(t.Context(), "ann", &TicketOptions{TTL: time.Millisecond}); !errors.Is(err, conn.ErrInvalid) {
-		t.Errorf("a fraction of a second: got %v, %v, want an ErrInvalid", got, err)
+	if got, err := index.CreateTicket(t.Context(), "ann", &CreateTicketOptions{TTL: -time.Millisecond}); !errors.Is(err, conn.ErrInvalid) {
+		t.Errorf("a negative TTL: got %v, %v, want an ErrInvalid", got, err)
 	}
 }

@@ -17,14 +17,14 @@ type User struct {
 }
 
 // Prefer replaces the categories that a user prefers, at most 32. Phrases in these categories rank higher for that user.
-func (x *Index) Prefer(ctx context.Context, user string, categories ...string) error {
-	_, err := x.api.PutUser(ctx, &suggestpb.SuggestUser{Index: x.name, User: user, Categories: categories})
+func (x *Index) Prefer(ctx context.Context, userID string, categories ...string) error {
+	_, err := x.api.PutUser(ctx, &suggestpb.SuggestUser{Index: x.name, User: userID, Categories: categories})
 	return err
 }
 
 // GetUser returns a user's categories and recent searches. An unknown user has none, which is not an error.
-func (x *Index) GetUser(ctx context.Context, user string) (*User, error) {
-	resp, err := x.api.GetUser(ctx, &suggestpb.SuggestUserRequest{Index: x.name, User: user})
+func (x *Index) GetUser(ctx context.Context, userID string) (*User, error) {
+	resp, err := x.api.GetUser(ctx, &suggestpb.SuggestUserRequest{Index: x.name, User: userID})
 	if err != nil {
 		return nil, err
 	}
@@ -32,14 +32,14 @@ func (x *Index) GetUser(ctx context.Context, user string) (*User, error) {
 }
 
 // EraseUser deletes a user's categories and searches. Erasing an unknown user is not an error.
-func (x *Index) EraseUser(ctx context.Context, user string) error {
-	_, err := x.api.DeleteUser(ctx, &suggestpb.SuggestUserRequest{Index: x.name, User: user})
+func (x *Index) EraseUser(ctx context.Context, userID string) error {
+	_, err := x.api.DeleteUser(ctx, &suggestpb.SuggestUserRequest{Index: x.name, User: userID})
 	return err
 }
 
-// TicketOptions are the options of [Index.CreateTicket].
-type TicketOptions struct {
-	// TTL is how long the ticket is valid, in whole seconds. The default is an hour, the maximum a day.
+// CreateTicketOptions are the options of [Index.CreateTicket].
+type CreateTicketOptions struct {
+	// TTL is how long the ticket is valid, rounded up to seconds. The default is an hour, the maximum a day.
 	TTL time.Duration
 	// ReadOnly makes a ticket that cannot report events. Put only such tickets into URLs.
 	ReadOnly bool
@@ -53,14 +53,14 @@ type Ticket struct {
 }
 
 // CreateTicket returns a ticket with which a browser can get suggestions and report events as one user.
-func (x *Index) CreateTicket(ctx context.Context, user string, opts *TicketOptions) (*Ticket, error) {
+func (x *Index) CreateTicket(ctx context.Context, userID string, opts *CreateTicketOptions) (*Ticket, error) {
 	o := orZero(opts)
-	ttl, err := conn.Whole("TTL", o.TTL, time.Second)
+	ttl, err := conn.CeilSeconds("TTL", o.TTL)
 	if err != nil {
 		return nil, err
 	}
 
-	resp, err := x.api.CreateTicket(ctx, &suggestpb.SuggestTicketRequest{Index: x.name, User: user, Ttl: float64(ttl), ReadOnly: o.ReadOnly})
+	resp, err := x.api.CreateTicket(ctx, &suggestpb.SuggestTicketRequest{Index: x.name, User: userID, Ttl: float64(ttl), ReadOnly: o.ReadOnly})
 	if o.ReadOnly {
 		resp, err = conn.RequireReadOnly(resp, err)
 	}

@@ -135,7 +135,7 @@ func (s *settings) measureActivity(ctx context.Context) (err error) {
 	defer b.h.close()
 	fmt.Println("holdfast  nodes at", b.h.http)
 
-	project, err := b.h.client.Activity().PutProject(ctx, "bench", activity.ProjectConfig{}, nil)
+	project, err := b.h.client.Activity().ConfigureProject(ctx, "bench", activity.ProjectConfig{}, nil)
 	if err := errors.Join(err, b.h.createPolicy(ctx)); err != nil {
 		return err
 	}

@@ -114,7 +114,7 @@ func (b *filesBench) withCluster(ctx context.Context, flags []string, measure fu
 	}
 	defer h.close()
 
-	_, err = h.client.Files().PutSpace(ctx, "bench", files.SpaceConfig{}, nil)
+	_, err = h.client.Files().ConfigureSpace(ctx, "bench", files.SpaceConfig{}, nil)
 	if err := errors.Join(err, h.createPolicy(ctx)); err != nil {
 		return err
 	}

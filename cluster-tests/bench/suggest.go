@@ -212,7 +212,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
 	api := h.client.Suggest()
 	began := time.Now()
-	if _, err := api.PutIndex(ctx, "bench", suggest.IndexConfig{}, nil); err != nil {
+	if _, err := api.ConfigureIndex(ctx, "bench", suggest.IndexConfig{}, nil); err != nil {
 		return err
 	}
 

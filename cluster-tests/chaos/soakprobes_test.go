@@ -117,10 +117,10 @@ func prepareProbes(ctx context.Context, c *client.Client) error {
 			Channels: []notifications.Channel{notifications.InApp},
 			Content:  []notifications.Content{{Language: "en", Title: "Hello", Body: "Hello"}},
 		})),
-		errorOf(c.Queues().UpdateQueue(ctx, soakName, queues.QueueConfig{Retention: new(retention)})),
-		errorOf(c.Files().PutSpace(ctx, soakName, files.SpaceConfig{}, nil)),
-		errorOf(c.Activity().PutProject(ctx, soakName, activity.ProjectConfig{}, nil)),
-		errorOf(c.Suggest().PutIndex(ctx, soakName, suggest.IndexConfig{}, nil)),
+		errorOf(c.Queues().ConfigureQueue(ctx, soakName, queues.QueueConfig{Retention: new(retention)})),
+		errorOf(c.Files().ConfigureSpace(ctx, soakName, files.SpaceConfig{}, nil)),
+		errorOf(c.Activity().ConfigureProject(ctx, soakName, activity.ProjectConfig{}, nil)),
+		errorOf(c.Suggest().ConfigureIndex(ctx, soakName, suggest.IndexConfig{}, nil)),
 	)
 }
 
@@ -203,7 +203,7 @@ func (w writer) counter(ctx context.Context, id string) (verify, error) {
 func (w writer) notification(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
 		inbox, err := client.Collect(w.Notifications().ListInbox(ctx, id))
-		return errors.Join(checkFound(len(inbox) == 1, err), ignoreUnknownOutcome(w.Notifications().Erase(ctx, id)))
+		return errors.Join(checkFound(len(inbox) == 1, err), ignoreUnknownOutcome(w.Notifications().EraseUser(ctx, id)))
 	}, errorOf(w.Notifications().Send(ctx, soakName, []string{id}, nil))
 }
 
@@ -226,9 +226,9 @@ func (w writer) event(ctx context.Context, id string) (verify, error) {
 	project := w.Activity().Project(soakName)
 	at := time.Now()
 	return func(ctx context.Context) error {
-		person, err := project.GetPerson(ctx, id, &activity.PersonOptions{From: at.Add(-time.Second), To: at.Add(time.Second)})
+		person, err := project.GetPerson(ctx, id, &activity.GetPersonOptions{From: at.Add(-time.Second), To: at.Add(time.Second)})
 		return checkFound(person != nil && len(person.Events) == 1, err)
-	}, project.Track(ctx, activity.Action{User: id, Event: "Probed", At: at})
+	}, project.Track(ctx, activity.Action{UserID: id, Event: "Probed", At: at})
 }
 
 func (w writer) sample(ctx context.Context, _ string) (verify, error) {

@@ -2,13 +2,13 @@ package sdk_test
 
 import (
 	"encoding/json"
+	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/cluster-tests/sdk/sdktest"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
@@ -16,37 +16,22 @@ import (
 // to turn each such comment into an output comment that go test verifies, and runs the examples against a real cluster.
 func TestExamplesPrintDocumentedOutput(t *testing.T) {
 	testenv.Slow(t)
-	for clientID, quota := range map[string]uint32{"alice": 2, "bob": 10, "carol": 1000, "dave": 1000, "erin": 1000, "key-1": 1, "key-2": 1} {
-		defer sdktest.Quota(t, cluster, "of-"+clientID, "client", clientID, quota)()
-	}
 
 	var overlay struct{ Replace map[string]string } // see go help build
 	overlay.Replace = make(map[string]string)
 
 	examples := 0
 	var packages []string
-	for _, pattern := range []string{"../../client/example*_test.go", "../../client/*/example*_test.go", "../../client/*/*/example*_test.go"} {
-		files, err := filepath.Glob(pattern)
+	for _, name := range exampleFiles(t) {
+		text, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		for _, name := range files {
-			text, err := os.ReadFile(name)
-			if err != nil {
-				t.Fatal(err)
-			}
-
-			patched := strings.NewReplacer("// Prints:", "// Output:", "127.0.0.1:7400", cluster.Addrs()[0]).Replace(string(text))
-			examples += strings.Count(patched, "// Output:")
-			original, err := filepath.Abs(name)
-			if err != nil {
-				t.Fatal(err)
-			}
-
-			overlay.Replace[original] = writeTempFile(t, patched)
-			packages = append(packages, filepath.Dir(original))
-		}
+		patched := strings.NewReplacer("// Prints:", "// Output:", "127.0.0.1:7400", cluster.Addrs()[0]).Replace(string(text))
+		examples += strings.Count(patched, "// Output:")
+		overlay.Replace[name] = writeTempFile(t, patched)
+		packages = append(packages, filepath.Dir(name))
 	}
 
 	overlayJSON, err := json.Marshal(overlay)
@@ -62,6 +47,26 @@ func TestExamplesPrintDocumentedOutput(t *testing.T) {
 	if passed := strings.Count(string(out), "--- PASS: Example"); err != nil || passed != examples || examples == 0 {
 		t.Errorf("%d of %d examples passed, %v\n%s", passed, examples, err, out)
 	}
+}
+
+// exampleFiles returns the absolute paths of the files with examples, at any depth below client.
+func exampleFiles(t *testing.T) (names []string) {
+	t.Helper()
+	root, err := filepath.Abs("../../client")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	err = filepath.WalkDir(root, func(name string, _ fs.DirEntry, err error) error {
+		if matches, _ := filepath.Match("example*_test.go", filepath.Base(name)); matches { // the pattern is valid
+			names = append(names, name)
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return names
 }
 
 // writeTempFile writes text to a file that is deleted at the end of the test, and returns its path.

@@ -112,7 +112,7 @@ func TestQueuesReturnTypedErrors(t *testing.T) {
 func TestQueuesCanBeManaged(t *testing.T) {
 	q, name := newQueue(t)
 	ctx := t.Context()
-	if _, err := q.UpdateQueue(ctx, name, queues.QueueConfig{MaxAttempts: new(1), Timeout: new(2 * time.Hour)}); err != nil {
+	if _, err := q.ConfigureQueue(ctx, name, queues.QueueConfig{MaxAttempts: new(1), Timeout: new(2 * time.Hour)}); err != nil {
 		t.Fatal(err)
 	}
 

@@ -153,9 +153,9 @@ func TestPutPolicyChangesRefreshGrace(t *testing.T) {
 		t.Fatalf("GetPolicy() = %+v, %v, want a refresh grace of 10s", before, err)
 	}
 
-	after, err := s.PutPolicy(t.Context(), sessions.API, sessions.PolicyConfig{RefreshGrace: time.Minute}, nil)
+	after, err := s.ConfigurePolicy(t.Context(), sessions.API, sessions.PolicyConfig{RefreshGrace: time.Minute}, nil)
 	if err != nil || after.RefreshGrace != time.Minute || after.RefreshTimeout != before.RefreshTimeout {
-		t.Errorf("PutPolicy() = %+v, %v, want only the refresh grace changed", after, err)
+		t.Errorf("ConfigurePolicy() = %+v, %v, want only the refresh grace changed", after, err)
 	}
 }
 
@@ -257,32 +257,37 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	}
 
 	before := p.Revision
-	put, err := s.PutPolicy(t.Context(), sessions.Mobile, sessions.PolicyConfig{
+	put, err := s.ConfigurePolicy(t.Context(), sessions.Mobile, sessions.PolicyConfig{
 		IdleTimeout: sessions.NoIdleTimeout, MaxDevices: 5, OnLimit: sessions.EvictOldest,
 		OnTwoNetworks: sessions.RiskFlag,
-	}, &sessions.PutPolicyOptions{IfRevision: before})
+	}, &sessions.ConfigurePolicyOptions{IfRevision: &before})
 	if err != nil || put.OnTwoNetworks != sessions.RiskFlag || put.OnNetworkChange != sessions.RiskIgnore || put.Revision != before+1 || put.IdleTimeout != sessions.NoIdleTimeout || put.MaxDevices != 5 || put.AbsoluteTimeout != p.AbsoluteTimeout {
-		t.Fatalf("PutPolicy() = %+v, %v, want the given fields changed and the others kept", put, err)
+		t.Fatalf("ConfigurePolicy() = %+v, %v, want the given fields changed and the others kept", put, err)
 	}
 
 	put.IdleTimeout = 24 * time.Hour
 	put.MaxDevices = sessions.NoLimit
 	put.OnTwoNetworks = sessions.RiskIgnore
-	put, err = s.PutPolicy(t.Context(), put.Type, put.PolicyConfig, &sessions.PutPolicyOptions{IfRevision: put.Revision})
+	put, err = s.ConfigurePolicy(t.Context(), put.Type, put.PolicyConfig, &sessions.ConfigurePolicyOptions{IfRevision: &put.Revision})
 	if err != nil || put.MaxDevices != sessions.NoLimit || put.IdleTimeout != 24*time.Hour {
-		t.Fatalf("PutPolicy(modified result) = %+v, %v, want the modifications applied", put, err)
+		t.Fatalf("ConfigurePolicy(modified result) = %+v, %v, want the modifications applied", put, err)
 	}
 
-	stale := &sessions.PutPolicyOptions{IfRevision: put.Revision - 1}
-	if _, err := s.PutPolicy(t.Context(), put.Type, put.PolicyConfig, stale); !errors.Is(err, client.ErrConflict) {
-		t.Errorf("PutPolicy(stale revision) = %v, want ErrConflict", err)
+	stale := &sessions.ConfigurePolicyOptions{IfRevision: new(put.Revision - 1)}
+	if _, err := s.ConfigurePolicy(t.Context(), put.Type, put.PolicyConfig, stale); !errors.Is(err, client.ErrConflict) {
+		t.Errorf("ConfigurePolicy(stale revision) = %v, want ErrConflict", err)
+	}
+
+	unconfigured := &sessions.ConfigurePolicyOptions{IfRevision: new(uint32(0))}
+	if _, err := s.ConfigurePolicy(t.Context(), put.Type, put.PolicyConfig, unconfigured); !errors.Is(err, client.ErrConflict) {
+		t.Errorf("ConfigurePolicy(revision 0) = %v, want ErrConflict", err)
 	}
 
 	if _, err := s.GetPolicy(t.Context(), "desk"); !errors.Is(err, client.ErrNotFound) {
 		t.Errorf("GetPolicy(unknown type) = %v, want ErrNotFound", err)
 	}
-	if _, err := s.PutPolicy(t.Context(), "desk", sessions.PolicyConfig{}, nil); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("PutPolicy(unknown type) = %v, want ErrInvalid", err)
+	if _, err := s.ConfigurePolicy(t.Context(), "desk", sessions.PolicyConfig{}, nil); !errors.Is(err, client.ErrInvalid) {
+		t.Errorf("ConfigurePolicy(unknown type) = %v, want ErrInvalid", err)
 	}
 }
 

@@ -16,7 +16,7 @@ func TestActivityImportRetriedInNextHourIsDeduplicated(t *testing.T) {
 		o.awaitReady()
 		ctx := o.t.Context()
 		shop := o.sdk.Activity().Project("shop")
-		o.ok(o.sdk.Activity().PutProject(ctx, "shop", activity.ProjectConfig{}, nil))
+		o.ok(o.sdk.Activity().ConfigureProject(ctx, "shop", activity.ProjectConfig{}, nil))
 
 		nextHour := time.Now().Truncate(time.Hour).Add(time.Hour)
 		time.Sleep(time.Until(nextHour) - time.Second)

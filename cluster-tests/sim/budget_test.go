@@ -51,7 +51,7 @@ func (o *operator) budgets() []budgetedOp {
 		o.t.Fatal(err)
 	}
 
-	if _, err := o.sdk.Files().PutSpace(context.Background(), "budget", files.SpaceConfig{}, nil); err != nil {
+	if _, err := o.sdk.Files().ConfigureSpace(context.Background(), "budget", files.SpaceConfig{}, nil); err != nil {
 		o.t.Fatal(err)
 	}
 

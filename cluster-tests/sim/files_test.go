@@ -37,7 +37,7 @@ func withBrowser(t *testing.T, test func(b *browser)) {
 			return s.net.Host(clientIPs[2]).Dial(ctx, addr)
 		}
 
-		_, err := s.consumer.Files().PutSpace(s.t.Context(), "s", files.SpaceConfig{}, nil)
+		_, err := s.consumer.Files().ConfigureSpace(s.t.Context(), "s", files.SpaceConfig{}, nil)
 		s.must(err)
 		test(&browser{s, &http.Client{Timeout: 15 * time.Second, Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}})
 	})
@@ -180,7 +180,7 @@ func TestShareDownloadLimitHoldsAcrossLeaderKill(t *testing.T) {
 		f, err := api.Space("s").Upload(ctx, bytes.NewReader([]byte("hello")), 5, nil)
 		b.must(err)
 
-		share, err := api.CreateShare(ctx, f.ID, &files.ShareOptions{ExpiresIn: time.Hour, MaxDownloads: 3})
+		share, err := api.CreateShare(ctx, f.ID, &files.CreateShareOptions{ExpiresIn: time.Hour, MaxDownloads: 3})
 		b.must(err)
 		slot, _ := strconv.ParseUint(f.ID[:4], 16, 16)
 		shard, err := serve.ShardAt(b.list()[0].running().Node, uint16(slot))

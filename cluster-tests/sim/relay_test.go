@@ -201,7 +201,7 @@ func (o *operator) followSessions(ctx context.Context) {
 }
 
 func (o *operator) transferFile(ctx context.Context) {
-	o.ok(o.sdk.Files().PutSpace(ctx, "relayed", files.SpaceConfig{}, nil))
+	o.ok(o.sdk.Files().ConfigureSpace(ctx, "relayed", files.SpaceConfig{}, nil))
 	file, err := o.sdk.Files().Space("relayed").Upload(ctx, strings.NewReader("hello"), 5, nil)
 	o.must(err)
 

@@ -94,9 +94,9 @@ func (s shop) populate(ctx context.Context) (list []customer) {
 	mustValue(f.Put(ctx, "sale", flags.Boolean(true), nil))(t)
 	mustValue(f.StartExperiment(ctx, "sale", "off", []string{"paid"}, nil))(t)
 	mustValue(q.PutSchedule(ctx, "report", queues.ScheduleConfig{Cron: "0 12 * * *"}, nil))(t)
-	mustValue(q.UpdateQueue(ctx, "held", queues.QueueConfig{MaxAttempts: new(3)}))(t)
+	mustValue(q.ConfigureQueue(ctx, "held", queues.QueueConfig{MaxAttempts: new(3)}))(t)
 	mustValue(q.PauseQueue(ctx, "held", nil))(t)
-	mustValue(q.UpdateQueue(ctx, "step0", queues.QueueConfig{MaxAttempts: new(3)}))(t)
+	mustValue(q.ConfigureQueue(ctx, "step0", queues.QueueConfig{MaxAttempts: new(3)}))(t)
 
 	for i := range customers {
 		c := customer{name: fmt.Sprint("customer", i)}

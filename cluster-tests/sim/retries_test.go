@@ -21,7 +21,7 @@ func TestDelayedAttemptDoesNotOverwriteALaterWrite(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 2}, func(o *operator) {
 		ctx := o.t.Context()
-		o.ok(o.sdk.Suggest().PutIndex(ctx, "shop", suggest.IndexConfig{}, nil))
+		o.ok(o.sdk.Suggest().ConfigureIndex(ctx, "shop", suggest.IndexConfig{}, nil))
 
 		var retried int
 		for i := range 60 {

@@ -72,7 +72,7 @@ func (s *shop) placeOrder(ctx context.Context, o order) error {
 	}
 
 	properties := map[string]any{"product": o.Product, "price": catalog()[o.Product]}
-	completed := activity.Action{User: o.User, Event: "Order Completed", Properties: properties}
+	completed := activity.Action{UserID: o.User, Event: "Order Completed", Properties: properties}
 	if err := s.holdfast.Activity().Project(name).Track(ctx, completed); err != nil {
 		slog.Warn("cannot record the order event", "error", err)
 	}

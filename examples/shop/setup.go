@@ -52,10 +52,10 @@ func setUp(ctx context.Context, c *client.Client) error {
 		Content:  []notifications.Content{{Language: "en", Title: "Your {{.product}} is on its way", Body: "Thank you for your order."}},
 	})
 
-	_, spaceErr := c.Files().PutSpace(ctx, name, files.SpaceConfig{}, nil)
-	_, projectErr := c.Activity().PutProject(ctx, name, activity.ProjectConfig{}, nil)
+	_, spaceErr := c.Files().ConfigureSpace(ctx, name, files.SpaceConfig{}, nil)
+	_, projectErr := c.Activity().ConfigureProject(ctx, name, activity.ProjectConfig{}, nil)
 
-	_, indexErr := c.Suggest().PutIndex(ctx, name, suggest.IndexConfig{Language: "en"}, nil)
+	_, indexErr := c.Suggest().ConfigureIndex(ctx, name, suggest.IndexConfig{Language: "en"}, nil)
 	if err := errors.Join(ignoreConflict(policyErr), ignoreConflict(flagErr), templateErr, spaceErr, projectErr, indexErr); err != nil {
 		return err
 	}

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
@@ -49,6 +50,7 @@ type Conn struct {
 	creds     credentials.TransportCredentials
 	id        [16]byte        // random client ID, under which shards deduplicate this client's frames
 	transport *http.Transport // for uploads and downloads
+	clock     *timeskip.Clock // nil unless a test skips time
 
 	// These fields do their own synchronization.
 	routes             atomic.Pointer[routes]
@@ -115,6 +117,7 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	c := &Conn{
 		cfg:              cfg,
 		reachability:     newReachability(),
+		clock:            timeskip.FromContext(ctx),
 		online:           make(chan struct{}),
 		refreshRequested: sleep.NewWakeup(),
 		refreshing:       make(chan struct{}, 1),
@@ -207,6 +210,16 @@ func Of(cc grpc.ClientConnInterface) *Conn {
 		panic(fmt.Sprintf("holdfast: got a connection of type %T, want the result of client.Client.Conn", cc))
 	}
 	return c
+}
+
+// SkipClock returns the clock of the cluster if holdfasttest has dialed the Conn and can skip time, and otherwise nil.
+func (c *Conn) SkipClock() *timeskip.Clock { return c.clock }
+
+// OnSkip registers a function that drops cached results. Until the Conn is closed, it is called before and after a test skips time.
+func (c *Conn) OnSkip(drop func(context.Context)) {
+	if c.clock != nil {
+		context.AfterFunc(c.ctx, c.clock.OnWake(func() { drop(c.ctx) }))
+	}
 }
 
 // BeforeClose registers a function that Close calls while the connections still work. All such functions share closeTimeout.

@@ -33,13 +33,26 @@ var (
 	ErrInternal         error = &apierror.Error{Reason: "INTERNAL", Message: "internal error"}
 )
 
-// kindOfReason has the reasons of gRPC errors that the status code alone would assign to the wrong sentinel error.
+// kindOfReason maps the reasons in docs/errors.md to sentinel errors. It takes precedence over kindOfCode, because reasons of
+// different kinds share a status code.
 var kindOfReason = map[string]error{
+	"INVALID":           ErrInvalid,
+	"NOT_FOUND":         ErrNotFound,
+	"GONE":              ErrGone,
+	"CONFLICT":          ErrConflict,
+	"LEASE_LOST":        ErrConflict,
+	"DUPLICATE":         ErrConflict,
+	"APPROVAL_REQUIRED": ErrApprovalRequired,
+	"TOKEN_REFUSED":     ErrToken, // about a session token, not the client's credential
+	"UNAUTHENTICATED":   ErrUnauthenticated,
+	"PERMISSION_DENIED": ErrPermission,
+	"EXHAUSTED":         ErrExhausted,
+	"DISK_FULL":         ErrExhausted,
 	"OVERLOADED":        ErrUnavailable,
 	"EXPIRED":           ErrUnavailable,
-	"APPROVAL_REQUIRED": ErrApprovalRequired,
-	"GONE":              ErrGone,
-	"TOKEN_REFUSED":     ErrToken, // about a session token, not the client's credential
+	"UNAVAILABLE":       ErrUnavailable,
+	"OUTCOME_UNKNOWN":   ErrOutcomeUnknown,
+	"INTERNAL":          ErrInternal,
 }
 
 // kindOfCode maps gRPC status codes to sentinel errors.
@@ -64,6 +77,12 @@ func newError(kind error, reason, message string) *apierror.Error {
 	return &apierror.Error{Reason: cmp.Or(reason, general.Reason), Message: message, Retryable: general.Retryable, Kind: kind}
 }
 
+// FromReason returns the SDK error for a reason, such as that of one item of a batch. A reason that this version does not know is an
+// ErrOutcomeUnknown, because it does not rule out an effect.
+func FromReason(reason, message string) *apierror.Error {
+	return newError(cmp.Or(kindOfReason[reason], ErrOutcomeUnknown), reason, message)
+}
+
 // FromStatus converts the error of a gRPC call or stream, which must not be nil, to an SDK error.
 func FromStatus(err error) *apierror.Error {
 	s := status.Convert(err)
@@ -83,6 +102,27 @@ func FromStatus(err error) *apierror.Error {
 	converted := newError(kind, info.GetReason(), s.Message())
 	converted.RetryAfter = retryAfter
 	converted.Holder = info.GetMetadata()["holder"]
+	return converted
+}
+
+// FromStream converts the error that ended a stream, which must not be nil, to an SDK error. The stream must only read, so that its
+// outcome is never unknown: if it broke or timed out, the error is an ErrUnavailable.
+func FromStream(err error) error {
+	if _, ok := errors.AsType[*apierror.Error](err); ok {
+		return err
+	}
+
+	s, ok := status.FromError(err)
+	if !ok {
+		return fmt.Errorf("%w: %w", ErrUnavailable, err)
+	}
+
+	// gRPC reports some transport failures as internal errors. Only errors from a node have details.
+	converted := FromStatus(err)
+	isTransportFailure := errors.Is(converted, ErrInternal) && len(s.Details()) == 0
+	if isTransportFailure || errors.Is(converted, ErrOutcomeUnknown) {
+		return newError(ErrUnavailable, "", s.Message())
+	}
 	return converted
 }
 

@@ -108,3 +108,37 @@ func TestErrorOfTransferSaysWhenToRetry(t *testing.T) {
 	err := &conn.StatusError{Status: http.StatusTooManyRequests, Header: http.Header{"Retry-After": {"2"}}}
 	expectError(t, err, client.Error{Kind: client.ErrUnavailable, Reason: "UNAVAILABLE", Retryable: true, RetryAfter: 2 * time.Second})
 }
+
+func TestErrorOfStreamHasReasonAndIsNoStatus(t *testing.T) {
+	fromNode := func(code codes.Code, reason string) error {
+		s, err := status.New(code, "rejected").WithDetails(&errdetails.ErrorInfo{Reason: reason})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s.Err()
+	}
+	unavailable := client.Error{Kind: client.ErrUnavailable, Reason: "UNAVAILABLE", Retryable: true}
+
+	for name, test := range map[string]struct {
+		err  error
+		want client.Error
+	}{
+		"no status":     {errors.New("the node does not respond"), unavailable},
+		"canceled":      {status.Error(codes.Canceled, "canceled"), unavailable},
+		"reset":         {status.Error(codes.Internal, "RST_STREAM"), unavailable},
+		"closed client": {client.ErrClosed, client.Error{Kind: client.ErrClosed, Reason: "CLOSED"}},
+		"bug in a node": {fromNode(codes.Internal, "INTERNAL"), client.Error{Kind: client.ErrInternal, Reason: "INTERNAL"}},
+		"overloaded": {
+			fromNode(codes.ResourceExhausted, "OVERLOADED"),
+			client.Error{Kind: client.ErrUnavailable, Reason: "OVERLOADED", Retryable: true},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			err := conn.FromStream(test.err)
+			expectError(t, err, test.want)
+			if _, isStatus := status.FromError(err); isStatus {
+				t.Errorf("%v is still a gRPC status", err)
+			}
+		})
+	}
+}

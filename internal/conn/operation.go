@@ -37,7 +37,7 @@ type Message[R any] interface {
 // Do executes an operation on the shard that owns the request's routing key, and decodes the response. Retries and
 // errors are as for Conn.Execute.
 //
-//	link, err := conn.Do[links.Link](ctx, c, conn.Op{Type: 6, Number: 64}, &links.ResolveRequest{ShortCode: "x"})
+//	change, err := conn.Do[pb.Change](ctx, c, conn.Op{Type: pb.TypeID, Number: pb.OpAdd}, &pb.AddRequest{Key: "visits"})
 func Do[R any, P Message[R]](ctx context.Context, c *Conn, op Op, req RoutedRequest) (*R, error) {
 	resp := new(R)
 	if err := c.ExecuteInto(ctx, c.ShardOf(req.RoutingKey()), op, req, P(resp)); err != nil {

@@ -38,6 +38,8 @@ var errStalled = errors.New("the transfer stalled: the node is not responding")
 // StatusError is an HTTP response with a status other than 2xx.
 type StatusError struct {
 	Status int
+	// Reason is empty if the response names none.
+	Reason string
 	Detail string
 	// IsTemporary is true if the response has a Retry-After header.
 	IsTemporary bool
@@ -48,7 +50,12 @@ func (e *StatusError) Error() string { return e.Unwrap().Error() }
 
 // Unwrap returns the *apierror.Error that corresponds to the response.
 func (e *StatusError) Unwrap() error {
+	// The status decides the kind, and so whether a transfer is retried. A reason of another kind would contradict it.
 	err := newError(e.kind(), "", e.Detail)
+	if errors.Is(kindOfReason[e.Reason], e.kind()) {
+		err.Reason = e.Reason
+	}
+
 	if seconds, parseErr := strconv.Atoi(e.Header.Get("Retry-After")); parseErr == nil {
 		err.RetryAfter = time.Duration(seconds) * time.Second
 	}
@@ -81,11 +88,18 @@ func (e *StatusError) kind() error {
 func statusError(resp *http.Response) error {
 	const maxDetail = 2 << 10
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxDetail)) // on an error, the status alone is reported
-	problem := struct{ Detail string }{strings.TrimSpace(string(text))}
+	problem := struct{ Reason, Detail string }{Detail: strings.TrimSpace(string(text))}
 	_ = json.Unmarshal(text, &problem) // fails for tus endpoints, which respond with plain text
 
-	problem.Detail = cmp.Or(problem.Detail, resp.Status)
-	return &StatusError{resp.StatusCode, problem.Detail, resp.Header.Get("Retry-After") != "", resp.Header}
+	// Their text has the form "ERR_REASON: message".
+	if rest, isTus := strings.CutPrefix(string(text), "ERR_"); isTus {
+		problem.Reason, _, _ = strings.Cut(rest, ":")
+	}
+
+	return &StatusError{
+		Status: resp.StatusCode, Reason: problem.Reason, Detail: cmp.Or(problem.Detail, resp.Status),
+		IsTemporary: resp.Header.Get("Retry-After") != "", Header: resp.Header,
+	}
 }
 
 // newTransport returns the transport for transfers. It has the TLS settings of the gRPC connections.

@@ -11,11 +11,10 @@ package backup
 import (
 	"cmp"
 	"context"
-	"fmt"
+	"errors"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -77,25 +76,11 @@ func Create(ctx context.Context, cc grpc.ClientConnInterface, dir string, opts *
 	}, nil
 }
 
-// sdkError converts the gRPC status of the stream to an SDK error. It returns other errors unchanged.
+// sdkError converts the error of the stream or of the context to an SDK error. It returns other errors unchanged.
 func sdkError(err error) error {
-	s, ok := status.FromError(err)
-	if !ok {
-		return err
+	_, isStatus := status.FromError(err)
+	if isStatus || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
+		return conn.FromStream(err)
 	}
-	if denial := conn.AsAuthError(err); denial != nil {
-		return denial
-	}
-
-	// A backup changes nothing in the cluster, so its outcome is never unknown.
-	kind := conn.ErrUnavailable
-	switch s.Code() {
-	case codes.InvalidArgument:
-		kind = conn.ErrInvalid
-	case codes.Aborted, codes.FailedPrecondition:
-		kind = conn.ErrConflict
-	case codes.ResourceExhausted:
-		kind = conn.ErrExhausted
-	}
-	return fmt.Errorf("%w: %s", kind, s.Message())
+	return err
 }

@@ -89,9 +89,9 @@ type QuotaConfig struct {
 }
 
 // PutQuota replaces the quota of a key. Requests over the quota are rejected as overloaded. It requires the admin grant.
-func (s *Service) PutQuota(ctx context.Context, name string, cfg QuotaConfig) (*keyspb.Key, error) {
+func (s *Service) PutQuota(ctx context.Context, name string, config QuotaConfig) (*keyspb.Key, error) {
 	return s.api.SetKeyQuota(ctx, &keyspb.SetKeyQuotaRequest{
-		Name: name, RequestsPerSecond: cfg.RequestsPerSecond, RequestsInProgress: cfg.RequestsInProgress,
+		Name: name, RequestsPerSecond: config.RequestsPerSecond, RequestsInProgress: config.RequestsInProgress,
 	})
 }
 

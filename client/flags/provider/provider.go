@@ -70,27 +70,27 @@ func (p *Provider) Shutdown() {
 
 // BooleanEvaluation implements openfeature.FeatureProvider.
 func (p *Provider) BooleanEvaluation(ctx context.Context, key string, fallback bool, evalCtx openfeature.FlattenedContext) openfeature.BoolResolutionDetail {
-	return resolution(p.flags.BoolDetails(ctx, key, fallback, evalCtx))
+	return resolution(p.flags.BoolDetails(ctx, key, fallback, flags.Context(evalCtx)))
 }
 
 // StringEvaluation implements openfeature.FeatureProvider.
 func (p *Provider) StringEvaluation(ctx context.Context, key string, fallback string, evalCtx openfeature.FlattenedContext) openfeature.StringResolutionDetail {
-	return resolution(p.flags.StringDetails(ctx, key, fallback, evalCtx))
+	return resolution(p.flags.StringDetails(ctx, key, fallback, flags.Context(evalCtx)))
 }
 
 // IntEvaluation implements openfeature.FeatureProvider.
 func (p *Provider) IntEvaluation(ctx context.Context, key string, fallback int64, evalCtx openfeature.FlattenedContext) openfeature.IntResolutionDetail {
-	return resolution(p.flags.IntDetails(ctx, key, fallback, evalCtx))
+	return resolution(p.flags.IntDetails(ctx, key, fallback, flags.Context(evalCtx)))
 }
 
 // FloatEvaluation implements openfeature.FeatureProvider.
 func (p *Provider) FloatEvaluation(ctx context.Context, key string, fallback float64, evalCtx openfeature.FlattenedContext) openfeature.FloatResolutionDetail {
-	return resolution(p.flags.FloatDetails(ctx, key, fallback, evalCtx))
+	return resolution(p.flags.FloatDetails(ctx, key, fallback, flags.Context(evalCtx)))
 }
 
 // ObjectEvaluation implements openfeature.FeatureProvider.
 func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback any, evalCtx openfeature.FlattenedContext) openfeature.InterfaceResolutionDetail {
-	return resolution(flags.ObjectDetails(ctx, p.flags, key, fallback, evalCtx))
+	return resolution(flags.ObjectDetails(ctx, p.flags, key, fallback, flags.Context(evalCtx)))
 }
 
 // Track implements openfeature.Tracker. It records an experiment event for the targeting key. The "flag" attribute of details selects

@@ -114,7 +114,7 @@ func New(service Sessions, opts *Options) *Store {
 }
 
 // ErrorFunc is the type of scs.SessionManager.ErrorFunc.
-type ErrorFunc = func(http.ResponseWriter, *http.Request, error)
+type ErrorFunc func(http.ResponseWriter, *http.Request, error)
 
 // IgnoreLateCommits returns an ErrorFunc that ignores the error if a session cannot be saved because it ended during the request.
 // The response is then sent without a cookie, so that it cannot overwrite the cookie of a newer login. All other errors go to next.

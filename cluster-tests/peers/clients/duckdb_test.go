@@ -159,8 +159,8 @@ func TestRandomQueriesMatchDuckDBOnExport(t *testing.T) {
 		must(t, err)
 		run(t, dir, build(t), "activity", "export", "shop", "events", "--addr", n.GRPC)
 
-		must(t, api.Erase(t.Context(), "u1", nil))
-		must(t, api.Erase(t.Context(), "u2", &activity.EraseOptions{Anonymize: true}))
+		must(t, api.EraseUser(t.Context(), "u1", nil))
+		must(t, api.EraseUser(t.Context(), "u2", &activity.EraseUserOptions{Anonymize: true}))
 		_, err = api.Import(t.Context(), activity.FormatSegment, lines[len(lines)/3:], nil)
 		must(t, err)
 

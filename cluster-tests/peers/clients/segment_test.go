@@ -31,7 +31,7 @@ func activityOf(t *testing.T, nodes ...*node) (_ *activity.Project, writeKey str
 	must(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 
-	project, err := c.Activity().PutProject(t.Context(), "shop", activity.ProjectConfig{Retention: new(time.Duration(0))}, nil)
+	project, err := c.Activity().ConfigureProject(t.Context(), "shop", activity.ProjectConfig{Retention: new(time.Duration(0))}, nil)
 	must(t, err)
 	return c.Activity().Project("shop"), project.WriteKey
 }

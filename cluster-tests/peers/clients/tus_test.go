@@ -101,7 +101,7 @@ func filesOf(t *testing.T, space *files.SpaceConfig, nodes ...*node) *files.Serv
 	t.Cleanup(func() { _ = c.Close() })
 
 	if space != nil {
-		_, err = c.Files().PutSpace(t.Context(), "s", *space, nil)
+		_, err = c.Files().ConfigureSpace(t.Context(), "s", *space, nil)
 		must(t, err)
 	}
 	return c.Files()

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 const connectTimeout = 5 * time.Second
@@ -101,6 +102,10 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 
 	return cl, nil
 }
+
+// Retrying returns a connection for generated gRPC clients that retries calls and converts errors as the SDK does. It is for commands
+// that print a response in full, where the SDK returns a plain struct.
+func Retrying(cl *client.Client) grpc.ClientConnInterface { return conn.Of(cl.Conn()).Retrying() }
 
 // Warnf prints a warning to standard error, for a command that succeeds but may not do what the user expects. It does not affect the
 // exit code.

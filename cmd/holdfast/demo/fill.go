@@ -77,7 +77,7 @@ func (s *Shop) fillFlags(ctx context.Context) error {
 func (s *Shop) fillQueues(ctx context.Context) error {
 	q := s.Client.Queues()
 	return errors.Join(
-		errorOf(q.UpdateQueue(ctx, "orders", queues.QueueConfig{MaxAttempts: new(3), Retention: new(time.Hour), DeadRetention: new(time.Hour)})),
+		errorOf(q.ConfigureQueue(ctx, "orders", queues.QueueConfig{MaxAttempts: new(3), Retention: new(time.Hour), DeadRetention: new(time.Hour)})),
 		errorOf(q.PutSchedule(ctx, "restock", queues.ScheduleConfig{Cron: "*/5 * * * *", Task: queues.NewTask{Queue: "chores"}}, nil)),
 		errorOf(q.PutSchedule(ctx, "sales-report", queues.ScheduleConfig{Cron: "30 2 * * *", Zone: "Europe/Berlin", Task: queues.NewTask{Queue: "chores"}}, nil)),
 		errorOf(q.Enqueue(ctx, "chores", "reminder", []byte(`{"to":"ann"}`), &queues.EnqueueOptions{Delay: 24 * time.Hour})),
@@ -121,8 +121,8 @@ func (s *Shop) fillNotifications(ctx context.Context) error {
 func (s *Shop) fillFiles(ctx context.Context) error {
 	f := s.Client.Files()
 	err := errors.Join(
-		errorOf(f.PutSpace(ctx, "photos", files.SpaceConfig{ContentTypes: []string{"image/*"}, Steps: []string{"image"}}, nil)),
-		errorOf(f.PutSpace(ctx, "invoices", files.SpaceConfig{TTL: new(24 * time.Hour)}, nil)),
+		errorOf(f.ConfigureSpace(ctx, "photos", files.SpaceConfig{ContentTypes: []string{"image/*"}, Steps: []string{"image"}}, nil)),
+		errorOf(f.ConfigureSpace(ctx, "invoices", files.SpaceConfig{TTL: new(24 * time.Hour)}, nil)),
 	)
 
 	for i, p := range products()[:8] {
@@ -150,7 +150,7 @@ func stripedPNG(n int) []byte {
 // fillActivity adds two weeks of visits, weighted toward recent days.
 func (s *Shop) fillActivity(ctx context.Context) error {
 	project := s.Client.Activity().Project(shopName)
-	if _, err := s.Client.Activity().PutProject(ctx, shopName, activity.ProjectConfig{}, nil); err != nil {
+	if _, err := s.Client.Activity().ConfigureProject(ctx, shopName, activity.ProjectConfig{}, nil); err != nil {
 		return err
 	}
 
@@ -215,7 +215,7 @@ func metricSamples(at time.Time) string {
 }
 
 func (s *Shop) fillSuggestions(ctx context.Context) error {
-	if _, err := s.Client.Suggest().PutIndex(ctx, shopName, suggest.IndexConfig{Language: "en"}, nil); err != nil {
+	if _, err := s.Client.Suggest().ConfigureIndex(ctx, shopName, suggest.IndexConfig{Language: "en"}, nil); err != nil {
 		return err
 	}
 

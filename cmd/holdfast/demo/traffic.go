@@ -49,7 +49,7 @@ func randomUser() string {
 func visitEvents(user string, p product, end time.Time, depth int) (events []activity.Action) {
 	for i, event := range funnel()[:depth] {
 		properties := map[string]any{"product": p.title, "category": p.category, "price": p.price}
-		events = append(events, activity.Action{User: user, Event: event, Properties: properties, At: end.Add(time.Duration(i+1-depth) * time.Second)})
+		events = append(events, activity.Action{UserID: user, Event: event, Properties: properties, At: end.Add(time.Duration(i+1-depth) * time.Second)})
 	}
 	return events
 }
@@ -102,7 +102,7 @@ func (s *Shop) clickLink(ctx context.Context, p product) error {
 func (s *Shop) search(ctx context.Context, user string, p product) error {
 	const typedChars = 4
 	index := s.Client.Suggest().Index(shopName)
-	chosen := suggest.Event{Type: suggest.Searched, Text: p.title, User: user}
+	chosen := suggest.Event{Type: suggest.Searched, Text: p.title, UserID: user}
 	if oneIn(3) {
 		chosen.Type = suggest.Clicked
 		chosen.Position = 1
@@ -110,7 +110,7 @@ func (s *Shop) search(ctx context.Context, user string, p product) error {
 
 	return cmp.Or(
 		errorOf(index.Complete(ctx, p.title[:typedChars], nil)),
-		index.Report(ctx, suggest.Event{Type: suggest.Shown, Text: p.title, User: user, Position: 1}, chosen),
+		index.Report(ctx, suggest.Event{Type: suggest.Shown, Text: p.title, UserID: user, Position: 1}, chosen),
 	)
 }
 

@@ -2,6 +2,8 @@ package fake
 
 import (
 	"fmt"
+	"slices"
+	"testing"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -48,4 +50,17 @@ func filledValue(field protoreflect.FieldDescriptor, empty protoreflect.Value) p
 		return protoreflect.ValueOfFloat64(float64(field.Number()) + 0.5)
 	}
 	panic(fmt.Sprintf("cannot fill %s, which has the kind %v", field.FullName(), field.Kind()))
+}
+
+// RequireAllFields fails the test unless all fields of m are set, except for the given ones. It is for messages that need valid values,
+// which FillMessage does not give. A field that is added to the API thus fails the test until the SDK converts it.
+func RequireAllFields(t testing.TB, m proto.Message, except ...protoreflect.Name) {
+	t.Helper()
+	fields := m.ProtoReflect().Descriptor().Fields()
+	for i := range fields.Len() {
+		field := fields.Get(i)
+		if !m.ProtoReflect().Has(field) && !slices.Contains(except, field.Name()) {
+			t.Fatalf("the test does not set %s", field.FullName())
+		}
+	}
 }

@@ -3,8 +3,9 @@
 // The nodes of such a cluster share one Clock. They add its offset wherever they read the time for data: shard time, and
 // everything that is compared with shard time or stored. Timeouts, Raft, TLS and the detection of clock skew do not use it.
 //
-// A node gets its Clock from the context that starts it. Other modules cannot import this package, so they cannot give a node one. All
-// other nodes have a nil Clock, which is valid: it shows the real time and tracks nothing.
+// A node gets its Clock from the context that starts it, and a client of the SDK from the context that dials it. Other modules cannot
+// import this package, so they cannot provide one. All other nodes and clients have a nil Clock, which is valid: it shows the real time
+// and tracks nothing.
 package timeskip
 
 import (

@@ -42,6 +42,13 @@ func newLeaser(l *service) *leaser {
 
 func (ls *leaser) close(ctx context.Context) { ls.table.Close(ctx) }
 
+// flush gives the leases back when a test skips time, because they expire in real time.
+func (ls *leaser) flush() {
+	ctx, cancel := context.WithTimeout(context.Background(), serve.RequestTimeout)
+	defer cancel()
+	ls.table.Flush(ctx)
+}
+
 // check tries to allow or deny a request using leased tokens, without blocking. If it cannot, it returns nil and the caller must go
 // to the shard.
 // A missing lease is requested in the background for later checks.

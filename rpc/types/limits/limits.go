@@ -69,6 +69,7 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	l := &service{node: env.Node, resolver: resolver, decisions: newDecisions(), rules: newRuleDecisions()}
 	l.leases = newLeaser(l)
+	env.OnClose(serve.ClockOf(env.Node).OnWake(l.leases.flush))
 	env.Register(l.decisions.total, l.rules.total)
 
 	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, serve.ClockOf(env.Node).Now, env.Log)

@@ -88,7 +88,7 @@ const MaxTimeout = 400 * 24 * time.Hour
 // Timeout returns the timeout to use for a user session whose saved data expires after d. The result is slightly longer than d,
 // because a session may reach its idle timeout up to a minute early, and the clocks of the application and the cluster may differ.
 func Timeout(d time.Duration) time.Duration {
-	return min(max(d, 0)+2*time.Minute, MaxTimeout).Truncate(time.Millisecond) // Create rejects finer timeouts
+	return min(max(d, 0)+2*time.Minute, MaxTimeout)
 }
 
 // create creates a session of a user.

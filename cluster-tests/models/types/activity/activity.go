@@ -97,7 +97,7 @@ func (c opInput) Describe() string { return fmt.Sprint(c.What, " of person ", c.
 // Prepare implements models.Preparer.
 func (*load) Prepare(ctx context.Context, proc *models.Process) error {
 	config := sdk.ProjectConfig{Partitions: new(uint32(3)), Retention: new(time.Duration(0))}
-	_, err := proc.Client.Activity().PutProject(ctx, project, config, nil)
+	_, err := proc.Client.Activity().ConfigureProject(ctx, project, config, nil)
 	return err
 }
 
@@ -173,7 +173,7 @@ func (l *load) exportWhileSending(proc *models.Process) error {
 func (l *load) erase(proc *models.Process, p *person) error {
 	api := proc.Client.Activity().Project(project)
 	l.withLock(func() { p.mayBeErased = true })
-	if err := proc.Do(opInput{"deletion", p.number}, func(ctx context.Context) (any, error) { return nil, api.Erase(ctx, p.user(), nil) }); err != nil {
+	if err := proc.Do(opInput{"deletion", p.number}, func(ctx context.Context) (any, error) { return nil, api.EraseUser(ctx, p.user(), nil) }); err != nil {
 		return err
 	}
 

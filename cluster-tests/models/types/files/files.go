@@ -90,7 +90,7 @@ func (c call) Describe() string { return fmt.Sprint(c.What, " of upload ", c.Upl
 
 // Prepare implements models.Preparer.
 func (*load) Prepare(ctx context.Context, proc *models.Process) error {
-	_, err := proc.Client.Files().PutSpace(ctx, space, sdk.SpaceConfig{Steps: []string{processingStep}}, nil)
+	_, err := proc.Client.Files().ConfigureSpace(ctx, space, sdk.SpaceConfig{Steps: []string{processingStep}}, nil)
 	return err
 }
 
@@ -132,7 +132,7 @@ func (l *load) step(proc *models.Process) error {
 	results := make([]string, 2)
 	err = proc.Concurrently(len(results), func(proc *models.Process, i int) error {
 		return proc.Do(call{"report", u.number}, func(ctx context.Context) (any, error) {
-			f, err := api.ReportStep(ctx, u.id, processingStep, sdk.Done, &sdk.ReportOptions{Reason: fmt.Sprint("worker ", i)})
+			f, err := api.ReportStep(ctx, u.id, processingStep, sdk.Done, &sdk.ReportStepOptions{Reason: fmt.Sprint("worker ", i)})
 			if err == nil {
 				results[i] = f.Steps[0].Reason
 			}

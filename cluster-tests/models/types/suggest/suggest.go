@@ -95,7 +95,7 @@ func api(proc *models.Process) *sdk.Index { return proc.Client.Suggest().Index(i
 
 // Prepare implements models.Preparer.
 func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
-	if _, err := proc.Client.Suggest().PutIndex(ctx, index, sdk.IndexConfig{}, nil); err != nil {
+	if _, err := proc.Client.Suggest().ConfigureIndex(ctx, index, sdk.IndexConfig{}, nil); err != nil {
 		return err
 	}
 	_, err := api(proc).Put(ctx, sdk.Phrase{Text: reportedPhrase})

@@ -13,6 +13,7 @@ package lease
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -118,6 +119,7 @@ type Table[K comparable] struct {
 	closeCtx context.Context
 	cancel   context.CancelFunc
 	wg       sync.WaitGroup
+	sweepMu  sync.Mutex // held during a sweep, so that Flush also waits for the leases that sweepLoop is giving back
 }
 
 type stripe[K comparable] struct {
@@ -417,6 +419,9 @@ func (t *Table[K]) sweepLoop() {
 // sweep gives back the leases of keys that were idle since the previous sweep, or of all keys if all is set, and evicts
 // unused keys. It returns the number of keys that remain.
 func (t *Table[K]) sweep(ctx context.Context, all bool) (keys int) {
+	t.sweepMu.Lock()
+	defer t.sweepMu.Unlock()
+
 	type keyReturns struct {
 		key     K
 		returns []Return
@@ -467,6 +472,35 @@ func (b *bucket) returnGrants() []Return {
 
 	b.grants = nil
 	return returns
+}
+
+// Flush gives all leases back to the cluster and forgets cached denials, so that the cluster decides the next request. A key that is
+// used concurrently may keep its leases.
+func (t *Table[K]) Flush(ctx context.Context) {
+	for i := range t.stripes {
+		s := &t.stripes[i]
+		s.mu.Lock()
+		buckets := slices.Collect(maps.Values(s.buckets))
+		s.mu.Unlock()
+
+		for _, b := range buckets {
+			s.mu.Lock()
+			inFlight := b.inFlight
+			s.mu.Unlock()
+
+			// A request in flight would add a lease or a denial afterwards. It takes at most requestTimeout.
+			if inFlight != nil {
+				<-inFlight
+			}
+
+			s.mu.Lock()
+			b.deniedUntil = time.Time{}
+			b.backoffUntil = time.Time{}
+			s.mu.Unlock()
+		}
+	}
+
+	t.sweep(ctx, true)
 }
 
 // Close stops the table and gives all leases back to the cluster. If ctx is done first, the remaining leases expire.

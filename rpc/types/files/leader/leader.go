@@ -72,9 +72,13 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 
 // queueDelivery adds a file to the deliveries of its space.
 func (t *term) queueDelivery(space, id string) {
-	queue, _ := t.deliveries.LoadOrStore(space, leaderjob.NewQueue(t.ctx, func(ctx context.Context, id string) (time.Duration, error) {
-		return leaderjob.NoRequeue, t.process(ctx, id, true)
-	}))
+	// Look first, because a queue that is never used still stays registered with a test's clock until the term ends.
+	queue, ok := t.deliveries.Load(space)
+	if !ok {
+		queue, _ = t.deliveries.LoadOrStore(space, leaderjob.NewQueue(t.ctx, func(ctx context.Context, id string) (time.Duration, error) {
+			return leaderjob.NoRequeue, t.process(ctx, id, true)
+		}))
+	}
 	queue.(*leaderjob.Queue).Add(id)
 }
 

@@ -41,7 +41,7 @@ func New(c *cli.CLI) *cobra.Command {
 // a confirmation can take any time.
 func withUsers(c *cli.CLI, run func(ctx context.Context, api pb.UsersClient, id string) error) func(*cobra.Command, []string) error {
 	return c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
-		return run(ctx, pb.NewUsersClient(conn.Of(cl.Conn()).Retrying()), args[0])
+		return run(ctx, pb.NewUsersClient(cli.Retrying(cl)), args[0])
 	})
 }
 

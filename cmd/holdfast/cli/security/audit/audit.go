@@ -13,7 +13,6 @@ import (
 	auditpb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -81,7 +80,7 @@ func newRetention(c *cli.CLI) *cobra.Command {
 	cmd.Flags().Uint32Var(&days, "days", 0, "keep records for this many days, 7 to 3650")
 
 	cmd.RunE = c.ConnectedWithTimeout(func(ctx context.Context, cl *client.Client, _ []string) (err error) {
-		api := auditpb.NewAuditClient(conn.Of(cl.Conn()).Retrying())
+		api := auditpb.NewAuditClient(cli.Retrying(cl))
 
 		var r *auditpb.Retention
 		if cmd.Flags().Changed("days") {

@@ -14,7 +14,6 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -141,7 +140,7 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 
 // keysClient returns the generated client with the SDK's retries, for the commands whose flags fill in a request.
 func keysClient(cl *client.Client) pb.KeysClient {
-	return pb.NewKeysClient(conn.Of(cl.Conn()).Retrying())
+	return pb.NewKeysClient(cli.Retrying(cl))
 }
 
 func newRotate(c *cli.CLI) *cobra.Command {

@@ -88,7 +88,7 @@ type project struct {
 // project and the remaining arguments. It does not set a timeout.
 func inProject(c *cli.CLI, run func(ctx context.Context, api *project, args []string) error) func(*cobra.Command, []string) error {
 	return c.Connected(func(ctx context.Context, cl *client.Client, args []string) error {
-		rpc := pb.NewActivityClient(conn.Of(cl.Conn()).Retrying())
+		rpc := pb.NewActivityClient(cli.Retrying(cl))
 		return run(ctx, &project{Project: cl.Activity().Project(args[0]), name: args[0], rpc: rpc}, args[1:])
 	})
 }
@@ -278,7 +278,7 @@ func newForget(c *cli.CLI) *cobra.Command {
 		Use: "forget PROJECT ID", Aliases: []string{"erase"}, Short: "Erase or anonymize a person's past events (GDPR user erasure)", Args: cobra.ExactArgs(2),
 		Example: "  holdfast activity forget shop ann --wait",
 		RunE: inProject(c, func(ctx context.Context, api *project, args []string) error {
-			if err := api.Erase(ctx, args[0], &activity.EraseOptions{IDKind: activity.IDKind(kind), Anonymize: anonymize}); err != nil {
+			if err := api.EraseUser(ctx, args[0], &activity.EraseUserOptions{IDKind: activity.IDKind(kind), Anonymize: anonymize}); err != nil {
 				return err
 			}
 

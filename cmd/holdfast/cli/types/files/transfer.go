@@ -19,7 +19,6 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 func newPut(c *cli.CLI) *cobra.Command {
@@ -96,7 +95,7 @@ func upload(ctx context.Context, cl *client.Client, space string, content io.Rea
 	if err != nil {
 		return nil, err
 	}
-	return pb.NewFilesClient(conn.Of(cl.Conn()).Retrying()).GetFile(ctx, &pb.FileRequest{FileId: f.ID})
+	return pb.NewFilesClient(cli.Retrying(cl)).GetFile(ctx, &pb.FileRequest{FileId: f.ID})
 }
 
 // cachedUploadKey returns the idempotency key for an upload, and caches it on disk until forgetKey is called, so that rerunning the

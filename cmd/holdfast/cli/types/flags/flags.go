@@ -18,7 +18,6 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // scope is the state that the commands share: the CLI, and the flag set selected by --project and --env.
@@ -91,7 +90,7 @@ func (s *scope) command(use, short, example string, run func(context.Context, in
 				ctx = cmd.Context()
 			}
 
-			retrying := conn.Of(cl.Conn()).Retrying()
+			retrying := cli.Retrying(cl)
 			c := invocation{args: args, retrying: retrying, flags: pb.NewFlagsClient(retrying), api: pb.NewFlagsClient(cl.Conn())}
 			return run(flags.WithActor(ctx, actor()), c)
 		})

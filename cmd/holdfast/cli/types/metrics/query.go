@@ -60,7 +60,7 @@ func (c *commands) newQuery() *cobra.Command {
 			}
 
 			// Use the generated client, because -o json prints its response.
-			api := pb.NewMetricsClient(conn.Of(cl.Conn()).Retrying())
+			api := pb.NewMetricsClient(cli.Retrying(cl))
 			result, err := api.Query(ctx, req, conn.MayTake(protocol.MaxQueryTime))
 			if err != nil {
 				return err

@@ -13,7 +13,6 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 func newTemplate(c *cli.CLI) *cobra.Command {
@@ -65,7 +64,7 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 
 			template.TemplateId = args[0]
 			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				t, err := pb.NewNotificationsClient(conn.Of(cl.Conn()).Retrying()).PutTemplate(ctx, template)
+				t, err := pb.NewNotificationsClient(cli.Retrying(cl)).PutTemplate(ctx, template)
 				if err != nil {
 					return err
 				}

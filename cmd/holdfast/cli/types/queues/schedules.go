@@ -13,7 +13,6 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/rpc/serve/cron"
 )
 
@@ -126,7 +125,7 @@ func (r *cronCommand) run(cmd *cobra.Command, c *cli.CLI) (err error) {
 // put creates the schedule or updates the settings whose flags were set, then prints the next run times.
 func (r *cronCommand) put(ctx context.Context, c *cli.CLI, cl *client.Client, flagSet *pflag.FlagSet) error {
 	request := &r.request
-	retrying := pb.NewSchedulesClient(conn.Of(cl.Conn()).Retrying())
+	retrying := pb.NewSchedulesClient(cli.Retrying(cl))
 	switch old, err := retrying.GetSchedule(ctx, &pb.ScheduleRequest{Name: request.Name}); {
 	case err == nil:
 		request = mergeChangedFlags(old, request, flagSet)

@@ -111,5 +111,5 @@ func (j *job) putDerived(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	return j.files.PutDerived(ctx, j.file.ID, name, content, stat.Size())
+	return j.files.UploadDerived(ctx, j.file.ID, name, content, stat.Size())
 }

@@ -46,7 +46,7 @@ const postponeDelay = 5 * time.Second
 // is retried.
 type step func(context.Context, *job) (*stepReport, error)
 
-// stepReport is the result of a step. files.ReportOptions describes its fields.
+// stepReport is the result of a step. files.ReportStepOptions describes its fields.
 type stepReport struct {
 	State    files.StepState
 	Reason   string
@@ -127,7 +127,7 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 		return err
 	}
 
-	opts := &files.ReportOptions{Reason: report.Reason, Metadata: report.Metadata, Words: report.Words, SHA256: report.SHA256}
+	opts := &files.ReportStepOptions{Reason: report.Reason, Metadata: report.Metadata, Words: report.Words, SHA256: report.SHA256}
 	_, err = j.files.ReportStep(ctx, task.FileID, name, report.State, opts)
 	return err
 }
