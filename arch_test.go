@@ -40,12 +40,15 @@ var importersOfAllTypes = map[string]string{
 // typeExceptions lists the other allowed imports of a data type. The key is the importing folder and the data type, and the
 // value is the reason.
 var typeExceptions = map[[2]string]string{
+	{"client/holdfasttest", "queues"}:                 "it has assertions for tasks",
+	{"client/holdfasttest", "notifications"}:          "it has assertions for notifications",
 	{"client/otelholdfast", "queues"}:                 "it traces the handlers of workers",
 	{"rpc", "limits"}:                                 "REST can respond to a check with status 429 and its headers",
 	{"rpc/security/keys", "sessions"}:                 "logins of the console are stored as sessions",
 	{"rpc/types/notifications/provider", "limits"}:    "a provider with a rate policy takes tokens through the public API of limits",
 	{"rpc/types/files/leader", "queues"}:              "steps become tasks through the public API of queues",
 	{"cmd/holdfast/cli/types/files/worker", "queues"}: "it is an ordinary worker of the SDK",
+	{"cmd/holdfast/cli/types/files", "queues"}:        "it runs that worker",
 	{"rpc/types/queues", "limits"}:                    "a queue with a rate policy takes tokens through the public API of limits",
 }
 

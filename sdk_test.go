@@ -253,7 +253,8 @@ func checkDocumentation(files []*file) (problems []string) {
 		for _, decl := range f.code.Decls {
 			if fn, ok := decl.(*ast.FuncDecl); ok && strings.HasPrefix(fn.Name.Name, "Example") {
 				hasExample = true
-				if !endsInOutput(f, fn) {
+				// The test kit needs a testing.T, so its example consists of tests, which its own tests run.
+				if !endsInOutput(f, fn) && f.dir() != "client/holdfasttest" {
 					problems = append(problems, fmt.Sprintf("%s: %s does not end in // Prints: or // Output:", f.path, fn.Name))
 				}
 			}

@@ -6,6 +6,8 @@
 //
 //	d, err := c.Limits().Check(ctx, limits.Request{Client: "alice"})
 //
+// For development, the command "holdfast dev" runs a node at that address, which needs no credentials.
+//
 // # Packages
 //
 // Each data type has a package, whose Service a method of [Client] returns:

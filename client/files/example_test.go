@@ -48,7 +48,7 @@ func Example() {
 	// Prints: The figures of March
 }
 
-func ExampleService_PutSpace() {
+func ExampleService_ConfigureSpace() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {

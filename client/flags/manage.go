@@ -26,7 +26,10 @@ type WriteOptions struct {
 }
 
 // Put creates or replaces a flag. A killed flag stays killed. It returns client.ErrInvalid if config is invalid or refers to a flag or
-// segment that does not exist. To create a flag only if it is missing, set IfRevision to 0.
+// segment that does not exist. To create a flag only if it is missing, as a service does at startup, set IfRevision to 0 and ignore
+// client.ErrConflict:
+//
+//	_, err := set.Put(ctx, "new-checkout", flags.Boolean(false), &flags.WriteOptions{IfRevision: new(uint32(0))})
 func (f *Set) Put(ctx context.Context, key string, config Config, opts *WriteOptions) (*Flag, error) {
 	definition, err := config.encode()
 	if err != nil {

@@ -31,7 +31,12 @@
 //
 //	cluster.RequireSent(t, "welcome", "ann", nil)
 //
-// [Cluster.RequireNotEnqueued] and [Cluster.RequireNotSent] check the opposite. An assertion that fails stops the test, and lists what it
+// To check that a retry does not run before its backoff has passed, call [queues.Worker.RunOne], which returns a nil task if none is
+// ready. Leave a margin of minutes: the default backoff of one second can pass in real time, so set a longer [queues.Backoff].
+//
+// [Cluster.RequireSent] is about package notifications, and does not see mail that a handler sends by other means.
+//
+// [Cluster.RequireNotEnqueued] and [Cluster.RequireNotSent] check for absence. An assertion that fails stops the test, and lists what it
 // found instead. Like t.Fatal, it must be called on the test's goroutine.
 //
 // # Sharing a cluster

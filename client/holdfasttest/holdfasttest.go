@@ -49,7 +49,8 @@ const (
 )
 
 // Start starts a cluster with the given number of nodes, and waits until it is healthy. The cluster stops when the test ends. Use one
-// node unless the test stops nodes: it starts much faster.
+// node unless the test stops nodes: it starts much faster. Clusters are independent, and each has its own time, so tests that call
+// Start can run in parallel.
 func Start(t testing.TB, nodes int) *Cluster {
 	t.Helper()
 	return start(t, nodes, timeskip.New())
@@ -201,7 +202,9 @@ func (c *Cluster) checkHealth() error {
 	return nil
 }
 
-// Client returns a client of the cluster. It is closed when the test that started the cluster ends.
+// Client returns a new client of the cluster. It is closed when the test that started the cluster ends.
+//
+// Call it once and share the result with the code under test: another client sees a change to a flag only asynchronously.
 func (c *Cluster) Client() *client.Client {
 	c.t.Helper()
 	return c.ClientFor(c.t)

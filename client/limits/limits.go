@@ -69,7 +69,8 @@ type Request struct {
 	Client, APIKey, Resource, IP, Region string
 	// Weight is the number of tokens to take. 0 means 1. To check without taking tokens, use Peek.
 	Weight uint32
-	// Policies are the ids or names of policies to apply instead of the matching ones.
+	// Policies are the ids or names of policies to apply instead of the matching ones. They need no assignment. An unknown policy is a
+	// client.ErrNotFound, and a policy whose Scope needs a field that is empty here is a client.ErrInvalid.
 	Policies []string
 }
 

@@ -119,6 +119,7 @@ type Policy struct {
 
 // CreatePolicy adds a policy. It applies to the clients that [Service.Assign] assigns to it, and to requests that name it in
 // Request.Policies. A name has 1 to 128 letters, digits and characters of "._-:/". If it is taken, the error is a client.ErrConflict.
+// A service that creates its policy at startup can ignore that error; the existing policy keeps its settings, even if config differs.
 //
 // Like all changes to policies and assignments, it requires the admin role, and returns when all live nodes have applied the change,
 // or after two seconds.

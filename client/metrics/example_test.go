@@ -67,7 +67,7 @@ func ExampleDatabase_QueryRange() {
 }
 
 // Read a database's settings, change them and put them back. With IfRevision, a concurrent change is not overwritten.
-func ExampleService_PutDatabase() {
+func ExampleService_ConfigureDatabase() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {

@@ -65,8 +65,8 @@ type EnqueueOptions struct {
 	TraceContext map[string]string
 }
 
-// Backoff is the delay after a failure or an expired lease: Initial × Multiplier^(attempt - 1), at most Max. A field that is not
-// set takes the queue's setting, or the default.
+// Backoff is the delay after a failure or an expired lease: Initial × Multiplier^(attempt - 1), plus Jitter, and at most Max in
+// total. A field that is not set takes the queue's setting, or the default.
 type Backoff struct {
 	// Initial defaults to a second. With 0, tasks are retried at once.
 	Initial *time.Duration

@@ -148,7 +148,7 @@ func ExampleService_UpdateAttributes() {
 }
 
 // Read the policy of a session type, change it and put it back. It applies to sessions that are created afterwards.
-func ExampleService_PutPolicy() {
+func ExampleService_ConfigurePolicy() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {

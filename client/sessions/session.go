@@ -108,7 +108,8 @@ func idleTimeoutToProto(d time.Duration) (*float64, error) {
 }
 
 // CreateOptions are the options of [Service.Create]. Timeouts, limits and IPBinding default to the [Policy] of the session's type.
-// Timeouts are from 1 second to 400 days.
+// Timeouts are from 1 second to 400 days. Unless its policy was changed, a [Web] session ends after 30 minutes without use, or after
+// 12 hours.
 type CreateOptions struct {
 	// Type is [Web] by default.
 	Type Type
@@ -121,7 +122,8 @@ type CreateOptions struct {
 	// Attributes are the application's data: up to 64 values of the types that encoding/json decodes into, and 16 KiB in total.
 	Attributes map[string]any
 
-	// IdleTimeout ends the session if it is not used for this long. It may be [NoIdleTimeout].
+	// IdleTimeout ends the session if it is not used for this long. It may be [NoIdleTimeout]. Not every use is recorded, so the
+	// session can end early, by up to 1/16 of the timeout and at most a minute.
 	IdleTimeout time.Duration
 	// AbsoluteTimeout is the longest time for which the access token is valid.
 	AbsoluteTimeout time.Duration

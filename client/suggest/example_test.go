@@ -44,7 +44,7 @@ func Example() {
 }
 
 // Read the settings of an index, change one, and put them back unless someone else has changed them meanwhile.
-func ExampleService_PutIndex() {
+func ExampleService_ConfigureIndex() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
 	if err != nil {

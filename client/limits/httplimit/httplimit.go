@@ -27,7 +27,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
 )
 
-// Key maps an HTTP request to the limits.Request to check. If it returns false, the HTTP request is not limited.
+// Key maps an HTTP request to the limits.Request to check. If it returns false, the HTTP request is not limited. If it returns true
+// and a limits.Request that identifies nobody, the HTTP request gets status 400.
+//
+// Set limits.Request.Policies to apply a policy to one route only, such as a login, without assigning it:
+//
+//	func byAccount(r *http.Request) (limits.Request, bool) {
+//		return limits.Request{Client: r.PostFormValue("email"), Policies: []string{"login"}}, true
+//	}
 type Key func(r *http.Request) (limits.Request, bool)
 
 // ByNetwork returns a Key that identifies IPv4 clients by their address, and IPv6 clients by their /64 prefix,
