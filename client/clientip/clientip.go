@@ -5,7 +5,7 @@
 // name their networks:
 //
 //	ip := clientip.XForwardedFor(netip.MustParsePrefix("10.0.0.0/8"))
-//	limited := httplimit.New(c.Limits(), httplimit.ByNetwork(ip)).Wrap(handler)
+//	limited := httplimit.New(c.Limits(), httplimit.ByNetwork(ip), nil).Wrap(handler)
 //
 // Only addresses that these proxies have added are trusted, so a forged header has no effect. Package httpsession accepts the same
 // function. Nothing in this package calls the cluster.

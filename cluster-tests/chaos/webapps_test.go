@@ -80,7 +80,7 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 
 	return httplimit.New(c.Limits(), func(r *http.Request) (limits.Request, bool) {
 		return limits.Request{Client: r.FormValue("user")}, true
-	}).Wrap(mux)
+	}, nil).Wrap(mux)
 }
 
 // Browsers log in and out in parallel while the node that leads most shards gets SIGKILL. No request fails, a cookie

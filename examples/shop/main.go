@@ -90,7 +90,7 @@ func (s *shop) routes() http.Handler {
 	mux.Handle("POST /logout", s.handle(s.logOut))
 	mux.Handle("POST /buy", s.handle(s.buy))
 	mux.Handle("GET /invoices/{id}", s.handle(s.invoice))
-	limiter := httplimit.New(s.holdfast.Limits(), httplimit.ByIP)
+	limiter := httplimit.New(s.holdfast.Limits(), httplimit.ByIP, nil)
 	return limiter.Wrap(http.NewCrossOriginProtection().Handler(s.guard.Wrap(mux)))
 }
 

@@ -56,8 +56,7 @@ func newHandler(c *client.Client, a *accounts) http.Handler {
 	s := &service{holdfast: c, accounts: a, guard: guard}
 
 	// By default, a limiter fails open, which would allow guessing passwords during an outage.
-	limiter := httplimit.New(c.Limits(), byAccount)
-	limiter.OnError = func(w http.ResponseWriter, _ *http.Request, err error, _ http.Handler) { fail(w, err) }
+	limiter := httplimit.New(c.Limits(), byAccount, &httplimit.Options{FailClosed: true})
 
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /signup", s.signUp)

@@ -37,7 +37,7 @@ func Example() {
 		log.Fatal(err)
 	}
 
-	l := grpclimit.New(c.Limits(), grpclimit.ByMetadata("x-api-key"))
+	l := grpclimit.New(c.Limits(), grpclimit.ByMetadata("x-api-key"), nil)
 	server := grpc.NewServer(grpc.ChainUnaryInterceptor(l.Unary), grpc.ChainStreamInterceptor(l.Stream))
 	grpc_health_v1.RegisterHealthServer(server, health.NewServer()) // your services
 
@@ -71,8 +71,7 @@ func ExampleLimiter() {
 	}
 	l := grpclimit.New(c.Limits(), func(_ context.Context, method string) (limits.Request, bool) {
 		return limits.Request{Client: "one tenant", Resource: method}, method != "/grpc.health.v1.Health/Check"
-	})
-	l.FailClosed = true
+	}, &grpclimit.Options{FailClosed: true})
 
 	_ = c.Close() // now no limit can be checked
 	handler := func(context.Context, any) (any, error) { return "served", nil }

@@ -1,6 +1,6 @@
 // Package grpclimit contains interceptors that rate-limit the calls of a gRPC server.
 //
-//	l := grpclimit.New(c.Limits(), grpclimit.ByMetadata("x-api-key"))
+//	l := grpclimit.New(c.Limits(), grpclimit.ByMetadata("x-api-key"), nil)
 //	server := grpc.NewServer(grpc.ChainUnaryInterceptor(l.Unary), grpc.ChainStreamInterceptor(l.Stream))
 //
 // The [Key] says who made a call, and the policies in the cluster say how many calls that client may make. Until a policy applies, all
@@ -9,7 +9,7 @@
 // A denied call fails with RESOURCE_EXHAUSTED and a google.rpc.RetryInfo. Responses also have the trailers ratelimit and
 // ratelimit-policy, in the format of the HTTP headers that package httplimit sets.
 //
-// While the cluster is unavailable, calls are allowed. [Limiter] has the settings to change that, and to save round trips.
+// While the cluster is unavailable, calls are allowed. [Options] has the settings to change that, and to save round trips.
 package grpclimit
 
 import (
@@ -49,10 +49,8 @@ func ByMetadata(name string) Key {
 	}
 }
 
-// Limiter contains the interceptors Unary and Stream. Set its fields before the first call.
-type Limiter struct {
-	Limits *limits.Service
-	Key    Key
+// Options are the options of [New].
+type Options struct {
 	// Leased makes the limiter decide locally from leased tokens, which saves most round trips; see limits.Service.Async.
 	Leased bool
 	// FailClosed rejects calls while the cluster is unavailable. By default they are allowed (fail open). Errors other
@@ -62,8 +60,23 @@ type Limiter struct {
 	Logger *slog.Logger
 }
 
-// New returns a limiter with the default settings.
-func New(l *limits.Service, key Key) *Limiter { return &Limiter{Limits: l, Key: key} }
+// Limiter contains the interceptors Unary and Stream. It is safe for concurrent use.
+type Limiter struct {
+	service *limits.Service
+	key     Key
+	opts    Options // with the defaults filled in
+}
+
+// New returns a limiter. service is the result of client.Client.Limits. opts may be nil.
+func New(service *limits.Service, key Key, opts *Options) *Limiter {
+	var o Options
+	if opts != nil {
+		o = *opts
+	}
+
+	o.Logger = cmp.Or(o.Logger, slog.Default())
+	return &Limiter{service: service, key: key, opts: o}
+}
 
 // Unary is a grpc.UnaryServerInterceptor.
 func (l *Limiter) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (resp any, _ error) {
@@ -82,14 +95,14 @@ func (l *Limiter) Stream(srv any, st grpc.ServerStream, info *grpc.StreamServerI
 
 // limit calls handle if the limits allow a call. It frees the slots of concurrency limits when handle returns or panics.
 func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(metadata.MD), handle func() error) error {
-	req, limited := l.Key(ctx, method)
+	req, limited := l.key(ctx, method)
 	if !limited {
 		return handle()
 	}
 
-	decide, log := l.Limits.Check, cmp.Or(l.Logger, slog.Default())
-	if l.Leased {
-		decide = l.Limits.Async
+	decide := l.service.Check
+	if l.opts.Leased {
+		decide = l.service.Async
 	}
 
 	d, err := decide(ctx, req)
@@ -99,12 +112,12 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 	case errors.Is(err, client.ErrInvalid): // invalid values must not bypass the limit either
 		return status.Errorf(codes.InvalidArgument, "the call cannot be rate limited: %v", err)
 	case err != nil && !limits.IsOutage(err):
-		log.Error("cannot check the rate limit, call rejected", "error", err)
+		l.opts.Logger.Error("cannot check the rate limit, call rejected", "error", err)
 		return status.Error(codes.Internal, "the rate limits of this service are not set up correctly")
-	case err != nil && l.FailClosed:
+	case err != nil && l.opts.FailClosed:
 		return status.Errorf(codes.Unavailable, "cannot check the rate limit: %v", err)
 	case err != nil:
-		log.Warn("cannot check the rate limit, call allowed", "error", err)
+		l.opts.Logger.Warn("cannot check the rate limit, call allowed", "error", err)
 		return handle()
 	}
 
@@ -115,7 +128,7 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 		return denialError(&d)
 	}
 
-	defer slots.Release(ctx, l.Limits, req, &d, log)
+	defer slots.Release(ctx, l.service, req, &d, l.opts.Logger)
 	return handle()
 }
 

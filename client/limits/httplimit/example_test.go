@@ -32,7 +32,7 @@ func Example() {
 	}
 
 	hello := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "hello") })
-	limited := httplimit.New(c.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(hello)
+	limited := httplimit.New(c.Limits(), httplimit.ByHeader("X-Api-Key"), nil).Wrap(hello)
 
 	server := httptest.NewServer(limited)
 	defer server.Close()
@@ -64,10 +64,7 @@ func ExampleLimiter() {
 	}
 	l := httplimit.New(c.Limits(), func(r *http.Request) (limits.Request, bool) {
 		return limits.Request{Client: r.Header.Get("X-Tenant"), Resource: r.URL.Path}, r.URL.Path != "/healthz"
-	})
-	l.OnError = func(w http.ResponseWriter, _ *http.Request, _ error, _ http.Handler) {
-		http.Error(w, "try again later", http.StatusServiceUnavailable)
-	}
+	}, &httplimit.Options{FailClosed: true})
 	limited := l.Wrap(http.NotFoundHandler())
 
 	_ = c.Close() // now no limit can be checked

@@ -1,6 +1,6 @@
 // Package httplimit is a middleware that rate-limits the requests of a net/http server.
 //
-//	limited := httplimit.New(c.Limits(), httplimit.ByIP).Wrap(handler)
+//	limited := httplimit.New(c.Limits(), httplimit.ByIP, nil).Wrap(handler)
 //
 // The [Key] says who sent a request, and the policies in the cluster say how much that client may send. Until a policy applies, all
 // requests are allowed; see [limits.Service.CreatePolicy]. [ByIP] and [ByNetwork] need a policy with the scope [limits.ScopeIP], and
@@ -9,7 +9,7 @@
 // A denied request gets status 429 with a Retry-After header and a problem document (RFC 9457). Responses also have the
 // headers RateLimit and RateLimit-Policy of draft-ietf-httpapi-ratelimit-headers.
 //
-// While the cluster is unavailable, requests are allowed. [Limiter] has the settings to change that, and to save round trips.
+// While the cluster is unavailable, requests are allowed. [Options] has the settings to change that, and to save round trips.
 package httplimit
 
 import (
@@ -64,40 +64,52 @@ func ByHeader(name string) Key {
 	}
 }
 
-// Limiter is rate-limiting middleware for net/http. Set its fields before the first request.
-type Limiter struct {
-	Limits *limits.Service
-	Key    Key
+// Options are the options of [New].
+type Options struct {
 	// Leased makes the limiter decide locally from leased tokens, which saves most round trips; see limits.Service.Async. While the
 	// cluster is unavailable, the OnUnavailable setting of a policy then decides.
 	Leased bool
-	// OnError handles a request that cannot be checked because the cluster is unavailable. If it is nil, such requests are
-	// allowed (fail open), so that the service does not depend on the limiter. It is not called for other errors: requests
-	// with invalid values get status 400, and the rest get 500; see limits.IsOutage.
+	// FailClosed rejects requests while the cluster is unavailable, with status 503, a Retry-After header and a problem document.
+	// By default they are allowed (fail open), so that the service does not depend on the limiter.
+	FailClosed bool
+	// OnError handles a request that cannot be checked because the cluster is unavailable. It takes precedence over FailClosed.
+	// It is not called for other errors: requests with invalid values get status 400, and the rest get 500; see limits.IsOutage.
 	OnError func(w http.ResponseWriter, r *http.Request, err error, next http.Handler)
 	// Logger logs requests that could not be checked. The default is slog.Default().
 	Logger *slog.Logger
 }
 
-// New returns a middleware with the default settings.
-func New(l *limits.Service, key Key) *Limiter {
-	return &Limiter{Limits: l, Key: key}
+// Limiter is the middleware. It is safe for concurrent use.
+type Limiter struct {
+	service *limits.Service
+	key     Key
+	opts    Options // with the defaults filled in
+}
+
+// New returns a limiter. service is the result of client.Client.Limits. opts may be nil.
+func New(service *limits.Service, key Key, opts *Options) *Limiter {
+	var o Options
+	if opts != nil {
+		o = *opts
+	}
+
+	o.Logger = cmp.Or(o.Logger, slog.Default())
+	return &Limiter{service: service, key: key, opts: o}
 }
 
 // Wrap returns a handler that checks the limit of each request before it calls next. It frees the slots of concurrency
 // limits when next returns or panics.
 func (l *Limiter) Wrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		log := cmp.Or(l.Logger, slog.Default())
-		req, limited := l.Key(r)
+		req, limited := l.key(r)
 		if !limited {
 			next.ServeHTTP(w, r)
 			return
 		}
 
-		decide := l.Limits.Check
-		if l.Leased {
-			decide = l.Limits.Async
+		decide := l.service.Check
+		if l.opts.Leased {
+			decide = l.service.Async
 		}
 
 		d, err := decide(r.Context(), req)
@@ -106,18 +118,23 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		case errors.Is(err, client.ErrInvalid): // invalid values must not bypass the limit either
-			log.Info("request rejected: its values are invalid for a rate limit", "error", err)
+			l.opts.Logger.Info("request rejected: its values are invalid for a rate limit", "error", err)
 			writeProblem(w, http.StatusBadRequest, map[string]any{"detail": "the request cannot be rate limited: " + err.Error()})
 			return
 		case err != nil && !limits.IsOutage(err):
-			log.Error("cannot check the rate limit, request rejected", "error", err)
+			l.opts.Logger.Error("cannot check the rate limit, request rejected", "error", err)
 			writeProblem(w, http.StatusInternalServerError, map[string]any{"detail": "the rate limits of this service are not set up correctly"})
 			return
-		case err != nil && l.OnError != nil:
-			l.OnError(w, r, err, next)
+		case err != nil && l.opts.OnError != nil:
+			l.opts.OnError(w, r, err, next)
+			return
+		case err != nil && l.opts.FailClosed:
+			l.opts.Logger.Warn("cannot check the rate limit, request rejected", "error", err)
+			w.Header().Set("Retry-After", "1")
+			writeProblem(w, http.StatusServiceUnavailable, map[string]any{"detail": "the rate limit cannot be checked, try again later"})
 			return
 		case err != nil:
-			log.Warn("cannot check the rate limit, request allowed", "error", err)
+			l.opts.Logger.Warn("cannot check the rate limit, request allowed", "error", err)
 			next.ServeHTTP(w, r)
 			return
 		}
@@ -127,7 +144,7 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			writeDenial(w, &d)
 			return
 		}
-		defer slots.Release(r.Context(), l.Limits, req, &d, log)
+		defer slots.Release(r.Context(), l.service, req, &d, l.opts.Logger)
 		next.ServeHTTP(w, r)
 	})
 }

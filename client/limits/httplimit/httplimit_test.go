@@ -1,6 +1,7 @@
 package httplimit_test
 
 import (
+	"encoding/json"
 	"net/http"
 	"net/http/httptest"
 	"net/netip"
@@ -147,13 +148,60 @@ func TestLimiterWithoutLoggerFailsOpen(t *testing.T) {
 		sdk := fakeclient.Dial(cluster, time.Second)
 		cluster.All()[0].Stop()
 
-		limiter := &httplimit.Limiter{Limits: sdk.Limits(), Key: httplimit.ByIP}
+		limiter := httplimit.New(sdk.Limits(), httplimit.ByIP, nil)
 		next := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })
 		resp := httptest.NewRecorder()
 		limiter.Wrap(next).ServeHTTP(resp, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
 
 		if resp.Code != http.StatusNoContent {
 			t.Errorf("status during an outage = %d, want that of the wrapped handler", resp.Code)
+		}
+	})
+}
+
+// serveDuringOutage returns the response to a request while the cluster is unavailable. The request must not reach the wrapped handler.
+func serveDuringOutage(t *testing.T, opts *httplimit.Options) *httptest.ResponseRecorder {
+	t.Helper()
+	cluster := fake.New(t, "n1")
+	sdk := fakeclient.Dial(cluster, time.Second)
+	cluster.All()[0].Stop()
+
+	next := http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("the wrapped handler was called") })
+	limited := httplimit.New(sdk.Limits(), httplimit.ByIP, opts).Wrap(next)
+	resp := httptest.NewRecorder()
+	limited.ServeHTTP(resp, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
+	return resp
+}
+
+func TestFailClosedRejectsRequestsDuringOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		resp := serveDuringOutage(t, &httplimit.Options{FailClosed: true})
+
+		if resp.Code != http.StatusServiceUnavailable {
+			t.Errorf("status = %d, want 503", resp.Code)
+		}
+		if h := resp.Header(); h.Get("Retry-After") != "1" || h.Get("Content-Type") != "application/problem+json" {
+			t.Errorf("headers = %v, want Retry-After and the content type of a problem document", h)
+		}
+
+		var problem struct{ Status int }
+		if err := json.Unmarshal(resp.Body.Bytes(), &problem); err != nil || problem.Status != http.StatusServiceUnavailable {
+			t.Errorf("body = %s (error %v), want a problem document with status 503", resp.Body, err)
+		}
+	})
+}
+
+func TestOnErrorTakesPrecedenceOverFailClosed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		resp := serveDuringOutage(t, &httplimit.Options{
+			FailClosed: true,
+			OnError: func(w http.ResponseWriter, _ *http.Request, _ error, _ http.Handler) {
+				w.WriteHeader(http.StatusTeapot)
+			},
+		})
+
+		if resp.Code != http.StatusTeapot || resp.Body.Len() != 0 {
+			t.Errorf("got status %d and body %q, want only the response of OnError", resp.Code, resp.Body)
 		}
 	})
 }

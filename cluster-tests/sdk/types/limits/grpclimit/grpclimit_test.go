@@ -142,7 +142,7 @@ func TestCallsOverLimitFailWithResourceExhausted(t *testing.T) {
 		name := "grpc-" + kind
 		defer sdktest.Quota(t, cluster, name, "client", "key-of-"+kind, 2)()
 
-		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key")))
+		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key"), nil))
 		checkTrailer := func(o outcome, key, pattern string) {
 			t.Helper()
 			if v := o.trailer.Get(key); len(v) != 1 || !regexp.MustCompile("^"+pattern+"$").MatchString(v[0]) {
@@ -183,7 +183,7 @@ func TestCallsOverLimitFailWithResourceExhausted(t *testing.T) {
 
 func TestCallsWithoutKeyAreNotLimited(t *testing.T) {
 	forUnaryAndStream(t, func(t *testing.T, _ string, call func(*testClient, string) outcome, messages int) {
-		c := serve(t, grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key")))
+		c := serve(t, grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key"), nil))
 		if o := call(c, ""); o.err != nil || o.messages != messages || len(o.trailer.Get("ratelimit")) > 0 {
 			t.Errorf("unexpected outcome of the call: %+v", o)
 		}
@@ -195,7 +195,7 @@ func TestKeyFuncExemptsMethodsAndSetsWeight(t *testing.T) {
 	defer sdktest.Quota(t, cluster, "grpc-weighed", "client", "weigher", 10)()
 	c := serve(t, grpclimit.New(sdk.Limits(), func(_ context.Context, method string) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, method == grpc_health_v1.Health_Check_FullMethodName
-	}))
+	}, nil))
 	if o := c.unary(""); o.err != nil {
 		t.Error(o.err)
 	}
@@ -213,8 +213,7 @@ func TestLeasedDecisionsHaveRetryInfoButNoRateLimitTrailer(t *testing.T) {
 		clientID := "leaser-of-" + kind
 		defer sdktest.Quota(t, cluster, "grpc-leased-"+kind, "client", clientID, 3)()
 
-		l := grpclimit.New(cluster.ClientFor(t).Limits(), grpclimit.ByMetadata("x-api-key"))
-		l.Leased = true
+		l := grpclimit.New(cluster.ClientFor(t).Limits(), grpclimit.ByMetadata("x-api-key"), &grpclimit.Options{Leased: true})
 
 		c := serve(t, l)
 		if o := call(c, clientID); o.err != nil || len(o.trailer.Get("ratelimit")) > 0 {
@@ -248,7 +247,7 @@ func closedLimits(t *testing.T) *limits.Service {
 
 func TestCallWithInvalidKeyIsRejected(t *testing.T) {
 	forUnaryAndStream(t, func(t *testing.T, _ string, call func(*testClient, string) outcome, _ int) {
-		c := serve(t, grpclimit.New(sdk.Limits(), func(context.Context, string) (limits.Request, bool) { return limits.Request{IP: "somewhere"}, true }))
+		c := serve(t, grpclimit.New(sdk.Limits(), func(context.Context, string) (limits.Request, bool) { return limits.Request{IP: "somewhere"}, true }, nil))
 		if o := call(c, ""); status.Code(o.err) != codes.InvalidArgument || c.service.calls.Load() != 0 {
 			t.Errorf("unexpected outcome of the call: %+v", o)
 		}
@@ -258,15 +257,12 @@ func TestCallWithInvalidKeyIsRejected(t *testing.T) {
 func TestOutageFailsOpenUnlessFailClosedIsSet(t *testing.T) {
 	forUnaryAndStream(t, func(t *testing.T, _ string, call func(*testClient, string) outcome, messages int) {
 		for _, leased := range []bool{false, true} {
-			l := grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key"))
-			l.Leased = leased
+			l := grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key"), &grpclimit.Options{Leased: leased})
 			if o := call(serve(t, l), "anyone"); o.err != nil || o.messages != messages {
 				t.Errorf("fail open, leased %v: got %+v, want success", leased, o)
 			}
 
-			l = grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key"))
-			l.Leased = leased
-			l.FailClosed = true
+			l = grpclimit.New(closedLimits(t), grpclimit.ByMetadata("x-api-key"), &grpclimit.Options{Leased: leased, FailClosed: true})
 			c := serve(t, l)
 
 			// Not RESOURCE_EXHAUSTED: the client did nothing wrong and may try another server.
@@ -290,7 +286,7 @@ func TestConcurrencySlotIsReleasedWhenCallEnds(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key")))
+		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key"), nil))
 		for i := range 3 {
 			if o := call(c, name); o.err != nil {
 				t.Errorf("call %d: %v", i, o.err)
@@ -303,7 +299,7 @@ func TestPermanentErrorRejectsCall(t *testing.T) {
 	forUnaryAndStream(t, func(t *testing.T, _ string, call func(*testClient, string) outcome, _ int) {
 		c := serve(t, grpclimit.New(sdk.Limits(), func(context.Context, string) (limits.Request, bool) {
 			return limits.Request{Client: "ann", Policies: []string{"typo"}}, true
-		}))
+		}, nil))
 		if o := call(c, ""); status.Code(o.err) != codes.Internal || c.service.calls.Load() != 0 {
 			t.Errorf("got %v, want INTERNAL without a call of the service", o.err)
 		}

@@ -64,7 +64,7 @@ func TestRequestsOverLimitGet429(t *testing.T) {
 	defer sdktest.Quota(t, cluster, "http", "client", "key-of-http", 2)()
 	next := &countingHandler{}
 
-	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
+	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key"), nil).Wrap(next)
 	const year = 366 * 24 * 3600
 	for left := 1; left >= 0; left-- {
 		w := get(h, "key-of-http")
@@ -116,7 +116,7 @@ func TestRequestsOverLimitGet429(t *testing.T) {
 
 func TestRequestsWithoutKeyAreNotLimited(t *testing.T) {
 	next := &countingHandler{}
-	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
+	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key"), nil).Wrap(next)
 	w := get(h, "")
 	if w.Code != http.StatusOK || next.n != 1 || w.Header().Values("RateLimit") != nil || w.Header().Values("RateLimit-Policy") != nil {
 		t.Errorf("got status %d and headers %v, want 200 without rate limit headers", w.Code, w.Header())
@@ -125,7 +125,7 @@ func TestRequestsWithoutKeyAreNotLimited(t *testing.T) {
 
 func TestEachAddressHasItsOwnQuota(t *testing.T) {
 	defer sdktest.Quota(t, cluster, "by-ip", "ip", "*", 1)()
-	h := httplimit.New(sdk.Limits(), httplimit.ByIP).Wrap(&countingHandler{})
+	h := httplimit.New(sdk.Limits(), httplimit.ByIP, nil).Wrap(&countingHandler{})
 	statusFor := func(addr string) int {
 		req := httptest.NewRequest(http.MethodGet, "/", nil)
 		req.RemoteAddr = addr
@@ -143,9 +143,8 @@ func TestEachAddressHasItsOwnQuota(t *testing.T) {
 func TestMalformedValuesDoNotBypassLimit(t *testing.T) {
 	defer sdktest.Quota(t, cluster, "strict", "client", "*", 1)()
 	for name, path := range map[string]string{"long": strings.Repeat("x", 600), "not UTF-8": "%ff", "with a NUL": "%00"} {
-		h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(&countingHandler{})
-		leased := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key"))
-		leased.Leased = true
+		h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key"), nil).Wrap(&countingHandler{})
+		leased := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key"), &httplimit.Options{Leased: true})
 
 		statusFor := func(h http.Handler, key, path string) int {
 			req := httptest.NewRequest(http.MethodGet, "/"+path, nil)
@@ -171,7 +170,7 @@ func TestMalformedValuesDoNotBypassLimit(t *testing.T) {
 
 func TestRequestWithInvalidKeyIsRejected(t *testing.T) {
 	next := &countingHandler{}
-	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) { return limits.Request{IP: "somewhere"}, true }).Wrap(next)
+	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) { return limits.Request{IP: "somewhere"}, true }, nil).Wrap(next)
 	if w := get(h, ""); w.Code != http.StatusBadRequest || next.n != 0 || !strings.Contains(w.Body.String(), "is not an IP address") {
 		t.Errorf("got status %d and body %s, want 400 for an invalid address", w.Code, w.Body)
 	}
@@ -179,7 +178,7 @@ func TestRequestWithInvalidKeyIsRejected(t *testing.T) {
 
 func TestCanceledRequestIsNotServed(t *testing.T) {
 	next := &countingHandler{}
-	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
+	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key"), nil).Wrap(next)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 
@@ -195,7 +194,7 @@ func TestKeyFuncSetsRequestWeight(t *testing.T) {
 	defer sdktest.Quota(t, cluster, "weighed", "client", "weigher", 10)()
 	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, true
-	}).Wrap(&countingHandler{})
+	}, nil).Wrap(&countingHandler{})
 
 	first := get(h, "")
 	second := get(h, "")
@@ -207,8 +206,8 @@ func TestKeyFuncSetsRequestWeight(t *testing.T) {
 func TestLeasedDecisionsHaveNoRateLimitHeaders(t *testing.T) {
 	defer sdktest.Quota(t, cluster, "leased", "client", "leaser", 3)()
 	next := &countingHandler{}
-	l := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key")) // a new client has no cached leases or denials
-	l.Leased = true
+	// A new client has no cached leases or denials.
+	l := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key"), &httplimit.Options{Leased: true})
 
 	h := l.Wrap(next)
 	if w := get(h, "leaser"); w.Code != http.StatusOK || w.Header().Values("RateLimit") != nil {
@@ -240,9 +239,10 @@ func TestOutageFailsOpenAndLogsWarning(t *testing.T) {
 	for _, leased := range []bool{false, true} {
 		next := &countingHandler{}
 		var log bytes.Buffer
-		l := httplimit.New(closedLimits(t), httplimit.ByHeader("X-Api-Key"))
-		l.Leased = leased
-		l.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		l := httplimit.New(closedLimits(t), httplimit.ByHeader("X-Api-Key"), &httplimit.Options{
+			Leased: leased,
+			Logger: slog.New(slog.NewTextHandler(&log, nil)),
+		})
 
 		w := get(l.Wrap(next), "anyone")
 		if w.Code != http.StatusOK || next.n != 1 || w.Header().Values("RateLimit") != nil {
@@ -256,8 +256,7 @@ func TestOutageFailsOpenAndLogsWarning(t *testing.T) {
 
 func TestOnErrorHandlesRequestsDuringOutage(t *testing.T) {
 	next := &countingHandler{}
-	l := httplimit.New(closedLimits(t), httplimit.ByHeader("X-Api-Key"))
-	l.OnError = func(w http.ResponseWriter, r *http.Request, err error, next http.Handler) {
+	onError := func(w http.ResponseWriter, r *http.Request, err error, next http.Handler) {
 		if !errors.Is(err, client.ErrClosed) {
 			t.Errorf("OnError got %v, want ErrClosed", err)
 		}
@@ -270,7 +269,7 @@ func TestOnErrorHandlesRequestsDuringOutage(t *testing.T) {
 		w.WriteHeader(http.StatusServiceUnavailable)
 	}
 
-	h := l.Wrap(next)
+	h := httplimit.New(closedLimits(t), httplimit.ByHeader("X-Api-Key"), &httplimit.Options{OnError: onError}).Wrap(next)
 	if w := get(h, "stranger"); w.Code != http.StatusServiceUnavailable || next.n != 0 {
 		t.Errorf("rejected by the hook: %d, served %d", w.Code, next.n)
 	}
@@ -291,9 +290,8 @@ func TestConcurrencySlotIsReleasedWhenHandlerReturnsOrPanics(t *testing.T) {
 	}
 
 	for _, leased := range []bool{false, true} {
-		l := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key"))
+		l := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key"), &httplimit.Options{Leased: leased})
 		entered := 0
-		l.Leased = leased
 
 		h := l.Wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 			if w := get(l.Wrap(&countingHandler{}), "key-of-slots"); w.Code != http.StatusTooManyRequests {
@@ -322,9 +320,8 @@ func TestPermanentErrorRejectsRequest(t *testing.T) {
 	var log bytes.Buffer
 	l := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "ann", Policies: []string{"typo"}}, true
-	})
+	}, &httplimit.Options{Logger: slog.New(slog.NewTextHandler(&log, nil))})
 
-	l.Logger = slog.New(slog.NewTextHandler(&log, nil))
 	if w := get(l.Wrap(next), ""); w.Code != http.StatusInternalServerError || next.n != 0 || !strings.Contains(log.String(), "typo") {
 		t.Errorf("got status %d, %d served requests and the log %q", w.Code, next.n, log.String())
 	}
