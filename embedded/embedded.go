@@ -22,7 +22,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
+	"path/filepath"
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
@@ -63,6 +65,11 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, fmt.Errorf("invalid configuration of the embedded node: %w", err)
 	}
 
+	var err error
+	if cfg.Dir, err = realPath(cfg.Dir); err != nil {
+		return nil, fmt.Errorf("find the data directory of the embedded node: %w", err)
+	}
+
 	n := &Node{done: make(chan struct{})}
 	n.stopping, n.stop = context.WithCancelCause(context.Background())
 	n.failed, n.fail = context.WithCancelCause(context.Background())
@@ -77,6 +84,28 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, fmt.Errorf("start the embedded node: %w", errors.Join(err, n.Close()))
 	}
 	return n, nil
+}
+
+// realPath returns the absolute path of dir without symbolic links, even if dir does not exist yet.
+//
+// Within one process, Pebble recognizes a locked directory only by its path. Under another path, a second node would open the database and
+// delete the write-ahead log of the first. An absolute path also stays valid if the program changes its working directory.
+func realPath(dir string) (string, error) {
+	dir, err := filepath.Abs(dir)
+	if err != nil {
+		return "", err
+	}
+
+	resolved, err := filepath.EvalSymlinks(dir)
+	parent := filepath.Dir(dir)
+	if !errors.Is(err, fs.ErrNotExist) || parent == dir {
+		return resolved, err
+	}
+
+	if parent, err = realPath(parent); err != nil {
+		return "", err
+	}
+	return filepath.Join(parent, filepath.Base(dir)), nil
 }
 
 // open starts the node and its servers.

@@ -81,6 +81,27 @@ func TestCloseStopsNodeAndRestartKeepsData(t *testing.T) {
 	increment(t, start(t.Context(), t, cfg), 2)
 }
 
+func TestSecondNodeUnderAnotherPathDestroysNoData(t *testing.T) {
+	root := t.TempDir()
+	t.Chdir(root)
+	if err := os.Symlink(root, "link"); err != nil {
+		t.Fatal(err)
+	}
+
+	n := start(t.Context(), t, embedded.Config{Dir: "link/data"})
+	for _, dir := range []string{"data", filepath.Join(root, "data"), filepath.Join(root, "link", "data")} {
+		if _, err := embedded.Start(t.Context(), embedded.Config{Dir: dir}); err == nil || !strings.Contains(err.Error(), "lock held") {
+			t.Errorf("%s: got %v, want an error about the lock", dir, err)
+		}
+	}
+
+	increment(t, n, 1)
+	if err := n.Close(); err != nil {
+		t.Fatal(err)
+	}
+	increment(t, start(t.Context(), t, embedded.Config{Dir: "data"}), 2)
+}
+
 func TestStartRejectsInvalidConfig(t *testing.T) {
 	dir := t.TempDir()
 	for want, cfg := range map[string]embedded.Config{

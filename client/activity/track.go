@@ -38,7 +38,7 @@ func (p *Project) Track(ctx context.Context, actions ...Action) (rejectErr error
 		for i, action := range batch {
 			line, err := json.Marshal(map[string]any{
 				"type": "track", "messageId": rand.Text(), "userId": action.UserID, "event": action.Event,
-				"properties": action.Properties, "timestamp": cmp.Or(action.At, time.Now()).Format(time.RFC3339Nano),
+				"properties": action.Properties, "timestamp": cmp.Or(action.At, p.c.SkipClock().Now()).Format(time.RFC3339Nano),
 			})
 			if err != nil {
 				rejectErr = cmp.Or(rejectErr, fmt.Errorf("%w: the properties of the event %q: %w", conn.ErrInvalid, action.Event, err))
@@ -95,7 +95,7 @@ func (p *Project) Import(ctx context.Context, format Format, lines []string, opt
 		Format:      string(format),
 		Lines:       lines,
 		LinesBefore: valueOf(opts).LinesBefore,
-		Time:        conn.Timestamp(time.Now()),
+		Time:        conn.Timestamp(p.c.SkipClock().Now()),
 	})
 	if err != nil {
 		return nil, err

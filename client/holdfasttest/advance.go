@@ -23,11 +23,12 @@ import (
 //   - Schedules have enqueued their tasks. The time in between counts as an outage: of the occurrences that are more than a minute old, a
 //     schedule enqueues only as many as its catch-up setting allows, by default just the latest. Advance in steps to get each one.
 //   - Scheduled notifications and their retries have been sent, unless they expired in between.
-//   - Nodes evaluate flags, and date activity events and metric samples, at the new time.
-//   - Clients from [Cluster.Client] and [Cluster.ClientFor] evaluate flags at the new time too. They have emptied their session caches,
-//     and given back their leased rate-limit tokens.
+//   - Nodes evaluate flags, and date activity events and metric samples, at the new time. The rules of autocomplete follow it too.
+//   - Clients from [Cluster.Client] and [Cluster.ClientFor] also use the new time for flags, events and samples. They have emptied their
+//     session caches, and given back their leased rate-limit tokens.
 //
 // Work that never pauses, such as that of a test that keeps sending in the background, is awaited only for a limited number of steps.
+// So is a schedule that has missed millions of occurrences.
 //
 // Calls in flight are not affected: they neither time out nor take effect twice. For that reason, the results that the cluster stores to
 // deduplicate retries, including those of idempotency keys, never expire in a cluster from Start.
@@ -41,6 +42,7 @@ import (
 //     So to test a retry, wait until the task shows the failure, and advance then.
 //   - The caches of a client that the test has dialed itself. Its leased rate-limit tokens last for up to a second, a validation with
 //     MaxStale may still find an expired session valid, and its flags get the new time in a message that Advance does not wait for.
+//     It dates events and samples at the real time.
 func (c *Cluster) Advance(d time.Duration) {
 	c.t.Helper()
 	switch {

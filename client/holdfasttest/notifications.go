@@ -54,7 +54,7 @@ func (c *Cluster) settledLog(t testing.TB, template, userID string) []*notificat
 
 	for deadline := time.Now().Add(timeout); ; time.Sleep(pollInterval) {
 		// Read the jobs first: one that is no longer open has added its notifications to the log.
-		jobs, err := client.Collect(cl.Notifications().ListOpenJobs(t.Context()))
+		jobs, err := client.Collect(cl.Notifications().ListOpenJobs(contextOf(t)))
 		if err != nil {
 			t.Fatalf("holdfasttest: list the notification jobs: %v", err)
 		}
@@ -62,7 +62,7 @@ func (c *Cluster) settledLog(t testing.TB, template, userID string) []*notificat
 			return job.Template == template && c.isDue(job.NextRunAt)
 		})
 
-		log, err := client.Collect(cl.Notifications().ListLog(t.Context(), userID))
+		log, err := client.Collect(cl.Notifications().ListLog(contextOf(t), userID))
 		if err != nil {
 			t.Fatalf("holdfasttest: list the notifications of user %q: %v", userID, err)
 		}

@@ -19,12 +19,15 @@ const (
 	maxListed = 20
 )
 
+// contextOf returns the context for an assertion. It is never canceled, because that of t ends before the functions of t.Cleanup run.
+func contextOf(t testing.TB) context.Context { return context.WithoutCancel(t.Context()) }
+
 // dialSettled returns a client for one assertion, which the caller must close. A new client finds the nodes even if all have restarted.
 // Unless the cluster is shared, it has done the work that is due.
 func (c *Cluster) dialSettled(t testing.TB) *client.Client {
 	t.Helper()
 	if c.clock != nil {
-		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		ctx, cancel := context.WithTimeout(contextOf(t), timeout)
 		defer cancel()
 
 		if err := c.settle(ctx); err != nil {

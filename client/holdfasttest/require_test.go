@@ -99,6 +99,16 @@ func TestRequireEnqueuedReturnsTheMatchingTask(t *testing.T) {
 	})
 }
 
+func TestAssertionsWorkDuringCleanup(t *testing.T) {
+	onBothClusters(t, func(t *testing.T, cluster *holdfasttest.Cluster) {
+		name := holdfasttest.Name(t)
+		t.Cleanup(func() {
+			cluster.RequireNotEnqueued(t, name, "welcome", nil)
+			cluster.RequireNotSent(t, name, name, nil)
+		})
+	})
+}
+
 func TestRequireEnqueuedSaysWhatTheQueueHasInstead(t *testing.T) {
 	cluster := holdfasttest.Start(t, 1)
 	must(cluster.Client().Queues().EnqueueJSON(t.Context(), "mail", "welcome", welcome{To: "ann"}, nil))

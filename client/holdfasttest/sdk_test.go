@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/client/admin/keys"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
@@ -15,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/suggest"
 )
 
 func TestLocalFlagsFollowAdvance(t *testing.T) {
@@ -44,6 +46,55 @@ func TestLocalFlagsFollowAdvance(t *testing.T) {
 	cluster.Advance(day)
 	if !shop.Bool(t.Context(), "sale", false, ann) {
 		t.Error("the flag is off after its rollout")
+	}
+}
+
+func TestClientDatesSamplesAtAdvancedTime(t *testing.T) {
+	cluster := holdfasttest.Start(t, 1)
+	db := cluster.Client().Metrics().Database("default")
+
+	cluster.Advance(2 * day)
+	must(db.Push(t.Context(), "up 1", nil))
+
+	cluster.Advance(time.Second)
+	if got := must(db.Query(t.Context(), "up", nil)).Series; len(got) != 1 {
+		t.Errorf("got %+v, want the sample that was just pushed", got)
+	}
+}
+
+func TestClientDatesEventsAtAdvancedTime(t *testing.T) {
+	cluster := holdfasttest.Start(t, 1)
+	s := cluster.Client().Activity()
+	must(s.ConfigureProject(t.Context(), "shop", activity.ProjectConfig{}, nil))
+	shop := s.Project("shop")
+
+	cluster.Advance(2 * day)
+	if err := shop.Track(t.Context(), activity.Action{UserID: "ann", Event: "Tracked"}); err != nil {
+		t.Fatal(err)
+	}
+	must(shop.Import(t.Context(), activity.FormatSegment, []string{`{"type":"track","userId":"ann","event":"Imported"}`}, nil))
+
+	today := &activity.GetPersonOptions{From: cluster.Now().Add(-time.Hour), To: cluster.Now().Add(time.Hour)}
+	if got := must(shop.GetPerson(t.Context(), "ann", today)).Events; len(got) != 2 {
+		t.Errorf("got %+v, want both events", got)
+	}
+}
+
+func TestAdvanceEndsRulesOfAutocomplete(t *testing.T) {
+	cluster := holdfasttest.Start(t, 1)
+	s := cluster.Client().Suggest()
+	must(s.ConfigureIndex(t.Context(), "shop", suggest.IndexConfig{}, nil))
+	shop := s.Index("shop")
+
+	pin := suggest.RuleConfig{Action: suggest.Pin, Text: "sale", Prefix: "s", Until: cluster.Now().Add(day)}
+	must(shop.PutRule(t.Context(), "sale", pin))
+	if got := must(shop.Complete(t.Context(), "sa", nil)).Suggestions; len(got) != 1 {
+		t.Fatalf("got %+v, want the pinned phrase", got)
+	}
+
+	cluster.Advance(day)
+	if got := must(shop.Complete(t.Context(), "sa", nil)).Suggestions; len(got) != 0 {
+		t.Errorf("got %+v after the pin has ended, want nothing", got)
 	}
 }
 

@@ -74,7 +74,7 @@ func (c *Cluster) WorkOne(t testing.TB, w *queues.Worker) *queues.Task {
 	c.retryIfShared(t, func() bool {
 		t.Helper()
 		var err error
-		if task, err = w.RunOne(t.Context()); err != nil {
+		if task, err = w.RunOne(contextOf(t)); err != nil {
 			t.Fatalf("holdfasttest: run a task: %v", err)
 		}
 		return task != nil
@@ -98,7 +98,7 @@ func (c *Cluster) WorkOne(t testing.TB, w *queues.Worker) *queues.Task {
 
 func listTasks(t testing.TB, cl *client.Client, queue string) []*queues.Task {
 	t.Helper()
-	tasks, err := client.Collect(cl.Queues().List(t.Context(), queue, nil))
+	tasks, err := client.Collect(cl.Queues().List(contextOf(t), queue, nil))
 	if err != nil {
 		t.Fatalf("holdfasttest: list the tasks of queue %q: %v", queue, err)
 	}

@@ -9,13 +9,15 @@ import (
 
 	metricspb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	protocol "github.com/holdfastdb/holdfast/internal/protocol/metrics"
 )
 
 // Database is a handle for the metrics, rules and classes of one database. [Service.Database] returns it. It is safe for concurrent use.
 type Database struct {
-	api  metricspb.MetricsClient
-	name string
+	api   metricspb.MetricsClient
+	clock *timeskip.Clock // nil unless a test skips time
+	name  string
 }
 
 func (d *Database) request() *metricspb.MetricDatabaseRequest {
@@ -39,7 +41,7 @@ type PushOptions struct {
 func (d *Database) Push(ctx context.Context, text string, opts *PushOptions) (int, error) {
 	at := orZero(opts).Time
 	if at.IsZero() {
-		at = time.Now()
+		at = d.clock.Now()
 	}
 
 	resp, err := d.api.Push(ctx, &metricspb.PushMetricsRequest{Database: d.name, Text: text, Time: conn.Timestamp(at)})

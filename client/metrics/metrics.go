@@ -24,16 +24,19 @@ import (
 
 	metricspb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 )
 
 // Service manages databases and alert receivers. It is safe for concurrent use.
 type Service struct {
-	api metricspb.MetricsClient
+	api   metricspb.MetricsClient
+	clock *timeskip.Clock // nil unless a test skips time
 }
 
 // New returns the service for the connection of a client. Applications call client.Client.Metrics instead.
 func New(cc grpc.ClientConnInterface) *Service {
-	return &Service{api: metricspb.NewMetricsClient(conn.Of(cc).Retrying())}
+	c := conn.Of(cc)
+	return &Service{api: metricspb.NewMetricsClient(c.Retrying()), clock: c.SkipClock()}
 }
 
 // orZero returns a copy of the options, or their zero value if opts is nil.
@@ -46,7 +49,9 @@ func orZero[T any](opts *T) (o T) {
 
 // Database returns a handle for a database, without calling the cluster. An empty name means the credential's database if the
 // credential is limited to one, and "default" otherwise.
-func (s *Service) Database(name string) *Database { return &Database{api: s.api, name: name} }
+func (s *Service) Database(name string) *Database {
+	return &Database{api: s.api, clock: s.clock, name: name}
+}
 
 // DatabaseConfig holds the settings of a database.
 type DatabaseConfig struct {

@@ -58,7 +58,20 @@ func New(env serve.Env, indexes *index.Set, memory int64) *Set {
 		}
 		return []byte{1}, nil
 	})
+
+	// Rules and trends depend on the time, so a copy is outdated once a test has skipped time.
+	context.AfterFunc(s.closeCtx, serve.ClockOf(env.Node).OnWake(s.invalidateAll))
 	return s
+}
+
+// invalidateAll invalidates the copies on this node.
+func (s *Set) invalidateAll() {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+
+	for _, e := range s.byName {
+		e.invalidate()
+	}
 }
 
 // Close drops all copies.
