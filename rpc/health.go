@@ -119,6 +119,11 @@ func (h healthService) Check(ctx context.Context, req *grpc_health_v1.HealthChec
 		return nil, status.Errorf(codes.NotFound, "no service %.200q", req.Service)
 	}
 
+	// An SDK relays its calls only while the leader's address fails this check, and that address may lead to another cluster.
+	if err := h.server.checkClusterOfCall(ctx); err != nil {
+		return nil, serve.StatusOf(err)
+	}
+
 	state := h.state()
 	isThorough := len(metadata.ValueFromIncomingContext(ctx, pb.HeaderThorough)) > 0
 	if isThorough && state.Status == grpc_health_v1.HealthCheckResponse_SERVING && !h.leader.reachesLeader(ctx, h.server.open.Load().node) {

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -10,6 +11,14 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/limits"
@@ -116,6 +125,81 @@ func TestEveryKindOfCallWorksThroughAPublishedPort(t *testing.T) {
 		o.checkWithin(2 * time.Second)
 		o.checkWithin(50 * time.Millisecond)
 		o.makeEveryKindOfCall()
+	})
+}
+
+func TestARelayEnforcesTheGrantsOfAKeyAndItsRevocation(t *testing.T) {
+	operateWithRelays(t, func(o *operator) {
+		ctx := o.t.Context()
+		key, err := o.sdk.Keys().Create(ctx, "shop", []string{"write:counters:shop/*", "read:sessions:shop/*"}, nil)
+		o.must(err)
+
+		var relay string
+		for _, s := range o.list() {
+			if _, hasReplica := s.running().Node.Group(1); !hasReplica {
+				relay = fmt.Sprintf("%s:%d", s.ip, grpcPort)
+			}
+		}
+
+		tenant, err := client.Dial(ctx, client.Config{
+			Addrs: []string{relay}, NoDiscovery: true, Dial: o.net.Host(clientIPs[1]).Dial,
+			APIKey: key.Secret, AllowPlaintextKey: true,
+		})
+		o.must(err)
+		defer tenant.Close()
+
+		o.ok(o.sdk.Counters().Add(ctx, "bank/n", 1, nil))
+		o.ok(tenant.Counters().Add(ctx, "shop/n", 1, nil))
+		if _, err := tenant.Counters().Add(ctx, "bank/n", 1, nil); !errors.Is(err, client.ErrPermission) {
+			o.t.Errorf("got %v for a write to another tenant's counter, want ErrPermission", err)
+		}
+		if _, err := tenant.Counters().Get(ctx, "bank/n"); !errors.Is(err, client.ErrPermission) {
+			o.t.Errorf("got %v for a read of another tenant's counter, want ErrPermission", err)
+		}
+
+		next, stop := iter.Pull(tenant.Sessions().Watch(ctx))
+		defer stop()
+		if e, _ := next(); e.Kind != sessions.EventFollowed {
+			o.t.Fatalf("got the event %+v, want %s", e, sessions.EventFollowed)
+		}
+
+		o.ok(o.sdk.Sessions().Create(ctx, "bank/bob", nil))
+		o.ok(o.sdk.Sessions().Create(ctx, "shop/ann", nil))
+		if e, _ := next(); e.UserID != "shop/ann" {
+			o.t.Errorf("got the event %+v, want only that of the tenant's own user", e)
+		}
+
+		o.ok(o.sdk.Keys().Revoke(ctx, "shop", nil))
+		if e, _ := next(); e.Kind != sessions.EventLost {
+			o.t.Errorf("got the event %+v after the revocation, want %s", e, sessions.EventLost)
+		}
+		if _, err := tenant.Counters().Add(ctx, "shop/n", 1, nil); !errors.Is(err, client.ErrUnauthenticated) {
+			o.t.Errorf("got %v with a revoked key, want ErrUnauthenticated", err)
+		}
+
+		for _, name := range []string{"shop/n", "bank/n"} {
+			if counter, err := o.sdk.Counters().Get(ctx, name); err != nil || counter.Value != 1 {
+				o.t.Errorf("got %+v, %v for %s, want the value 1", counter, err, name)
+			}
+		}
+	})
+}
+
+// The SDK's probe relies on this to relay its calls if a leader's address leads to another cluster.
+func TestHealthCheckRejectsAClientOfAnotherCluster(t *testing.T) {
+	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
+		ctx := metadata.AppendToOutgoingContext(o.t.Context(), corepb.HeaderCluster, "other")
+		dial := grpc.WithContextDialer(o.net.Host(clientIPs[1]).Dial)
+		target := fmt.Sprintf("passthrough:///%s:%d", o.list()[0].ip, grpcPort)
+		node, err := grpc.NewClient(target, dial, grpc.WithTransportCredentials(insecure.NewCredentials()))
+		o.must(err)
+		defer node.Close()
+
+		health := grpc_health_v1.NewHealthClient(node)
+		o.ok(health.Check(o.t.Context(), &grpc_health_v1.HealthCheckRequest{}))
+		if _, err := health.Check(ctx, &grpc_health_v1.HealthCheckRequest{}); status.Code(err) != codes.Unavailable {
+			o.t.Errorf("got %v, want Unavailable", err)
+		}
 	})
 }
 

@@ -21,11 +21,13 @@ type path struct {
 	relayed bool   // that node is asked to forward to the leader
 }
 
-// pathTo returns the current path to a shard's leader. It is direct unless the client cannot reach the leader or must not dial it.
+// pathTo returns the current path to a shard's leader. It is direct unless the client cannot reach the leader or must not dial it,
+// or the leader has no address of its own.
 func (c *Conn) pathTo(shard uint32) path {
-	leader := c.routes.Load().leaders[shard]
-	mayDial := c.mayDial(leader)
-	if mayDial && !c.reachability.isUnreachable(leader) {
+	r := c.routes.Load()
+	leader := r.leaders[shard]
+	mayBeDirect := c.mayDial(leader) && !r.shared[leader]
+	if mayBeDirect && !c.reachability.isUnreachable(leader) {
 		return path{addr: leader}
 	}
 
@@ -36,7 +38,7 @@ func (c *Conn) pathTo(shard uint32) path {
 
 	// No node is known to respond, so the client itself may be offline.
 	switch {
-	case mayDial:
+	case mayBeDirect:
 		return path{addr: leader}
 	case len(addrs) > 0:
 		return path{addr: addrs[0], relayed: true}
@@ -90,7 +92,8 @@ func (c *Conn) awaitProbe(ctx context.Context, addr string) {
 }
 
 // ping reports whether the node at addr responds at all. A node that is slow to execute frames does, so its clients do not add to
-// its load by also sending their frames through other nodes.
+// its load by also sending their frames through other nodes. A node of another cluster, which rejects the check as unavailable, does
+// not count.
 func (c *Conn) ping(ctx context.Context, addr string) bool {
 	node, err := c.node(addr)
 	if err != nil {
@@ -101,7 +104,7 @@ func (c *Conn) ping(ctx context.Context, addr string) bool {
 	defer cancel()
 
 	_, err = grpc_health_v1.NewHealthClient(node).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
-	return !isNoResponse(err)
+	return status.Code(err) != codes.DeadlineExceeded && status.Code(err) != codes.Unavailable
 }
 
 // isNoResponse reports whether a gRPC call has failed without a response from the node.
@@ -117,10 +120,12 @@ func (c *Conn) avoid(addr string) {
 	c.redial(addr)
 }
 
-// redial replaces the connection to a configured address that no node advertises. Such an address may be a load balancer, where
-// only a new connection can reach another node.
+// redial replaces the connection to a configured address that no node advertises, or to one that several nodes advertise. Such an
+// address may be a load balancer, where only a new connection can reach another node.
 func (c *Conn) redial(addr string) {
-	if !slices.Contains(c.cfg.Addrs, addr) || slices.Contains(c.routes.Load().addrs, addr) {
+	r := c.routes.Load()
+	isOnlyConfigured := slices.Contains(c.cfg.Addrs, addr) && !slices.Contains(r.addrs, addr)
+	if !isOnlyConfigured && !r.shared[addr] {
 		return
 	}
 
@@ -177,10 +182,14 @@ func (r *reachability) isUnreachable(addr string) bool {
 	return known && !responds
 }
 
-func (r *reachability) forget(addr string) {
+// forgetResponse forgets that addr has responded. A negative result stays for as long as its probe runs.
+func (r *reachability) forgetResponse(addr string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	delete(r.results, addr)
+
+	if r.results[addr] {
+		delete(r.results, addr)
+	}
 }
 
 // retain forgets the results of all addresses but the given ones.

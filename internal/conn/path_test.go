@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
@@ -362,6 +363,54 @@ func TestConfiguredAddressIsTheRelayIfNoAdvertisedOneWorks(t *testing.T) {
 
 		commandWithin(t, c, time.Second)
 		commandWithin(t, c, 0)
+	})
+}
+
+func TestFramesAreRelayedIfAllNodesAdvertiseTheLoadBalancer(t *testing.T) {
+	for _, noDiscovery := range []bool{false, true} {
+		withRelays(t, conn.Config{Addrs: []string{"balancer"}, NoDiscovery: noDiscovery}, func(t *testing.T, r *relayCluster, c *conn.Conn) {
+			r.Mu.Lock()
+			for _, n := range r.Nodes {
+				n.Stale = func(m *pb.ClusterMapResponse) {
+					for _, member := range m.Nodes {
+						member.GrpcAddr = "balancer"
+					}
+				}
+			}
+			r.Mu.Unlock()
+
+			time.Sleep(time.Minute) // for the next refresh
+			commandWithin(t, c, 0)
+
+			r.cut("n2", responsesLost)
+			commandWithin(t, c, 3*time.Second)
+			r.heal()
+		})
+	}
+}
+
+func TestFramesAreRelayedIfTheAddressOfTheLeaderLeadsToAnotherCluster(t *testing.T) {
+	withRelays(t, conn.Config{Addrs: []string{"balancer"}}, func(t *testing.T, r *relayCluster, c *conn.Conn) {
+		rejection := fake.CallError(t, codes.Unavailable, "UNAVAILABLE")
+		rejectCall := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+			if info.FullMethod == pb.Data_ClusterMap_FullMethodName {
+				return handle(ctx, req)
+			}
+			return nil, rejection
+		}
+		rejectStream := func(any, grpc.ServerStream, *grpc.StreamServerInfo, grpc.StreamHandler) error { return rejection }
+
+		r.Nodes["n1"].Stop()
+		foreign := r.Add("n1", grpc.UnaryInterceptor(rejectCall), grpc.StreamInterceptor(rejectStream))
+		r.Mu.Lock()
+		foreign.Stale = func(m *pb.ClusterMapResponse) { m.ClusterId = "other" }
+		r.Mu.Unlock()
+
+		commandWithin(t, c, time.Second)
+		for range 60 {
+			time.Sleep(700 * time.Millisecond)
+			commandWithin(t, c, 0)
+		}
 	})
 }
 

@@ -193,7 +193,7 @@ func (c *Conn) fetchFromNode(ctx context.Context, addr string) mapResult {
 	case err == nil && c.isOwn(m):
 		c.reachability.set(addr, true)
 	case err == nil:
-		c.reachability.forget(addr) // a node of another cluster is no relay
+		c.reachability.forgetResponse(addr) // a node of another cluster is no relay
 	}
 
 	switch denial := AsAuthError(err); {

@@ -29,6 +29,7 @@ type routes struct {
 	shards    []*pb.ShardInfo   // sorted by first slot
 	addrs     []string          // addresses of all nodes, live ones first
 	live      int               // number of live nodes
+	shared    map[string]bool   // set of addresses that several live nodes advertise, such as that of a load balancer
 	httpAddrs []string          // HTTP addresses of the live nodes
 	byNode    map[string]string // addresses by node id
 	leaders   map[uint32]string // leaders' addresses by shard
@@ -128,11 +129,20 @@ func (c *Conn) updateRoutes(maps []*pb.ClusterMapResponse) {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
 	})
 
-	r := &routes{cluster: m.ClusterId, byNode: make(map[string]string), leaders: make(map[uint32]string)}
+	r := &routes{
+		cluster: m.ClusterId,
+		shared:  make(map[string]bool),
+		byNode:  make(map[string]string),
+		leaders: make(map[uint32]string),
+	}
+
 	var down []string
 	for _, n := range m.Nodes {
 		r.byNode[n.NodeId] = n.GrpcAddr
 		if n.State == stateUp {
+			if slices.Contains(r.addrs, n.GrpcAddr) {
+				r.shared[n.GrpcAddr] = true
+			}
 			r.addrs = append(r.addrs, n.GrpcAddr)
 			r.httpAddrs = append(r.httpAddrs, n.HttpAddr)
 		} else {

@@ -127,7 +127,8 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 // any frame, so a rejection without headers proves that no frame was executed. A rejection after the headers is treated as a broken
 // stream: the frames are retried on a new stream, which carries the current token.
 func streamError(st grpc.ClientStream, err error) error {
-	if denial := AsAuthError(err); denial != nil || status.Code(err) == codes.ResourceExhausted {
+	isUnavailableNode := status.Code(err) == codes.Unavailable && !isNoResponse(err) // such as a node of another cluster
+	if denial := AsAuthError(err); denial != nil || status.Code(err) == codes.ResourceExhausted || isUnavailableNode {
 		if header, _ := st.Header(); header == nil {
 			return cmp.Or(denial, fmt.Errorf("%w: %w", errNotSent, err))
 		}
