@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/limits"
