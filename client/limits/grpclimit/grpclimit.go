@@ -115,7 +115,8 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 		l.opts.Logger.Error("cannot check the rate limit, call rejected", "error", err)
 		return status.Error(codes.Internal, "the rate limits of this service are not set up correctly")
 	case err != nil && l.opts.FailClosed:
-		return status.Errorf(codes.Unavailable, "cannot check the rate limit: %v", err)
+		l.opts.Logger.Warn("cannot check the rate limit, call rejected", "error", err)
+		return status.Error(codes.Unavailable, "cannot check the rate limit") // the cause names the cluster's addresses
 	case err != nil:
 		l.opts.Logger.Warn("cannot check the rate limit, call allowed", "error", err)
 		return handle()
