@@ -94,6 +94,36 @@ func TestEveryKindOfCallWorksThroughALoadBalancer(t *testing.T) {
 	})
 }
 
+// The frames replace the connection to the load balancer first. A health check on the new connection says nothing about the old one, on
+// which the write is waiting.
+func TestWriteFailsOverBehindALoadBalancer(t *testing.T) {
+	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
+		var err error
+		o.sdk, err = o.DialThroughBalancer(o.t.Context(), balancedClientIP)
+		o.must(err)
+		defer o.sdk.Close()
+
+		// One of these nodes has the client's connection.
+		for _, s := range o.list() {
+			o.checkWithin(time.Second)
+			o.net.Cut(network.Link{From: balancedClientIP, To: s.ip})
+
+			checked := make(chan error, 1)
+			go func() {
+				_, err := o.check(o.t.Context(), "concurrent")
+				checked <- err
+			}()
+
+			time.Sleep(500 * time.Millisecond)
+			_, err := o.sdk.Limits().CreatePolicy(o.t.Context(), "via-"+s.ip, limits.PolicyConfig{Limit: 1, Window: time.Minute})
+			o.must(errors.Join(err, <-checked))
+
+			o.net.HealAll()
+			time.Sleep(10 * time.Second)
+		}
+	})
+}
+
 func TestEveryKindOfCallWorksThroughAPublishedPort(t *testing.T) {
 	operateWithRelays(t, func(o *operator) {
 		var published *server

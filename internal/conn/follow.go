@@ -3,6 +3,7 @@ package conn
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -83,11 +84,13 @@ func (l leaderConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	connectTimer := time.AfterFunc(connectTimeout, func() { cancel(context.DeadlineExceeded) })
-	st, err := conn.NewStream(ctx, desc, method, opts...)
+	done := l.c.trackStream(conn)
+	st, err := conn.NewStream(ctx, desc, method, append(slices.Clip(opts), grpc.OnFinish(func(error) { done() }))...)
 	if !connectTimer.Stop() && err == nil {
 		err = context.DeadlineExceeded
 	}
 	if err != nil {
+		done()
 		cancel(err)
 		return nil, err
 	}

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
@@ -29,15 +30,27 @@ const maxHedged = 4
 // healthCheckInterval is both the interval between health checks of a slow node and the timeout of each check.
 const healthCheckInterval = time.Second
 
-// destination holds the address of the node that is handling a call. Invoke updates it when it skips an unreachable node.
-type destination struct{ addr atomic.Pointer[string] }
+// endpoint is one connection to an address. If the address is a load balancer, a later connection can lead to another node.
+type endpoint struct {
+	addr string
+	conn *grpc.ClientConn // nil if there is none
+}
+
+// destination holds the connection that carries a call. Invoke updates it when it skips an unreachable node.
+type destination struct{ current atomic.Pointer[endpoint] }
 
 // destinationKey is the context key for a call's *destination.
 type destinationKey struct{}
 
-func (d *destination) set(addr string) { d.addr.Store(&addr) }
+func (d *destination) set(e endpoint) { d.current.Store(&e) }
 
-func (d *destination) get() string { return *d.addr.Load() }
+func (d *destination) get() endpoint { return *d.current.Load() }
+
+// endpointOf returns the current connection to addr.
+func (c *Conn) endpointOf(addr string) endpoint {
+	conn, _ := c.node(addr) // without a connection, the endpoint counts as unhealthy
+	return endpoint{addr: addr, conn: conn}
+}
 
 // hedgeTrigger blocks until a call should be hedged, and then returns nil. It returns an error if ctx ends first.
 type hedgeTrigger func(ctx context.Context, to *destination) error
@@ -47,9 +60,9 @@ func awaitDelay(ctx context.Context, _ *destination) error { return sleep.For(ct
 
 // awaitUnhealthy is the hedgeTrigger for writes, and for reads that can be slow even on a healthy node. It fires as soon as the node
 // fails a health check. The first check starts early enough to time out at hedgeDelay.
-func (c *Conn) awaitUnhealthy(ctx context.Context, to *destination) error {
+func awaitUnhealthy(ctx context.Context, to *destination) error {
 	err := sleep.For(ctx, hedgeDelay-healthCheckInterval)
-	for err == nil && !c.isUnhealthy(ctx, to.get()) {
+	for err == nil && !to.get().isUnhealthy(ctx) {
 		err = sleep.For(ctx, healthCheckInterval)
 	}
 	return ctx.Err()
@@ -64,17 +77,16 @@ func (c *Conn) checkInBackground(addr string) {
 
 	c.Go(func(ctx context.Context) {
 		defer c.healthCheckRunning.Store(false)
-		if c.isUnhealthy(ctx, addr) {
+		if c.endpointOf(addr).isUnhealthy(ctx) {
 			c.avoid(addr)
 		}
 		_ = sleep.For(ctx, healthCheckInterval) // fails only when the Conn is closed
 	})
 }
 
-// isUnhealthy reports whether a node fails a thorough health check or does not respond to it.
-func (c *Conn) isUnhealthy(ctx context.Context, addr string) bool {
-	node, err := c.node(addr)
-	if err != nil {
+// isUnhealthy reports whether the node fails a thorough health check or does not respond to it.
+func (e endpoint) isUnhealthy(ctx context.Context) bool {
+	if e.conn == nil {
 		return true
 	}
 
@@ -82,7 +94,7 @@ func (c *Conn) isUnhealthy(ctx context.Context, addr string) bool {
 	ctx, cancel := context.WithTimeout(WithHeader(ctx, pb.HeaderThorough, "yes"), healthCheckInterval)
 	defer cancel()
 
-	health, err := grpc_health_v1.NewHealthClient(node).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+	health, err := grpc_health_v1.NewHealthClient(e.conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	isUnreachable := status.Code(err) == codes.DeadlineExceeded || status.Code(err) == codes.Unavailable
 	return isUnreachable || health.GetStatus() == grpc_health_v1.HealthCheckResponse_NOT_SERVING
 }
@@ -109,7 +121,7 @@ func (c *Conn) hedge(ctx context.Context, policy options.Retry, trigger hedgeTri
 	var pending []*destination
 	send := func() {
 		to := new(destination)
-		to.set(cmp.Or(c.usableAddrs()...))
+		to.set(endpoint{addr: cmp.Or(c.usableAddrs()...)})
 		pending = append(pending, to)
 
 		calls.Go(func() {
@@ -134,7 +146,9 @@ func (c *Conn) hedge(ctx context.Context, policy options.Retry, trigger hedgeTri
 		case <-triggered:
 			stopWaiting()
 			for _, to := range pending {
-				c.avoid(to.get())
+				if e := to.get(); e == c.endpointOf(e.addr) { // otherwise the connection has already been replaced
+					c.avoid(e.addr)
+				}
 			}
 
 			// Allow two calls even with a single address, which may be a load balancer.

@@ -248,7 +248,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, req, resp any, opts ..
 		}
 
 		if to, ok := ctx.Value(destinationKey{}).(*destination); ok {
-			to.set(addr)
+			to.set(endpoint{addr: addr, conn: conn})
 		}
 
 		var sentTo peer.Peer // set if there was a connection

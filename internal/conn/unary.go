@@ -64,7 +64,7 @@ func (c retryingConn) Invoke(ctx context.Context, method string, req, resp any, 
 	}
 
 	// A hedged write takes over from the earlier attempt and starts again, so hedging a write that is only slow would starve it.
-	trigger := c.awaitUnhealthy
+	trigger := awaitUnhealthy
 	if policy.ReadOnly && !policy.Slow {
 		trigger = awaitDelay
 	}
