@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
@@ -16,6 +17,9 @@ import (
 // to turn each such comment into an output comment that go test verifies, and runs the examples against a real cluster.
 func TestExamplesPrintDocumentedOutput(t *testing.T) {
 	testenv.Slow(t)
+
+	// The examples use everyday names and leave their data behind, so they must not share a cluster with other tests.
+	own := holdfasttest.Start(t, 1)
 
 	var overlay struct{ Replace map[string]string } // see go help build
 	overlay.Replace = make(map[string]string)
@@ -28,7 +32,7 @@ func TestExamplesPrintDocumentedOutput(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		patched := strings.NewReplacer("// Prints:", "// Output:", "127.0.0.1:7400", cluster.Addrs()[0]).Replace(string(text))
+		patched := strings.NewReplacer("// Prints:", "// Output:", "127.0.0.1:7400", own.Addrs()[0]).Replace(string(text))
 		examples += strings.Count(patched, "// Output:")
 		overlay.Replace[name] = writeTempFile(t, patched)
 		packages = append(packages, filepath.Dir(name))

@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/node/process/processtest"
 )
 
 // validate validates a token, and fails the test if the call returns an error.
@@ -366,10 +367,11 @@ func startWatch(t *testing.T, c *client.Client) (next func() (sessions.Event, bo
 func TestWatchReceivesCreatedAndEndedEvents(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	next := startWatch(t, c)
-	for followed := map[uint32]bool{}; len(followed) < 2; {
+	shards := len(processtest.Of(cluster, 0).Node.Topology().Shards)
+	for followed := map[uint32]bool{}; len(followed) < shards; {
 		e, ok := next()
 		if !ok {
-			t.Fatalf("timed out: the watch subscribed to shards %v, want 2 shards", followed)
+			t.Fatalf("timed out: the watch subscribed to shards %v, want %d shards", followed, shards)
 		}
 		if e.Kind == sessions.EventFollowed { // skip other events: the watch may report a shard as lost before it subscribes to it
 			followed[e.Shard] = true
