@@ -315,7 +315,7 @@ const balancerIP = "10.0.2.1"
 // DialThroughBalancer connects an SDK that uses only a load balancer's addresses. It is a violation if the SDK dials another address.
 func (c *Cluster) DialThroughBalancer(ctx context.Context, ip string) (*client.Client, error) {
 	host := c.net.Host(ip)
-	var connections atomic.Uint64
+	connections := map[string]*atomic.Uint64{fmt.Sprint(grpcPort): {}, fmt.Sprint(httpPort): {}} // by port
 	dial := func(ctx context.Context, addr string) (net.Conn, error) {
 		to, port, err := net.SplitHostPort(addr)
 		if err != nil || to != balancerIP {
@@ -323,10 +323,10 @@ func (c *Cluster) DialThroughBalancer(ctx context.Context, ip string) (*client.C
 			return nil, fmt.Errorf("no route to %s", addr)
 		}
 
-		// The balancer takes the servers in turn, and skips those that do not accept a connection in time.
+		// For each port, the balancer takes the servers in turn, and skips those that do not accept a connection in time.
 		servers := c.list()
 		for range servers {
-			s := servers[connections.Add(1)%uint64(len(servers))]
+			s := servers[connections[port].Add(1)%uint64(len(servers))]
 			attempt, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
 			conn, err := host.Dial(attempt, net.JoinHostPort(s.ip, port))
 			cancel()

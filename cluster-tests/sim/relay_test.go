@@ -78,6 +78,7 @@ func TestEveryKindOfCallWorksThroughALoadBalancer(t *testing.T) {
 		for _, s := range o.list() {
 			heal := o.isolate(s)
 			o.checkWithin(8 * time.Second)
+			o.transferFileWithin(15 * time.Second)
 			heal()
 			o.awaitHealthy()
 			time.Sleep(10 * time.Second)
@@ -255,7 +256,7 @@ func (o *operator) makeEveryKindOfCall() {
 
 	o.longPoll(ctx)
 	o.followSessions(ctx)
-	o.transferFile(ctx)
+	o.transferFileWithin(time.Minute)
 	o.ok(roundtrip.Check(ctx, o.sdk.Conn(), nil))
 }
 
@@ -314,7 +315,10 @@ func (o *operator) followSessions(ctx context.Context) {
 	}
 }
 
-func (o *operator) transferFile(ctx context.Context) {
+func (o *operator) transferFileWithin(limit time.Duration) {
+	ctx, cancel := context.WithTimeout(o.t.Context(), limit)
+	defer cancel()
+
 	o.ok(o.sdk.Files().ConfigureSpace(ctx, "relayed", files.SpaceConfig{}, nil))
 	file, err := o.sdk.Files().Space("relayed").Upload(ctx, strings.NewReader("hello"), 5, nil)
 	o.must(err)

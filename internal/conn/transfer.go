@@ -24,8 +24,8 @@ import (
 
 // A request is considered stalled, and is canceled, if no bytes are sent or received for one of these timeouts.
 const (
-	// firstStallTimeout applies if there is another node to try and no node has stalled since bytes were last transferred. It detects a
-	// node that has lost power or is partitioned, and is longer than an election.
+	// firstStallTimeout applies while another node is worth trying; see Transfer.stallTimeout. It detects a node that has lost power or
+	// is partitioned, and is longer than an election.
 	firstStallTimeout = 6 * time.Second
 	// laterStallTimeout applies otherwise, because the whole cluster may be slow. It is longer than a command's deadline.
 	laterStallTimeout = 25 * time.Second
@@ -145,7 +145,7 @@ type Transfer struct {
 
 	// Failures since bytes were last transferred; see RecordProgress.
 	failed       []string // base URLs that the next attempt avoids
-	sawStall     bool
+	stalls       int
 	failingSince time.Time
 }
 
@@ -184,11 +184,7 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 	}
 
 	ctx, cancel := context.WithCancelCause(ctx)
-	w := &watchdog{cancel: cancel, limit: laterStallTimeout}
-	if !t.sawStall && len(t.c.baseURLs()) > 1 {
-		w.limit = firstStallTimeout
-	}
-
+	w := &watchdog{cancel: cancel, limit: t.stallTimeout()}
 	w.timer = time.AfterFunc(w.limit, func() { cancel(errStalled) })
 	req, err := t.request(ctx, method, path, header)
 	if err != nil {
@@ -218,6 +214,22 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 
 	w.timer.Stop()
 	return resp, nil
+}
+
+// stallTimeout returns how long the next request may go without progress.
+func (t *Transfer) stallTimeout() time.Duration {
+	quickAttempts := 0
+	switch {
+	case len(t.c.baseURLs()) > 1:
+		quickAttempts = 1
+	case t.c.routes.Load().live > 1: // the only URL may be a load balancer, which can pick the same node again
+		quickAttempts = 2
+	}
+
+	if t.stalls < quickAttempts {
+		return firstStallTimeout
+	}
+	return laterStallTimeout
 }
 
 // request builds an authenticated request. If the transfer has no node, it picks a random one, preferring those that have not failed.
@@ -270,7 +282,7 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 func (t *Transfer) RecordProgress() {
 	t.failingSince = time.Time{}
 	t.failed = nil
-	t.sawStall = false
+	t.stalls = 0
 }
 
 // Retry decides whether to try again after err. If so, it backs off and returns nil, and the next Send prefers another node. It
@@ -286,7 +298,8 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 	isStall := errors.Is(err, errStalled)
 	if isStall { // nodes that failed fast are a better choice than one that stalls
 		t.failed = nil
-		t.sawStall = true
+		t.stalls++
+		t.c.transport.CloseIdleConnections() // behind a load balancer, they may lead to the same node
 	}
 
 	t.failed = append(t.failed, t.baseURL)
