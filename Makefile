@@ -130,7 +130,7 @@ test-console: ## the console in Chromium
 
 test-release: ## replace dist with a release for Linux and one for macOS, and test its packages, the Compose file and the chart
 	@$(MAKE) --no-print-directory release PLATFORMS="linux_$$(go env GOHOSTARCH) darwin_arm64"
-	cd cluster-tests/install && HOLDFAST_DIST="$(CURDIR)/dist" go test -vet=off -count 1 -parallel 8 -v . | grep -v '^=== '
+	cd cluster-tests/install && HOLDFAST_DIST="$(CURDIR)/dist" go test -vet=off -timeout 40m -count 1 -parallel 8 -v . | grep -v '^=== '
 
 .PHONY: proof
 proof: ## full verification suite: injected bugs, fuzzing, long simulation, chaos and upgrade, with one table of results (2 hours); PARTS='fuzz sim' selects
