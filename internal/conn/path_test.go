@@ -434,7 +434,7 @@ func TestWithoutDiscoveryOnlyConfiguredAddressesAreDialed(t *testing.T) {
 			t.Errorf("got %v from %d calls, want no error from 5", err, len(errs))
 		}
 
-		_, err := c.NewTransfer().Send(t.Context(), http.MethodGet, "/", nil, nil, 0)
+		_, err := c.NewTransfer().Send(t.Context(), http.MethodGet, "/", nil, nil, 0) //nolint:bodyclose // there is no response
 		if !errors.Is(err, conn.ErrInvalid) || !strings.Contains(err.Error(), "HTTPURLs") {
 			t.Errorf("got %v for a download, want an ErrInvalid that names HTTPURLs", err)
 		}
