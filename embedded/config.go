@@ -138,7 +138,7 @@ func (c *Config) checkAddr(field, addr string) error {
 }
 
 // checkSecured applies the binary's rules to a listener for clients. The node itself requires credentials beyond loopback, so without
-// AdminKey nobody could use it.
+// AdminKey no client could use it.
 func (c *Config) checkSecured(field, addr string) error {
 	host, _, _ := net.SplitHostPort(addr)
 	switch {

@@ -28,7 +28,7 @@ import (
 )
 
 // Key maps an HTTP request to the limits.Request to check. If it returns false, the HTTP request is not limited. If it returns true
-// and a limits.Request that identifies nobody, the HTTP request gets status 400.
+// and a limits.Request that identifies no client, the HTTP request gets status 400.
 //
 // Set limits.Request.Policies to apply a policy to one route only, such as a login, without assigning it:
 //
