@@ -53,7 +53,7 @@ var (
 	// withMetrics: the same faults as retries, while clients send and query samples.
 	withMetrics = scenario{"withMetrics", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// withSuggest: the same faults as retries, while clients import, ban and delete phrases, and report searches.
-	withSuggest = scenario{"withSuggest", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	withSuggest = scenario{"withSuggest", retries.faults, 4096, []uint64{1, 2, 3, 4}, time.Minute}
 	// lostResponses: rate-limit and task-queue clients retry many frames that were already executed. The retries scenario
 	// produces only a few such frames.
 	lostResponses = scenario{"lostResponses", []string{"responses lost"}, 4096, []uint64{1, 2}, time.Minute}

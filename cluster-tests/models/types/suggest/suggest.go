@@ -40,6 +40,9 @@ const maxStale, clockSlack = 10 * time.Second, time.Second
 // of exactly one group.
 const groupSize, maxGroups, maxBans = 10, 200, 60
 
+// typicalReport is about how long a report takes in a healthy cluster.
+const typicalReport = 4 * time.Millisecond
+
 // reportedPhrase is the phrase for which clients report searches.
 const reportedPhrase = "counted"
 
@@ -210,7 +213,7 @@ func (l *load) remove(proc *models.Process, group, i int) error {
 	return err
 }
 
-// reportSearch reports one search, and sometimes repeats the report with the same idempotency key.
+// reportSearch reports one search. It sometimes sends the report two or three times, with the same idempotency key.
 func (l *load) reportSearch(proc *models.Process) error {
 	l.withLock(func() { l.reportsSent++ })
 	event := &pb.SuggestEvent{Type: pb.Searched, Text: reportedPhrase, User: fmt.Sprint("user", proc.Rand.IntN(5))}
@@ -218,7 +221,22 @@ func (l *load) reportSearch(proc *models.Process) error {
 	report := func(ctx context.Context) (any, error) {
 		return send(ctx, proc, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*pb.SuggestEvent{event}}, conn.WithKey(key))
 	}
-	if err := proc.Do(opInput{"report", reportedPhrase}, report); err != nil {
+
+	// An attempt that is abandoned at the right moment is counted, but leaves no stored response. Then only the partition's
+	// idempotency record keeps the retry from counting again.
+	firstReport := report
+	if proc.Rand.IntN(2) == 0 {
+		patience := time.Duration(proc.Rand.Int64N(int64(typicalReport)))
+		firstReport = func(ctx context.Context) (any, error) {
+			impatient, cancel := context.WithTimeout(ctx, patience)
+			defer cancel()
+
+			_, _ = report(impatient) // the retry has the outcome
+			return report(ctx)
+		}
+	}
+
+	if err := proc.Do(opInput{"report", reportedPhrase}, firstReport); err != nil {
 		return err
 	}
 
