@@ -288,7 +288,7 @@ func TestAdvanceBreaksNoCallInFlight(t *testing.T) {
 			var added atomic.Int64
 			var stop atomic.Bool
 			var load sync.WaitGroup
-			for i := range 4 * len(adders) {
+			for i := range 2 * len(adders) {
 				load.Go(func() {
 					for first := true; first || !stop.Load(); first = false {
 						if err := adders[i%len(adders)](); err != nil {

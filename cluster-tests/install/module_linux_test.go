@@ -82,10 +82,11 @@ func newUser(t *testing.T) user {
 	}}
 }
 
-// shell runs a script in dir and returns its standard output.
+// shell runs a script in dir and returns its standard output. The scripts compile for minutes, so they get a low priority: other tests
+// that run meanwhile have timeouts.
 func (u user) shell(t *testing.T, dir, script string) string {
 	t.Helper()
-	return shell(t, dir, `export "$@"; `+script, u.env...)
+	return shell(t, dir, `renice -n 10 -p $$ > /dev/null; export "$@"; `+script, u.env...)
 }
 
 // newModule creates a module with the given files, by name, and adds Holdfast to it as the README says. It returns its directory.
