@@ -312,6 +312,9 @@ func (m *clockMonitor) restore() (stored time.Duration) {
 // WallClock returns the uncorrected time of this node's clock.
 func (n *Node) WallClock() time.Time { return n.cfg.Clock() }
 
+// DataTime returns the corrected time of this node's clock, plus the time that a test has skipped; see serve.Now.
+func (n *Node) DataTime() time.Time { return n.clock.now().Add(n.skipClock.Offset()) }
+
 // SkipClock returns the clock with which a test skips time on this node, or nil; see serve.ClockOf.
 func (n *Node) SkipClock() *timeskip.Clock { return n.skipClock }
 
@@ -327,7 +330,7 @@ func (n *Node) ClockOffset() (time.Duration, bool) {
 // Now returns the time from which deadlines in a group are computed: the later of this node's corrected clock and the group's latest
 // known shard time. Otherwise a node whose clock is behind could set deadlines that have already passed in the group.
 func (n *Node) Now(group uint32) fsm.Time {
-	now := fsm.Time(n.clock.now().Add(n.skipClock.Offset()).UnixMilli())
+	now := fsm.Time(n.DataTime().UnixMilli())
 	if g, ok := n.Group(group); ok {
 		return max(now, g.Applied().Time)
 	}

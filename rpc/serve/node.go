@@ -117,9 +117,15 @@ func ClockOf(n Node) *timeskip.Clock {
 	return nil
 }
 
-// Now returns a node's wall clock. Use it instead of time.Now for a time that is stored, or compared with a stored time or with shard
-// time, so that tests can skip it. Timeouts, caches and anything that other systems check use time.Now.
-func Now(n Node) time.Time { return ClockOf(n).Now() }
+// Now returns the time on the clock from which a node derives shard time. Use it instead of time.Now for a time that is stored, or
+// compared with a stored time or with shard time: it is corrected if the node's clock is wrong, and tests can set or skip it. Timeouts,
+// caches and anything that other systems check use time.Now.
+func Now(n Node) time.Time {
+	if clock, ok := n.(interface{ DataTime() time.Time }); ok {
+		return clock.DataTime()
+	}
+	return ClockOf(n).Now()
+}
 
 // AwaitCatalog waits until this node has applied all catalog changes that were committed before the call. A node that
 // has just started may accept requests and lead shards while its catalog is still behind.

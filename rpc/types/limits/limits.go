@@ -72,7 +72,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	env.OnClose(serve.ClockOf(env.Node).OnWake(l.leases.flush))
 	env.Register(l.decisions.total, l.rules.total)
 
-	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, serve.ClockOf(env.Node).Now, env.Log)
+	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, func() time.Time { return serve.Now(env.Node) }, env.Log)
 	if err != nil {
 		return nil, err
 	}

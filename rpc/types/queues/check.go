@@ -4,12 +4,12 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
-	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
@@ -122,7 +122,7 @@ func (c *checker) id(what, text string) uint64 {
 }
 
 // newTask validates and converts a task. The task's queue field may be empty.
-func newTask(req *pb.NewTask, clock *timeskip.Clock) (*state.NewTask, error) {
+func newTask(req *pb.NewTask, now time.Time) (*state.NewTask, error) {
 	var c checker
 	t := &state.NewTask{
 		Queue:          c.name("queue", req.Queue),
@@ -161,7 +161,7 @@ func newTask(req *pb.NewTask, clock *timeskip.Clock) (*state.NewTask, error) {
 		c.Failf("set either expires_at or expires_in, not both")
 	case t.ExpiresInMs != 0 && t.ExpiresInMs <= t.DelayMs, t.ExpiresAt != 0 && t.RunAt != 0 && t.ExpiresAt <= t.RunAt:
 		c.Failf("%s", queues.ExpiresBeforeStart)
-	case t.ExpiresInMs != 0 && t.RunAt >= clock.Now().UnixMilli()+t.ExpiresInMs:
+	case t.ExpiresInMs != 0 && t.RunAt >= now.UnixMilli()+t.ExpiresInMs:
 		c.Failf("%s", queues.ExpiresBeforeStart)
 	case t.UniqueWindowMs != 0 && t.UniqueKey == "":
 		c.Failf("unique_window needs a unique_key")

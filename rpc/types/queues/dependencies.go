@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -12,7 +13,6 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
-	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -71,11 +71,11 @@ func distinct(list []string) (first []string) {
 	return first
 }
 
-func (c *checker) followUps(req *pb.CompleteRequest, clock *timeskip.Clock) (list []*state.NewTask) {
+func (c *checker) followUps(req *pb.CompleteRequest, now time.Time) (list []*state.NewTask) {
 	c.AtMost("follow_ups", len(req.FollowUps), maxFollowUps, "tasks")
 	size := len(req.Result)
 	for i := 0; i < len(req.FollowUps) && c.Err == nil; i++ {
-		t, err := newTask(req.FollowUps[i], clock)
+		t, err := newTask(req.FollowUps[i], now)
 		if err != nil {
 			c.Failf("follow_ups[%d]: %v", i, err)
 		}

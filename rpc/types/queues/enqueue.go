@@ -27,7 +27,7 @@ const (
 // taskFor validates and converts a task for the given queue. It clears the task's own queue field, because the command carries the
 // name.
 func (e *Engine) taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) {
-	t, err := newTask(req, serve.ClockOf(e.node))
+	t, err := newTask(req, serve.Now(e.node))
 	if err != nil {
 		return nil, err
 	}

@@ -5,13 +5,13 @@ import (
 	"crypto/sha256"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
-	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -36,7 +36,7 @@ type vertex struct {
 }
 
 // newWorkflow validates a request and converts it to a workflow whose members (its tasks) are in topological order.
-func newWorkflow(req *pb.SubmitRequest, clock *timeskip.Clock) (*state.Workflow, error) {
+func newWorkflow(req *pb.SubmitRequest, now time.Time) (*state.Workflow, error) {
 	if n := len(req.Tasks); n == 0 || n > maxMembers {
 		return nil, serve.Invalidf("the workflow has %d tasks: it needs 1 to %d", n, maxMembers)
 	}
@@ -47,7 +47,7 @@ func newWorkflow(req *pb.SubmitRequest, clock *timeskip.Clock) (*state.Workflow,
 	g := &graph{vertices: make(map[string]*vertex)}
 	last := make(map[[2]string]*vertex) // by queue and group
 	for i, t := range req.Tasks {
-		m, err := newMember(t, clock)
+		m, err := newMember(t, now)
 		if err != nil {
 			return nil, serve.Invalidf("tasks[%d]: %v", i, err)
 		}
@@ -73,7 +73,7 @@ func newWorkflow(req *pb.SubmitRequest, clock *timeskip.Clock) (*state.Workflow,
 	return &state.Workflow{Ref: workflowRef(req.WorkflowId), Hash: hash, Members: g.sorted}, err
 }
 
-func newMember(t *pb.NewTask, clock *timeskip.Clock) (*state.Member, error) {
+func newMember(t *pb.NewTask, now time.Time) (*state.Member, error) {
 	if err := cmp.Or(CheckName("name", t.GetName()), CheckName("queue", t.GetQueue())); err != nil {
 		return nil, err
 	}
@@ -84,7 +84,7 @@ func newMember(t *pb.NewTask, clock *timeskip.Clock) (*state.Member, error) {
 	alone := proto.CloneOf(t)
 	alone.Name = ""
 	alone.DependsOn = nil
-	n, err := newTask(alone, clock)
+	n, err := newTask(alone, now)
 	if err != nil {
 		return nil, err
 	}

@@ -133,7 +133,7 @@ func (e *Engine) putSchedule(ctx context.Context, req *pb.PutScheduleRequest) (*
 	if s.Next, err = e.nextOccurrence(s.Name, s.Cron, s.Zone); err != nil {
 		return nil, err
 	}
-	if s.Task, err = newTask(t, serve.ClockOf(e.node)); err != nil {
+	if s.Task, err = newTask(t, serve.Now(e.node)); err != nil {
 		return nil, err
 	}
 	if err := e.checkLevel(s.Task); err != nil {

@@ -84,7 +84,7 @@ func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.RequestIdentity) 
 
 	var c checker
 	c.AtMost("result", len(req.Result), maxPayload, "bytes")
-	command := &state.Complete{Result: req.Result, FollowUps: c.followUps(req, serve.ClockOf(e.node)), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
+	command := &state.Complete{Result: req.Result, FollowUps: c.followUps(req, serve.Now(e.node)), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}

@@ -36,7 +36,7 @@ func workflowRef(id string) *state.WorkflowRef {
 }
 
 func (e *Engine) submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Workflow, error) {
-	w, err := newWorkflow(req, serve.ClockOf(e.node))
+	w, err := newWorkflow(req, serve.Now(e.node))
 	if err != nil {
 		return nil, err
 	}

@@ -35,7 +35,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -60,7 +59,6 @@ type Parts struct {
 type Site struct {
 	parts           Parts
 	node            serve.Node
-	clock           *timeskip.Clock // nil unless a test skips time
 	staleness       time.Duration
 	cache           *cache.Cache
 	blocked         *blocklist.List
@@ -99,7 +97,7 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 	}
 
 	s := &Site{
-		parts: parts, node: env.Node, clock: serve.ClockOf(env.Node), staleness: o.Staleness, blocked: blocked,
+		parts: parts, node: env.Node, staleness: o.Staleness, blocked: blocked,
 		passwordLimiter: newLimiter(maxGuesses, guessInterval),
 	}
 

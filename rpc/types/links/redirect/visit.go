@@ -332,4 +332,4 @@ func (v *visit) redirectAndRecord(l *cache.Link, to []string, admitted bool) {
 }
 
 // dataTime returns the time of the visit for expiry and statistics; see serve.Now.
-func (v *visit) dataTime() time.Time { return v.now.Add(v.clock.Offset()) }
+func (v *visit) dataTime() time.Time { return serve.Now(v.node) }
