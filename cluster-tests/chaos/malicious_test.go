@@ -166,6 +166,7 @@ func startTarget(t *testing.T) target {
 		"--beanstalk", "127.0.0.1:0", "--beanstalk-key-file", keyFile,
 		"--public", "127.0.0.1:0", "--sqs", "127.0.0.1:0", "--trusted-proxies", "127.0.0.1",
 		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(targetMemory, "MiB"))
+	cmd.Env = append(os.Environ(), "GOGC=") // the Makefile sets GOGC for the compiler, and the node must not inherit it
 
 	p := testproc.MustStart(t, cmd)
 	n.pid = p.PID()

@@ -185,7 +185,9 @@ func holdConnections(name string, connections int, request func(p publicAccess, 
 func mustReachHandler(conn net.Conn, route string) {
 	status := make([]byte, len("HTTP/1.1 200"))
 	_, _ = io.ReadFull(conn, status) // an unfinished request gets no response
-	if strings.HasPrefix(string(status), "HTTP/1.1 40") {
+
+	// All connections write to the same upload, and the handler responds with 409 if another one was faster.
+	if strings.HasPrefix(string(status), "HTTP/1.1 40") && string(status) != "HTTP/1.1 409" {
 		panic(fmt.Sprintf("%s: got %s", route, status))
 	}
 }
