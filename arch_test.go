@@ -28,13 +28,14 @@ var sdkExceptions = map[string]string{
 
 // importersOfAllTypes lists the packages that belong to no data type but may import all of them. The value is the reason.
 var importersOfAllTypes = map[string]string{
-	"cmd/holdfast":                "it lists the commands",
-	"cmd/holdfast/demo":           "it shows all data types",
-	"client":                      "it has a method for each data type",
-	"console":                     "it lists the sections",
-	"rpc/all":                     "it lists the services",
-	"rpc/operations/restore/load": "it checks the rows of a backup",
-	"internal/conn/fake":          "it stands in for nodes in the tests of the SDK",
+	"cmd/holdfast":                      "it lists the commands",
+	"cmd/holdfast/cli/operations/bench": "it has workloads for most data types",
+	"cmd/holdfast/demo":                 "it shows all data types",
+	"client":                            "it has a method for each data type",
+	"console":                           "it lists the sections",
+	"rpc/all":                           "it lists the services",
+	"rpc/operations/restore/load":       "it checks the rows of a backup",
+	"internal/conn/fake":                "it stands in for nodes in the tests of the SDK",
 }
 
 // typeExceptions lists the other allowed imports of a data type. The key is the importing folder and the data type, and the

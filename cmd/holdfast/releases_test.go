@@ -337,7 +337,7 @@ func startNodeAtTime(t *testing.T, dir string, recordedAt time.Time) (addr strin
 	t.Cleanup(func() { noError(t, p.Close(context.Background())) })
 
 	noError(t, p.WaitReady(ctx))
-	noError(t, retry(ctx, func() error {
+	noError(t, testproc.Poll(ctx, time.Minute, func() error {
 		if self := p.Node.Topology().Nodes[0]; self.GRPC != p.GRPCAddr() || self.Level != fsm.Level {
 			return fmt.Errorf("the catalog still has %+v", self)
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/backup"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/bench"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/users"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/audit"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/cert"
@@ -53,7 +54,7 @@ Start here:
 			suggest.New,
 			users.New,
 		),
-		inGroup("operate", newCluster, backup.New, newBench, newDebug),
+		inGroup("operate", newCluster, backup.New, bench.New, newDebug),
 		inGroup("secure", keys.New, cert.New, newEncryption, audit.New, audit.NewApproval),
 		inGroup("", newVersion),
 	)...)

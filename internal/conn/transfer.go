@@ -152,10 +152,26 @@ type Transfer struct {
 // NewTransfer returns a Transfer.
 func (c *Conn) NewTransfer() *Transfer { return &Transfer{c: c} }
 
-// baseURLs returns the configured HTTP URLs, or else those of the live nodes if the client may dial them.
-func (c *Conn) baseURLs() (list []string) {
-	if len(c.cfg.HTTPURLs) > 0 || c.cfg.NoDiscovery {
+// NewTransferPerNode returns a Transfer for each live node that the client may dial. It stays with its node until Retry is called.
+func (c *Conn) NewTransferPerNode() (transfers []*Transfer) {
+	for _, url := range c.nodeURLs() {
+		transfers = append(transfers, &Transfer{c: c, baseURL: url})
+	}
+	return transfers
+}
+
+// baseURLs returns the configured HTTP URLs, or else nodeURLs.
+func (c *Conn) baseURLs() []string {
+	if len(c.cfg.HTTPURLs) > 0 {
 		return slices.Clone(c.cfg.HTTPURLs)
+	}
+	return c.nodeURLs()
+}
+
+// nodeURLs returns the HTTP URLs that the live nodes advertise, if the client may dial them.
+func (c *Conn) nodeURLs() (list []string) {
+	if c.cfg.NoDiscovery {
+		return nil
 	}
 
 	scheme := "https://"

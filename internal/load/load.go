@@ -31,6 +31,9 @@ type Workload struct {
 	SampleEvery int
 	// IsOutcomeUnknown reports whether an error means that the outcome of the operation is unknown.
 	IsOutcomeUnknown func(error) bool
+	// OnBoundary, if set, is called when the warm-up ends and again when the measurement ends, unless the run is interrupted first. The
+	// calls do not overlap, and Run waits for them.
+	OnBoundary func(context.Context)
 }
 
 // Result is the result of a run. It does not include operations that started during the warm-up.
@@ -51,6 +54,12 @@ func (l Workload) Run(ctx context.Context, do OpFunc) Result {
 	var wg sync.WaitGroup
 	for caller := range l.Concurrency {
 		wg.Go(func() { stats[caller] = l.runCaller(ctx, begin, caller, do, &latencies[caller%len(latencies)]) })
+	}
+
+	for _, boundary := range []time.Duration{l.Warmup, l.Warmup + l.Duration} {
+		if l.OnBoundary != nil && sleep.For(ctx, time.Until(begin.Add(boundary))) == nil {
+			l.OnBoundary(ctx)
+		}
 	}
 	wg.Wait()
 

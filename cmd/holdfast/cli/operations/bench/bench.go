@@ -1,4 +1,5 @@
-package main
+// Package bench implements holdfast bench, which generates load on a running cluster and measures it.
+package bench
 
 import (
 	"context"
@@ -8,6 +9,7 @@ import (
 	"io"
 	"maps"
 	"math"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -15,9 +17,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/load"
 )
@@ -29,7 +29,9 @@ type benchRun struct {
 	zipf, rate       float64
 	resource         string
 	cached           time.Duration // maximum age of a cached session validation
+	fleet            bool
 
+	conns  []*client.Client // one for each caller with --fleet, and otherwise one for all
 	stderr io.Writer
 	tls    *tls.Config // for HTTP requests to short links
 	tasks  *queueBench // set by workloads that use queues
@@ -48,38 +50,52 @@ type benchResult struct {
 	P95       float64 `json:"p95_us"`
 	P99       float64 `json:"p99_us"`
 	P999      float64 `json:"p999_us"`
+	Fleet     bool    `json:"fleet"`
+	cpuPerOp
 	*TaskCounts
 }
 
 // workload prepares the cluster and returns the operation to measure. cleanup deletes the data that the workload created.
 type workload func(ctx context.Context, cl *client.Client, r *benchRun) (do load.OpFunc, cleanup func(context.Context) error, err error)
 
-// workloads contains all workloads and their defaults for --keys.
+// workloads contains all workloads.
 var workloads = map[string]struct {
-	make workload
-	keys int
+	make     workload
+	keys     int  // the default of --keys
+	hasFleet bool // supports --fleet
 }{
-	"limit-check":      {benchCheck, 10_000},
-	"limit-lease":      {benchLease, 16}, // leases are for hot keys
-	"session-validate": {benchValidate, 10_000},
-	"session-create":   {benchCreate, 100_000},
-	"flag-eval":        {benchFlagEval, 10_000},
-	"link-create":      {benchLinkCreate, 10_000},
-	"link-redirect":    {benchRedirect, 10_000},
-	"queue":            {benchQueue, benchQueues},
-	"mixed":            {benchMixed, 10_000},
+	"counter-add":      {benchCounterAdd, 10_000, true},
+	"counter-get":      {benchCounterGet, 10_000, true},
+	"rest-add":         {benchRESTAdd, 10_000, true},
+	"limit-check":      {benchCheck, 10_000, true},
+	"limit-lease":      {benchLease, 16, true}, // leases are for hot keys
+	"session-validate": {benchValidate, 10_000, true},
+	"session-create":   {benchCreate, 100_000, true},
+	"flag-eval":        {benchFlagEval, 10_000, false},
+	"link-create":      {benchLinkCreate, 10_000, true},
+	"link-redirect":    {benchRedirect, 10_000, false},
+	"queue":            {benchQueue, benchQueues, false},
+	"mixed":            {benchMixed, 10_000, false},
 }
 
 func workloadNames() []string { return slices.Sorted(maps.Keys(workloads)) }
 
-func newBench(c *cli.CLI) *cobra.Command {
+// New returns the bench command.
+func New(c *cli.CLI) *cobra.Command {
 	r := benchRun{stderr: c.Stderr}
 	cmd := &cobra.Command{
 		Use:   "bench WORKLOAD",
-		Short: "Generate load and measure throughput and latency",
+		Short: "Generate load and measure throughput, latency and CPU time",
 		Long: `bench sends requests to a running cluster and measures throughput and latency as a client sees them.
+It also reports the CPU time per operation, of all nodes together and of its own process.
+
+By default, all --clients share one SDK client, which batches their calls. That resembles one busy process.
+With --fleet, each has an SDK client and connections of its own. That resembles many processes with one call in flight each.
 
 Workloads:
+  counter-add        increments of --keys counters
+  counter-get        linearizable reads of --keys counters
+  rest-add           like counter-add with --fleet, but over REST; --http-url selects the nodes
   limit-check        rate-limit checks, each replicated before it returns
   limit-lease        rate-limit checks decided locally, from tokens leased in bulk
   session-validate   validations of --keys sessions; with --cached, served from a local cache
@@ -93,7 +109,8 @@ Workloads:
 queue and mixed also verify that no acknowledged task is lost or completed twice. If one is, the exit code is 1.
 A visitor that gets no response or status 503 tries the next node, as a load balancer does.
 Visits of short links have no credential, so the --address-rate of the nodes limits them from other machines.`,
-		Example: `  holdfast bench limit-check --clients 256 --duration 10s
+		Example: `  holdfast bench counter-add --clients 256 --fleet
+  holdfast bench limit-check --clients 256 --duration 10s
   holdfast bench limit-check --clients 1 -o json
   holdfast bench limit-check --rate 20000        # measure latency at a fixed load
   holdfast bench session-validate --clients 256
@@ -112,7 +129,8 @@ Visits of short links have no credential, so the --address-rate of the nodes lim
 
 	f := cmd.Flags()
 	f.IntVar(&r.clients, "clients", 64, "number of concurrent clients")
-	f.IntVar(&r.keys, "keys", 0, "number of different clients, sessions, users, links or queues (default 10000; 8 for queue, 16 for limit-lease, 100000 for session-create)")
+	f.BoolVar(&r.fleet, "fleet", false, "give each client an SDK client and connections of its own, as separate processes have")
+	f.IntVar(&r.keys, "keys", 0, "number of different counters, clients, sessions, users, links or queues (default 10000; 8 for queue, 16 for limit-lease, 100000 for session-create)")
 	f.DurationVar(&r.duration, "duration", 10*time.Second, "how long to measure")
 	f.DurationVar(&r.warmup, "warmup", 2*time.Second, "how long to run before measuring")
 	f.Float64Var(&r.zipf, "zipf", 0, "Zipf exponent for the choice of keys, greater than 1; 0 chooses all keys equally often")
@@ -131,6 +149,9 @@ func (r *benchRun) resolveFlags(name string, keysGiven bool) error {
 	if !keysGiven {
 		r.keys = w.keys
 	}
+	if name == "rest-add" { // HTTP/1.1 needs a connection for each call in flight
+		r.fleet = true
+	}
 
 	switch {
 	case r.clients < 1:
@@ -145,6 +166,8 @@ func (r *benchRun) resolveFlags(name string, keysGiven bool) error {
 		return cli.UsageErrorf("--cached must be 0 or more, for example 500ms")
 	case r.cached > 0 && name != "session-validate":
 		return cli.UsageErrorf("--cached is for session-validate")
+	case r.fleet && !w.hasFleet:
+		return cli.UsageErrorf("%s does not support --fleet: remove the flag", name)
 	case r.zipf != 0 && !isAbove(r.zipf, 1):
 		return cli.UsageErrorf("--zipf must be 0 or greater than 1")
 	case r.rate != 0 && !isAbove(r.rate, 0):
@@ -158,11 +181,18 @@ func (r *benchRun) resolveFlags(name string, keysGiven bool) error {
 func isAbove(x, bound float64) bool { return x > bound && !math.IsInf(x, 1) }
 
 func runBench(ctx context.Context, c *cli.CLI, cl *client.Client, name string, r *benchRun) (err error) {
-	defer holdBallast(maxBallast)() // so that GC runs only as often as in a service with a realistic heap
+	// With a heap ballast, the garbage collector runs only as often as in a service with a realistic heap.
+	defer runtime.KeepAlive(make([]byte, 64<<20))
 
 	if r.tls, err = c.PublicTLSConfig(ctx); err != nil {
 		return err
 	}
+
+	closeFleet, err := r.dialFleet(ctx, c, cl)
+	if err != nil {
+		return err
+	}
+	defer closeFleet()
 
 	do, cleanup, err := workloads[name].make(ctx, cl, r)
 	if err != nil {
@@ -189,15 +219,23 @@ func runBench(ctx context.Context, c *cli.CLI, cl *client.Client, name string, r
 		l.SampleEvery = 64
 	}
 
+	meter := newCPUMeter(cl)
+	l.OnBoundary = meter.read
 	measured := l.Run(ctx, do)
 	stop()
 	bar.Done()
+
+	if meter.err != nil {
+		c.Warnf("cannot report the CPU time of the nodes: %v", meter.err)
+	}
 	if measured.SampleError != nil {
 		fmt.Fprintln(c.Stderr, "example of an error:", measured.SampleError)
 	}
 
 	result := resultOf(name, r, measured)
+	result.cpuPerOp = meter.perOp(measured)
 	table := resultTable(name, r, measured)
+	result.cpuPerOp.addTo(table)
 	if r.tasks == nil {
 		return c.PrintValue(result, table)
 	}
@@ -206,14 +244,37 @@ func runBench(ctx context.Context, c *cli.CLI, cl *client.Client, name string, r
 		return errors.Join(c.PrintValue(result, table), fmt.Errorf("cannot verify the benchmark's tasks: %w", err))
 	}
 
-	result.addTo(table)
+	result.TaskCounts.addTo(table)
 	return errors.Join(c.PrintValue(result, table), result.violation())
 }
+
+// dialFleet sets r.conns: first, and with --fleet a new client for each further caller.
+func (r *benchRun) dialFleet(ctx context.Context, c *cli.CLI, first *client.Client) (closeFleet func(), _ error) {
+	r.conns = []*client.Client{first}
+	closeFleet = func() {
+		for _, cl := range r.conns[1:] {
+			_ = cl.Close() // the results are already known
+		}
+	}
+
+	for r.fleet && len(r.conns) < r.clients {
+		cl, err := c.Dial(ctx)
+		if err != nil {
+			closeFleet()
+			return nil, fmt.Errorf("connect client %d of %d: %w", len(r.conns)+1, r.clients, err)
+		}
+		r.conns = append(r.conns, cl)
+	}
+	return closeFleet, nil
+}
+
+// clientOf returns the SDK client of a caller.
+func (r *benchRun) clientOf(caller int) *client.Client { return r.conns[caller%len(r.conns)] }
 
 func resultOf(name string, r *benchRun, measured load.Result) benchResult {
 	micros := func(d time.Duration) float64 { return math.Round(float64(d)/100) / 10 }
 	return benchResult{
-		Workload: name, Clients: r.clients, DurationS: measured.Duration.Seconds(), Ops: measured.Ops, OpsPerS: math.Round(measured.PerSecond),
+		Workload: name, Clients: r.clients, Fleet: r.fleet, DurationS: measured.Duration.Seconds(), Ops: measured.Ops, OpsPerS: math.Round(measured.PerSecond),
 		Errors: measured.Errors, Unknown: measured.Unknown, P50: micros(measured.P50), P95: micros(measured.P95), P99: micros(measured.P99), P999: micros(measured.P999),
 	}
 }
@@ -261,34 +322,6 @@ func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFun
 	}, cleanupAll, nil
 }
 
-// benchPolicy creates a rate-limit policy that never denies and returns its resource. If given is not empty, it returns
-// that resource instead and creates nothing.
-func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource string, cleanup func(context.Context) error, err error) {
-	if given != "" {
-		return given, func(context.Context) error { return nil }, nil
-	}
-
-	policies := limitspb.NewPoliciesClient(cl.Conn())
-	resource = "bench-" + strconv.FormatInt(time.Now().UnixNano(), 36)
-	p, err := policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
-		Name: resource, Algorithm: "token_bucket", RateLimit: 1_000_000_000, TimeWindow: 1, Resource: resource,
-		Description: "created by holdfast bench",
-	})
-	if err != nil {
-		return "", nil, err
-	}
-
-	cleanup = func(ctx context.Context) error {
-		_, err := policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: p.PolicyId})
-		return err
-	}
-
-	if _, err := policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
-		return "", nil, errors.Join(err, cleanup(ctx))
-	}
-	return resource, cleanup, nil
-}
-
 // keyNames returns the names of n clients. They are generated in advance to keep formatting out of the measurement.
 func keyNames(n int) []string { return numbered("client-", n) }
 
@@ -299,38 +332,4 @@ func numbered(prefix string, n int) []string {
 		names[i] = prefix + strconv.Itoa(i)
 	}
 	return names
-}
-
-func benchCheck(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
-	resource, cleanup, err := benchPolicy(ctx, cl, r.resource)
-	if err != nil {
-		return nil, nil, err
-	}
-
-	names := keyNames(r.keys)
-	api := cl.Limits()
-	return func(ctx context.Context, _, key int) error {
-		d, err := api.Check(ctx, limits.Request{Client: names[key], Resource: resource})
-		if err == nil && (!d.Allowed || d.Policy == "") {
-			return fmt.Errorf("check was denied or no policy applied: %+v", d)
-		}
-		return err
-	}, cleanup, nil
-}
-
-func benchLease(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
-	resource, cleanup, err := benchPolicy(ctx, cl, r.resource)
-	if err != nil {
-		return nil, nil, err
-	}
-
-	names := keyNames(r.keys)
-	api := cl.Limits()
-	return func(ctx context.Context, _, key int) error {
-		d, err := api.Async(ctx, limits.Request{Client: names[key], Resource: resource})
-		if err == nil && (!d.Allowed || d.Fallback) {
-			return fmt.Errorf("check was denied or decided without a lease: %+v", d)
-		}
-		return err
-	}, cleanup, nil
 }

@@ -1,4 +1,4 @@
-package main
+package bench
 
 import (
 	"cmp"
@@ -75,8 +75,8 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Op
 	}
 
 	opts := &sessions.ValidateOptions{MaxStale: r.cached}
-	return func(ctx context.Context, _, key int) error {
-		v, err := api.Validate(ctx, tokens[key], opts)
+	return func(ctx context.Context, caller, key int) error {
+		v, err := r.clientOf(caller).Sessions().Validate(ctx, tokens[key], opts)
 		if err == nil && !v.Valid {
 			return fmt.Errorf("session not valid: %s", v.Reason)
 		}
@@ -88,10 +88,9 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Op
 func benchCreate(_ context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	users := userNames(r.keys)
 	attempted := make([]atomic.Bool, r.keys)
-	api := cl.Sessions()
-	return func(ctx context.Context, _, key int) error {
+	return func(ctx context.Context, caller, key int) error {
 		attempted[key].Store(true)
-		_, err := api.Create(ctx, users[key], benchLogin(users[key]))
+		_, err := r.clientOf(caller).Sessions().Create(ctx, users[key], benchLogin(users[key]))
 		return err
-	}, sessionCleanup(api, users, func(i int) bool { return attempted[i].Load() }), nil
+	}, sessionCleanup(cl.Sessions(), users, func(i int) bool { return attempted[i].Load() }), nil
 }

@@ -1,10 +1,45 @@
-package main
+package bench
 
 import (
 	"encoding/json"
+	"os"
+	"runtime"
 	"strings"
 	"testing"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/clitest"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/counters"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/queues"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/sessions"
 )
+
+var shell = clitest.NewFor(New, counters.New, flags.New, links.New, queues.New, sessions.New)
+
+func TestMain(m *testing.M) { os.Exit(shell.Main(m)) }
+
+func TestFleetReportsCPUTimeAndDeletesItsCounters(t *testing.T) {
+	for _, name := range []string{"counter-add", "counter-get", "rest-add"} {
+		out := shell.Must(t, strings.Fields("bench "+name+" --fleet --keys 20 --clients 4 --rate 100 --warmup 0s --duration 200ms -o json")...)
+		var r benchResult
+		if err := json.Unmarshal([]byte(out), &r); err != nil || r.Ops != 20 || !r.Fleet {
+			t.Errorf("bench %s: got %s, want 20 operations of a fleet", name, out)
+		}
+		if runtime.GOOS == "linux" && r.Client <= 0 {
+			t.Errorf("bench %s: got %s, want the CPU time of the client", name, out)
+		}
+	}
+
+	if out := shell.Must(t, "counter", "list", "-o", "json"); strings.Contains(out, "bench-") {
+		t.Errorf("counters are left after the benchmark: %s", out)
+	}
+}
+
+func TestFleetIsRejectedWhereItWouldHaveNoEffect(t *testing.T) {
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{"bench flag-eval --fleet": "does not support --fleet"})
+}
 
 func TestBenchDeletesItsSessions(t *testing.T) {
 	active := func() (n float64) {

@@ -1,4 +1,4 @@
-package main
+package bench
 
 import (
 	"context"
@@ -24,10 +24,10 @@ func eraseLinks(ctx context.Context, cl *client.Client, user string) error {
 }
 
 // benchLinkCreate creates links with random codes. The workload's key selects the target URL.
-func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.OpFunc, func(context.Context) error, error) {
+func benchLinkCreate(_ context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	user := userNames(1)[0]
-	return func(ctx context.Context, _, key int) error {
-		_, err := createBenchLink(ctx, cl, user, key)
+	return func(ctx context.Context, caller, key int) error {
+		_, err := createBenchLink(ctx, r.clientOf(caller), user, key)
 		return err
 	}, func(ctx context.Context) error { return eraseLinks(ctx, cl, user) }, nil
 }
