@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/internal/inject"
@@ -20,6 +21,11 @@ func (m *Machine) expireAt(typeID uint8, key []byte, at Time) {
 	m.keyBuf = appendExpiryKey(m.keyBuf[:0], at, typeID, key)
 	if !inject.On(inject.LoseExpiry) {
 		m.set(m.keyBuf, nil)
+	}
+
+	// A row that is due now can sort before others of the same millisecond that have already been swept.
+	if bytes.Compare(m.keyBuf, m.sweptTo) < 0 {
+		m.sweptTo = bytes.Clone(m.keyBuf)
 	}
 	if m.earliestExpiry == 0 || at < m.earliestExpiry {
 		m.earliestExpiry = at
@@ -77,11 +83,10 @@ func (m *Machine) sweep(tx *Tx) error {
 }
 
 // dueRows returns the index entries to sweep. It starts where the last sweep ended, to avoid iterating over the storage engine's
-// tombstones for deleted index entries.
+// tombstones for deleted index entries. The time alone would not do as a position, because a million rows can expire at once.
 func (m *Machine) dueRows() ([]dueRow, error) {
-	lower := appendExpiryTime([]byte(prefixExpiry), m.sweptTo)
 	upper := appendExpiryTime([]byte(prefixExpiry), m.applied.Time+1)
-	it, err := m.batch.Iter(lower, upper)
+	it, err := m.batch.Iter(m.sweptTo, upper)
 	if err != nil {
 		return nil, err
 	}
@@ -90,20 +95,22 @@ func (m *Machine) dueRows() ([]dueRow, error) {
 	var due []dueRow
 	for len(due) < MaxSweep && it.Next() {
 		index := append([]byte(nil), it.Key()...)
-		at, typeID, key, ok := splitExpiryKey(index)
+		_, typeID, key, ok := splitExpiryKey(index)
 		if !ok {
 			return nil, fmt.Errorf("%w: expiry index", ErrCorrupt)
 		}
-		m.sweptTo = at
 		due = append(due, dueRow{indexKey: index, typeID: typeID, key: key})
 	}
 
+	if len(due) > 0 {
+		m.sweptTo = bytes.Clone(due[len(due)-1].indexKey)
+	}
 	return due, it.Err()
 }
 
-// firstExpiry returns the earliest time in the expiry index that is not before from, or 0 if there is none.
-func firstExpiry(r kv.Reader, from Time) (Time, error) {
-	it, err := r.Iter(appendExpiryTime([]byte(prefixExpiry), from), []byte(afterExpiry))
+// firstExpiry returns the earliest time in the expiry index from the given key on, or 0 if there is none.
+func firstExpiry(r kv.Reader, from []byte) (Time, error) {
+	it, err := r.Iter(from, []byte(afterExpiry))
 	if err != nil {
 		return 0, err
 	}

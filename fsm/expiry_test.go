@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 )
 
@@ -58,6 +59,32 @@ func TestSweepHandlesAtMostMaxSweepRows(t *testing.T) {
 		}
 		if due := r.m.NextExpiry() != 0; due != (left > 0) {
 			t.Errorf("after %d sweeps, NextExpiry() != 0 is %v, want true only while rows are left", sweeps+1, due)
+		}
+	}
+}
+
+// The store keeps tombstones for deleted keys. If each sweep began before those of the last one, the total work would be quadratic.
+func TestSweepResumesInTheMiddleOfAMillisecond(t *testing.T) {
+	r := newHarness(t)
+	for i := range 2 * MaxSweep {
+		r.frame(Frame{Calls: []Call{expiringAppend(fmt.Sprintf("%04d", i), 1, 10)}})
+	}
+
+	r.now += 10
+	r.apply(Entry{Kind: Sweep})
+	if _, _, key, _ := splitExpiryKey(r.m.sweptTo); !strings.HasSuffix(string(key), fmt.Sprintf("%04d", MaxSweep-1)) {
+		t.Errorf("the next sweep starts at %q, want the last row of the first", r.m.sweptTo)
+	}
+
+	// A new index entry of the same millisecond sorts before that position, and must not be skipped.
+	r.m.expireAt(listType, []byte("0"), 0)
+	r.apply(Entry{Kind: Sweep})
+	r.apply(Entry{Kind: Sweep})
+	r.flush()
+
+	for key := range r.store.Keys {
+		if key[0] == listType || strings.HasPrefix(key, prefixExpiry) {
+			t.Errorf("%q is left", key)
 		}
 	}
 }

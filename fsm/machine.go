@@ -80,8 +80,8 @@ type Machine struct {
 	dirtySlots  []slotRef            // window slots that are not in batch yet
 
 	// Bounds of the expiry index.
-	sweptTo        Time // the index has no entry before this time, so sweeps start here
-	earliestExpiry Time // a lower bound on the earliest time in the index; 0 if the index is empty
+	sweptTo        []byte // the index has no entry before this key, so sweeps start here
+	earliestExpiry Time   // a lower bound on the earliest time in the index; 0 if the index is empty
 
 	// The entry being applied.
 	current progress
@@ -141,7 +141,7 @@ func (m *Machine) Reload() error {
 	}
 
 	m.applied = applied
-	m.sweptTo = 0
+	m.sweptTo = []byte(prefixExpiry)
 	m.rows = newRowCache(m.reg.memory.rows)
 	m.clients = make(map[[16]byte]*client)
 	m.clientBytes = 0
@@ -158,7 +158,7 @@ func (m *Machine) Reload() error {
 	m.touchedTypes = typeSet{}
 	m.largeBytes = 0
 
-	if m.earliestExpiry, err = firstExpiry(view, 0); err != nil {
+	if m.earliestExpiry, err = firstExpiry(view, m.sweptTo); err != nil {
 		return err
 	}
 

@@ -107,7 +107,7 @@ func (m *Machine) rewindSome(tx *Tx) error {
 	m.flushWindows()
 	clear(m.clients)
 	m.clientBytes = 0
-	m.sweptTo = 0
+	m.sweptTo = []byte(prefixExpiry)
 
 	keys, err := m.keysToRewind()
 	if err != nil {
@@ -134,7 +134,7 @@ func (m *Machine) rewindSome(tx *Tx) error {
 
 	m.del([]byte(keyRewindCursor))
 	m.applied.Rewind = Rewind{}
-	m.earliestExpiry, err = firstExpiry(m.batch, 0)
+	m.earliestExpiry, err = firstExpiry(m.batch, m.sweptTo)
 	return err
 }
 
