@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -174,6 +175,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 		return Entry{}, fmt.Errorf("%w: entry kind %d: upgrade this node", ErrCorrupt, e.Kind)
 	}
 
+	e.Frames = slices.Grow(e.Frames, min(n, MaxOps))
 	for range n {
 		f, rest, err := DecodeFrame(d.Rest())
 		if err != nil {

@@ -57,6 +57,15 @@ func (t Table[T, P]) key(k string) []byte { return append(append(make([]byte, 0,
 // Get returns a copy of the row with key k, or nil if there is none or it has expired. To change the row, pass the
 // changed copy to Put.
 func (t Table[T, P]) Get(r Reader, k string) (P, error) {
+	m, err := t.Peek(r, k)
+	if err != nil || m == nil {
+		return nil, err
+	}
+	return proto.Clone(m).(P), nil
+}
+
+// Peek is like Get, but returns the stored row itself, which the caller must not modify.
+func (t Table[T, P]) Peek(r Reader, k string) (P, error) {
 	row, err := ReadRow(r, t.key(k), decode[T, P])
 	if err != nil || row == nil {
 		return nil, err
@@ -66,7 +75,7 @@ func (t Table[T, P]) Get(r Reader, k string) (P, error) {
 	if at := t.expiryOf(m); at != 0 && at <= r.Now() {
 		return nil, nil
 	}
-	return proto.Clone(m).(P), nil
+	return m, nil
 }
 
 func (t Table[T, P]) expiryOf(m P) fsm.Time {
@@ -77,7 +86,10 @@ func (t Table[T, P]) expiryOf(m P) fsm.Time {
 }
 
 // Put stores a copy of m and schedules its expiry.
-func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
+func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) { t.PutNew(tx, k, proto.Clone(m).(P)) }
+
+// PutNew is like Put for a row that the caller has just built and will not modify again. It stores m itself.
+func (t Table[T, P]) PutNew(tx *fsm.Tx, k string, m P) {
 	key := t.key(k)
 	expiry := t.expiryOf(m)
 	scheduled := false
@@ -91,7 +103,7 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 		}
 	}
 
-	tx.PutRow(key, body[T, P]{proto.Clone(m).(P)})
+	tx.PutRow(key, body[T, P]{m})
 	if expiry != 0 && !scheduled {
 		tx.ExpireAt(key, expiry)
 	}

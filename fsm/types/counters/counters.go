@@ -35,7 +35,7 @@ func Type() fsm.Type {
 }
 
 func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
-	old, err := rows.Get(tx, req.Key)
+	old, err := rows.Peek(tx, req.Key)
 	if err != nil {
 		return nil, err
 	}
@@ -64,12 +64,12 @@ func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
 		next.ExpiresAtMs = expiry(tx, req.Ttl)
 	}
 
-	rows.Put(tx, req.Key, next)
+	rows.PutNew(tx, req.Key, next)
 	return changeOf(next, true), nil
 }
 
 func set(tx *fsm.Tx, req *pb.SetRequest) (*pb.Change, error) {
-	old, err := rows.Get(tx, req.Key)
+	old, err := rows.Peek(tx, req.Key)
 	if err != nil {
 		return nil, err
 	}
@@ -78,12 +78,12 @@ func set(tx *fsm.Tx, req *pb.SetRequest) (*pb.Change, error) {
 	}
 
 	next := &pb.StoredCounter{Value: req.GetValue(), ExpiresAtMs: expiry(tx, req.Ttl)}
-	rows.Put(tx, req.Key, next)
+	rows.PutNew(tx, req.Key, next)
 	return changeOf(next, true), nil
 }
 
 func remove(tx *fsm.Tx, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-	old, err := rows.Get(tx, req.Key)
+	old, err := rows.Peek(tx, req.Key)
 	if old != nil {
 		rows.Delete(tx, req.Key)
 	}
@@ -91,7 +91,7 @@ func remove(tx *fsm.Tx, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
 }
 
 func get(v *fsm.View, req *pb.GetRequest) (*pb.Counter, error) {
-	c, err := rows.Get(v, req.Key)
+	c, err := rows.Peek(v, req.Key)
 	return Show(req.Key, c), err
 }
 
