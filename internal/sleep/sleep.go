@@ -1,4 +1,4 @@
-// Package sleep provides sleeps that can be ended early, and exponential backoff.
+// Package sleep provides sleeps that can be ended early, exponential backoff, and other ways to wait.
 package sleep
 
 import (

@@ -13,16 +13,18 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Settings is a collection of named configuration messages of one kind that every node needs. The messages are stored
 // in the catalog and read from an in-memory cache on each node. A write returns once all live nodes have applied it.
 // Create a Settings with SettingKind.Open. It is safe for concurrent use.
 type Settings[T any, P messageOf[T]] struct {
-	node  Node
-	kind  string
-	level int          // feature level that all members need before a value is stored
-	valid func(P) bool // SettingKind.Validate
+	catchUps *sleep.Coalescer
+	node     Node
+	kind     string
+	level    int          // feature level that all members need before a value is stored
+	valid    func(P) bool // SettingKind.Validate
 
 	list atomic.Pointer[[]Setting[P]] // the cache, sorted by name; replaced, never modified
 
@@ -106,6 +108,9 @@ const maxSettingBytes = 128 << 10
 // catchUpTimeout bounds CatchUp. It is short so that the client has time to try another node.
 const catchUpTimeout = 2 * time.Second
 
+// catchUpPause limits the rate of a node's queries to the catalog while calls of CatchUp overlap.
+const catchUpPause = 10 * time.Millisecond
+
 // Open loads the settings of this kind and keeps them up to date until env.Table is closed.
 func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 	kind := k.Name
@@ -115,6 +120,7 @@ func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 
 	s := &Settings[T, P]{node: env.Node, kind: kind, level: max(k.Level, env.Types.settingLevel(kind)), valid: k.Validate}
 	s.list.Store(new([]Setting[P]))
+	s.catchUps = sleep.NewCoalescer(catchUpPause)
 
 	stop := env.Node.WatchCatalog(func() {
 		if err := s.refresh(); err != nil {
@@ -237,10 +243,14 @@ func (s *Settings[T, P]) Await(ctx context.Context, name string) error {
 
 // CatchUp waits until the cache includes all changes that were committed before the call. It returns an Unavailable
 // error if that takes too long.
+//
+// Concurrent calls share their queries. Any client can cause a call by asking for an unknown name, and the catalog's leader would
+// otherwise do work for each such request in the cluster.
 func (s *Settings[T, P]) CatchUp(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
-	if err := AwaitCatalog(ctx, s.node); err != nil {
+
+	if err := s.catchUps.Do(ctx, func() error { return AwaitCatalog(ctx, s.node) }); err != nil {
 		return Errorf(Unavailable, "cannot look up the %s: the catalog is unavailable; try again", s.kind)
 	}
 	return s.refresh() // the watcher may not have run yet
