@@ -124,9 +124,10 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	}
 
 	if cfg.Listen == nil {
-		cfg.Listen = func(ctx context.Context, addr string) (net.Listener, error) {
-			return (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
-		}
+		cfg.Listen = listenTCP
+	}
+	if cfg.Node.Dial == nil {
+		cfg.Node.Dial = dialTCP
 	}
 
 	cfg.Node.Logger = cmp.Or(cfg.Node.Logger, slog.New(slog.DiscardHandler))
