@@ -21,15 +21,17 @@ type publicRoute struct {
 
 // publicRoutes is the set of routes that clients may use without an API key. It is immutable.
 type publicRoutes struct {
-	mux       *http.ServeMux
-	byPattern map[string]publicRoute
+	mux         *http.ServeMux
+	byPattern   map[string]publicRoute
+	collections collections
 }
 
 func newPublicRoutes(types []serve.Type) publicRoutes {
-	all := publicRoutes{http.NewServeMux(), make(map[string]publicRoute)}
+	all := publicRoutes{http.NewServeMux(), make(map[string]publicRoute), make(collections)}
 	for i := range types {
 		for _, route := range types[i].Routes {
 			all.mux.Handle(route.Pattern, http.NotFoundHandler())
+			all.collections.add(route.Pattern)
 			all.byPattern[route.Pattern] = publicRoute{route, types[i].Area}
 		}
 	}
@@ -39,7 +41,7 @@ func newPublicRoutes(types []serve.Type) publicRoutes {
 // find returns the public route of a request. For a CORS preflight, it returns the route of the request that the preflight asks about,
 // provided that the route allows cross-origin use.
 func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
-	if !mayBeRoute(r) {
+	if !all.collections.mayMatch(r) {
 		return publicRoute{}, false
 	}
 
@@ -51,11 +53,6 @@ func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
 	_, pattern := all.mux.Handler(&target)
 	route, ok := all.byPattern[pattern]
 	return route, ok && (route.allowsOrigins() || !isPreflight(r))
-}
-
-// mayBeRoute is a cheap prefix check that lets short link redirects skip the route lookup.
-func mayBeRoute(r *http.Request) bool {
-	return strings.HasPrefix(r.URL.Path, "/api/") || strings.HasPrefix(r.URL.Path, "/v1/")
 }
 
 func (route publicRoute) allowsOrigins() bool { return route.Ticket || route.AnyOrigin }

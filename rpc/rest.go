@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -24,6 +25,7 @@ import (
 	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
+	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -44,7 +46,7 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 		runtime.WithForwardResponseRewriter(addWarnings),
 		runtime.WithErrorHandler(writeProblem),
 		runtime.WithRoutingErrorHandler(known.notFound),
-		runtime.WithMiddlewares(known.admit(table), known.validateRequest),
+		runtime.WithMiddlewares(known.admit(table)),
 		runtime.WithDisablePathLengthFallback(), // otherwise, a POST of a form would be treated as a GET
 		runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
 			if r.TLS == nil {
@@ -61,9 +63,7 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 		}),
 	}
 
-	gateways := []serve.Gateway{serve.REST(pb.RegisterClusterHandlerClient, pb.NewClusterClient)}
 	for _, t := range s.options.Types {
-		gateways = append(gateways, t.REST...)
 		if t.ModifyResponse != nil {
 			options = append(options, runtime.WithForwardResponseOption(func(ctx context.Context, w http.ResponseWriter, m proto.Message) error {
 				return t.ModifyResponse(timeskip.NewContext(ctx, clock), w, m)
@@ -71,12 +71,9 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 		}
 	}
 
-	gateway := runtime.NewServeMux(options...)
-	ctx := context.Background() // the generated functions do not retain it
-	for _, mount := range gateways {
-		if err := mount(ctx, gateway, measuredConn{serve.Local{Table: table}, s.options.Metrics.requests}); err != nil {
-			return nil, fmt.Errorf("build the REST interface: %w", err)
-		}
+	gateway, err := s.newGateway(table, options)
+	if err != nil {
+		return nil, fmt.Errorf("build the REST interface: %w", err)
 	}
 
 	mux := http.NewServeMux()
@@ -109,6 +106,68 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 	}
 
 	return mux, nil
+}
+
+// newGateway returns the handler for the generated routes. A runtime.ServeMux tries all its routes in turn, so each collection gets a
+// mux of its own, with only the data types that have routes in it.
+func (s *Server) newGateway(table *serve.Table, options []runtime.ServeMuxOption) (http.Handler, error) {
+	ctx := context.Background() // the generated functions do not retain it
+	conn := measuredConn{serve.Local{Table: table}, s.options.Metrics.requests}
+	clusterType := serve.Type{Services: cluster.Services, REST: []serve.Gateway{serve.REST(pb.RegisterClusterHandlerClient, pb.NewClusterClient)}}
+
+	muxes := make(map[string]*runtime.ServeMux)
+	for _, t := range slices.Concat([]serve.Type{clusterType}, s.options.Types) {
+		used := make(collections)
+		for pattern := range routes(t.Services) {
+			used.add(pattern)
+		}
+
+		for name := range used {
+			if muxes[name] == nil {
+				muxes[name] = runtime.NewServeMux(options...)
+			}
+			for _, mount := range t.REST {
+				if err := mount(ctx, muxes[name], conn); err != nil {
+					return nil, err
+				}
+			}
+		}
+	}
+
+	notFound := runtime.NewServeMux(options...)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		cmp.Or(muxes[collectionOf(r.URL.Path)], notFound).ServeHTTP(w, r)
+	}), nil
+}
+
+// collectionOf returns the first path segment after the API's prefix, such as "counters", or "" for a path without that prefix.
+func collectionOf(path string) string {
+	rest, isAPI := strings.CutPrefix(path, "/api/v1/")
+	if !isAPI {
+		return ""
+	}
+	if end := strings.IndexAny(rest, "/:"); end >= 0 {
+		return rest[:end]
+	}
+	return rest
+}
+
+// collections is a set of results of collectionOf. It tells cheaply that a request cannot match any route of a group.
+type collections map[string]bool
+
+// add records the collection of a route with a pattern such as "GET /api/v1/counters/{key}".
+func (c collections) add(pattern string) {
+	name := collectionOf(pattern[strings.Index(pattern, "/"):])
+	if strings.Contains(name, "{") {
+		panic(fmt.Sprintf("the route %q has a wildcard in place of its collection", pattern)) // a mistake in the list of types
+	}
+	c[name] = true
+}
+
+// mayMatch reports whether the request's path is in one of the collections. Paths of short links never are.
+func (c collections) mayMatch(r *http.Request) bool {
+	isRoute := strings.HasPrefix(r.URL.Path, "/api/") || strings.HasPrefix(r.URL.Path, "/v1/")
+	return isRoute && c[collectionOf(r.URL.Path)]
 }
 
 // fileResponse is a response that REST sends as raw bytes instead of JSON.

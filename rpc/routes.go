@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"unicode/utf8"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -29,6 +30,7 @@ type route struct {
 	mayBeEmpty        []string // names of the parameters whose fields have the option nullable
 	allowsStatusParam bool     // accepts http_status, which requests status 429 when a rate limit check is denied
 	response          protoreflect.MessageDescriptor
+	resource          protoreflect.MessageDescriptor // for a PUT, set by routeOf; see routeTable.resource
 }
 
 // routeTable maps "METHOD pattern" to a route, with the pattern in the gateway's syntax.
@@ -181,13 +183,24 @@ func forGateway(next http.Handler) http.Handler {
 	})
 }
 
-// admit returns middleware that rejects a client that lacks the role required by the operation, before the request body is read.
+// admit returns middleware that rejects a request before its body is read, if the client lacks the role that the operation requires or
+// if validate fails.
 func (t routeTable) admit(table *serve.Table) runtime.Middleware {
 	return func(next runtime.HandlerFunc) runtime.HandlerFunc {
+		// The gateway calls the middleware once for each route, but reveals the pattern only with a request.
+		var once sync.Once
+		var matched route
+
 		return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
-			pattern, _ := runtime.HTTPPattern(r.Context())
-			if err := table.Admit(r.Context(), t[r.Method+" "+pattern.String()].method); err != nil {
+			once.Do(func() { matched = t.routeOf(r) })
+			if err := table.Admit(r.Context(), matched.method); err != nil {
 				writeProblem(r.Context(), nil, nil, w, r, err)
+				return
+			}
+
+			r, err := matched.validate(r, path)
+			if err != nil {
+				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 				return
 			}
 			next(w, r, path)
@@ -195,46 +208,49 @@ func (t routeTable) admit(table *serve.Table) runtime.Middleware {
 	}
 }
 
-// validateRequest rejects requests with parts that the gateway would silently ignore: unknown or empty query parameters, body
-// fields that contradict the path, and headers that gRPC cannot carry. Otherwise a misspelled policy_id, for example, would return
-// the limits of all policies. It also restores the slashes that forGateway replaced.
-func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
-		for name, value := range path {
-			path[name] = strings.ReplaceAll(value, slashMark, "/")
-		}
-
-		// The decoder compares the body with the URL; see body.mergeURLFields.
-		pattern, _ := runtime.HTTPPattern(r.Context())
-		if b, ok := r.Body.(*body); ok {
-			b.ctx = r.Context()
-			b.path = path
-			b.method = r.Method
-			if r.Method == http.MethodPut {
-				b.resource = t.resource(pattern.String())
-			}
-		}
-
-		if err := cmp.Or(serve.CheckKeyHeader(r.Header), checkScope(r), checkNoBody(r)); err != nil {
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
-			return
-		}
-
-		if r.URL.RawQuery != "" {
-			wantsStatus, err := t[r.Method+" "+pattern.String()].check(r.URL.RawQuery)
-			if err != nil {
-				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
-				return
-			}
-
-			if b, ok := r.Body.(*body); ok {
-				b.query = scopesOf(r.URL.Query())
-			}
-			r = r.WithContext(serve.WithDenialStatus(r.Context(), wantsStatus))
-		}
-
-		next(w, r, path)
+// routeOf returns the route that the gateway has matched for a request.
+func (t routeTable) routeOf(r *http.Request) route {
+	pattern, _ := runtime.HTTPPattern(r.Context())
+	matched := t[r.Method+" "+pattern.String()]
+	if r.Method == http.MethodPut {
+		matched.resource = t.resource(pattern.String())
 	}
+	return matched
+}
+
+// validate rejects requests with parts that the gateway would silently ignore: unknown or empty query parameters, body
+// fields that contradict the path, and headers that gRPC cannot carry. Otherwise a misspelled policy_id, for example, would return
+// the limits of all policies. It also restores the slashes that forGateway replaced, and returns the request to pass on.
+func (r route) validate(req *http.Request, path map[string]string) (*http.Request, error) {
+	for name, value := range path {
+		path[name] = strings.ReplaceAll(value, slashMark, "/")
+	}
+
+	// The decoder compares the body with the URL; see body.mergeURLFields.
+	b, hasBody := req.Body.(*body)
+	if hasBody {
+		b.ctx = req.Context()
+		b.path = path
+		b.method = req.Method
+		b.resource = r.resource
+	}
+
+	if err := cmp.Or(serve.CheckKeyHeader(req.Header), checkScope(req), checkNoBody(req)); err != nil {
+		return req, err
+	}
+	if req.URL.RawQuery == "" {
+		return req, nil
+	}
+
+	wantsStatus, err := r.check(req.URL.RawQuery)
+	if err != nil {
+		return req, err
+	}
+
+	if hasBody {
+		b.query = scopesOf(req.URL.Query())
+	}
+	return req.WithContext(serve.WithDenialStatus(req.Context(), wantsStatus)), nil
 }
 
 // headerScope is the header that selects the database in requests to the metrics data type.

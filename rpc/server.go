@@ -76,7 +76,7 @@ type Server struct {
 	options   Options
 	budget    *budget.Budget
 	routes    publicRoutes
-	transfers *http.ServeMux    // matches the patterns in serve.Type.Transfers
+	transfers transferRoutes
 	segments  segments          // first path segments of the node's own routes; New and Open add to it
 	local     *access.Principal // for clients of a listener that requires no credential
 	anonymous *access.Principal // for clients without a credential on a listener that requires one

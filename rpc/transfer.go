@@ -26,21 +26,28 @@ const (
 
 var errTransferEnded = serve.Errorf(serve.Unavailable, "the node is shutting down, or the credential is no longer valid: resume with another request")
 
-func newTransfers(types []serve.Type) *http.ServeMux {
-	mux := http.NewServeMux()
+// transferRoutes matches the patterns in serve.Type.Transfers. It is immutable.
+type transferRoutes struct {
+	mux         *http.ServeMux
+	collections collections
+}
+
+func newTransfers(types []serve.Type) transferRoutes {
+	all := transferRoutes{http.NewServeMux(), make(collections)}
 	for i := range types {
 		for _, pattern := range types[i].Transfers {
-			mux.Handle(pattern, http.NotFoundHandler())
+			all.mux.Handle(pattern, http.NotFoundHandler())
+			all.collections.add(pattern)
 		}
 	}
-	return mux
+	return all
 }
 
 func (s *Server) isTransfer(r *http.Request) bool {
-	if !mayBeRoute(r) {
+	if !s.transfers.collections.mayMatch(r) {
 		return false
 	}
-	_, pattern := s.transfers.Handler(r)
+	_, pattern := s.transfers.mux.Handler(r)
 	return pattern != ""
 }
 
