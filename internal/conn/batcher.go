@@ -25,6 +25,9 @@ const (
 	// the previous one. It bounds head-of-line blocking by an operation that has to wait for another shard.
 	overdueDelay = 250 * time.Millisecond
 
+	// minLoneFrames is the number of consecutive frames with a single operation after which a batcher expects no concurrent callers.
+	minLoneFrames = 4
+
 	// maxWaitingOps is the capacity of a batcher's queue.
 	maxWaitingOps = 1 << 16
 
@@ -50,6 +53,7 @@ type batcher struct {
 	waiting         []*operation        // not yet in a frame, oldest first
 	inflight        map[uint64]struct{} // sequence numbers of the frames that have not completed
 	seq             uint64              // sequence number of the newest frame
+	loneFrames      int                 // number of consecutive frames that had a single operation
 	avgFrameLatency time.Duration       // moving average of the time from packing a frame to its completion
 	overdueTimer    *time.Timer         // calls markOverdue; restarted for each new frame
 	overdue         bool                // the response to the newest frame is overdue, so the next frame need not wait for it
@@ -89,6 +93,13 @@ func (b *batcher) enqueue(o *operation) error {
 	}
 
 	b.waiting = append(b.waiting, o)
+
+	// A lone caller has nobody to share a frame with, so waking run would only cost time.
+	if b.loneFrames >= minLoneFrames && len(b.waiting) == 1 && len(b.inflight) == 0 {
+		b.sendFrames()
+		return nil
+	}
+
 	b.signal()
 	return nil
 }
@@ -169,6 +180,11 @@ func (b *batcher) pack() *frame {
 	ops := b.dequeue(now)
 	if len(ops) == 0 {
 		return nil
+	}
+
+	b.loneFrames++
+	if len(ops) > 1 {
+		b.loneFrames = 0
 	}
 
 	b.seq++

@@ -28,8 +28,13 @@ type stream struct {
 	queue   []*pb.FrameRequest                        // not yet written
 	pending map[uint64]func(*pb.FrameResponse, error) // callbacks by request ID
 	lastID  uint64                                    // unlike a sequence number, a request ID is new for each attempt
+	open    frameStream                               // nil until the first response has arrived
+	writing bool                                      // the writer is using the gRPC stream
 	broken  error                                     // why the stream ended; nil while it is open
 }
+
+// frameStream is the gRPC stream that carries frames.
+type frameStream = grpc.BidiStreamingClient[pb.FrameRequest, pb.FrameResponse]
 
 // errBroken means that the stream broke. The node may have received the frame.
 var errBroken = errors.New("connection lost")
@@ -52,8 +57,14 @@ func (c *Conn) send(addr string, req *pb.FrameRequest, done func(*pb.FrameRespon
 	s.lastID++
 	req.Id = s.lastID
 	s.pending[req.Id] = done
-	s.queue = append(s.queue, req)
 
+	// If the node has responded to all earlier frames, gRPC's send buffer is empty and Send cannot block, so the writer is not needed.
+	if s.open != nil && len(s.pending) == 1 && !s.writing {
+		_ = s.open.Send(req) // if the stream has ended, run reports the reason
+		return nil
+	}
+
+	s.queue = append(s.queue, req)
 	s.wake.Signal()
 	return nil
 }
@@ -114,6 +125,7 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 		s.mu.Lock()
 		done := s.pending[resp.Id]
 		delete(s.pending, resp.Id)
+		s.open = st
 		s.mu.Unlock()
 
 		if done != nil {
@@ -140,7 +152,7 @@ func streamError(st grpc.ClientStream, err error) error {
 var errNotSent = errors.New("no connection")
 
 // write sends queued requests until the stream ends.
-func (s *stream) write(st grpc.BidiStreamingClient[pb.FrameRequest, pb.FrameResponse]) {
+func (s *stream) write(st frameStream) {
 	for {
 		select {
 		case <-s.ctx.Done():
@@ -154,6 +166,7 @@ func (s *stream) write(st grpc.BidiStreamingClient[pb.FrameRequest, pb.FrameResp
 		s.mu.Lock()
 		queue := s.queue
 		s.queue = nil
+		s.writing = true
 		s.mu.Unlock()
 
 		for _, req := range queue {
@@ -161,6 +174,10 @@ func (s *stream) write(st grpc.BidiStreamingClient[pb.FrameRequest, pb.FrameResp
 				return // the stream has ended, and run reports the reason
 			}
 		}
+
+		s.mu.Lock()
+		s.writing = false
+		s.mu.Unlock()
 	}
 }
 
