@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/fence"
 	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/node/linger"
 )
 
 // gateway sends commands from clients that have no client ID of their own (REST, plain gRPC, other protocols) under this node's client
@@ -20,6 +21,7 @@ type gateway struct {
 	send   func(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error)
 	now    func(group uint32) fsm.Time
 	tracer *tracing.Tracer
+	gate   linger.Gate
 
 	mu       sync.Mutex // guards batchers, their contents, and closed
 	batchers map[uint32]*frameBatcher
@@ -36,6 +38,8 @@ type frameBatcher struct {
 	seq      uint64          // of the last frame
 	inFlight map[uint64]bool // sequence numbers of the frames in flight
 	waiting  []*pendingRequest
+	released bool // the gate has opened for the oldest waiting request
+	linger   *linger.Queue
 }
 
 // pendingRequest holds the commands of one call to do, which always share a frame. out and err are valid once done is closed.
@@ -78,9 +82,12 @@ func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.F
 	}
 
 	p := &pendingRequest{calls: calls, fence: fsm.Fence(fence.From(ctx)), callers: g.tracer.ParentSpans(ctx), done: make(chan struct{})}
-	if err := g.enqueue(group, p); err != nil {
+	l, err := g.enqueue(group, p)
+	if err != nil {
 		return fsm.FrameOutcome{}, err
 	}
+
+	l.linger.Arrive()
 
 	select {
 	case <-p.done:
@@ -90,35 +97,45 @@ func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.F
 	}
 }
 
-func (g *gateway) enqueue(group uint32, p *pendingRequest) error {
+func (g *gateway) enqueue(group uint32, p *pendingRequest) (*frameBatcher, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	if g.closed {
-		return fsm.ErrClosed
+		return nil, fsm.ErrClosed
 	}
 
 	l := g.batchers[group]
 	if l == nil {
 		l = &frameBatcher{group: group, inFlight: make(map[uint64]bool)}
+		l.linger = g.gate.NewQueue(func() { g.release(l) })
 		g.batchers[group] = l
 	}
 
 	if len(l.waiting) >= gatewayMaxQueued {
-		return fsm.ErrOverloaded
+		return nil, fsm.ErrOverloaded
 	}
 
 	l.waiting = append(l.waiting, p)
-	g.launch(l)
-	return nil
+	return l, nil
 }
 
-// launch sends frames while requests are waiting and neither gatewayMaxInFlight nor the client window (fsm.MaxWindow) is exhausted. The
-// caller must hold mu.
+// release lets the requests that are waiting in l leave.
+func (g *gateway) release(l *frameBatcher) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	l.released = len(l.waiting) > 0
+	g.launch(l)
+}
+
+// launch sends frames while released requests are waiting and neither gatewayMaxInFlight nor the client window (fsm.MaxWindow) is
+// exhausted. The caller must hold mu.
 func (g *gateway) launch(l *frameBatcher) {
-	for len(l.waiting) > 0 && len(l.inFlight) < gatewayMaxInFlight && l.seq-l.acked() < fsm.MaxWindow-1 {
+	for l.released && len(l.inFlight) < gatewayMaxInFlight && l.seq-l.acked() < fsm.MaxWindow-1 {
 		l.seq++
 		f, requests := l.pack(g.client, g.now(l.group)+fsm.Time(gatewayDeadline.Milliseconds()))
+		l.released = len(l.waiting) > 0
 		l.inFlight[f.Seq] = true
 		g.work.Add(1)
 		go g.sendFrame(l, f, requests)
@@ -175,6 +192,7 @@ func (g *gateway) sendFrame(l *frameBatcher, f *fsm.Frame, requests []*pendingRe
 		err = out.Err()
 	}
 
+	l.linger.Leave(len(requests))
 	at := 0
 	for _, p := range requests {
 		p.err = err
@@ -190,9 +208,7 @@ func (g *gateway) sendFrame(l *frameBatcher, f *fsm.Frame, requests []*pendingRe
 	defer g.mu.Unlock()
 
 	delete(l.inFlight, f.Seq)
-	if !g.closed {
-		g.launch(l)
-	}
+	g.launch(l)
 }
 
 // close cancels all frames and waits for their goroutines. Requests that are still waiting fail.
@@ -206,6 +222,7 @@ func (g *gateway) close() {
 			close(p.done)
 		}
 		l.waiting = nil
+		l.released = false
 	}
 
 	g.mu.Unlock()

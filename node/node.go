@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/latency"
 	"github.com/holdfastdb/holdfast/node/lineage"
+	"github.com/holdfastdb/holdfast/node/linger"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/node/watchers"
@@ -65,6 +66,8 @@ type Node struct {
 	replicas     replicaSet
 	balancer     leaderBalancer
 	splitter     splitter
+	writeGate    linger.Gate
+	readGate     linger.Gate
 	reconcileNow sleep.Wakeup // starts a round of the reconciler
 
 	// Health.

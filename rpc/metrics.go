@@ -191,6 +191,7 @@ func collectReplica(ch chan<- prometheus.Metric, s *cluster.ReplicaStatus) {
 	send(gauge, "applied_index", float64(s.Applied), "Last log entry that the replica has applied.")
 	send(gauge, "commit_index", float64(s.Commit), "Last log entry that the replica knows to be committed.")
 	send(gauge, "queue_ops", float64(s.Queued), "Operations waiting to be proposed.")
+	send(gauge, "sweep_lag_seconds", s.SweepLag.Seconds(), "How long the oldest expired row has been waiting for its deletion.")
 	send(counter, "entries_total", float64(s.Entries),
 		"Log entries proposed by this node. Commands divided by entries is the average batch size.")
 	send(counter, "commands_total", float64(s.Commands), "Commands proposed by this node.")

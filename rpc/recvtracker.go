@@ -204,6 +204,9 @@ func (s *frameScanner) beginFrame() {
 // receive consumes part of a DATA frame's payload, which may span several messages.
 func (s *frameScanner) receive(b []byte) {
 	m := s.messages[s.stream]
+	if m == nil && isWholeMessage(b) {
+		return
+	}
 	if m == nil {
 		// A client does not have to close a stream that the server has closed, so the map needs a bound. The bytes of streams that do not
 		// fit into the map are added to s.bytes and never subtracted.
@@ -242,6 +245,11 @@ func (s *frameScanner) receive(b []byte) {
 	if m.missing == 0 && len(m.header) == 0 {
 		delete(s.messages, s.stream)
 	}
+}
+
+// isWholeMessage reports whether b is exactly one gRPC message, which is the usual case.
+func isWholeMessage(b []byte) bool {
+	return len(b) >= messageHeaderBytes && int64(binary.BigEndian.Uint32(b[1:])) == int64(len(b)-messageHeaderBytes)
 }
 
 // forget drops the incomplete message of a stream that has ended.

@@ -62,7 +62,7 @@ func (o *operator) budgets() []budgetedOp {
 		{name: "check a known client", budget: opCost{28, 97, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.check(ctx, fmt.Sprint("new-", n%budgetCallers)))
 		}},
-		{name: "add to a counter", budget: opCost{54, 66, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
+		{name: "add to a counter", budget: opCost{44, 66, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Counters().Add(ctx, fmt.Sprint("counter-", n%budgetCallers), 1, nil))
 		}},
 		{name: "read a counter", budget: opCost{25, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/node/linger"
 )
 
 const smallBody, largeBody = 50, 200 << 10
@@ -29,7 +30,7 @@ func nextClients(q *frameQueue) (clients []byte) {
 
 func TestSmallFramesOvertakeThrottledBulkFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		q := newFrameQueue()
+		q := newFrameQueue(new(linger.Gate))
 		expect := func(when string, clients ...byte) {
 			t.Helper()
 			if got := nextClients(q); !slices.Equal(got, clients) {
@@ -62,7 +63,7 @@ func TestSmallFramesOvertakeThrottledBulkFrames(t *testing.T) {
 
 func TestFullBulkQueueStillAcceptsSmallFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		q := newFrameQueue()
+		q := newFrameQueue(new(linger.Gate))
 		var err error
 		for seq := uint64(1); err == nil; seq++ {
 			err = offer(q, frameOf(1, seq, largeBody))
@@ -77,7 +78,7 @@ func TestFullBulkQueueStillAcceptsSmallFrames(t *testing.T) {
 
 func TestClientFramesStayInOrderRegardlessOfSize(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		q := newFrameQueue()
+		q := newFrameQueue(new(linger.Gate))
 		var sent, proposed [4]uint64
 		take := func() {
 			taken, _ := q.next()

@@ -35,18 +35,19 @@
 //
 // # Goroutines
 //
-// [Open] starts five goroutines:
+// [Open] starts these goroutines:
 //
 //   - supervise reacts to leadership changes and deletes expired rows. Only this goroutine replaces the Raft instance.
 //   - proposer.run turns queued frames into entries.
 //   - proposer.complete waits for those entries in log order and calls the callbacks.
+//   - serveReads, of which there are a few, confirms leadership for the waiting reads, and executes those from QueryAsync.
 //   - checksumLoop proposes Checksum entries.
 //   - truncateLoop removes large entries from the log early.
 //
 // [Group.Close] waits for them, and for the temporary goroutines that hash the state or fetch another replica's state. The
 // wait is limited (see stopTimeout): if they do not exit in time, for example because the disk hangs, Close returns an error.
 //
-// Raft calls the machine from one goroutine of its own, the apply goroutine. Queries run on their callers' goroutines.
+// Raft calls the machine from one goroutine of its own, the apply goroutine. Other queries run on their callers' goroutines.
 //
 // # Locking
 //

@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/node/linger"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
@@ -76,6 +77,9 @@ type Config struct {
 	// FetchState streams another replica's state into w. The other replica serves the request with Group.SendState.
 	FetchState func(ctx context.Context, replicaID string, req StateRequest, w io.Writer) error
 	Timing     Timing
+	// WriteGate and ReadGate decide when waiting frames are proposed and waiting reads are served. All groups of a node should share them.
+	// If one is nil, the group has its own.
+	WriteGate, ReadGate *linger.Gate
 	// TrailingEntries is how many entries the log retains after a compaction, so that a replica that was briefly offline can
 	// catch up without a snapshot. The default is 4096.
 	TrailingEntries uint64
@@ -134,7 +138,7 @@ type Group struct {
 	clock       clock
 	queue       *frameQueue
 	stats       proposalStats
-	noops       noopBatcher
+	reads       *readQueue
 	checksummer *checksummer
 
 	current       atomic.Pointer[instance]  // the running Raft instance; only supervise replaces it
@@ -193,7 +197,8 @@ func Open(cfg Config) (*Group, error) {
 		log:        cfg.Logger.With("group", cfg.Group),
 		machine:    m,
 		clock:      clock{wall: cfg.Clock},
-		queue:      newFrameQueue(),
+		queue:      newFrameQueue(cmp.Or(cfg.WriteGate, new(linger.Gate))),
+		reads:      newReadQueue(cmp.Or(cfg.ReadGate, new(linger.Gate))),
 		wakeCh:     sleep.NewWakeup(),
 		restartCh:  make(chan string, 1),
 		membersSem: make(chan struct{}, 1),
@@ -233,6 +238,9 @@ func Open(cfg Config) (*Group, error) {
 	g.wg.Go(g.truncateLoop)
 	g.wg.Go(func() { p.run(g.ctx) })
 	g.wg.Go(p.complete)
+	for range maxBarriers {
+		g.wg.Go(g.serveReads)
+	}
 	return g, nil
 }
 

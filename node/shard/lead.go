@@ -14,9 +14,13 @@ import (
 // sweepEvery is how often a leader checks for expired rows.
 const sweepEvery = 500 * time.Millisecond
 
-// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
-// A shorter delay is harmless: expired rows only take up disk space.
-const maxSweepLag = 5000
+const (
+	// sweepBackoff is the ratio of the pause after a Sweep entry to the entry's latency, while sweeps are on time.
+	sweepBackoff = 10
+	// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
+	// A shorter delay is harmless: expired rows only take up space.
+	maxSweepLag = 120_000
+)
 
 // supervise runs until the group closes. It starts each term that this replica wins, deletes expired rows, and restarts the
 // Raft instance when necessary. No other goroutine replaces the instance.
@@ -189,18 +193,21 @@ func (g *Group) sweep() (more bool) {
 	return err == nil && g.sweepDue()
 }
 
-// yieldToCommands sleeps for as long as the last sweep took, up to a limit, so that commands can run. It does not sleep while shard time
-// is being set back, or if sweeps are more than maxSweepLag late, which happens when many rows expire at once.
-func (g *Group) yieldToCommands(took time.Duration) {
-	next := g.machine.NextExpiry()
+// yieldToCommands pauses after a Sweep entry with the given latency. It does not pause while shard time is being set back.
+func (g *Group) yieldToCommands(latency time.Duration) {
 	if g.Applied().Rewinding() {
 		return
 	}
-	if next != 0 && g.Now()-next > maxSweepLag {
-		return
-	}
+	sleep.ClosedWithin(sweepPause(latency, g.Now()-g.machine.NextExpiry()), g.ctx.Done())
+}
 
-	sleep.ClosedWithin(min(took, sweepEvery/10), g.ctx.Done())
+// sweepPause returns the pause after a Sweep entry, when the oldest expired row is overdue by lag.
+//
+// Sweep entries wait for the same CPUs, disks and network as commands, so their latency rises with that of the commands, and sweeps
+// slow down. The pause shrinks as the lag grows, so that sweeps keep up with any rate at which rows expire.
+func sweepPause(latency time.Duration, lag fsm.Time) time.Duration {
+	slack := 1 - float64(min(max(lag, 0), maxSweepLag))/maxSweepLag
+	return time.Duration(slack * float64(min(sweepBackoff*latency, sweepEvery/2)))
 }
 
 func (g *Group) sweepDue() bool {
@@ -251,6 +258,8 @@ type Status struct {
 
 	Caches []fsm.CacheUsage `json:"-"` // not sent to other nodes
 	Busy   time.Duration    `json:"-"` // see Group.BusyTime
+	// SweepLag is how long the oldest expired row has been waiting for its deletion, in shard time.
+	SweepLag time.Duration `json:"-"`
 	// First is the index of the oldest entry in the log. For Reads and Writes, see storage.Shard.OpCounts.
 	First, Reads, Writes uint64 `json:"-"`
 }
@@ -274,12 +283,17 @@ func (g *Group) Status() Status {
 		ahead = time.UnixMilli(int64(g.Now() - g.skipped())).Sub(g.cfg.Clock())
 	}
 
+	var sweepLag fsm.Time
+	if next := g.machine.NextExpiry(); next != 0 {
+		sweepLag = max(a.Time-next, 0)
+	}
+
 	return Status{
 		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
 		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,
 		Entries: entries, Frames: frames, Commands: commands,
 		Sum: g.StateHash(), Diverged: g.checksummer.diverged.Load(), Caches: g.machine.CacheUsage(), Busy: g.BusyTime(), Halted: g.Halted(),
-		First: first, Reads: reads, Writes: writes,
+		First: first, Reads: reads, Writes: writes, SweepLag: time.Duration(sweepLag) * time.Millisecond,
 	}
 }
 

@@ -300,10 +300,24 @@ func (m *machine) view() (kv.View, error) {
 }
 
 // query executes point lookups on the state machine; see fsm.Machine.Query.
-func (m *machine) query(calls []fsm.Call) (results []fsm.Result, applied fsm.Applied, err error) {
+func (m *machine) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	m.stateMu.Lock()
+	defer m.stateMu.Unlock()
+	return m.queryLocked(calls)
+}
+
+// queryAll is like query for several reads, and stores the outcome in each.
+func (m *machine) queryAll(reads []pendingRead) {
 	m.stateMu.Lock()
 	defer m.stateMu.Unlock()
 
+	for i := range reads {
+		r := &reads[i]
+		r.results, r.applied, r.err = m.queryLocked(r.calls)
+	}
+}
+
+func (m *machine) queryLocked(calls []fsm.Call) (results []fsm.Result, applied fsm.Applied, err error) {
 	if m.closed {
 		return nil, fsm.Applied{}, fsm.ErrClosed
 	}

@@ -82,8 +82,8 @@ func (g *Group) appendFrames(frames []fsm.Frame, size int) entryFuture {
 
 // proposer moves frames from a frameQueue into the Raft log, and delivers their outcomes.
 //
-// It batches without a timer. A single frame on an idle shard is proposed at once. Under load, frames accumulate while
-// maxInflight entries are in flight, so entries grow with the load.
+// A single frame on an idle node is proposed at once. Under load, frames accumulate until Config.WriteGate opens and while maxInflight
+// entries are in flight, so entries grow with the load.
 //
 // The fields do not change after Open. The methods run and complete each have a goroutine, and communicate through inflight.
 type proposer struct {
@@ -156,6 +156,8 @@ func (p *proposer) complete() {
 		applied, err := b.wait()
 		if b.bulk {
 			p.queue.bulkDone(time.Since(b.begin))
+		} else {
+			p.queue.smallDone(len(b.proposals))
 		}
 		if p.tracer != nil {
 			p.trace(b, applied)

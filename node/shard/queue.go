@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/node/linger"
 )
 
 // Hard limits for each of the two lists in a frameQueue. Load shedding normally starts earlier; see overloadEstimator.
@@ -50,6 +51,8 @@ func frameSize(f *fsm.Frame) int {
 // leave in the order in which they arrived. Its methods are safe for concurrent use.
 type frameQueue struct {
 	wake sleep.Wakeup // signals that next may have frames to return
+	// linger delays that signal for small frames. Bulk frames fill their entries without it, and wait too long to count as concurrency.
+	linger *linger.Queue
 
 	mu       sync.Mutex // guards the fields below
 	small    proposalList
@@ -60,10 +63,12 @@ type frameQueue struct {
 	closed   bool
 }
 
-func newFrameQueue() *frameQueue {
+func newFrameQueue(gate *linger.Gate) *frameQueue {
+	wake := sleep.NewWakeup()
 	return &frameQueue{
-		wake: sleep.NewWakeup(),
-		bulk: bulkQueue{clients: make(map[[16]byte]int)},
+		wake:   wake,
+		linger: gate.NewQueue(wake.Signal),
+		bulk:   bulkQueue{clients: make(map[[16]byte]int)},
 	}
 }
 
@@ -77,22 +82,27 @@ func (q *frameQueue) submit(f *fsm.Frame, step tracing.Step, done func(fsm.Frame
 	if q.closed {
 		return fsm.ErrClosed
 	}
-	defer q.wake.Signal()
 
 	q.arrivals++
 	p := proposal{frame: f, arrival: q.arrivals, size: size, step: step, done: done}
 	if q.bulk.accepts(f, size) {
+		defer q.wake.Signal()
 		return q.bulk.push(p)
 	}
 
 	if q.small.empty() {
 		q.overload.recordEmpty(time.Now())
 	}
-	return q.small.push(p)
+	if err := q.small.push(p); err != nil {
+		return err
+	}
+
+	q.linger.Arrive()
+	return nil
 }
 
-// next removes and returns the frames of the next entry, or none if no frame may be proposed now. If bulk is true, the
-// caller must call bulkDone when the entry has completed.
+// next removes and returns the frames of the next entry, or none if no frame may be proposed now. When the entry has
+// completed, the caller must call bulkDone if bulk is true, and otherwise smallDone.
 func (q *frameQueue) next() (proposals []proposal, bulk bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -117,6 +127,9 @@ func (q *frameQueue) next() (proposals []proposal, bulk bool) {
 	}
 	return proposals, false
 }
+
+// smallDone reports that an entry with n small frames has completed.
+func (q *frameQueue) smallDone(n int) { q.linger.Leave(n) }
 
 // bulkDone reports that a bulk entry has completed, and how long it took. The entry counts as in flight until its cooldown
 // has passed; see bulkQueue.
@@ -172,6 +185,7 @@ func (q *frameQueue) close() {
 	q.mu.Lock()
 	q.closed = true
 	waiting := slices.Concat(q.small.items, q.bulk.waiting.items)
+	q.linger.Leave(len(q.small.items))
 	q.small = proposalList{}
 	q.bulk = bulkQueue{}
 	q.mu.Unlock()

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/node/linger"
 )
 
 // offer submits a frame unless the queue is overloaded, as the request path does.
@@ -20,7 +21,7 @@ func offer(q *frameQueue, f *fsm.Frame) error {
 // A burst or a short disk stall fills the queue only temporarily, so no frame is rejected.
 func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		q := newFrameQueue()
+		q := newFrameQueue(new(linger.Gate))
 		frame := &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
 
 		submit := func() error { return offer(q, frame) }
@@ -56,7 +57,7 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 func TestAQueueThatIsNeverEmptyIsKeptShort(t *testing.T) {
 	for _, entryDuration := range []time.Duration{5 * time.Millisecond, 100 * time.Millisecond} { // time per entry
 		synctest.Test(t, func(t *testing.T) {
-			q := newFrameQueue()
+			q := newFrameQueue(new(linger.Gate))
 			frame := &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
 			begin := time.Now()
 			for time.Since(begin) < 10*time.Second {
@@ -77,7 +78,7 @@ func TestAQueueThatIsNeverEmptyIsKeptShort(t *testing.T) {
 }
 
 func TestQueueHoldsFramesUntilAllPausesEnd(t *testing.T) {
-	q := newFrameQueue()
+	q := newFrameQueue(new(linger.Gate))
 	q.pause()
 	q.pause()
 	if err := offer(q, frameOf(1, 1, smallBody)); err != nil {
@@ -96,7 +97,7 @@ func TestQueueHoldsFramesUntilAllPausesEnd(t *testing.T) {
 }
 
 func TestClosingTheQueueFailsWaitingFrames(t *testing.T) {
-	q := newFrameQueue()
+	q := newFrameQueue(new(linger.Gate))
 	failed := 0
 	done := func(_ fsm.FrameOutcome, err error) {
 		if errors.Is(err, fsm.ErrClosed) {

@@ -2,13 +2,19 @@ package shard
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"sync"
+	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/inject"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/node/linger"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -31,6 +37,8 @@ import (
 // Step 3 must count only responses to requests that were sent after the read began. raft.VerifyLeader also counts responses to
 // earlier requests, so the node provides Config.ConfirmTerm instead.
 //
+// Reads that wait at the same time share one readBarrier, which begins after all of them; see readQueue.
+//
 // On an idle shard, a no-op entry replaces steps 2 to 4. The entry is proposed after the read began, so committing it proves
 // leadership, and applying it implies that all earlier entries are applied. It also advances shard time; see maxLag.
 
@@ -44,10 +52,26 @@ func (g *Group) Query(ctx context.Context, calls []fsm.Call) (_ []fsm.Result, _ 
 	step := g.cfg.Tracer.StartStep(ctx, "read", g.cfg.Group)
 	defer func() { step.End(err) }()
 
-	if err := g.readBarrier(ctx); err != nil {
+	if err := g.awaitBarrier(ctx); err != nil {
 		return nil, fsm.Applied{}, err
 	}
 	return g.ReadLocal(calls)
+}
+
+// QueryAsync is like Query for point lookups, but does not block. If it returns true, done is called exactly once, from a goroutine of
+// the group, and must not block. It returns false if the calls are not all point lookups or the group is closed. ctx is used only for
+// tracing.
+func (g *Group) QueryAsync(ctx context.Context, calls []fsm.Call, done func([]fsm.Result, fsm.Applied, error)) bool {
+	if !g.cfg.Registry.AllPointQueries(calls) {
+		return false
+	}
+
+	step := g.cfg.Tracer.StartStep(ctx, "read", g.cfg.Group)
+	added := g.reads.add(pendingRead{calls: calls, step: step, done: done})
+	if !added {
+		step.End(fsm.ErrClosed)
+	}
+	return added
 }
 
 // ReadLocal executes read-only calls on this replica's applied state. It works on any replica, and the results may be stale.
@@ -121,63 +145,174 @@ func (g *Group) readBarrier(ctx context.Context) error {
 	return g.machine.waitApplied(ctx, readIndex)
 }
 
-// noopBatcher lets concurrent reads share no-op entries. A read cannot use the entry that is already in flight, because that
-// entry was proposed before the read began. All reads that arrive in the meantime share the next one.
-type noopBatcher struct {
-	mu      sync.Mutex // guards the fields below
-	running bool       // the proposeNoops goroutine is running
-	next    *noopBatch // the batch that new reads join; nil if no read is waiting
-}
-
-// noopBatch is the result of one no-op entry, shared by the reads that wait for it.
-type noopBatch struct {
-	done chan struct{}
-	err  error // valid when done is closed
-}
-
-// awaitNoop blocks until a no-op entry that is proposed after this call has been applied.
+// awaitNoop proposes a no-op entry and blocks until it has been applied or ctx is done.
 func (g *Group) awaitNoop(ctx context.Context) error {
-	n := &g.noops
-	n.mu.Lock()
-	if n.next == nil {
-		n.next = &noopBatch{done: make(chan struct{})}
-	}
-
-	joined := n.next
-	if !n.running {
-		n.running = true
-		go g.proposeNoops() // exits when no read is waiting; Raft completes or rejects every entry
-	}
-
-	n.mu.Unlock()
+	result := make(chan error, 1)
+	go func() { // Raft completes or rejects every entry
+		result <- fromRaft(g.appendEntry(&fsm.Entry{Kind: fsm.NoopEntry}, smallEntryBytes).Error())
+	}()
 
 	select {
-	case <-joined.done:
-		return joined.err
+	case err := <-result:
+		if g.HasHalted() { // the entry was not applied
+			return fsm.ErrNotLeader
+		}
+		return err
 	case <-ctx.Done():
 		return fmt.Errorf("read group %d: %w", g.cfg.Group, ctx.Err())
 	}
 }
 
-// proposeNoops proposes one no-op entry at a time for as long as reads are waiting.
-func (g *Group) proposeNoops() {
-	n := &g.noops
+const (
+	// maxBarriers is the number of goroutines that run serveReads. With only one, a read that just misses a barrier would take two round
+	// trips, which matters between distant zones.
+	maxBarriers = 3
+	// barrierTimeout limits a readBarrier, and so the time for which stalled ones can delay the next.
+	barrierTimeout = 3 * time.Second
+)
+
+// pendingRead is a read that waits for a readBarrier.
+type pendingRead struct {
+	calls []fsm.Call // point lookups to execute after the barrier; nil if the caller only waits for it
+	step  tracing.Step
+	done  func([]fsm.Result, fsm.Applied, error)
+
+	results []fsm.Result
+	applied fsm.Applied
+	err     error
+}
+
+func (r *pendingRead) finish() {
+	r.step.End(r.err)
+	r.done(r.results, r.applied, r.err)
+}
+
+// readQueue holds the reads that wait for the next readBarrier. A read cannot use one in progress, which began before the read did.
+// Its methods are safe for concurrent use.
+type readQueue struct {
+	wake   sleep.Wakeup // wakes serveReads
+	linger *linger.Queue
+
+	mu      sync.Mutex // guards the fields below
+	waiting []pendingRead
+	closed  bool
+}
+
+func newReadQueue(gate *linger.Gate) *readQueue {
+	wake := sleep.NewWakeup()
+	return &readQueue{wake: wake, linger: gate.NewQueue(wake.Signal)}
+}
+
+// add queues a read. Unless it returns false because the queue is closed, r.done is called once.
+func (q *readQueue) add(r pendingRead) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+
+	if q.closed {
+		return false
+	}
+
+	q.waiting = append(q.waiting, r)
+	q.linger.Arrive()
+	return true
+}
+
+// take removes and returns all reads. The caller must report them to q.linger.Leave.
+func (q *readQueue) take() []pendingRead {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+
+	reads := q.waiting
+	q.waiting = make([]pendingRead, 0, len(reads))
+	return reads
+}
+
+// close fails all waiting reads with fsm.ErrClosed, and rejects later ones.
+func (q *readQueue) close() {
+	q.mu.Lock()
+	q.closed = true
+	q.mu.Unlock()
+
+	reads := q.take()
+	q.linger.Leave(len(reads))
+	failReads(reads, fsm.ErrClosed)
+}
+
+func failReads(reads []pendingRead, err error) {
+	for i := range reads {
+		reads[i].err = err
+		reads[i].finish()
+	}
+}
+
+// serveReads repeatedly runs a readBarrier for all reads that are waiting, until the group closes.
+func (g *Group) serveReads() {
+	defer g.reads.close()
+
 	for {
-		n.mu.Lock()
-		current := n.next
-		n.next = nil
-		n.running = current != nil
-		n.mu.Unlock()
-
-		if current == nil {
+		select {
+		case <-g.ctx.Done():
 			return
+		case <-g.reads.wake:
 		}
 
-		current.err = fromRaft(g.appendEntry(&fsm.Entry{Kind: fsm.NoopEntry}, smallEntryBytes).Error())
-		if g.HasHalted() { // the entry was not applied
-			current.err = fsm.ErrNotLeader
+		reads := g.reads.take()
+		if len(reads) == 0 {
+			continue
 		}
-		close(current.done)
+
+		ctx, cancel := context.WithTimeout(g.ctx, barrierTimeout)
+		err := g.readBarrier(ctx)
+		cancel()
+
+		g.reads.linger.Leave(len(reads))
+		switch {
+		case errors.Is(err, context.Canceled):
+			failReads(reads, fsm.ErrClosed)
+		case err != nil:
+			failReads(reads, err)
+		default:
+			g.executeReads(reads)
+		}
+	}
+}
+
+// readsPerLock is how many reads are executed without releasing the state machine. If each took the lock by itself, each could have to
+// wait for a batch of entries.
+const readsPerLock = 64
+
+// executeReads completes reads whose barrier has succeeded.
+func (g *Group) executeReads(reads []pendingRead) {
+	// Callers that run their own queries need not wait for the others.
+	lookups := reads[:0]
+	for i := range reads {
+		if reads[i].calls == nil {
+			reads[i].finish()
+		} else {
+			lookups = append(lookups, reads[i])
+		}
+	}
+
+	for chunk := range slices.Chunk(lookups, readsPerLock) {
+		g.machine.queryAll(chunk)
+		for i := range chunk {
+			chunk[i].finish()
+		}
+	}
+}
+
+// awaitBarrier blocks until a readBarrier that begins after the call has completed, or until ctx is done.
+func (g *Group) awaitBarrier(ctx context.Context) error {
+	result := make(chan error, 1)
+	if !g.reads.add(pendingRead{done: func(_ []fsm.Result, _ fsm.Applied, err error) { result <- err }}) {
+		return fsm.ErrClosed
+	}
+
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+		return fmt.Errorf("read group %d: %w", g.cfg.Group, ctx.Err())
 	}
 }
 

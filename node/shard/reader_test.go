@@ -8,10 +8,11 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/node/linger"
 )
 
 // On an idle shard, a read needs an entry that moves shard time and was proposed after the read began. All reads that
-// arrive while such an entry is in flight share the next one.
+// arrive while maxBarriers such entries are in flight share the next one.
 func TestReadsOnIdleShardShareNoopEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
@@ -36,15 +37,15 @@ func TestReadsOnIdleShardShareNoopEntry(t *testing.T) {
 		}
 		reads.Wait()
 
-		if entries := r.Group.raft().LastIndex() - before; entries > 2 {
-			t.Errorf("%d entries for reads that arrived together, want at most 2", entries)
+		if entries := r.Group.raft().LastIndex() - before; entries > maxBarriers {
+			t.Errorf("%d entries for reads that arrived together, want at most %d", entries, maxBarriers)
 		}
 	})
 }
 
 // Frames vary widely in size, so limiting only their number would not bound the queue's memory.
 func TestTheQueueIsBoundedByBytes(t *testing.T) {
-	p := newFrameQueue()
+	p := newFrameQueue(new(linger.Gate))
 	body := make([]byte, fsm.MaxFrameBytes/2)
 	for n := 0; ; n++ {
 		f := &fsm.Frame{Calls: []fsm.Call{{Body: body}}}

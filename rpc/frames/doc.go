@@ -6,7 +6,8 @@
 //
 // The stream's reader validates a frame, applies admission control and has each operation's data type turn it into a call for
 // the state machine (rpc/serve). It proposes all calls as one fsm.Frame (node/shard) and continues reading without waiting. When the
-// entry has been applied, a callback turns the results into a response and queues it for the stream's writer.
+// entry has been applied, a callback turns the results into a response. It sends a small response itself if that cannot block (send.go),
+// and otherwise queues it for the stream's writer.
 //
 // This package keeps no record of past frames. It treats a retry like a first attempt, and the state machine recognizes the
 // client ID and sequence number and returns the stored results (fsm/execute.go). That works on any leader, as long as this package follows
@@ -30,8 +31,9 @@
 //
 // # Goroutines and locking
 //
-// Each stream has a reader and a writer goroutine, which Server.Wait waits for. Each frame of queries and each relayed frame runs on
-// a goroutine of its own, which the reader waits for. The outcome of any other frame of commands is handled in the shard's callback,
+// Each stream has a reader and a writer goroutine, which Server.Wait waits for. A small frame of point lookups is completed in the
+// shard's callback. Each other frame of queries and each relayed frame runs on a goroutine of its own. The reader waits for all of these.
+// The outcome of any other frame of commands is handled in the shard's callback,
 // which must not block, so any remaining work moves to a goroutine that is bounded by serve.RequestTimeout (completeAsync). A
 // frame's work and reply structs belong to one of these goroutines at a time and need no lock. The owner may fan out to more
 // goroutines, which work on disjoint operations, and waits for them. stream.mu guards the queue of responses, and is acquired before
@@ -39,6 +41,6 @@
 //
 // # Files
 //
-// stream.go reads and writes a stream, frame.go takes a frame from validation to response, and op.go does the same for a single
-// operation. memory.go implements backpressure, and work.go the pools for per-frame state.
+// stream.go reads and writes a stream, frame.go takes a frame from validation to response, query.go does the same for queries, and op.go for
+// a single operation. memory.go implements backpressure, and work.go the pools for per-frame state.
 package frames

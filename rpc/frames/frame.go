@@ -65,7 +65,7 @@ func (s *stream) handleFrame(req *pb.PackedFrame) {
 
 	switch {
 	case req.Query && mayExecute:
-		s.handlers.Go(func() { s.handleQueries(req, w, replica, start) })
+		s.startQueries(req, w, replica, start)
 	case req.Query:
 		s.handlers.Go(func() { s.handleQueries(req, w, remoteShard{node: s.server.node, id: req.Shard}, start) })
 	case mayExecute:
@@ -285,94 +285,4 @@ func (s *stream) completeAsync(req *pb.PackedFrame, w *work, r *reply, start tim
 		s.server.recordResponse(req.Shard, w, r, start)
 		s.respond(req, r)
 	}()
-}
-
-// handleQueries executes a frame of queries and responds to it. All queries for this shard read one consistent view of it. Queries for
-// other shards are sent to those shards' leaders.
-func (s *stream) handleQueries(req *pb.PackedFrame, w *work, shard querier, start time.Time) {
-	timeout := serve.RequestTimeout
-	if req.TimeoutMs != 0 {
-		timeout = min(timeout, time.Duration(req.TimeoutMs)*time.Millisecond)
-	}
-
-	ctx, cancel := context.WithTimeout(s.ctx, timeout)
-	defer cancel()
-
-	listReservation, err := s.reserveLists(ctx, w)
-	defer listReservation.Release()
-	if err != nil {
-		s.rejectWithError(req, w, err)
-		return
-	}
-
-	// No-op calls are left out, so a frame with nothing to read in this shard does not query it at all.
-	var calls []fsm.Call
-	for _, call := range w.frame.Calls {
-		if call.Type != 0 {
-			calls = append(calls, call)
-		}
-	}
-
-	if len(w.ops) == 0 {
-		calls = append(calls, timeQuery)
-	}
-
-	var results []fsm.Result
-	var applied fsm.Applied
-	if len(calls) > 0 {
-		results, applied, err = shard.Query(w.callers.Context(ctx), calls)
-		if err != nil {
-			if !fsm.IsSafeToRetry(err) {
-				err = fsm.ErrClosed // queries have no effect, so a retry is safe
-			}
-			s.rejectWithError(req, w, err)
-			return
-		}
-	}
-
-	// A reservation for lists already covers the response.
-	if listReservation == nil {
-		reservation, err := s.reserveResponse(results)
-		defer reservation.Release()
-		if err != nil {
-			s.rejectWithError(req, w, err)
-			return
-		}
-	}
-
-	// Match the results to their operations, skipping the no-op calls.
-	moved := slices.ContainsFunc(results, isMoved)
-	for i := range w.ops {
-		w.ops[i].done = serve.StepResult{Result: fsm.Result{Code: fsm.Skipped}, ExecutedAt: applied.Time}
-		if w.frame.Calls[i].Type != 0 {
-			w.ops[i].done.Result = results[0]
-			results = results[1:]
-		}
-	}
-
-	if moved {
-		if err := s.server.forward(ctx, req, w); err != nil {
-			s.abandon(req, w, pb.FrameError_REASON_UNAVAILABLE, err.Error())
-			return
-		}
-	}
-
-	r := s.server.acquireReply(len(w.ops), queryResultBytes)
-	r.Id = req.Id
-	r.Index = applied.Index
-	r.ShardTimeMs = int64(applied.Time)
-
-	deferred := w.finish(s.ctx, r)
-	if len(deferred) > 0 {
-		deferredReservation := s.server.budget.NewReservation(s.account)
-		defer deferredReservation.Release()
-		w.completeDeferred(budget.NewContext(ctx, deferredReservation), deferred, r.Results, true)
-	}
-
-	s.server.recordResponse(req.Shard, w, r, start)
-	if len(deferred) == 0 && !moved {
-		s.server.releaseWork(w)
-	}
-
-	s.respond(req, r)
 }

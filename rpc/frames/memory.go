@@ -2,7 +2,6 @@ package frames
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -62,7 +61,7 @@ func responseMemory(resp *pb.FrameResponse) int64 {
 // addMemory adds n bytes, which may be negative, to the memory in use by the stream and by its principal.
 func (s *stream) addMemory(n int64) {
 	total := s.memory.Add(n)
-	if n < 0 && total < maxStreamMemory {
+	if total < maxStreamMemory && total-n >= maxStreamMemory {
 		s.freed.Signal()
 	}
 
@@ -72,13 +71,23 @@ func (s *stream) addMemory(n int64) {
 // reserveLists reserves memory for the response to a frame that contains list queries, waiting if the budget is full. The caller
 // must release the reservation, even after an error. The reservation is nil if the frame has no list queries.
 func (s *stream) reserveLists(ctx context.Context, w *work) (*budget.Reservation, error) {
-	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.dataType.IsList(o.method) }) {
+	if !w.hasList() {
 		return nil, nil
 	}
 	reservation := s.server.budget.NewReservation(s.account)
 
 	// The last list query may start just below the result limit and add a whole page to it.
 	return reservation, reservation.Reserve(ctx, responseCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
+}
+
+// hasList reports whether a frame contains a list query.
+func (w *work) hasList() bool {
+	for i := range w.ops {
+		if o := &w.ops[i]; o.err == nil && o.dataType.IsList(o.method) {
+			return true
+		}
+	}
+	return false
 }
 
 // listQueryLimiter is a semaphore for a frame's concurrent list queries, each of which can return a whole page of results.

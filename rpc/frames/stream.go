@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -72,7 +71,7 @@ type stream struct {
 	principal *access.Principal
 	account   access.Account
 	inflight  chan struct{}  // semaphore with one element for each frame whose response has not been sent
-	handlers  sync.WaitGroup // goroutines that run handleQueries or relayCommands
+	handlers  sync.WaitGroup // frames of queries and relayed frames that are in progress
 	wake      sleep.Wakeup   // wakes the writer
 
 	memory      atomic.Int64        // bytes held by the stream's requests and responses
@@ -83,9 +82,12 @@ type stream struct {
 	owner     uint64 // cached value for fsm.Frame.Owner
 	scratchOp pb.Op  // reused to decode each operation
 
-	mu    sync.Mutex
-	queue []*reply // responses that wait for the writer
-	ended bool     // the writer has exited, so responses are dropped
+	mu       sync.Mutex
+	sender   sender   // belongs to the writer while writing is set
+	writing  bool     // the writer is sending responses, or has yet to send the first
+	queue    []*reply // responses that wait for the writer
+	draining bool     // the node is shutting down, and the writer waits for the last response
+	ended    bool     // the writer has exited, so responses are dropped
 }
 
 func newStream(ctx context.Context, srv *Server) *stream {
@@ -99,6 +101,7 @@ func newStream(ctx context.Context, srv *Server) *stream {
 		inflight:    make(chan struct{}, maxFrames),
 		wake:        sleep.NewWakeup(),
 		freed:       sleep.NewWakeup(),
+		writing:     true,
 	}
 }
 
@@ -114,6 +117,7 @@ func (srv *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameR
 	}
 
 	s := newStream(ctx, srv)
+	s.sender.stream = st
 	writerDone := make(chan struct{})
 	stalled := make(chan struct{})
 
@@ -129,7 +133,7 @@ func (srv *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameR
 	srv.streams.Go(func() {
 		defer close(writerDone)
 		defer s.end()
-		s.write(st, stalled)
+		s.write(stalled)
 	})
 
 	select {
@@ -178,7 +182,7 @@ func (s *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 
 // write sends responses until the stream ends, or until the node is shutting down and no frame is in flight. It closes stalled
 // if sending one response takes longer than stallTimeout.
-func (s *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse], stalled chan<- struct{}) {
+func (s *stream) write(stalled chan<- struct{}) {
 	stallTimer := time.AfterFunc(stallTimeout, func() { close(stalled) })
 	stallTimer.Stop() // it runs only during Send
 	defer stallTimer.Stop()
@@ -191,21 +195,22 @@ func (s *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResp
 			return
 		case <-closing:
 			closing = nil
+			s.mu.Lock()
+			s.draining = true
+			s.mu.Unlock()
 			continue
 		case <-s.wake:
 		}
 
-		// Yield, so that responses that are about to be queued go out together.
-		runtime.Gosched()
-
 		s.mu.Lock()
 		queue := s.queue
 		s.queue = nil
+		s.writing = true
 		s.mu.Unlock()
 
 		for i, r := range queue {
 			stallTimer.Reset(stallTimeout)
-			if err := st.Send(&r.FrameResponse); err != nil {
+			if err := s.sender.send(&r.FrameResponse); err != nil {
 				s.drop(queue[i:])
 				return
 			}
@@ -218,10 +223,14 @@ func (s *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResp
 			s.server.releaseReply(r)
 			<-s.inflight
 		}
+
+		s.mu.Lock()
+		s.writing = false
+		s.mu.Unlock()
 	}
 }
 
-// respond queues the response to a frame and releases the frame's quota and request memory. It must be called exactly once for
+// respond sends or queues the response to a frame, and releases the frame's quota and request memory. It must be called exactly once for
 // each dispatched frame. It does not block.
 func (s *stream) respond(req *pb.PackedFrame, r *reply) {
 	s.principal.Quota.Leave(len(req.Ops))
@@ -236,6 +245,15 @@ func (s *stream) respond(req *pb.PackedFrame, r *reply) {
 
 	if s.ended {
 		s.addMemory(-requestMemory(req))
+		return
+	}
+
+	isWriterIdle := !s.writing && len(s.queue) == 0 && !s.draining
+	if r.Error == nil && isWriterIdle && s.sender.isCheap(&r.FrameResponse) {
+		_ = s.sender.send(&r.FrameResponse) // after a failure, gRPC cancels the stream's context
+		s.addMemory(-requestMemory(req))
+		s.server.releaseReply(r)
+		<-s.inflight
 		return
 	}
 

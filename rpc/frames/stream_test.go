@@ -147,6 +147,9 @@ type leader struct {
 	busy   bool
 	frames []*fsm.Frame
 	done   func(fsm.FrameOutcome, error) // call it to complete the last frame
+
+	queries   []fsm.Call                             // of the last call of QueryAsync
+	onResults func([]fsm.Result, fsm.Applied, error) // call it to complete them
 }
 
 func (l *leader) Replica(uint32) (serve.Replica, bool) { return leaderReplica{l}, true }
@@ -166,6 +169,13 @@ func (leaderReplica) Applied() fsm.Applied { return fsm.Applied{} }
 func (l leaderReplica) Query(context.Context, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return nil, fsm.Applied{}, fsm.ErrNotLeader
 }
+
+func (l leaderReplica) QueryAsync(_ context.Context, calls []fsm.Call, done func([]fsm.Result, fsm.Applied, error)) bool {
+	l.queries = calls
+	l.onResults = done
+	return true
+}
+
 func (l leaderReplica) ReadLocal([]fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return nil, fsm.Applied{}, fsm.ErrClosed
 }

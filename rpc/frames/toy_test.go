@@ -16,12 +16,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// The toy data type has two operations. toyWait is a command for the local shard. toyAsk is a query for another shard, which has no
-// leader, so it blocks until its timeout.
+// The toy data type has three operations. toyWait is a command and toyGet a query for the local shard. toyAsk is a query for another
+// shard, which has no leader, so it blocks until its timeout.
 const (
 	toyType = 200
 	toyWait = 1
 	toyAsk  = 64
+	toyGet  = 65
 )
 
 func toy() serve.Type {
@@ -29,6 +30,9 @@ func toy() serve.Type {
 		return &serve.Service{Ops: []serve.Op{
 			serve.Planned("Wait", toyWait, serve.Write, serve.Traffic, func(*limitspb.CheckRequest, serve.RequestIdentity) (serve.Step, error) {
 				return serve.Step{Shard: 1, Call: fsm.Call{Op: toyWait}}, nil
+			}),
+			serve.Planned("Get", toyGet, serve.Read, serve.Traffic, func(*limitspb.CheckRequest, serve.RequestIdentity) (serve.Step, error) {
+				return serve.Step{Shard: 1, Call: fsm.Call{Op: toyGet}}, nil
 			}),
 			serve.Planned("Ask", toyAsk, serve.Read, serve.Traffic, func(*limitspb.CheckRequest, serve.RequestIdentity) (serve.Step, error) {
 				return serve.Step{SlowPath: func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {

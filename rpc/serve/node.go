@@ -105,6 +105,9 @@ type Replica interface {
 	Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func())
 	// Query runs linearizable queries. The replica must be the leader.
 	Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
+	// QueryAsync is like Query for point lookups, but passes the results to done, which must not block. If it returns true, it calls done
+	// exactly once, within seconds. If it returns false, the caller must use Query. ctx is only used for tracing.
+	QueryAsync(ctx context.Context, calls []fsm.Call, done func([]fsm.Result, fsm.Applied, error)) bool
 	// ReadLocal runs queries against this replica's applied state, which may be stale. It contacts no other node.
 	ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
 }

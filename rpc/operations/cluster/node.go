@@ -78,6 +78,7 @@ type ReplicaStatus struct {
 	Term, Commit, Applied uint64
 	SizeBytes             uint64
 	Queued                int
+	SweepLag              time.Duration
 	Entries, Commands     uint64
 	// Checksum is the log index at which the state was last hashed. Diverged counts how often a replica's state differed from the
 	// others.

@@ -404,6 +404,10 @@ func (r replica) Watch(f func(uint64, fsm.Time, []fsm.Event)) (stop func()) {
 	}
 }
 
+func (replica) QueryAsync(context.Context, []fsm.Call, func([]fsm.Result, fsm.Applied, error)) bool {
+	return false
+}
+
 func (r replica) Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if !r.IsLeader() {
 		return nil, fsm.Applied{}, fsm.ErrNotLeader
