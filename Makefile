@@ -240,9 +240,10 @@ MEASURE := cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/re
 OVERVIEW := go run ./cluster-tests/results/overview docs/results
 
 .PHONY: bench-all bench bench-program
-bench-all: bench bench-splits bench-console ## replace all tables of docs/results/benchmarks.md in one run (an hour; needs redis-server)
+bench-all: bench bench-splits bench-scaleout bench-background bench-large bench-console ## replace all tables of docs/results/benchmarks.md in one run (three hours; needs what bench needs)
 
-bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (45 minutes; needs redis-server)
+bench: bench-program ## compare Holdfast with Valkey, etcd, Redis, flagd and NATS (an hour; needs valkey-server and redis-server)
+	$(MEASURE) -work fleet $(BENCH_FLAGS)
 	$(MEASURE) -work limits $(BENCH_FLAGS)
 	$(MEASURE) -work sessions $(BENCH_FLAGS)
 	$(MEASURE) -work links $(BENCH_FLAGS)
@@ -253,6 +254,20 @@ bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (45 mi
 	$(MEASURE) -work tls $(BENCH_FLAGS)
 	$(MEASURE) -work bulk -rounds 5 $(BENCH_FLAGS)
 	$(OVERVIEW)
+
+.PHONY: bench-fleet bench-scaleout bench-background bench-large
+bench-fleet: bench-program ## compare 256 separate clients, and one that batches, with Valkey (7 minutes; needs valkey-server)
+	$(MEASURE) -work fleet $(BENCH_FLAGS)
+	$(OVERVIEW)
+
+bench-scaleout: bench-program ## measure the CPU time of the busiest node with 3, 6 and 12 nodes, and 32 shards against 2 (12 minutes)
+	$(MEASURE) -work scaleout $(BENCH_FLAGS)
+
+bench-background: bench-program ## measure latency at half of peak load during sweeps, compactions and metrics ingestion (6 minutes)
+	$(MEASURE) -work background $(BENCH_FLAGS)
+
+bench-large: bench-program ## measure 20 million sessions, and as many links, on nodes with --memory 256MiB (over an hour; needs 20 GB of disk)
+	$(MEASURE) -work large $(BENCH_FLAGS)
 
 .PHONY: bench-overview
 bench-overview: ## draw the chart and the table at the top of docs/results/benchmarks.md from the measured figures
@@ -287,10 +302,10 @@ bench-suggest: bench-program ## compare autocomplete with Lucene and PostgreSQL,
 	$(OVERVIEW)
 
 .PHONY: bench-against
-bench-against: ## compare the speed of the work tree with REV, a git revision or a binary, and print ratios (5 minutes)
+bench-against: ## compare the speed of the work tree with REV, a git revision or a binary, and print ratios (12 minutes)
 	@test -n '$(REV)' || { echo "say what to compare with, as in: make bench-against REV=main" >&2; exit 2; }
 	@$(MAKE) --no-print-directory previous FROM='$(REV)'
-	cd cluster-tests/bench && go run . -work against -other '$(PREVIOUS)' -warmup 1s -duration 4s $(BENCH_FLAGS)
+	cd cluster-tests/bench && go run . -work against -other '$(PREVIOUS)' -rounds 5 -warmup 500ms -duration 3s $(BENCH_FLAGS)
 
 .PHONY: bench-splits
 bench-splits: bench-program ## measure ten splits under load, and the default shards against one (8 minutes)

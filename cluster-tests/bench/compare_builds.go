@@ -6,24 +6,35 @@ import (
 	"fmt"
 	"path/filepath"
 	"strings"
-	"time"
 
-	"github.com/holdfastdb/holdfast/internal/load"
 	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
-// buildWorkloads lists the holdfast bench arguments that are used to compare two builds.
+// buildWorkloads lists the holdfast bench arguments that are used to compare two builds; see runBench.
 var buildWorkloads = []string{
-	"limit-check --clients 256",
-	"limit-check --clients 1",
-	"session-validate --clients 256",
+	"counter-add --clients 256 --fleet",
+	"counter-get --clients 256 --fleet",
+	"limit-check --clients 256 --fleet",
+	"session-validate --clients 256 --fleet",
+	"rest-add --clients 200 --http-url HTTP",
+	"counter-add --clients 64 --fleet --rate 1000",
+	"counter-add --clients 256",
+	"counter-get --clients 256",
+	"counter-add --clients 1",
 	"session-create --clients 256",
 	"link-create --clients 256",
 	"queue --clients 256",
 	"limit-check --clients 256 --keys 1000000", // last, because the many rows that it leaves behind would affect later workloads
 }
 
-// measureAgainst compares this build with another holdfast binary. Each runs its own cluster and generates its own load.
+// build is a cluster, and the binary that generates its load.
+type build struct {
+	cluster   *holdfastPeer
+	generator string
+}
+
+// measureAgainst compares this build with another holdfast binary. Each runs its own cluster. The other binary also generates its own
+// load, unless its bench command is too old to measure CPU time.
 func (s *settings) measureAgainst(ctx context.Context) error {
 	if s.otherBinary == "" {
 		return errors.New("-work against needs -other PROGRAM: use make bench-against REV=…")
@@ -34,60 +45,72 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 		return err
 	}
 
-	var clusters [2]*holdfastPeer
+	var builds [2]build
 	for i, binary := range []string{s.otherBinary, own} {
 		dir := filepath.Join(s.dir, fmt.Sprint("cluster-", i))
-		if clusters[i], err = startNodes(ctx, clusterConfig{binary: binary, dir: dir, nodes: 3, flags: []string{"--shards", fmt.Sprint(s.shards)}}); err != nil {
+		cluster, err := startNodes(ctx, clusterConfig{binary: binary, dir: dir, nodes: 3, flags: []string{"--shards", fmt.Sprint(s.shards)}})
+		if err != nil {
 			return err
 		}
-		defer clusters[i].close()
+		defer cluster.close()
+		builds[i] = build{cluster: cluster, generator: binary}
+	}
+
+	method := fmt.Sprintf("%d alternating rounds of %v each, medians; %d shards", s.rounds, s.duration, s.shards)
+	help, err := runProgram(ctx, s.otherBinary, "bench", "--help")
+	if err != nil {
+		return err
+	}
+	if !strings.Contains(help, "--fleet") {
+		builds[0].generator = own
+		method += "; both clusters are called through this build's SDK"
 	}
 
 	var table strings.Builder
-	fmt.Fprintf(&table, "| holdfast bench | other, ops/s | this, ops/s | this vs. other | single rounds | other, p99 | this, p99 |\n|%s\n", strings.Repeat(" --- |", 7))
+	fmt.Fprintf(&table, "| `holdfast bench` | server CPU per call, µs | gain | gain by round | ops/s | gain | client CPU per call, µs | p50 | p99 |\n|%s\n",
+		strings.Repeat(" --- |", 9))
 
 	for _, work := range buildWorkloads {
-		row, err := s.compareBuilds(ctx, clusters, work)
+		if !strings.Contains(work, s.only) {
+			continue
+		}
+
+		row, err := s.compareBuilds(ctx, builds, work)
 		if err != nil {
 			return err
 		}
 		fmt.Fprintf(&table, "| `%s` | %s |\n", work, row)
 	}
-
-	fmt.Printf("\n%s\n%d rounds of %v each, medians; %d shards.\n", &table, s.rounds, s.duration, s.shards)
-	return nil
+	return s.publishTable("against", table.String(), method)
 }
 
 // compareBuilds runs one workload on the two clusters alternately, and returns the cells of its table row.
-func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer, work string) (string, error) {
-	args := append([]string{"bench", "--warmup", s.warmup.String(), "--duration", s.duration.String()}, strings.Fields(work)...)
-	workload := strings.Fields(work)[0]
-	if help, err := clusters[0].runCLI(ctx, "bench", "--help"); err != nil || !strings.Contains(help, workload) {
-		return "not supported by the other binary | | | | |", err
-	}
-
-	var results [2][]load.Result
+func (s *settings) compareBuilds(ctx context.Context, builds [2]build, work string) (string, error) {
+	var results [2][]benchResult
 	for runIndex := range 2 * s.rounds {
 		i := (runIndex + runIndex/2) % 2 // alternate which build runs first
-		var r benchResult
-		if err := clusters[i].runCLIJSON(ctx, &r, args...); err != nil {
+		fmt.Printf("round %d  %-5s  ", runIndex/2+1, [2]string{"other", "this"}[i])
+
+		r, err := s.runBench(ctx, builds[i].generator, builds[i].cluster, work)
+		if err != nil {
 			return "", err
 		}
-		if r.Errors+r.Unknown > 0 {
-			return "", fmt.Errorf("%s: calls have failed", work)
-		}
-
-		fmt.Printf("round %d  %-5s  %-40s  %.0f/s\n", runIndex/2+1, [2]string{"other", "this"}[i], work, r.PerSecond)
-		results[i] = append(results[i], load.Result{PerSecond: r.PerSecond, P99: time.Duration(r.P99) * time.Microsecond})
+		results[i] = append(results[i], r)
 	}
 
-	var ratios []string
+	var gains []string
 	for round := range s.rounds {
-		ratios = append(ratios, fmt.Sprintf("%.2f", results[1][round].PerSecond/results[0][round].PerSecond))
+		gains = append(gains, fmt.Sprintf("%.2f", results[0][round].ServerCPU/results[1][round].ServerCPU))
 	}
 
-	other := medianOf(results[0], perSecond)
-	this := medianOf(results[1], perSecond)
-	return fmt.Sprintf("%.0f | %.0f | %.2f× | %s | %s | %s", other, this, this/other, strings.Join(ratios, " "),
-		formatLatency(time.Duration(medianOf(results[0], p99))), formatLatency(time.Duration(medianOf(results[1], p99)))), nil
+	other := medianResult(results[0])
+	this := medianResult(results[1])
+	return strings.Join([]string{
+		fmt.Sprintf("%.0f → %.0f | %.2f×", other.ServerCPU, this.ServerCPU, other.ServerCPU/this.ServerCPU),
+		strings.Join(gains, " "),
+		fmt.Sprintf("%.0f → %.0f | %.2f×", other.PerSecond, this.PerSecond, this.PerSecond/other.PerSecond),
+		fmt.Sprintf("%.0f → %.0f", other.ClientCPU, this.ClientCPU),
+		formatMicros(other.P50) + " → " + formatMicros(this.P50),
+		formatMicros(other.P99) + " → " + formatMicros(this.P99),
+	}, " | "), nil
 }

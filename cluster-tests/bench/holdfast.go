@@ -5,11 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
@@ -197,8 +200,11 @@ func (p *holdfastPeer) leasedCheck(ctx context.Context, _, key int) error {
 }
 
 // usage returns the CPU time of all nodes together, and the resident memory of the largest one in bytes.
-func (p *holdfastPeer) usage() (cpu time.Duration, largest int64, err error) {
-	for _, n := range p.nodes {
+func (p *holdfastPeer) usage() (cpu time.Duration, largest int64, err error) { return usageOf(p.nodes) }
+
+// usageOf is like holdfastPeer.usage, for any servers.
+func usageOf(servers []*testproc.Process) (cpu time.Duration, largest int64, err error) {
+	for _, n := range servers {
 		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", n.PID()))
 		if err != nil {
 			return 0, 0, err
@@ -272,4 +278,52 @@ func keyNames(n int) []string {
 		names[i] = "client-" + strconv.Itoa(i)
 	}
 	return names
+}
+
+// stopTimeout is how long a server has between SIGTERM and SIGKILL.
+const stopTimeout = 10 * time.Second
+
+// startProcess starts a server. Its output goes to the benchmark's standard error.
+func startProcess(ctx context.Context, name string, args ...string) (*testproc.Process, error) {
+	return startProcessTo(ctx, os.Stderr, name, args...)
+}
+
+func startProcessTo(ctx context.Context, out io.Writer, name string, args ...string) (*testproc.Process, error) {
+	cmd := exec.CommandContext(ctx, name, args...)
+	cmd.Stdout = out
+	cmd.Stderr = os.Stderr
+	return startCommand(cmd)
+}
+
+// startCommand starts a server that is stopped when the context of cmd ends. Output that cmd does not redirect is discarded.
+func startCommand(cmd *exec.Cmd) (*testproc.Process, error) {
+	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
+	cmd.WaitDelay = stopTimeout
+	return testproc.Start(cmd, os.DevNull)
+}
+
+// stopProcesses stops servers one after the other, and kills those that do not exit in time.
+func stopProcesses(servers ...*testproc.Process) {
+	for _, p := range servers {
+		_ = p.Stop(stopTimeout) // the exit code does not matter
+		p.Kill()
+	}
+}
+
+// serveHTTP serves requests until ctx is done.
+func serveHTTP(ctx context.Context, addr string, h http.Handler) error {
+	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
+	if err != nil {
+		return err
+	}
+	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
+	return errors.Join(http.Serve(l, h), ctx.Err())
+}
+
+// awaitSuccess repeats a call until it succeeds, for at most a minute.
+func awaitSuccess(ctx context.Context, what string, call func() error) error {
+	if err := testproc.Poll(ctx, time.Minute, call); err != nil {
+		return fmt.Errorf("%s: %w", what, err)
+	}
+	return nil
 }

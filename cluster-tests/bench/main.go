@@ -1,4 +1,4 @@
-// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus, VictoriaMetrics and
+// Command bench compares Holdfast with etcd, Redis, Valkey, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus, VictoriaMetrics and
 // Lucene. It runs the same workload on each system in turn, on the same machine, and prints a table.
 //
 // The -work flag selects a benchmark. A benchmark starts its servers as child processes, measures them for several rounds, and
@@ -11,6 +11,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"os/signal"
 	"slices"
@@ -45,6 +46,8 @@ type settings struct {
 	sessions, views       int
 	workload              string
 	clients, events       int
+	rows                  int
+	only                  string
 }
 
 func run(ctx context.Context, args []string) error {
@@ -69,6 +72,8 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.sessions, "sessions", manyKeys, "with -work console: number of sessions")
 	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
 	flags.IntVar(&s.events, "events", 10_000_000, "with -work activity: number of events to query")
+	flags.IntVar(&s.rows, "rows", 20_000_000, "with -work large: number of sessions, and of links")
+	flags.StringVar(&s.only, "only", "", "with -work against, background or large: measure only the rows whose name contains this `text`")
 	flags.StringVar(&s.otherBinary, "other", "", "with -work against: the holdfast `program` to compare this build with")
 
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
@@ -76,7 +81,7 @@ func run(ctx context.Context, args []string) error {
 	constant := flags.String("serve-constant", "", "internal: respond to all HTTP requests to `ADDR` with the same suggestions")
 	tusd := flags.String("serve-tusd", "", "internal: run tusd at `ADDR`, on the bucket at AWS_ENDPOINT_URL")
 	copies := flags.String("serve-copies", "", "internal: write each body that is sent to `ADDR` to three files in -dir")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against")
+	work := flags.String("work", "limits", "what to measure: "+strings.Join(slices.Sorted(maps.Keys(benchmarks)), ", "))
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 
 	if err := flags.Parse(args); err != nil {
@@ -114,46 +119,37 @@ func run(ctx context.Context, args []string) error {
 		s.dir = temporary
 	}
 
-	switch *work {
-	case "limits":
-		return s.measureLimits(ctx)
-	case "sessions":
-		return s.measureSessions(ctx)
-	case "links":
-		return s.measureLinks(ctx)
-	case "flags":
-		return s.measureFlags(ctx)
-	case "queues":
-		return s.measureQueues(ctx)
-	case "sqs":
-		return s.measureSQS(ctx)
-	case "counters":
-		return s.measureCounters(ctx)
-	case "notifications":
-		return s.measureNotifications(ctx)
-	case "files":
-		return s.measureFiles(ctx)
-	case "activity":
-		return s.measureActivity(ctx)
-	case "metrics":
-		return s.measureMetrics(ctx)
-	case "suggest":
-		return s.measureSuggest(ctx)
-	case "tls":
-		return s.measureTLS(ctx)
-	case "console":
-		return s.measureConsole(ctx)
-	case "shards":
-		return s.measureShards(ctx)
-	case "bulk":
-		return s.measureBulk(ctx)
-	case "against":
-		return s.measureAgainst(ctx)
-	case "splits":
-		return s.measureSplits(ctx)
+	measure, ok := benchmarks[*work]
+	if !ok {
+		return fmt.Errorf("unknown workload %q: see -work in -help", *work)
 	}
+	return measure(&s, ctx)
+}
 
-	return fmt.Errorf("unknown workload %q: use limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against", *work)
+// benchmarks lists the values of -work.
+var benchmarks = map[string]func(*settings, context.Context) error{
+	"activity":      (*settings).measureActivity,
+	"against":       (*settings).measureAgainst,
+	"background":    (*settings).measureBackground,
+	"bulk":          (*settings).measureBulk,
+	"console":       (*settings).measureConsole,
+	"counters":      (*settings).measureCounters,
+	"files":         (*settings).measureFiles,
+	"flags":         (*settings).measureFlags,
+	"fleet":         (*settings).measureFleet,
+	"large":         (*settings).measureLarge,
+	"limits":        (*settings).measureLimits,
+	"links":         (*settings).measureLinks,
+	"metrics":       (*settings).measureMetrics,
+	"notifications": (*settings).measureNotifications,
+	"queues":        (*settings).measureQueues,
+	"scaleout":      (*settings).measureScaleOut,
+	"sessions":      (*settings).measureSessions,
+	"shards":        (*settings).measureShards,
+	"splits":        (*settings).measureSplits,
+	"sqs":           (*settings).measureSQS,
+	"suggest":       (*settings).measureSuggest,
+	"tls":           (*settings).measureTLS,
 }
 
 // manyKeys is the number of distinct keys, such as rate-limited clients or sessions, in the large workloads.
@@ -277,7 +273,7 @@ func p50(r load.Result) float64       { return float64(r.P50) }
 func p99(r load.Result) float64       { return float64(r.P99) }
 
 // medianOf returns the median of a value over all rounds.
-func medianOf(rounds []load.Result, value func(load.Result) float64) float64 {
+func medianOf[R any](rounds []R, value func(R) float64) float64 {
 	values := make([]float64, len(rounds))
 	for i, r := range rounds {
 		values[i] = value(r)

@@ -106,6 +106,16 @@ func (s *sampleStore) write(ctx context.Context, _, _ int) error {
 	return s.send(ctx, s.groups[n%len(s.groups)], n)
 }
 
+// createSeries sends the first sample of each series.
+func (s *sampleStore) createSeries(ctx context.Context) error {
+	for range s.groups {
+		if err := s.write(ctx, 0, 0); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // send writes the next samples of g. Unless toAll is set, number selects the receiver round-robin.
 func (s *sampleStore) send(ctx context.Context, g *seriesGroup, number int) error {
 	g.mu.Lock()

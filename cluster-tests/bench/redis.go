@@ -33,13 +33,19 @@ redis.call('PEXPIRE', KEYS[1], 60000)
 return {allowed, math.floor(tokens)}
 `)
 
-// redisPeer is a running Redis primary with two replicas, and a client. The servers sync every write to disk before they respond.
+// redisPeer is a running Redis or Valkey primary with two replicas, and a client.
 type redisPeer struct {
 	processes []*testproc.Process
 	client    *redis.Client
 }
 
+// startRedis starts servers that sync every write to disk before they respond.
 func startRedis(ctx context.Context, dir string) (*redisPeer, error) {
+	return startRedisLike(ctx, "redis-server", dir, "always")
+}
+
+// startRedisLike starts three processes of a program that has the flags of redis-server. fsync is the value of its appendfsync.
+func startRedisLike(ctx context.Context, program, dir, fsync string) (*redisPeer, error) {
 	p := &redisPeer{}
 	for i := range 3 {
 		data := fmt.Sprintf("%s/redis%d", dir, i)
@@ -49,17 +55,17 @@ func startRedis(ctx context.Context, dir string) (*redisPeer, error) {
 
 		args := []string{
 			"--port", strconv.Itoa(redisBasePort + i), "--dir", data, "--bind", "127.0.0.1", "--daemonize", "no",
-			"--appendonly", "yes", "--appendfsync", "always", "--save", "", "--loglevel", "warning",
+			"--appendonly", "yes", "--appendfsync", fsync, "--save", "", "--loglevel", "warning",
 		}
 
 		if i > 0 {
 			args = append(args, "--replicaof", "127.0.0.1", strconv.Itoa(redisBasePort))
 		}
 
-		proc, err := startProcessTo(ctx, io.Discard, "redis-server", args...)
+		proc, err := startProcessTo(ctx, io.Discard, program, args...)
 		if err != nil {
 			p.close()
-			return nil, fmt.Errorf("%w (install redis-server, for example with apt install redis-server)", err)
+			return nil, fmt.Errorf("%w (install %s, for example from conda-forge)", err, program)
 		}
 		p.processes = append(p.processes, proc)
 	}

@@ -28,7 +28,50 @@ const probers = 8
 type benchResult struct {
 	Ops, Errors, Unknown uint64
 	PerSecond            float64 `json:"ops_per_s"`
-	P99                  float64 `json:"p99_us"`
+
+	// Microseconds. The CPU times are per operation.
+	P50        float64 `json:"p50_us"`
+	P99        float64 `json:"p99_us"`
+	ServerCPU  float64 `json:"server_cpu_us"`
+	BusiestCPU float64 `json:"busiest_node_cpu_us"`
+	ClientCPU  float64 `json:"client_cpu_us"`
+}
+
+// medianResult returns the median of each figure over several rounds.
+func medianResult(rounds []benchResult) benchResult {
+	return benchResult{
+		PerSecond:  medianOf(rounds, func(r benchResult) float64 { return r.PerSecond }),
+		P50:        medianOf(rounds, func(r benchResult) float64 { return r.P50 }),
+		P99:        medianOf(rounds, func(r benchResult) float64 { return r.P99 }),
+		ServerCPU:  medianOf(rounds, func(r benchResult) float64 { return r.ServerCPU }),
+		BusiestCPU: medianOf(rounds, func(r benchResult) float64 { return r.BusiestCPU }),
+		ClientCPU:  medianOf(rounds, func(r benchResult) float64 { return r.ClientCPU }),
+	}
+}
+
+func formatMicros(micros float64) string {
+	return formatLatency(time.Duration(micros) * time.Microsecond)
+}
+
+// runBench runs holdfast bench from the given binary against a cluster. work is the workload with its flags, in which HTTP stands for
+// the URL of the first node. It fails if any call fails.
+func (s *settings) runBench(ctx context.Context, binary string, h *holdfastPeer, work string) (r benchResult, _ error) {
+	args := []string{"bench", "--addr", h.grpc, "-o", "json", "--warmup", s.warmup.String(), "--duration", s.duration.String()}
+	args = append(args, strings.Fields(strings.ReplaceAll(work, "HTTP", "http://"+h.http[0]))...)
+
+	out, err := runProgram(ctx, binary, args...)
+	if err != nil {
+		return r, err
+	}
+	if err := json.Unmarshal([]byte(out), &r); err != nil {
+		return r, err
+	}
+	if r.Errors+r.Unknown > 0 {
+		return r, fmt.Errorf("%s: calls have failed", work)
+	}
+
+	fmt.Printf("%-58s %7.0f/s  CPU per call: servers %6.1f µs, client %5.1f µs\n", work, r.PerSecond, r.ServerCPU, r.ClientCPU)
+	return r, nil
 }
 
 // runCLIJSON runs the holdfast CLI against the cluster and decodes its output.
@@ -42,7 +85,13 @@ func (p *holdfastPeer) runCLIJSON(ctx context.Context, result any, args ...strin
 
 // runCLI runs the holdfast binary that the cluster's nodes use, with the given arguments, and returns its standard output.
 func (p *holdfastPeer) runCLI(ctx context.Context, args ...string) (string, error) {
-	cmd := exec.CommandContext(ctx, p.nodes[0].Cmd.Path, args...)
+	return runProgram(ctx, p.binary(), args...)
+}
+
+func (p *holdfastPeer) binary() string { return p.nodes[0].Cmd.Path }
+
+func runProgram(ctx context.Context, binary string, args ...string) (string, error) {
+	cmd := exec.CommandContext(ctx, binary, args...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
 	if err != nil {
@@ -172,8 +221,12 @@ func (s *settings) measureShards(ctx context.Context) (err error) {
 
 // publish prints a table of holdfast bench results, and writes it to the file given by -out.
 func (s *settings) publish(section, table, method string) error {
-	text := fmt.Sprintf("%s\n%s; %s; `holdfast bench %s --clients %d` against three processes.\n", table,
-		s.origin, method, s.workload, s.clients)
+	return s.publishTable(section, table, fmt.Sprintf("%s; `holdfast bench %s --clients %d` against three processes", method, s.workload, s.clients))
+}
+
+// publishTable prints a table with its origin and method, and writes it to the file given by -out.
+func (s *settings) publishTable(section, table, method string) error {
+	text := fmt.Sprintf("%s\n%s; %s.\n", table, s.origin, method)
 	fmt.Print("\n", text)
 	if s.out == "" {
 		return nil

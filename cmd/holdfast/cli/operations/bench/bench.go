@@ -136,6 +136,7 @@ Visits of short links have no credential, so the --address-rate of the nodes lim
 	f.Float64Var(&r.zipf, "zipf", 0, "Zipf exponent for the choice of keys, greater than 1; 0 chooses all keys equally often")
 	f.StringVar(&r.resource, "resource", "", "use the existing policies of this resource instead of a temporary policy")
 	f.DurationVar(&r.cached, "cached", 0, "with session-validate: accept cached results up to this age")
+	f.StringSliceVar(&c.HTTPURLs, "http-url", nil, "with rest-add: base URLs of the nodes or of a load balancer (default: all nodes)")
 	f.Float64Var(&r.rate, "rate", 0, "operations per second; 0 for as many as possible")
 	return cmd
 }
