@@ -40,7 +40,7 @@ func (s *settings) measureBackground(ctx context.Context) error {
 
 	var quiet time.Duration
 	for i, c := range s.backgroundCases(h) {
-		if i > 0 && !strings.Contains(c.name, s.only) {
+		if i > 0 && !s.only.MatchString(c.name) {
 			continue
 		}
 

@@ -71,7 +71,7 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 		strings.Repeat(" --- |", 9))
 
 	for _, work := range buildWorkloads {
-		if !strings.Contains(work, s.only) {
+		if !s.only.MatchString(work) {
 			continue
 		}
 

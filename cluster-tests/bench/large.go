@@ -83,7 +83,7 @@ func (s *settings) measureLarge(ctx context.Context) error {
 
 	var overBound error
 	for _, t := range largeTypes {
-		if !strings.Contains(t.name, s.only) {
+		if !s.only.MatchString(t.name) {
 			continue
 		}
 

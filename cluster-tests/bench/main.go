@@ -14,6 +14,7 @@ import (
 	"maps"
 	"os"
 	"os/signal"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -47,7 +48,7 @@ type settings struct {
 	workload              string
 	clients, events       int
 	rows                  int
-	only                  string
+	only                  *regexp.Regexp
 }
 
 func run(ctx context.Context, args []string) error {
@@ -73,7 +74,8 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
 	flags.IntVar(&s.events, "events", 10_000_000, "with -work activity: number of events to query")
 	flags.IntVar(&s.rows, "rows", 20_000_000, "with -work large: number of sessions, and of links")
-	flags.StringVar(&s.only, "only", "", "with -work against, background or large: measure only the rows whose name contains this `text`")
+	s.only = regexp.MustCompile("")
+	flags.TextVar(s.only, "only", s.only, "with -work against, background or large: measure only the rows whose name matches this `regexp`")
 	flags.StringVar(&s.otherBinary, "other", "", "with -work against: the holdfast `program` to compare this build with")
 
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
