@@ -58,7 +58,12 @@ type source struct {
 
 func sources() []source {
 	const checks = "| check, 256 clients, a million keys | "
+	const fleetAdds, fleetGets = "| add, fleet | ", "| get, fleet | "
+	const fleet = mainPage + "#a-fleet-of-clients"
 	return []source{
+		{workload: "a fleet's writes", peer: "Valkey with WAITAOF", link: fleet, pattern: fleetAdds + "Holdfast | # …Valkey with WAITAOF | #"},
+		{workload: "a fleet's writes", peer: "Valkey", link: fleet, pattern: fleetAdds + "Holdfast | # …" + fleetAdds + "Valkey | #"},
+		{workload: "a fleet's reads", peer: "Valkey", link: fleet, pattern: fleetGets + "Holdfast | # …" + fleetGets + "Valkey | #"},
 		{workload: "rate-limit checks", peer: "etcd", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "etcd | #"},
 		{workload: "rate-limit checks", peer: "Redis", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "redis | #"},
 		{workload: "sessions validated", peer: "etcd", link: mainPage + "#sessions", pattern: "linearizable, 256 clients | holdfast | # …| etcd | #"},
