@@ -100,36 +100,27 @@ func TestHeavyLoadFormsLargeBatchesInAllQueues(t *testing.T) {
 	})
 }
 
-// If all clients wait for the gate, no more requests can arrive.
-func TestClientsThatWaitForTheirResponsesLoseLittleThroughput(t *testing.T) {
-	for _, c := range []struct {
-		clients int
-		latency time.Duration
-	}{{8, time.Millisecond}, {16, time.Millisecond}, {256, time.Millisecond}, {256, 70 * time.Millisecond}} {
+// If all clients wait for the gate, no more requests can arrive, so the gate must not wait for its timer.
+func TestClientsThatWaitForTheirResponsesMissAtMostOneBatch(t *testing.T) {
+	for _, concurrency := range []int{8, 16, 256} {
 		synctest.Test(t, func(t *testing.T) {
-			const callsEach = 50
-			b := newBatcher(new(Gate), c.latency)
+			const latency = time.Millisecond
+			b := newBatcher(new(Gate), latency)
+			end := time.Now().Add(50 * latency)
 
-			var mu sync.Mutex
-			var delayed time.Duration
 			var clients sync.WaitGroup
-			for range c.clients {
+			for range concurrency {
 				clients.Go(func() {
-					for range callsEach {
-						delay := b.call()
-						mu.Lock()
-						delayed += delay
-						mu.Unlock()
+					for time.Now().Before(end) {
+						isLast := time.Until(end) <= 2*latency // the other clients may not come back
+						if delay := b.call(); delay > latency && !isLast {
+							t.Errorf("one of %d clients was delayed by %v", concurrency, delay)
+							return
+						}
 					}
 				})
 			}
 			clients.Wait()
-
-			mean := delayed / time.Duration(c.clients*callsEach)
-			t.Logf("%+v: mean delay %v", c, mean)
-			if mean > c.latency/2 {
-				t.Errorf("%d clients with a latency of %v are delayed by %v on average", c.clients, c.latency, mean)
-			}
 		})
 	}
 }
