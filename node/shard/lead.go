@@ -14,13 +14,9 @@ import (
 // sweepEvery is how often a leader checks for expired rows.
 const sweepEvery = 500 * time.Millisecond
 
-const (
-	// sweepBackoff is the ratio of the pause after a Sweep entry to the entry's latency, while sweeps are on time.
-	sweepBackoff = 10
-	// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
-	// A shorter delay is harmless: expired rows only take up space.
-	maxSweepLag = 120_000
-)
+// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands. It is
+// long enough for a million rows that expire at once. It must stay short, because sweeps also emit expiry events and advance queue jobs.
+const maxSweepLag = 30_000
 
 // supervise runs until the group closes. It starts each term that this replica wins, deletes expired rows, and restarts the
 // Raft instance when necessary. No other goroutine replaces the instance.
@@ -198,16 +194,27 @@ func (g *Group) yieldToCommands(latency time.Duration) {
 	if g.Applied().Rewinding() {
 		return
 	}
-	sleep.ClosedWithin(sweepPause(latency, g.Now()-g.machine.NextExpiry()), g.ctx.Done())
+	sleep.ClosedWithin(sweepPause(latency, g.sweepLag(g.Now())), g.ctx.Done())
 }
 
 // sweepPause returns the pause after a Sweep entry, when the oldest expired row is overdue by lag.
 //
 // Sweep entries wait for the same CPUs, disks and network as commands, so their latency rises with that of the commands, and sweeps
-// slow down. The pause shrinks as the lag grows, so that sweeps keep up with any rate at which rows expire.
+// slow down. They stop pausing once they are far behind.
 func sweepPause(latency time.Duration, lag fsm.Time) time.Duration {
-	slack := 1 - float64(min(max(lag, 0), maxSweepLag))/maxSweepLag
-	return time.Duration(slack * float64(min(sweepBackoff*latency, sweepEvery/2)))
+	if lag > maxSweepLag {
+		return 0
+	}
+	return min(latency, sweepEvery/10)
+}
+
+// sweepLag returns by how much the oldest expired row is overdue at the given shard time, or 0 if none has expired.
+func (g *Group) sweepLag(now fsm.Time) fsm.Time {
+	next := g.machine.NextExpiry()
+	if next == 0 {
+		return 0
+	}
+	return max(now-next, 0)
 }
 
 func (g *Group) sweepDue() bool {
@@ -283,17 +290,12 @@ func (g *Group) Status() Status {
 		ahead = time.UnixMilli(int64(g.Now() - g.skipped())).Sub(g.cfg.Clock())
 	}
 
-	var sweepLag fsm.Time
-	if next := g.machine.NextExpiry(); next != 0 {
-		sweepLag = max(a.Time-next, 0)
-	}
-
 	return Status{
 		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
 		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,
 		Entries: entries, Frames: frames, Commands: commands,
 		Sum: g.StateHash(), Diverged: g.checksummer.diverged.Load(), Caches: g.machine.CacheUsage(), Busy: g.BusyTime(), Halted: g.Halted(),
-		First: first, Reads: reads, Writes: writes, SweepLag: time.Duration(sweepLag) * time.Millisecond,
+		First: first, Reads: reads, Writes: writes, SweepLag: time.Duration(g.sweepLag(a.Time)) * time.Millisecond,
 	}
 }
 
