@@ -203,12 +203,15 @@ func (r *largeRun) grow(ctx context.Context, rows int) (perSecond float64, _ err
 // read measures reads with the given Zipf exponent, or uniform ones if it is 0.
 func (r *largeRun) read(ctx context.Context, zipf float64) (rounds []load.Result, _ error) {
 	for range r.rounds {
-		l := load.Workload{Concurrency: manyCallers, Keys: len(r.ids), Zipf: zipf, Warmup: r.warmup, Duration: r.duration}
-		result := l.Run(ctx, func(ctx context.Context, _, key int) error {
-			if zipf == 0 { // the workload's own sequence would read the same rows in each round
-				key = rand.IntN(len(r.ids))
-			}
-			return r.dataType.read(ctx, r.h, r.ids[key])
+		// The workload's own keys are the same in each round, so later rounds would find them all cached.
+		nextKey := make([]func() int, manyCallers)
+		for caller := range nextKey {
+			nextKey[caller] = randomKeys(len(r.ids), zipf)
+		}
+
+		l := load.Workload{Concurrency: manyCallers, Warmup: r.warmup, Duration: r.duration}
+		result := l.Run(ctx, func(ctx context.Context, caller, _ int) error {
+			return r.dataType.read(ctx, r.h, r.ids[nextKey[caller]()])
 		})
 		if result.SampleError != nil {
 			return nil, result.SampleError
@@ -216,6 +219,17 @@ func (r *largeRun) read(ctx context.Context, zipf float64) (rounds []load.Result
 		rounds = append(rounds, result)
 	}
 	return rounds, ctx.Err()
+}
+
+// randomKeys returns a generator of keys in [0, n), with the given Zipf exponent or uniform if that is 0. It is for one goroutine.
+func randomKeys(n int, zipf float64) func() int {
+	random := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
+	if zipf == 0 {
+		return func() int { return random.IntN(n) }
+	}
+
+	skewed := rand.NewZipf(random, zipf, 1, uint64(n-1))
+	return func() int { return int(skewed.Uint64()) }
 }
 
 // notePeakMemory updates peakMiB from the running nodes.
@@ -260,7 +274,12 @@ func (r *largeRun) replaceLast(ctx context.Context) (time.Duration, error) {
 
 	args := slices.Clone(last.Cmd.Args)
 	name := slices.Index(args, "--name") + 1
-	if _, err := r.h.runCLI(ctx, "cluster", "remove", args[name], "--force", "--addr", r.h.grpc); err != nil {
+	err := awaitSuccess(ctx, "remove the node, once the others know that it is down", func() error {
+		time.Sleep(time.Second)
+		_, err := r.h.runCLI(ctx, "cluster", "remove", args[name], "--force", "--addr", r.h.grpc)
+		return err
+	})
+	if err != nil {
 		return 0, err
 	}
 
@@ -271,7 +290,7 @@ func (r *largeRun) replaceLast(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 
-	err := testproc.Poll(ctx, time.Hour, func() error {
+	err = testproc.Poll(ctx, time.Hour, func() error {
 		status, err := corepb.NewClusterClient(r.h.client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
 		if err != nil {
 			return err

@@ -94,7 +94,7 @@ func (b *batcher) enqueue(o *operation) error {
 
 	b.waiting = append(b.waiting, o)
 
-	// A lone caller has nobody to share a frame with, so waking run would only cost time.
+	// Without concurrent callers there is nothing to batch, so skip the hand-off to run.
 	if b.loneFrames >= minLoneFrames && len(b.waiting) == 1 && len(b.inflight) == 0 {
 		b.sendFrames()
 		return nil

@@ -123,6 +123,9 @@ Visits of short links have no credential, so the --address-rate of the nodes lim
 			if err := r.resolveFlags(args[0], cmd.Flags().Changed("keys")); err != nil {
 				return err
 			}
+			if len(c.HTTPURLs) > 0 && args[0] != "rest-add" {
+				return cli.UsageErrorf("--http-url is for rest-add")
+			}
 			return c.Connect(cmd.Context(), func(cl *client.Client) error { return runBench(cmd.Context(), c, cl, args[0], &r) })
 		},
 	}

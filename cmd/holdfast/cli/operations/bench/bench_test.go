@@ -37,8 +37,11 @@ func TestFleetReportsCPUTimeAndDeletesItsCounters(t *testing.T) {
 	}
 }
 
-func TestFleetIsRejectedWhereItWouldHaveNoEffect(t *testing.T) {
-	shell.CheckExit(t, cli.ExitUsage, map[string]string{"bench flag-eval --fleet": "does not support --fleet"})
+func TestFlagsAreRejectedWhereTheyWouldHaveNoEffect(t *testing.T) {
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"bench flag-eval --fleet":                 "does not support --fleet",
+		"bench counter-add --http-url http://lb/": "is for rest-add",
+	})
 }
 
 func TestBenchDeletesItsSessions(t *testing.T) {
