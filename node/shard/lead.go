@@ -14,8 +14,8 @@ import (
 // sweepEvery is how often a leader checks for expired rows.
 const sweepEvery = 500 * time.Millisecond
 
-// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands. It is
-// long enough for a million rows that expire at once. It must stay short, because sweeps also emit expiry events and advance queue jobs.
+// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
+// It must stay short, because sweeps also emit expiry events and advance queue jobs.
 const maxSweepLag = 30_000
 
 // supervise runs until the group closes. It starts each term that this replica wins, deletes expired rows, and restarts the
