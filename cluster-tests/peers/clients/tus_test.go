@@ -3,6 +3,7 @@ package clients
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"crypto/sha256"
 	"fmt"
 	"io"
@@ -124,14 +125,47 @@ type killingProxy struct {
 	nodes          []*node
 	killAfterBytes int64
 	bytesForwarded atomic.Int64
+	fileID         atomic.Value // string; from the latest response that names a file
 	kill           func()
 }
 
-func startKillingProxy(t *testing.T, nodes []*node, after int) (_ *killingProxy, url string) {
-	k := &killingProxy{nodes: nodes, killAfterBytes: int64(after), kill: sync.OnceFunc(nodes[0].Kill)}
-	server := httptest.NewServer(&httputil.ReverseProxy{Rewrite: k.rewrite, ErrorLog: log.New(io.Discard, "", 0)})
+func startKillingProxy(t *testing.T, api *files.Service, nodes []*node, after int) (_ *killingProxy, url string) {
+	k := &killingProxy{nodes: nodes, killAfterBytes: int64(after)}
+	k.kill = sync.OnceFunc(func() {
+		// Socket buffers can hold tens of MiB, so the node may not have stored any of the forwarded bytes yet. The client would then
+		// have nothing to resume.
+		if err := k.waitForFirstPart(t.Context(), api); err != nil {
+			t.Errorf("wait for the first part of the upload: %v", err)
+		}
+		nodes[0].Kill()
+	})
+
+	proxy := &httputil.ReverseProxy{Rewrite: k.rewrite, ModifyResponse: k.recordFileID, ErrorLog: log.New(io.Discard, "", 0)}
+	server := httptest.NewServer(proxy)
 	t.Cleanup(server.Close)
 	return k, server.URL
+}
+
+func (k *killingProxy) recordFileID(resp *http.Response) error {
+	if id := resp.Header.Get("Holdfast-File-Id"); id != "" {
+		k.fileID.Store(id)
+	}
+	return nil
+}
+
+// waitForFirstPart returns once the upload in progress has an offset above zero.
+func (k *killingProxy) waitForFirstPart(ctx context.Context, api *files.Service) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+
+	id, _ := k.fileID.Load().(string)
+	for {
+		f, err := api.Get(ctx, id)
+		if err != nil || f.Offset > 0 {
+			return err
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
 }
 
 func (k *killingProxy) rewrite(r *httputil.ProxyRequest) {
@@ -227,7 +261,7 @@ func TestTusClientsResumeAfterNodeKill(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				nodes := startCluster(t, flags...)
 				api := filesOf(t, &files.SpaceConfig{}, nodes...)
-				k, base := startKillingProxy(t, nodes, size*3/4)
+				k, base := startKillingProxy(t, api, nodes, size*3/4)
 				id := upload(t, api, base)
 				f, err := api.Get(t.Context(), id)
 				if err != nil || f.SHA256 != digest || !bytes.Equal(download(t, api, id, nil), data) {
