@@ -135,13 +135,13 @@ var effects = map[string]func(a api){
 		tasks := queuespb.NewTasksClient(a.Client().Conn())
 		leased := make(chan int)
 		go func() {
-			resp, _ := tasks.Lease(a.t.Context(), &queuespb.LeaseRequest{Queue: "polled", WaitSeconds: 20})
+			resp, _ := tasks.Lease(a.t.Context(), &queuespb.LeaseRequest{Queue: "polled", WaitSeconds: 60})
 			leased <- len(resp.GetTasks())
 		}()
 
 		// The poll is very likely waiting after these round trips. If not, it finds the task without waiting.
-		for range 10 {
-			a.Advance(6 * time.Minute)
+		for range 2 {
+			a.Advance(30 * time.Minute)
 		}
 		if got := <-leased; got != 1 {
 			a.t.Errorf("the long poll leased %d tasks, want 1", got)

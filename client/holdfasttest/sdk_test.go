@@ -3,6 +3,7 @@ package holdfasttest_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -121,16 +122,28 @@ func TestAdvanceReturnsLeasedTokensAndForgetsDenials(t *testing.T) {
 	cluster := holdfasttest.Start(t, 1)
 	l := cluster.Client().Limits()
 	must(l.CreatePolicy(t.Context(), "api", limits.PolicyConfig{Limit: limit, Window: 100 * day}))
-	req := limits.Request{Client: "ann"}
-	if err := l.Assign(t.Context(), "api", []string{req.Client}, nil); err != nil {
-		t.Fatal(err)
-	}
 
-	// The tokens are back before time moves. The shard would not refund them once their lease has expired.
-	must(l.Async(t.Context(), req))
-	cluster.Advance(time.Minute)
-	if got := must(l.GetStatus(t.Context(), req)).Limits[0].Remaining; got != limit-1 {
-		t.Errorf("%d tokens remain after one request, want %d", got, limit-1)
+	// The tokens are back before time moves. The shard would not refund them once their lease has expired. On a busy machine, the
+	// lease can expire in real time first, so a slow attempt is repeated with another client.
+	var req limits.Request
+	for attempt := 1; ; attempt++ {
+		req = limits.Request{Client: fmt.Sprint("ann", attempt)}
+		if err := l.Assign(t.Context(), "api", []string{req.Client}, nil); err != nil {
+			t.Fatal(err)
+		}
+
+		began := time.Now()
+		must(l.Async(t.Context(), req))
+		cluster.Advance(time.Minute)
+		took := time.Since(began)
+
+		got := must(l.GetStatus(t.Context(), req)).Limits[0].Remaining
+		if got == limit-1 {
+			break
+		}
+		if took < 800*time.Millisecond || attempt == 10 {
+			t.Fatalf("%d tokens remain after one request, want %d", got, limit-1)
+		}
 	}
 
 	must(l.Record(t.Context(), req, limit-1))

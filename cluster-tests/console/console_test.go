@@ -116,9 +116,11 @@ func (s *site) eachPage(b *tab, n int, visit func(name string)) {
 		visit(cmp.Or(d.path(), "overview"))
 	}
 
-	b.open("shard?id=1")
-	b.submit("shard-split")
-	b.await(`$('[name=_name]')`)
+	eventually(b.t, "plan a split", func() error { // the dry run is rejected if the other nodes respond late
+		b.open("shard?id=1")
+		b.submit("shard-split")
+		return expect(eval[bool](b, `!!$('[name=_name]')`), "at %s", b)
+	})
 	visit("plan")
 	b.open("flag-history?project=shop&key=checkout")
 	b.submit("flag-revert")

@@ -88,7 +88,7 @@ func TestCloseReturnsUnusedLeasedTokens(t *testing.T) {
 		if err := c.Close(); err != nil {
 			t.Fatal(err)
 		}
-		if time.Since(began) > 800*time.Millisecond {
+		if time.Since(began) > 450*time.Millisecond { // the SDK returns an idle lease by itself after 500 ms
 			return false
 		}
 		if consumed := before - remaining(t, admin, req); leased <= 3 || consumed != 3 {

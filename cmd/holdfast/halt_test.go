@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -13,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
@@ -106,10 +108,24 @@ func TestDamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
 	}
 
 	skip := strings.Fields(found[1])
-	if _, stderr, code := s.Run(t, skip...); code == 0 || !strings.Contains(stderr, "--yes") {
-		t.Errorf("without confirmation: exit code %d, %s", code, stderr)
-	}
-	s.Must(t, append(skip, "--yes")...)
+
+	// A skip is rejected during an election, and while a node is slow to report its status.
+	testproc.Eventually(t, "skip without confirmation", func() error {
+		_, stderr, code := s.Run(t, skip...)
+		if code == 0 {
+			t.Fatal("a skip without confirmation succeeded")
+		}
+		if !strings.Contains(stderr, "--yes") {
+			return fmt.Errorf("exit code %d, %s", code, stderr)
+		}
+		return nil
+	})
+	testproc.Eventually(t, "skip", func() error {
+		if _, stderr, code := s.Run(t, append(skip, "--yes")...); code != 0 {
+			return fmt.Errorf("exit code %d, %s", code, stderr)
+		}
+		return nil
+	})
 	s.Must(t, "cluster", "health", "--wait", "1m")
 	if _, stderr, code := s.Run(t, "queue", "lease", "mail"); code == 0 || !strings.Contains(stderr, "blocked for a few minutes") {
 		t.Errorf("a lease after the skip: exit code %d, %s", code, stderr)

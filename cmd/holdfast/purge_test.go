@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 	"github.com/holdfastdb/holdfast/node/process/processtest"
 )
 
@@ -51,6 +52,16 @@ func TestPurgeRemovesDeletedDataFromTheNodesThatConfirm(t *testing.T) {
 	// Unassigning a client that is not assigned stores its id only in the catalog's log.
 	run("policy create api --rate 10 --window 1m", cli.ExitOK)
 	run("policy unassign api "+inCatalog, cli.ExitOK)
+
+	// Only a quorum has acknowledged the command.
+	testproc.Eventually(t, "wait until all nodes have the entry", func() error {
+		for i, dir := range dirs {
+			if len(testenv.Grep(t, dir, inCatalog)) == 0 {
+				return fmt.Errorf("n%d does not have it", i+1)
+			}
+		}
+		return nil
+	})
 
 	c.StopNode(2)
 	run("counter delete "+inShard, cli.ExitOK)

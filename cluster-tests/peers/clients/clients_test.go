@@ -84,8 +84,19 @@ func TestRealClients(t *testing.T) {
 		nodes[2].Kill()
 
 		eventually(t, "wait for the loss of the leader", func() error {
-			if err := survivor.call(http.MethodGet, "/readyz", nil, new(any)); !strings.Contains(fmt.Sprint(err), "503 ") {
-				return errors.New("the node is still ready")
+			// /readyz does not tell: a node stays ready if its peers are not running.
+			type replica struct{ State string }
+			var status struct {
+				Shards []struct{ Replicas []replica }
+			}
+			if err := survivor.call(http.MethodGet, "/api/v1/cluster", nil, &status); err != nil {
+				return err
+			}
+
+			for _, shard := range status.Shards { // includes the catalog
+				if !slices.Contains(shard.Replicas, replica{"candidate"}) {
+					return fmt.Errorf("got the replicas %v, want a candidate", shard.Replicas)
+				}
 			}
 			return nil
 		})

@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 
@@ -96,7 +97,18 @@ func startNode(t *testing.T, program, name string, flags ...string) *node {
 }
 
 // call sends a REST request with a JSON body, and decodes the response into result.
-func (n *node) call(method, path string, body, result any) error {
+func (n *node) call(method, path string, body, result any) (err error) {
+	_ = testproc.Poll(context.Background(), testproc.Timeout, func() error { // err has the outcome
+		err = n.callOnce(method, path, body, result)
+		if err != nil && strings.HasPrefix(err.Error(), "503 ") { // the node asks for a retry, for example during an election
+			return err
+		}
+		return nil
+	})
+	return err
+}
+
+func (n *node) callOnce(method, path string, body, result any) error {
 	text, err := json.Marshal(body)
 	if err != nil {
 		return err

@@ -126,6 +126,7 @@ type killingProxy struct {
 	killAfterBytes int64
 	bytesForwarded atomic.Int64
 	fileID         atomic.Value // string; from the latest response that names a file
+	resumedAt      atomic.Int64 // the offset at which the latest successful PATCH began
 	kill           func()
 }
 
@@ -140,15 +141,20 @@ func startKillingProxy(t *testing.T, api *files.Service, nodes []*node, after in
 		nodes[0].Kill()
 	})
 
-	proxy := &httputil.ReverseProxy{Rewrite: k.rewrite, ModifyResponse: k.recordFileID, ErrorLog: log.New(io.Discard, "", 0)}
+	proxy := &httputil.ReverseProxy{Rewrite: k.rewrite, ModifyResponse: k.observe, ErrorLog: log.New(io.Discard, "", 0)}
 	server := httptest.NewServer(proxy)
 	t.Cleanup(server.Close)
 	return k, server.URL
 }
 
-func (k *killingProxy) recordFileID(resp *http.Response) error {
+func (k *killingProxy) observe(resp *http.Response) error {
 	if id := resp.Header.Get("Holdfast-File-Id"); id != "" {
 		k.fileID.Store(id)
+	}
+
+	if resp.Request.Method == http.MethodPatch && resp.StatusCode == http.StatusNoContent {
+		offset, _ := strconv.ParseInt(resp.Request.Header.Get("Upload-Offset"), 10, 64) // the node has validated it
+		k.resumedAt.Store(offset)
 	}
 	return nil
 }
@@ -268,9 +274,9 @@ func TestTusClientsResumeAfterNodeKill(t *testing.T) {
 					t.Fatalf("the client reports %q; got %+v and %v, want the digest %s and the same bytes", id, f, err, digest)
 				}
 
-				// A resumed upload resends only a small part of the file. Restarting from zero would send 7/4 of the size.
-				if sent := k.bytesForwarded.Load(); name == "Uppy" && (sent <= size || sent >= size*7/4) {
-					t.Errorf("%d bytes were sent, want a few more than %d", sent, size)
+				// Uppy sends all remaining bytes in one PATCH, so only a resumed upload ends with one that begins above zero.
+				if sent, offset := k.bytesForwarded.Load(), k.resumedAt.Load(); name == "Uppy" && (sent <= size || offset == 0) {
+					t.Errorf("%d bytes were sent, the last from offset %d; want more than %d, and an offset above 0", sent, offset, size)
 				}
 			})
 		}

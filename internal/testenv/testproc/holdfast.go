@@ -3,12 +3,15 @@ package testproc
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 )
 
@@ -35,9 +38,15 @@ func Build(ctx context.Context, dir string, flags ...string) (string, error) {
 // FreeAddrs returns n distinct loopback addresses that are free now. Another process may take them, so prefer AnyPort for a server that
 // reports its address.
 func FreeAddrs(ctx context.Context, n int) ([]string, error) {
+	// The kernel does not assign ports in this range by itself, so listeners on AnyPort and outgoing connections never take them.
+	const firstPort, ports = 10000, 10000
+
 	var addrs []string
-	for range n {
-		l, err := new(net.ListenConfig).Listen(ctx, "tcp", AnyPort)
+	for len(addrs) < n {
+		l, err := new(net.ListenConfig).Listen(ctx, "tcp", fmt.Sprint("127.0.0.1:", firstPort+rand.IntN(ports)))
+		if errors.Is(err, syscall.EADDRINUSE) {
+			continue
+		}
 		if err != nil {
 			return nil, err
 		}

@@ -181,13 +181,13 @@ func TestOlderRequestsDoNotUndoLogoutOrLogin(t *testing.T) {
 // The browser has deleted the cookie of the expired session, so the logout request does not identify that session.
 func TestOlderRequestsDoNotRestoreExpiredSession(t *testing.T) {
 	a := newApp(t, sdk.Sessions(), nil)
-	a.manager.IdleTimeout = time.Second
+	a.manager.IdleTimeout = 5 * time.Second // the login and the start of the slow requests must fit into it
 	b := browser(t)
 	get(t, b, a.URL+"/login?user=alice")
 
 	cookies := b.Jar.Cookies(mustURL(t, a.URL))
 	finish := a.startSlowRequests(t, b, 4)
-	time.Sleep(1300 * time.Millisecond)
+	time.Sleep(a.manager.IdleTimeout + 300*time.Millisecond)
 	get(t, browser(t), a.URL+"/logout")
 
 	for _, late := range finish() {

@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"encoding/json"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -37,7 +38,7 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 		{"cluster replicas 1", cli.ExitOK, "replicas of each shard: 1"},
 		{"cluster replicas 3", cli.ExitOK, "replicas of each shard: 3"},
 		{"stop", cli.ExitOK, ""},
-		{"cluster status", cli.ExitRejected, "n3 does not respond"},
+		{"cluster status", cli.ExitRejected, "n3 (does not respond|has been down for)"},
 		{"cluster remove n3", cli.ExitRejected, "--force"},
 		{"start", cli.ExitOK, ""},
 		{"cluster health --wait 60s", cli.ExitOK, "healthy"},
@@ -59,7 +60,7 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 			out, errs, code = runOn(t.Context(), c, step.line)
 		}
 
-		if code != step.code || !strings.Contains(out+errs, step.wantOutput) {
+		if code != step.code || !regexp.MustCompile(step.wantOutput).MatchString(out+errs) {
 			t.Fatalf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.wantOutput, out, errs)
 		}
 	}
