@@ -68,6 +68,7 @@ type Node struct {
 	splitter     splitter
 	writeGate    linger.Gate
 	readGate     linger.Gate
+	pacer        sleep.Pacer
 	reconcileNow sleep.Wakeup // starts a round of the reconciler
 
 	// Health.
@@ -171,7 +172,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 		FS: n.cfg.FS, Dir: n.dir.State().Path, Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
 		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.dir.Keys(), Divide: n.stores.shardTypes.Divide,
 		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), MinFreeBytes: n.disk.reserve() / 2,
-		LargeValueBytes: n.cfg.LargeValueBytes,
+		LargeValueBytes: n.cfg.LargeValueBytes, Pacer: &n.pacer,
 	})
 	if err != nil {
 		return err
@@ -207,9 +208,13 @@ func (n *Node) openLogs(where datadir.Database, slow func(time.Duration, string)
 	return p, nil
 }
 
+// Pacer returns the pacer for background work on this node; see serve.PacerOf.
+func (n *Node) Pacer() *sleep.Pacer { return &n.pacer }
+
 // synced is called after each synced write to a Raft log.
 func (n *Node) synced(took time.Duration) {
 	n.syncs.Observe(took)
+	n.pacer.Observe(took) // a follower's part in the latency of calls
 	n.lineage.RecordWrite()
 	if n.cfg.OnSync != nil {
 		n.cfg.OnSync(took)

@@ -214,7 +214,7 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 		State: n.stores.state.Shard(group), Sync: n.stores.state.Sync, Log: spec.log, Durability: durability,
 		Timing: n.cfg.Timing, TrailingEntries: n.cfg.TrailingEntries, Level: n.topology.level,
 		Logger: n.log, Tracer: n.cfg.Tracer, CPUTime: n.cfg.CPUTime, OnFatal: n.cfg.OnFatal,
-		WriteGate: &n.writeGate, ReadGate: &n.readGate,
+		WriteGate: &n.writeGate, ReadGate: &n.readGate, Pacer: &n.pacer,
 
 		// Peers.
 		Transport: transport, DeliverLocal: transport.Inject, ConfirmTerm: n.confirmer.confirm, FetchState: n.messenger.fetchState,

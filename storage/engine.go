@@ -47,6 +47,8 @@ type Options struct {
 	LargeValueBytes int
 	// MinFreeBytes is the disk space, in bytes, that must remain free after writing the temporary files of a snapshot.
 	MinFreeBytes uint64
+	// Pacer slows down compactions while foreground calls are slow. It may be nil.
+	Pacer *sleep.Pacer
 	// OpenFiles is roughly how many tables are kept open; 0 means Pebble's default.
 	OpenFiles int
 	Logger    *slog.Logger
@@ -73,14 +75,15 @@ type Engine struct {
 	// Inputs of the value separation policy; see large.go.
 	lastReclaim atomic.Pointer[time.Time] // when Reclaim was last called
 	smallBlobs  atomic.Bool               // the mean blob file size is below smallBlobBytes
-	flushed     sleep.Wakeup              // wakes watchBlobs
+
+	tablesChanged sleep.Wakeup // wakes watchTables
 
 	moves  sync.Map      // group ID -> the *move that the group takes part in
 	splits atomic.Uint64 // incremented after each addition to moves, so that View can detect a concurrent split
 
 	closeOnce  sync.Once
 	closing    chan struct{}  // closed by Close to stop the background goroutines
-	background sync.WaitGroup // the move goroutines and watchBlobs
+	background sync.WaitGroup // the move goroutines and watchTables
 }
 
 // ErrCorrupt is returned, wrapped, when stored data or a received snapshot fails validation.
@@ -101,7 +104,7 @@ func Open(opts Options) (*Engine, error) {
 	opts.MemTableBytes = cmp.Or(opts.MemTableBytes, 32<<20)
 	opts.LargeValueBytes = cmp.Or(opts.LargeValueBytes, 4<<10)
 
-	e := &Engine{opts: opts, files: opts.FS, exportSem: make(chan struct{}, 1), flushed: sleep.NewWakeup(), closing: make(chan struct{})}
+	e := &Engine{opts: opts, files: opts.FS, exportSem: make(chan struct{}, 1), tablesChanged: sleep.NewWakeup(), closing: make(chan struct{})}
 	if e.files == nil {
 		e.files = vfs.Default
 	}
@@ -134,7 +137,7 @@ func Open(opts Options) (*Engine, error) {
 		CompactionConcurrencyRange:  func() (int, int) { return 1, compactors },
 		FlushDelayDeleteRange:       5 * time.Second,
 		Logger:                      guard,
-		EventListener:               &pebble.EventListener{FlushEnd: e.afterFlush, BackgroundError: e.backgroundFailed},
+		EventListener:               &pebble.EventListener{FlushEnd: e.afterFlush, CompactionEnd: e.afterCompaction, BackgroundError: e.backgroundFailed},
 	}
 
 	if opts.FS == nil {
@@ -183,7 +186,7 @@ func Open(opts Options) (*Engine, error) {
 		return e, nil
 	}
 
-	e.background.Go(e.watchBlobs)
+	e.background.Go(e.watchTables)
 
 	// A crash during an export or an install leaves orphaned temporary files.
 	if err := e.files.RemoveAll(e.spoolDir()); err != nil {
@@ -214,7 +217,35 @@ func (e *Engine) afterFlush(info pebble.FlushInfo) {
 	}
 
 	e.sealManifest()
-	e.flushed.Signal()
+	e.tablesChanged.Signal()
+}
+
+// afterCompaction is Pebble's CompactionEnd callback.
+func (e *Engine) afterCompaction(pebble.CompactionInfo) { e.tablesChanged.Signal() }
+
+// maxPacedSublevels is the number of sublevels in level 0 above which compactions run at full speed. Each sublevel slows down reads, and
+// Pebble stalls writes at L0StopWritesThreshold.
+const maxPacedSublevels = 6
+
+// watchTables adapts to the shape of the database after each flush and compaction, until the engine is closed. It needs its own goroutine
+// because Pebble holds its mutex while it calls separationPolicy and the event listener, so calling Metrics there would deadlock.
+func (e *Engine) watchTables() {
+	for {
+		m := e.db.Metrics()
+		e.smallBlobs.Store(m.BlobFiles.LiveSize < m.BlobFiles.LiveCount*smallBlobBytes)
+
+		if m.Levels[0].Sublevels > maxPacedSublevels {
+			e.paced.PaceCompactions(nil)
+		} else {
+			e.paced.PaceCompactions(e.opts.Pacer)
+		}
+
+		select {
+		case <-e.tablesChanged:
+		case <-e.closing:
+			return
+		}
+	}
 }
 
 // sealManifest records the current length and checksum of Pebble's manifest; see package manifest. A failure is only

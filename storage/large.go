@@ -20,21 +20,6 @@ const blobAge = time.Minute
 // creates a new blob file even for a few large values.
 const smallBlobBytes = 512 << 10
 
-// watchBlobs updates smallBlobs after each flush, until the engine is closed. It needs its own goroutine because Pebble
-// holds its mutex while it calls separationPolicy and afterFlush, so calling Metrics there would deadlock.
-func (e *Engine) watchBlobs() {
-	for {
-		blobs := e.db.Metrics().BlobFiles
-		e.smallBlobs.Store(blobs.LiveSize < blobs.LiveCount*smallBlobBytes)
-
-		select {
-		case <-e.flushed:
-		case <-e.closing:
-			return
-		}
-	}
-}
-
 // separationPolicy configures Pebble to store large values in blob files, so that compactions copy only references to them.
 func (e *Engine) separationPolicy() pebble.ValueSeparationPolicy {
 	garbage := 0.25

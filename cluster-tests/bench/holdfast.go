@@ -79,6 +79,8 @@ type clusterConfig struct {
 	client      client.Config
 	redirects   bool // the first node has a listener for short-link redirects
 	sqs         bool // every node has an SQS listener
+	// mayBeUnhealthy skips the wait for a healthy cluster, for one that has fewer nodes than replicas.
+	mayBeUnhealthy bool
 }
 
 // startNodes starts a cluster and waits until it is healthy and shard leadership is balanced.
@@ -143,6 +145,9 @@ func startNodes(ctx context.Context, c clusterConfig) (_ *holdfastPeer, err erro
 	}
 
 	p.config, p.limits = cfg, p.client.Limits()
+	if c.mayBeUnhealthy {
+		return p, nil
+	}
 	return p, p.awaitBalanced(startCtx)
 }
 

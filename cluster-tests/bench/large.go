@@ -11,11 +11,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
@@ -78,8 +80,8 @@ func (s *settings) measureLarge(ctx context.Context) error {
 	}
 
 	var table strings.Builder
-	fmt.Fprintf(&table, "| rows | created/s | skewed reads/s | p99 | uniform reads/s | p99 | peak RSS | disk per node | restart | replacement |\n|%s\n",
-		strings.Repeat(" --- |", 10))
+	fmt.Fprintf(&table, "| rows | creations/s | p99 | skewed reads/s | p99 | uniform reads/s | p99 | peak RSS | disk per node | restart | replacement |\n|%s\n",
+		strings.Repeat(" --- |", 11))
 
 	var overBound error
 	for _, t := range largeTypes {
@@ -87,12 +89,19 @@ func (s *settings) measureLarge(ctx context.Context) error {
 			continue
 		}
 
-		run := &largeRun{settings: s, dataType: t, dir: filepath.Join(s.dir, t.name), table: &table}
-		if err := run.measure(ctx, binary); err != nil {
-			return fmt.Errorf("%s: %w", t.name, err)
-		}
-		if run.peakMiB > residentBoundMiB {
-			overBound = fmt.Errorf("%s: a node used %d MiB, but the bound is %d MiB", t.name, run.peakMiB, residentBoundMiB)
+		for _, rows := range []int{min(manyKeys, s.rows/2), s.rows} {
+			run := &largeRun{settings: s, dataType: t, dir: filepath.Join(s.dir, t.name)}
+			cells, err := run.measure(ctx, binary, rows)
+			if err != nil {
+				return fmt.Errorf("%d %s: %w", rows, t.name, err)
+			}
+			if run.peakMiB > residentBoundMiB {
+				overBound = fmt.Errorf("%d %s: a node used %d MiB, but the bound is %d MiB", rows, t.name, run.peakMiB, residentBoundMiB)
+			}
+
+			row := fmt.Sprintf("| %d %s | %s |\n", rows, t.name, strings.Join(cells, " | "))
+			fmt.Print(row)
+			table.WriteString(row)
 		}
 	}
 
@@ -100,59 +109,46 @@ func (s *settings) measureLarge(ctx context.Context) error {
 	return errors.Join(overBound, s.publishTable("large", table.String(), method))
 }
 
-// largeRun is the measurement of one data type.
+// largeRun is the measurement of one data type at one size.
 type largeRun struct {
 	*settings
 	dataType largeType
 	dir      string
-	table    *strings.Builder
 
 	h       *holdfastPeer
 	ids     []string
 	peakMiB int // the highest resident memory of any node so far
 }
 
-// measure adds a table row for a million rows, and one for -rows. It replaces a node only in the second.
-func (r *largeRun) measure(ctx context.Context, binary string) (err error) {
+// measure builds a cluster with the given number of rows, and returns the cells of its table row.
+func (r *largeRun) measure(ctx context.Context, binary string, rows int) (cells []string, err error) {
 	defer os.RemoveAll(r.dir)
 
+	// One node loads the rows about three times as fast as three nodes that share a machine. The others join afterwards.
 	flags := []string{"--memory", fmt.Sprint(largeMemoryMiB, "MiB"), "--shards", fmt.Sprint(r.shards)}
-	if r.h, err = startNodes(ctx, clusterConfig{binary: binary, dir: r.dir, nodes: 3, flags: flags}); err != nil {
-		return err
+	if r.h, err = startNodes(ctx, clusterConfig{binary: binary, dir: r.dir, nodes: 1, flags: flags, mayBeUnhealthy: true}); err != nil {
+		return nil, err
 	}
 	defer r.h.close()
 
-	for _, rows := range []int{min(manyKeys, r.rows/2), r.rows} {
-		cells, err := r.measureAt(ctx, rows)
-		if err != nil {
-			return err
-		}
-
-		row := fmt.Sprintf("| %d %s | %s |\n", rows, r.dataType.name, strings.Join(cells, " | "))
-		fmt.Print(row)
-		r.table.WriteString(row)
-	}
-	return nil
-}
-
-// measureAt grows the data to the given number of rows, and returns the cells of its table row.
-func (r *largeRun) measureAt(ctx context.Context, rows int) (cells []string, _ error) {
-	createdPerSecond, err := r.grow(ctx, rows)
-	if err != nil {
+	if err := r.load(ctx, rows); err != nil {
 		return nil, err
 	}
-	cells = append(cells, fmt.Sprintf("%.0f", createdPerSecond))
+	if err := r.join(ctx, "n2", "n3"); err != nil {
+		return nil, fmt.Errorf("add nodes: %w", err)
+	}
 
-	for _, zipf := range []float64{skew, 0} {
-		results, err := r.read(ctx, zipf)
+	for _, measure := range []func() ([]load.Result, error){
+		func() ([]load.Result, error) { return r.create(ctx) },
+		func() ([]load.Result, error) { return r.read(ctx, skew) },
+		func() ([]load.Result, error) { return r.read(ctx, 0) },
+	} {
+		results, err := measure()
 		if err != nil {
 			return nil, err
 		}
 		cells = append(cells, fmt.Sprintf("%.0f", medianOf(results, perSecond)), formatLatency(time.Duration(medianOf(results, p99))))
-	}
-
-	if err := r.notePeakMemory(); err != nil {
-		return nil, err
+		fmt.Println(cells)
 	}
 
 	restart, err := r.restartLast(ctx)
@@ -160,13 +156,9 @@ func (r *largeRun) measureAt(ctx context.Context, rows int) (cells []string, _ e
 		return nil, fmt.Errorf("restart a node: %w", err)
 	}
 
-	replacement := ""
-	if rows == r.rows {
-		took, err := r.replaceLast(ctx)
-		if err != nil {
-			return nil, fmt.Errorf("replace a node: %w", err)
-		}
-		replacement = took.Round(time.Second).String()
+	replacement, err := r.replaceLast(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("replace a node: %w", err)
 	}
 
 	if err := r.notePeakMemory(); err != nil {
@@ -174,30 +166,49 @@ func (r *largeRun) measureAt(ctx context.Context, rows int) (cells []string, _ e
 	}
 
 	disk := sizeOfFolder(filepath.Join(r.dir, "holdfast-1"))
-	return append(cells, fmt.Sprint(r.peakMiB, " MiB"), fmt.Sprint(disk>>20, " MiB"), restart.Round(100*time.Millisecond).String(), replacement), nil
+	return append(cells, fmt.Sprint(r.peakMiB, " MiB"), fmt.Sprint(disk>>20, " MiB"), restart.Round(100*time.Millisecond).String(),
+		replacement.Round(time.Second).String()), nil
 }
 
-// grow creates rows until there are as many as given, and returns the rate.
-func (r *largeRun) grow(ctx context.Context, rows int) (perSecond float64, _ error) {
+// load creates the rows that are read later.
+func (r *largeRun) load(ctx context.Context, rows int) error {
 	begin := time.Now()
-	before := len(r.ids)
+	r.ids = make([]string, rows)
 
-	for len(r.ids) < rows {
-		first := len(r.ids)
+	for first := 0; first < rows; first += manyKeys {
 		step := min(manyKeys, rows-first)
-		r.ids = append(r.ids, make([]string, step)...)
-
 		err := inParallel(step, func(i int) error {
 			id, err := r.dataType.create(ctx, r.h, first+i)
 			r.ids[first+i] = strings.Clone(id) // the original may share memory with a whole response
 			return err
 		})
 		if err != nil {
-			return 0, err
+			return err
 		}
-		fmt.Printf("%d %s after %v\n", len(r.ids), r.dataType.name, time.Since(begin).Round(time.Second))
+
+		if err := r.notePeakMemory(); err != nil {
+			return err
+		}
+		fmt.Printf("%d %s after %v, at most %d MiB resident\n", first+step, r.dataType.name, time.Since(begin).Round(time.Second), r.peakMiB)
 	}
-	return float64(rows-before) / time.Since(begin).Seconds(), nil
+	return nil
+}
+
+// create measures the creation of further rows.
+func (r *largeRun) create(ctx context.Context) (rounds []load.Result, _ error) {
+	var created atomic.Int64
+	for range r.rounds {
+		l := load.Workload{Concurrency: manyCallers, Warmup: r.warmup, Duration: r.duration}
+		result := l.Run(ctx, func(ctx context.Context, _, _ int) error {
+			_, err := r.dataType.create(ctx, r.h, len(r.ids)+int(created.Add(1)))
+			return err
+		})
+		if result.SampleError != nil {
+			return nil, result.SampleError
+		}
+		rounds = append(rounds, result)
+	}
+	return rounds, ctx.Err()
 }
 
 // read measures reads with the given Zipf exponent, or uniform ones if it is 0.
@@ -250,18 +261,32 @@ func (r *largeRun) notePeakMemory() error {
 	return nil
 }
 
+// killLast kills the last node, removes it from the list, and returns its command line.
+func (r *largeRun) killLast() (args []string, _ error) {
+	if err := r.notePeakMemory(); err != nil {
+		return nil, err
+	}
+
+	last := r.h.nodes[len(r.h.nodes)-1]
+	last.Kill()
+	r.h.nodes = r.h.nodes[:len(r.h.nodes)-1]
+	return last.Cmd.Args, nil
+}
+
 // restartLast kills the last node, starts it again, and returns the time until it is ready.
 func (r *largeRun) restartLast(ctx context.Context) (time.Duration, error) {
-	last := len(r.h.nodes) - 1
-	r.h.nodes[last].Kill()
-
-	begin := time.Now()
-	if err := r.startLast(ctx, r.h.nodes[last].Cmd.Args); err != nil {
+	args, err := r.killLast()
+	if err != nil {
 		return 0, err
 	}
 
-	err := awaitSuccess(ctx, "wait until the node is ready", func() error {
-		_, err := httpGet(ctx, r.h.http[last]+"/readyz")
+	begin := time.Now()
+	if err := r.start(ctx, args); err != nil {
+		return 0, err
+	}
+
+	err = awaitSuccess(ctx, "wait until the node is ready", func() error {
+		_, err := httpGet(ctx, flagValue(args, "--http")+"/readyz")
 		return err
 	})
 	return time.Since(begin), err
@@ -269,57 +294,82 @@ func (r *largeRun) restartLast(ctx context.Context) (time.Duration, error) {
 
 // replaceLast replaces the last node with an empty one, and returns the time until the cluster is healthy again.
 func (r *largeRun) replaceLast(ctx context.Context) (time.Duration, error) {
-	last := r.h.nodes[len(r.h.nodes)-1]
-	last.Kill()
+	args, err := r.killLast()
+	if err != nil {
+		return 0, err
+	}
 
-	args := slices.Clone(last.Cmd.Args)
-	name := slices.Index(args, "--name") + 1
-	err := awaitSuccess(ctx, "remove the node, once the others know that it is down", func() error {
+	err = awaitSuccess(ctx, "remove the node, once the others know that it is down", func() error {
 		time.Sleep(time.Second)
-		_, err := r.h.runCLI(ctx, "cluster", "remove", args[name], "--force", "--addr", r.h.grpc)
+		_, err := r.h.runCLI(ctx, "cluster", "remove", flagValue(args, "--name"), "--force", "--addr", r.h.grpc)
 		return err
 	})
 	if err != nil {
 		return 0, err
 	}
-
-	begin := time.Now()
-	args[name] = "replacement"
-	args[slices.Index(args, "--data")+1] = filepath.Join(r.dir, "replacement")
-	if err := r.startLast(ctx, args); err != nil {
+	if err := os.RemoveAll(flagValue(args, "--data")); err != nil {
 		return 0, err
 	}
 
-	err = testproc.Poll(ctx, time.Hour, func() error {
-		status, err := corepb.NewClusterClient(r.h.client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
+	begin := time.Now()
+	err = r.join(ctx, "replacement")
+	return time.Since(begin), err
+}
+
+// join starts empty nodes with the given names, and waits until every node is a voter in every shard.
+func (r *largeRun) join(ctx context.Context, names ...string) error {
+	first := r.h.nodes[0].Cmd.Args
+	for _, name := range names {
+		addrs, err := testproc.FreeAddrs(ctx, 4)
 		if err != nil {
 			return err
 		}
 
-		for _, shard := range status.Shards {
-			voters := slices.DeleteFunc(shard.Replicas, func(replica *corepb.ReplicaStatus) bool { return replica.Role != "voter" })
-			if len(voters) < len(r.h.nodes) {
-				return fmt.Errorf("shard %d has %d voters", shard.Info.Shard, len(voters))
-			}
+		err = r.start(ctx, []string{
+			first[0], "start", "--name", name, "--data", filepath.Join(r.dir, name), "--join", flagValue(first, "--gossip"),
+			"--grpc", addrs[0], "--http", addrs[1], "--peer", addrs[2], "--gossip", addrs[3],
+			"--memory", flagValue(first, "--memory"), "--log-level", "warn", "--pprof",
+		})
+		if err != nil {
+			return err
 		}
-		if !status.Healthy {
-			return errors.New("the cluster is not healthy")
+	}
+
+	for {
+		status, err := corepb.NewClusterClient(r.h.client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
+		if err == nil && status.Healthy && minVoters(status) == len(r.h.nodes) {
+			return nil
 		}
-		return nil
-	})
-	return time.Since(begin), err
+
+		if err := sleep.For(ctx, time.Second); err != nil {
+			return err
+		}
+	}
 }
 
-// startLast starts a process in place of the last node, which has been killed.
-func (r *largeRun) startLast(ctx context.Context, args []string) error {
+// minVoters returns the lowest number of voters in any shard.
+func minVoters(status *corepb.ClusterStatusResponse) int {
+	least := len(status.Nodes)
+	for _, shard := range status.Shards {
+		voters := slices.DeleteFunc(shard.Replicas, func(replica *corepb.ReplicaStatus) bool { return replica.Role != "voter" })
+		least = min(least, len(voters))
+	}
+	return least
+}
+
+// start starts a node with the given command line, and adds it to the list.
+func (r *largeRun) start(ctx context.Context, args []string) error {
 	n, err := startProcessTo(ctx, nil, args[0], args[1:]...)
 	if err != nil {
 		return err
 	}
 
-	r.h.nodes[len(r.h.nodes)-1] = n
+	r.h.nodes = append(r.h.nodes, n)
 	return nil
 }
+
+// flagValue returns the argument that follows a flag in a command line.
+func flagValue(args []string, flag string) string { return args[slices.Index(args, flag)+1] }
 
 // sizeOfFolder returns the total size of the files in a folder, in bytes. It skips files that are deleted meanwhile.
 func sizeOfFolder(dir string) (size int64) {

@@ -80,6 +80,8 @@ type Config struct {
 	// WriteGate and ReadGate decide when waiting frames are proposed and waiting reads are served. All groups of a node should share them.
 	// If one is nil, the group has its own.
 	WriteGate, ReadGate *linger.Gate
+	// Pacer is told the latency of entries with commands, except for bulk data. It may be nil.
+	Pacer *sleep.Pacer
 	// TrailingEntries is how many entries the log retains after a compaction, so that a replica that was briefly offline can
 	// catch up without a snapshot. The default is 4096.
 	TrailingEntries uint64
@@ -218,6 +220,7 @@ func Open(cfg Config) (*Group, error) {
 		appendFrames: g.appendFrames,
 		stats:        &g.stats,
 		meter:        &m.meter,
+		pacer:        cfg.Pacer,
 		tracer:       cfg.Tracer,
 		groupID:      cfg.Group,
 		inflight:     make(chan batch, maxInflight-1), // proposer.complete takes one more batch out while it waits

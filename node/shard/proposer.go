@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
@@ -91,6 +92,7 @@ type proposer struct {
 	appendFrames func(frames []fsm.Frame, size int) entryFuture
 	stats        *proposalStats
 	meter        *meter
+	pacer        *sleep.Pacer    // may be nil
 	tracer       *tracing.Tracer // may be nil
 	groupID      uint32
 
@@ -158,6 +160,7 @@ func (p *proposer) complete() {
 			p.queue.bulkDone(time.Since(b.begin))
 		} else {
 			p.queue.smallDone(len(b.proposals))
+			p.pacer.Observe(time.Since(b.begin))
 		}
 		if p.tracer != nil {
 			p.trace(b, applied)

@@ -120,6 +120,14 @@ func ClockOf(n Node) *timeskip.Clock {
 	return nil
 }
 
+// PacerOf returns the pacer with which a node slows down its background work while calls are slow. It is nil for a fake node.
+func PacerOf(n Node) *sleep.Pacer {
+	if paced, ok := n.(interface{ Pacer() *sleep.Pacer }); ok {
+		return paced.Pacer()
+	}
+	return nil
+}
+
 // Now returns the time on the clock from which a node derives shard time. Use it instead of time.Now for a time that is stored, or
 // compared with a stored time or with shard time: it is corrected if the node's clock is wrong, and tests can set or skip it. Timeouts,
 // caches and anything that other systems check use time.Now.

@@ -1,9 +1,10 @@
-// Package pace rate-limits Pebble's memtable flushes to reduce tail latency. Pebble flushes a full memtable as fast as
+// Package pace slows down Pebble's flushes and compactions to reduce tail latency. Pebble flushes a full memtable as fast as
 // it can. The replicas of a shard fill their memtables with the same entries, so they all flush at the same moment, and
 // requests then compete for CPU and disk on every node at once. A flush only has to finish before the next memtables
 // fill up, so FS limits it to a small multiple of the recent write rate.
 //
-// Compactions are not paced. The amount they will write is not known in advance, and Pebble stalls writes if compactions fall behind.
+// The amount that compactions will write is not known in advance, so no such rate exists for them. They instead pause according to the
+// latency of foreground calls, as long as the database keeps up; see FS.PaceCompactions.
 package pace
 
 import (
@@ -17,8 +18,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Flush is the write category of the tables that Pebble creates from memtables.
-const Flush vfs.DiskWriteCategory = "pebble-memtable-flush"
+// The write categories of the tables that Pebble creates from memtables, and from other tables.
+const (
+	Flush      vfs.DiskWriteCategory = "pebble-memtable-flush"
+	Compaction vfs.DiskWriteCategory = "pebble-compaction"
+)
 
 const (
 	// speedup is the ratio of the flush rate to the rate at which the last write-ahead log (WAL) was filled. It is
@@ -33,12 +37,13 @@ const (
 	maxCredit = 4 * minPause
 )
 
-// FS wraps the file system of one database and paces the writes of flushes. Its methods are safe for concurrent use.
+// FS wraps the file system of one database and paces the writes of flushes and compactions. Its methods are safe for concurrent use.
 type FS struct {
 	vfs.FS
 	logBytes float64 // size at which the WAL is rotated
 
 	mu           sync.Mutex    // guards the fields below
+	pacer        *sleep.Pacer  // for compactions; nil while they run at full speed
 	rate         int64         // bytes per second
 	lastRotation time.Time     // when the newest WAL was created
 	due          time.Time     // when the next bytes may be written; Pebble runs one flush at a time
@@ -77,6 +82,14 @@ func (p *FS) Resume() {
 	}
 }
 
+// PaceCompactions sets the pacer of running and future compactions. With nil, which is the default, they are not paced.
+// Set nil while compactions are behind, because Pebble would otherwise stall writes.
+func (p *FS) PaceCompactions(pacer *sleep.Pacer) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.pacer = pacer
+}
+
 // Listen installs event handlers that suspend pacing during a write stall.
 func (p *FS) Listen(events *pebble.EventListener) {
 	events.WriteStallBegin = func(pebble.WriteStallBeginInfo) { p.Suspend() }
@@ -87,10 +100,17 @@ func (p *FS) Listen(events *pebble.EventListener) {
 func (p *FS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	p.updateRate(name)
 	f, err := p.FS.Create(name, category)
-	if err != nil || category != Flush {
-		return f, err
+	if err != nil {
+		return nil, err
 	}
-	return &pacedFile{f, p}, nil
+
+	switch category {
+	case Flush:
+		return &pacedFile{f, p}, nil
+	case Compaction:
+		return &compactionFile{File: f, p: p}, nil
+	}
+	return f, nil
 }
 
 // ReuseForWrite implements vfs.FS.
@@ -151,4 +171,27 @@ func (p *FS) reserve(n int) (delay time.Duration, suspended <-chan struct{}) {
 
 	p.due = p.due.Add(time.Duration(float64(n) / float64(p.rate) * float64(time.Second)))
 	return delay, p.suspended
+}
+
+// compactionFile is a table that a compaction writes. A pause in Write also stops the compaction from reading and merging.
+type compactionFile struct {
+	vfs.File
+	p     *FS
+	pause func(stop <-chan struct{}) // nil until the first paced write
+}
+
+// Write implements vfs.File.
+func (f *compactionFile) Write(b []byte) (int, error) {
+	f.p.mu.Lock()
+	pacer := f.p.pacer
+	suspended := f.p.suspended
+	f.p.mu.Unlock()
+
+	if pacer != nil {
+		if f.pause == nil {
+			f.pause = pacer.Start()
+		}
+		f.pause(suspended)
+	}
+	return f.File.Write(b)
 }

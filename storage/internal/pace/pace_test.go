@@ -7,6 +7,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const logBytes = 32 << 20
@@ -94,7 +95,7 @@ func TestATableIsWrittenFasterThanItsLogWasFilled(t *testing.T) {
 				createWAL(t, fs, "2.log")
 
 				wantAbout(t, "a memtable", write(t, fs, Flush, logBytes), test.want)
-				if took := write(t, fs, "pebble-compaction", logBytes); took != 0 {
+				if took := write(t, fs, Compaction, logBytes); took != 0 {
 					t.Errorf("a compaction took %v", took)
 				}
 			})
@@ -219,6 +220,47 @@ func TestSuspendDisablesPacingUntilResume(t *testing.T) {
 		events.WriteStallBegin(pebble.WriteStallBeginInfo{})
 		if took := write(t, fs, Flush, logBytes); took != 0 {
 			t.Errorf("during a write stall, a table took %v", took)
+		}
+	})
+}
+
+func TestCompactionsYieldToSlowCallsUnlessBehindOrSuspended(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const work = 100 * time.Millisecond
+		var pacer sleep.Pacer
+		fs := newPacingFS()
+		f, err := fs.Create("table.sst", Compaction)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer f.Close()
+
+		compact := func() time.Duration {
+			start := time.Now()
+			for range work / time.Millisecond {
+				pacer.Observe(time.Second)
+				time.Sleep(time.Millisecond)
+				if _, err := f.Write([]byte("block")); err != nil {
+					t.Fatal(err)
+				}
+			}
+			return time.Since(start)
+		}
+
+		fs.PaceCompactions(&pacer)
+		if took := compact(); took < 4*work {
+			t.Errorf("beside slow calls, %v of work took %v", work, took)
+		}
+
+		fs.Suspend()
+		if took := compact(); took != work {
+			t.Errorf("while pacing is suspended, %v of work took %v", work, took)
+		}
+		fs.Resume()
+
+		fs.PaceCompactions(nil)
+		if took := compact(); took != work {
+			t.Errorf("without a pacer, %v of work took %v", work, took)
 		}
 	})
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
@@ -36,21 +35,15 @@ type job struct {
 	row *state.Partition
 }
 
-// throttle returns a function to call between the steps of a long task. Unless the partition's work is urgent, the function sleeps
-// twice as long as the steps took. A flush then uses a third of a core instead of delaying requests with a burst.
+// throttle returns a function to call between the steps of a long task. Unless the partition's work is urgent, the function pauses while
+// foreground calls are slow.
 func (j *job) throttle(ctx context.Context) (pause func()) {
 	if j.row.OpenWeight > machine.FlushWeight*3/2 || j.row.FlushesDone < j.row.FlushesWanted {
 		return func() {}
 	}
 
-	const minWork, maxSleep = 3 * time.Millisecond, 100 * time.Millisecond
-	began := time.Now()
-	return func() {
-		if worked := time.Since(began); worked >= minWork {
-			_ = sleep.For(ctx, min(2*worked, maxSleep)) // on cancellation, the next store call fails
-			began = time.Now()
-		}
-	}
+	pauseUntil := j.pacer.Start()
+	return func() { pauseUntil(ctx.Done()) } // on cancellation, the next store call fails
 }
 
 // list returns the partition's metadata row and its files. It fails if another leader has changed them during the job.

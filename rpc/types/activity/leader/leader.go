@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
@@ -40,6 +41,7 @@ type Leader struct {
 	log      *slog.Logger
 	projects *project.Set
 	store    *store.Store
+	pacer    *sleep.Pacer
 	// fileSem is a semaphore that is held while the node has a file's events in memory.
 	fileSem chan struct{}
 
@@ -49,7 +51,7 @@ type Leader struct {
 
 // Start runs the job until the node closes.
 func Start(env serve.Env, projects *project.Set, s *store.Store) {
-	l := &Leader{log: env.Log, projects: projects, store: s, fileSem: make(chan struct{}, 1)}
+	l := &Leader{log: env.Log, projects: projects, store: s, pacer: serve.PacerOf(env.Node), fileSem: make(chan struct{}, 1)}
 	l.written = env.NewCounterVec("holdfast_activity_written_bytes_total",
 		"Bytes of the Parquet files that this node has made, by flushing or rewriting.", "cause")
 	l.failed = env.NewCounter("holdfast_activity_file_failures_total",

@@ -87,6 +87,17 @@ func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 	return resp, nil
 }
 
+// throttle returns a function to call between the steps of a long task. It pauses while foreground calls are slow, unless the metric's
+// compaction is falling behind. Writes are rejected at machine.MaxWeight.
+func (j *job) throttle(ctx context.Context) (pause func()) {
+	if j.metric.OpenWeight > 2*machine.CompactionThreshold {
+		return func() {}
+	}
+
+	pauseUntil := serve.PacerOf(j.node).Start()
+	return func() { pauseUntil(ctx.Done()) } // on cancellation, the next store call fails
+}
+
 // checkVersion takes the results of a store call that reads the metric. It returns errConcurrentChange if another job has changed the
 // metric since this job last saw it. Otherwise it refreshes j.metric and returns listed.
 func (j *job) checkVersion(listed *state.Listed, err error) (*state.Listed, error) {
@@ -141,7 +152,9 @@ func (j *job) compactOnce(ctx context.Context) error {
 			return list
 		}
 
+		pause := j.throttle(ctx)
 		err = j.store.EachOpenPage(ctx, j.partition, listed, func(page *pagestate.Page) (bool, error) {
+			pause()
 			_, err := sample.DecodePage(page.Data, listOf)
 			req.Folded, req.FoldedWeight = page.Number+1, req.FoldedWeight+machine.CompactionCost(page.Data)
 			return req.FoldedWeight < machine.CompactionThreshold, err
@@ -156,7 +169,9 @@ func (j *job) compactOnce(ctx context.Context) error {
 // stageRaw sorts and deduplicates the samples of each series, encodes them as raw (level 0) segments, and stages the segments.
 func (j *job) stageRaw(ctx context.Context, samplesByID map[uint64]*[]sample.Sample) error {
 	var b sample.Builder
+	pause := j.throttle(ctx)
 	for _, id := range slices.Sorted(maps.Keys(samplesByID)) {
+		pause()
 		if err := b.Add(id, sample.Last, sample.Merge(*samplesByID[id])); err != nil {
 			return err
 		}

@@ -140,7 +140,9 @@ func (j *job) stageRollups(ctx context.Context, req *state.List, listed *state.L
 	}
 
 	var b sample.Builder
+	pause := j.throttle(ctx)
 	for _, id := range reading.IDs() {
+		pause()
 		for column := range sample.NumColumns {
 			samples, err := reading.Column(id, column)
 			if err := cmp.Or(err, b.Add(id, column, samples)); err != nil {
