@@ -151,19 +151,18 @@ func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.St
 // in-process request may already have a principal, which is kept. The returned request is usable even if there is an error.
 func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
 	ctx := withPeer(r)
-	r = r.WithContext(ctx)
 	if access.From(ctx) != nil {
-		return r, nil
+		return r.WithContext(ctx), nil
 	}
 
 	token, err := tokenOf(r.Header["Authorization"], r.Header["X-Api-Key"])
 	if err != nil {
-		return r, err
+		return r.WithContext(ctx), err
 	}
 
 	p, err := s.Authenticate(ctx, credentialOf(token, r.TLS, clientOf(r)), s.options.Auth.HTTP)
 	if err != nil {
-		return r, err
+		return r.WithContext(ctx), err
 	}
 	return r.WithContext(access.With(ctx, p)), s.trust(ctx, p)
 }

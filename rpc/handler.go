@@ -29,17 +29,18 @@ func (s *Server) apiHandler() http.Handler {
 	})
 
 	s.segments.handle(mux, "GET /metrics", s.requirePrincipal(requireRole(access.Read, s.options.Metrics.Handler())))
-	mux.Handle("/", s.requirePrincipal(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
+	rest := s.requirePrincipal(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		open := s.open.Load()
 		if open == nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(s.notReady()))
 			return
 		}
 		open.rest.ServeHTTP(w, r)
-	})))
+	}))
+	mux.Handle("/", rest)
 
 	names := newHosts(s.options.Hosts)
-	guarded := names.requireKnownHost(s.withProtocol(sameOrigin(s.withConsole(exactPaths(mux)))))
+	guarded := names.requireKnownHost(s.withProtocol(sameOrigin(s.withConsole(routeAPI(rest, mux)))))
 	return s.withSite(names, s.traced(s.options.Metrics.instrumentHTTP(noStore(s.limitBody(guarded, maxRequest)))))
 }
 
@@ -52,17 +53,20 @@ func noStore(next http.Handler) http.Handler {
 	})
 }
 
-// exactPaths rejects API paths that http.ServeMux would redirect to their cleaned form. Clients follow such a redirect with
-// the same method and body, and would modify a different resource from the one they named.
-func exactPaths(next http.Handler) http.Handler {
+// routeAPI passes requests for paths below /api/ to api, and all others to other.
+//
+// It rejects API paths that http.ServeMux would redirect to their cleaned form. Clients follow such a redirect with the same method and
+// body, and would modify a different resource from the one they named.
+func routeAPI(api, other http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		sent := r.URL.EscapedPath()
-		if strings.HasPrefix(sent, "/api/") && path.Clean(sent) != strings.TrimSuffix(sent, "/") {
+		switch sent := r.URL.EscapedPath(); {
+		case !strings.HasPrefix(sent, "/api/"):
+			other.ServeHTTP(w, r)
+		case path.Clean(sent) == strings.TrimSuffix(sent, "/"):
+			api.ServeHTTP(w, r)
+		default:
 			err := serve.Invalidf(`the path has "//", "/./" or "/../": escape the whole name, also its slashes`)
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
-			return
 		}
-
-		next.ServeHTTP(w, r)
 	})
 }

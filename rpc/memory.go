@@ -90,7 +90,7 @@ func isCompressed(ctx context.Context) bool {
 	return ok && st.RecvCompress() != "" && st.RecvCompress() != encoding.Identity
 }
 
-// admitHTTP admits each HTTP request (see admitRequest), and passes it to next with its reservation in the context.
+// admitHTTP admits each HTTP request (see admitRequest), and passes next a copy with its reservation in the context.
 func (s *Server) admitHTTP(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		reservation, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
@@ -111,7 +111,7 @@ func (s *Server) admitHTTP(next http.HandlerFunc) http.Handler {
 // needed to encode a response, as a multiple of its size; see serve.WithResponseCopies.
 func (s *Server) budgeted(responseCopies int64, next http.Handler) http.Handler {
 	return s.admitHTTP(func(w http.ResponseWriter, r *http.Request) {
-		r = r.WithContext(serve.WithResponseCopies(r.Context(), responseCopies))
+		*r = *r.WithContext(serve.WithResponseCopies(r.Context(), responseCopies)) // admitHTTP has already made a copy
 		r.Body = &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), ctx: r.Context()}
 		next.ServeHTTP(w, r)
 	})

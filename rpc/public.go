@@ -99,7 +99,7 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		}
 	})
-	served = s.limitBody(exactPaths(served), maxPublicRequest)
+	served = s.limitBody(routeAPI(served, served), maxPublicRequest)
 	served = s.traced(s.options.Metrics.instrumentHTTP(noStore(served)))
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

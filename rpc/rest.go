@@ -15,7 +15,6 @@ import (
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -48,19 +47,7 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 		runtime.WithRoutingErrorHandler(known.notFound),
 		runtime.WithMiddlewares(known.admit(table)),
 		runtime.WithDisablePathLengthFallback(), // otherwise, a POST of a form would be treated as a GET
-		runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
-			if r.TLS == nil {
-				return nil
-			}
-			return metadata.Pairs("x-forwarded-proto", "https")
-		}),
-		runtime.WithIncomingHeaderMatcher(func(name string) (string, bool) {
-			switch lower := strings.ToLower(name); lower {
-			case options.HeaderKey, options.HeaderTTL, "holdfast-actor", "x-forwarded-proto", headerScope:
-				return lower, true
-			}
-			return runtime.DefaultHeaderMatcher(name)
-		}),
+		runtime.WithIncomingHeaderMatcher(metadataKeyOf),
 	}
 
 	for _, t := range s.options.Types {
@@ -76,11 +63,14 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 		return nil, fmt.Errorf("build the REST interface: %w", err)
 	}
 
+	generated := timeoutHTTP(s.budgeted(jsonCopies, forGateway(gateway)))
 	mux := http.NewServeMux()
-	mux.Handle("/", timeoutHTTP(s.budgeted(jsonCopies, forGateway(gateway))))
+	mux.Handle("/", generated)
 
 	// Some operations have hand-written HTTP handlers, which bypass the gateway.
+	handWritten := make(collections)
 	for pattern, handle := range table.Handlers() {
+		handWritten.add(pattern)
 		h := timeoutHTTP(s.budgeted(jsonCopies, withProblemErrors(handle)))
 		if slices.ContainsFunc(s.options.Types, func(t serve.Type) bool { return slices.Contains(t.Transfers, pattern) }) {
 			h = s.transfer(withProblemErrors(handle))
@@ -105,7 +95,31 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 		}
 	}
 
-	return mux, nil
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if name := collectionOf(r.URL.Path); name != "" && !handWritten[name] { // saves a search of the mux
+			generated.ServeHTTP(w, r)
+			return
+		}
+		mux.ServeHTTP(w, r)
+	}), nil
+}
+
+// metadataKeyOf returns the gRPC metadata key under which operations see a request header, and false if they do not need the header. name
+// is in canonical form.
+func metadataKeyOf(name string) (key string, ok bool) {
+	switch name {
+	case "Idempotency-Key":
+		return options.HeaderKey, true
+	case "Idempotency-Ttl":
+		return options.HeaderTTL, true
+	case "Holdfast-Actor":
+		return "holdfast-actor", true
+	case "X-Forwarded-Proto":
+		return "x-forwarded-proto", true
+	case "X-Scope-Orgid":
+		return headerScope, true
+	}
+	return strings.CutPrefix(name, runtime.MetadataHeaderPrefix)
 }
 
 // newGateway returns the handler for the generated routes. A runtime.ServeMux tries all its routes in turn, so each collection gets a

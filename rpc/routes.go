@@ -163,7 +163,8 @@ const slashMark = "\xfe"
 
 var slashEscapes = strings.NewReplacer("%2F", "%FE", "%2f", "%FE")
 
-// forGateway adapts requests to the gateway: HEAD becomes GET, and each escaped / in the path becomes slashMark.
+// forGateway adapts requests to the gateway: HEAD becomes GET, each escaped / in the path becomes slashMark, and TLS becomes a
+// header.
 func forGateway(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !utf8.ValidString(r.URL.Path) {
@@ -176,9 +177,17 @@ func forGateway(next http.Handler) http.Handler {
 			marked.Method = http.MethodGet // net/http omits the response body
 		}
 
-		markedURL := *r.URL
-		markedURL.RawPath = slashEscapes.Replace(markedURL.RawPath)
-		marked.URL = &markedURL
+		if r.URL.RawPath != "" {
+			markedURL := *r.URL
+			markedURL.RawPath = slashEscapes.Replace(markedURL.RawPath)
+			marked.URL = &markedURL
+		}
+
+		if r.TLS != nil {
+			marked.Header = r.Header.Clone()
+			marked.Header.Add("X-Forwarded-Proto", "https")
+		}
+
 		next.ServeHTTP(w, &marked)
 	})
 }
