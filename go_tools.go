@@ -3,7 +3,4 @@
 // Package holdfast imports the code generators that "make proto" runs, so that go.mod pins their versions.
 package holdfast
 
-import (
-	_ "github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-grpc-gateway"
-	_ "google.golang.org/protobuf/cmd/protoc-gen-go"
-)
+import _ "google.golang.org/protobuf/cmd/protoc-gen-go"

@@ -369,5 +369,5 @@ func (s *Server) rejectBeforeRouting(w http.ResponseWriter, r *http.Request, err
 		route.setCORSHeaders(w) // or a web page could not read the error
 	}
 	w.Header().Set("Connection", "close")
-	writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+	writeProblem(w, r, serve.StatusOf(err))
 }

@@ -221,7 +221,7 @@ func (s *Server) requirePrincipal(next http.Handler) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		r, err := s.identifyRequest(r)
 		if err != nil && !s.isPublic(r, err) {
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+			writeProblem(w, r, serve.StatusOf(err))
 			return
 		}
 		next.ServeHTTP(w, r)

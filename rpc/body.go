@@ -13,7 +13,6 @@ import (
 	"strings"
 
 	"github.com/go-json-experiment/json/jsontext"
-	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"github.com/tidwall/gjson"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -108,7 +107,6 @@ func (b *body) reserve() error {
 // jsonBody encodes and decodes the bodies of the REST API, with the custom representations that data types define through serve.JSON.
 // Decoding is strict: it rejects what protobuf would silently drop or round, and a body that contradicts the URL.
 type jsonBody struct {
-	*runtime.JSONPb
 	types       []serve.Type
 	largeBodies pacer
 }
@@ -116,53 +114,46 @@ type jsonBody struct {
 // largeBodyBytes is the size from which decoding a body takes long enough to delay small requests. Such bodies go through a pacer.
 const largeBodyBytes = 32 << 10
 
-// Marshal implements runtime.Marshaler.
-func (j jsonBody) Marshal(v any) ([]byte, error) {
-	text, err := j.JSONPb.Marshal(v)
-	m, isMessage := v.(proto.Message)
+// encode returns the JSON of a response.
+func (j jsonBody) encode(m proto.Message) ([]byte, error) {
+	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)
 	for i := range j.types {
-		if form := j.types[i].JSON; form != nil && isMessage && err == nil {
+		if form := j.types[i].JSON; form != nil && err == nil {
 			text, err = form.Rewrite(m, text)
 		}
 	}
 	return text, err
 }
 
-// NewDecoder implements runtime.Marshaler.
-func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
-	return runtime.DecoderFunc(func(to any) error {
-		m, ok := to.(proto.Message)
-		if !ok {
-			return fmt.Errorf("cannot decode a body into a %T", to)
-		}
+// decode reads the JSON of a request into m. An empty body is like an empty object.
+func (j jsonBody) decode(r io.Reader, m proto.Message) error {
+	text, err := io.ReadAll(r)
+	if err != nil {
+		return err
+	}
+	if len(bytes.TrimSpace(text)) == 0 {
+		text = []byte("{}")
+	}
 
-		text, err := io.ReadAll(r)
-		if err != nil {
-			return err
-		}
-		if len(bytes.TrimSpace(text)) == 0 {
-			text = []byte("{}")
-		}
+	if len(text) >= largeBodyBytes {
+		release := j.largeBodies.acquire()
+		defer release()
+	}
 
-		if len(text) >= largeBodyBytes {
-			release := j.largeBodies.acquire()
-			defer release()
-		}
+	b, ok := r.(*body)
+	if !ok {
+		b = &body{}
+	}
 
-		b, ok := r.(*body)
-		if !ok {
-			b = &body{}
-		}
-		decoder := bodyDecoder{j.types, b.method}
-		err = decoder.decodeRequest(text, m)
-		if err != nil && b.resource != nil && json.Valid(text) {
-			err = decoder.decodeRequest(b.responseAsRequest(text, m.ProtoReflect()), m)
-		}
-		if err != nil {
-			return err
-		}
-		return b.mergeURLFields(m.ProtoReflect())
-	})
+	decoder := bodyDecoder{j.types, b.method}
+	err = decoder.decodeRequest(text, m)
+	if err != nil && b.resource != nil && json.Valid(text) {
+		err = decoder.decodeRequest(b.responseAsRequest(text, m.ProtoReflect()), m)
+	}
+	if err != nil {
+		return err
+	}
+	return b.mergeURLFields(m.ProtoReflect())
 }
 
 // neverIgnored lists the fields of responses that a PUT cannot take, and whose value would be lost if it ignored them.

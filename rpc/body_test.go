@@ -28,7 +28,7 @@ func TestBodyMustBeOneJSONValue(t *testing.T) {
 	for text, valid := range map[string]bool{
 		`{"client_id":"a"}`: true, "{} \n\t": true, `{} {}`: false, `{}}`: false, `{}]`: false, `{}x`: false, `{}"`: false, `{},`: false,
 	} {
-		err := jsonBody{}.NewDecoder(strings.NewReader(text)).Decode(&limitspb.CheckRequest{})
+		err := jsonBody{}.decode(strings.NewReader(text), &limitspb.CheckRequest{})
 		if (err == nil) != valid || errors.Is(err, io.EOF) {
 			t.Errorf("%q: got error %v, want valid %v", text, err, valid)
 		}

@@ -40,7 +40,7 @@ func (s *Server) requireSameCluster(next http.Handler) http.Handler {
 	header := http.CanonicalHeaderKey(pb.HeaderCluster)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := s.checkCluster(r.Header[header]); err != nil {
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+			writeProblem(w, r, serve.StatusOf(err))
 			return
 		}
 		next.ServeHTTP(w, r)

@@ -366,7 +366,7 @@ func busyHTTP(next http.HandlerFunc) http.Handler {
 		addr, _ := r.Context().Value(remoteKey{}).(net.Addr)
 		c, err := beginRequest(addr)
 		if err != nil {
-			writeProblem(r.Context(), nil, nil, w, r, err)
+			writeProblem(w, r, err)
 			return
 		}
 		defer c.endRequest()

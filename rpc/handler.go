@@ -3,6 +3,7 @@ package rpc
 import (
 	"net/http"
 	"path"
+	"slices"
 	"strings"
 
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -32,7 +33,7 @@ func (s *Server) apiHandler() http.Handler {
 	rest := s.requirePrincipal(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		open := s.open.Load()
 		if open == nil {
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(s.notReady()))
+			writeProblem(w, r, serve.StatusOf(s.notReady()))
 			return
 		}
 		open.rest.ServeHTTP(w, r)
@@ -66,7 +67,41 @@ func routeAPI(api, other http.Handler) http.Handler {
 			api.ServeHTTP(w, r)
 		default:
 			err := serve.Invalidf(`the path has "//", "/./" or "/../": escape the whole name, also its slashes`)
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+			writeProblem(w, r, serve.StatusOf(err))
 		}
 	})
 }
+
+// withRetryableStatus turns status 429 into 503 for the ingestion endpoints in serve.Type.IngestEndpoints. Their clients drop the
+// data after a 429, but retry after a 503.
+func withRetryableStatus(types []serve.Type, next http.Handler) http.Handler {
+	var patterns []string
+	for i := range types {
+		patterns = append(patterns, types[i].IngestEndpoints...)
+	}
+
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost && slices.Contains(patterns, "POST "+r.URL.Path) {
+			w = retryableStatusWriter{w}
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// retryableStatusWriter rewrites status 429 to 503, and makes sure that a 503 has a Retry-After header.
+type retryableStatusWriter struct{ http.ResponseWriter }
+
+// WriteHeader implements http.ResponseWriter.
+func (w retryableStatusWriter) WriteHeader(status int) {
+	if status == http.StatusTooManyRequests {
+		status = http.StatusServiceUnavailable
+	}
+	if status == http.StatusServiceUnavailable && w.Header().Get("Retry-After") == "" {
+		w.Header().Set("Retry-After", "1")
+	}
+
+	w.ResponseWriter.WriteHeader(status)
+}
+
+// Unwrap is for http.ResponseController.
+func (w retryableStatusWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

@@ -89,5 +89,5 @@ func strictSameOrigin(next http.HandlerFunc) http.HandlerFunc {
 // writeRejection responds with a problem document and an explicit HTTP status, for statuses that are not derived from a gRPC
 // code.
 func writeRejection(w http.ResponseWriter, r *http.Request, code int, format string, args ...any) {
-	writeProblem(r.Context(), nil, nil, w, r, &runtime.HTTPStatusError{HTTPStatus: code, Err: serve.StatusOf(serve.Invalidf(format, args...))})
+	writeProblem(w, r, &runtime.HTTPStatusError{HTTPStatus: code, Err: serve.StatusOf(serve.Invalidf(format, args...))})
 }

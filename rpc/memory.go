@@ -95,7 +95,7 @@ func (s *Server) admitHTTP(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		reservation, leave, err := s.admitRequest(withHeaders(r.Context(), r.Header))
 		if err != nil {
-			writeProblem(r.Context(), nil, nil, w, r, err)
+			writeProblem(w, r, err)
 			return
 		}
 		defer leave()

@@ -104,7 +104,7 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 	principal := access.From(r.Context())
 	defer principal.Quota.Leave(1) // needed even if Enter fails
 	if err := principal.Quota.Enter(1); err != nil {
-		writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+		writeProblem(w, r, serve.StatusOf(err))
 		return
 	}
 
@@ -121,7 +121,7 @@ func (s *Server) serveEventStream(handler http.Handler, w http.ResponseWriter, r
 	reservation := s.budget.NewReservation(access.AccountOf(r.Context()))
 	defer reservation.Release()
 	if err := reservation.TryReserveLongLived(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
-		writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+		writeProblem(w, r, serve.StatusOf(err))
 		return
 	}
 

@@ -96,7 +96,7 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 		}
 
 		if err := s.serveRoute(route, w, r); err != nil {
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+			writeProblem(w, r, serve.StatusOf(err))
 		}
 	})
 	served = s.limitBody(routeAPI(served, served), maxPublicRequest)
@@ -197,5 +197,5 @@ func onlyHeaders(all http.Header, names ...string) http.Header {
 
 // noRoute responds to requests on the --public listener that match no public route.
 func noRoute(w http.ResponseWriter, r *http.Request) {
-	writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Errorf(serve.NotFound, "this port serves only public routes: send other requests to the port of --http")))
+	writeProblem(w, r, serve.StatusOf(serve.Errorf(serve.NotFound, "this port serves only public routes: send other requests to the port of --http")))
 }

@@ -5,12 +5,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"google.golang.org/grpc"
 
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/frames"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // requestMetrics measures client requests by access area, regardless of protocol.
@@ -57,16 +55,4 @@ func (m requestMetrics) observeCall(ctx context.Context, area access.Area, metho
 	if m.observer != nil {
 		m.observer(area, methodLabel(method), 0, took)
 	}
-}
-
-// measuredConn records metrics for the calls that the REST gateway makes.
-type measuredConn struct {
-	serve.Local
-	metrics requestMetrics
-}
-
-// Invoke implements grpc.ClientConnInterface.
-func (c measuredConn) Invoke(ctx context.Context, method string, req, resp any, options ...grpc.CallOption) error {
-	defer c.metrics.observeCall(ctx, c.AreaOf(method), method, req, time.Now())
-	return c.Local.Invoke(ctx, method, req, resp, options...)
 }

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -16,20 +15,15 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/encoding/protojson"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/api/openapi"
-	pb "github.com/holdfastdb/holdfast/api/pb/core"
-	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/internal/inject/timeskip"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
-	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// newREST returns the HTTP handler of an open node. It serves the REST API, which is generated from the protobuf
+// newREST returns the HTTP handler of an open node. It serves the REST API, which is derived from the protobuf
 // services, and its OpenAPI description. clock is nil unless a test skips time.
 func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handler, error) {
 	known := routes(s.serviceNames())
@@ -37,35 +31,15 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 		s.segments.add(pattern)
 	}
 
-	standardJSON := &runtime.JSONPb{MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}}
-	marshaler := warningsMarshaler{fileMarshaler{jsonBody{standardJSON, s.options.Types, newPacer()}}}
-	options := []runtime.ServeMuxOption{
-		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
-		runtime.WithMarshalerOption(runtime.MIMEWildcard, marshaler),
-		runtime.WithForwardResponseRewriter(addWarnings),
-		runtime.WithErrorHandler(writeProblem),
-		runtime.WithRoutingErrorHandler(known.notFound),
-		runtime.WithMiddlewares(known.admit(table)),
-		runtime.WithDisablePathLengthFallback(), // otherwise, a POST of a form would be treated as a GET
-		runtime.WithIncomingHeaderMatcher(metadataKeyOf),
-	}
-
-	for _, t := range s.options.Types {
-		if t.ModifyResponse != nil {
-			options = append(options, runtime.WithForwardResponseOption(func(ctx context.Context, w http.ResponseWriter, m proto.Message) error {
-				return t.ModifyResponse(timeskip.NewContext(ctx, clock), w, m)
-			}))
-		}
-	}
-
-	gateway, err := s.newGateway(table, options)
+	t := &transcoder{table: table, json: jsonBody{s.options.Types, newPacer()}, metrics: s.options.Metrics.requests, clock: clock}
+	gateway, err := newGateway(known, t)
 	if err != nil {
 		return nil, fmt.Errorf("build the REST interface: %w", err)
 	}
 
-	generated := timeoutHTTP(s.budgeted(jsonCopies, forGateway(gateway)))
+	transcoded := timeoutHTTP(s.budgeted(jsonCopies, forGateway(gateway)))
 	mux := http.NewServeMux()
-	mux.Handle("/", generated)
+	mux.Handle("/", transcoded)
 
 	// Some operations have hand-written HTTP handlers, which bypass the gateway.
 	handWritten := make(collections)
@@ -97,58 +71,45 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if name := collectionOf(r.URL.Path); name != "" && !handWritten[name] { // saves a search of the mux
-			generated.ServeHTTP(w, r)
+			transcoded.ServeHTTP(w, r)
 			return
 		}
 		mux.ServeHTTP(w, r)
 	}), nil
 }
 
-// metadataKeyOf returns the gRPC metadata key under which operations see a request header, and false if they do not need the header. name
-// is in canonical form.
-func metadataKeyOf(name string) (key string, ok bool) {
-	switch name {
-	case "Idempotency-Key":
-		return options.HeaderKey, true
-	case "Idempotency-Ttl":
-		return options.HeaderTTL, true
-	case "Holdfast-Actor":
-		return "holdfast-actor", true
-	case "X-Forwarded-Proto":
-		return "x-forwarded-proto", true
-	case "X-Scope-Orgid":
-		return headerScope, true
+// newGateway returns the handler for the routes of gRPC methods. A runtime.ServeMux tries all its routes in turn, so each collection gets
+// a mux of its own.
+func newGateway(known routeTable, t *transcoder) (http.Handler, error) {
+	newMux := func() *runtime.ServeMux {
+		return runtime.NewServeMux(
+			runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
+			runtime.WithErrorHandler(func(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
+				writeProblem(w, r, err)
+			}),
+			runtime.WithRoutingErrorHandler(known.notFound),
+			runtime.WithDisablePathLengthFallback(), // otherwise, a POST of a form would be treated as a GET
+		)
 	}
-	return strings.CutPrefix(name, runtime.MetadataHeaderPrefix)
-}
-
-// newGateway returns the handler for the generated routes. A runtime.ServeMux tries all its routes in turn, so each collection gets a
-// mux of its own, with only the data types that have routes in it.
-func (s *Server) newGateway(table *serve.Table, options []runtime.ServeMuxOption) (http.Handler, error) {
-	ctx := context.Background() // the generated functions do not retain it
-	conn := measuredConn{serve.Local{Table: table}, s.options.Metrics.requests}
-	clusterType := serve.Type{Services: cluster.Services, REST: []serve.Gateway{serve.REST(pb.RegisterClusterHandlerClient, pb.NewClusterClient)}}
 
 	muxes := make(map[string]*runtime.ServeMux)
-	for _, t := range slices.Concat([]serve.Type{clusterType}, s.options.Types) {
-		used := make(collections)
-		for pattern := range routes(t.Services) {
-			used.add(pattern)
+	for _, name := range known.inOrder() {
+		method, pattern, _ := strings.Cut(name, " ")
+		matched := known[name]
+		if method == http.MethodPut {
+			matched.resource = known.resource(pattern)
 		}
 
-		for name := range used {
-			if muxes[name] == nil {
-				muxes[name] = runtime.NewServeMux(options...)
-			}
-			for _, mount := range t.REST {
-				if err := mount(ctx, muxes[name], conn); err != nil {
-					return nil, err
-				}
-			}
+		collection := collectionOf(pattern)
+		if muxes[collection] == nil {
+			muxes[collection] = newMux()
+		}
+		if err := muxes[collection].HandlePath(method, pattern, t.handler(matched)); err != nil {
+			return nil, fmt.Errorf("route %s: %w", name, err)
 		}
 	}
 
-	notFound := runtime.NewServeMux(options...)
+	notFound := newMux()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		cmp.Or(muxes[collectionOf(r.URL.Path)], notFound).ServeHTTP(w, r)
 	}), nil
@@ -184,66 +145,6 @@ func (c collections) mayMatch(r *http.Request) bool {
 	return isRoute && c[collectionOf(r.URL.Path)]
 }
 
-// fileResponse is a response that REST sends as raw bytes instead of JSON.
-type fileResponse interface {
-	GetContentType() string
-	GetData() []byte
-}
-
-// fileMarshaler extends a marshaler with support for fileResponse.
-type fileMarshaler struct{ runtime.Marshaler }
-
-func (m fileMarshaler) ContentType(v any) string {
-	if f, ok := v.(fileResponse); ok {
-		return f.GetContentType()
-	}
-	return m.Marshaler.ContentType(v)
-}
-
-func (m fileMarshaler) Marshal(v any) ([]byte, error) {
-	if f, ok := v.(fileResponse); ok {
-		return f.GetData(), nil
-	}
-	return m.Marshaler.Marshal(v)
-}
-
-// responseWithWarnings carries a response and its warnings from addWarnings to the warningsMarshaler marshaler.
-type responseWithWarnings struct {
-	response proto.Message
-	warnings []string
-}
-
-// addWarnings is a gateway response rewriter that attaches the request's warnings, if it has any.
-func addWarnings(ctx context.Context, response proto.Message) (any, error) {
-	if warnings := serve.Warnings(ctx); len(warnings) > 0 {
-		return responseWithWarnings{response, warnings}, nil
-	}
-	return response, nil
-}
-
-// warningsMarshaler extends a marshaler to add a "warnings" member to the JSON of a response that has warnings.
-type warningsMarshaler struct{ runtime.Marshaler }
-
-func (m warningsMarshaler) Marshal(v any) ([]byte, error) {
-	w, ok := v.(responseWithWarnings)
-	if !ok {
-		return m.Marshaler.Marshal(v)
-	}
-
-	object, err := m.Marshaler.Marshal(w.response)
-	if err != nil {
-		return nil, err
-	}
-
-	// Splice the warnings in as the object's first member.
-	list, err := json.Marshal(w.warnings)
-	members := bytes.TrimSpace(bytes.TrimPrefix(object, []byte("{")))
-	if members[0] != '}' {
-		list = append(list, ',')
-	}
-	return slices.Concat([]byte(`{"warnings":`), list, members), err
-}
-
 // withProblemErrors adapts a handler that returns an error. The error is sent as a problem document.
 func withProblemErrors(handle func(http.ResponseWriter, *http.Request) error) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -251,7 +152,7 @@ func withProblemErrors(handle func(http.ResponseWriter, *http.Request) error) ht
 			if !errors.As(err, new(*runtime.HTTPStatusError)) {
 				err = serve.StatusOf(err)
 			}
-			writeProblem(r.Context(), nil, nil, w, r, err)
+			writeProblem(w, r, err)
 		}
 	})
 }
@@ -268,10 +169,9 @@ type problem struct {
 }
 
 // writeProblem sends err, a gRPC status or a runtime.HTTPStatusError, as a problem document. On a signed port, it uses that
-// port's error format instead. Its parameters are those of runtime.ErrorHandlerFunc; callers other than the gateway pass nil for the mux
-// and the marshaler.
-func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
-	// The gateway keeps only the text of a read error, so recover the original.
+// port's error format instead.
+func writeProblem(w http.ResponseWriter, r *http.Request, err error) {
+	// Decoders keep only the text of a read error, so recover the original.
 	if b, ok := r.Body.(*body); ok && b.rejection != nil {
 		err = serve.StatusOf(b.rejection)
 	}

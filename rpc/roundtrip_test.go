@@ -8,8 +8,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
@@ -32,7 +30,7 @@ func putBody(t *testing.T, table routeTable, pattern, text string) (proto.Messag
 		ReadCloser: io.NopCloser(strings.NewReader(text)), ctx: serve.WithWarnings(t.Context()),
 		method: http.MethodPut, resource: table.resource(pattern),
 	}
-	err = jsonBody{types: all.Types}.NewDecoder(b).Decode(req)
+	err = jsonBody{types: all.Types}.decode(b, req)
 	return req, serve.Warnings(b.ctx), err
 }
 
@@ -64,7 +62,7 @@ func TestEveryPutAcceptsWhatItsGetReturns(t *testing.T) {
 	}
 
 	table := routes(New(Options{Types: all.Types, Metrics: NewMetrics()}).serviceNames())
-	encoder := jsonBody{JSONPb: &runtime.JSONPb{MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}}, types: all.Types}
+	encoder := jsonBody{types: all.Types}
 	for route := range table {
 		pattern, isPut := strings.CutPrefix(route, "PUT ")
 		if !isPut || slices.Contains(withoutGet, pattern) {
@@ -80,7 +78,7 @@ func TestEveryPutAcceptsWhatItsGetReturns(t *testing.T) {
 			continue
 		}
 
-		response, err := encoder.Marshal(newMessage(t, resource))
+		response, err := encoder.encode(newMessage(t, resource))
 		if err != nil {
 			t.Fatal(err)
 		}

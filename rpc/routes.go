@@ -3,20 +3,22 @@ package rpc
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/url"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"unicode/utf8"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/genproto/googleapis/api/annotations"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/api/pb/options"
@@ -29,8 +31,11 @@ type route struct {
 	query             []string // names of the allowed query parameters
 	mayBeEmpty        []string // names of the parameters whose fields have the option nullable
 	allowsStatusParam bool     // accepts http_status, which requests status 429 when a rate limit check is denied
+	hasBody           bool     // the body holds the fields that are not in the path; otherwise the query does
+	position          int      // in the order of declaration
+	request           protoreflect.MessageType
 	response          protoreflect.MessageDescriptor
-	resource          protoreflect.MessageDescriptor // for a PUT, set by routeOf; see routeTable.resource
+	resource          protoreflect.MessageDescriptor // for a PUT, set by newGateway; see routeTable.resource
 }
 
 // routeTable maps "METHOD pattern" to a route, with the pattern in the gateway's syntax.
@@ -89,13 +94,21 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 	pattern := strings.ReplaceAll(strings.ReplaceAll(path, "}", "=*}"), "=**=*}", "=**}")
 	r := route{response: m.Output(), allowsStatusParam: m.Output() == (&limitspb.CheckResponse{}).ProtoReflect().Descriptor()}
 	r.method = "/" + string(m.Parent().FullName()) + "/" + string(m.Name())
+	r.hasBody = rule.Body == "*"
+	r.position = len(t)
+
+	var err error
+	r.request, err = protoregistry.GlobalTypes.FindMessageByName(m.Input().FullName())
+	if err != nil || (rule.Body != "" && !r.hasBody) || rule.ResponseBody != "" { // a mistake in a .proto file
+		panic(fmt.Sprintf(`%s needs a generated request, a body of "*" or none, and no response_body`, m.FullName()))
+	}
 
 	// A field that is not in the path may be a query parameter if the route has no body, or if it is a scope field.
 	for i := range m.Input().Fields().Len() {
 		f := m.Input().Fields().Get(i)
 		isScope := slices.Contains(scopeFields, f.TextName()) && f.Kind() == protoreflect.StringKind && !f.IsList()
 		inPath := strings.Contains(pattern, "{"+string(f.Name())+"=")
-		if !inPath && (rule.Body == "" || isScope) {
+		if !inPath && (!r.hasBody || isScope) {
 			r.query = append(r.query, string(f.Name()), f.JSONName())
 		}
 		if proto.GetExtension(f.Options(), options.E_Nullable).(bool) {
@@ -104,6 +117,11 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 	}
 
 	t[method+" "+pattern] = r
+}
+
+// inOrder returns the keys of the table in the order of declaration. If several routes match a request, the last one wins.
+func (t routeTable) inOrder() []string {
+	return slices.SortedFunc(maps.Keys(t), func(a, b string) int { return cmp.Compare(t[a].position, t[b].position) })
 }
 
 // resource returns the message that a client reads before a PUT with this pattern: the response of the GET with the same pattern,
@@ -163,12 +181,11 @@ const slashMark = "\xfe"
 
 var slashEscapes = strings.NewReplacer("%2F", "%FE", "%2f", "%FE")
 
-// forGateway adapts requests to the gateway: HEAD becomes GET, each escaped / in the path becomes slashMark, and TLS becomes a
-// header.
+// forGateway adapts requests to the gateway: HEAD becomes GET, and each escaped / in the path becomes slashMark.
 func forGateway(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !utf8.ValidString(r.URL.Path) {
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Invalidf("the path of the URL is not UTF-8")))
+			writeProblem(w, r, serve.StatusOf(serve.Invalidf("the path of the URL is not UTF-8")))
 			return
 		}
 
@@ -183,51 +200,11 @@ func forGateway(next http.Handler) http.Handler {
 			marked.URL = &markedURL
 		}
 
-		if r.TLS != nil {
-			marked.Header = r.Header.Clone()
-			marked.Header.Add("X-Forwarded-Proto", "https")
-		}
-
 		next.ServeHTTP(w, &marked)
 	})
 }
 
-// admit returns middleware that rejects a request before its body is read, if the client lacks the role that the operation requires or
-// if validate fails.
-func (t routeTable) admit(table *serve.Table) runtime.Middleware {
-	return func(next runtime.HandlerFunc) runtime.HandlerFunc {
-		// The gateway calls the middleware once for each route, but reveals the pattern only with a request.
-		var once sync.Once
-		var matched route
-
-		return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
-			once.Do(func() { matched = t.routeOf(r) })
-			if err := table.Admit(r.Context(), matched.method); err != nil {
-				writeProblem(r.Context(), nil, nil, w, r, err)
-				return
-			}
-
-			r, err := matched.validate(r, path)
-			if err != nil {
-				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
-				return
-			}
-			next(w, r, path)
-		}
-	}
-}
-
-// routeOf returns the route that the gateway has matched for a request.
-func (t routeTable) routeOf(r *http.Request) route {
-	pattern, _ := runtime.HTTPPattern(r.Context())
-	matched := t[r.Method+" "+pattern.String()]
-	if r.Method == http.MethodPut {
-		matched.resource = t.resource(pattern.String())
-	}
-	return matched
-}
-
-// validate rejects requests with parts that the gateway would silently ignore: unknown or empty query parameters, body
+// validate rejects requests with parts that would otherwise be silently ignored: unknown or empty query parameters, body
 // fields that contradict the path, and headers that gRPC cannot carry. Otherwise a misspelled policy_id, for example, would return
 // the limits of all policies. It also restores the slashes that forGateway replaced, and returns the request to pass on.
 func (r route) validate(req *http.Request, path map[string]string) (*http.Request, error) {
@@ -265,15 +242,15 @@ func (r route) validate(req *http.Request, path map[string]string) (*http.Reques
 // headerScope is the header that selects the database in requests to the metrics data type.
 const headerScope = "x-scope-orgid"
 
-// checkScope rejects a headerScope value that the gateway would drop, which would send the request to the default database.
+// checkScope rejects a headerScope value that metadataOf would drop, which would send the request to the default database.
 func checkScope(r *http.Request) error {
-	if strings.ContainsFunc(strings.Join(r.Header.Values(headerScope), ""), func(r rune) bool { return r < ' ' || r > '~' }) {
+	if !isPrintableASCII(strings.Join(r.Header.Values(headerScope), "")) {
 		return serve.Invalidf("X-Scope-OrgID must be printable ASCII")
 	}
 	return nil
 }
 
-// checkNoBody rejects a DELETE with fields in its body. The gateway would ignore them, even if they were meant as a
+// checkNoBody rejects a DELETE with fields in its body. They would be ignored, even if they were meant as a
 // condition.
 func checkNoBody(r *http.Request) error {
 	if r.Method != http.MethodDelete || r.ContentLength == 0 {

@@ -1,10 +1,16 @@
 package rpc
 
 import (
+	"maps"
 	"net/http"
+	"net/http/httptest"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/holdfastdb/holdfast/rpc/all"
 )
@@ -56,5 +62,46 @@ func TestCursorsMayBeEmptyInTheQuery(t *testing.T) {
 		if _, err := r.check(query); (err == nil) != valid {
 			t.Errorf("%q: got error %v, want valid %t", query, err, valid)
 		}
+	}
+}
+
+// A route is unreachable if a later one matches all of its paths.
+func TestEveryRouteIsReachable(t *testing.T) {
+	table := routes(New(Options{Types: all.Types, Metrics: NewMetrics()}).serviceNames())
+
+	var reached string
+	mux := runtime.NewServeMux()
+	for _, name := range table.inOrder() {
+		method, pattern, _ := strings.Cut(name, " ")
+		if err := mux.HandlePath(method, pattern, func(http.ResponseWriter, *http.Request, map[string]string) { reached = name }); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	field := regexp.MustCompile(`\{[^}]*\}`)
+	for name := range table {
+		method, pattern, _ := strings.Cut(name, " ")
+		reached = ""
+		mux.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(method, field.ReplaceAllString(pattern, "1"), nil))
+		if reached != name {
+			t.Errorf("a request for %s reached %q", name, reached)
+		}
+	}
+}
+
+func TestMetadataHasOnlyTheHeadersThatOperationsRead(t *testing.T) {
+	r := httptest.NewRequest(http.MethodGet, "https://node.example/api/v1/cluster", nil)
+	r.Header.Set("Idempotency-Key", "k")
+	r.Header.Set("Idempotency-TTL", "60")
+	r.Header.Set("X-Scope-OrgID", "shop")
+	r.Header.Set("X-Forwarded-For", "203.0.113.9")
+	r.Header.Set("X-Forwarded-Proto", "http")
+	r.Header.Set("Holdfast-Actor", "Zoë")
+	r.Header.Set("Grpc-Metadata-Holdfast-Relay", "1")
+
+	want := metadata.Pairs("idempotency-key", "k", "idempotency-ttl", "60", "x-scope-orgid", "shop",
+		"x-forwarded-for", "203.0.113.9, 192.0.2.1", "x-forwarded-host", "node.example", "x-forwarded-proto", "https")
+	if got := metadataOf(r); !maps.EqualFunc(got, want, slices.Equal) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

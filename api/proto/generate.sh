@@ -11,8 +11,7 @@ if ! command -v protoc > /dev/null; then
 	exit 1
 fi
 # The generators put their version into the files. Without -buildvcs=false, ours would put the commit there.
-go build -buildvcs=false -o "$tools/" ./api/proto/googleapi ./api/proto/vtproto \
-	google.golang.org/protobuf/cmd/protoc-gen-go github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-grpc-gateway
+go build -buildvcs=false -o "$tools/" ./api/proto/googleapi ./api/proto/vtproto google.golang.org/protobuf/cmd/protoc-gen-go
 GOBIN=$tools go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 GOBIN=$tools go install github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-openapiv2@v2.33.0
 "$tools/googleapi" "$tools/googleapi.binpb"
@@ -27,7 +26,6 @@ export LC_ALL=C # the order of the files decides the order in the description
 	PATH=$tools:$PATH protoc -I . --descriptor_set_in="$tools/googleapi.binpb" \
 		--go_out="$out" --go_opt=module=$module \
 		--go-grpc_out="$out" --go-grpc_opt=module=$module \
-		--grpc-gateway_out="$out" --grpc-gateway_opt=module=$module \
 		--plugin=protoc-gen-vtproto="$tools/vtproto" --vtproto_out="$out" --vtproto_opt=module=$module \
 		--openapiv2_out="$out/api/openapi" \
 		--openapiv2_opt=allow_merge=true,merge_file_name=holdfast,json_names_for_fields=false \
@@ -35,7 +33,7 @@ export LC_ALL=C # the order of the files decides the order in the description
 )
 
 # generated runs a find action on the generated files below the current folder.
-generated() { find api fsm \( -name '*.pb.go' -o -name '*.pb.gw.go' -o -name '*.swagger.json' \) "$@"; }
+generated() { find api fsm \( -name '*.pb.go' -o -name '*.swagger.json' \) "$@"; }
 if [ "${1:-}" = --check ]; then
 	if ! diff <(generated -exec cksum {} + | sort -k 3) <(cd "$out" && generated -exec cksum {} + | sort -k 3); then
 		echo "the generated code is not current: run make proto" >&2

@@ -82,7 +82,7 @@ func withKeyHeaders(ctx context.Context, h http.Header) context.Context {
 }
 
 // CheckIdempotencyKey returns an Invalid error if an idempotency key is too long or is not printable ASCII. gRPC metadata cannot
-// carry other characters: the REST gateway would silently drop the key, and a retry would be executed again.
+// carry other characters: over REST, the key would be dropped silently, and a retry would be executed again.
 func CheckIdempotencyKey(key string) error {
 	if len(key) > maxKeyBytes {
 		return Invalidf("the idempotency key has %d bytes, at most %d are allowed", len(key), maxKeyBytes)

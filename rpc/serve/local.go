@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Local is an in-process grpc.ClientConnInterface that calls the operations of a Table directly. The REST gateway uses
-// it, so REST requests take the same path as gRPC requests.
+// Local is an in-process grpc.ClientConnInterface that calls the operations of a Table directly. Its calls
+// take the same path as gRPC requests.
 type Local struct {
 	*Table
 	// Default is the principal for calls whose context has none. It may be nil.
@@ -40,7 +40,7 @@ func (l Local) Stream(method string, st grpc.ServerStream) error {
 
 // Invoke implements grpc.ClientConnInterface.
 func (l Local) Invoke(ctx context.Context, method string, req, reply any, _ ...grpc.CallOption) error {
-	if md, ok := metadata.FromOutgoingContext(ctx); ok { // created by the gateway from the HTTP headers
+	if md, ok := metadata.FromOutgoingContext(ctx); ok { // as a server would receive it
 		ctx = metadata.NewIncomingContext(ctx, md)
 	}
 
@@ -55,7 +55,7 @@ func (l Local) Invoke(ctx context.Context, method string, req, reply any, _ ...g
 
 // NewStream implements grpc.ClientConnInterface.
 func (Local) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
-	return nil, status.Error(codes.Unimplemented, "streams are not available over REST: use gRPC")
+	return nil, status.Error(codes.Unimplemented, "an in-process connection has no streams")
 }
 
 // API returns the connection that services receive as Env.API: an in-process connection whose calls run as the node, with all

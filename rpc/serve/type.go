@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"sync"
 
-	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -33,11 +32,9 @@ type Type struct {
 	// State is the type's state machine in shards. Catalog is its state machine in the catalog group, for data that
 	// every node needs. Either may be the zero value.
 	State, Catalog fsm.Type
-	// Services are the full names of its gRPC services.
+	// Services are the full names of its gRPC services. Their methods with a google.api.http option are also served over REST.
 	Services []protoreflect.FullName
-	// REST registers the handlers that grpc-gateway generated for these services.
-	REST []Gateway
-	// ModifyResponse is called before a successful REST response is written, and may modify the message, the headers and the status,
+	// ModifyResponse is called before a successful REST response in JSON is written, and may modify the headers and the status,
 	// for example to add rate limit headers. It is called for the responses of all types, so it must check the message's
 	// type. It may be nil.
 	ModifyResponse func(context.Context, http.ResponseWriter, proto.Message) error
@@ -306,16 +303,6 @@ type HealthIssue struct {
 
 // NodePlaceholder is a placeholder in HealthIssue.Advice. It is replaced with the names of the nodes that report the issue.
 const NodePlaceholder = "{node}"
-
-// Gateway registers the REST handlers of a gRPC service.
-type Gateway func(context.Context, *runtime.ServeMux, grpc.ClientConnInterface) error
-
-// REST builds a Gateway from a service's generated RegisterXHandlerClient and NewXClient functions.
-func REST[C any](register func(context.Context, *runtime.ServeMux, C) error, client func(grpc.ClientConnInterface) C) Gateway {
-	return func(ctx context.Context, mux *runtime.ServeMux, conn grpc.ClientConnInterface) error {
-		return register(ctx, mux, client(conn))
-	}
-}
 
 // Step is one command or query for one shard, together with the functions that convert its result into a response.
 type Step struct {

@@ -10,7 +10,6 @@ import (
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"google.golang.org/genproto/googleapis/api/annotations"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -35,9 +34,6 @@ func checkDeclaration(r *run) {
 	if len(r.typ.Services) == 0 {
 		r.t.Fatal("the declaration lacks Services, the full names of its gRPC services")
 	}
-	if want := len(slices.DeleteFunc(slices.Clone(r.typ.Services), lacksREST)); len(r.typ.REST) != want {
-		r.t.Errorf("Type.REST has %d gateways, but %d services have routes: add serve.REST for each", len(r.typ.REST), want)
-	}
 	if state := r.typ.State; state.Sweep != nil && state.Rewind == nil {
 		r.t.Error("rows of the type expire, but their times would stay ahead if shard time is set back: set fsm.Type.Rewind")
 	}
@@ -54,16 +50,6 @@ func targets(d protoreflect.MessageDescriptor) (list []protoreflect.FieldDescrip
 		}
 	}
 	return list
-}
-
-func lacksREST(service protoreflect.FullName) bool {
-	methods, _ := serve.Methods(service) // the cluster has started, so the service exists
-	for i := range methods.Len() {
-		if proto.HasExtension(methods.Get(i).Options(), annotations.E_Http) {
-			return false
-		}
-	}
-	return true
 }
 
 var metricName = regexp.MustCompile(`fqName: "(\w+)"`)

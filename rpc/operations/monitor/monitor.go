@@ -51,7 +51,6 @@ func Type(o Options, from Sources) serve.Type {
 	return serve.Type{
 		Area:     access.Cluster,
 		Services: []protoreflect.FullName{"holdfast.monitor.v1.Monitor"},
-		REST:     []serve.Gateway{serve.REST(pb.RegisterMonitorHandlerClient, pb.NewMonitorClient)},
 		Open:     func(env serve.Env) (*serve.Service, error) { return open(env, o, from), nil },
 	}
 }

@@ -36,7 +36,6 @@ const (
 var Type = serve.Type{
 	Area:     access.Everything,
 	Services: []protoreflect.FullName{"holdfast.restore.v1.Restore"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterRestoreHandlerClient, pb.NewRestoreClient)},
 	Open: func(env serve.Env) (*serve.Service, error) {
 		s := &service{env, blobs.NewBuckets(blobs.OptionsOf(env).Bucket, env.Dial)}
 		env.OnClose(s.buckets.Close)

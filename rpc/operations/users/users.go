@@ -12,7 +12,6 @@ import (
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/admin/users"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -23,7 +22,6 @@ import (
 var Type = serve.Type{
 	Area:     access.Everything,
 	Services: []protoreflect.FullName{"holdfast.users.v1.Users"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterUsersHandlerClient, pb.NewUsersClient)},
 	Open: func(env serve.Env) (*serve.Service, error) {
 		s := &service{env: env, running: tenant.Semaphore{Max: maxRunning}}
 		return &serve.Service{Ops: []serve.Op{

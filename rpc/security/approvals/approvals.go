@@ -29,7 +29,6 @@ var Type = serve.Type{
 	Area:     access.Audit,
 	Catalog:  state.Type(),
 	Services: []protoreflect.FullName{"holdfast.approvals.v1.Approvals"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterApprovalsHandlerClient, pb.NewApprovalsClient)},
 	Open:     open,
 }
 

@@ -24,7 +24,6 @@ var Type = serve.Type{
 	Area:     access.Audit,
 	Catalog:  state.Type(),
 	Services: []protoreflect.FullName{"holdfast.audit.v1.Audit"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterAuditHandlerClient, pb.NewAuditClient)},
 	Open:     open,
 }
 

@@ -36,7 +36,6 @@ func Type(o Options) serve.Type {
 	return serve.Type{
 		Area:     access.Keys,
 		Services: []protoreflect.FullName{"holdfast.keys.v1.Keys"},
-		REST:     []serve.Gateway{serve.REST(pb.RegisterKeysHandlerClient, pb.NewKeysClient)},
 		Settings: []serve.AnySettingKind{serve.SettingKind[pb.StoredKey, *pb.StoredKey]{Name: kind, Validate: isValid}},
 		Open:     func(env serve.Env) (*serve.Service, error) { return open(env, o) },
 	}

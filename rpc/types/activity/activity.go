@@ -31,7 +31,6 @@ var Type = serve.Type{
 	HasSend:  true,
 	State:    machine.Type(),
 	Services: []protoreflect.FullName{"holdfast.activity.v1.Activity"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterActivityHandlerClient, pb.NewActivityClient)},
 	JSON:     restJSON{},
 	Routes: []serve.Route{
 		{Pattern: collect.SendRoute, AnyOrigin: true}, {Pattern: collect.SettingsRoute, AnyOrigin: true}, {Pattern: fileRoute, AnyOrigin: true},

@@ -26,7 +26,6 @@ var Type = serve.Type{
 	NoUserData: "the keys of counters are opaque",
 	State:      counters.Type(),
 	Services:   []protoreflect.FullName{"holdfast.counters.v1.Counters"},
-	REST:       []serve.Gateway{serve.REST(pb.RegisterCountersHandlerClient, pb.NewCountersClient)},
 	Open:       open,
 }
 

@@ -45,7 +45,6 @@ var Type = serve.Type{
 	Title:     "files",
 	State:     machine.Type(),
 	Services:  []protoreflect.FullName{"holdfast.files.v1.Files"},
-	REST:      []serve.Gateway{serve.REST(pb.RegisterFilesHandlerClient, pb.NewFilesClient)},
 	Routes:    routes(),
 	Transfers: slices.Concat(uploadRoutes, []string{putRoute, createRoute, contentRoute, derivedRoute, putDerivedRoute, shareRoute}),
 	Settings:  []serve.AnySettingKind{space.Settings, secret.Settings},

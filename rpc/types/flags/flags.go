@@ -37,12 +37,6 @@ var Type = serve.Type{
 		"holdfast.flags.v1.Flags", "holdfast.flags.v1.FlagUsage", "holdfast.flags.v1.Experiments", "holdfast.flags.v1.FlagWebhooks",
 		flagd.EvaluationService, flagd.SyncService,
 	},
-	REST: []serve.Gateway{
-		serve.REST(pb.RegisterFlagsHandlerClient, pb.NewFlagsClient),
-		serve.REST(pb.RegisterFlagUsageHandlerClient, pb.NewFlagUsageClient),
-		serve.REST(pb.RegisterExperimentsHandlerClient, pb.NewExperimentsClient),
-		serve.REST(pb.RegisterFlagWebhooksHandlerClient, pb.NewFlagWebhooksClient),
-	},
 	JSON:     restjson.Codec{},
 	Protocol: ofrep.Protocol,
 	Settings: []serve.AnySettingKind{experiments.Settings, hooks.Settings},

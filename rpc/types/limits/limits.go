@@ -31,7 +31,6 @@ var Type = serve.Type{
 	NoUserData:     "its counters belong to client ids, and expire",
 	State:          limits.Type(),
 	Services:       []protoreflect.FullName{"holdfast.v1.Limits", "holdfast.v1.Policies", "envoy.service.ratelimit.v3.RateLimitService"},
-	REST:           []serve.Gateway{serve.REST(pb.RegisterLimitsHandlerClient, pb.NewLimitsClient), serve.REST(pb.RegisterPoliciesHandlerClient, pb.NewPoliciesClient)},
 	ModifyResponse: limitHeaders,
 	Metrics: []serve.MetricFamily{
 		{Prefix: "holdfast_limit_", Label: "policy", Shared: func(policy string) bool { return policy == "(others)" || strings.HasPrefix(policy, "envoy:") }},

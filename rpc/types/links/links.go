@@ -64,11 +64,6 @@ var Type = serve.Type{
 	Title:    "short links",
 	State:    links.Type(),
 	Services: []protoreflect.FullName{"holdfast.links.v1.Links", "holdfast.links.v1.Domains", "holdfast.links.v1.Statistics"},
-	REST: []serve.Gateway{
-		serve.REST(pb.RegisterLinksHandlerClient, pb.NewLinksClient),
-		serve.REST(pb.RegisterDomainsHandlerClient, pb.NewDomainsClient),
-		serve.REST(pb.RegisterStatisticsHandlerClient, pb.NewStatisticsClient),
-	},
 	Settings: []serve.AnySettingKind{domains.Settings, clicks.Settings},
 	Metrics:  []serve.MetricFamily{{Prefix: "holdfast_link_"}},
 	Options:  func() serve.Options { return NewOptions() },

@@ -39,7 +39,6 @@ var Type = serve.Type{
 	NoUserData:      "the labels of series are opaque",
 	State:           machine.Type(),
 	Services:        []protoreflect.FullName{"holdfast.metrics.v1.Metrics"},
-	REST:            []serve.Gateway{serve.REST(pb.RegisterMetricsHandlerClient, pb.NewMetricsClient)},
 	Transfers:       slices.Concat(ingestRoutes, promapi.Patterns()),
 	IngestEndpoints: ingestRoutes,
 	Settings:        []serve.AnySettingKind{database.Settings, database.Classes, rules.FileSettings, rules.ReceiverSettings},

@@ -42,7 +42,6 @@ var Type = serve.Type{
 	HasSend:  true,
 	State:    machine.Type(),
 	Services: []protoreflect.FullName{"holdfast.notifications.v1.Notifications"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterNotificationsHandlerClient, pb.NewNotificationsClient)},
 	Routes: []serve.Route{
 		{Pattern: "GET /api/v1/users/{user_id}/inbox", Ticket: true},
 		{Pattern: "POST /api/v1/users/{user_id}/inbox/read", Ticket: true},

@@ -13,7 +13,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
-	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
@@ -36,12 +35,6 @@ var Type = serve.Type{
 		"holdfast.queues.v1.Queues",
 		"holdfast.queues.v1.Workflows",
 		"holdfast.queues.v1.Schedules",
-	},
-	REST: []serve.Gateway{
-		serve.REST(pb.RegisterTasksHandlerClient, pb.NewTasksClient),
-		serve.REST(pb.RegisterQueuesHandlerClient, pb.NewQueuesClient),
-		serve.REST(pb.RegisterWorkflowsHandlerClient, pb.NewWorkflowsClient),
-		serve.REST(pb.RegisterSchedulesHandlerClient, pb.NewSchedulesClient),
 	},
 	JSON:    restjson.Codec{},
 	Metrics: []serve.MetricFamily{{Prefix: "holdfast_queue_", Label: "queue", Shared: func(queue string) bool { return queue == otherQueues }}},

@@ -31,11 +31,6 @@ var Type = serve.Type{
 	Services: []protoreflect.FullName{
 		"holdfast.v1.Sessions", "holdfast.sessions.v1.SuspiciousSessions", "holdfast.sessions.v1.SavedSessions", notices.ServiceName,
 	},
-	REST: []serve.Gateway{
-		serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient), notices.REST,
-		serve.REST(pb.RegisterSuspiciousSessionsHandlerClient, pb.NewSuspiciousSessionsClient),
-		serve.REST(pb.RegisterSavedSessionsHandlerClient, pb.NewSavedSessionsClient),
-	},
 	Settings: []serve.AnySettingKind{notices.Settings},
 	Metrics:  []serve.MetricFamily{{Prefix: "holdfast_logout_"}},
 	Open: func(env serve.Env) (*serve.Service, error) {

@@ -41,7 +41,6 @@ var Type = serve.Type{
 	HasSend:  true,
 	State:    machine.Type(),
 	Services: []protoreflect.FullName{"holdfast.suggest.v1.Suggest"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterSuggestHandlerClient, pb.NewSuggestClient)},
 	Routes: []serve.Route{
 		{Pattern: completeRoute, Ticket: true, TicketOptional: true},
 		{Pattern: openSearchRoute, Ticket: true, TicketOptional: true},

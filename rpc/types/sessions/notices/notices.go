@@ -25,9 +25,6 @@ import (
 // ServiceName is the name of the gRPC service.
 const ServiceName = "holdfast.sessions.v1.LogoutNotices"
 
-// REST registers the service's REST handlers.
-var REST = serve.REST(pb.RegisterLogoutNoticesHandlerClient, pb.NewLogoutNoticesClient)
-
 // settingsName is the name of the single settings record in the catalog. It is stored and must not change.
 const settingsName = "all"
 
