@@ -30,7 +30,7 @@ import (
 )
 
 // body wraps an HTTP request body. As the body is read, it reserves the memory that decoding will need. It also carries the
-// URL's fields to the decoder, which receives nothing but the reader. Only the handler's goroutine uses it.
+// URL's fields to the decoder. Only the handler's goroutine uses it.
 type body struct {
 	io.ReadCloser
 	ctx       context.Context // carries the request's budget.Reservation and collects its warnings

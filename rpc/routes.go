@@ -3,6 +3,7 @@ package rpc
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -99,8 +100,8 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 
 	var err error
 	r.request, err = protoregistry.GlobalTypes.FindMessageByName(m.Input().FullName())
-	if err != nil || (rule.Body != "" && !r.hasBody) || rule.ResponseBody != "" { // a mistake in a .proto file
-		panic(fmt.Sprintf(`%s needs a generated request, a body of "*" or none, and no response_body`, m.FullName()))
+	if err := cmp.Or(err, checkBinding(m, rule, pattern)); err != nil {
+		panic(fmt.Sprintf("the route of %s: %v", m.FullName(), err)) // a mistake in a .proto file
 	}
 
 	// A field that is not in the path may be a query parameter if the route has no body, or if it is a scope field.
@@ -117,6 +118,26 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 	}
 
 	t[method+" "+pattern] = r
+}
+
+// pathVariable matches the name of a variable in a pattern.
+var pathVariable = regexp.MustCompile(`\{([^=]*)=`)
+
+// checkBinding rejects the parts of google.api.http that transcoder does not implement.
+func checkBinding(m protoreflect.MethodDescriptor, rule *annotations.HttpRule, pattern string) error {
+	switch {
+	case m.IsStreamingClient() || m.IsStreamingServer():
+		return errors.New("a stream cannot have a route")
+	case rule.Body != "" && rule.Body != "*", rule.ResponseBody != "":
+		return errors.New(`use the body "*" or none, and no response_body`)
+	}
+
+	for _, variable := range pathVariable.FindAllStringSubmatch(pattern, -1) {
+		if f := m.Input().Fields().ByName(protoreflect.Name(variable[1])); f == nil || f.Cardinality() == protoreflect.Repeated {
+			return fmt.Errorf("%s is not a singular field of the request itself", variable[1])
+		}
+	}
+	return nil
 }
 
 // inOrder returns the keys of the table in the order of declaration. If several routes match a request, the last one wins.

@@ -91,7 +91,7 @@ func TestEveryRouteIsReachable(t *testing.T) {
 
 func TestMetadataHasOnlyTheHeadersThatOperationsRead(t *testing.T) {
 	r := httptest.NewRequest(http.MethodGet, "https://node.example/api/v1/cluster", nil)
-	r.Header.Set("Idempotency-Key", "k")
+	r.Header.Set("Grpc-Metadata-Idempotency-Key", "k")
 	r.Header.Set("Idempotency-TTL", "60")
 	r.Header.Set("X-Scope-OrgID", "shop")
 	r.Header.Set("X-Forwarded-For", "203.0.113.9")

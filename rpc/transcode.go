@@ -109,23 +109,24 @@ var metadataKeys = map[string]string{
 	"X-Scope-Orgid":     headerScope,
 }
 
-// metadataOf returns the gRPC metadata of a request, as a reverse proxy would send it. It omits values that metadata cannot hold.
+// metadataOf returns the gRPC metadata of a request, as a reverse proxy would send it. It omits empty values, and those that
+// metadata cannot hold. A header may have the prefix Grpc-Metadata-, as with grpc-gateway.
 func metadataOf(r *http.Request) metadata.MD {
 	md := make(metadata.MD)
 	for name, values := range r.Header {
-		key, isRead := metadataKeys[name]
+		key, isRead := metadataKeys[strings.TrimPrefix(name, runtime.MetadataHeaderPrefix)]
 		if !isRead {
 			continue
 		}
 
 		for _, value := range values {
-			if isPrintableASCII(value) {
+			if value != "" && isPrintableASCII(value) {
 				md[key] = append(md[key], value)
 			}
 		}
 	}
 
-	if hosts := md["x-forwarded-host"]; len(hosts) == 0 || hosts[0] == "" {
+	if len(md["x-forwarded-host"]) == 0 && r.Host != "" {
 		md["x-forwarded-host"] = []string{r.Host}
 	}
 	if r.TLS != nil {

@@ -17,7 +17,7 @@ const (
 )
 
 // Pacer slows down background work while foreground calls are slow. After each time slice, the work pauses for the highest recent
-// foreground latency, so that it delays a call about once. Without foreground calls, it does not pause.
+// foreground latency, so that it delays a call about once. Without recent observations, it does not pause.
 //
 // A Pacer is safe for concurrent use, and its zero value is ready to use. A nil Pacer never pauses.
 type Pacer struct {

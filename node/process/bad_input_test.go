@@ -96,7 +96,7 @@ func TestBadInput(t *testing.T) {
 		t.Errorf("POST to a path that only supports GET: got %d %v, want 405", code, problem)
 	}
 
-	// The gateway forwards only ASCII headers. Unless these requests are rejected, they would run without their idempotency keys.
+	// Operations see only ASCII headers. Unless these requests are rejected, they would run without their idempotency keys.
 	for key, want := range map[string]string{"a\xff": "printable ASCII", "schlüssel": "printable ASCII", "a\tb": "printable ASCII", "": "is empty"} {
 		code, _, problem := r.do("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", key)
 		if code != http.StatusBadRequest || problem["reason"] != "INVALID" || !strings.Contains(fmt.Sprint(problem["detail"]), want) {

@@ -24,7 +24,7 @@ import (
 // Area is the grant area for files. Its patterns match space names.
 const Area = secret.Area
 
-// The HTTP routes that have handwritten handlers instead of generated REST gateways.
+// The HTTP routes that have handwritten handlers instead of gRPC methods.
 const (
 	putRoute        = "POST /api/v1/spaces/{space}/files"
 	createRoute     = "POST /api/v1/spaces/{space}/uploads"

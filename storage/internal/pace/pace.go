@@ -104,10 +104,10 @@ func (p *FS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, erro
 		return nil, err
 	}
 
-	switch category {
-	case Flush:
+	switch {
+	case category == Flush:
 		return &pacedFile{f, p}, nil
-	case Compaction:
+	case category == Compaction && strings.HasSuffix(name, ".sst"): // its blob file would count the table's pauses as work
 		return &compactionFile{File: f, p: p}, nil
 	}
 	return f, nil

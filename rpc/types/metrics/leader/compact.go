@@ -32,6 +32,8 @@ type job struct {
 	now    int64 // shard time at the start of the job, in milliseconds
 	// staged holds the segments that have been uploaded but not yet committed. The next change commits them.
 	staged []*state.Segment
+	// isRequested means that a client waits for the job.
+	isRequested bool
 }
 
 // Compact compacts, downsamples and expires a metric immediately, and returns the total size of its raw and rollup segments.
@@ -53,7 +55,7 @@ func (l *Leader) Compact(ctx context.Context, d database.Database, name string) 
 			return nil, cmp.Or(err, serve.Errorf(serve.NotFound, "the database has no such metric"))
 		}
 
-		j := &job{Leader: l, partition: partition, metric: listed.Metric, now: int64(l.node.Now(shard))}
+		j := &job{Leader: l, partition: partition, metric: listed.Metric, now: int64(l.node.Now(shard)), isRequested: true}
 		if err = j.maintain(ctx, l.databases.ClassOf(d.Name, name)); err == nil {
 			return j.sizes(ctx)
 		}
@@ -87,15 +89,15 @@ func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 	return resp, nil
 }
 
-// throttle returns a function to call between the steps of a long task. It pauses while foreground calls are slow, unless the metric's
-// compaction is falling behind. Writes are rejected at machine.MaxWeight.
+// throttle returns a function to call between the steps of a long task. It pauses while foreground calls are slow, unless an urgent job
+// holds memory or waits for it.
 func (j *job) throttle(ctx context.Context) (pause func()) {
-	if j.metric.OpenWeight > 2*machine.CompactionThreshold {
-		return func() {}
-	}
-
 	pauseUntil := serve.PacerOf(j.node).Start()
-	return func() { pauseUntil(ctx.Done()) } // on cancellation, the next store call fails
+	return func() {
+		if j.urgentJobs.Load() == 0 {
+			pauseUntil(ctx.Done()) // on cancellation, the next store call fails
+		}
+	}
 }
 
 // checkVersion takes the results of a store call that reads the metric. It returns errConcurrentChange if another job has changed the
@@ -117,6 +119,13 @@ func (j *job) checkVersion(listed *state.Listed, err error) (*state.Listed, erro
 func (j *job) withMemory(ctx context.Context, bytes int64, f func() error) error {
 	const concurrency = 4
 	bytes = min(max(bytes, machine.CompactionThreshold/concurrency), machine.CompactionThreshold)
+
+	// A metric that falls behind must catch up before it rejects writes at machine.MaxWeight.
+	if j.isRequested || j.metric.OpenWeight > 2*machine.CompactionThreshold {
+		j.urgentJobs.Add(1)
+		defer j.urgentJobs.Add(-1)
+	}
+
 	if err := j.memory.Acquire(ctx, bytes); err != nil {
 		return err
 	}

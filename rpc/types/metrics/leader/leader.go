@@ -11,6 +11,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -45,6 +46,8 @@ type Leader struct {
 	store     *store.Store
 	// memory limits the bytes of pages and segments that all jobs on the node hold.
 	memory *semaphore.Weighted
+	// urgentJobs counts the jobs that hold memory or wait for it, and must not be delayed by pacing.
+	urgentJobs atomic.Int32
 
 	written *prometheus.CounterVec
 	failed  prometheus.Counter
