@@ -259,7 +259,7 @@ func (m *Machine) FlushStep(begin bool) (more bool, _ error) {
 		}
 	}
 
-	m.encodeSome(minEncoded)
+	m.encodeSome(flushStepRows)
 	return m.frozenBatch != nil, nil
 }
 
@@ -307,7 +307,11 @@ func (m *Machine) beginFlush() error {
 
 // minEncoded is the minimum number of frozen rows that each Apply encodes. Apply also encodes at least two frozen rows
 // for each row that it makes dirty, so that the frozen batch is complete before the next batch grows to the same size.
-const minEncoded = 256
+// The minimum is small because all replicas flush at the same moment, and would otherwise slow down their commands together.
+const minEncoded = 32
+
+// flushStepRows is the number of frozen rows that FlushStep encodes.
+const flushStepRows = 256
 
 // allRows is the limit that makes encodeSome encode every frozen row.
 const allRows = -1

@@ -80,7 +80,7 @@ type Config struct {
 	// WriteGate and ReadGate decide when waiting frames are proposed and waiting reads are served. All groups of a node should share them.
 	// If one is nil, the group has its own.
 	WriteGate, ReadGate *linger.Gate
-	// Pacer is told the latency of entries with commands, except for bulk data. It may be nil.
+	// Pacer is told the latency of entries with commands, except for bulk data, and paces the flushes for snapshots. It may be nil.
 	Pacer *sleep.Pacer
 	// TrailingEntries is how many entries the log retains after a compaction, so that a replica that was briefly offline can
 	// catch up without a snapshot. The default is 4096.

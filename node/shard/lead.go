@@ -14,9 +14,13 @@ import (
 // sweepEvery is how often a leader checks for expired rows.
 const sweepEvery = 500 * time.Millisecond
 
-// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
-// It must stay short, because sweeps also emit expiry events and advance queue jobs.
-const maxSweepLag = 30_000
+const (
+	// sweepPauseFactor is the ratio of the pause after a Sweep entry to the entry's latency, on a busy shard whose sweep is on time.
+	sweepPauseFactor = 6
+	// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
+	// It must stay short, because sweeps also emit expiry events and advance queue jobs.
+	maxSweepLag = 120_000
+)
 
 // supervise runs until the group closes. It starts each term that this replica wins, deletes expired rows, and restarts the
 // Raft instance when necessary. No other goroutine replaces the instance.
@@ -47,12 +51,16 @@ func (g *Group) supervise() {
 // sweepExpired deletes expired rows while this replica leads, and stops after about sweepEvery has elapsed.
 func (g *Group) sweepExpired() {
 	deadline := time.Now().Add(sweepEvery)
+	commands := g.stats.commands.Load()
 	for g.IsLeader() && time.Now().Before(deadline) {
 		begin := time.Now()
 		if !g.sweep() {
 			return
 		}
-		g.yieldToCommands(time.Since(begin))
+
+		before := commands
+		commands = g.stats.commands.Load()
+		g.yieldToCommands(time.Since(begin), commands > before)
 	}
 }
 
@@ -190,22 +198,24 @@ func (g *Group) sweep() (more bool) {
 }
 
 // yieldToCommands pauses after a Sweep entry with the given latency. It does not pause while shard time is being set back.
-func (g *Group) yieldToCommands(latency time.Duration) {
+func (g *Group) yieldToCommands(latency time.Duration, hasCommands bool) {
 	if g.Applied().Rewinding() {
 		return
 	}
-	sleep.ClosedWithin(sweepPause(latency, g.sweepLag(g.Now())), g.ctx.Done())
+	sleep.ClosedWithin(sweepPause(latency, hasCommands, g.sweepLag(g.Now())), g.ctx.Done())
 }
 
-// sweepPause returns the pause after a Sweep entry, when the oldest expired row is overdue by lag.
+// sweepPause returns the pause after a Sweep entry, when the oldest expired row is overdue by lag. hasCommands says whether the shard
+// has received commands since the previous Sweep entry.
 //
 // Sweep entries wait for the same CPUs, disks and network as commands, so their latency rises with that of the commands, and sweeps
-// slow down. They stop pausing once they are far behind.
-func sweepPause(latency time.Duration, lag fsm.Time) time.Duration {
-	if lag > maxSweepLag {
-		return 0
+// slow down. The pauses shrink steadily as a sweep falls behind, so that it settles at the lowest rate that keeps up.
+func sweepPause(latency time.Duration, hasCommands bool, lag fsm.Time) time.Duration {
+	pause := latency // for reads, and for the node's other shards
+	if hasCommands {
+		pause *= sweepPauseFactor
 	}
-	return min(latency, sweepEvery/10)
+	return min(pause, sweepEvery/10) * time.Duration(max(maxSweepLag-lag, 0)) / maxSweepLag
 }
 
 // sweepLag returns by how much the oldest expired row is overdue at the given shard time, or 0 if none has expired.

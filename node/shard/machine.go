@@ -31,6 +31,7 @@ type machine struct {
 	splitHooks   SplitHooks
 	durability   raftlog.Durability
 	logStore     raft.LogStore
+	pacer        *sleep.Pacer // may be nil
 	sync         func() error
 	onApplied    func(fsm.Applied)
 	onCommit     func([]*raft.Log)
@@ -78,6 +79,7 @@ func openMachine(cfg Config) (*machine, error) {
 		splitHooks: cfg.SplitHooks,
 		durability: cfg.Durability,
 		logStore:   cfg.Log,
+		pacer:      cfg.Pacer,
 		sync:       cfg.Sync,
 		onApplied:  cfg.OnApplied,
 		onCommit:   cfg.OnCommit,
@@ -371,9 +373,15 @@ var errOutdated = errors.New("the state was replaced or rolled back during the s
 
 // makeDurable flushes and syncs the state up to at least the given position, without blocking commands.
 func (m *machine) makeDurable(at stateVersion) error {
-	if err := m.flushInSteps(); err != nil {
+	pace := m.pacer.Start()
+	err := m.flushWithPauses(func() {
+		runtime.Gosched()
+		pace(nil) // a pause is short, and the next step fails if the machine has closed
+	})
+	if err != nil {
 		return err
 	}
+
 	if err := m.sync(); err != nil {
 		return err
 	}
@@ -386,13 +394,16 @@ func (m *machine) makeDurable(at stateVersion) error {
 }
 
 // flushInSteps is like flush, but releases stateMu between steps so that commands can run.
-func (m *machine) flushInSteps() error {
+func (m *machine) flushInSteps() error { return m.flushWithPauses(runtime.Gosched) }
+
+// flushWithPauses flushes in short steps, and calls pause between them without holding stateMu.
+func (m *machine) flushWithPauses(pause func()) error {
 	for first, more := true, true; more; first = false {
 		var err error
 		if more, err = m.flushSome(first); err != nil {
 			return err
 		}
-		runtime.Gosched()
+		pause()
 	}
 	return m.state.WaitForCommits()
 }
