@@ -15,8 +15,10 @@ import (
 const sweepEvery = 500 * time.Millisecond
 
 const (
-	// sweepPauseFactor is the ratio of the pause after a Sweep entry to the entry's latency, on a busy shard whose sweep is on time.
+	// sweepPauseFactor is the ratio of the pause after a Sweep entry to the entry's latency, at the start of a burst on a busy shard.
 	sweepPauseFactor = 6
+	// minBurstLag is the lag, in milliseconds, from which the expired rows count as a burst.
+	minBurstLag = 1000
 	// maxSweepLag is how overdue expired rows may be, in milliseconds, before their deletion (sweeping) stops yielding to commands.
 	// It must stay short, because sweeps also emit expiry events and advance queue jobs.
 	maxSweepLag = 120_000
@@ -25,6 +27,7 @@ const (
 // supervise runs until the group closes. It starts each term that this replica wins, deletes expired rows, and restarts the
 // Raft instance when necessary. No other goroutine replaces the instance.
 func (g *Group) supervise() {
+	var burst expiryBurst
 	tick := time.NewTimer(sleep.UntilTick(sweepEvery))
 	defer tick.Stop()
 
@@ -43,24 +46,31 @@ func (g *Group) supervise() {
 			tick.Reset(sleep.UntilTick(sweepEvery))
 			g.reconcileLeadership()
 			g.restartIfTransferStuck()
-			g.sweepExpired()
+			g.sweepExpired(&burst)
 		}
 	}
 }
 
 // sweepExpired deletes expired rows while this replica leads, and stops after about sweepEvery has elapsed.
-func (g *Group) sweepExpired() {
+func (g *Group) sweepExpired(burst *expiryBurst) {
 	deadline := time.Now().Add(sweepEvery)
 	commands := g.stats.commands.Load()
 	for g.IsLeader() && time.Now().Before(deadline) {
 		begin := time.Now()
-		if !g.sweep() {
+		more := g.sweep()
+
+		now := g.Now()
+		lag := g.sweepLag(now)
+		inBurst := burst.observe(now, lag)
+		if !more {
 			return
 		}
 
 		before := commands
 		commands = g.stats.commands.Load()
-		g.yieldToCommands(time.Since(begin), commands > before)
+		if !g.Applied().Rewinding() { // commands wait until shard time has been set back
+			sleep.ClosedWithin(sweepPause(time.Since(begin), inBurst && commands > before, lag), g.ctx.Done())
+		}
 	}
 }
 
@@ -197,22 +207,33 @@ func (g *Group) sweep() (more bool) {
 	return err == nil && g.sweepDue()
 }
 
-// yieldToCommands pauses after a Sweep entry with the given latency. It does not pause while shard time is being set back.
-func (g *Group) yieldToCommands(latency time.Duration, hasCommands bool) {
-	if g.Applied().Rewinding() {
-		return
-	}
-	sleep.ClosedWithin(sweepPause(latency, hasCommands, g.sweepLag(g.Now())), g.ctx.Done())
+// expiryBurst tells a burst of expired rows from a steady stream. A burst ends by itself, so it can be swept slowly. Slowing down the
+// sweep of a stream would cause a permanent lag, and jobs whose every step is a row in the expiry index would take one step per lag.
+type expiryBurst struct {
+	end fsm.Time // the shard time at which the sweep fell behind; 0 while it is on time
 }
 
-// sweepPause returns the pause after a Sweep entry, when the oldest expired row is overdue by lag. hasCommands says whether the shard
-// has received commands since the previous Sweep entry.
+// observe reports whether the oldest expired row, which is overdue by lag, had already expired when the sweep fell behind.
+func (b *expiryBurst) observe(now, lag fsm.Time) (inBurst bool) {
+	if lag < minBurstLag {
+		b.end = 0
+		return false
+	}
+
+	if b.end == 0 {
+		b.end = now
+	}
+	return now-lag <= b.end
+}
+
+// sweepPause returns the pause after a Sweep entry, when the oldest expired row is overdue by lag. isLong is for a burst on a shard that
+// also receives commands.
 //
 // Sweep entries wait for the same CPUs, disks and network as commands, so their latency rises with that of the commands, and sweeps
-// slow down. The pauses shrink steadily as a sweep falls behind, so that it settles at the lowest rate that keeps up.
-func sweepPause(latency time.Duration, hasCommands bool, lag fsm.Time) time.Duration {
-	pause := latency // for reads, and for the node's other shards
-	if hasCommands {
+// slow down. The pauses shrink steadily as a sweep falls behind.
+func sweepPause(latency time.Duration, isLong bool, lag fsm.Time) time.Duration {
+	pause := latency
+	if isLong {
 		pause *= sweepPauseFactor
 	}
 	return min(pause, sweepEvery/10) * time.Duration(max(maxSweepLag-lag, 0)) / maxSweepLag

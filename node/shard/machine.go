@@ -371,12 +371,18 @@ func (m *machine) currentVersion() stateVersion {
 
 var errOutdated = errors.New("the state was replaced or rolled back during the snapshot")
 
+// maxPacedFlush is how long the flush for a snapshot yields to commands. Log compaction, purges and shutdown wait for it.
+const maxPacedFlush = 2 * time.Second
+
 // makeDurable flushes and syncs the state up to at least the given position, without blocking commands.
 func (m *machine) makeDurable(at stateVersion) error {
 	pace := m.pacer.Start()
+	deadline := time.Now().Add(maxPacedFlush)
 	err := m.flushWithPauses(func() {
 		runtime.Gosched()
-		pace(nil) // a pause is short, and the next step fails if the machine has closed
+		if time.Now().Before(deadline) {
+			pace(nil)
+		}
 	})
 	if err != nil {
 		return err
@@ -398,12 +404,20 @@ func (m *machine) flushInSteps() error { return m.flushWithPauses(runtime.Gosche
 
 // flushWithPauses flushes in short steps, and calls pause between them without holding stateMu.
 func (m *machine) flushWithPauses(pause func()) error {
-	for first, more := true, true; more; first = false {
-		var err error
-		if more, err = m.flushSome(first); err != nil {
-			return err
+	// First finish the flush in progress. Starting another would finish it in a single step.
+	for _, begin := range []bool{false, true} {
+		for {
+			more, err := m.flushSome(begin)
+			if err != nil {
+				return err
+			}
+			if !more {
+				break
+			}
+
+			begin = false
+			pause()
 		}
-		pause()
 	}
 	return m.state.WaitForCommits()
 }
