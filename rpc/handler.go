@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"net/http"
+	"net/url"
 	"path"
 	"slices"
 	"strings"
@@ -43,6 +44,31 @@ func (s *Server) apiHandler() http.Handler {
 	names := newHosts(s.options.Hosts)
 	guarded := names.requireKnownHost(s.withProtocol(sameOrigin(s.withConsole(routeAPI(rest, mux)))))
 	return s.withSite(names, s.traced(s.options.Metrics.instrumentHTTP(noStore(s.limitBody(guarded, maxRequest)))))
+}
+
+// withValidEscapes escapes the characters in a path that the client should have escaped, such as the "|" in many user IDs. Package net/url
+// would otherwise discard the path as it was sent, and an escaped slash in it would separate segments.
+func withValidEscapes(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		sent := r.URL.RawPath
+		if sent == "" || sent == r.URL.EscapedPath() {
+			next.ServeHTTP(w, r)
+			return
+		}
+
+		var escaped strings.Builder
+		for i := range len(sent) {
+			if c := sent[i : i+1]; c == "%" || c == "/" {
+				escaped.WriteString(c)
+			} else {
+				escaped.WriteString(url.PathEscape(c))
+			}
+		}
+
+		r = r.Clone(r.Context())
+		r.URL.RawPath = escaped.String()
+		next.ServeHTTP(w, r)
+	})
 }
 
 // noStore forbids caching of responses. Some responses contain tokens. Also, without this header a cache may store a 404 or 410 response,

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"net/http"
 	"net/url"
@@ -242,7 +241,7 @@ func (r route) validate(req *http.Request, path map[string]string) (*http.Reques
 		b.resource = r.resource
 	}
 
-	if err := cmp.Or(serve.CheckKeyHeader(req.Header), checkScope(req), checkNoBody(req)); err != nil {
+	if err := cmp.Or(serve.CheckKeyHeader(req.Header), checkScope(req)); err != nil {
 		return req, err
 	}
 	if req.URL.RawQuery == "" {
@@ -267,21 +266,6 @@ const headerScope = "x-scope-orgid"
 func checkScope(r *http.Request) error {
 	if !isPrintableASCII(strings.Join(r.Header.Values(headerScope), "")) {
 		return serve.Invalidf("X-Scope-OrgID must be printable ASCII")
-	}
-	return nil
-}
-
-// checkNoBody rejects a DELETE with fields in its body. They would be ignored, even if they were meant as a
-// condition.
-func checkNoBody(r *http.Request) error {
-	if r.Method != http.MethodDelete || r.ContentLength == 0 {
-		return nil
-	}
-
-	const peekBytes = 64
-	start, _ := io.ReadAll(io.LimitReader(r.Body, peekBytes)) // after an error, check what was read
-	if strings.Trim(string(start), "{} \t\r\n") != "" {
-		return serve.Invalidf("DELETE takes no body: put its parameters into the query")
 	}
 	return nil
 }

@@ -91,17 +91,42 @@ func TestEveryRouteIsReachable(t *testing.T) {
 
 func TestMetadataHasOnlyTheHeadersThatOperationsRead(t *testing.T) {
 	r := httptest.NewRequest(http.MethodGet, "https://node.example/api/v1/cluster", nil)
-	r.Header.Set("Grpc-Metadata-Idempotency-Key", "k")
+	r.Header.Set("Idempotency-Key", "k")
 	r.Header.Set("Idempotency-TTL", "60")
 	r.Header.Set("X-Scope-OrgID", "shop")
 	r.Header.Set("X-Forwarded-For", "203.0.113.9")
 	r.Header.Set("X-Forwarded-Proto", "http")
 	r.Header.Set("Holdfast-Actor", "Zoë")
-	r.Header.Set("Grpc-Metadata-Holdfast-Relay", "1")
+	r.Header.Set("Grpc-Metadata-X-Forwarded-Host", "other.example")
 
 	want := metadata.Pairs("idempotency-key", "k", "idempotency-ttl", "60", "x-scope-orgid", "shop",
 		"x-forwarded-for", "203.0.113.9, 192.0.2.1", "x-forwarded-host", "node.example", "x-forwarded-proto", "https")
 	if got := metadataOf(r); !maps.EqualFunc(got, want, slices.Equal) {
 		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestEscapedSlashSurvivesUnescapedCharacters(t *testing.T) {
+	for sent, want := range map[string]string{
+		"/users/https:%2F%2Fidp|1/sessions": "/users/https:%2F%2Fidp%7C1/sessions",
+		"/spaces/a%2Fé:verb":                "/spaces/a%2F%C3%A9:verb",
+		"/spaces/a%2Fb,c":                   "/spaces/a%2Fb,c",
+	} {
+		var got string
+		h := withValidEscapes(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { got = r.URL.EscapedPath() }))
+		h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, sent, nil))
+		if got != want {
+			t.Errorf("%s became %s, want %s", sent, got, want)
+		}
+	}
+}
+
+func TestWriteWithoutABodyRejectsFields(t *testing.T) {
+	for text, valid := range map[string]bool{"": true, " {}\n": true, "not json": false, strings.Repeat(" ", 100) + `{"x":1}`: false} {
+		for _, method := range []string{http.MethodPost, http.MethodDelete} {
+			if err := checkNoBody(httptest.NewRequest(method, "/", strings.NewReader(text))); (err == nil) != valid {
+				t.Errorf("%s with %q: got %v, want valid %t", method, text, err, valid)
+			}
+		}
 	}
 }

@@ -156,9 +156,9 @@ func New(o Options) *Server {
 
 	s.routes = newPublicRoutes(o.Types)
 	s.transfers = newTransfers(o.Types)
-	s.HTTP = withRetryableStatus(o.Types, s.withAdmission(s.requireSameCluster(s.withRoutes(true, s.apiHandler()))))
+	s.HTTP = withRetryableStatus(o.Types, s.withAdmission(s.requireSameCluster(withValidEscapes(s.withRoutes(true, s.apiHandler())))))
 	s.Public = s.withAdmission(s.siteHandler(true))
-	s.Routes = s.withAdmission(s.withRoutes(false, http.HandlerFunc(noRoute)))
+	s.Routes = s.withAdmission(withValidEscapes(s.withRoutes(false, http.HandlerFunc(noRoute))))
 	return s
 }
 

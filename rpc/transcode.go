@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -78,8 +79,9 @@ func (t *transcoder) decodeRequest(r *http.Request, matched route, path map[stri
 			return nil, err
 		}
 	} else {
-		// Package net/http notices that the client has gone only after the body has been read.
-		_, _ = io.Copy(io.Discard, r.Body) // the body has no meaning
+		if err := checkNoBody(r); err != nil {
+			return nil, err
+		}
 
 		// validate has rejected the parameters that name a field in the path, so none need to be filtered out.
 		if err := runtime.PopulateQueryParameters(req.Interface(), r.URL.Query(), &utilities.DoubleArray{}); err != nil {
@@ -98,6 +100,21 @@ func (t *transcoder) decodeRequest(r *http.Request, matched route, path map[stri
 	return req.Interface(), nil
 }
 
+// checkNoBody rejects a write with fields in its body, on a route that has no body. They would be ignored, even if they were meant as a
+// condition.
+func checkNoBody(r *http.Request) error {
+	if r.ContentLength == 0 {
+		return nil
+	}
+
+	// Read the body of a GET too. Until then, net/http would not notice that the client has gone.
+	text, err := io.ReadAll(r.Body)
+	if err == nil && r.Method != http.MethodGet && len(bytes.Trim(text, "{} \t\r\n")) > 0 {
+		return fmt.Errorf("this %s takes no body: put its parameters into the query", r.Method)
+	}
+	return err
+}
+
 // metadataKeys maps the request headers that operations read to their keys in gRPC metadata.
 var metadataKeys = map[string]string{
 	"Holdfast-Actor":    "holdfast-actor",
@@ -110,11 +127,11 @@ var metadataKeys = map[string]string{
 }
 
 // metadataOf returns the gRPC metadata of a request, as a reverse proxy would send it. It omits empty values, and those that
-// metadata cannot hold. A header may have the prefix Grpc-Metadata-, as with grpc-gateway.
+// metadata cannot hold.
 func metadataOf(r *http.Request) metadata.MD {
 	md := make(metadata.MD)
 	for name, values := range r.Header {
-		key, isRead := metadataKeys[strings.TrimPrefix(name, runtime.MetadataHeaderPrefix)]
+		key, isRead := metadataKeys[name]
 		if !isRead {
 			continue
 		}

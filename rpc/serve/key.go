@@ -102,6 +102,9 @@ func CheckKeyHeader(h http.Header) error {
 	if keys := h.Values(options.HeaderKey); len(keys) > 0 && keys[0] == "" {
 		return Invalidf("the header Idempotency-Key is empty: give it a value, or leave it out")
 	}
+	if ttl := h.Get(options.HeaderTTL); CheckIdempotencyKey(ttl) != nil { // it would be dropped like such a key
+		return Invalidf("the header Idempotency-TTL is %.40q: use a number of seconds", ttl)
+	}
 	return CheckIdempotencyKey(h.Get(options.HeaderKey))
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 	"net/netip"
+	"strings"
 
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
@@ -52,4 +53,25 @@ type Console interface {
 	IsStream(*http.Request) bool
 	// Close releases the console's resources.
 	Close()
+}
+
+// Origin returns the scheme and the host to which the client has sent the REST request in ctx, according to its X-Forwarded headers and its
+// Host header. host is empty if it is unknown or invalid, as for most gRPC calls.
+func Origin(ctx context.Context) (scheme, host string) {
+	scheme = "http"
+	if strings.EqualFold(firstForwarded(ctx, "x-forwarded-proto"), "https") {
+		scheme = "https"
+	}
+
+	host = firstForwarded(ctx, "x-forwarded-host")
+	if CheckText("host", host) != nil {
+		return scheme, ""
+	}
+	return scheme, host
+}
+
+// firstForwarded returns the first value of a header to which each proxy may append: the value from the proxy nearest to the client.
+func firstForwarded(ctx context.Context, name string) string {
+	value, _, _ := strings.Cut(header(ctx, name), ",")
+	return strings.TrimSpace(value)
 }

@@ -11,8 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc/metadata"
-
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
@@ -83,11 +81,8 @@ func (s *service) verify(p *project.Project, text string) (ticket.Ticket, error)
 // urlOf returns the signed URL of a file. Without --public-url, the URL uses the host that the REST request was sent to.
 func (s *service) urlOf(ctx context.Context, p *project.Project, f exportFile) string {
 	base := s.env.Web.PublicURL
-	if hosts := metadata.ValueFromIncomingContext(ctx, "x-forwarded-host"); len(hosts) > 0 && !s.env.Web.PublicURLGiven {
-		base = "http://" + hosts[0]
-		if schemes := metadata.ValueFromIncomingContext(ctx, "x-forwarded-proto"); len(schemes) > 0 && schemes[0] == "https" {
-			base = "https://" + hosts[0]
-		}
+	if scheme, host := serve.Origin(ctx); host != "" && !s.env.Web.PublicURLGiven {
+		base = scheme + "://" + host
 	}
 
 	details := []string{strconv.Itoa(f.partition), fmt.Sprint(f.Bytes), fmt.Sprint(f.applied)}

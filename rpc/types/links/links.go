@@ -36,9 +36,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"strings"
 
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -265,19 +263,6 @@ func (s *service) firstMemberOrigin() origin {
 
 // originOf returns the origin of the request in ctx, taken from its X-Forwarded headers.
 func originOf(ctx context.Context) origin {
-	o := origin{"http", forwarded(ctx, "x-forwarded-host")}
-	if strings.EqualFold(forwarded(ctx, "x-forwarded-proto"), "https") {
-		o.scheme = "https"
-	}
-	if serve.CheckText("host", o.host) != nil {
-		o.host = ""
-	}
-	return o
-}
-
-// forwarded returns the first value of a header to which each proxy may append: the value from the proxy nearest to the
-// client.
-func forwarded(ctx context.Context, header string) string {
-	value, _, _ := strings.Cut(strings.Join(metadata.ValueFromIncomingContext(ctx, header), ","), ",")
-	return strings.TrimSpace(value)
+	scheme, host := serve.Origin(ctx)
+	return origin{scheme, host}
 }
