@@ -2,12 +2,15 @@ package storage
 
 import (
 	"fmt"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/storage/internal/pace"
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
@@ -102,4 +105,82 @@ func TestAStalledWriteDoesNotWaitForPauses(t *testing.T) {
 			t.Errorf("the writes took %v, want no pauses", took)
 		}
 	})
+}
+
+// slowCompactions is a file system on which the first compaction waits until start is closed, takes writeTime for each write, and then
+// sends its number of writes to done.
+type slowCompactions struct {
+	vfs.FS
+	start   chan struct{}
+	done    chan int
+	created atomic.Bool
+}
+
+const writeTime = 5 * time.Millisecond
+
+func (fs *slowCompactions) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	f, err := fs.FS.Create(name, category)
+	if err != nil {
+		return nil, err
+	}
+	if category != pace.Compaction || fs.created.Swap(true) {
+		return f, nil
+	}
+
+	<-fs.start
+	return &slowTable{File: f, done: fs.done}, nil
+}
+
+type slowTable struct {
+	vfs.File
+	writes int
+	done   chan<- int
+}
+
+func (f *slowTable) Write(b []byte) (int, error) {
+	time.Sleep(writeTime)
+	f.writes++
+	return f.File.Write(b)
+}
+
+func (f *slowTable) Close() error {
+	f.done <- f.writes
+	return f.File.Close()
+}
+
+func TestCompactionYieldsToSlowCallsUntilLevel0FallsBehind(t *testing.T) {
+	for sublevels, wantPaced := range map[int]bool{maxPacedSublevels: true, maxPacedSublevels + 1: false} {
+		synctest.Test(t, func(t *testing.T) {
+			var pacer sleep.Pacer
+			disk := &slowCompactions{FS: vfs.NewMem(), start: make(chan struct{}), done: make(chan int, 1)}
+			e, err := Open(Options{FS: disk, Dir: "state", Pacer: &pacer})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer e.Close()
+
+			// Each table has the same keys, and therefore needs a sublevel of its own.
+			for e.db.Metrics().Levels[0].Sublevels < int32(sublevels) {
+				for i := range 200 {
+					set(t, e.Shard(1), fmt.Sprint(i), incompressible[i:i+200])
+				}
+				if err := e.db.Flush(); err != nil {
+					t.Fatal(err)
+				}
+				synctest.Wait()
+			}
+
+			begin := time.Now()
+			close(disk.start)
+			for len(disk.done) == 0 {
+				pacer.Observe(time.Second)
+				time.Sleep(time.Millisecond)
+			}
+
+			work := time.Duration(<-disk.done) * writeTime
+			if took := time.Since(begin); (took > 2*work) != wantPaced {
+				t.Errorf("with %d sublevels, a compaction of %v took %v; want pauses: %t", sublevels, work, took, wantPaced)
+			}
+		})
+	}
 }

@@ -376,13 +376,13 @@ const maxPacedFlush = 2 * time.Second
 
 // makeDurable flushes and syncs the state up to at least the given position, without blocking commands.
 func (m *machine) makeDurable(at stateVersion) error {
-	pace := m.pacer.Start()
-	deadline := time.Now().Add(maxPacedFlush)
+	pacing, cancel := context.WithTimeout(context.Background(), maxPacedFlush)
+	defer cancel()
+
+	pause := m.pacer.Start()
 	err := m.flushWithPauses(func() {
 		runtime.Gosched()
-		if time.Now().Before(deadline) {
-			pace(nil)
-		}
+		pause(pacing.Done())
 	})
 	if err != nil {
 		return err

@@ -329,6 +329,17 @@ func TestExportURLsSupportRangesAndRejectTampering(t *testing.T) {
 	})
 }
 
+func TestExportURLsPointToTheOutermostProxy(t *testing.T) {
+	withNode(t, func(n *node) {
+		export := n.call("POST", "/export", "{}", "X-Forwarded-Proto", "https, http", "X-Forwarded-Host", "data.example, inner:7480")
+
+		const want = "https://data.example/api/v1/activity/p/files/"
+		if got := export.get("files.0.url"); !strings.HasPrefix(got, want) {
+			t.Errorf("got URL %s, want the prefix %s", got, want)
+		}
+	})
+}
+
 func TestStreamReturnsEventsInOrderUntilCursorExpires(t *testing.T) {
 	withNode(t, func(n *node) {
 		start := n.call("GET", "/stream", "").wantJSON("events", "[]").get("cursor")
