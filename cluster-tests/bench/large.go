@@ -143,6 +143,11 @@ func (r *largeRun) measure(ctx context.Context, binary string, rows int) (cells 
 		func() ([]load.Result, error) { return r.read(ctx, skew) },
 		func() ([]load.Result, error) { return r.read(ctx, 0) },
 	} {
+		if err := r.awaitIdle(ctx); err != nil {
+			return nil, err
+		}
+		fmt.Println("the nodes are idle")
+
 		results, err := measure()
 		if err != nil {
 			return nil, err
@@ -192,6 +197,27 @@ func (r *largeRun) load(ctx context.Context, rows int) error {
 		fmt.Printf("%d %s after %v, at most %d MiB resident\n", first+step, r.dataType.name, time.Since(begin).Round(time.Second), r.peakMiB)
 	}
 	return nil
+}
+
+// awaitIdle waits until the nodes together use less than a fifth of a core, so that a measurement does not pay for the compactions that
+// the previous step has caused.
+func (r *largeRun) awaitIdle(ctx context.Context) error {
+	const interval = 2 * time.Second
+	var before time.Duration
+	for {
+		used, _, err := r.h.usage()
+		if err != nil {
+			return err
+		}
+		if used-before < interval/5 {
+			return nil
+		}
+
+		before = used
+		if err := sleep.For(ctx, interval); err != nil {
+			return err
+		}
+	}
 }
 
 // create measures the creation of further rows.
