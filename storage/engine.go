@@ -131,7 +131,8 @@ func Open(opts Options) (*Engine, error) {
 		MemTableStopWritesThreshold: 4,
 		L0CompactionThreshold:       4,
 		L0StopWritesThreshold:       24,
-		WALBytesPerSync:             256 << 10, // keeps each Sync small, so that it does not stall the Raft log
+		LBaseMaxBytes:               2 * int64(opts.MemTableBytes), // every few flushes rewrite this whole level
+		WALBytesPerSync:             256 << 10,                     // keeps each Sync small, so that it does not stall the Raft log
 		BytesPerSync:                512 << 10,
 		MaxManifestFileSize:         manifest.MaxBytes,
 		CompactionConcurrencyRange:  func() (int, int) { return 1, compactors },
@@ -160,7 +161,7 @@ func Open(opts Options) (*Engine, error) {
 
 	for i := range options.Levels {
 		options.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
-		options.Levels[i].BlockSize = 16 << 10
+		options.Levels[i].BlockSize = 4 << 10 // a lookup that misses the cache allocates and decompresses a whole block
 	}
 
 	db, err := pebble.Open(opts.Dir, options)
