@@ -266,7 +266,7 @@ bench-scaleout: bench-program ## measure the CPU time of the busiest node with 3
 bench-background: bench-program ## measure latency at half of peak load during sweeps, compactions and metrics ingestion (6 minutes)
 	$(MEASURE) -work background $(BENCH_FLAGS)
 
-bench-large: bench-program ## measure 20 million sessions, and as many links, on nodes with --memory 256MiB (over an hour; needs 20 GB of disk)
+bench-large: bench-program ## measure 20 million sessions, and as many links, on nodes with --memory 256MiB (two hours; needs 20 GB of disk)
 	$(MEASURE) -work large $(BENCH_FLAGS)
 
 .PHONY: bench-overview
