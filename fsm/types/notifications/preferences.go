@@ -7,6 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // MaxPreferences is the maximum number of preferences per user. Opt-outs through an unsubscribe link are exempt.
@@ -78,7 +79,7 @@ func capFor(u *state.User, category, channel string) *pb.Preference {
 // cap.
 func isCapped(r message.Reader, u *state.User, n *state.Notification, d *state.Delivery, now int64) (bool, error) {
 	rule := capFor(u, n.Plan.Category, d.Channel)
-	if rule == nil || n.Plan.Mandatory || d.CountedAt != 0 {
+	if rule == nil || n.Plan.Mandatory || d.CountedAt != 0 || inject.On(inject.IgnoreCap) {
 		return false, nil
 	}
 

@@ -138,7 +138,7 @@ func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case capped && !inject.On(inject.IgnoreCap):
+	case capped:
 		return &state.Stepped{Reason: ReasonCapped}, m.update(func(_ *state.Notification, d *state.Delivery) { abandon(d, ReasonCapped) })
 	case req.Action == nil:
 		return &state.Stepped{}, nil
