@@ -99,6 +99,18 @@ func (e endpoint) isUnhealthy(ctx context.Context) bool {
 	return isUnreachable || health.GetStatus() == grpc_health_v1.HealthCheckResponse_NOT_SERVING
 }
 
+// hedgeLimit returns how many copies of a call may run concurrently.
+func (c *Conn) hedgeLimit() int {
+	// Behind a load balancer, several copies in a row can reach the same failed node.
+	addrs := c.usableAddrs()
+	if slices.ContainsFunc(addrs, c.mayBeLoadBalancer) {
+		return maxHedged
+	}
+
+	// A single advertised address may be a load balancer too.
+	return max(2, min(maxHedged, len(addrs)))
+}
+
 // hedge runs one attempt of a unary call as a hedged request. The function call must be safe to run concurrently with itself. Each time trigger
 // fires, hedge also sends the call to another node, because a node that has lost power or is partitioned would not respond before
 // the deadline. Earlier calls keep running, since they may only be slow. The first conclusive result wins and cancels the rest.
@@ -151,9 +163,7 @@ func (c *Conn) hedge(ctx context.Context, policy options.Retry, trigger hedgeTri
 				}
 			}
 
-			// Allow two calls even with a single address, which may be a load balancer.
-			limit := max(2, min(maxHedged, len(c.usableAddrs())))
-			if len(pending) < limit {
+			if len(pending) < c.hedgeLimit() {
 				send()
 			}
 		case res := <-results:

@@ -3,8 +3,10 @@ package conn_test
 import (
 	"context"
 	"errors"
+	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -99,6 +101,37 @@ func TestWriteOrExpensiveReadIsHedgedOnlyIfNodeIsUnhealthy(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestWriteSucceedsIfLoadBalancerPicksTheIsolatedNodeTwice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var requests atomic.Int32
+		respond := func(_ any, st grpc.ServerStream) error {
+			if requests.Add(1) > 2 {
+				return st.SendMsg(&grpc_health_v1.HealthCheckRequest{}) // an empty message is a valid response to any call
+			}
+
+			<-st.Context().Done()
+			return st.Context().Err()
+		}
+
+		// One node plays both roles: it is isolated for two requests, and healthy for the third.
+		f := fake.New(t, "n1")
+		f.Nodes["n1"].Stop()
+		f.Add("n1", grpc.UnknownServiceHandler(respond))
+
+		balancer := func(ctx context.Context, _ string) (net.Conn, error) { return f.Dial(ctx, "n1") }
+		c, err := client.Dial(t.Context(), client.Config{Addrs: []string{"balancer"}, NoDiscovery: true, Dial: balancer})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+
+		f.Nodes["n1"].Health.SetServingStatus("", grpc_health_v1.HealthCheckResponse_NOT_SERVING)
+		if _, err := c.Activity().Project("shop").Import(t.Context(), activity.FormatSegment, nil, nil); err != nil {
+			t.Errorf("after %d requests: %v", requests.Load(), err)
+		}
+	})
 }
 
 func TestShortDeadlineCausesFailoverOnlyIfNodeIsUnhealthy(t *testing.T) {

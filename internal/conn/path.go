@@ -120,12 +120,16 @@ func (c *Conn) avoid(addr string) {
 	c.redial(addr)
 }
 
-// redial replaces the connection to a configured address that no node advertises, or to one that several nodes advertise. Such an
-// address may be a load balancer, where only a new connection can reach another node.
-func (c *Conn) redial(addr string) {
+// mayBeLoadBalancer reports whether addr is a configured address that no node advertises, or one that several nodes advertise.
+func (c *Conn) mayBeLoadBalancer(addr string) bool {
 	r := c.routes.Load()
 	isOnlyConfigured := slices.Contains(c.cfg.Addrs, addr) && !slices.Contains(r.addrs, addr)
-	if !isOnlyConfigured && !r.shared[addr] {
+	return isOnlyConfigured || r.shared[addr]
+}
+
+// redial replaces the connection to addr if it may be a load balancer, where only a new connection can reach another node.
+func (c *Conn) redial(addr string) {
+	if !c.mayBeLoadBalancer(addr) {
 		return
 	}
 
