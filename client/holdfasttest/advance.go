@@ -62,7 +62,9 @@ func (c *Cluster) Advance(d time.Duration) {
 		c.t.Fatalf("holdfasttest: Advance(%v): %v", d, err)
 	}
 
-	c.clock.Skip((d + time.Millisecond - 1).Truncate(time.Millisecond))
+	done := c.clock.Skip((d + time.Millisecond - 1).Truncate(time.Millisecond))
+	defer done()
+
 	if err := c.settle(ctx); err != nil {
 		c.t.Fatalf("holdfasttest: Advance(%v): %v", d, err)
 	}

@@ -265,6 +265,21 @@ func TestRestartKeepsAdvancedTime(t *testing.T) {
 	a.call("POST /counters/visits/add", `{}`).want("value", "1")
 }
 
+// Leases are extended after an outage. The skipped time must not look like one to a leader that is elected during Advance.
+func TestLeaseTimesOutAlthoughLeaderChangesDuringAdvance(t *testing.T) {
+	a := start(t, 1)
+	id := a.call("POST /queues/abandoned/tasks", `{"type": "t", "max_attempts": 1}`).get("task_id")
+	a.call("POST /queues/abandoned/lease", `{"lease_seconds": 600}`).want("tasks.#", "1")
+
+	a.StopNode(0)
+	done := a.BeginSkip(10 * time.Minute)
+	a.StartNode(0)
+	a.Advance(0)
+	done()
+
+	a.call("GET /tasks/"+id, "").want("state", "dead")
+}
+
 func TestAdvanceBreaksNoCallInFlight(t *testing.T) {
 	for _, nodes := range []int{1, 3} {
 		t.Run(fmt.Sprint(nodes, " nodes"), func(t *testing.T) {

@@ -136,11 +136,16 @@ func (g *Group) appendEntry(e *fsm.Entry, size int) entryFuture {
 	defer g.clock.stampMu.RUnlock()
 
 	e.Time = g.leaderTime()
-	carriesLevel := e.Kind == fsm.Commands || e.Kind == fsm.Sweep || (e.Kind == fsm.TermStart && g.cfg.Level() >= fsm.RulesLevel)
-	if carriesLevel {
+	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep || (e.Kind == fsm.TermStart && g.recordsOutages()) {
 		e.Level = min(g.cfg.Level(), fsm.Level)
 	}
 	return entryFuture{in.raft.Apply(e.Append(make([]byte, 0, size)), enqueueTimeout), in}
+}
+
+// recordsOutages reports whether a TermStart entry carries the feature level, which makes the time since the previous entry count
+// as an outage. Time that a test has just skipped is no outage: leases must time out, even if the leader changes meanwhile.
+func (g *Group) recordsOutages() bool {
+	return g.cfg.Level() >= fsm.RulesLevel && !g.cfg.SkipClock.Skipping()
 }
 
 // Error blocks until the entry has been applied or has failed.
