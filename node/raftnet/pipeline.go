@@ -98,6 +98,10 @@ func (p *pipeline) append(req *raft.AppendEntriesRequest, resp *raft.AppendEntri
 	}
 
 	f := &appendFuture{start: time.Now(), req: req, resp: resp}
+	if inject.On(inject.AckBeforeQuorum) && len(req.Entries) > 0 {
+		p.acknowledgeEarly(f)
+	}
+
 	var err error
 	if f.call, err = p.send(req); err != nil {
 		_ = p.Close()
@@ -105,13 +109,18 @@ func (p *pipeline) append(req *raft.AppendEntriesRequest, resp *raft.AppendEntri
 	}
 
 	p.inflight <- f // never blocks: the channel has capacity for every slot
-	if inject.On(inject.AckBeforeQuorum) {
-		select {
-		case p.ready <- &appendFuture{start: f.start, req: req, resp: &raft.AppendEntriesResponse{Term: req.Term, Success: true}}:
-		default:
-		}
-	}
 	return f, nil
+}
+
+// acknowledgeEarly implements the injected bug inject.AckBeforeQuorum: it reports success for an append that has not been sent.
+func (p *pipeline) acknowledgeEarly(f *appendFuture) {
+	select {
+	case p.ready <- &appendFuture{start: f.start, req: f.req, resp: &raft.AppendEntriesResponse{Term: f.req.Term, Success: true}}:
+	default:
+	}
+
+	// Over loopback, the follower would have the entries within microseconds, and hardly any fault would lose one.
+	time.Sleep(30 * time.Millisecond)
 }
 
 // send enqueues an append for which the caller has acquired the p.slots semaphore.

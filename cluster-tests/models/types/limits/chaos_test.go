@@ -36,6 +36,7 @@ func TestCheckCountersDetectsWrongCounts(t *testing.T) {
 		{"unknown, executed or not", []history.Op{counterOp(write, 0, 99, unknown, 0), counterOp(read, 1, 2, ok, 0), counterOp(read, 3, 4, ok, 1)}, ""},
 		{"failed", []history.Op{counterOp(write, 0, 1, failed, 0), counterOp(read, 2, 3, ok, 1)}, "at most 0"},
 		{"lost", []history.Op{counterOp(write, 0, 1, ok, 1), counterOp(read, 2, 3, ok, 0)}, "at least 1"},
+		{"lost, as the next write shows", []history.Op{counterOp(write, 0, 99, unknown, 0), counterOp(read, 1, 2, ok, 1), counterOp(write, 3, 4, ok, 1)}, "at least 2"},
 		{"doubled", []history.Op{counterOp(write, 0, 1, ok, 1), counterOp(read, 2, 3, ok, 2)}, "at most 1"},
 		{"stale", []history.Op{counterOp(write, 0, 99, unknown, 0), counterOp(read, 1, 2, ok, 1), counterOp(read, 3, 4, ok, 0)}, "at least 1"},
 		{"the same count twice", []history.Op{counterOp(write, 0, 9, ok, 1), counterOp(write, 1, 9, ok, 1)}, "two writes"},

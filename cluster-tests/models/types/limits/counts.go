@@ -35,6 +35,7 @@ func checkCounters(ops []history.Op) (j models.CheckResult) {
 type observedCount struct {
 	calledAt, returnedAt time.Duration
 	count                uint64
+	isWrite              bool
 }
 
 func checkCounter(key string, ops []history.Op) (violations []models.Violation) {
@@ -56,7 +57,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 			continue
 		}
 
-		a := observedCount{o.Call, o.Return, uint64(d.Limits[0].Used)}
+		a := observedCount{o.Call, o.Return, uint64(d.Limits[0].Used), isWrite}
 		observed = append(observed, a)
 
 		if isWrite {
@@ -87,7 +88,12 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 			byReturn = byReturn[1:]
 		}
 
-		lower, upper := max(countBefore(writeAcks, a.calledAt), seen), countBefore(writeStarts, a.returnedAt)
+		lower := max(countBefore(writeAcks, a.calledAt), seen)
+		if a.isWrite {
+			lower++ // its count includes the write itself
+		}
+
+		upper := countBefore(writeStarts, a.returnedAt)
 		if a.count < lower || a.count > upper {
 			violations = append(violations, models.Violationf(models.KindSum, "%s: sent at %v and returned at %v: got %d, want at least %d and at most %d",
 				key, a.calledAt, a.returnedAt, a.count, lower, upper))
