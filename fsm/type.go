@@ -190,7 +190,11 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release that adds commands or stored formats raises it, so that nothing
 // enters the log before all members can read it. A member that encounters an entry of a higher level stops.
-const Level = 15
+const Level = 16
+
+// MessagesLevel is the feature level from which SQS messages move to their dead-letter queue, frames may be larger, and every token
+// of a session can revoke it; docs/operations/upgrade.md has the whole list.
+const MessagesLevel = 16
 
 // IdempotencyLevel is the feature level that added stored responses and fencing for requests with an idempotency key, and
 // raised the limit on idempotency records; docs/operations/upgrade.md has the whole list.
