@@ -97,6 +97,7 @@ func attributeOf(a *queuespb.Attribute) Attribute {
 func taskOf(t *queuespb.Task) *Task {
 	return &Task{
 		ID:           t.TaskId,
+		MessageID:    t.MessageId,
 		Queue:        t.Queue,
 		Type:         t.Type,
 		Payload:      t.Payload,

@@ -45,6 +45,9 @@ type Task struct {
 	Attributes   map[string]Attribute
 	Requires     map[string]string
 	TraceContext map[string]string
+	// MessageID is the id that SQS clients see, if one has sent or received the task. It stays the same when the message moves to
+	// another queue, where it is a new task.
+	MessageID string
 
 	CreatedAt time.Time
 	// RunAt is when the task is due, for example after a delay or a backoff.

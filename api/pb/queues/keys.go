@@ -1,7 +1,11 @@
 // Package queues contains the protobuf messages of task queues, and the routing definitions that the SDK and the server share.
 package queues
 
-import "strconv"
+import (
+	"fmt"
+	"regexp"
+	"strconv"
+)
 
 // TypeID identifies this data type in request frames.
 const TypeID = 4
@@ -27,10 +31,31 @@ const (
 // its own sequence counter. A task's shard can therefore be found from its id alone, even after a split.
 type ID uint64
 
-// ParseID parses the decimal form of an id.
+// ParseID parses the decimal form of an id, or a result of [ID.MessageID].
 func ParseID(s string) (id ID, ok bool) {
-	n, err := strconv.ParseUint(s, 10, 53)
+	const idBits = 53
+
+	n, err := strconv.ParseUint(s, 10, idBits)
+	if err == nil {
+		return ID(n), true
+	}
+
+	groups := messageIDPattern.FindStringSubmatch(s)
+	if groups == nil {
+		return 0, false
+	}
+
+	n, err = strconv.ParseUint(groups[1]+groups[2], 16, idBits)
 	return ID(n), err == nil
+}
+
+var messageIDPattern = regexp.MustCompile(`^[[:xdigit:]]{8}-[[:xdigit:]]{4}-4000-8([[:xdigit:]]{3})-([[:xdigit:]]{12})$`)
+
+// MessageID returns the SQS message id for a task that was created at sentAt, in Unix milliseconds. It has the form of a version 4
+// UUID, which clients of SQS expect. The last 60 bits are the task id. The first 48 bits are sentAt, which keeps message ids unique
+// although other clusters, and this one after a restore, issue the same task ids.
+func (id ID) MessageID(sentAt int64) string {
+	return fmt.Sprintf("%08x-%04x-4000-8%03x-%012x", uint32(sentAt>>16), uint16(sentAt), uint64(id>>48)&0xfff, uint64(id)&(1<<48-1))
 }
 
 // Slot returns the hash slot of the task's queue.

@@ -431,7 +431,8 @@ type SQSSettings struct {
 	VisibilityTimeout *uint32 `protobuf:"varint,1,opt,name=visibility_timeout,json=visibilityTimeout,proto3,oneof" json:"visibility_timeout,omitempty"`
 	// DelaySeconds, up to 15 minutes.
 	Delay *uint32 `protobuf:"varint,2,opt,name=delay,proto3,oneof" json:"delay,omitempty"`
-	// MessageRetentionPeriod: new messages expire after this time, from a minute to 14 days. The default is 4 days.
+	// MessageRetentionPeriod: messages expire after this time, from a minute to 14 days. The default is 4 days. A change also applies
+	// to the messages that are already in the queue.
 	Retention *uint32 `protobuf:"varint,3,opt,name=retention,proto3,oneof" json:"retention,omitempty"`
 	// MaximumMessageSize, from 1,024 to 200,000, which is the default.
 	MaxMessageBytes *uint32 `protobuf:"varint,4,opt,name=max_message_bytes,json=maxMessageBytes,proto3,oneof" json:"max_message_bytes,omitempty"`
@@ -440,9 +441,10 @@ type SQSSettings struct {
 	// ContentBasedDeduplication, and DeduplicationScope messageGroup. Only for queues whose name ends with .fifo.
 	DeduplicateByContent *bool `protobuf:"varint,6,opt,name=deduplicate_by_content,json=deduplicateByContent,proto3,oneof" json:"deduplicate_by_content,omitempty"`
 	DeduplicateInGroup   *bool `protobuf:"varint,7,opt,name=deduplicate_in_group,json=deduplicateInGroup,proto3,oneof" json:"deduplicate_in_group,omitempty"`
-	// RedrivePolicy: a message is dead-lettered after this many receives, up to 1,000. 0 means never.
+	// RedrivePolicy: a message that was received this many times, up to 1,000, is dead-lettered by the next receive. 0 means never.
 	MaxReceives *uint32 `protobuf:"varint,8,opt,name=max_receives,json=maxReceives,proto3,oneof" json:"max_receives,omitempty"`
-	// An existing queue that gets a copy of each dead-lettered message. Empty means none. Set it together with max_receives.
+	// An existing queue to which dead letters move. If it is empty, they become dead in their own queue. Set it together with
+	// max_receives.
 	DeadLetterQueue *string `protobuf:"bytes,9,opt,name=dead_letter_queue,json=deadLetterQueue,proto3,oneof" json:"dead_letter_queue,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1235,7 +1237,9 @@ type ListTasksRequest struct {
 	// Reverses the order.
 	NewestFirst bool `protobuf:"varint,10,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
 	// Leaves out payloads, attributes, results and trace contexts.
-	OmitPayload   bool `protobuf:"varint,11,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
+	OmitPayload bool `protobuf:"varint,11,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
+	// Only the tasks of the SQS message with this MessageId.
+	MessageId     string `protobuf:"bytes,12,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1345,6 +1349,13 @@ func (x *ListTasksRequest) GetOmitPayload() bool {
 		return x.OmitPayload
 	}
 	return false
+}
+
+func (x *ListTasksRequest) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
 }
 
 type ListTasksResponse struct {
@@ -1872,7 +1883,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"H\n" +
 	"\fPauseRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1c\n" +
-	"\x04type\x18\x02 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x04type\"\xb9\x03\n" +
+	"\x04type\x18\x02 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x04type\"\xd8\x03\n" +
 	"\x10ListTasksRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
 	"\x05state\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x05state\x12\x18\n" +
@@ -1886,7 +1897,9 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"page_token\x18\t \x01(\tR\tpageToken\x12!\n" +
 	"\fnewest_first\x18\n" +
 	" \x01(\bR\vnewestFirst\x12!\n" +
-	"\fomit_payload\x18\v \x01(\bR\vomitPayload\"\x90\x01\n" +
+	"\fomit_payload\x18\v \x01(\bR\vomitPayload\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\f \x01(\tR\tmessageId\"\x90\x01\n" +
 	"\x11ListTasksResponse\x12.\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +

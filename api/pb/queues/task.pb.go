@@ -522,8 +522,11 @@ type Task struct {
 	Progress *Progress `protobuf:"bytes,36,opt,name=progress,proto3" json:"progress,omitempty"`
 	// When a client of SQS first received the task.
 	FirstReceivedAt *timestamppb.Timestamp `protobuf:"bytes,37,opt,name=first_received_at,json=firstReceivedAt,proto3" json:"first_received_at,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The MessageId that clients of SQS see, if one has sent or received the task. It stays the same when the message moves to another
+	// queue. Requests accept it in place of the id of the message's first task.
+	MessageId     string `protobuf:"bytes,38,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Task) Reset() {
@@ -815,6 +818,13 @@ func (x *Task) GetFirstReceivedAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Task) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
 // Dependency is a task on which another one depends.
 type Dependency struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1060,7 +1070,7 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\b_initialB\r\n" +
 	"\v_multiplierB\x06\n" +
 	"\x04_maxB\t\n" +
-	"\a_jitter\"\xde\r\n" +
+	"\a_jitter\"\xfd\r\n" +
 	"\x04Task\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -1111,7 +1121,9 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"attributes\x18# \x03(\v2(.holdfast.queues.v1.Task.AttributesEntryR\n" +
 	"attributes\x128\n" +
 	"\bprogress\x18$ \x01(\v2\x1c.holdfast.queues.v1.ProgressR\bprogress\x12F\n" +
-	"\x11first_received_at\x18% \x01(\v2\x1a.google.protobuf.TimestampR\x0ffirstReceivedAt\x1a;\n" +
+	"\x11first_received_at\x18% \x01(\v2\x1a.google.protobuf.TimestampR\x0ffirstReceivedAt\x12\x1d\n" +
+	"\n" +
+	"message_id\x18& \x01(\tR\tmessageId\x1a;\n" +
 	"\rRequiresEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +

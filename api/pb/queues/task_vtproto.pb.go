@@ -464,6 +464,15 @@ func (m *Task) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if len(m.MessageId) > 0 {
+		i -= len(m.MessageId)
+		copy(dAtA[i:], m.MessageId)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.MessageId)))
+		i--
+		dAtA[i] = 0x2
+		i--
+		dAtA[i] = 0xb2
+	}
 	if m.FirstReceivedAt != nil {
 		size, err := (*timestamppb.Timestamp)(m.FirstReceivedAt).MarshalToSizedBufferVT(dAtA[:i])
 		if err != nil {
@@ -1333,6 +1342,10 @@ func (m *Task) SizeVT() (n int) {
 	}
 	if m.FirstReceivedAt != nil {
 		l = (*timestamppb.Timestamp)(m.FirstReceivedAt).SizeVT()
+		n += 2 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	l = len(m.MessageId)
+	if l > 0 {
 		n += 2 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	n += len(m.unknownFields)

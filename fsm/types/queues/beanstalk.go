@@ -92,7 +92,7 @@ func kickable(t *state.Task) bool {
 }
 
 func beanstalkReserve(q *queue, t *state.Task, req *state.BeanstalkChange) error {
-	ready := t.State == state.State_READY && len(t.Requires) == 0 && (t.ExpiresAt == 0 || q.now < t.ExpiresAt)
+	ready := t.State == state.State_READY && len(t.Requires) == 0 && !q.expiresBy(t, q.now)
 	eligible := ready || (isBeanstalkJob(t) && kickable(t))
 	if typ := q.findType(t.Type); !eligible || remainingLeases(q.Settings.GetMaxRunning(), q.Leases) == 0 || remainingLeases(typ.MaxRunning, typ.Leases) == 0 {
 		return errWrongState()

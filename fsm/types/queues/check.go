@@ -112,12 +112,13 @@ func (c *checker) addTask(t *state.Task) error {
 
 	for _, e := range entriesOf(t) {
 		if e.kind != 0 {
-			c.expect(q.subset(e.kind, e.subsetName(t)), e.rank, t)
+			c.expect(q.subset(e.kind, e.subsetName(t)), e.key(t))
 		}
 	}
 
 	c.rows[bodies.Prefix] += int(min(t.BodyBytes, 1))
 	c.rows[results.Prefix] += int(min(t.ResultBytes, 1))
+	c.rows[positions.Prefix] += int(min(t.Position, 1))
 
 	if t.UniqueKey != "" && unfinished(t.State) {
 		c.rows[uniques.Prefix]++
@@ -129,7 +130,7 @@ func (c *checker) addTask(t *state.Task) error {
 	first := true
 	if t.Group != "" && (unfinished(t.State) || leased(t)) {
 		group := q.subset(setGroup, t.Group)
-		c.expect(group, t.GroupPosition, t)
+		c.expect(group, ordered.Key{Rank: t.GroupPosition, ID: t.Id})
 		k, _, err := group.First(c.v)
 		if err != nil {
 			return err
@@ -137,13 +138,15 @@ func (c *checker) addTask(t *state.Task) error {
 		first = k.ID == t.Id
 	}
 
-	if (t.State == state.State_WAITING) != (!first || (t.Blocked && unfinished(t.State))) {
-		return errors.New("a task must wait if and only if its group or its dependencies hold it back")
+	inFIFOBatch := leased(t) && t.Lease.Sqs && IsFIFO(q.Name)
+	heldBack := (!first && !inFIFOBatch) || ((t.Blocked || t.Moving) && unfinished(t.State))
+	if (t.State == state.State_WAITING) != heldBack {
+		return errors.New("a task must wait if and only if its group, its dependencies or a move hold it back")
 	}
-	return q.checkTask(t)
+	return cmp.Or(q.checkTask(t), q.checkMessage(t))
 }
 
-// addToShare counts a task in the expected row of its fairness key. It must be called in ascending order of task id.
+// addToShare counts a task in the expected row of its fairness key.
 func (c *checker) addToShare(q *queue, t *state.Task) {
 	if t.FairnessKey == "" || (!leased(t) && t.State != state.State_READY) {
 		return
@@ -162,9 +165,10 @@ func (c *checker) addToShare(q *queue, t *state.Task) {
 	}
 
 	l := s.Lanes[i]
-	if l.Ready++; !found || t.Priority < l.Priority {
+	key := setEntry{setKeyed, uint64(t.Priority)}.key(t)
+	if l.Ready++; !found || key.Compare(ordered.Key{Rank: uint64(l.Priority), ID: l.Head}) < 0 {
 		l.Priority = t.Priority
-		l.Head = t.Id
+		l.Head = key.ID
 	}
 }
 
@@ -217,9 +221,9 @@ func (c *checker) checkShare(q *queue, s, want *state.Share) error {
 	return nil
 }
 
-// expect records that set must contain t with the given rank.
-func (c *checker) expect(set ordered.Set, rank uint64, t *state.Task) {
-	c.sets[set] = append(c.sets[set], ordered.Key{Rank: rank, ID: t.Id})
+// expect records that set must contain key.
+func (c *checker) expect(set ordered.Set, key ordered.Key) {
+	c.sets[set] = append(c.sets[set], key)
 }
 
 func (q *queue) checkTask(t *state.Task) error {
@@ -247,6 +251,26 @@ func (q *queue) checkTask(t *state.Task) error {
 	return nil
 }
 
+// checkMessage verifies the fields of a task that only SQS uses.
+func (q *queue) checkMessage(t *state.Task) error {
+	switch {
+	case t.BodyDropped && (t.BodyBytes > 0 || !finished(t.State)):
+		return errors.New("a task whose body was dropped must be finished and have no body")
+	case t.MovedTo != 0 && (!t.BodyDropped || t.Moving):
+		return errors.New("a message that has moved is still in its old queue")
+	case t.RetainedFrom != 0 && t.ExpiresAt != 0:
+		return errors.New("a message has both a retention period and a deadline")
+	case t.Position == 0:
+		return nil
+	}
+
+	position, err := positions.GetNoCopy(q.r, idKey(t.Position))
+	if position.GetTask() != t.Id || finished(t.State) {
+		return cmp.Or(err, errors.New("a position must belong to its task, which must be unfinished"))
+	}
+	return nil
+}
+
 func (c *checker) checkQueue(q *queue) error {
 	want := c.counted[q.Name]
 	for _, typ := range slices.Clone(want.Types) {
@@ -260,6 +284,12 @@ func (c *checker) checkQueue(q *queue) error {
 	for _, id := range q.Jobs {
 		if j, err := q.job(id); err != nil || j.FinishedAt != 0 {
 			return cmp.Or(err, fmt.Errorf("job %d is in line after its end", id))
+		}
+	}
+
+	for i, m := range q.MoveTasks {
+		if m.FinishedAt == 0 && (i > 0 || (m.After == m.Last && m.InTransit == 0)) {
+			return fmt.Errorf("move task %d should have ended", m.Id)
 		}
 	}
 
@@ -293,7 +323,7 @@ func (c *checker) checkSets() error {
 	return err
 }
 
-// checkOrphans returns an error if there are bodies, results or unique keys that belong to no task.
+// checkOrphans returns an error if there are bodies, results, positions or unique keys that belong to no task.
 func (c *checker) checkOrphans() error {
 	found := func(table byte) error {
 		if c.rows[table]--; c.rows[table] < 0 {
@@ -305,6 +335,7 @@ func (c *checker) checkOrphans() error {
 	return cmp.Or(
 		checkEach(c.v, bodies, func(*state.Body) error { return found(bodies.Prefix) }),
 		checkEach(c.v, results, func(*state.Result) error { return found(results.Prefix) }),
+		checkEach(c.v, positions, func(*state.Position) error { return found(positions.Prefix) }),
 		checkEach(c.v, uniques, func(u *state.Unique) error {
 			if u.HeldUntil != 0 {
 				return nil

@@ -25,6 +25,10 @@ const (
 	storedTimeout      = "the attempt reached its timeout"
 	storedDisconnect   = "the connection of the worker was closed"
 	storedVisible      = "the consumer made the message visible again"
+	storedRetention    = "the message has outlived its retention period"
+	storedMoved        = "moved to task %d of queue %s"
+	storedNoTarget     = "cannot move to queue %s: it does not exist"
+	storedTargetFull   = "cannot move to queue %s: it is full"
 	storedReplaced     = "replaced by task "
 	storedDuplicate    = "duplicate task: its unique key is held by task "
 )

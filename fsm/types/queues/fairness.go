@@ -27,6 +27,8 @@ const (
 	// maxEffort bounds the apply time of one lease command or one round of timers. Effort is counted in accesses to ordered sets: a
 	// fairness key with tasks in n lanes needs n accesses for each task.
 	maxEffort = 20_000
+	// effortPerTask is the effort of changing a task, for work that no other limit bounds.
+	effortPerTask = maxEffort / maxSteps
 )
 
 // turnRank returns the rank of an entry in setTurns, which sorts by priority and then by turn.

@@ -77,6 +77,11 @@ func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 		StartedAt: q.now,
 	}
 
+	if isPurge(stored) && len(request.Ids) == 0 && q.exists && q.atMessagesLevel() {
+		q.PurgedThrough = job.Last
+		q.save()
+	}
+
 	if len(request.Ids) == 0 {
 		return job, q.stepJob(job, maxSteps)
 	}
@@ -84,6 +89,11 @@ func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 	ids := slices.Compact(slices.Sorted(slices.Values(request.Ids)))
 	job.Total = uint32(len(ids))
 	return job, q.runJob(job, ids, false)
+}
+
+// isPurge reports whether a job deletes every task that it examines.
+func isPurge(request *state.StartJob) bool {
+	return request.Action == state.Job_DELETE && request.Filter.SizeVT() == 0 && request.Limit == 0
 }
 
 // continueJob runs one step of the next job in the rotation, if there is one.

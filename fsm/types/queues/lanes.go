@@ -131,11 +131,28 @@ func (q *queue) typesFor(s *state.Selector) (types []*state.TaskType) {
 	}
 
 	for _, typ := range q.Types {
-		if !typ.Paused && typ.Depth[state.State_READY] > 0 && (len(s.GetTypes()) == 0 || slices.Contains(s.Types, typ.Name)) {
+		if typ.Depth[state.State_READY] > 0 && selects(s, typ) {
 			types = append(types, typ)
 		}
 	}
 	return types
+}
+
+// selects reports whether a worker takes tasks of a type, and the type is not paused.
+func selects(s *state.Selector, typ *state.TaskType) bool {
+	return !typ.Paused && (len(s.GetTypes()) == 0 || slices.Contains(s.Types, typ.Name))
+}
+
+// mayLease reports whether a worker's selector and the limits on running tasks allow a lease of t, which nextReady did not choose.
+func (q *queue) mayLease(t *state.Task, s *state.Selector) (bool, error) {
+	typ := q.typeOf(t)
+	if !selects(s, typ) || !qualifies(s, laneOf(typ, t)) {
+		return false, nil
+	}
+	if remainingLeases(q.Settings.GetMaxRunning(), q.Leases) == 0 || remainingLeases(typ.MaxRunning, typ.Leases) == 0 {
+		return false, nil
+	}
+	return q.keyBelowLimit(t)
 }
 
 // qualifies reports whether a worker has the labels that a lane requires.

@@ -5,6 +5,7 @@ import (
 	"crypto/subtle"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/ordered"
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/inject"
@@ -27,43 +28,102 @@ func lease(tx *fsm.Tx, req *state.LeaseTasks) (*state.Leased, error) {
 		}
 	}
 
+	resp.DeadLetterQueue = q.offeredTo
 	resp.Available, err = q.available(req.Selector)
 	return resp, err
 }
 
-// lease leases ready tasks until it reaches the request's limit of tasks or bytes, or maxEffort.
-func (q *queue) lease(req *state.LeaseTasks) (grants []*state.Grant, err error) {
-	heads := q.heads(req.Selector)
-	maxBytes := int(min(cmp.Or(req.MaxBytes, MaxBytes), MaxBytes))
-	for size := 0; len(grants) < int(min(req.Max, MaxTasks)) && size < maxBytes; {
-		if len(grants) > 0 && q.effort >= maxEffort {
-			break
-		}
+// leaseBatch is the result of a lease command so far.
+type leaseBatch struct {
+	req         *state.LeaseTasks
+	grants      []*state.Grant
+	bytes       int
+	deadLetters int
+}
 
+// isFull reports whether a lease command has reached its limit of tasks or bytes, or maxEffort.
+func (q *queue) isFull(b *leaseBatch) bool {
+	maxBytes := int(min(cmp.Or(b.req.MaxBytes, MaxBytes), MaxBytes))
+	hasProgress := len(b.grants) > 0 || b.deadLetters > 0
+	return len(b.grants) >= int(min(b.req.Max, MaxTasks)) || b.bytes >= maxBytes || (hasProgress && q.effort >= maxEffort)
+}
+
+// lease leases ready tasks until the batch is full, and dead-letters those that have no receives left.
+func (q *queue) lease(req *state.LeaseTasks) ([]*state.Grant, error) {
+	batch := &leaseBatch{req: req}
+	heads := q.heads(req.Selector)
+	for !q.isFull(batch) {
 		t, err := q.nextReady(heads)
 
 		// A task can be past its expiry and still be ready if more timers are due than one command can fire. Stop here, and let
 		// later commands fire the remaining timers.
-		if t == nil || (t.ExpiresAt != 0 && t.ExpiresAt <= q.now) {
-			return grants, err
+		if t == nil || q.expiresBy(t, q.now) {
+			return batch.grants, err
 		}
 
-		g, err := q.grant(t, req)
-		if err != nil {
+		if !q.isExhausted(t, req.Sqs) {
+			if err := q.grantInOrder(t, batch); err != nil {
+				return nil, err
+			}
+			continue
+		}
+
+		if err := q.deadLetterInOrder(t, batch); err != nil {
 			return nil, err
 		}
-
-		grants = append(grants, g)
-		size += t.SizeVT() + int(t.BodyBytes+t.DependencyBytes)
+		heads = q.heads(req.Selector) // other tasks may have become ready
+		q.effort += len(heads)
 	}
 
-	return grants, nil
+	return batch.grants, nil
+}
+
+// grantInOrder leases a task. For an SQS consumer of a FIFO queue, it also leases the messages that follow in the task's group.
+func (q *queue) grantInOrder(t *state.Task, batch *leaseBatch) error {
+	for {
+		g, err := q.grant(t, batch.req)
+		if err != nil {
+			return err
+		}
+
+		batch.grants = append(batch.grants, g)
+		batch.bytes += t.SizeVT() + int(t.BodyBytes+t.DependencyBytes)
+
+		t, err = q.nextInGroup(t, batch)
+		if t == nil || q.isExhausted(t, batch.req.Sqs) {
+			return err
+		}
+		if allowed, err := q.mayLease(t, batch.req.Selector); !allowed || err != nil {
+			return err
+		}
+	}
+}
+
+// nextInGroup returns the message behind t in its FIFO group, if that message is visible and the same SQS receive can handle it.
+// Otherwise it returns nil. A message that is still in flight thus holds back all later ones.
+func (q *queue) nextInGroup(t *state.Task, batch *leaseBatch) (*state.Task, error) {
+	if t.GroupPosition == 0 || !batch.req.Sqs || !IsFIFO(q.Name) || !q.atMessagesLevel() || q.isFull(batch) {
+		return nil, nil
+	}
+
+	keys, err := q.subset(setGroup, t.Group).From(q.r, ordered.Key{Rank: t.GroupPosition + 1}, 1)
+	if len(keys) == 0 {
+		return nil, err
+	}
+
+	next, err := q.task(keys[0].ID)
+	if err != nil || next.State != state.State_WAITING || !q.isVisible(next) {
+		return nil, err
+	}
+	return next, nil
 }
 
 // grant leases a task to a worker; see LeaseTasks.
 func (q *queue) grant(t *state.Task, req *state.LeaseTasks) (*state.Grant, error) {
 	err := q.move(t, state.State_RUNNING, change{event: state.Transition_LEASED, by: req.Worker, edit: func() {
 		t.Fence = max(t.Fence, uint32(q.tx.Recoveries())*fenceStride) + 1
+		q.recordReceipt(t, req)
+		t.Returned = false
 		t.Lease = &state.Lease{Secret: req.Secret, Worker: req.Worker, StartedAt: q.now, LengthMs: cmp.Or(req.LeaseMs, t.TtrMs, DefaultLeaseMs), Sqs: req.Sqs}
 		if req.Sqs {
 			t.FirstReceivedAt = cmp.Or(t.FirstReceivedAt, q.now)

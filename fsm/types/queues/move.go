@@ -100,6 +100,9 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	if err := q.updateShare(t, from == state.State_READY, wasLeased); err != nil {
 		return err
 	}
+	if !unfinished(to) {
+		q.clearPosition(t)
+	}
 	if to == state.State_READY && leasable(laneOf(typ, t)) == 1 {
 		q.wake()
 	}
@@ -119,7 +122,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 // resolveAutoState returns the state that autoState stands for in a transition of t.
 func (q *queue) resolveAutoState(t *state.Task, firstOfGroup bool, event state.Transition_Event) state.State {
 	switch {
-	case t.Blocked && !inject.On(inject.SkipParents), !firstOfGroup && !inject.On(inject.SkipGroup):
+	case t.Moving, t.Blocked && !inject.On(inject.SkipParents), !firstOfGroup && !inject.On(inject.SkipGroup):
 		return state.State_WAITING
 	case t.RunAt <= q.now, inject.On(inject.SkipDelay):
 		return state.State_READY
@@ -163,7 +166,7 @@ func (q *queue) setState(typ *state.TaskType, t *state.Task, to state.State, eve
 		q.LastDeadPosition = max(q.LastDeadPosition+1, uint64(q.now)<<deadPositionBits)
 		t.DeadPosition = q.LastDeadPosition
 		t.Buries++
-		if t.FromSqs { // the SQS retention period must not prevent a redrive
+		if t.FromSqs { // below fsm.MessagesLevel, the deadline stands for the retention period, which did not apply to dead tasks
 			t.ExpiresAt = 0
 		}
 	}
@@ -238,6 +241,37 @@ type setEntry struct {
 	rank uint64
 }
 
+// key returns the key of t in the set. A task that was sent to the back of its queue has its position in place of its id in the
+// sets that determine the order of leases.
+func (e setEntry) key(t *state.Task) ordered.Key {
+	if t.Position != 0 && (e.kind == setLane || e.kind == setKeyed) {
+		return ordered.Key{Rank: e.rank, ID: t.Position}
+	}
+	return ordered.Key{Rank: e.rank, ID: t.Id}
+}
+
+// sendToBack orders a task behind all tasks that the queue has now, and ahead of later ones. The task must not be ready, and the
+// caller must then call move.
+func (q *queue) sendToBack(t *state.Task) error {
+	position, err := nextID(q.tx, q.slot)
+	if err != nil {
+		return err
+	}
+
+	q.clearPosition(t)
+	t.Position = position
+	positions.PutNoCopy(q.tx, idKey(position), &state.Position{Task: t.Id})
+	return nil
+}
+
+// clearPosition undoes sendToBack for a task that is not ready.
+func (q *queue) clearPosition(t *state.Task) {
+	if t.Position != 0 {
+		positions.Delete(q.tx, idKey(t.Position))
+		t.Position = 0
+	}
+}
+
 // setEntries holds the positions of a task in up to four ordered sets, in this order: by state, by time, by priority and by
 // expiry.
 type setEntries [4]setEntry
@@ -262,7 +296,11 @@ func entriesOf(t *state.Task) (e setEntries) {
 		e[1] = setEntry{setFinished, uint64(t.FinishedAt)}
 	}
 
-	if t.ExpiresAt != 0 && unfinished(t.State) && !leased(t) {
+	switch {
+	case leased(t):
+	case t.RetainedFrom != 0 && (unfinished(t.State) || t.State == state.State_DEAD):
+		e[3] = setEntry{setRetained, uint64(t.RetainedFrom)}
+	case t.ExpiresAt != 0 && unfinished(t.State):
 		e[3] = setEntry{setExpiring, uint64(t.ExpiresAt)}
 	}
 	return e
@@ -304,13 +342,13 @@ func (q *queue) store(t *state.Task, before setEntries) error {
 			if err := q.registerTimer(e); err != nil {
 				return err
 			}
-			if err := q.subset(e.kind, e.subsetName(t)).Insert(q.tx, ordered.Key{Rank: e.rank, ID: t.Id}); err != nil {
+			if err := q.subset(e.kind, e.subsetName(t)).Insert(q.tx, e.key(t)); err != nil {
 				return err
 			}
 		}
 
 		if old.kind != 0 {
-			if err := q.subset(old.kind, old.subsetName(t)).Delete(q.tx, ordered.Key{Rank: old.rank, ID: t.Id}); err != nil {
+			if err := q.subset(old.kind, old.subsetName(t)).Delete(q.tx, old.key(t)); err != nil {
 				return err
 			}
 		}
@@ -358,7 +396,7 @@ func (q *queue) leaveGroup(t *state.Task) error {
 	}
 
 	next, err := q.task(k.ID)
-	if err != nil || next.State != state.State_WAITING || next.Blocked {
+	if err != nil || next.State != state.State_WAITING || next.Blocked || next.Moving {
 		return err
 	}
 	return q.place(next, change{event: state.Transition_UNBLOCKED})

@@ -46,6 +46,8 @@ const (
 	OpProgress        = 19 // ReportProgress → Outcome
 	OpDropQueue       = 20 // StartJob → Job
 	OpSQSChange       = 21 // SQSChanges → SQSOutcomes
+	OpStartMoveTask   = 22 // StartMoveTask → MoveTask
+	OpCancelMoveTask  = 23 // JobRef → MoveTask
 
 	OpGetTask         = 64  // TaskRef → TaskInfo
 	OpGetLeased       = 65  // TaskIDs → TaskList, without results; deleted tasks are omitted
@@ -58,6 +60,7 @@ const (
 	OpGetParent       = 82  // ParentRef → Parent
 	OpGetStates       = 83  // TaskIDs → TaskStates
 	OpGetSQSQueue     = 92  // QueueRef → SQSQueue
+	OpListMoveTasks   = 93  // QueueRef → MoveTasks
 )
 
 // Defaults and limits. Replicas must agree on them, so a change needs a new feature level.
@@ -105,6 +108,9 @@ func Type() fsm.Type {
 		message.Command(OpDropQueue, "drop_queue", onQueue[*fsm.Tx](dropQueue)).Essential().Since(FairnessLevel),
 		message.Command(OpSQSChange, "sqs_change", onQueue[*fsm.Tx](changeMessages)).Essential().Since(FairnessLevel),
 		message.Query(OpGetSQSQueue, "get_sqs_queue", onQueue[*fsm.View](getSQSQueue)).Since(FairnessLevel),
+		message.Command(OpStartMoveTask, "start_move_task", onQueue[*fsm.Tx](startMoveTask)).Since(fsm.MessagesLevel),
+		message.Command(OpCancelMoveTask, "cancel_move_task", onQueue[*fsm.Tx](cancelMoveTask)).Essential().Since(fsm.MessagesLevel),
+		message.Query(OpListMoveTasks, "list_move_tasks", onQueue[*fsm.View](listMoveTasks)).Since(fsm.MessagesLevel),
 		message.Query(OpGetTask, "get_task", getTask),
 		message.Query(OpGetLeased, "get_leased", getLeased),
 		message.Query(OpAvailable, "available", onQueue[*fsm.View]((*queue).available)),

@@ -54,8 +54,10 @@ func (u *fuzzClient) step() {
 	case OpLease:
 		req := leaseOf(&state.Selector{Labels: labels})
 		before := mustApply[state.Available](u.testQueue, OpAvailable, req.Selector)
+		dead := u.info().Queue.Totals.Dead
 		grants := attemptCommand[state.Leased](u, op, req).Grants
 		switch {
+		case u.info().Queue.Totals.Dead > dead: // tasks that had no SQS receives left were counted as available
 		case before.NextDueAt != 0 && before.NextDueAt <= before.Now:
 		case u.info().Queue.Settings.GetMaxRunningPerKey() == 0:
 			u.equal("leased, compared with available", len(grants), before.Count)

@@ -106,13 +106,26 @@ func pageSize(limit uint32) int { return int(min(cmp.Or(limit, MaxTasks), MaxTas
 func listQueues(v *fsm.View, req *state.ListQueues) (*state.QueueList, error) {
 	r, limit := &state.QueueList{}, pageSize(req.Limit)
 	var names []string
-	err := message.EachRaw(v, []byte{queueRows.Prefix}, []byte{queueRows.Prefix + 1}, func(key, _ []byte) (bool, error) {
-		if name := string(key[keyHeader:]); name > req.After && strings.HasPrefix(name, req.Prefix) && pattern.Allows(req.Within, name) {
-			i, _ := slices.BinarySearch(names, name)
-			if names = slices.Insert(names, i, name); len(names) > limit {
-				names = names[:limit]
-				r.More = true
+	err := message.EachRaw(v, []byte{queueRows.Prefix}, []byte{queueRows.Prefix + 1}, func(key, value []byte) (bool, error) {
+		name := string(key[keyHeader:])
+		if name <= req.After || !strings.HasPrefix(name, req.Prefix) || !pattern.Allows(req.Within, name) {
+			return true, nil
+		}
+
+		if req.DeadLetterQueue != "" {
+			row, err := queueRows.Decode(value)
+			if err != nil {
+				return false, err
 			}
+			if row.Deleting || row.Settings.GetSqs().GetDeadLetterQueue() != req.DeadLetterQueue {
+				return true, nil
+			}
+		}
+
+		i, _ := slices.BinarySearch(names, name)
+		if names = slices.Insert(names, i, name); len(names) > limit {
+			names = names[:limit]
+			r.More = true
 		}
 		return true, nil
 	})
@@ -143,6 +156,7 @@ func matches(f *state.Filter, t *state.Task) bool {
 	return (f.State == state.State_NONE || f.State == t.State) &&
 		(f.Type == "" || f.Type == t.Type) &&
 		(f.Group == "" || f.Group == t.Group) &&
+		(f.MessageTask == 0 || f.MessageTask == MessageTask(t)) &&
 		strings.Contains(t.Error, f.ErrorContains) &&
 		t.CreatedAt > f.CreatedAfter && (f.CreatedBefore == 0 || t.CreatedAt < f.CreatedBefore) &&
 		(f.DueBefore == 0 || wasDueBefore(t, f.DueBefore))
@@ -253,7 +267,7 @@ func listTasks(q *queue, req *state.ListTasks) (*state.TaskList, error) {
 // countMatches returns the number of tasks that match f, or nil if the stored counts are not enough to compute it.
 func (q *queue) countMatches(f *state.Filter) *uint32 {
 	switch {
-	case f.Group != "" || f.ErrorContains != "" || f.CreatedAfter != 0 || f.CreatedBefore != 0:
+	case f.MessageTask != 0, f.Group != "" || f.ErrorContains != "" || f.CreatedAfter != 0 || f.CreatedBefore != 0:
 		return nil
 	case f.Type != "":
 		return new(total(q.findType(f.Type).GetDepth(), f.State))

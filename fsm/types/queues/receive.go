@@ -44,6 +44,10 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 		return startMember(tx, m.Start)
 	case *state.Message_Skipped:
 		return schedules.RecordSkippedRun(tx, slot, m.Skipped)
+	case *state.Message_MoveOffer:
+		return receiveOffer(tx, m.MoveOffer)
+	case *state.Message_MoveReply:
+		return receiveReply(tx, m.MoveReply)
 	case *state.Message_Cancel:
 		q, t, err := openTask(tx, m.Cancel, "")
 		if err != nil {

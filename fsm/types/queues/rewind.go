@@ -46,6 +46,10 @@ func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
 		fsm.RewindTimes(r.Past, &s.CreatedAt, &s.ChangedAt)
 	}
 
+	for _, m := range q.MoveTasks {
+		fsm.RewindTimes(r.Past, &m.StartedAt, &m.NextAt, &m.FinishedAt)
+	}
+
 	q.SweepAt = 0
 	q.wake()
 	return q.planSweep()
@@ -75,7 +79,7 @@ func rewindTask(tx *fsm.Tx, key string, r fsm.Rewind) error {
 	t.ExpiresAt = int64(r.Due(fsm.Time(t.ExpiresAt), created))
 	t.UniqueUntil = int64(r.Due(fsm.Time(t.UniqueUntil), created))
 	t.DeadPosition = min(t.DeadPosition, uint64(q.now)<<deadPositionBits)
-	fsm.RewindTimes(r.Past, &t.CreatedAt, &t.FinishedAt, &t.FirstReceivedAt)
+	fsm.RewindTimes(r.Past, &t.CreatedAt, &t.FinishedAt, &t.FirstReceivedAt, &t.RetainedFrom)
 
 	if t.Progress != nil {
 		fsm.RewindTimes(r.Past, &t.Progress.At)

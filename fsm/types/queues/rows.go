@@ -20,6 +20,7 @@ var (
 	tasks     = message.Table[state.Task, *state.Task]{Prefix: 't'}         // by idKey
 	bodies    = message.Table[state.Body, *state.Body]{Prefix: 'b'}         // by idKey
 	results   = message.Table[state.Result, *state.Result]{Prefix: 'r'}     // by idKey
+	positions = message.Table[state.Position, *state.Position]{Prefix: 'p'} // by idKey
 
 	uniques = message.Table[state.Unique, *state.Unique]{Prefix: 'u', ExpiresAt: func(u *state.Unique) fsm.Time {
 		return fsm.Time(u.HeldUntil)
@@ -35,7 +36,8 @@ var (
 // setPrefix is the table byte of the ordered sets of queues.
 const setPrefix = "o"
 
-// setKind identifies one of a queue's ordered sets. Each key in a set consists of a rank and a task id. The values are stored.
+// setKind identifies one of a queue's ordered sets. Each key in a set consists of a rank and a task id; see setEntry.key. The
+// values are stored.
 type setKind byte
 
 // The ordered sets. Each comment gives the members and, after the colon, their rank. In addition, setKind(s) holds all tasks in
@@ -49,6 +51,7 @@ const (
 	setDelayed  setKind = 's' // scheduled and retrying tasks: when they are due
 	setLeased   setKind = 'w' // leased tasks: expiry of the lease
 	setExpiring setKind = 'x' // unfinished tasks that are not running: their expiry, if any
+	setRetained setKind = 'm' // unfinished and dead SQS messages that are not running: the start of their retention period
 	setDead     setKind = 'd' // dead tasks: DeadPosition
 	setFailed   setKind = 'f' // failed tasks, and skipped ones that are repairable: when they finished
 	setFinished setKind = 'e' // other finished tasks without a lease: when they finished
@@ -114,6 +117,8 @@ type queue struct {
 	forced bool // the command may end leases that are still valid
 	copied int  // bytes of parent outputs copied so far; see inlineBytes
 	effort int  // see maxEffort
+
+	offeredTo string // the dead-letter queue, once the command has offered it a message
 }
 
 // openQueue returns the named queue. If the queue does not exist, it returns an empty one, which save creates.
@@ -158,6 +163,9 @@ func emptyQueue(name string) *state.Queue {
 // atRulesLevel reports whether this is a command that runs at feature level fsm.RulesLevel or later. It is false in queries.
 func (q *queue) atRulesLevel() bool { return q.tx != nil && q.tx.Level() >= fsm.RulesLevel }
 
+// atMessagesLevel reports whether this is a command that runs at feature level fsm.MessagesLevel or later. It is false in queries.
+func (q *queue) atMessagesLevel() bool { return q.tx != nil && q.tx.Level() >= fsm.MessagesLevel }
+
 // errorHint returns text, which is a suffix for an error message, or "" at feature levels below fsm.RulesLevel. Nodes at feature
 // level 4 hash the wording of stored errors, so after a rollback to that level, different wording would make a replica look corrupt.
 func (q *queue) errorHint(text string) string {
@@ -198,9 +206,17 @@ func (q *queue) laneSet(typ *state.TaskType, lane *state.Lane) ordered.Set {
 
 func laneName(typ string, number uint32) string { return strconv.Itoa(int(number)) + " " + typ }
 
-// task returns a task whose id was found in one of the queue's ordered sets. A missing row means corruption.
+// task returns a task whose id or position was found in one of the queue's ordered sets. A missing row means corruption.
 func (q *queue) task(id uint64) (*state.Task, error) {
 	t, err := tasks.GetNoCopy(q.r, idKey(id))
+	if t != nil || err != nil {
+		return t, err
+	}
+
+	position, err := positions.GetNoCopy(q.r, idKey(id))
+	if position != nil {
+		t, err = tasks.GetNoCopy(q.r, idKey(position.Task))
+	}
 	if t == nil && err == nil {
 		err = fmt.Errorf("%w: task %d is in an ordered set but has no row", fsm.ErrCorrupt, id)
 	}

@@ -2,21 +2,34 @@ package queues
 
 import (
 	"cmp"
+	"crypto/subtle"
+	"encoding/binary"
 	"slices"
+	"strings"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// This file implements the behavior that is specific to SQS producers and consumers.
+// This file implements the behavior that is specific to SQS producers and consumers. Dead letters are in deadletters.go.
 
-// SourceAttribute is the message attribute in which a dead-letter copy stores the name of its source queue.
-const SourceAttribute = "AWS.SourceQueue"
+// Replicas must agree on these values, so a change needs a new feature level.
+const (
+	// dedupWindowMs is how long a deduplication id is remembered.
+	dedupWindowMs             = 5 * 60 * 1000
+	defaultMessageRetentionMs = 4 * day
+	// receivesInFront is the number of receives after which a message of a standard queue goes to the back, as in SQS.
+	receivesInFront = 3
+	// maxEarlierReceipts limits the receipt handles of a message that still have an effect, besides the latest one.
+	maxEarlierReceipts = 10
+)
 
-// dedupWindowMs is how long a deduplication id is remembered.
-const dedupWindowMs = 5 * 60 * 1000
+// IsFIFO reports whether a queue is a FIFO queue by the SQS naming convention.
+func IsFIFO(queue string) bool { return strings.HasSuffix(queue, ".fifo") }
+
+// MessageTask returns the id of the first task of an SQS message. It differs from t.Id if the message has moved between queues.
+func MessageTask(t *state.Task) uint64 { return cmp.Or(t.MessageTask, t.Id) }
 
 // mergeSQSSettings returns s with its unset fields taken from fallback. Both may be nil, and neither is changed.
 func mergeSQSSettings(s, fallback *state.SQSSettings) *state.SQSSettings {
@@ -39,7 +52,7 @@ func mergeSQSSettings(s, fallback *state.SQSSettings) *state.SQSSettings {
 // fullSQSSettings returns s with all fields set.
 func fullSQSSettings(s *state.SQSSettings) *state.SQSSettings {
 	return mergeSQSSettings(s, &state.SQSSettings{
-		VisibilityTimeout: new(uint32(30)), Delay: new(uint32(0)), Retention: new(uint32(4 * day / 1000)),
+		VisibilityTimeout: new(uint32(30)), Delay: new(uint32(0)), Retention: new(uint32(defaultMessageRetentionMs / 1000)),
 		MaxMessageBytes: new(uint32(200_000)), Wait: new(uint32(0)), DeduplicateByContent: new(false), DeduplicateInGroup: new(false),
 		MaxReceives: new(uint32(0)), DeadLetterQueue: new(""),
 	})
@@ -68,72 +81,97 @@ func getSQSQueue(q *queue, _ *state.QueueRef) (*state.SQSQueue, error) {
 // its task.
 func dedupKey(n *state.NewTask) string { return "\x00" + n.DedupId }
 
-// findDuplicateSend returns the task that was recently sent with the deduplication id of n.
-func (q *queue) findDuplicateSend(n *state.NewTask) (id uint64, sent bool, _ error) {
+// findDuplicateSend returns the result of the recent send with the deduplication id of n, or nil if there was none.
+func (q *queue) findDuplicateSend(n *state.NewTask) (*state.Enqueued, error) {
 	if n.DedupId == "" {
-		return 0, false, nil
+		return nil, nil
 	}
 
 	u, err := uniques.Get(q.r, q.scope+dedupKey(n))
-
-	// Ignore a deduplication id from before the queue was deleted and recreated, so that it does not suppress a new message.
-	if u == nil || u.HeldUntil-dedupWindowMs < q.Settings.Sqs.GetCreatedAt() {
-		return 0, false, err
+	if u == nil {
+		return nil, err
 	}
-	return u.Holder, true, nil
+
+	// A deduplication id from before the queue was purged, or deleted and recreated, must not suppress a new message.
+	if u.Holder <= q.PurgedThrough || u.HeldUntil-dedupWindowMs < q.Settings.Sqs.GetCreatedAt() {
+		return nil, nil
+	}
+	return &state.Enqueued{Id: u.Holder, MessageTime: u.MessageTime}, nil
 }
 
-func (q *queue) recordDedupID(n *state.NewTask, id uint64) {
+func (q *queue) recordDedupID(n *state.NewTask, t *state.Task) {
 	if n.DedupId != "" {
-		uniques.Put(q.tx, q.scope+dedupKey(n), &state.Unique{Holder: id, HeldUntil: q.now + dedupWindowMs})
+		uniques.Put(q.tx, q.scope+dedupKey(n), &state.Unique{Holder: t.Id, HeldUntil: q.now + dedupWindowMs, MessageTime: t.MessageTime})
 	}
 }
 
-// endReceive ends an SQS lease and makes the task visible again immediately. The task becomes dead instead if it has reached the
-// redrive policy's maxReceiveCount, or a max_attempts that its producer set explicitly.
+// messageRetention returns the queue's MessageRetentionPeriod in milliseconds.
+func (q *queue) messageRetention() int64 {
+	if s := q.Settings.Sqs; s != nil && s.Retention != nil {
+		return int64(*s.Retention) * 1000
+	}
+	return defaultMessageRetentionMs
+}
+
+// isVisible reports whether a ready or waiting task is held back by nothing but its group.
+func (q *queue) isVisible(t *state.Task) bool {
+	return !t.Blocked && !t.Moving && t.RunAt <= q.now && !q.expiresBy(t, q.now)
+}
+
+// dropBody deletes the body of a message that is being finished for good. It must be called in change.edit.
+func (q *queue) dropBody(t *state.Task) {
+	if t.BodyBytes > 0 {
+		bodies.Delete(q.tx, idKey(t.Id))
+	}
+
+	t.BodyBytes = 0
+	t.BodyDropped = true
+	t.RetainedFrom = 0
+	t.EarlierReceipts = nil
+}
+
+// endReceive ends an SQS lease and makes the task visible again immediately. If the task has no receives left, the next lease
+// command dead-letters it, so that a slow consumer can delete it until then.
 func (q *queue) endReceive(t *state.Task, c change) error {
 	t.Attempts++
-	policy := q.Settings.Sqs
+	isLast := q.isPastPolicy(t) || isPastOwnLimit(t)
 
-	pastPolicy := policy.GetMaxReceives() > 0 && t.Attempts >= policy.GetMaxReceives()
-	pastOwnLimit := t.Inherited&inheritsAttempts == 0 && t.MaxAttempts > 0 && t.Attempts >= t.MaxAttempts
-	if !pastPolicy && !pastOwnLimit {
-		c.edit = func() { t.RunAt = q.now }
-		return q.place(t, c)
+	if q.atMessagesLevel() {
+		t.Returned = true
+
+		// A message that keeps failing must not starve the others. One without receives left stays in front, to leave the queue soon.
+		if !isLast && (IsFIFO(q.Name) || t.Attempts >= receivesInFront) {
+			if err := q.sendToBack(t); err != nil {
+				return err
+			}
+		}
+	} else if isLast {
+		return q.buryAndCopy(t, c)
 	}
 
-	if err := q.move(t, state.State_DEAD, c); err != nil {
-		return err
-	}
-	if t.State != state.State_DEAD || policy.GetDeadLetterQueue() == "" { // a replaced task is cancelled instead
-		return nil
-	}
-	return q.copyToDeadLetterQueue(policy.GetDeadLetterQueue(), t)
+	c.edit = func() { t.RunAt = q.now }
+	return q.place(t, c)
 }
 
-// copyToDeadLetterQueue sends a copy of a dead task to a dead-letter queue.
-func (q *queue) copyToDeadLetterQueue(target string, t *state.Task) error {
-	const bytesPerEffort = 256
-	body, err := bodyOf(q.r, t)
-	if err != nil {
-		return err
-	}
-
-	q.effort += int(t.BodyBytes) / bytesPerEffort
-	attributes := slices.DeleteFunc(slices.Clone(body.Attributes), func(a *state.Attribute) bool { return a.Name == SourceAttribute })
-	at, _ := slices.BinarySearchFunc(attributes, SourceAttribute, func(a *state.Attribute, name string) int { return cmp.Compare(a.Name, name) })
-	n := &state.NewTask{
-		Queue: target, Type: t.Type, Payload: body.Payload, Priority: t.Priority, Group: t.Group, FairnessKey: t.FairnessKey, Sqs: true,
-		TraceContext: body.TraceContext, Attributes: slices.Insert(attributes, at, &state.Attribute{Name: SourceAttribute, Type: "String", Value: q.Name}),
-	}
-	return outbox.Send(q.tx, q.slot, routing.Slot(target), &state.Message{Kind: &state.Message_Enqueue{Enqueue: n}})
+// receiptOf returns the part of a lease's secret that Task.EarlierReceipts keeps.
+func receiptOf(secret []byte) uint32 {
+	var prefix [4]byte
+	copy(prefix[:], secret)
+	return binary.BigEndian.Uint32(prefix[:])
 }
 
-// rejectsCopy reports whether the queue cannot take a dead-letter copy, because it is deleted or far beyond its quota. The
-// original stays in its own queue either way.
-func (q *queue) rejectsCopy() (bool, error) {
-	err := q.checkQuota(FollowUpFactor)
-	return q.isGone() || err != nil, ignoreRejection(err)
+// recordReceipt is called before a task's latest lease is replaced by the one in req. It keeps the old receipt handle usable if both
+// leases belong to SQS consumers of a standard queue.
+func (q *queue) recordReceipt(t *state.Task, req *state.LeaseTasks) {
+	if !req.Sqs || !t.Lease.GetSqs() || IsFIFO(q.Name) || !q.atMessagesLevel() {
+		t.EarlierReceipts = nil
+		return
+	}
+
+	if len(t.EarlierReceipts) == maxEarlierReceipts {
+		t.EarlierReceipts = slices.Delete(t.EarlierReceipts, 0, 1)
+	}
+	t.EarlierReceipts = append(t.EarlierReceipts, receiptOf(t.Lease.Secret))
 }
 
 func changeMessages(q *queue, req *state.SQSChanges) (*state.SQSOutcomes, error) {
@@ -167,8 +205,18 @@ func changeMessage(tx *fsm.Tx, name string, req *state.SQSChanges_Change) (state
 	switch {
 	case gone && req.VisibilityMs == nil:
 		return state.SQSOutcomes_DONE, nil
+	case gone && tx.Level() >= fsm.MessagesLevel:
+		return state.SQSOutcomes_DELETED, nil
 	case gone:
 		return state.SQSOutcomes_NOT_IN_FLIGHT, nil
+	}
+
+	if tx.Level() >= fsm.MessagesLevel {
+		q, err := openQueue(tx, name)
+		if err != nil {
+			return 0, err
+		}
+		return q.useHandle(t, req)
 	}
 
 	q, t, err := openToken(tx, req.Token)
@@ -181,7 +229,56 @@ func changeMessage(tx *fsm.Tx, name string, req *state.SQSChanges_Change) (state
 	return q.changeVisibility(t, *req.VisibilityMs)
 }
 
-// deleteMessage completes a task. Its lease may have expired, as long as the task has not been leased again.
+// useHandle applies a change if its receipt handle still controls the message. In a FIFO queue, a handle expires with its visibility
+// timeout. In a standard queue, a late call is never an error, but it has no effect once the message is out of the consumers' hands.
+func (q *queue) useHandle(t *state.Task, req *state.SQSChanges_Change) (state.SQSOutcomes_Outcome, error) {
+	isLatest := t.Lease != nil && req.Token.Fence == t.Fence && subtle.ConstantTimeCompare(t.Lease.Secret, req.Token.Secret) == 1
+	if !isLatest && req.Token.Fence >= t.Fence {
+		return state.SQSOutcomes_OUTDATED, nil
+	}
+
+	inFlight := q.hasValidLease(t)
+	if !isLatest || !inFlight {
+		if IsFIFO(q.Name) {
+			return state.SQSOutcomes_HANDLE_EXPIRED, nil
+		}
+
+		isKnown := isLatest || slices.Contains(t.EarlierReceipts, receiptOf(req.Token.Secret))
+		hasLeft := t.State == state.State_WAITING || (finished(t.State) && !leased(t))
+		if !isKnown || !t.Lease.Sqs || hasLeft {
+			return state.SQSOutcomes_DONE, nil
+		}
+	}
+
+	switch {
+	case req.VisibilityMs == nil:
+		return q.deleteMessage(t)
+	case inFlight:
+		return q.changeVisibility(t, *req.VisibilityMs)
+	}
+	return state.SQSOutcomes_DONE, q.hideAgain(t, *req.VisibilityMs)
+}
+
+// hideAgain sets the visibility timeout of a message whose lease has expired. The task gets a backoff instead of a new lease, which
+// the limits on running tasks might not allow.
+func (q *queue) hideAgain(t *state.Task, ms int64) error {
+	if leased(t) {
+		if err := q.expireLease(t); err != nil {
+			return err
+		}
+	}
+
+	c := change{event: state.Transition_UPDATED, by: t.Lease.Worker, edit: func() { t.RunAt = q.now + ms }}
+	switch {
+	case ms == 0 && t.State == state.State_RETRYING:
+		return q.move(t, state.State_READY, c)
+	case ms > 0 && (t.State == state.State_READY || t.State == state.State_RETRYING):
+		return q.move(t, state.State_RETRYING, c)
+	}
+	return nil
+}
+
+// deleteMessage completes a task and drops its body. The task's lease may have expired.
 func (q *queue) deleteMessage(t *state.Task) (state.SQSOutcomes_Outcome, error) {
 	switch {
 	case t.State == state.State_CANCELLED && leased(t):
@@ -197,7 +294,12 @@ func (q *queue) deleteMessage(t *state.Task) (state.SQSOutcomes_Outcome, error) 
 	if !leased(t) { // the lease's expiry has already counted this attempt; do not count it twice
 		t.Attempts -= min(t.Attempts, 1)
 	}
-	return state.SQSOutcomes_DONE, q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker})
+
+	c := change{event: state.Transition_COMPLETED, by: t.Lease.Worker}
+	if q.atMessagesLevel() {
+		c.edit = func() { q.dropBody(t) }
+	}
+	return state.SQSOutcomes_DONE, q.move(t, state.State_COMPLETED, c)
 }
 
 func (q *queue) changeVisibility(t *state.Task, ms int64) (state.SQSOutcomes_Outcome, error) {

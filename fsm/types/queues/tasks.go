@@ -23,6 +23,12 @@ func enqueue(tx *fsm.Tx, req *state.Enqueue) (*state.Enqueued, error) {
 func enqueueBatch(q *queue, req *state.Enqueue) (*state.EnqueueResults, error) {
 	resp := &state.EnqueueResults{Results: make([]*state.Enqueued, len(req.Tasks))}
 	for i, n := range req.Tasks {
+		if n.Sqs {
+			if err := q.reclaimBytes(); err != nil {
+				return nil, err
+			}
+		}
+
 		result, err := q.enqueue(n, req.By)
 		if rejection, ok := errors.AsType[*fsm.Error](err); ok {
 			result = &state.Enqueued{Code: uint32(rejection.Code), Error: rejection.ForResult()}
@@ -39,8 +45,8 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 	if n.Sqs && q.isGone() {
 		return nil, fsm.Errorf(fsm.NotFound, "the queue %s does not exist", q.Name)
 	}
-	if first, sent, err := q.findDuplicateSend(n); sent || err != nil {
-		return &state.Enqueued{Id: first}, err
+	if first, err := q.findDuplicateSend(n); first != nil || err != nil {
+		return first, err
 	}
 	if start, end := q.timesOf(n); q.atRulesLevel() && start > q.now && end != 0 && end <= start {
 		return nil, fsm.Errorf(fsm.Invalid, "%s", ExpiresBeforeStart)
@@ -64,9 +70,9 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 
 	t, err := q.add(n, by)
 	if err == nil {
-		q.recordDedupID(n, t.Id)
+		q.recordDedupID(n, t)
 	}
-	return &state.Enqueued{Id: t.GetId(), State: t.GetState()}, err
+	return &state.Enqueued{Id: t.GetId(), State: t.GetState(), MessageTime: t.GetMessageTime()}, err
 }
 
 // admit returns an error if the queue cannot accept a new task.
@@ -130,6 +136,12 @@ func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 	}
 
 	q.fill(t, n)
+	if n.Sqs && q.atMessagesLevel() {
+		t.MessageTime = q.now
+		t.RetainedFrom = q.now
+		t.ExpiresAt = 0
+	}
+
 	if n.Dependencies != nil {
 		err = q.linkParents(t, n.Dependencies)
 	}
@@ -233,6 +245,12 @@ func (q *queue) retry(t *state.Task, by string) error {
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: its workflow was cancelled; submit a new one", t.Id)
 	case t.ReplacedBy != 0:
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: task %d has replaced it", t.Id, t.ReplacedBy)
+	case t.MovedTo != 0:
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: its message has moved to task %d of another queue", t.Id, t.MovedTo)
+	case t.BodyDropped:
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: its payload was deleted at the end of its retention period", t.Id)
+	case t.Moving && !q.forced:
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: it is moving to another queue; if that queue has lost data, use force", t.Id)
 	case t.State == state.State_READY:
 		return nil
 	case finished(t.State):
@@ -268,6 +286,11 @@ func (q *queue) retry(t *state.Task, by string) error {
 		}
 
 		t.Kicks++
+		t.Moving = false
+		if finished(t.State) && t.RetainedFrom != 0 {
+			t.RetainedFrom = q.now
+		}
+
 		if finished(t.State) {
 			t.Attempts = 0
 			t.Disconnects = 0

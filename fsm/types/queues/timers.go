@@ -21,13 +21,15 @@ const (
 
 // The ordered sets that act as timer queues: the first task of each is the next one due; see dueAt.
 var (
-	timerSets     = [3]setKind{setLeased, setExpiring, setDelayed}
+	timerSets     = [4]setKind{setLeased, setExpiring, setRetained, setDelayed}
 	retentionSets = [3]setKind{setFinished, setDead, setFailed}
 )
 
 // dueAt returns when the timer of the task at set position e fires, or when its retention ends. It returns 0 if neither applies.
 func (q *queue) dueAt(e setEntry) int64 {
 	switch keepDead := q.Settings.GetDeadRetentionMs(); {
+	case e.kind == setRetained:
+		return int64(e.rank) + q.messageRetention()
 	case slices.Contains(timerSets[:], e.kind):
 		return int64(e.rank)
 	case e.kind == setFinished:
@@ -142,7 +144,9 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 		case setLeased:
 			err = q.onLeaseTimer(t)
 		case setExpiring:
-			err = q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: "the task expired"})
+			err = q.onDeadline(t)
+		case setRetained:
+			err = q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: storedRetention, edit: func() { q.dropBody(t) }})
 		default:
 			err = q.move(t, state.State_NONE, change{event: state.Transition_PURGED})
 		}
@@ -155,7 +159,36 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 	return nil
 }
 
-// sweepQueue does a queue's background work: it fires timers that no worker has triggered, enforces retention and continues jobs.
+// onDeadline expires a task whose deadline has passed.
+func (q *queue) onDeadline(t *state.Task) error {
+	if !t.FromSqs || !q.atMessagesLevel() {
+		return q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: "the task expired"})
+	}
+
+	// The message was sent at a lower feature level, which stored the end of its retention period as a deadline. The period may
+	// have been extended since.
+	before := entriesOf(t)
+	t.ExpiresAt = 0
+	t.RetainedFrom = t.CreatedAt
+	return q.store(t, before)
+}
+
+// expiryOf returns the deadline of a task or the end of its SQS retention period. It returns 0 if the task has neither.
+func (q *queue) expiryOf(t *state.Task) int64 {
+	if t.RetainedFrom != 0 {
+		return t.RetainedFrom + q.messageRetention()
+	}
+	return t.ExpiresAt
+}
+
+// expiresBy reports whether a task expires at or before the given time.
+func (q *queue) expiresBy(t *state.Task, at int64) bool {
+	expiry := q.expiryOf(t)
+	return expiry != 0 && expiry <= at
+}
+
+// sweepQueue does a queue's background work: it fires timers that no worker has triggered, enforces retention, and continues jobs
+// and move tasks.
 func sweepQueue(tx *fsm.Tx, name string) error {
 	q, err := openQueue(tx, name)
 	if err != nil || q.SweepAt == 0 || q.SweepAt > q.now { // this expiry index entry is stale: the sweep was rescheduled
@@ -182,6 +215,9 @@ func sweepQueue(tx *fsm.Tx, name string) error {
 	if err := q.continueJob(steps); err != nil {
 		return err
 	}
+	if err := q.continueMoveTask(steps); err != nil {
+		return err
+	}
 	if q.finishDeleting() {
 		return nil
 	}
@@ -202,7 +238,7 @@ func (q *queue) nextSweep() (int64, error) {
 	}
 
 	first, err := q.firstTimer(retentionSets[:]...)
-	return earlier(due, first.at), err
+	return earlier(earlier(due, first.at), q.nextMoveStep()), err
 }
 
 // planSweep schedules the next sweep and saves the queue.

@@ -22,7 +22,7 @@ func updateTask(tx *fsm.Tx, req *state.UpdateTask) (*state.Outcome, error) {
 	if req.RunAt != nil || req.DelayMs != nil {
 		start = max(req.GetRunAt(), q.now+req.GetDelayMs())
 	}
-	if start > q.now && t.ExpiresAt != 0 && t.ExpiresAt <= start {
+	if start > q.now && q.expiresBy(t, start) {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot change task %d: it would expire before that time", t.Id)
 	}
 
@@ -58,7 +58,7 @@ func (q *queue) taskToReplace(n *state.NewTask) (*state.Task, error) {
 
 // checkGrowth returns an error if a replacement would add a task or bytes to a queue that has reached its quota.
 func (q *queue) checkGrowth(t *state.Task, n *state.NewTask) error {
-	if leased(t) {
+	if needsSuccessor(t) {
 		return q.checkQuota(1)
 	}
 
@@ -99,6 +99,9 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 		q.fill(t, n)
 		t.ChosenRunAt = t.RunAt
 		t.FromSqs = false
+		if t.Lease != nil && q.atMessagesLevel() { // a late DeleteMessage must not discard the new contents
+			t.Lease.Sqs = false
+		}
 
 		if len(q.Jobs) > 0 {
 			t.NewerThanJob = slices.Max(q.Jobs)
@@ -109,8 +112,11 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 	}})
 }
 
-// addSuccessor adds a task that takes over the unique key of a running task. The running task cannot be overwritten, because
-// its worker already has the old contents, and rejecting the new task would lose the update.
+// needsSuccessor reports whether a task cannot be overwritten, because a worker or another queue already has its contents.
+func needsSuccessor(t *state.Task) bool { return leased(t) || t.Moving }
+
+// addSuccessor adds a task that takes over the unique key of a task that cannot be overwritten. Rejecting the new task would lose
+// the update.
 func (q *queue) addSuccessor(running *state.Task, n *state.NewTask, by string) (*state.Task, error) {
 	running.UniqueKey = ""
 	running.UniqueUntil = 0
@@ -122,7 +128,7 @@ func (q *queue) addSuccessor(running *state.Task, n *state.NewTask, by string) (
 
 // replaceHolder puts a new task in the place of the unfinished task that holds its unique key.
 func (q *queue) replaceHolder(holder *state.Task, n *state.NewTask, by string) (*state.Enqueued, error) {
-	if leased(holder) {
+	if needsSuccessor(holder) {
 		t, err := q.addSuccessor(holder, n, by)
 		return &state.Enqueued{Id: t.GetId(), State: t.GetState()}, err
 	}

@@ -116,7 +116,7 @@ func (c *checker) backoff(b *pb.Backoff) *state.Backoff {
 func (c *checker) id(what, text string) uint64 {
 	id, ok := pb.ParseID(text)
 	if !ok {
-		c.Failf("%s %.40q is not an id: use the decimal number that the cluster returned", what, text)
+		c.Failf("%s %.40q is not an id: use the decimal number or the SQS message id that the cluster returned", what, text)
 	}
 	return uint64(id)
 }

@@ -56,6 +56,11 @@ func (e *Engine) getQueue(ctx context.Context, req *pb.QueueRequest) (*pb.Queue,
 }
 
 func (e *Engine) listQueues(ctx context.Context, req *pb.ListQueuesRequest) (*pb.ListQueuesResponse, error) {
+	return e.findQueues(ctx, req, &state.ListQueues{Within: within(access.From(ctx), serve.Read)})
+}
+
+// findQueues returns the page that req asks for, out of the queues that also match the filters in query.
+func (e *Engine) findQueues(ctx context.Context, req *pb.ListQueuesRequest, query *state.ListQueues) (*pb.ListQueuesResponse, error) {
 	after, err := base64.RawURLEncoding.DecodeString(req.PageToken)
 	if err != nil || serve.CheckText("", string(after)) != nil {
 		return nil, serve.ErrPageToken
@@ -66,9 +71,10 @@ func (e *Engine) listQueues(ctx context.Context, req *pb.ListQueuesRequest) (*pb
 		return nil, err
 	}
 
-	s, err := step(0, queues.OpListQueues, &state.ListQueues{
-		Prefix: req.Prefix, After: string(after), Limit: uint32(size), Within: within(access.From(ctx), serve.Read),
-	})
+	query.Prefix = req.Prefix
+	query.After = string(after)
+	query.Limit = uint32(size)
+	s, err := step(0, queues.OpListQueues, query)
 	if err != nil {
 		return nil, err
 	}
@@ -260,6 +266,10 @@ func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTa
 		query := &state.ListTasks{Queue: c.queue(req.Queue), Filter: c.filter(req, impliedState), After: c.id("page_token", cmp.Or(req.PageToken, "0")), Limit: uint32(size)}
 		query.NewestFirst = req.NewestFirst
 		query.OmitBodies = req.OmitPayload
+		if req.MessageId != "" {
+			query.Filter.MessageTask = c.id("message_id", req.MessageId)
+			c.Add(e.CheckMessagesLevel("message_id"))
+		}
 		if c.Err != nil {
 			return nil, c.Err
 		}

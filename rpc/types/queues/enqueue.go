@@ -119,7 +119,12 @@ func (b *batch) record(results []*state.Enqueued) {
 			b.reject(hideHolder(b.client, b.queue, err), b.results[i])
 			continue
 		}
+
 		b.results[i].TaskId = pb.ID(r.Id).String()
+		if b.tasks[i].Sqs {
+			b.results[i].TaskId = pb.ID(r.Id).MessageID(r.MessageTime)
+		}
+
 		b.results[i].Replaced = r.Replaced
 		b.response.Enqueued++
 	}

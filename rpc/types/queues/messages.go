@@ -2,11 +2,15 @@ package queues
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -17,7 +21,7 @@ import (
 // This file provides what package sqs needs beyond the public API. Its exported methods rely on the caller to authorize the request.
 
 // IsFIFO reports whether a queue is a FIFO queue by the SQS naming convention.
-func IsFIFO(queue string) bool { return strings.HasSuffix(queue, ".fifo") }
+func IsFIFO(queue string) bool { return queues.IsFIFO(queue) }
 
 // CheckSQSLevel returns an error until all nodes have reached the feature level that the SQS protocol requires.
 func (e *Engine) CheckSQSLevel() error { return e.requireFairnessLevel("the SQS protocol") }
@@ -48,7 +52,8 @@ func (v Envelope) addTo(t *state.NewTask) {
 	slices.SortFunc(t.Attributes, func(a, b *state.Attribute) int { return strings.Compare(a.Name, b.Name) })
 }
 
-// Send enqueues a batch of SQS messages in an existing queue. envelopes has one element for each task in req.
+// Send enqueues a batch of SQS messages in an existing queue. envelopes has one element for each task in req. In the results, the
+// task ids have the form of message ids.
 func (e *Engine) Send(ctx context.Context, req *pb.EnqueueBatchRequest, envelopes []Envelope) (*pb.EnqueueBatchResponse, error) {
 	b, err := e.newBatch(access.From(ctx), req, maxBatch)
 	if err != nil {
@@ -74,6 +79,67 @@ func (e *Engine) Receive(ctx context.Context, req *pb.LeaseRequest) (*pb.LeaseRe
 	}
 	params.sqs = true
 	return e.leaseAs(ctx, serve.CallerOf(ctx, e.node), params)
+}
+
+// moveWait is how long a receive waits for the shard of the dead-letter queue.
+const moveWait = 250 * time.Millisecond
+
+// completeMoves delivers the dead letters that a lease command has offered, and the replies, so that a client finds them in the
+// dead-letter queue once its receive returns. If that fails or exceeds moveWait, the leader jobs deliver them.
+func (e *Engine) completeMoves(ctx context.Context, queue, deadLetterQueue string) error {
+	ctx, cancel := context.WithTimeout(ctx, moveWait)
+	defer cancel()
+
+	deliver := func(from, to uint16) error {
+		delivery := &state.Delivery{}
+		err := e.Do(ctx, from, outbox.OpRead, &state.Cursor{Source: uint32(from), Target: uint32(to)}, delivery)
+		if err != nil || len(delivery.Messages) == 0 {
+			return err
+		}
+		return e.Do(ctx, to, outbox.OpDeliver, delivery, &state.Cursor{})
+	}
+
+	source := routing.Slot(queue)
+	target := routing.Slot(deadLetterQueue)
+	if err := deliver(source, target); err != nil {
+		return err
+	}
+	return deliver(target, source)
+}
+
+// CheckMessagesLevel returns an error until all nodes have reached fsm.MessagesLevel. what names the feature for the error.
+func (e *Engine) CheckMessagesLevel(what string) error {
+	if !serve.AllHaveLevel(e.node, fsm.MessagesLevel) {
+		return fmt.Errorf("%w: %s", fsm.ErrTooNew, what)
+	}
+	return nil
+}
+
+// DeadLetterSources lists the queues whose redrive policy names the given queue. It returns only the names that match one of the
+// patterns in within, or all names if within is empty.
+func (e *Engine) DeadLetterSources(ctx context.Context, queue string, within []string, page *pb.ListQueuesRequest) (*pb.ListQueuesResponse, error) {
+	if err := e.CheckMessagesLevel("listing the sources of a dead-letter queue"); err != nil {
+		return nil, err
+	}
+	return e.findQueues(ctx, page, &state.ListQueues{DeadLetterQueue: queue, Within: within})
+}
+
+// StartMoveTask starts a move task, which may send to the queues for which the client has the role send. It returns an fsm.NotFound
+// error if the queue does not exist, and an fsm.Conflict error if it has a running move task.
+func (e *Engine) StartMoveTask(ctx context.Context, command *state.StartMoveTask) (*state.MoveTask, error) {
+	command.By = actor(ctx)
+	command.Within = within(access.From(ctx), serve.Send)
+
+	started := &state.MoveTask{}
+	return started, e.Do(ctx, routing.Slot(command.Queue), queues.OpStartMoveTask, command, started)
+}
+
+// messageIDOf returns the SQS message id of a task, or "" if no SQS client has sent or received it.
+func messageIDOf(t *state.Task) string {
+	if !t.FromSqs && t.FirstReceivedAt == 0 {
+		return ""
+	}
+	return pb.ID(queues.MessageTask(t)).MessageID(t.MessageTime)
 }
 
 // sqsSettings validates and converts a queue's SQS settings. It returns nil if s is nil.

@@ -115,13 +115,27 @@ func (s *source) replay(ctx context.Context) error {
 	return nil
 }
 
-// take issues a lease command and returns the leased tasks.
+// take issues a lease command and returns the leased tasks. If the command has only dead-lettered messages, take repeats it, because
+// their move unblocks their FIFO groups.
 func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
-	s.command.RatePolicy = ""
-	if err := s.propose(ctx, false); err != nil {
-		return nil, err
+	const maxRounds = 3
+
+	for round := 1; ; round++ {
+		s.command.RatePolicy = ""
+		if err := s.propose(ctx, false); err != nil {
+			return nil, err
+		}
+
+		tasks, err := s.finish(ctx)
+		if err != nil || s.leased.DeadLetterQueue == "" {
+			return tasks, err
+		}
+
+		moved := s.completeMoves(ctx, s.command.Selector.Queue, s.leased.DeadLetterQueue) == nil
+		if !moved || len(s.leased.Grants) > 0 || round == maxRounds {
+			return tasks, nil
+		}
 	}
-	return s.finish(ctx)
 }
 
 // finishWithBudget reserves memory for the tasks, and then calls finish. If the reservation fails, it releases the tasks.

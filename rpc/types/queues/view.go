@@ -60,6 +60,7 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 		WorkflowId: t.Origin.GetWorkflowId(), Name: t.Origin.GetName(),
 		Schedule: t.Origin.GetSchedule(), Occurrence: timestamp(t.Origin.GetOccurrenceAt()),
 		FairnessKey: t.FairnessKey, Attributes: attributesOf(info.Body.GetAttributes()), FirstReceivedAt: timestamp(t.FirstReceivedAt),
+		MessageId: messageIDOf(t),
 	}
 
 	if p := t.Progress; p != nil {

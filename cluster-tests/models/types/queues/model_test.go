@@ -18,6 +18,7 @@ type model struct {
 	now        float64
 	tasks      []*modelTask      // oldest first
 	arrivals   int               // counter for modelTask.arrival
+	places     int               // counter for modelTask.place
 	paused     map[string]bool   // by task type; "" means the whole queue
 	maxRunning map[string]uint32 // by task type; "" means the whole queue
 
@@ -31,10 +32,12 @@ type modelTask struct {
 	created, due        float64
 	expires             float64 // 0 for never
 	arrival             int     // determines the FIFO order within a group
+	place, firstPlace   int     // determines the order of leases; the place that the task got when it was enqueued
 	attemptsUsed, fence uint32  // attempts consumed; fencing token of the latest lease
 	retrying            bool
 	requestedDue        float64 // the last run time that a client set by an update or a replacement
 	superseded          bool    // the task was replaced while it was running
+	payloadDropped      bool    // an SQS client has deleted the message
 	workflowCancelled   bool    // the task's workflow was cancelled
 	finalState          string  // the final state, or "" if the task has not ended
 	dependencies        []*modelTask
@@ -43,6 +46,9 @@ type modelTask struct {
 
 	leased                                   bool
 	viaSQS                                   bool    // the latest lease was taken through the SQS API
+	firstSQSFence                            uint32  // the first of the latest leases that were all taken through the SQS API
+	returned                                 bool    // the latest lease was an SQS receive whose message became visible again
+	justBuried                               bool    // the current lease call has dead-lettered the task; its dependents learn that later
 	percent                                  float64 // reported progress
 	leaseExpiry, leaseSeconds, leaseDeadline float64 // the lease's expiry, its duration, and the limit for extensions
 }
@@ -66,7 +72,8 @@ func (m *model) state(t *modelTask) string {
 		return t.finalState
 	case t.leased:
 		return "running"
-	case slices.ContainsFunc(t.dependencies, func(other *modelTask) bool { return other.finalState == "" || other.leased }), t.Group != "" && m.count(ahead) > 0:
+	case slices.ContainsFunc(t.dependencies, func(other *modelTask) bool { return other.finalState == "" || other.leased || other.justBuried }),
+		t.Group != "" && m.count(ahead) > 0:
 		return "waiting"
 	case t.due <= m.now:
 		return "ready"
@@ -96,6 +103,7 @@ func (m *model) resetFrom(t *modelTask, req *pb.NewTask) {
 	t.attemptsUsed = 0
 	t.retrying = false
 	t.percent = 0
+	t.viaSQS = false
 
 	if req.ExpiresIn != nil {
 		t.expires = m.now + *req.ExpiresIn
@@ -124,7 +132,8 @@ func (m *model) enqueue(req *pb.NewTask) (holder *modelTask, replaced bool) {
 	}
 
 	m.arrivals++
-	t := &modelTask{arrival: m.arrivals, observedStates: map[*modelTask]string{}}
+	m.places++
+	t := &modelTask{arrival: m.arrivals, place: m.places, firstPlace: m.places, observedStates: map[*modelTask]string{}}
 	m.resetFrom(t, req)
 
 	for _, other := range m.tasks {
@@ -172,7 +181,7 @@ func (m *model) admitsKey(key string) bool {
 	return key == "" || m.maxPerKey == 0 || running < m.maxPerKey
 }
 
-// candidates returns the tasks that may be leased next: among the ready tasks of the most urgent priority, the oldest one for
+// candidates returns the tasks that may be leased next: among the ready tasks of the most urgent priority, the first one for
 // each fairness key.
 func (m *model) candidates(req *pb.LeaseRequest) map[string]*modelTask {
 	found := map[string]*modelTask{}
@@ -185,26 +194,56 @@ func (m *model) candidates(req *pb.LeaseRequest) map[string]*modelTask {
 		if *t.Priority < priority {
 			found, priority = map[string]*modelTask{}, *t.Priority
 		}
-		found[t.FairnessKey] = cmp.Or(found[t.FairnessKey], t)
+		if first := found[t.FairnessKey]; first == nil || t.place < first.place {
+			found[t.FairnessKey] = t
+		}
 	}
 	return found
 }
 
 // lease returns the tasks for a worker. Fairness keys are served round-robin, but the API does not specify which key goes
 // first. The model therefore adopts the order of the real response as long as that order is a valid round-robin.
-func (m *model) lease(req *pb.LeaseRequest, response []*pb.Task, overSQS bool) (leased []*modelTask) {
+//
+// A task without receives left is dead-lettered when its turn comes. The response does not show when that was, so wasBuried reports
+// which tasks the real call has dead-lettered.
+func (m *model) lease(req *pb.LeaseRequest, response []*pb.Task, overSQS bool, wasBuried func(*modelTask) bool) (leased []*modelTask) {
+	var buried []*modelTask
+	for _, t := range m.tasks {
+		if t.finalState == "" && m.exhausted(t, overSQS) && wasBuried(t) {
+			buried = append(buried, t)
+		}
+	}
+
 	turns := map[uint32]map[string]int{1: {}, 5: {}, 10: {}} // by priority
 	for candidates := m.candidates(req); len(candidates) > 0 && len(leased) < int(req.GetMax()); candidates = m.candidates(req) {
 		lastTurn := turns[*slices.Collect(maps.Values(candidates))[0].Priority]
 		key := slices.MinFunc(slices.Sorted(maps.Keys(candidates)), func(a, b string) int { return cmp.Compare(lastTurn[a], lastTurn[b]) })
+
+		var next *pb.Task
 		if len(leased) < len(response) {
-			if actual := response[len(leased)].FairnessKey; candidates[actual] != nil && lastTurn[actual] == lastTurn[key] {
-				key = actual
-			}
+			next = response[len(leased)]
 		}
 
 		t := candidates[key]
+		actual := candidates[next.GetFairnessKey()]
+		switch isNext := actual != nil && actual.id == next.GetTaskId(); {
+		case isNext && (len(buried) > 0 || lastTurn[actual.FairnessKey] == lastTurn[key]): // dead letters have used turns too
+			t = actual
+		case !isNext:
+			t = cmp.Or(obstacle(buried, candidates, next), t)
+		}
+
+		if m.exhausted(t, overSQS) {
+			t.bury()
+			continue
+		}
+
 		t.fence++
+		if !t.viaSQS {
+			t.firstSQSFence = t.fence
+		}
+
+		t.returned = false
 		t.leased = true
 		t.viaSQS = overSQS
 		t.percent = 0
@@ -216,10 +255,53 @@ func (m *model) lease(req *pb.LeaseRequest, response []*pb.Task, overSQS bool) (
 
 		m.extend(t, 0)
 		leased = append(leased, t)
-		lastTurn[key] = len(leased)
+		lastTurn[t.FairnessKey] = len(leased)
 	}
 
+	for _, t := range slices.SortedFunc(slices.Values(buried), func(a, b *modelTask) int { return a.arrival - b.arrival }) {
+		if m.state(t) == "ready" {
+			t.bury()
+		}
+	}
+
+	for _, t := range m.tasks {
+		t.justBuried = false
+	}
 	return leased
+}
+
+// obstacle returns one of the buried tasks that are candidates, or nil. It prefers one that keeps next, which may be nil, from being leased.
+func obstacle(buried []*modelTask, candidates map[string]*modelTask, next *pb.Task) (found *modelTask) {
+	for _, t := range buried {
+		isInTheWay := t.FairnessKey == next.GetFairnessKey() || (t.Group != "" && t.Group == next.GetGroup())
+		if candidates[t.FairnessKey] == t && (found == nil || isInTheWay) {
+			found = t
+		}
+	}
+	return found
+}
+
+func (t *modelTask) bury() {
+	t.finalState = "dead"
+	t.justBuried = true
+}
+
+// exhausted reports whether a lease call dead-letters a task instead of leasing it.
+func (m *model) exhausted(t *modelTask, overSQS bool) bool {
+	pastPolicy := overSQS && m.maxReceives > 0 && t.attemptsUsed >= m.maxReceives
+	pastOwnLimit := t.MaxAttempts != nil && t.attemptsUsed >= *t.MaxAttempts
+	return t.returned && (pastPolicy || pastOwnLimit)
+}
+
+// controls reports whether the receipt handle of the lease with the given fencing token still has an effect on a task.
+func (m *model) controls(t *modelTask, fence uint32) bool {
+	const earlierHandles = 10
+	if t.leased && fence == t.fence {
+		return true
+	}
+
+	isKnown := t.viaSQS && fence >= t.firstSQSFence && fence+earlierHandles >= t.fence
+	return isKnown && (t.leased || (t.finalState == "" && m.state(t) != "waiting"))
 }
 
 // endReceive ends a lease with SQS semantics: there is no retry backoff, and the default max_attempts does not apply.
@@ -230,8 +312,10 @@ func (m *model) endReceive(t *modelTask) {
 
 	t.due = m.now
 	t.attemptsUsed++
-	if (m.maxReceives > 0 && t.attemptsUsed >= m.maxReceives) || (t.MaxAttempts != nil && t.attemptsUsed >= *t.MaxAttempts) {
-		t.finalState = "dead"
+	t.returned = true
+	if t.attemptsUsed >= 3 && !m.exhausted(t, true) {
+		m.places++
+		t.place = m.places
 	}
 
 	t.cancelIfSuperseded()
@@ -332,6 +416,7 @@ func (m *model) retry(t *modelTask) (ok bool) {
 		t.finalState = ""
 		t.attemptsUsed = 0
 		t.arrival = m.arrivals
+		t.place = t.firstPlace
 		t.percent = 0
 
 		if t.expires <= m.now {

@@ -223,8 +223,13 @@ func (p *pair) lease(t *rapid.T) {
 	}
 
 	must(t, err)
-	want := p.model.lease(req, resp.Tasks, viaSQS)
-	if len(resp.Tasks) != len(want) || len(waited.Queues) != min(1, len(want)) {
+	wantReady := min(1, len(p.model.candidates(req)))
+	want := p.model.lease(req, resp.Tasks, viaSQS, func(task *modelTask) bool {
+		got, err := p.tasks.GetTask(t.Context(), &pb.TaskRequest{TaskId: task.id})
+		must(t, err)
+		return got.State == "dead"
+	})
+	if len(resp.Tasks) != len(want) || len(waited.Queues) != wantReady {
 		t.Fatalf("Wait returned %q and Lease %v, want %v", waited.Queues, resp.Tasks, want)
 	}
 
@@ -342,32 +347,44 @@ func (p *pair) changeMessage(t *rapid.T, granted grantedLease, visibilityMs *int
 
 func (p *pair) deleteMessage(t *rapid.T) {
 	granted := p.drawLease(t)
-	task, isLatest := granted.task, granted.task.fence == granted.fence
-	isGone := task.finalState == "completed" || task.finalState == "deleted" || (isLatest && (task.finalState == "cancelled" || task.finalState == "expired"))
-	completes := isLatest && task.finalState == "" && (task.leased || (task.viaSQS && p.model.state(task) != "waiting"))
-	p.changeMessage(t, granted, nil, isGone || completes)
+	task := granted.task
+	p.changeMessage(t, granted, nil, true)
 
 	switch {
-	case completes && task.leased:
-		p.model.complete(task, &pb.CompleteRequest{})
-	case completes: // the visibility timeout has expired and already counted the attempt, so do not count it twice
-		task.attemptsUsed = max(task.attemptsUsed, 1) - 1
-		p.model.complete(task, &pb.CompleteRequest{})
-	case isLatest:
+	case !p.model.controls(task, granted.fence):
+		return
+	case task.finalState == "cancelled":
 		task.leased = false
+		return
+	case !task.leased: // the visibility timeout has expired and already counted the attempt, so do not count it twice
+		task.attemptsUsed = max(task.attemptsUsed, 1) - 1
 	}
+
+	task.payloadDropped = true
+	p.model.complete(task, &pb.CompleteRequest{})
 }
 
 func (p *pair) changeVisibility(t *rapid.T) {
 	granted := p.drawLease(t)
+	task := granted.task
 	seconds := oneOf(t, "seconds", 0, 1.0, 3.0)
-	fits := seconds == 0 || (granted.task.finalState == "" && p.model.now+seconds <= granted.task.leaseDeadline)
+
+	controls := p.model.controls(task, granted.fence)
+	isGone := task.finalState == "completed" || task.finalState == "deleted"
+	fits := seconds == 0 || (task.finalState == "" && p.model.now+seconds <= task.leaseDeadline)
+	succeeds := !isGone && (!controls || !task.leased || fits)
+	if !p.changeMessage(t, granted, new(int64(seconds*1000)), succeeds) || !controls {
+		return
+	}
+
 	switch {
-	case !p.changeMessage(t, granted, new(int64(seconds*1000)), granted.valid() && fits):
-	case seconds == 0:
-		p.model.endReceive(granted.task)
-	default:
-		p.model.extend(granted.task, seconds)
+	case task.leased && seconds == 0:
+		p.model.endReceive(task)
+	case task.leased:
+		p.model.extend(task, seconds)
+	case p.model.state(task) != "scheduled":
+		task.due = p.model.now + seconds
+		task.retrying = true
 	}
 }
 
@@ -442,8 +459,14 @@ func (p *pair) requireSameTask(t *rapid.T, got *pb.Task, want *modelTask) {
 	if wantState == "running" {
 		attempt++
 	}
-	if !bytes.Equal(got.Payload, want.Payload) || got.State != wantState || got.Attempt != attempt || got.Fence != want.fence || !bytes.Equal(got.Result, want.result) {
-		t.Fatalf("got {%v}, want payload %s, state %s, attempt %d, fence %d, result %q", got, want.Payload, wantState, attempt, want.fence, want.result)
+
+	payload := want.Payload
+	if want.payloadDropped {
+		payload = nil
+	}
+
+	if !bytes.Equal(got.Payload, payload) || got.State != wantState || got.Attempt != attempt || got.Fence != want.fence || !bytes.Equal(got.Result, want.result) {
+		t.Fatalf("got {%v}, want payload %s, state %s, attempt %d, fence %d, result %q", got, payload, wantState, attempt, want.fence, want.result)
 	}
 }
 

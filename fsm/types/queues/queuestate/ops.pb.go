@@ -56,7 +56,8 @@ type NewTask struct {
 	Replace bool `protobuf:"varint,23,opt,name=replace,proto3" json:"replace,omitempty"`
 	// The deduplication id of SQS.
 	DedupId string `protobuf:"bytes,24,opt,name=dedup_id,json=dedupId,proto3" json:"dedup_id,omitempty"`
-	// True for an SQS message. Such a task does not create its queue, and its deadline only marks the end of its retention period.
+	// True for an SQS message. Such a task does not create its queue. From feature level 16 on, its deadline is ignored in favor of
+	// the queue's retention period.
 	Sqs           bool `protobuf:"varint,25,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -373,7 +374,9 @@ type Enqueued struct {
 	Code  uint32 `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"`
 	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// True if an existing task was replaced. id is then the id of that task.
-	Replaced      bool `protobuf:"varint,5,opt,name=replaced,proto3" json:"replaced,omitempty"`
+	Replaced bool `protobuf:"varint,5,opt,name=replaced,proto3" json:"replaced,omitempty"`
+	// For an SQS message, its Task.message_time.
+	MessageTime   int64 `protobuf:"varint,6,opt,name=message_time,json=messageTime,proto3" json:"message_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -441,6 +444,13 @@ func (x *Enqueued) GetReplaced() bool {
 		return x.Replaced
 	}
 	return false
+}
+
+func (x *Enqueued) GetMessageTime() int64 {
+	if x != nil {
+		return x.MessageTime
+	}
+	return 0
 }
 
 // Selector describes the tasks that a worker can take.
@@ -616,9 +626,11 @@ type Leased struct {
 	Grants []*Grant               `protobuf:"bytes,1,rep,name=grants,proto3" json:"grants,omitempty"`
 	Secret []byte                 `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
 	// The tasks that remain available for the same selector. Available.now is the start time of the leases.
-	Available     *Available `protobuf:"bytes,3,opt,name=available,proto3" json:"available,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Available *Available `protobuf:"bytes,3,opt,name=available,proto3" json:"available,omitempty"`
+	// The dead-letter queue, if the command has offered it messages.
+	DeadLetterQueue string `protobuf:"bytes,4,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Leased) Reset() {
@@ -670,6 +682,13 @@ func (x *Leased) GetAvailable() *Available {
 		return x.Available
 	}
 	return nil
+}
+
+func (x *Leased) GetDeadLetterQueue() string {
+	if x != nil {
+		return x.DeadLetterQueue
+	}
+	return ""
 }
 
 type Grant struct {
@@ -2281,9 +2300,11 @@ type ListQueues struct {
 	After  string                 `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	Limit  uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Patterns for the queues that the client may access; see package fsm/security/pattern.
-	Within        []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Within []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
+	// If set, only the queues whose redrive policy names this queue are listed.
+	DeadLetterQueue string `protobuf:"bytes,5,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ListQueues) Reset() {
@@ -2342,6 +2363,13 @@ func (x *ListQueues) GetWithin() []string {
 		return x.Within
 	}
 	return nil
+}
+
+func (x *ListQueues) GetDeadLetterQueue() string {
+	if x != nil {
+		return x.DeadLetterQueue
+	}
+	return ""
 }
 
 type QueueList struct {
@@ -2490,13 +2518,14 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x05tasks\x18\x02 \x03(\v2\x1f.holdfast.queuestate.v1.NewTaskR\x05tasks\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\"L\n" +
 	"\x0eEnqueueResults\x12:\n" +
-	"\aresults\x18\x01 \x03(\v2 .holdfast.queuestate.v1.EnqueuedR\aresults\"\x95\x01\n" +
+	"\aresults\x18\x01 \x03(\v2 .holdfast.queuestate.v1.EnqueuedR\aresults\"\xb8\x01\n" +
 	"\bEnqueued\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x12\n" +
 	"\x04code\x18\x03 \x01(\rR\x04code\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\x1a\n" +
-	"\breplaced\x18\x05 \x01(\bR\breplaced\"l\n" +
+	"\breplaced\x18\x05 \x01(\bR\breplaced\x12!\n" +
+	"\fmessage_time\x18\x06 \x01(\x03R\vmessageTime\"l\n" +
 	"\bSelector\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05types\x18\x02 \x03(\tR\x05types\x124\n" +
@@ -2511,11 +2540,12 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\vrate_policy\x18\x06 \x01(\tR\n" +
 	"ratePolicy\x12\x1b\n" +
 	"\tmax_bytes\x18\a \x01(\rR\bmaxBytes\x12\x10\n" +
-	"\x03sqs\x18\b \x01(\bR\x03sqs\"\x98\x01\n" +
+	"\x03sqs\x18\b \x01(\bR\x03sqs\"\xc4\x01\n" +
 	"\x06Leased\x125\n" +
 	"\x06grants\x18\x01 \x03(\v2\x1d.holdfast.queuestate.v1.GrantR\x06grants\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\fR\x06secret\x12?\n" +
-	"\tavailable\x18\x03 \x01(\v2!.holdfast.queuestate.v1.AvailableR\tavailable\"f\n" +
+	"\tavailable\x18\x03 \x01(\v2!.holdfast.queuestate.v1.AvailableR\tavailable\x12*\n" +
+	"\x11dead_letter_queue\x18\x04 \x01(\tR\x0fdeadLetterQueue\"f\n" +
 	"\x05Grant\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05fence\x18\x02 \x01(\rR\x05fence\x12\x1d\n" +
@@ -2655,13 +2685,14 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\vPercentiles\x12\x15\n" +
 	"\x06p50_ms\x18\x01 \x01(\x03R\x05p50Ms\x12\x15\n" +
 	"\x06p95_ms\x18\x02 \x01(\x03R\x05p95Ms\x12\x15\n" +
-	"\x06p99_ms\x18\x03 \x01(\x03R\x05p99Ms\"h\n" +
+	"\x06p99_ms\x18\x03 \x01(\x03R\x05p99Ms\"\x94\x01\n" +
 	"\n" +
 	"ListQueues\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\tR\x05after\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x12\x16\n" +
-	"\x06within\x18\x04 \x03(\tR\x06within\"Z\n" +
+	"\x06within\x18\x04 \x03(\tR\x06within\x12*\n" +
+	"\x11dead_letter_queue\x18\x05 \x01(\tR\x0fdeadLetterQueue\"Z\n" +
 	"\tQueueList\x129\n" +
 	"\x06queues\x18\x01 \x03(\v2!.holdfast.queuestate.v1.QueueInfoR\x06queues\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04moreBGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"

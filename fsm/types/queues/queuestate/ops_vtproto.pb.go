@@ -385,6 +385,11 @@ func (m *Enqueued) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.MessageTime != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.MessageTime))
+		i--
+		dAtA[i] = 0x30
+	}
 	if m.Replaced {
 		i--
 		if m.Replaced {
@@ -599,6 +604,13 @@ func (m *Leased) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if len(m.DeadLetterQueue) > 0 {
+		i -= len(m.DeadLetterQueue)
+		copy(dAtA[i:], m.DeadLetterQueue)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.DeadLetterQueue)))
+		i--
+		dAtA[i] = 0x22
 	}
 	if m.Available != nil {
 		size, err := m.Available.MarshalToSizedBufferVT(dAtA[:i])
@@ -2156,6 +2168,13 @@ func (m *ListQueues) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if len(m.DeadLetterQueue) > 0 {
+		i -= len(m.DeadLetterQueue)
+		copy(dAtA[i:], m.DeadLetterQueue)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.DeadLetterQueue)))
+		i--
+		dAtA[i] = 0x2a
+	}
 	if len(m.Within) > 0 {
 		for iNdEx := len(m.Within) - 1; iNdEx >= 0; iNdEx-- {
 			i -= len(m.Within[iNdEx])
@@ -2405,6 +2424,9 @@ func (m *Enqueued) SizeVT() (n int) {
 	if m.Replaced {
 		n += 2
 	}
+	if m.MessageTime != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.MessageTime))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2491,6 +2513,10 @@ func (m *Leased) SizeVT() (n int) {
 	}
 	if m.Available != nil {
 		l = m.Available.SizeVT()
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	l = len(m.DeadLetterQueue)
+	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	n += len(m.unknownFields)
@@ -3101,6 +3127,10 @@ func (m *ListQueues) SizeVT() (n int) {
 			l = len(s)
 			n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 		}
+	}
+	l = len(m.DeadLetterQueue)
+	if l > 0 {
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -4195,6 +4225,25 @@ func (m *Enqueued) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.Replaced = bool(v != 0)
+		case 6:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field MessageTime", wireType)
+			}
+			m.MessageTime = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.MessageTime |= int64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -4760,6 +4809,38 @@ func (m *Leased) UnmarshalVT(dAtA []byte) error {
 			if err := m.Available.UnmarshalVT(dAtA[iNdEx:postIndex]); err != nil {
 				return err
 			}
+			iNdEx = postIndex
+		case 4:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field DeadLetterQueue", wireType)
+			}
+			var stringLen uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				stringLen |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			intStringLen := int(stringLen)
+			if intStringLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + intStringLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.DeadLetterQueue = string(dAtA[iNdEx:postIndex])
 			iNdEx = postIndex
 		default:
 			iNdEx = preIndex
@@ -8622,6 +8703,38 @@ func (m *ListQueues) UnmarshalVT(dAtA []byte) error {
 				return io.ErrUnexpectedEOF
 			}
 			m.Within = append(m.Within, string(dAtA[iNdEx:postIndex]))
+			iNdEx = postIndex
+		case 5:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field DeadLetterQueue", wireType)
+			}
+			var stringLen uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				stringLen |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			intStringLen := int(stringLen)
+			if intStringLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + intStringLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.DeadLetterQueue = string(dAtA[iNdEx:postIndex])
 			iNdEx = postIndex
 		default:
 			iNdEx = preIndex

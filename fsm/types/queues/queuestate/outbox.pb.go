@@ -35,6 +35,8 @@ type Message struct {
 	//	*Message_Start
 	//	*Message_Cancel
 	//	*Message_Skipped
+	//	*Message_MoveOffer
+	//	*Message_MoveReply
 	Kind          isMessage_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -158,6 +160,24 @@ func (x *Message) GetSkipped() *Origin {
 	return nil
 }
 
+func (x *Message) GetMoveOffer() *MoveOffer {
+	if x != nil {
+		if x, ok := x.Kind.(*Message_MoveOffer); ok {
+			return x.MoveOffer
+		}
+	}
+	return nil
+}
+
+func (x *Message) GetMoveReply() *MoveReply {
+	if x != nil {
+		if x, ok := x.Kind.(*Message_MoveReply); ok {
+			return x.MoveReply
+		}
+	}
+	return nil
+}
+
 type isMessage_Kind interface {
 	isMessage_Kind()
 }
@@ -200,6 +220,14 @@ type Message_Skipped struct {
 	Skipped *Origin `protobuf:"bytes,9,opt,name=skipped,proto3,oneof"`
 }
 
+type Message_MoveOffer struct {
+	MoveOffer *MoveOffer `protobuf:"bytes,10,opt,name=move_offer,json=moveOffer,proto3,oneof"`
+}
+
+type Message_MoveReply struct {
+	MoveReply *MoveReply `protobuf:"bytes,11,opt,name=move_reply,json=moveReply,proto3,oneof"`
+}
+
 func (*Message_Enqueue) isMessage_Kind() {}
 
 func (*Message_Subscribe) isMessage_Kind() {}
@@ -218,6 +246,201 @@ func (*Message_Cancel) isMessage_Kind() {}
 
 func (*Message_Skipped) isMessage_Kind() {}
 
+func (*Message_MoveOffer) isMessage_Kind() {}
+
+func (*Message_MoveReply) isMessage_Kind() {}
+
+// MoveOffer asks a queue to take over an SQS message. Fields that Task also has are described there.
+type MoveOffer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The contents of the message, and the target queue.
+	Task *NewTask `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// The reply, without its outcome.
+	Reply       *MoveReply `protobuf:"bytes,2,opt,name=reply,proto3" json:"reply,omitempty"`
+	MessageTime int64      `protobuf:"varint,3,opt,name=message_time,json=messageTime,proto3" json:"message_time,omitempty"`
+	MessageTask uint64     `protobuf:"varint,4,opt,name=message_task,json=messageTask,proto3" json:"message_task,omitempty"`
+	// These two are 0 if they start anew in the target queue.
+	CreatedAt       int64  `protobuf:"varint,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	RetainedFrom    int64  `protobuf:"varint,6,opt,name=retained_from,json=retainedFrom,proto3" json:"retained_from,omitempty"`
+	Attempts        uint32 `protobuf:"varint,7,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	FirstReceivedAt int64  `protobuf:"varint,8,opt,name=first_received_at,json=firstReceivedAt,proto3" json:"first_received_at,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *MoveOffer) Reset() {
+	*x = MoveOffer{}
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MoveOffer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MoveOffer) ProtoMessage() {}
+
+func (x *MoveOffer) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MoveOffer.ProtoReflect.Descriptor instead.
+func (*MoveOffer) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *MoveOffer) GetTask() *NewTask {
+	if x != nil {
+		return x.Task
+	}
+	return nil
+}
+
+func (x *MoveOffer) GetReply() *MoveReply {
+	if x != nil {
+		return x.Reply
+	}
+	return nil
+}
+
+func (x *MoveOffer) GetMessageTime() int64 {
+	if x != nil {
+		return x.MessageTime
+	}
+	return 0
+}
+
+func (x *MoveOffer) GetMessageTask() uint64 {
+	if x != nil {
+		return x.MessageTask
+	}
+	return 0
+}
+
+func (x *MoveOffer) GetCreatedAt() int64 {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return 0
+}
+
+func (x *MoveOffer) GetRetainedFrom() int64 {
+	if x != nil {
+		return x.RetainedFrom
+	}
+	return 0
+}
+
+func (x *MoveOffer) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *MoveOffer) GetFirstReceivedAt() int64 {
+	if x != nil {
+		return x.FirstReceivedAt
+	}
+	return 0
+}
+
+// MoveReply tells the source queue the outcome of a MoveOffer.
+type MoveReply struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Source     string                 `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
+	SourceTask uint64                 `protobuf:"varint,2,opt,name=source_task,json=sourceTask,proto3" json:"source_task,omitempty"`
+	// The id of the MoveTask, or 0 if the message is being dead-lettered.
+	MoveTask uint64 `protobuf:"varint,3,opt,name=move_task,json=moveTask,proto3" json:"move_task,omitempty"`
+	Target   string `protobuf:"bytes,4,opt,name=target,proto3" json:"target,omitempty"`
+	// Exactly one of these two is set.
+	TargetTask    uint64      `protobuf:"varint,5,opt,name=target_task,json=targetTask,proto3" json:"target_task,omitempty"`
+	Failure       MoveFailure `protobuf:"varint,6,opt,name=failure,proto3,enum=holdfast.queuestate.v1.MoveFailure" json:"failure,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MoveReply) Reset() {
+	*x = MoveReply{}
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MoveReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MoveReply) ProtoMessage() {}
+
+func (x *MoveReply) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MoveReply.ProtoReflect.Descriptor instead.
+func (*MoveReply) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *MoveReply) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *MoveReply) GetSourceTask() uint64 {
+	if x != nil {
+		return x.SourceTask
+	}
+	return 0
+}
+
+func (x *MoveReply) GetMoveTask() uint64 {
+	if x != nil {
+		return x.MoveTask
+	}
+	return 0
+}
+
+func (x *MoveReply) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *MoveReply) GetTargetTask() uint64 {
+	if x != nil {
+		return x.TargetTask
+	}
+	return 0
+}
+
+func (x *MoveReply) GetFailure() MoveFailure {
+	if x != nil {
+		return x.Failure
+	}
+	return MoveFailure_NO_FAILURE
+}
+
 // Channel tracks the sequence numbers of the messages from one slot to another. Messages are numbered from 1.
 type Channel struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
@@ -234,7 +457,7 @@ type Channel struct {
 
 func (x *Channel) Reset() {
 	*x = Channel{}
-	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[1]
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -246,7 +469,7 @@ func (x *Channel) String() string {
 func (*Channel) ProtoMessage() {}
 
 func (x *Channel) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[1]
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -259,7 +482,7 @@ func (x *Channel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Channel.ProtoReflect.Descriptor instead.
 func (*Channel) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{1}
+	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Channel) GetSent() uint64 {
@@ -310,7 +533,7 @@ type Cursor struct {
 
 func (x *Cursor) Reset() {
 	*x = Cursor{}
-	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[2]
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -322,7 +545,7 @@ func (x *Cursor) String() string {
 func (*Cursor) ProtoMessage() {}
 
 func (x *Cursor) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[2]
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -335,7 +558,7 @@ func (x *Cursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cursor.ProtoReflect.Descriptor instead.
 func (*Cursor) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Cursor) GetSource() uint32 {
@@ -370,7 +593,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[3]
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -382,7 +605,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[3]
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -395,7 +618,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Delivery) GetAfter() *Cursor {
@@ -424,7 +647,7 @@ type KeyPage struct {
 
 func (x *KeyPage) Reset() {
 	*x = KeyPage{}
-	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[4]
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -436,7 +659,7 @@ func (x *KeyPage) String() string {
 func (*KeyPage) ProtoMessage() {}
 
 func (x *KeyPage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[4]
+	mi := &file_holdfast_queuestate_v1_outbox_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -449,7 +672,7 @@ func (x *KeyPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyPage.ProtoReflect.Descriptor instead.
 func (*KeyPage) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KeyPage) GetKeys() [][]byte {
@@ -470,7 +693,7 @@ var File_holdfast_queuestate_v1_outbox_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_outbox_proto_rawDesc = "" +
 	"\n" +
-	"#holdfast/queuestate/v1/outbox.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a holdfast/queuestate/v1/ops.proto\x1a!holdfast/queuestate/v1/rows.proto\x1a&holdfast/queuestate/v1/workflows.proto\"\x9c\x04\n" +
+	"#holdfast/queuestate/v1/outbox.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a holdfast/queuestate/v1/ops.proto\x1a!holdfast/queuestate/v1/rows.proto\x1a&holdfast/queuestate/v1/workflows.proto\"\xa4\x05\n" +
 	"\aMessage\x12;\n" +
 	"\aenqueue\x18\x01 \x01(\v2\x1f.holdfast.queuestate.v1.NewTaskH\x00R\aenqueue\x12A\n" +
 	"\tsubscribe\x18\x02 \x01(\v2!.holdfast.queuestate.v1.SubscribeH\x00R\tsubscribe\x128\n" +
@@ -480,8 +703,32 @@ const file_holdfast_queuestate_v1_outbox_proto_rawDesc = "" +
 	"\acreated\x18\x06 \x01(\v2%.holdfast.queuestate.v1.MemberCreatedH\x00R\acreated\x12;\n" +
 	"\x05start\x18\a \x01(\v2#.holdfast.queuestate.v1.StartMemberH\x00R\x05start\x12\x18\n" +
 	"\x06cancel\x18\b \x01(\x04H\x00R\x06cancel\x12:\n" +
-	"\askipped\x18\t \x01(\v2\x1e.holdfast.queuestate.v1.OriginH\x00R\askippedB\x06\n" +
-	"\x04kind\"\x96\x01\n" +
+	"\askipped\x18\t \x01(\v2\x1e.holdfast.queuestate.v1.OriginH\x00R\askipped\x12B\n" +
+	"\n" +
+	"move_offer\x18\n" +
+	" \x01(\v2!.holdfast.queuestate.v1.MoveOfferH\x00R\tmoveOffer\x12B\n" +
+	"\n" +
+	"move_reply\x18\v \x01(\v2!.holdfast.queuestate.v1.MoveReplyH\x00R\tmoveReplyB\x06\n" +
+	"\x04kind\"\xcb\x02\n" +
+	"\tMoveOffer\x123\n" +
+	"\x04task\x18\x01 \x01(\v2\x1f.holdfast.queuestate.v1.NewTaskR\x04task\x127\n" +
+	"\x05reply\x18\x02 \x01(\v2!.holdfast.queuestate.v1.MoveReplyR\x05reply\x12!\n" +
+	"\fmessage_time\x18\x03 \x01(\x03R\vmessageTime\x12!\n" +
+	"\fmessage_task\x18\x04 \x01(\x04R\vmessageTask\x12\x1d\n" +
+	"\n" +
+	"created_at\x18\x05 \x01(\x03R\tcreatedAt\x12#\n" +
+	"\rretained_from\x18\x06 \x01(\x03R\fretainedFrom\x12\x1a\n" +
+	"\battempts\x18\a \x01(\rR\battempts\x12*\n" +
+	"\x11first_received_at\x18\b \x01(\x03R\x0ffirstReceivedAt\"\xd9\x01\n" +
+	"\tMoveReply\x12\x16\n" +
+	"\x06source\x18\x01 \x01(\tR\x06source\x12\x1f\n" +
+	"\vsource_task\x18\x02 \x01(\x04R\n" +
+	"sourceTask\x12\x1b\n" +
+	"\tmove_task\x18\x03 \x01(\x04R\bmoveTask\x12\x16\n" +
+	"\x06target\x18\x04 \x01(\tR\x06target\x12\x1f\n" +
+	"\vtarget_task\x18\x05 \x01(\x04R\n" +
+	"targetTask\x12=\n" +
+	"\afailure\x18\x06 \x01(\x0e2#.holdfast.queuestate.v1.MoveFailureR\afailure\"\x96\x01\n" +
 	"\aChannel\x12\x12\n" +
 	"\x04sent\x18\x01 \x01(\x04R\x04sent\x12\"\n" +
 	"\facknowledged\x18\x02 \x01(\x04R\facknowledged\x12\x18\n" +
@@ -511,38 +758,46 @@ func file_holdfast_queuestate_v1_outbox_proto_rawDescGZIP() []byte {
 	return file_holdfast_queuestate_v1_outbox_proto_rawDescData
 }
 
-var file_holdfast_queuestate_v1_outbox_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_holdfast_queuestate_v1_outbox_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_holdfast_queuestate_v1_outbox_proto_goTypes = []any{
 	(*Message)(nil),       // 0: holdfast.queuestate.v1.Message
-	(*Channel)(nil),       // 1: holdfast.queuestate.v1.Channel
-	(*Cursor)(nil),        // 2: holdfast.queuestate.v1.Cursor
-	(*Delivery)(nil),      // 3: holdfast.queuestate.v1.Delivery
-	(*KeyPage)(nil),       // 4: holdfast.queuestate.v1.KeyPage
-	(*NewTask)(nil),       // 5: holdfast.queuestate.v1.NewTask
-	(*Subscribe)(nil),     // 6: holdfast.queuestate.v1.Subscribe
-	(*Notice)(nil),        // 7: holdfast.queuestate.v1.Notice
-	(*FanOut)(nil),        // 8: holdfast.queuestate.v1.FanOut
-	(*CreateMember)(nil),  // 9: holdfast.queuestate.v1.CreateMember
-	(*MemberCreated)(nil), // 10: holdfast.queuestate.v1.MemberCreated
-	(*StartMember)(nil),   // 11: holdfast.queuestate.v1.StartMember
-	(*Origin)(nil),        // 12: holdfast.queuestate.v1.Origin
+	(*MoveOffer)(nil),     // 1: holdfast.queuestate.v1.MoveOffer
+	(*MoveReply)(nil),     // 2: holdfast.queuestate.v1.MoveReply
+	(*Channel)(nil),       // 3: holdfast.queuestate.v1.Channel
+	(*Cursor)(nil),        // 4: holdfast.queuestate.v1.Cursor
+	(*Delivery)(nil),      // 5: holdfast.queuestate.v1.Delivery
+	(*KeyPage)(nil),       // 6: holdfast.queuestate.v1.KeyPage
+	(*NewTask)(nil),       // 7: holdfast.queuestate.v1.NewTask
+	(*Subscribe)(nil),     // 8: holdfast.queuestate.v1.Subscribe
+	(*Notice)(nil),        // 9: holdfast.queuestate.v1.Notice
+	(*FanOut)(nil),        // 10: holdfast.queuestate.v1.FanOut
+	(*CreateMember)(nil),  // 11: holdfast.queuestate.v1.CreateMember
+	(*MemberCreated)(nil), // 12: holdfast.queuestate.v1.MemberCreated
+	(*StartMember)(nil),   // 13: holdfast.queuestate.v1.StartMember
+	(*Origin)(nil),        // 14: holdfast.queuestate.v1.Origin
+	(MoveFailure)(0),      // 15: holdfast.queuestate.v1.MoveFailure
 }
 var file_holdfast_queuestate_v1_outbox_proto_depIdxs = []int32{
-	5,  // 0: holdfast.queuestate.v1.Message.enqueue:type_name -> holdfast.queuestate.v1.NewTask
-	6,  // 1: holdfast.queuestate.v1.Message.subscribe:type_name -> holdfast.queuestate.v1.Subscribe
-	7,  // 2: holdfast.queuestate.v1.Message.notice:type_name -> holdfast.queuestate.v1.Notice
-	8,  // 3: holdfast.queuestate.v1.Message.fan_out:type_name -> holdfast.queuestate.v1.FanOut
-	9,  // 4: holdfast.queuestate.v1.Message.create:type_name -> holdfast.queuestate.v1.CreateMember
-	10, // 5: holdfast.queuestate.v1.Message.created:type_name -> holdfast.queuestate.v1.MemberCreated
-	11, // 6: holdfast.queuestate.v1.Message.start:type_name -> holdfast.queuestate.v1.StartMember
-	12, // 7: holdfast.queuestate.v1.Message.skipped:type_name -> holdfast.queuestate.v1.Origin
-	2,  // 8: holdfast.queuestate.v1.Delivery.after:type_name -> holdfast.queuestate.v1.Cursor
-	0,  // 9: holdfast.queuestate.v1.Delivery.messages:type_name -> holdfast.queuestate.v1.Message
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	7,  // 0: holdfast.queuestate.v1.Message.enqueue:type_name -> holdfast.queuestate.v1.NewTask
+	8,  // 1: holdfast.queuestate.v1.Message.subscribe:type_name -> holdfast.queuestate.v1.Subscribe
+	9,  // 2: holdfast.queuestate.v1.Message.notice:type_name -> holdfast.queuestate.v1.Notice
+	10, // 3: holdfast.queuestate.v1.Message.fan_out:type_name -> holdfast.queuestate.v1.FanOut
+	11, // 4: holdfast.queuestate.v1.Message.create:type_name -> holdfast.queuestate.v1.CreateMember
+	12, // 5: holdfast.queuestate.v1.Message.created:type_name -> holdfast.queuestate.v1.MemberCreated
+	13, // 6: holdfast.queuestate.v1.Message.start:type_name -> holdfast.queuestate.v1.StartMember
+	14, // 7: holdfast.queuestate.v1.Message.skipped:type_name -> holdfast.queuestate.v1.Origin
+	1,  // 8: holdfast.queuestate.v1.Message.move_offer:type_name -> holdfast.queuestate.v1.MoveOffer
+	2,  // 9: holdfast.queuestate.v1.Message.move_reply:type_name -> holdfast.queuestate.v1.MoveReply
+	7,  // 10: holdfast.queuestate.v1.MoveOffer.task:type_name -> holdfast.queuestate.v1.NewTask
+	2,  // 11: holdfast.queuestate.v1.MoveOffer.reply:type_name -> holdfast.queuestate.v1.MoveReply
+	15, // 12: holdfast.queuestate.v1.MoveReply.failure:type_name -> holdfast.queuestate.v1.MoveFailure
+	4,  // 13: holdfast.queuestate.v1.Delivery.after:type_name -> holdfast.queuestate.v1.Cursor
+	0,  // 14: holdfast.queuestate.v1.Delivery.messages:type_name -> holdfast.queuestate.v1.Message
+	15, // [15:15] is the sub-list for method output_type
+	15, // [15:15] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_outbox_proto_init() }
@@ -564,6 +819,8 @@ func file_holdfast_queuestate_v1_outbox_proto_init() {
 		(*Message_Start)(nil),
 		(*Message_Cancel)(nil),
 		(*Message_Skipped)(nil),
+		(*Message_MoveOffer)(nil),
+		(*Message_MoveReply)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -571,7 +828,7 @@ func file_holdfast_queuestate_v1_outbox_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_outbox_proto_rawDesc), len(file_holdfast_queuestate_v1_outbox_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -102,6 +102,66 @@ func (State) EnumDescriptor() ([]byte, []int) {
 	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{0}
 }
 
+// MoveFailure is the reason why a message was not moved.
+type MoveFailure int32
+
+const (
+	MoveFailure_NO_FAILURE MoveFailure = 0
+	// The target does not exist.
+	MoveFailure_NO_TARGET MoveFailure = 1
+	// The target has reached its quota or another limit.
+	MoveFailure_TARGET_FULL MoveFailure = 2
+	// The client may not send to the target.
+	MoveFailure_TARGET_DENIED MoveFailure = 3
+	// The message is no dead letter, and the move task has no destination.
+	MoveFailure_NO_SOURCE MoveFailure = 4
+)
+
+// Enum value maps for MoveFailure.
+var (
+	MoveFailure_name = map[int32]string{
+		0: "NO_FAILURE",
+		1: "NO_TARGET",
+		2: "TARGET_FULL",
+		3: "TARGET_DENIED",
+		4: "NO_SOURCE",
+	}
+	MoveFailure_value = map[string]int32{
+		"NO_FAILURE":    0,
+		"NO_TARGET":     1,
+		"TARGET_FULL":   2,
+		"TARGET_DENIED": 3,
+		"NO_SOURCE":     4,
+	}
+)
+
+func (x MoveFailure) Enum() *MoveFailure {
+	p := new(MoveFailure)
+	*p = x
+	return p
+}
+
+func (x MoveFailure) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (MoveFailure) Descriptor() protoreflect.EnumDescriptor {
+	return file_holdfast_queuestate_v1_rows_proto_enumTypes[1].Descriptor()
+}
+
+func (MoveFailure) Type() protoreflect.EnumType {
+	return &file_holdfast_queuestate_v1_rows_proto_enumTypes[1]
+}
+
+func (x MoveFailure) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use MoveFailure.Descriptor instead.
+func (MoveFailure) EnumDescriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{1}
+}
+
 // The API uses the names in lower case.
 type Transition_Event int32
 
@@ -130,6 +190,10 @@ const (
 	Transition_UPDATED Transition_Event = 17
 	// A new task with the same unique key has taken its place.
 	Transition_REPLACED Transition_Event = 18
+	// The message was offered to another queue, which has then taken or rejected it.
+	Transition_MOVING        Transition_Event = 19
+	Transition_MOVED         Transition_Event = 20
+	Transition_MOVE_REJECTED Transition_Event = 21
 )
 
 // Enum value maps for Transition_Event.
@@ -154,6 +218,9 @@ var (
 		16: "LEASE_REVOKED",
 		17: "UPDATED",
 		18: "REPLACED",
+		19: "MOVING",
+		20: "MOVED",
+		21: "MOVE_REJECTED",
 	}
 	Transition_Event_value = map[string]int32{
 		"ENQUEUED":           0,
@@ -175,6 +242,9 @@ var (
 		"LEASE_REVOKED":      16,
 		"UPDATED":            17,
 		"REPLACED":           18,
+		"MOVING":             19,
+		"MOVED":              20,
+		"MOVE_REJECTED":      21,
 	}
 )
 
@@ -189,11 +259,11 @@ func (x Transition_Event) String() string {
 }
 
 func (Transition_Event) Descriptor() protoreflect.EnumDescriptor {
-	return file_holdfast_queuestate_v1_rows_proto_enumTypes[1].Descriptor()
+	return file_holdfast_queuestate_v1_rows_proto_enumTypes[2].Descriptor()
 }
 
 func (Transition_Event) Type() protoreflect.EnumType {
-	return &file_holdfast_queuestate_v1_rows_proto_enumTypes[1]
+	return &file_holdfast_queuestate_v1_rows_proto_enumTypes[2]
 }
 
 func (x Transition_Event) Number() protoreflect.EnumNumber {
@@ -202,7 +272,7 @@ func (x Transition_Event) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Transition_Event.Descriptor instead.
 func (Transition_Event) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{6, 0}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{7, 0}
 }
 
 type Job_Action int32
@@ -238,11 +308,11 @@ func (x Job_Action) String() string {
 }
 
 func (Job_Action) Descriptor() protoreflect.EnumDescriptor {
-	return file_holdfast_queuestate_v1_rows_proto_enumTypes[2].Descriptor()
+	return file_holdfast_queuestate_v1_rows_proto_enumTypes[3].Descriptor()
 }
 
 func (Job_Action) Type() protoreflect.EnumType {
-	return &file_holdfast_queuestate_v1_rows_proto_enumTypes[2]
+	return &file_holdfast_queuestate_v1_rows_proto_enumTypes[3]
 }
 
 func (x Job_Action) Number() protoreflect.EnumNumber {
@@ -251,7 +321,7 @@ func (x Job_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Job_Action.Descriptor instead.
 func (Job_Action) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{24, 0}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{27, 0}
 }
 
 // Pair is an entry of a map. Lists of pairs are sorted by key.
@@ -527,7 +597,26 @@ type Task struct {
 	// The last run_at that a client set explicitly after the task was enqueued.
 	ChosenRunAt int64 `protobuf:"varint,54,opt,name=chosen_run_at,json=chosenRunAt,proto3" json:"chosen_run_at,omitempty"`
 	// See NewTask.sqs.
-	FromSqs       bool `protobuf:"varint,55,opt,name=from_sqs,json=fromSqs,proto3" json:"from_sqs,omitempty"`
+	FromSqs bool `protobuf:"varint,55,opt,name=from_sqs,json=fromSqs,proto3" json:"from_sqs,omitempty"`
+	// The remaining fields are set from feature level 16 on. The first two make up the SQS message id: when the message was first
+	// sent, or 0 if that is unknown, and the id of its first task, or 0 if this is that task.
+	MessageTime int64  `protobuf:"varint,56,opt,name=message_time,json=messageTime,proto3" json:"message_time,omitempty"`
+	MessageTask uint64 `protobuf:"varint,57,opt,name=message_task,json=messageTask,proto3" json:"message_task,omitempty"`
+	// The start of the message's retention period, whose length is a setting of the queue. 0 if the period does not apply.
+	RetainedFrom int64 `protobuf:"varint,58,opt,name=retained_from,json=retainedFrom,proto3" json:"retained_from,omitempty"`
+	// If set, the task is ordered among the ready tasks as if it had this id; see Position.
+	Position uint64 `protobuf:"varint,59,opt,name=position,proto3" json:"position,omitempty"`
+	// True if an SQS consumer has let the message become visible again since it arrived in the queue or a move of it was rejected.
+	// Only such a message is dead-lettered.
+	Returned bool `protobuf:"varint,60,opt,name=returned,proto3" json:"returned,omitempty"`
+	// The first bytes of the secrets of the SQS leases that preceded the latest one, oldest first.
+	EarlierReceipts []uint32 `protobuf:"fixed32,61,rep,packed,name=earlier_receipts,json=earlierReceipts,proto3" json:"earlier_receipts,omitempty"`
+	// True while another queue has been offered the message and has not replied. The task waits in the meantime.
+	Moving bool `protobuf:"varint,62,opt,name=moving,proto3" json:"moving,omitempty"`
+	// The task that has taken over the message in another queue.
+	MovedTo uint64 `protobuf:"varint,63,opt,name=moved_to,json=movedTo,proto3" json:"moved_to,omitempty"`
+	// True if the message was deleted, moved or has outlived its retention period, so the body was deleted before the task.
+	BodyDropped   bool `protobuf:"varint,64,opt,name=body_dropped,json=bodyDropped,proto3" json:"body_dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -919,6 +1008,114 @@ func (x *Task) GetFromSqs() bool {
 	return false
 }
 
+func (x *Task) GetMessageTime() int64 {
+	if x != nil {
+		return x.MessageTime
+	}
+	return 0
+}
+
+func (x *Task) GetMessageTask() uint64 {
+	if x != nil {
+		return x.MessageTask
+	}
+	return 0
+}
+
+func (x *Task) GetRetainedFrom() int64 {
+	if x != nil {
+		return x.RetainedFrom
+	}
+	return 0
+}
+
+func (x *Task) GetPosition() uint64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *Task) GetReturned() bool {
+	if x != nil {
+		return x.Returned
+	}
+	return false
+}
+
+func (x *Task) GetEarlierReceipts() []uint32 {
+	if x != nil {
+		return x.EarlierReceipts
+	}
+	return nil
+}
+
+func (x *Task) GetMoving() bool {
+	if x != nil {
+		return x.Moving
+	}
+	return false
+}
+
+func (x *Task) GetMovedTo() uint64 {
+	if x != nil {
+		return x.MovedTo
+	}
+	return 0
+}
+
+func (x *Task) GetBodyDropped() bool {
+	if x != nil {
+		return x.BodyDropped
+	}
+	return false
+}
+
+// Position is the row of an id that no task has, and that marks the place of a task that was sent to the back of its queue.
+type Position struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Task          uint64                 `protobuf:"varint,1,opt,name=task,proto3" json:"task,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Position) Reset() {
+	*x = Position{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Position) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Position) ProtoMessage() {}
+
+func (x *Position) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Position.ProtoReflect.Descriptor instead.
+func (*Position) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Position) GetTask() uint64 {
+	if x != nil {
+		return x.Task
+	}
+	return 0
+}
+
 type Progress struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Percent       float64                `protobuf:"fixed64,1,opt,name=percent,proto3" json:"percent,omitempty"`
@@ -930,7 +1127,7 @@ type Progress struct {
 
 func (x *Progress) Reset() {
 	*x = Progress{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[4]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -942,7 +1139,7 @@ func (x *Progress) String() string {
 func (*Progress) ProtoMessage() {}
 
 func (x *Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[4]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -955,7 +1152,7 @@ func (x *Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Progress.ProtoReflect.Descriptor instead.
 func (*Progress) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Progress) GetPercent() float64 {
@@ -996,7 +1193,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[5]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1008,7 +1205,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[5]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1021,7 +1218,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Lease) GetSecret() []byte {
@@ -1080,7 +1277,7 @@ type Transition struct {
 
 func (x *Transition) Reset() {
 	*x = Transition{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[6]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1092,7 +1289,7 @@ func (x *Transition) String() string {
 func (*Transition) ProtoMessage() {}
 
 func (x *Transition) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[6]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1105,7 +1302,7 @@ func (x *Transition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Transition.ProtoReflect.Descriptor instead.
 func (*Transition) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Transition) GetAt() int64 {
@@ -1162,7 +1359,7 @@ type Body struct {
 
 func (x *Body) Reset() {
 	*x = Body{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[7]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1174,7 +1371,7 @@ func (x *Body) String() string {
 func (*Body) ProtoMessage() {}
 
 func (x *Body) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[7]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1187,7 +1384,7 @@ func (x *Body) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Body.ProtoReflect.Descriptor instead.
 func (*Body) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Body) GetPayload() []byte {
@@ -1222,7 +1419,7 @@ type Attribute struct {
 
 func (x *Attribute) Reset() {
 	*x = Attribute{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[8]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1234,7 +1431,7 @@ func (x *Attribute) String() string {
 func (*Attribute) ProtoMessage() {}
 
 func (x *Attribute) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[8]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1247,7 +1444,7 @@ func (x *Attribute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attribute.ProtoReflect.Descriptor instead.
 func (*Attribute) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Attribute) GetName() string {
@@ -1280,7 +1477,7 @@ type Result struct {
 
 func (x *Result) Reset() {
 	*x = Result{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[9]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1292,7 +1489,7 @@ func (x *Result) String() string {
 func (*Result) ProtoMessage() {}
 
 func (x *Result) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[9]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1305,7 +1502,7 @@ func (x *Result) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Result.ProtoReflect.Descriptor instead.
 func (*Result) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Result) GetResult() []byte {
@@ -1326,7 +1523,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1338,7 +1535,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1351,7 +1548,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Counters) GetTask() uint64 {
@@ -1373,14 +1570,16 @@ type Unique struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Holder uint64                 `protobuf:"varint,1,opt,name=holder,proto3" json:"holder,omitempty"`
 	// The end of the deduplication window. Set if the holder completes before that time.
-	HeldUntil     int64 `protobuf:"varint,2,opt,name=held_until,json=heldUntil,proto3" json:"held_until,omitempty"`
+	HeldUntil int64 `protobuf:"varint,2,opt,name=held_until,json=heldUntil,proto3" json:"held_until,omitempty"`
+	// For an SQS deduplication id, the holder's Task.message_time.
+	MessageTime   int64 `protobuf:"varint,3,opt,name=message_time,json=messageTime,proto3" json:"message_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Unique) Reset() {
 	*x = Unique{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1392,7 +1591,7 @@ func (x *Unique) String() string {
 func (*Unique) ProtoMessage() {}
 
 func (x *Unique) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1405,7 +1604,7 @@ func (x *Unique) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unique.ProtoReflect.Descriptor instead.
 func (*Unique) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Unique) GetHolder() uint64 {
@@ -1422,6 +1621,13 @@ func (x *Unique) GetHeldUntil() int64 {
 	return 0
 }
 
+func (x *Unique) GetMessageTime() int64 {
+	if x != nil {
+		return x.MessageTime
+	}
+	return 0
+}
+
 // Window replaces the row of a purged task that still holds its unique key, so that deleting the task frees the key.
 type Window struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1434,7 +1640,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1446,7 +1652,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1459,7 +1665,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Window) GetQueue() string {
@@ -1524,13 +1730,17 @@ type Queue struct {
 	Deleting bool `protobuf:"varint,21,opt,name=deleting,proto3" json:"deleting,omitempty"`
 	// True if the queue was created at feature level 14 or later, so it has a byte quota even if none was set.
 	HasBuiltinQuota bool `protobuf:"varint,22,opt,name=has_builtin_quota,json=hasBuiltinQuota,proto3" json:"has_builtin_quota,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The last task id that had been issued when the queue was last purged. Deduplication ids of tasks up to it are void.
+	PurgedThrough uint64 `protobuf:"varint,23,opt,name=purged_through,json=purgedThrough,proto3" json:"purged_through,omitempty"`
+	// The latest move tasks, newest first. Only the first can be running.
+	MoveTasks     []*MoveTask `protobuf:"bytes,24,rep,name=move_tasks,json=moveTasks,proto3" json:"move_tasks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1542,7 +1752,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1555,7 +1765,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Queue) GetName() string {
@@ -1712,6 +1922,239 @@ func (x *Queue) GetHasBuiltinQuota() bool {
 	return false
 }
 
+func (x *Queue) GetPurgedThrough() uint64 {
+	if x != nil {
+		return x.PurgedThrough
+	}
+	return 0
+}
+
+func (x *Queue) GetMoveTasks() []*MoveTask {
+	if x != nil {
+		return x.MoveTasks
+	}
+	return nil
+}
+
+// MoveTask is an SQS message move task, which moves the messages of a dead-letter queue to other queues.
+type MoveTask struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Unique within the hash slot.
+	Id      uint64         `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Request *StartMoveTask `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
+	// The move task has yet to examine the task ids in (after, last].
+	After uint64 `protobuf:"varint,3,opt,name=after,proto3" json:"after,omitempty"`
+	Last  uint64 `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"`
+	// The numbers of messages that were visible at the start, that were moved, and that await a reply.
+	Total     uint32 `protobuf:"varint,5,opt,name=total,proto3" json:"total,omitempty"`
+	Moved     uint32 `protobuf:"varint,6,opt,name=moved,proto3" json:"moved,omitempty"`
+	InTransit uint32 `protobuf:"varint,7,opt,name=in_transit,json=inTransit,proto3" json:"in_transit,omitempty"`
+	StartedAt int64  `protobuf:"varint,8,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	// The earliest time of the next step.
+	NextAt int64 `protobuf:"varint,9,opt,name=next_at,json=nextAt,proto3" json:"next_at,omitempty"`
+	// Set when the move task is done, has failed or was cancelled.
+	FinishedAt int64 `protobuf:"varint,10,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
+	Cancelled  bool  `protobuf:"varint,11,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
+	// Why the first message that could not be moved has stayed.
+	Failure       MoveFailure `protobuf:"varint,12,opt,name=failure,proto3,enum=holdfast.queuestate.v1.MoveFailure" json:"failure,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MoveTask) Reset() {
+	*x = MoveTask{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MoveTask) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MoveTask) ProtoMessage() {}
+
+func (x *MoveTask) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MoveTask.ProtoReflect.Descriptor instead.
+func (*MoveTask) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *MoveTask) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *MoveTask) GetRequest() *StartMoveTask {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *MoveTask) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *MoveTask) GetLast() uint64 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
+func (x *MoveTask) GetTotal() uint32 {
+	if x != nil {
+		return x.Total
+	}
+	return 0
+}
+
+func (x *MoveTask) GetMoved() uint32 {
+	if x != nil {
+		return x.Moved
+	}
+	return 0
+}
+
+func (x *MoveTask) GetInTransit() uint32 {
+	if x != nil {
+		return x.InTransit
+	}
+	return 0
+}
+
+func (x *MoveTask) GetStartedAt() int64 {
+	if x != nil {
+		return x.StartedAt
+	}
+	return 0
+}
+
+func (x *MoveTask) GetNextAt() int64 {
+	if x != nil {
+		return x.NextAt
+	}
+	return 0
+}
+
+func (x *MoveTask) GetFinishedAt() int64 {
+	if x != nil {
+		return x.FinishedAt
+	}
+	return 0
+}
+
+func (x *MoveTask) GetCancelled() bool {
+	if x != nil {
+		return x.Cancelled
+	}
+	return false
+}
+
+func (x *MoveTask) GetFailure() MoveFailure {
+	if x != nil {
+		return x.Failure
+	}
+	return MoveFailure_NO_FAILURE
+}
+
+// StartMoveTask is the command that starts a MoveTask.
+type StartMoveTask struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Empty means the queue from which each message was dead-lettered.
+	Destination string `protobuf:"bytes,2,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The maximum number of messages per second. 0 selects the default.
+	Rate uint32 `protobuf:"varint,3,opt,name=rate,proto3" json:"rate,omitempty"`
+	// Patterns for the queues that the client may send to; see package fsm/security/pattern.
+	Within        []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
+	By            string   `protobuf:"bytes,5,opt,name=by,proto3" json:"by,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StartMoveTask) Reset() {
+	*x = StartMoveTask{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StartMoveTask) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StartMoveTask) ProtoMessage() {}
+
+func (x *StartMoveTask) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StartMoveTask.ProtoReflect.Descriptor instead.
+func (*StartMoveTask) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *StartMoveTask) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *StartMoveTask) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *StartMoveTask) GetRate() uint32 {
+	if x != nil {
+		return x.Rate
+	}
+	return 0
+}
+
+func (x *StartMoveTask) GetWithin() []string {
+	if x != nil {
+		return x.Within
+	}
+	return nil
+}
+
+func (x *StartMoveTask) GetBy() string {
+	if x != nil {
+		return x.By
+	}
+	return ""
+}
+
 type LeasePosition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ExpiresAt     uint64                 `protobuf:"varint,1,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
@@ -1722,7 +2165,7 @@ type LeasePosition struct {
 
 func (x *LeasePosition) Reset() {
 	*x = LeasePosition{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1734,7 +2177,7 @@ func (x *LeasePosition) String() string {
 func (*LeasePosition) ProtoMessage() {}
 
 func (x *LeasePosition) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1747,7 +2190,7 @@ func (x *LeasePosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeasePosition.ProtoReflect.Descriptor instead.
 func (*LeasePosition) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LeasePosition) GetExpiresAt() uint64 {
@@ -1779,7 +2222,7 @@ type Share struct {
 
 func (x *Share) Reset() {
 	*x = Share{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1791,7 +2234,7 @@ func (x *Share) String() string {
 func (*Share) ProtoMessage() {}
 
 func (x *Share) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1804,7 +2247,7 @@ func (x *Share) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Share.ProtoReflect.Descriptor instead.
 func (*Share) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Share) GetKey() string {
@@ -1851,7 +2294,7 @@ type ShareLane struct {
 
 func (x *ShareLane) Reset() {
 	*x = ShareLane{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1863,7 +2306,7 @@ func (x *ShareLane) String() string {
 func (*ShareLane) ProtoMessage() {}
 
 func (x *ShareLane) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1876,7 +2319,7 @@ func (x *ShareLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareLane.ProtoReflect.Descriptor instead.
 func (*ShareLane) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ShareLane) GetType() string {
@@ -1942,7 +2385,7 @@ type Settings struct {
 
 func (x *Settings) Reset() {
 	*x = Settings{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1954,7 +2397,7 @@ func (x *Settings) String() string {
 func (*Settings) ProtoMessage() {}
 
 func (x *Settings) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1967,7 +2410,7 @@ func (x *Settings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settings.ProtoReflect.Descriptor instead.
 func (*Settings) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Settings) GetMaxAttempts() uint32 {
@@ -2069,7 +2512,7 @@ type SQSSettings struct {
 
 func (x *SQSSettings) Reset() {
 	*x = SQSSettings{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2524,7 @@ func (x *SQSSettings) String() string {
 func (*SQSSettings) ProtoMessage() {}
 
 func (x *SQSSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2537,7 @@ func (x *SQSSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SQSSettings.ProtoReflect.Descriptor instead.
 func (*SQSSettings) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SQSSettings) GetVisibilityTimeout() uint32 {
@@ -2190,7 +2633,7 @@ type TaskType struct {
 
 func (x *TaskType) Reset() {
 	*x = TaskType{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2202,7 +2645,7 @@ func (x *TaskType) String() string {
 func (*TaskType) ProtoMessage() {}
 
 func (x *TaskType) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2215,7 +2658,7 @@ func (x *TaskType) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskType.ProtoReflect.Descriptor instead.
 func (*TaskType) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *TaskType) GetName() string {
@@ -2278,7 +2721,7 @@ type Lane struct {
 
 func (x *Lane) Reset() {
 	*x = Lane{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[20]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2290,7 +2733,7 @@ func (x *Lane) String() string {
 func (*Lane) ProtoMessage() {}
 
 func (x *Lane) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[20]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2303,7 +2746,7 @@ func (x *Lane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lane.ProtoReflect.Descriptor instead.
 func (*Lane) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Lane) GetNumber() uint32 {
@@ -2373,7 +2816,7 @@ type Events struct {
 
 func (x *Events) Reset() {
 	*x = Events{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[21]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2385,7 +2828,7 @@ func (x *Events) String() string {
 func (*Events) ProtoMessage() {}
 
 func (x *Events) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[21]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2398,7 +2841,7 @@ func (x *Events) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Events.ProtoReflect.Descriptor instead.
 func (*Events) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Events) GetEnqueued() uint64 {
@@ -2478,7 +2921,7 @@ type Period struct {
 
 func (x *Period) Reset() {
 	*x = Period{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2490,7 +2933,7 @@ func (x *Period) String() string {
 func (*Period) ProtoMessage() {}
 
 func (x *Period) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2503,7 +2946,7 @@ func (x *Period) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Period.ProtoReflect.Descriptor instead.
 func (*Period) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Period) GetStartedAt() int64 {
@@ -2544,13 +2987,15 @@ type Filter struct {
 	CreatedAfter  int64                  `protobuf:"varint,5,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
 	CreatedBefore int64                  `protobuf:"varint,6,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
 	DueBefore     int64                  `protobuf:"varint,7,opt,name=due_before,json=dueBefore,proto3" json:"due_before,omitempty"`
+	// The id of the first task of an SQS message.
+	MessageTask   uint64 `protobuf:"varint,8,opt,name=message_task,json=messageTask,proto3" json:"message_task,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Filter) Reset() {
 	*x = Filter{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2562,7 +3007,7 @@ func (x *Filter) String() string {
 func (*Filter) ProtoMessage() {}
 
 func (x *Filter) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2575,7 +3020,7 @@ func (x *Filter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Filter.ProtoReflect.Descriptor instead.
 func (*Filter) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Filter) GetState() State {
@@ -2627,6 +3072,13 @@ func (x *Filter) GetDueBefore() int64 {
 	return 0
 }
 
+func (x *Filter) GetMessageTask() uint64 {
+	if x != nil {
+		return x.MessageTask
+	}
+	return 0
+}
+
 // Job is the row of a bulk operation on tasks.
 type Job struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -2649,7 +3101,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2661,7 +3113,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2674,7 +3126,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Job) GetId() uint64 {
@@ -2772,7 +3224,7 @@ type StartJob struct {
 
 func (x *StartJob) Reset() {
 	*x = StartJob{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2784,7 +3236,7 @@ func (x *StartJob) String() string {
 func (*StartJob) ProtoMessage() {}
 
 func (x *StartJob) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2797,7 +3249,7 @@ func (x *StartJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJob.ProtoReflect.Descriptor instead.
 func (*StartJob) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StartJob) GetQueue() string {
@@ -2874,7 +3326,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"workflowId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
 	"\bschedule\x18\x03 \x01(\tR\bschedule\x12#\n" +
-	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xeb\r\n" +
+	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\x8f\x10\n" +
 	"\x04Task\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -2936,7 +3388,18 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"replacedBy\x12$\n" +
 	"\x0enewer_than_job\x185 \x01(\x04R\fnewerThanJob\x12\"\n" +
 	"\rchosen_run_at\x186 \x01(\x03R\vchosenRunAt\x12\x19\n" +
-	"\bfrom_sqs\x187 \x01(\bR\afromSqs\"H\n" +
+	"\bfrom_sqs\x187 \x01(\bR\afromSqs\x12!\n" +
+	"\fmessage_time\x188 \x01(\x03R\vmessageTime\x12!\n" +
+	"\fmessage_task\x189 \x01(\x04R\vmessageTask\x12#\n" +
+	"\rretained_from\x18: \x01(\x03R\fretainedFrom\x12\x1a\n" +
+	"\bposition\x18; \x01(\x04R\bposition\x12\x1a\n" +
+	"\breturned\x18< \x01(\bR\breturned\x12)\n" +
+	"\x10earlier_receipts\x18= \x03(\aR\x0fearlierReceipts\x12\x16\n" +
+	"\x06moving\x18> \x01(\bR\x06moving\x12\x19\n" +
+	"\bmoved_to\x18? \x01(\x04R\amovedTo\x12!\n" +
+	"\fbody_dropped\x18@ \x01(\bR\vbodyDropped\"\x1e\n" +
+	"\bPosition\x12\x12\n" +
+	"\x04task\x18\x01 \x01(\x04R\x04task\"H\n" +
 	"\bProgress\x12\x18\n" +
 	"\apercent\x18\x01 \x01(\x01R\apercent\x12\x12\n" +
 	"\x04note\x18\x02 \x01(\tR\x04note\x12\x0e\n" +
@@ -2949,7 +3412,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x04 \x01(\x03R\texpiresAt\x12\x1b\n" +
 	"\tlength_ms\x18\x05 \x01(\x03R\blengthMs\x12\x10\n" +
-	"\x03sqs\x18\x06 \x01(\bR\x03sqs\"\xf4\x03\n" +
+	"\x03sqs\x18\x06 \x01(\bR\x03sqs\"\x9e\x04\n" +
 	"\n" +
 	"Transition\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12>\n" +
@@ -2957,7 +3420,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x05state\x18\x03 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x0e\n" +
 	"\x02by\x18\x04 \x01(\tR\x02by\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x14\n" +
-	"\x05error\x18\x06 \x01(\tR\x05error\"\xa0\x02\n" +
+	"\x05error\x18\x06 \x01(\tR\x05error\"\xca\x02\n" +
 	"\x05Event\x12\f\n" +
 	"\bENQUEUED\x10\x00\x12\a\n" +
 	"\x03DUE\x10\x01\x12\r\n" +
@@ -2982,7 +3445,11 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x12DEPENDENCY_RETRIED\x10\x0f\x12\x11\n" +
 	"\rLEASE_REVOKED\x10\x10\x12\v\n" +
 	"\aUPDATED\x10\x11\x12\f\n" +
-	"\bREPLACED\x10\x12\"\xa6\x01\n" +
+	"\bREPLACED\x10\x12\x12\n" +
+	"\n" +
+	"\x06MOVING\x10\x13\x12\t\n" +
+	"\x05MOVED\x10\x14\x12\x11\n" +
+	"\rMOVE_REJECTED\x10\x15\"\xa6\x01\n" +
 	"\x04Body\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\x12A\n" +
 	"\rtrace_context\x18\x02 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\ftraceContext\x12A\n" +
@@ -2997,17 +3464,18 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x06result\x18\x01 \x01(\fR\x06result\"0\n" +
 	"\bCounters\x12\x12\n" +
 	"\x04task\x18\x01 \x01(\x04R\x04task\x12\x10\n" +
-	"\x03job\x18\x02 \x01(\x04R\x03job\"?\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\"b\n" +
 	"\x06Unique\x12\x16\n" +
 	"\x06holder\x18\x01 \x01(\x04R\x06holder\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x02 \x01(\x03R\theldUntil\"\\\n" +
+	"held_until\x18\x02 \x01(\x03R\theldUntil\x12!\n" +
+	"\fmessage_time\x18\x03 \x01(\x03R\vmessageTime\"\\\n" +
 	"\x06Window\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1d\n" +
 	"\n" +
 	"unique_key\x18\x02 \x01(\tR\tuniqueKey\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x03 \x01(\x03R\theldUntil\"\xb9\x06\n" +
+	"held_until\x18\x03 \x01(\x03R\theldUntil\"\xa1\a\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12\x16\n" +
@@ -3031,7 +3499,33 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\tlast_turn\x18\x13 \x01(\x04R\blastTurn\x12H\n" +
 	"\frecheck_from\x18\x14 \x01(\v2%.holdfast.queuestate.v1.LeasePositionR\vrecheckFrom\x12\x1a\n" +
 	"\bdeleting\x18\x15 \x01(\bR\bdeleting\x12*\n" +
-	"\x11has_builtin_quota\x18\x16 \x01(\bR\x0fhasBuiltinQuota\">\n" +
+	"\x11has_builtin_quota\x18\x16 \x01(\bR\x0fhasBuiltinQuota\x12%\n" +
+	"\x0epurged_through\x18\x17 \x01(\x04R\rpurgedThrough\x12?\n" +
+	"\n" +
+	"move_tasks\x18\x18 \x03(\v2 .holdfast.queuestate.v1.MoveTaskR\tmoveTasks\"\x86\x03\n" +
+	"\bMoveTask\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12?\n" +
+	"\arequest\x18\x02 \x01(\v2%.holdfast.queuestate.v1.StartMoveTaskR\arequest\x12\x14\n" +
+	"\x05after\x18\x03 \x01(\x04R\x05after\x12\x12\n" +
+	"\x04last\x18\x04 \x01(\x04R\x04last\x12\x14\n" +
+	"\x05total\x18\x05 \x01(\rR\x05total\x12\x14\n" +
+	"\x05moved\x18\x06 \x01(\rR\x05moved\x12\x1d\n" +
+	"\n" +
+	"in_transit\x18\a \x01(\rR\tinTransit\x12\x1d\n" +
+	"\n" +
+	"started_at\x18\b \x01(\x03R\tstartedAt\x12\x17\n" +
+	"\anext_at\x18\t \x01(\x03R\x06nextAt\x12\x1f\n" +
+	"\vfinished_at\x18\n" +
+	" \x01(\x03R\n" +
+	"finishedAt\x12\x1c\n" +
+	"\tcancelled\x18\v \x01(\bR\tcancelled\x12=\n" +
+	"\afailure\x18\f \x01(\x0e2#.holdfast.queuestate.v1.MoveFailureR\afailure\"\x83\x01\n" +
+	"\rStartMoveTask\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12 \n" +
+	"\vdestination\x18\x02 \x01(\tR\vdestination\x12\x12\n" +
+	"\x04rate\x18\x03 \x01(\rR\x04rate\x12\x16\n" +
+	"\x06within\x18\x04 \x03(\tR\x06within\x12\x0e\n" +
+	"\x02by\x18\x05 \x01(\tR\x02by\">\n" +
 	"\rLeasePosition\x12\x1d\n" +
 	"\n" +
 	"expires_at\x18\x01 \x01(\x04R\texpiresAt\x12\x0e\n" +
@@ -3131,7 +3625,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"started_at\x18\x01 \x01(\x03R\tstartedAt\x126\n" +
 	"\x06events\x18\x02 \x01(\v2\x1e.holdfast.queuestate.v1.EventsR\x06events\x12\x12\n" +
 	"\x04wait\x18\x03 \x03(\rR\x04wait\x12\x10\n" +
-	"\x03run\x18\x04 \x03(\rR\x03run\"\xf9\x01\n" +
+	"\x03run\x18\x04 \x03(\rR\x03run\"\x9c\x02\n" +
 	"\x06Filter\x123\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n" +
@@ -3140,7 +3634,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\rcreated_after\x18\x05 \x01(\x03R\fcreatedAfter\x12%\n" +
 	"\x0ecreated_before\x18\x06 \x01(\x03R\rcreatedBefore\x12\x1d\n" +
 	"\n" +
-	"due_before\x18\a \x01(\x03R\tdueBefore\"\xe8\x02\n" +
+	"due_before\x18\a \x01(\x03R\tdueBefore\x12!\n" +
+	"\fmessage_task\x18\b \x01(\x04R\vmessageTask\"\xe8\x02\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12:\n" +
 	"\arequest\x18\x02 \x01(\v2 .holdfast.queuestate.v1.StartJobR\arequest\x12\x14\n" +
@@ -3184,7 +3679,14 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"\x06FAILED\x10\n" +
 	"\x12\v\n" +
-	"\aSKIPPED\x10\vBGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
+	"\aSKIPPED\x10\v*_\n" +
+	"\vMoveFailure\x12\x0e\n" +
+	"\n" +
+	"NO_FAILURE\x10\x00\x12\r\n" +
+	"\tNO_TARGET\x10\x01\x12\x0f\n" +
+	"\vTARGET_FULL\x10\x02\x12\x11\n" +
+	"\rTARGET_DENIED\x10\x03\x12\r\n" +
+	"\tNO_SOURCE\x10\x04BGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
 
 var (
 	file_holdfast_queuestate_v1_rows_proto_rawDescOnce sync.Once
@@ -3198,72 +3700,79 @@ func file_holdfast_queuestate_v1_rows_proto_rawDescGZIP() []byte {
 	return file_holdfast_queuestate_v1_rows_proto_rawDescData
 }
 
-var file_holdfast_queuestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_holdfast_queuestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_holdfast_queuestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_holdfast_queuestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_holdfast_queuestate_v1_rows_proto_goTypes = []any{
 	(State)(0),            // 0: holdfast.queuestate.v1.State
-	(Transition_Event)(0), // 1: holdfast.queuestate.v1.Transition.Event
-	(Job_Action)(0),       // 2: holdfast.queuestate.v1.Job.Action
-	(*Pair)(nil),          // 3: holdfast.queuestate.v1.Pair
-	(*Backoff)(nil),       // 4: holdfast.queuestate.v1.Backoff
-	(*Origin)(nil),        // 5: holdfast.queuestate.v1.Origin
-	(*Task)(nil),          // 6: holdfast.queuestate.v1.Task
-	(*Progress)(nil),      // 7: holdfast.queuestate.v1.Progress
-	(*Lease)(nil),         // 8: holdfast.queuestate.v1.Lease
-	(*Transition)(nil),    // 9: holdfast.queuestate.v1.Transition
-	(*Body)(nil),          // 10: holdfast.queuestate.v1.Body
-	(*Attribute)(nil),     // 11: holdfast.queuestate.v1.Attribute
-	(*Result)(nil),        // 12: holdfast.queuestate.v1.Result
-	(*Counters)(nil),      // 13: holdfast.queuestate.v1.Counters
-	(*Unique)(nil),        // 14: holdfast.queuestate.v1.Unique
-	(*Window)(nil),        // 15: holdfast.queuestate.v1.Window
-	(*Queue)(nil),         // 16: holdfast.queuestate.v1.Queue
-	(*LeasePosition)(nil), // 17: holdfast.queuestate.v1.LeasePosition
-	(*Share)(nil),         // 18: holdfast.queuestate.v1.Share
-	(*ShareLane)(nil),     // 19: holdfast.queuestate.v1.ShareLane
-	(*Settings)(nil),      // 20: holdfast.queuestate.v1.Settings
-	(*SQSSettings)(nil),   // 21: holdfast.queuestate.v1.SQSSettings
-	(*TaskType)(nil),      // 22: holdfast.queuestate.v1.TaskType
-	(*Lane)(nil),          // 23: holdfast.queuestate.v1.Lane
-	(*Events)(nil),        // 24: holdfast.queuestate.v1.Events
-	(*Period)(nil),        // 25: holdfast.queuestate.v1.Period
-	(*Filter)(nil),        // 26: holdfast.queuestate.v1.Filter
-	(*Job)(nil),           // 27: holdfast.queuestate.v1.Job
-	(*StartJob)(nil),      // 28: holdfast.queuestate.v1.StartJob
+	(MoveFailure)(0),      // 1: holdfast.queuestate.v1.MoveFailure
+	(Transition_Event)(0), // 2: holdfast.queuestate.v1.Transition.Event
+	(Job_Action)(0),       // 3: holdfast.queuestate.v1.Job.Action
+	(*Pair)(nil),          // 4: holdfast.queuestate.v1.Pair
+	(*Backoff)(nil),       // 5: holdfast.queuestate.v1.Backoff
+	(*Origin)(nil),        // 6: holdfast.queuestate.v1.Origin
+	(*Task)(nil),          // 7: holdfast.queuestate.v1.Task
+	(*Position)(nil),      // 8: holdfast.queuestate.v1.Position
+	(*Progress)(nil),      // 9: holdfast.queuestate.v1.Progress
+	(*Lease)(nil),         // 10: holdfast.queuestate.v1.Lease
+	(*Transition)(nil),    // 11: holdfast.queuestate.v1.Transition
+	(*Body)(nil),          // 12: holdfast.queuestate.v1.Body
+	(*Attribute)(nil),     // 13: holdfast.queuestate.v1.Attribute
+	(*Result)(nil),        // 14: holdfast.queuestate.v1.Result
+	(*Counters)(nil),      // 15: holdfast.queuestate.v1.Counters
+	(*Unique)(nil),        // 16: holdfast.queuestate.v1.Unique
+	(*Window)(nil),        // 17: holdfast.queuestate.v1.Window
+	(*Queue)(nil),         // 18: holdfast.queuestate.v1.Queue
+	(*MoveTask)(nil),      // 19: holdfast.queuestate.v1.MoveTask
+	(*StartMoveTask)(nil), // 20: holdfast.queuestate.v1.StartMoveTask
+	(*LeasePosition)(nil), // 21: holdfast.queuestate.v1.LeasePosition
+	(*Share)(nil),         // 22: holdfast.queuestate.v1.Share
+	(*ShareLane)(nil),     // 23: holdfast.queuestate.v1.ShareLane
+	(*Settings)(nil),      // 24: holdfast.queuestate.v1.Settings
+	(*SQSSettings)(nil),   // 25: holdfast.queuestate.v1.SQSSettings
+	(*TaskType)(nil),      // 26: holdfast.queuestate.v1.TaskType
+	(*Lane)(nil),          // 27: holdfast.queuestate.v1.Lane
+	(*Events)(nil),        // 28: holdfast.queuestate.v1.Events
+	(*Period)(nil),        // 29: holdfast.queuestate.v1.Period
+	(*Filter)(nil),        // 30: holdfast.queuestate.v1.Filter
+	(*Job)(nil),           // 31: holdfast.queuestate.v1.Job
+	(*StartJob)(nil),      // 32: holdfast.queuestate.v1.StartJob
 }
 var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	0,  // 0: holdfast.queuestate.v1.Task.state:type_name -> holdfast.queuestate.v1.State
-	8,  // 1: holdfast.queuestate.v1.Task.lease:type_name -> holdfast.queuestate.v1.Lease
-	9,  // 2: holdfast.queuestate.v1.Task.timeline:type_name -> holdfast.queuestate.v1.Transition
-	4,  // 3: holdfast.queuestate.v1.Task.backoff:type_name -> holdfast.queuestate.v1.Backoff
-	3,  // 4: holdfast.queuestate.v1.Task.requires:type_name -> holdfast.queuestate.v1.Pair
-	5,  // 5: holdfast.queuestate.v1.Task.origin:type_name -> holdfast.queuestate.v1.Origin
+	10, // 1: holdfast.queuestate.v1.Task.lease:type_name -> holdfast.queuestate.v1.Lease
+	11, // 2: holdfast.queuestate.v1.Task.timeline:type_name -> holdfast.queuestate.v1.Transition
+	5,  // 3: holdfast.queuestate.v1.Task.backoff:type_name -> holdfast.queuestate.v1.Backoff
+	4,  // 4: holdfast.queuestate.v1.Task.requires:type_name -> holdfast.queuestate.v1.Pair
+	6,  // 5: holdfast.queuestate.v1.Task.origin:type_name -> holdfast.queuestate.v1.Origin
 	0,  // 6: holdfast.queuestate.v1.Task.revived_from:type_name -> holdfast.queuestate.v1.State
-	7,  // 7: holdfast.queuestate.v1.Task.progress:type_name -> holdfast.queuestate.v1.Progress
-	1,  // 8: holdfast.queuestate.v1.Transition.event:type_name -> holdfast.queuestate.v1.Transition.Event
+	9,  // 7: holdfast.queuestate.v1.Task.progress:type_name -> holdfast.queuestate.v1.Progress
+	2,  // 8: holdfast.queuestate.v1.Transition.event:type_name -> holdfast.queuestate.v1.Transition.Event
 	0,  // 9: holdfast.queuestate.v1.Transition.state:type_name -> holdfast.queuestate.v1.State
-	3,  // 10: holdfast.queuestate.v1.Body.trace_context:type_name -> holdfast.queuestate.v1.Pair
-	11, // 11: holdfast.queuestate.v1.Body.attributes:type_name -> holdfast.queuestate.v1.Attribute
-	20, // 12: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
-	22, // 13: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
-	24, // 14: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
-	25, // 15: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
-	17, // 16: holdfast.queuestate.v1.Queue.recheck_from:type_name -> holdfast.queuestate.v1.LeasePosition
-	19, // 17: holdfast.queuestate.v1.Share.lanes:type_name -> holdfast.queuestate.v1.ShareLane
-	4,  // 18: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
-	21, // 19: holdfast.queuestate.v1.Settings.sqs:type_name -> holdfast.queuestate.v1.SQSSettings
-	23, // 20: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
-	3,  // 21: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
-	24, // 22: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
-	0,  // 23: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
-	28, // 24: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
-	2,  // 25: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
-	26, // 26: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
-	27, // [27:27] is the sub-list for method output_type
-	27, // [27:27] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	4,  // 10: holdfast.queuestate.v1.Body.trace_context:type_name -> holdfast.queuestate.v1.Pair
+	13, // 11: holdfast.queuestate.v1.Body.attributes:type_name -> holdfast.queuestate.v1.Attribute
+	24, // 12: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
+	26, // 13: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
+	28, // 14: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
+	29, // 15: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
+	21, // 16: holdfast.queuestate.v1.Queue.recheck_from:type_name -> holdfast.queuestate.v1.LeasePosition
+	19, // 17: holdfast.queuestate.v1.Queue.move_tasks:type_name -> holdfast.queuestate.v1.MoveTask
+	20, // 18: holdfast.queuestate.v1.MoveTask.request:type_name -> holdfast.queuestate.v1.StartMoveTask
+	1,  // 19: holdfast.queuestate.v1.MoveTask.failure:type_name -> holdfast.queuestate.v1.MoveFailure
+	23, // 20: holdfast.queuestate.v1.Share.lanes:type_name -> holdfast.queuestate.v1.ShareLane
+	5,  // 21: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
+	25, // 22: holdfast.queuestate.v1.Settings.sqs:type_name -> holdfast.queuestate.v1.SQSSettings
+	27, // 23: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
+	4,  // 24: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
+	28, // 25: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
+	0,  // 26: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
+	32, // 27: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
+	3,  // 28: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
+	30, // 29: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
+	30, // [30:30] is the sub-list for method output_type
+	30, // [30:30] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_rows_proto_init() }
@@ -3272,15 +3781,15 @@ func file_holdfast_queuestate_v1_rows_proto_init() {
 		return
 	}
 	file_holdfast_queuestate_v1_rows_proto_msgTypes[1].OneofWrappers = []any{}
-	file_holdfast_queuestate_v1_rows_proto_msgTypes[17].OneofWrappers = []any{}
-	file_holdfast_queuestate_v1_rows_proto_msgTypes[18].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_rows_proto_msgTypes[20].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_rows_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_rows_proto_rawDesc), len(file_holdfast_queuestate_v1_rows_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   26,
+			NumEnums:      4,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

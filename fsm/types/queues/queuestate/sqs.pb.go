@@ -25,14 +25,19 @@ type SQSOutcomes_Outcome int32
 
 const (
 	SQSOutcomes_DONE SQSOutcomes_Outcome = 0
-	// The token is for another queue, or the task was leased again.
-	SQSOutcomes_OUTDATED      SQSOutcomes_Outcome = 1
+	// The token was not issued for this task, or, below feature level 16, the task was leased again.
+	SQSOutcomes_OUTDATED SQSOutcomes_Outcome = 1
+	// Only below feature level 16.
 	SQSOutcomes_NOT_IN_FLIGHT SQSOutcomes_Outcome = 2
 	// The lease would outlast the task's timeout.
 	SQSOutcomes_TOO_LONG SQSOutcomes_Outcome = 3
 	// The task has ended in another way, for example as a dead letter.
 	SQSOutcomes_ENDED    SQSOutcomes_Outcome = 4
 	SQSOutcomes_NO_QUEUE SQSOutcomes_Outcome = 5
+	// The visibility of a deleted message cannot change.
+	SQSOutcomes_DELETED SQSOutcomes_Outcome = 6
+	// The visibility timeout of a message in a FIFO queue has expired.
+	SQSOutcomes_HANDLE_EXPIRED SQSOutcomes_Outcome = 7
 )
 
 // Enum value maps for SQSOutcomes_Outcome.
@@ -44,14 +49,18 @@ var (
 		3: "TOO_LONG",
 		4: "ENDED",
 		5: "NO_QUEUE",
+		6: "DELETED",
+		7: "HANDLE_EXPIRED",
 	}
 	SQSOutcomes_Outcome_value = map[string]int32{
-		"DONE":          0,
-		"OUTDATED":      1,
-		"NOT_IN_FLIGHT": 2,
-		"TOO_LONG":      3,
-		"ENDED":         4,
-		"NO_QUEUE":      5,
+		"DONE":           0,
+		"OUTDATED":       1,
+		"NOT_IN_FLIGHT":  2,
+		"TOO_LONG":       3,
+		"ENDED":          4,
+		"NO_QUEUE":       5,
+		"DELETED":        6,
+		"HANDLE_EXPIRED": 7,
 	}
 )
 
@@ -240,6 +249,51 @@ func (x *SQSQueue) GetSettings() *SQSSettings {
 	return nil
 }
 
+type MoveTasks struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Newest first.
+	Tasks         []*MoveTask `protobuf:"bytes,1,rep,name=tasks,proto3" json:"tasks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MoveTasks) Reset() {
+	*x = MoveTasks{}
+	mi := &file_holdfast_queuestate_v1_sqs_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MoveTasks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MoveTasks) ProtoMessage() {}
+
+func (x *MoveTasks) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_sqs_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MoveTasks.ProtoReflect.Descriptor instead.
+func (*MoveTasks) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_sqs_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *MoveTasks) GetTasks() []*MoveTask {
+	if x != nil {
+		return x.Tasks
+	}
+	return nil
+}
+
 type SQSChanges_Change struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Token *Token                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
@@ -251,7 +305,7 @@ type SQSChanges_Change struct {
 
 func (x *SQSChanges_Change) Reset() {
 	*x = SQSChanges_Change{}
-	mi := &file_holdfast_queuestate_v1_sqs_proto_msgTypes[3]
+	mi := &file_holdfast_queuestate_v1_sqs_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -263,7 +317,7 @@ func (x *SQSChanges_Change) String() string {
 func (*SQSChanges_Change) ProtoMessage() {}
 
 func (x *SQSChanges_Change) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_sqs_proto_msgTypes[3]
+	mi := &file_holdfast_queuestate_v1_sqs_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -305,20 +359,24 @@ const file_holdfast_queuestate_v1_sqs_proto_rawDesc = "" +
 	"\x06Change\x123\n" +
 	"\x05token\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.TokenR\x05token\x12(\n" +
 	"\rvisibility_ms\x18\x02 \x01(\x03H\x00R\fvisibilityMs\x88\x01\x01B\x10\n" +
-	"\x0e_visibility_ms\"\xb3\x01\n" +
+	"\x0e_visibility_ms\"\xd4\x01\n" +
 	"\vSQSOutcomes\x12G\n" +
-	"\boutcomes\x18\x01 \x03(\x0e2+.holdfast.queuestate.v1.SQSOutcomes.OutcomeR\boutcomes\"[\n" +
+	"\boutcomes\x18\x01 \x03(\x0e2+.holdfast.queuestate.v1.SQSOutcomes.OutcomeR\boutcomes\"|\n" +
 	"\aOutcome\x12\b\n" +
 	"\x04DONE\x10\x00\x12\f\n" +
 	"\bOUTDATED\x10\x01\x12\x11\n" +
 	"\rNOT_IN_FLIGHT\x10\x02\x12\f\n" +
 	"\bTOO_LONG\x10\x03\x12\t\n" +
 	"\x05ENDED\x10\x04\x12\f\n" +
-	"\bNO_QUEUE\x10\x05\"\x7f\n" +
+	"\bNO_QUEUE\x10\x05\x12\v\n" +
+	"\aDELETED\x10\x06\x12\x12\n" +
+	"\x0eHANDLE_EXPIRED\x10\a\"\x7f\n" +
 	"\bSQSQueue\x12\x16\n" +
 	"\x06exists\x18\x01 \x01(\bR\x06exists\x12\x1a\n" +
 	"\bdeleting\x18\x02 \x01(\bR\bdeleting\x12?\n" +
-	"\bsettings\x18\x03 \x01(\v2#.holdfast.queuestate.v1.SQSSettingsR\bsettingsBGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
+	"\bsettings\x18\x03 \x01(\v2#.holdfast.queuestate.v1.SQSSettingsR\bsettings\"C\n" +
+	"\tMoveTasks\x126\n" +
+	"\x05tasks\x18\x01 \x03(\v2 .holdfast.queuestate.v1.MoveTaskR\x05tasksBGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
 
 var (
 	file_holdfast_queuestate_v1_sqs_proto_rawDescOnce sync.Once
@@ -333,26 +391,29 @@ func file_holdfast_queuestate_v1_sqs_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_queuestate_v1_sqs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_queuestate_v1_sqs_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_holdfast_queuestate_v1_sqs_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_holdfast_queuestate_v1_sqs_proto_goTypes = []any{
 	(SQSOutcomes_Outcome)(0),  // 0: holdfast.queuestate.v1.SQSOutcomes.Outcome
 	(*SQSChanges)(nil),        // 1: holdfast.queuestate.v1.SQSChanges
 	(*SQSOutcomes)(nil),       // 2: holdfast.queuestate.v1.SQSOutcomes
 	(*SQSQueue)(nil),          // 3: holdfast.queuestate.v1.SQSQueue
-	(*SQSChanges_Change)(nil), // 4: holdfast.queuestate.v1.SQSChanges.Change
-	(*SQSSettings)(nil),       // 5: holdfast.queuestate.v1.SQSSettings
-	(*Token)(nil),             // 6: holdfast.queuestate.v1.Token
+	(*MoveTasks)(nil),         // 4: holdfast.queuestate.v1.MoveTasks
+	(*SQSChanges_Change)(nil), // 5: holdfast.queuestate.v1.SQSChanges.Change
+	(*SQSSettings)(nil),       // 6: holdfast.queuestate.v1.SQSSettings
+	(*MoveTask)(nil),          // 7: holdfast.queuestate.v1.MoveTask
+	(*Token)(nil),             // 8: holdfast.queuestate.v1.Token
 }
 var file_holdfast_queuestate_v1_sqs_proto_depIdxs = []int32{
-	4, // 0: holdfast.queuestate.v1.SQSChanges.changes:type_name -> holdfast.queuestate.v1.SQSChanges.Change
+	5, // 0: holdfast.queuestate.v1.SQSChanges.changes:type_name -> holdfast.queuestate.v1.SQSChanges.Change
 	0, // 1: holdfast.queuestate.v1.SQSOutcomes.outcomes:type_name -> holdfast.queuestate.v1.SQSOutcomes.Outcome
-	5, // 2: holdfast.queuestate.v1.SQSQueue.settings:type_name -> holdfast.queuestate.v1.SQSSettings
-	6, // 3: holdfast.queuestate.v1.SQSChanges.Change.token:type_name -> holdfast.queuestate.v1.Token
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	6, // 2: holdfast.queuestate.v1.SQSQueue.settings:type_name -> holdfast.queuestate.v1.SQSSettings
+	7, // 3: holdfast.queuestate.v1.MoveTasks.tasks:type_name -> holdfast.queuestate.v1.MoveTask
+	8, // 4: holdfast.queuestate.v1.SQSChanges.Change.token:type_name -> holdfast.queuestate.v1.Token
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_sqs_proto_init() }
@@ -362,14 +423,14 @@ func file_holdfast_queuestate_v1_sqs_proto_init() {
 	}
 	file_holdfast_queuestate_v1_ops_proto_init()
 	file_holdfast_queuestate_v1_rows_proto_init()
-	file_holdfast_queuestate_v1_sqs_proto_msgTypes[3].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_sqs_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_sqs_proto_rawDesc), len(file_holdfast_queuestate_v1_sqs_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -140,7 +140,7 @@ func (c *call) allAttributes(info *pb.Queue, s *state.SQSSettings) map[string]st
 	all["CreatedTimestamp"] = fmt.Sprint(s.CreatedAt / 1000)
 	all["LastModifiedTimestamp"] = fmt.Sprint(s.ChangedAt / 1000)
 	all["ApproximateNumberOfMessages"] = fmt.Sprint(n.Ready + n.Waiting)
-	all["ApproximateNumberOfMessagesNotVisible"] = fmt.Sprint(n.Running)
-	all["ApproximateNumberOfMessagesDelayed"] = fmt.Sprint(n.Scheduled + n.Retrying)
+	all["ApproximateNumberOfMessagesNotVisible"] = fmt.Sprint(n.Running + n.Retrying)
+	all["ApproximateNumberOfMessagesDelayed"] = fmt.Sprint(n.Scheduled)
 	return all
 }

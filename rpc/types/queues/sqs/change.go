@@ -25,7 +25,7 @@ func (q *change) command() (*state.SQSChanges_Change, error) {
 	case q.ReceiptHandle == "":
 		return nil, fail(missingParameter, "the request needs the parameter ReceiptHandle")
 	case command.Token == nil:
-		return nil, fail(invalidHandle, "the ReceiptHandle is not one that ReceiveMessage has returned")
+		return nil, fail(invalidHandle, `The input receipt handle "%.200s" is not a valid receipt handle.`, q.ReceiptHandle)
 	case q.VisibilityTimeout != nil:
 		command.VisibilityMs = new(int64(seconds) * 1000)
 	}
@@ -54,15 +54,23 @@ func (c *call) apply(ctx context.Context, queue string, changes []change) ([]err
 	}
 
 	for n, outcome := range resp.Outcomes {
-		errs[valid[n]] = errorOf(outcome, queue)
+		errs[valid[n]] = errorOf(outcome, queue, changes[valid[n]].ReceiptHandle)
 	}
 	return errs, nil
 }
 
-func errorOf(outcome state.SQSOutcomes_Outcome, queue string) error {
+// errorOf returns the error for the outcome of a change, or nil.
+func errorOf(outcome state.SQSOutcomes_Outcome, queue, handle string) error {
+	// SQS has no codes for a deleted message and an expired handle, so clients recognize them by the text of the error.
+	const badHandle = "Value %s for parameter ReceiptHandle is invalid. Reason: %s."
+
 	switch outcome {
+	case state.SQSOutcomes_DELETED:
+		return fail(invalidParameter, badHandle, handle, "Message does not exist or is not available for visibility timeout change")
+	case state.SQSOutcomes_HANDLE_EXPIRED:
+		return fail(invalidParameter, badHandle, handle, "The receipt handle has expired")
 	case state.SQSOutcomes_OUTDATED:
-		return fail(invalidHandle, "the message was received again since, or the ReceiptHandle is for another queue")
+		return fail(invalidHandle, "the ReceiptHandle is not valid for a message of this queue")
 	case state.SQSOutcomes_NOT_IN_FLIGHT:
 		return fail(notInFlight, "the message is not in flight: it was deleted, or its visibility timeout has expired")
 	case state.SQSOutcomes_TOO_LONG:

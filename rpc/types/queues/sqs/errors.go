@@ -30,6 +30,7 @@ var (
 	invalidContents      = code{"InvalidMessageContents", "InvalidMessageContents", http.StatusBadRequest}
 	invalidHandle        = code{"ReceiptHandleIsInvalid", "ReceiptHandleIsInvalid", http.StatusNotFound}
 	notInFlight          = code{"MessageNotInflight", legacyPrefix + "MessageNotInflight", http.StatusBadRequest}
+	resourceNotFound     = code{"ResourceNotFoundException", "ResourceNotFoundException", http.StatusNotFound}
 	emptyBatch           = code{"EmptyBatchRequest", legacyPrefix + "EmptyBatchRequest", http.StatusBadRequest}
 	tooManyEntries       = code{"TooManyEntriesInBatchRequest", legacyPrefix + "TooManyEntriesInBatchRequest", http.StatusBadRequest}
 	invalidEntryID       = code{"InvalidBatchEntryId", legacyPrefix + "InvalidBatchEntryId", http.StatusBadRequest}

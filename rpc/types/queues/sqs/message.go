@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"encoding/hex"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -111,7 +112,7 @@ func digestOfAttributes(attributes map[string]attribute) string {
 }
 
 // sequenceNumberOf pads a task id, so that sequence numbers also sort correctly as strings. Ids increase within a queue.
-func sequenceNumberOf(id string) string {
-	const digits = 20
-	return strings.Repeat("0", digits-len(id)) + id
+func sequenceNumberOf(taskID string) string {
+	id, _ := pb.ParseID(taskID)
+	return fmt.Sprintf("%020d", uint64(id))
 }

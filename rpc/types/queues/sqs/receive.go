@@ -117,7 +117,7 @@ func (c *call) lease(ctx context.Context, queue string, req *receiveRequest, s *
 }
 
 func (c *call) messageOf(t *pb.Task, req *receiveRequest) message {
-	m := message{MessageID: t.TaskId, ReceiptHandle: t.LeaseToken, Body: string(t.Payload), MessageAttributes: make(map[string]attribute)}
+	m := message{MessageID: t.MessageId, ReceiptHandle: t.LeaseToken, Body: string(t.Payload), MessageAttributes: make(map[string]attribute)}
 	if t.Type != "" && isRequested(queues.TypeAttribute, req.MessageAttributeNames) {
 		m.MessageAttributes[queues.TypeAttribute] = attribute{DataType: "String", StringValue: t.Type}
 	}

@@ -94,6 +94,14 @@ func (c *call) action(name string) action {
 		return decoding(c.changeVisibility)
 	case "ChangeMessageVisibilityBatch":
 		return changeBatch[visibilityEntry](c)
+	case "ListDeadLetterSourceQueues":
+		return decoding(c.listDeadLetterSources)
+	case "StartMessageMoveTask":
+		return decoding(c.startMoveTask)
+	case "ListMessageMoveTasks":
+		return decoding(c.listMoveTasks)
+	case "CancelMessageMoveTask":
+		return decoding(c.cancelMoveTask)
 	}
 
 	return nil

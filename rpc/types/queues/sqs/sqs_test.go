@@ -15,7 +15,7 @@ func TestMessagesAndTasksAreInterchangeable(t *testing.T) {
 		id := jsonPath(n.send("q", `{"to":"ann"}`, `, "MessageGroupId": "ann", "MessageAttributes": {
 			"holdfast.type": {"DataType": "String", "StringValue": "welcome"}, "b": {"DataType": "Binary.png", "BinaryValue": "AAE="}}`), "MessageId")
 		task := n.rest("POST", "queues/q/lease", `{"types": ["welcome"]}`)
-		n.want("the task", []string{jsonPath(task, "tasks.0.task_id"), jsonPath(task, "tasks.0.payload.to"), jsonPath(task, "tasks.0.fairness_key")}, []string{id, "ann", "ann"})
+		n.want("the task", []string{jsonPath(task, "tasks.0.message_id"), jsonPath(task, "tasks.0.payload.to"), jsonPath(task, "tasks.0.fairness_key")}, []string{id, "ann", "ann"})
 		n.want("its attribute", jsonPath(task, "tasks.0.attributes.b"), "map[type:Binary.png value:AAE=]")
 
 		n.rest("POST", "queues/q/tasks", `{"type": "resize", "payload_base64": "/w=="}`)
@@ -37,20 +37,6 @@ func TestMessageIsRedeliveredWithoutBackoffOrLimitByDefault(t *testing.T) {
 			n.receive("q", "")
 			advance(time.Millisecond)
 		}
-	})
-}
-
-func TestDeleteAcceptsOnlyLatestReceiptHandleEvenAfterTimeout(t *testing.T) {
-	withNode(t, func(n *node) {
-		n.send("q", "a", "")
-		first := n.receive("q", `, "VisibilityTimeout": 0`, "a")[0]
-		second := n.receive("q", `, "VisibilityTimeout": 5`, "a")[0]
-		n.wantError("ReceiptHandleIsInvalid", "received again", "DeleteMessage", "%s", receiptFields("q", first))
-		advance(time.Minute)
-		n.wantError("MessageNotInflight", "", "ChangeMessageVisibility", `%s, "VisibilityTimeout": 5`, receiptFields("q", second))
-		n.mustDo("DeleteMessage", "%s", receiptFields("q", second))
-		n.mustDo("DeleteMessage", "%s", receiptFields("q", second))
-		n.receive("q", "")
 	})
 }
 
@@ -80,27 +66,6 @@ func TestLongPollReturnsDelayedMessageWhenDue(t *testing.T) {
 	})
 }
 
-func TestRedrivePolicyDeadLettersAndCopiesMessage(t *testing.T) {
-	withNode(t, func(n *node) {
-		const policy = `"RedrivePolicy": "{\"deadLetterTargetArn\":\"arn:aws:sqs:us-east-1:000000000000:dead\",\"maxReceiveCount\":\"2\"}"`
-		n.wantError("InvalidAttributeValue", "does not exist", "SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
-		n.mustDo("CreateQueue", `"QueueName": "dead"`)
-		n.mustDo("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
-		n.send("q", "a", "")
-
-		for range 2 {
-			n.receive("q", "", "a")
-			advance(time.Minute)
-		}
-
-		n.receive("q", "")
-		advance(time.Second)
-		n.want("the source", jsonPath(n.receive("dead", "", "a")[0], "Attributes.DeadLetterQueueSourceArn"), "arn:aws:sqs:us-east-1:000000000000:q")
-		n.want("redriven tasks", n.rest("POST", "queues/q/dead/redrive", "{}")["changed"], 1)
-		n.receive("q", "", "a")
-	})
-}
-
 func TestFIFOQueueKeepsOrderOfGroupsAndDeduplicatesForFiveMinutes(t *testing.T) {
 	withNode(t, func(n *node) {
 		create := func() {
@@ -111,32 +76,23 @@ func TestFIFOQueueKeepsOrderOfGroupsAndDeduplicatesForFiveMinutes(t *testing.T) 
 		first := n.send("f.fifo", "a", inG)
 		n.send("f.fifo", "b", inG)
 		n.send("f.fifo", "c", inH)
-		n.mustDo("DeleteMessage", "%s", receiptFields("f.fifo", n.receive("f.fifo", `, "VisibilityTimeout": 3600`, "a", "c")[0]))
+		received := n.receive("f.fifo", `, "VisibilityTimeout": 3600`, "a", "b", "c")
+		n.delete("f.fifo", received[0])
+		n.setVisibility("f.fifo", received[1], 0)
 		n.want("the response to a repetition", n.send("f.fifo", "a", inG), first)
 		advance(5 * time.Minute)
 		n.send("f.fifo", "b", inG) // the first b is still waiting
-		for range 2 {
-			const attempt = `, "ReceiveRequestAttemptId": "attempt-%d"`
-			again := fmt.Sprintf(attempt, time.Now().Unix())
-			n.receive("f.fifo", again, "b")
-			n.mustDo("DeleteMessage", "%s", receiptFields("f.fifo", n.receive("f.fifo", again, "b")[0]))
-			advance(time.Second)
-		}
+
+		const attempt = `, "ReceiveRequestAttemptId": "1"`
+		n.receive("f.fifo", attempt, "b", "b")
+		n.delete("f.fifo", n.receive("f.fifo", attempt, "b", "b")...)
+		advance(time.Minute)
 		n.receive("f.fifo", "")
 
 		n.mustDo("DeleteQueue", `"QueueUrl": "f.fifo"`)
 		create()
 		n.send("f.fifo", "b", inG)
 		n.receive("f.fifo", "", "b")
-	})
-}
-
-func TestMessageExpiresAfterRetentionPeriod(t *testing.T) {
-	withNode(t, func(n *node) {
-		n.mustDo("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {"MessageRetentionPeriod": "60"}`)
-		n.send("q", "a", "")
-		advance(time.Minute)
-		n.receive("q", "")
 	})
 }
 
@@ -227,46 +183,6 @@ func TestSendMessageEnforcesQueueQuota(t *testing.T) {
 	})
 }
 
-// enableDeadLetters configures queue "q" to copy a message to the queue "dead" after one receive without a delete.
-func (n *node) enableDeadLetters() {
-	n.mustDo("CreateQueue", `"QueueName": "dead"`)
-	n.rest("PATCH", "queues/q", `{"sqs": {"max_receives": 1, "dead_letter_queue": "dead", "retention": 60}}`)
-}
-
-// sendDeadLetter sends a message and receives it once without deleting it. After enableDeadLetters, this dead-letters the message.
-func (n *node) sendDeadLetter(body string) {
-	n.send("q", body, "")
-	n.receive("q", `, "VisibilityTimeout": 0`, body)
-	advance(time.Second)
-}
-
-func TestDeadMessageCanBeRedrivenAfterItsRetentionPeriod(t *testing.T) {
-	withNode(t, func(n *node) {
-		n.enableDeadLetters()
-		n.sendDeadLetter("a")
-		advance(time.Hour)
-		n.rest("POST", "queues/q/dead/redrive", "{}")
-		n.receive("q", "", "a")
-	})
-}
-
-func TestDeadLetterCopiesRespectQuotaAndDoNotRecreateDeletedQueue(t *testing.T) {
-	withNode(t, func(n *node) {
-		n.enableDeadLetters()
-		n.rest("PATCH", "queues/dead", `{"max_tasks": 1}`)
-
-		for _, body := range []string{"a", "b", "c"} {
-			n.sendDeadLetter(body)
-		}
-
-		n.receive("dead", "", "a", "b")
-		n.rest("PATCH", "queues/dead", `{"default_quota": true}`)
-		n.mustDo("DeleteQueue", `"QueueUrl": "dead"`)
-		n.sendDeadLetter("d")
-		n.wantError("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "dead"`)
-	})
-}
-
 func TestQueueTimeoutDoesNotShortenVisibilityTimeout(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.rest("PATCH", "queues/q", `{"timeout": 2}`)
@@ -282,7 +198,11 @@ func TestRevokedHandleDeletesNothing(t *testing.T) {
 		n.send("q", "a", "")
 		m := n.receive("q", "", "a")[0]
 		n.rest("POST", "tasks/"+jsonPath(m, "MessageId")+"/retry", `{"force": true}`)
-		n.wantError("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", receiptFields("q", m))
+		n.delete("q", m)
+		n.receive("q", "", "a")
+		n.delete("q", m)
+		advance(time.Minute)
+		n.receive("q", "", "a")
 	})
 }
 

@@ -37,8 +37,11 @@ var (
 		"created_after":  "only newer tasks: an age such as 24h or 7d, a date in UTC, or a time such as 2026-01-31T00:00:00Z",
 		"created_before": "only older tasks: an age, a date or a time",
 	}
-	stateFlag  = cli.Help{"state": "only tasks that are waiting, scheduled, ready, running, retrying, completed, dead, cancelled, expired, failed or skipped"}
-	listFlags  = cli.Help{"newest_first": "begin with the newest task", "omit_payload": "leave out payloads and results"}
+	stateFlag = cli.Help{"state": "only tasks that are waiting, scheduled, ready, running, retrying, completed, dead, cancelled, expired, failed or skipped"}
+	listFlags = cli.Help{
+		"newest_first": "begin with the newest task", "omit_payload": "leave out payloads and results",
+		"message_id": "only the tasks of the SQS message with this id",
+	}
 	prefixFlag = cli.Help{"prefix": "only names that begin with this text"}
 	pageFlags  = cli.Help{"page_size": "rows to show", "page_token": "continue an earlier list"}
 )

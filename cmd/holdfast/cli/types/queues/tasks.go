@@ -21,7 +21,8 @@ func taskCommands() []cli.RPCCommand {
 
 	details := []string{
 		"task_id", "queue", "type", "state", "priority", "attempt", "max_attempts", "progress", "payload", "attributes", "result", "error",
-		"group", "unique_key", "fairness_key", "requires", "worker_id", "lease_expires_at", "created_at", "run_at", "finished_at", "expires_at",
+		"message_id", "group", "unique_key", "fairness_key", "requires", "worker_id", "lease_expires_at",
+		"created_at", "run_at", "finished_at", "expires_at",
 		"workflow_id", "name", "dependencies", "schedule", "occurrence",
 	}
 
