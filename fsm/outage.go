@@ -1,8 +1,8 @@
 package fsm
 
-// Outage is a period of shard time in which a shard may have had no leader: it committed no entry and then started a new
-// term. During that period, lease holders could not renew their leases or report completion, so data types extend those leases;
-// see Outage.ExtendLease.
+// Outage is a period of shard time in which a shard may have been unavailable: it committed no entry, and then a TermStart
+// entry, which a leader proposes after its election or after a stall. During that period, lease holders could not renew their leases
+// or report completion, so data types extend those leases; see Outage.ExtendLease.
 type Outage struct {
 	From, To Time
 	// If several outages were merged, AvailableFrom to AvailableTo is a period between two of them in which the shard was

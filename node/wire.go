@@ -225,7 +225,8 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 
 		// Clock and disk.
 		Clock: n.cfg.Clock, ClockSkewed: n.clock.wrong, ConfirmedTime: n.clockMonitor.confirmedTime, DiskFull: n.space.full.Load,
-		SkipClock: n.skipClock, QuorumDiskLow: func() bool { return n.space.lowSpace(group) },
+		DiskStalled: n.diskStalled,
+		SkipClock:   n.skipClock, QuorumDiskLow: func() bool { return n.space.lowSpace(group) },
 
 		// Leadership.
 		CanLead:     func(ctx context.Context, replicaID string) bool { return n.balancer.canLead(ctx, group, replicaID) },

@@ -218,6 +218,7 @@ type replica struct {
 
 	delay atomic.Int64 // latency of each write to the Raft log, in nanoseconds
 
+	stalled  atomic.Bool  // whether its disk is reported as stalled
 	buggy    atomic.Bool  // see traps
 	attached atomic.Int32 // number of Raft instances started so far
 }
@@ -306,6 +307,7 @@ func (r *replica) start() {
 		Clock:          func() time.Time { return time.Now().Add(time.Duration(r.skew.Load())) },
 		ClockSkewed:    func() bool { return r.skew.Load() != 0 },
 		DiskFull:       r.full.Load,
+		DiskStalled:    r.stalled.Load,
 		QuorumDiskFull: func() bool { return false },
 		FetchStatus:    func(_ context.Context, ids []string) map[string]Status { return r.c.fetchStatuses(ids) },
 		CanLead: func(_ context.Context, id string) bool {

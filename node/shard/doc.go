@@ -43,6 +43,7 @@
 //   - serveReads, of which there are a few, confirms leadership for the waiting reads, and executes those from QueryAsync.
 //   - checksumLoop proposes Checksum entries.
 //   - truncateLoop removes large entries from the log early.
+//   - watchdogLoop detects that the process was suspended or the disk has hung, and records that as an outage.
 //
 // [Group.Close] waits for them, and for the temporary goroutines that hash the state or fetch another replica's state. The
 // wait is limited (see stopTimeout): if they do not exit in time, for example because the disk hangs, Close returns an error.

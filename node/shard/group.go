@@ -105,6 +105,8 @@ type Config struct {
 	CPUTime func() time.Duration
 	// DiskFull reports whether the disk is nearly full; nil means never. Such a replica hands over leadership.
 	DiskFull func() bool
+	// DiskStalled reports whether a write to the Raft log hangs; nil means never. That time counts as an outage.
+	DiskStalled func() bool
 	// QuorumDiskFull reports whether so many of the group's disks are full that no majority has free space. If it is nil, no command
 	// is rejected for lack of space.
 	QuorumDiskFull func() bool
@@ -138,6 +140,7 @@ type Group struct {
 	machine     *machine
 	snaps       *snapshotStore
 	clock       clock
+	watchdog    watchdog
 	queue       *frameQueue
 	stats       proposalStats
 	reads       *readQueue
@@ -236,6 +239,8 @@ func Open(cfg Config) (*Group, error) {
 		return nil, err
 	}
 
+	g.watchdog.resetAt = time.Now()
+	g.wg.Go(g.watchdogLoop)
 	g.wg.Go(g.supervise)
 	g.wg.Go(g.checksumLoop)
 	g.wg.Go(g.truncateLoop)

@@ -135,7 +135,10 @@ func (g *Group) appendEntry(e *fsm.Entry, size int) entryFuture {
 	g.clock.stampMu.RLock()
 	defer g.clock.stampMu.RUnlock()
 
+	// Check for a stall after reading the clock, because the process can be suspended between any two steps.
 	e.Time = g.leaderTime()
+	g.recordStall(false)
+
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep || (e.Kind == fsm.TermStart && g.recordsOutages()) {
 		e.Level = min(g.cfg.Level(), fsm.Level)
 	}
