@@ -178,7 +178,7 @@ func checkImports(f *file) (problems []string) {
 }
 
 // pureLeaves are the packages outside of fsm and api/pb that state machines may import.
-var pureLeaves = []string{"storage/kv", "storage/wire", "internal/inject", "internal/protocol/routing"}
+var pureLeaves = []string{"storage/kv", "storage/wire", "internal/inject", "internal/protocol/routing", "internal/protocol/sizes"}
 
 // maxLines limits the length of a file. Blank lines are not counted, so that authors can use them freely to structure code.
 const maxLines = 600

@@ -6,13 +6,15 @@ import (
 	"hash/crc32"
 	"slices"
 
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
 // Limits for frames and clients. All replicas must use the same values, because they determine which frames are rejected.
 const (
 	MaxOps        = 512              // operations in a frame, and in an entry
-	MaxFrameBytes = 256 << 10        // encoded size of a frame, and of all frames of an entry together
+	MaxFrameBytes = sizes.MaxFrame   // encoded size of a frame with one operation, which may fill an entry of its own
+	MaxBatchBytes = 256 << 10        // encoded size of several operations or frames that share an entry
 	MaxWindow     = 16               // unacknowledged frames of one client in one shard
 	MaxDeadline   = 60_000           // longest time from the first receipt of a frame to its deadline, in milliseconds
 	MaxClients    = 65_536           // client records in one shard
@@ -29,7 +31,7 @@ type EntryKind uint8
 // Kinds of entries.
 const (
 	Commands  EntryKind = 0 // carries frames from clients
-	TermStart EntryKind = 1 // first entry of a new leader; committing it commits all earlier entries
+	TermStart EntryKind = 1 // first entry of a new leader, which commits all earlier entries; repeated after a stall, see Outage
 	Sweep     EntryKind = 2 // deletes a bounded number of expired rows
 	NoopEntry EntryKind = 3 // only advances shard time
 	// LegacyChecksum is the checksum entry of feature level 4, whose hash included error messages. This build computes no

@@ -10,15 +10,15 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// MaxLoad is the maximum size of Load.Rows, in bytes.
-const MaxLoad = MaxFrameBytes - 1<<10
+// MaxLoad is the maximum size of Load.Rows, in bytes. A larger row is sent in pieces.
+const MaxLoad = MaxBatchBytes - 1<<10
 
 // Load is the restore command that writes rows from a backup into a Raft group's state.
 type Load struct {
 	Attempt uint64
 	// Number is the command's sequence number within its restore attempt and Raft group, starting at 1. A duplicate has no effect.
 	Number uint64
-	// More is true if Rows continues in the next command. This is how a row that is larger than a frame is sent in pieces.
+	// More is true if Rows continues in the next command. This is how a row that is larger than MaxLoad is sent in pieces.
 	More bool
 	From Origin
 	// Rows are encoded by AppendRow.

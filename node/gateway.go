@@ -164,7 +164,7 @@ func (l *frameBatcher) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*
 			size += len(c.Body) + callOverhead
 		}
 
-		if n > 0 && (len(f.Calls)+len(p.calls) > fsm.MaxOps || size > fsm.MaxFrameBytes || p.fence != f.Fence) {
+		if n > 0 && (len(f.Calls)+len(p.calls) > fsm.MaxOps || size > fsm.MaxBatchBytes || p.fence != f.Fence) {
 			break
 		}
 

@@ -111,7 +111,7 @@ func (s *accountedStream) RecvMsg(m any) error {
 	s.reservation.ForceReserve(-s.held)
 	s.held = 0
 	if s.isFrames() { // skip the size estimate for valid frames, which would mean parsing them twice
-		target.AdmitThreshold = 2 * fsm.MaxFrameBytes
+		target.AdmitThreshold = 2 * fsm.MaxBatchBytes
 	}
 
 	target.Admit = s.admit

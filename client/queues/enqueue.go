@@ -11,6 +11,7 @@ import (
 
 	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 )
 
 // EnqueueOptions has the optional settings of a task.
@@ -100,10 +101,10 @@ type NewTask struct {
 }
 
 // Enqueue adds a task to a queue and returns its id. The first task creates the queue. taskType selects the worker's handler, and
-// may be empty. The payload has at most 200,000 bytes. If the task's unique key is taken, the error is an [ErrDuplicate].
+// may be empty. The payload has at most 256 KiB. If the task's unique key is taken, the error is an [ErrDuplicate].
 func (s *Service) Enqueue(ctx context.Context, queue, taskType string, payload []byte, opts *EnqueueOptions) (id string, err error) {
-	if len(payload) > maxPayloadBytes {
-		return "", fmt.Errorf("%w: the payload has %d bytes, at most %d are allowed", conn.ErrInvalid, len(payload), maxPayloadBytes)
+	if len(payload) > sizes.MaxPayload {
+		return "", fmt.Errorf("%w: the payload has %d bytes, at most %d are allowed", conn.ErrInvalid, len(payload), sizes.MaxPayload)
 	}
 
 	t := NewTask{Queue: queue, Type: taskType, Payload: payload, Options: orZero(opts)}

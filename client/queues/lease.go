@@ -11,6 +11,7 @@ import (
 
 	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -53,7 +54,6 @@ func (s *Service) Lease(ctx context.Context, queue string, opts *LeaseOptions) (
 const (
 	longPollTimeout = 50 * time.Second
 	minPollInterval = 250 * time.Millisecond // avoids a busy loop against a node that is shutting down
-	maxPayloadBytes = 200_000
 	maxErrorBytes   = 4096
 )
 
@@ -89,12 +89,16 @@ func (s *Service) Wait(ctx context.Context, queue string, opts *LeaseOptions) er
 // returns ErrLeaseLost if the lease has ended.
 func (s *Service) Complete(ctx context.Context, t *Task) (Outcome, error) {
 	size := len(t.Result)
+	if size > sizes.MaxPayload {
+		return Outcome{}, fmt.Errorf("%w: the result has %d bytes, at most %d are allowed", conn.ErrInvalid, size, sizes.MaxPayload)
+	}
+
 	for i := range t.FollowUps {
 		size += len(t.FollowUps[i].Payload)
 	}
 
-	if size > maxPayloadBytes { // checked here because the transport would report its own, different limit
-		return Outcome{}, fmt.Errorf("%w: result and follow-ups have %d bytes, at most %d are allowed", conn.ErrInvalid, size, maxPayloadBytes)
+	if size > sizes.MaxTasks { // checked here because the transport would report its own, different limit
+		return Outcome{}, fmt.Errorf("%w: result and follow-ups have %d bytes, at most %d are allowed", conn.ErrInvalid, size, sizes.MaxTasks)
 	}
 
 	return s.changeTask(ctx, queuespb.FrameComplete, &queuespb.CompleteRequest{

@@ -73,7 +73,7 @@ type Task struct {
 	// Result is stored by Complete. A handler may set it.
 	Result []byte
 	// FollowUps are enqueued by Complete, by default in the same queue. A handler may add up to 1,000. FollowUps and Result
-	// together are limited to 200,000 bytes. A follow-up whose unique key is taken is dropped.
+	// together are limited to 384 KiB. A follow-up whose unique key is taken is dropped.
 	FollowUps []NewTask
 	// Error is the last failure, or the reason why the task ended without completion.
 	Error string

@@ -50,7 +50,7 @@ type WorkflowSummary struct {
 	CreatedAt time.Time
 }
 
-// SubmitWorkflow atomically enqueues all tasks of a workflow: at most 1,000 tasks and 200,000 bytes, in any order. Each task needs a
+// SubmitWorkflow atomically enqueues all tasks of a workflow: at most 1,000 tasks and 384 KiB, in any order. Each task needs a
 // Name and a Queue, and refers to others by name in [EnqueueOptions.DependsOn]. The caller chooses the id. If a workflow with this id
 // and the same tasks exists, SubmitWorkflow returns it, so it is safe to repeat the call.
 func (s *Service) SubmitWorkflow(ctx context.Context, id string, tasks []NewTask) (*Workflow, error) {

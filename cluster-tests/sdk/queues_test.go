@@ -47,10 +47,29 @@ func leasedTask(t *testing.T, q *queues.Service, queue string, opts *queues.Enqu
 	return tasks[0]
 }
 
+func TestLargestPayloadFitsInRequestsAndResponses(t *testing.T) {
+	q, name := newQueue(t)
+	payload := make([]byte, 256<<10)
+	if _, err := q.Enqueue(t.Context(), name, "", payload, nil); err != nil {
+		t.Fatal(err)
+	}
+
+	tasks, err := q.Lease(t.Context(), name, nil)
+	if len(tasks) != 1 || len(tasks[0].Payload) != len(payload) {
+		t.Fatalf("got %d tasks, %v, want one with the whole payload", len(tasks), err)
+	}
+
+	tasks[0].Result = payload[:100<<10]
+	tasks[0].FollowUps = []queues.NewTask{{Payload: payload}}
+	if _, err := q.Complete(t.Context(), tasks[0]); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestEnqueueBatchSplitsLargeBatchAndKeepsOrder(t *testing.T) {
 	q, name := newQueue(t)
 	tasks := make([]queues.NewTask, 700)
-	tasks[1].Payload, tasks[2].Payload = make([]byte, 200_000), make([]byte, 1<<20)
+	tasks[1].Payload, tasks[2].Payload = make([]byte, 256<<10), make([]byte, 1<<20)
 	tasks[3].Options.Priority = -1
 	tasks[4].Options.UniqueKey, tasks[650].Options.UniqueKey = "k", "k"
 	results, err := q.EnqueueBatch(t.Context(), name, tasks)

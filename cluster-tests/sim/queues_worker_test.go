@@ -170,8 +170,8 @@ func TestWorkerMapsHandlerOutcomeToTaskState(t *testing.T) {
 		"retry after":   {func(*queues.Task) error { return queues.RetryAfter(errHandler, 0) }, queues.Dead, 3, "broken"},
 		"postpone":      {func(*queues.Task) error { return queues.Postpone(time.Hour) }, queues.Scheduled, 0, ""},
 		"endless delay": {func(*queues.Task) error { return queues.Postpone(1<<63 - 1) }, queues.Retrying, 1, "delay was rejected"},
-		"full result":   {func(t *queues.Task) error { t.Result = make([]byte, 200_000); return nil }, queues.Completed, 1, ""},
-		"large result":  {func(t *queues.Task) error { t.Result = make([]byte, 1<<20); return nil }, queues.Dead, 1, "at most 200000"},
+		"full result":   {func(t *queues.Task) error { t.Result = make([]byte, 256<<10); return nil }, queues.Completed, 1, ""},
+		"large result":  {func(t *queues.Task) error { t.Result = make([]byte, 1<<20); return nil }, queues.Dead, 1, "at most 262144"},
 		"bad follow-up": {func(t *queues.Task) error { t.FollowUps = badFollowUps; return nil }, queues.Dead, 1, "priority"},
 	}
 

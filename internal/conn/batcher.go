@@ -8,6 +8,7 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -31,10 +32,10 @@ const (
 	// maxWaitingOps is the capacity of a batcher's queue.
 	maxWaitingOps = 1 << 16
 
-	maxOps          = 512       // operations per frame
-	maxFrameBytes   = 192 << 10 // total request size per frame; keeps the resulting commands below the shard's limit of 256 KiB
-	maxRequestBytes = 240 << 10 // size of one request; a request above maxFrameBytes gets a frame of its own
-	opOverheadBytes = 16        // allowance for the encoding of an operation, apart from its request and traceparent
+	maxOps          = 512              // operations per frame
+	maxFrameBytes   = 192 << 10        // total request size per frame; keeps the resulting commands below the shard's limit of 256 KiB
+	maxRequestBytes = sizes.MaxRequest // size of one request; a request above maxFrameBytes gets a frame of its own
+	opOverheadBytes = 16               // allowance for the encoding of an operation, apart from its request and traceparent
 )
 
 // batcher queues the operations for one shard and packs them into frames. Commands and queries have separate batchers.

@@ -224,7 +224,7 @@ func (l *proposalList) fitInEntry() int {
 		ops += len(l.items[i].frame.Calls)
 		bytes += l.items[i].size
 
-		overLimit := ops > fsm.MaxOps || bytes > fsm.MaxFrameBytes
+		overLimit := ops > fsm.MaxOps || bytes > fsm.MaxBatchBytes
 		if i > 0 && overLimit {
 			return i
 		}

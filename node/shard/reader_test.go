@@ -46,7 +46,7 @@ func TestReadsOnIdleShardShareNoopEntry(t *testing.T) {
 // Frames vary widely in size, so limiting only their number would not bound the queue's memory.
 func TestTheQueueIsBoundedByBytes(t *testing.T) {
 	p := newFrameQueue(new(linger.Gate))
-	body := make([]byte, fsm.MaxFrameBytes/2)
+	body := make([]byte, fsm.MaxBatchBytes/2)
 	for n := 0; ; n++ {
 		f := &fsm.Frame{Calls: []fsm.Call{{Body: body}}}
 		if err := p.submit(f, nil, nil); err != nil {

@@ -96,6 +96,12 @@ func validateFrame(req *pb.PackedFrame) error {
 		size += len(o)
 	}
 
+	// A larger frame would block its shard for too long. Only a single operation cannot be divided.
+	maxBytes := fsm.MaxBatchBytes
+	if len(req.Ops) == 1 {
+		maxBytes = fsm.MaxFrameBytes
+	}
+
 	asksForTime := req.Query && req.Relay
 	switch {
 	case len(req.Client) != clientIDBytes:
@@ -106,8 +112,8 @@ func validateFrame(req *pb.PackedFrame) error {
 		return errors.New("malformed frame: it has no operations")
 	case len(req.Ops) > fsm.MaxOps:
 		return fmt.Errorf("malformed frame: it has %d operations, at most %d are allowed", len(req.Ops), fsm.MaxOps)
-	case size > fsm.MaxFrameBytes: // it would block its shard for too long
-		return fmt.Errorf("malformed frame: its operations have %d bytes, at most %d are allowed", size, fsm.MaxFrameBytes)
+	case size > maxBytes:
+		return fmt.Errorf("malformed frame: its operations have %d bytes, at most %d are allowed", size, maxBytes)
 	case req.TimeoutMs > maxFrameTimeout:
 		return fmt.Errorf("malformed frame: the timeout is %d ms, at most %d ms are allowed", req.TimeoutMs, maxFrameTimeout)
 	}

@@ -276,10 +276,21 @@ func TestStoredResultsOfAnotherFrameAreNotReturned(t *testing.T) {
 }
 
 func TestTooLargeFrameIsRejected(t *testing.T) {
-	for size, accepted := range map[int]bool{fsm.MaxFrameBytes - 100: true, fsm.MaxFrameBytes: false} {
+	for size, accepted := range map[int]bool{fsm.MaxBatchBytes - 100: true, fsm.MaxBatchBytes: false} {
 		node := &leader{now: 1}
 		st := newStream(local(t.Context()), newServer(t, node))
 		st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Request: make([]byte, size/2)}, &pb.Op{Request: make([]byte, size/2)})})
+		if (len(node.frames) == 1) != accepted {
+			t.Errorf("%d bytes: %d frames were proposed, responses %v", size, len(node.frames), st.queue)
+		}
+	}
+}
+
+func TestSingleOperationMayExceedBatchLimit(t *testing.T) {
+	for size, accepted := range map[int]bool{fsm.MaxFrameBytes - 100: true, fsm.MaxFrameBytes: false} {
+		node := &leader{now: 1}
+		st := newStream(local(t.Context()), newServer(t, node))
+		st.handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Request: make([]byte, size)})})
 		if (len(node.frames) == 1) != accepted {
 			t.Errorf("%d bytes: %d frames were proposed, responses %v", size, len(node.frames), st.queue)
 		}

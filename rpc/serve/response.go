@@ -14,10 +14,12 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 )
 
-// maxStoredResponse is the maximum encoded size of a stored response, in bytes. It must fit in fsm.MaxFrameBytes together with the warnings.
-const maxStoredResponse = 232 << 10
+// maxStoredResponse is the maximum encoded size of a stored response, in bytes. It covers a response that repeats its request, and
+// fits in fsm.MaxFrameBytes together with the warnings.
+const maxStoredResponse = sizes.MaxRequest
 
 // storedResponse is the result of a request in its idempotency record. It is stored encrypted, as a line of JSON followed
 // by Body, so the names of its exported fields must not change.

@@ -102,7 +102,7 @@ func (k SettingKind[T, P]) WithNewSecrets(value []byte) ([]byte, error) {
 // AnyRevision, as the expected revision, makes Settings.Put unconditional.
 const AnyRevision = ^uint64(0)
 
-// maxSettingBytes is the maximum encoded size of a setting, in bytes. Its base64 form must fit in fsm.MaxFrameBytes.
+// maxSettingBytes is the maximum encoded size of a setting, in bytes. Its base64 form must fit in fsm.MaxBatchBytes.
 const maxSettingBytes = 128 << 10
 
 // catchUpTimeout bounds CatchUp. It is short so that the client has time to try another node.

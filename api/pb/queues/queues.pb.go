@@ -434,7 +434,7 @@ type SQSSettings struct {
 	// MessageRetentionPeriod: messages expire after this time, from a minute to 14 days. The default is 4 days. A change also applies
 	// to the messages that are already in the queue.
 	Retention *uint32 `protobuf:"varint,3,opt,name=retention,proto3,oneof" json:"retention,omitempty"`
-	// MaximumMessageSize, from 1,024 to 200,000, which is the default.
+	// MaximumMessageSize, from 1,024 to 262,144, which is the default.
 	MaxMessageBytes *uint32 `protobuf:"varint,4,opt,name=max_message_bytes,json=maxMessageBytes,proto3,oneof" json:"max_message_bytes,omitempty"`
 	// ReceiveMessageWaitTimeSeconds, up to 20.
 	Wait *uint32 `protobuf:"varint,5,opt,name=wait,proto3,oneof" json:"wait,omitempty"`

@@ -789,7 +789,7 @@ type CompleteRequest struct {
 	// If set, a task that belongs to a different queue is reported as not found.
 	Queue      string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	LeaseToken string `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// Result and follow-ups may have 200,000 bytes together.
+	// At most 256 KiB. Result and follow-ups may have 384 KiB together.
 	Result []byte `protobuf:"bytes,4,opt,name=result,proto3" json:"result,omitempty"`
 	// At most 1,000 tasks, by default for the same queue. A follow-up whose unique key is taken is dropped.
 	FollowUps     []*NewTask `protobuf:"bytes,5,rep,name=follow_ups,json=followUps,proto3" json:"follow_ups,omitempty"`

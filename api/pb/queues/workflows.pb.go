@@ -28,7 +28,7 @@ type SubmitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the client, at most 200 bytes.
 	WorkflowId string `protobuf:"bytes,1,opt,name=workflow_id,json=workflowId,proto3" json:"workflow_id,omitempty"`
-	// At most 1,000 tasks and 200,000 bytes, in any order. Each needs a name and a queue.
+	// At most 1,000 tasks and 384 KiB, in any order. Each needs a name and a queue.
 	Tasks         []*NewTask `protobuf:"bytes,2,rep,name=tasks,proto3" json:"tasks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

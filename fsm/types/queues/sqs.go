@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 )
 
 // This file implements the behavior that is specific to SQS producers and consumers. Dead letters are in deadletters.go.
@@ -53,7 +54,7 @@ func mergeSQSSettings(s, fallback *state.SQSSettings) *state.SQSSettings {
 func fullSQSSettings(s *state.SQSSettings) *state.SQSSettings {
 	return mergeSQSSettings(s, &state.SQSSettings{
 		VisibilityTimeout: new(uint32(30)), Delay: new(uint32(0)), Retention: new(uint32(defaultMessageRetentionMs / 1000)),
-		MaxMessageBytes: new(uint32(200_000)), Wait: new(uint32(0)), DeduplicateByContent: new(false), DeduplicateInGroup: new(false),
+		MaxMessageBytes: new(uint32(sizes.MaxPayload)), Wait: new(uint32(0)), DeduplicateByContent: new(false), DeduplicateInGroup: new(false),
 		MaxReceives: new(uint32(0)), DeadLetterQueue: new(""),
 	})
 }

@@ -39,7 +39,7 @@ func (c *checker) attributes(given map[string]*pb.Attribute) (list []*state.Attr
 		a := &state.Attribute{Name: name, Type: cmp.Or(given[name].GetType(), "String"), Value: given[name].GetValue()}
 		c.Add(serve.CheckLongText("the name of an attribute", name, maxAttributeName))
 		c.Add(serve.CheckLongText("the type of an attribute", a.Type, maxAttributeName))
-		c.Add(serve.CheckLongText("the value of an attribute", a.Value, maxPayload))
+		c.Add(serve.CheckLongText("the value of an attribute", a.Value, base64.StdEncoding.EncodedLen(maxPayload)))
 
 		switch {
 		case !attributeName.MatchString(name):
@@ -64,13 +64,6 @@ func (c *checker) attributes(given map[string]*pb.Attribute) (list []*state.Attr
 func isBase64(text string) bool {
 	decoded, err := base64.StdEncoding.DecodeString(text)
 	return err == nil && len(decoded) > 0
-}
-
-func attributeBytes(list []*state.Attribute) (size int) {
-	for _, a := range list {
-		size += len(a.Name) + len(a.Type) + len(a.Value)
-	}
-	return size
 }
 
 func attributesOf(list []*state.Attribute) map[string]*pb.Attribute {

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
@@ -17,7 +18,7 @@ import (
 // Maximum sizes of request fields, in bytes.
 const (
 	maxName              = 200
-	maxPayload           = 200_000
+	maxPayload           = sizes.MaxPayload
 	maxLabelsBytes       = 1024
 	maxTraceContextBytes = 4096
 	maxErrorBytes        = 4096
@@ -152,7 +153,7 @@ func newTask(req *pb.NewTask, now time.Time) (*state.NewTask, error) {
 	}
 
 	c.AtMost("payload", len(req.Payload), maxPayload, "bytes")
-	c.AtMost("the payload with the attributes", len(req.Payload)+attributeBytes(t.Attributes), maxPayload, "bytes")
+	c.AtMost("the payload with the attributes", payloadBytes(t), maxPayload, "bytes")
 
 	switch {
 	case t.RunAt != 0 && t.DelayMs != 0:

@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -73,17 +74,25 @@ func distinct(list []string) (first []string) {
 
 func (c *checker) followUps(req *pb.CompleteRequest, now time.Time) (list []*state.NewTask) {
 	c.AtMost("follow_ups", len(req.FollowUps), maxFollowUps, "tasks")
-	size := len(req.Result)
 	for i := 0; i < len(req.FollowUps) && c.Err == nil; i++ {
 		t, err := newTask(req.FollowUps[i], now)
 		if err != nil {
 			c.Failf("follow_ups[%d]: %v", i, err)
 		}
-		list, size = append(list, t), size+req.FollowUps[i].SizeVT()
+		list = append(list, t)
 	}
 
-	c.AtMost("the result with the follow-ups", size, maxPayload, "bytes")
+	c.AtMost("the result with the follow-ups", completionBytes(req), sizes.MaxTasks, "bytes")
 	return list
+}
+
+// completionBytes returns the size of a result together with its encoded follow-ups.
+func completionBytes(req *pb.CompleteRequest) int {
+	size := len(req.Result)
+	for _, t := range req.FollowUps {
+		size += t.SizeVT()
+	}
+	return size
 }
 
 // parentsToCheck returns the parents (the tasks listed in depends_on) that markUnknown must look up: those in a different hash slot than

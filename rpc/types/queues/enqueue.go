@@ -36,7 +36,7 @@ func (e *Engine) taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) 
 	}
 
 	t.Queue = ""
-	return t, nil
+	return t, e.checkTaskSizeLevel(t)
 }
 
 func (e *Engine) planEnqueue(req *pb.NewTask, w serve.RequestIdentity, by string) (serve.Step, error) {

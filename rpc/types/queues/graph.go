@@ -13,10 +13,11 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-const maxMembers, maxWorkflowBytes = 1000, 200_000
+const maxMembers = 1000
 
 // graph sorts the tasks of a workflow topologically, so that each task follows the tasks that it waits for.
 type graph struct {
@@ -40,8 +41,8 @@ func newWorkflow(req *pb.SubmitRequest, now time.Time) (*state.Workflow, error) 
 	if n := len(req.Tasks); n == 0 || n > maxMembers {
 		return nil, serve.Invalidf("the workflow has %d tasks: it needs 1 to %d", n, maxMembers)
 	}
-	if n := proto.Size(req); n > maxWorkflowBytes {
-		return nil, serve.Invalidf("the workflow has %d bytes, the maximum is %d", n, maxWorkflowBytes)
+	if n := proto.Size(req); n > sizes.MaxTasks {
+		return nil, serve.Invalidf("the workflow has %d bytes, the maximum is %d", n, sizes.MaxTasks)
 	}
 
 	g := &graph{vertices: make(map[string]*vertex)}

@@ -62,6 +62,7 @@ func (e *Engine) onSchedule(ctx context.Context, name string, op uint8, req prot
 	}
 
 	task.Payload = s.Task.GetPayload()
+	task.Attributes = attributesOf(s.Task.GetAttributes())
 	return &pb.Schedule{
 		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: task, CatchUp: s.CatchUp, Paused: s.Paused, Restored: s.Restored, Author: s.Author,
 		NextRunAt: serve.Timestamp(fsm.Time(s.Next)), LastRunAt: serve.Timestamp(fsm.Time(s.Last)), UpdatedAt: serve.Timestamp(fsm.Time(s.Updated)),
@@ -136,11 +137,15 @@ func (e *Engine) putSchedule(ctx context.Context, req *pb.PutScheduleRequest) (*
 	if s.Task, err = newTask(t, serve.Now(e.node)); err != nil {
 		return nil, err
 	}
-	if err := e.checkLevel(s.Task); err != nil {
+	if err := cmp.Or(e.checkLevel(s.Task), e.checkTaskSizeLevel(s.Task)); err != nil {
 		return nil, err
 	}
 
+	// Written omits the large fields, which s.Task already has. Older nodes read the attributes only from Written.
 	t.Payload = nil
+	if serve.AllHaveLevel(e.node, fsm.MessagesLevel) {
+		t.Attributes = nil
+	}
 	if s.Written, err = t.MarshalVT(); err != nil {
 		return nil, err
 	}

@@ -89,7 +89,7 @@ func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.RequestIdentity) 
 		return serve.Step{}, c.Err
 	}
 
-	if err := e.checkLevel(command.FollowUps...); err != nil {
+	if err := cmp.Or(e.checkLevel(command.FollowUps...), e.checkSizeLevel("a result with follow-ups", completionBytes(req))); err != nil {
 		return serve.Step{}, err
 	}
 

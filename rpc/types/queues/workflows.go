@@ -41,6 +41,9 @@ func (e *Engine) submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Workflo
 		return nil, err
 	}
 
+	if err := e.checkSizeLevel("a workflow", proto.Size(req)); err != nil {
+		return nil, err
+	}
 	if err := e.checkQuotas(ctx, w); err != nil {
 		return nil, err
 	}

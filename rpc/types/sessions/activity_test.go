@@ -192,8 +192,8 @@ func TestMaxTouchBatchFitsInFrame(t *testing.T) {
 	}
 
 	f := fsm.Frame{Calls: []fsm.Call{call(sessions.OpTouch, &req)}}
-	if size := len(f.Append(nil)); size > fsm.MaxFrameBytes {
-		t.Errorf("got a frame of %d bytes, want at most %d", size, fsm.MaxFrameBytes)
+	if size := len(f.Append(nil)); size > fsm.MaxBatchBytes {
+		t.Errorf("got a frame of %d bytes, want at most %d", size, fsm.MaxBatchBytes)
 	}
 }
 

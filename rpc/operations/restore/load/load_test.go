@@ -23,6 +23,7 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+	"github.com/holdfastdb/holdfast/internal/protocol/sizes"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -368,6 +369,18 @@ func TestRowMayBeLargerThanFrame(t *testing.T) {
 		if got, err := c.CatalogView().Get(key); err != nil || string(got) != string(large) {
 			t.Errorf("got %d bytes and error %v, want the %d bytes of the backup", len(got), err, len(large))
 		}
+	})
+}
+
+func TestLargestTaskIsRestored(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		payload := `"` + strings.Repeat("x", sizes.MaxPayload-2) + `"`
+		old := start(t, nil)
+		old.rest(`POST queues/q/tasks {"payload":`+payload+`}`, ok)
+
+		c := start(t, nil)
+		must(t, c.restore(old.backup(nil)))
+		c.rest("GET queues/q/tasks", payload)
 	})
 }
 

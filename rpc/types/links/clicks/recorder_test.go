@@ -144,7 +144,7 @@ func TestUnresponsiveShardHasBoundedBacklogAndDelaysNoOthers(t *testing.T) {
 		slots, _ := serve.SlotsOf(f.node, f.cluster.ShardForKey(code).ID)
 		for _, b := range f.backlogs[slots] {
 			waiting += b.clicks
-			if size := recordCommand(b.groups, 1).SizeVT(); size > fsm.MaxFrameBytes/2 {
+			if size := recordCommand(b.groups, 1).SizeVT(); size > fsm.MaxBatchBytes/2 {
 				f.Errorf("a command has %d bytes, want at most half a frame", size)
 			}
 		}

@@ -23,8 +23,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
-// maxInFlight limits the bytes of in-flight deliveries to one shard, because the shard's other commands queue behind them.
-const maxInFlight = fsm.MaxFrameBytes
+// maxInFlight limits the bytes of in-flight deliveries to one shard, because the shard's other commands queue behind them. A larger
+// delivery is sent alone.
+const maxInFlight = fsm.MaxBatchBytes
 
 // Config holds what the leader jobs need from their node.
 type Config struct {
@@ -146,7 +147,7 @@ func (t *term) deliver(ctx context.Context, key string, inFlight *semaphore.Weig
 		return leaderjob.NoRequeue, err
 	}
 
-	size := int64(delivery.SizeVT())
+	size := int64(min(delivery.SizeVT(), maxInFlight))
 	if err := inFlight.Acquire(ctx, size); err != nil {
 		return leaderjob.NoRequeue, err
 	}

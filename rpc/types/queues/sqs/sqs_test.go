@@ -156,7 +156,7 @@ func TestUnsupportedOrInvalidRequestsReturnSpecificErrors(t *testing.T) {
 			{"InvalidAttributeName", "KmsMasterKeyId", "CreateQueue", `"QueueName": "t", "Attributes": {"KmsMasterKeyId": "k"}`},
 			{"InvalidAttributeName", "Policy", "GetQueueAttributes", q + `"AttributeNames": ["Policy"]`},
 			{"InvalidAttributeName", "Color", "ReceiveMessage", q + `"MessageSystemAttributeNames": ["Color"]`},
-			{"InvalidAttributeValue", "200000", "SetQueueAttributes", q + `"Attributes": {"MaximumMessageSize": "262144"}`},
+			{"InvalidAttributeValue", "262144", "SetQueueAttributes", q + `"Attributes": {"MaximumMessageSize": "262145"}`},
 			{"InvalidParameterValue", "FifoQueue", "CreateQueue", `"QueueName": "t.fifo"`},
 			{"InvalidParameterValue", "MaxNumberOfMessages", "ReceiveMessage", q + `"MaxNumberOfMessages": 11`},
 			{"InvalidParameterValue", "DelaySeconds", "SendMessage", q + `"MessageBody": "a", "DelaySeconds": "1"`},
