@@ -195,6 +195,15 @@ func (e Env) NewCounterVec(name, help, label string, values ...string) *promethe
 	return c
 }
 
+// RatePolicyUser is a resource with a rate_policy. It takes tokens with a client id and a resource name, and with no other field.
+type RatePolicyUser struct {
+	Area access.Area
+	// Kind is the sort of resource, as a noun such as "queue". Name identifies the resource.
+	Kind, Name string
+	// Policy is the name or the id of the policy.
+	Policy string
+}
+
 // Service is the part of a data type that runs on each node. Simple types only need Ops.
 type Service struct {
 	// Ops are the type's operations, in any order: one for each method of its gRPC services, plus those that are only
@@ -231,6 +240,9 @@ type Service struct {
 	// operator can review it before resuming. On error, it also returns the partial result. Types that call external services
 	// must set it.
 	PausedWork func(context.Context) ([]PausedWork, error)
+	// RatePolicyUsers, if set, lists the resources that a rate-limit policy throttles, whether or not the client may read them, so
+	// that a change of the policy can warn about them. On error, it also returns the partial result.
+	RatePolicyUsers func(context.Context) ([]RatePolicyUser, error)
 	// UserData gives access to what the type stores about a user. It is nil if Type.NoUserData is set.
 	UserData *UserData
 	// RotateSigningKey switches to a new key for signing tickets. Earlier keys remain valid for verification unless

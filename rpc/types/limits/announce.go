@@ -36,6 +36,7 @@ func commit[R any](ctx context.Context, s *policies, plan func() (fsm.Call, erro
 		if err := s.announce(ctx, steps); err != nil {
 			return none, err
 		}
+		s.warnAboutUsers(ctx, steps)
 	}
 
 	body, err := c.Commit(ctx, steps[0].call)

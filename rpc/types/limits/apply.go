@@ -46,6 +46,8 @@ func (s *policies) ApplyPolicies(ctx context.Context, req *pb.ApplyPoliciesReque
 		}
 	}
 
+	s.warnAboutUsers(ctx, steps)
+
 	resp := &pb.ApplyPoliciesResponse{}
 	begin := time.Now()
 	for _, step := range steps {

@@ -78,7 +78,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	env.OnClose(envoy.Close)
 
 	env.Node.HandleGather(topicTop, l.localTop)
-	p := &policies{node: env.Node, resolver: l.resolver, envoy: envoy, importing: make(chan struct{}, 1)}
+	p := &policies{node: env.Node, table: env.Table, resolver: l.resolver, envoy: envoy, importing: make(chan struct{}, 1)}
 	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, serve.Traffic, envoy.ShouldRateLimit).WithPlainNames().ReplaysCommands()
 	envoyCheck.Repair = envoyrls.Repair
 

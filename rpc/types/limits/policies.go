@@ -26,6 +26,7 @@ import (
 type policies struct {
 	resolver  *policy.Resolver
 	node      serve.Node
+	table     *serve.Table // may be nil
 	envoy     *envoyrls.Service
 	importing chan struct{} // semaphore for ImportEnvoy
 }

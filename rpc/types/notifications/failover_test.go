@@ -86,6 +86,15 @@ func TestReplacingProviderKeepsPendingDeliveries(t *testing.T) {
 	})
 }
 
+func TestDeletingRatePolicyWarnsAboutItsProvider(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
+		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 10, "time_window": 1}`)
+		n.webhook("a", "slow")
+		n.want("warning", at(n.call("DELETE", "/policies/slow", ""), "warnings.0"),
+			`policy slow is deleted, which stops its users until you undo that or change their rate_policy: provider "a"`)
+	})
+}
+
 func TestProviderRateLimitIsEnforcedAndPrioritizesUrgentMessages(t *testing.T) {
 	withWebhookTemplate(t, func(n *node) {
 		n.wantError(400, "rate_policy", "PUT", "/notification-providers/a", `{"kind": "webhook", "url": "http://a/", "rate_policy": "slow"}`)

@@ -89,6 +89,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Ops: s.ops(), Redeem: signer.Redeem,
 		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
 		PausedWork: s.pausedWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave, UserData: s.userData(),
+		RatePolicyUsers: s.ratePolicyUsers,
 	}, nil
 }
 

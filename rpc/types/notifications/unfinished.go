@@ -30,6 +30,16 @@ func (s *service) effects(ctx context.Context, by func(principal string) bool) (
 	return effects, err
 }
 
+// ratePolicyUsers implements serve.Service.RatePolicyUsers.
+func (s *service) ratePolicyUsers(context.Context) (users []serve.RatePolicyUser, _ error) {
+	for _, p := range s.providers.All() {
+		if policy := p.Config.RatePolicy; policy != "" {
+			users = append(users, serve.RatePolicyUser{Area: Area, Kind: "provider", Name: p.Config.Name, Policy: policy})
+		}
+	}
+	return users, nil
+}
+
 // pausedWork implements serve.Service.PausedWork.
 func (s *service) pausedWork(ctx context.Context) (held []serve.PausedWork, _ error) {
 	jobs, err := s.unfinishedJobs(ctx, func(*state.Job) bool { return true })

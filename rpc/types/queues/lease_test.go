@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
 // startLongPoll starts a long poll on queue "q" in the background and waits for it to block. When the poll returns, the number of tasks
@@ -304,6 +305,40 @@ func TestConcurrentLeasesShareTokensAndRetryGetsSameTasks(t *testing.T) {
 
 		wantEqual(t, "tasks", len(responses[0].Tasks), 3)
 		wantEqual(t, "second response", responses[1].String(), responses[0].String())
+	})
+}
+
+func TestChangeOfRatePolicyWarnsAboutQueuesThatItStops(t *testing.T) {
+	for _, c := range []struct {
+		request, body string
+		stops         bool
+	}{
+		{"PATCH policies/p", `{"scope":"ip"}`, true},
+		{"PATCH policies/p", `{"scope":"client+region"}`, true},
+		{"PATCH policies/p", `{"algorithm":"concurrency"}`, true},
+		{"PATCH policies/p", `{"name":"other"}`, true},
+		{"DELETE policies/p", "", true},
+		{"POST policies:apply", `{"prune":true,"policies":[{"name":"other","rate_limit":1,"time_window":1}]}`, true},
+		{"PATCH policies/p", `{"scope":"client+resource","rate_limit":5}`, false},
+	} {
+		withNode(t, func(t *testing.T, n testNode) {
+			n.limitTo3PerMinute("token_bucket")
+			n.mustEnqueue("q", "")
+			warnings := fmt.Sprint(n.send(200, c.request, c.body)["warnings"])
+			wantEqual(t, c.request+c.body+" names the queue", strings.Contains(warnings, `queue "q"`), c.stops)
+
+			synctest.Wait()
+			status, _ := n.REST("POST", "/api/v1/queues/q/lease", "{}")
+			wantEqual(t, c.request+c.body+" stops the queue", status != 200, c.stops)
+		})
+	}
+}
+
+func TestWarningDoesNotNameQueuesThatClientMayNotRead(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		n.limitTo3PerMinute("token_bucket")
+		_, resp := n.As(servetest.Principal(t, "ann", "admin:limits")).REST("DELETE", "/api/v1/policies/p", "")
+		wantEqual(t, "the queue is only counted", strings.HasSuffix(fmt.Sprint(resp["warnings"]), "rate_policy: 1 not named here]"), true)
 	})
 }
 

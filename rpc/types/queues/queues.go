@@ -100,5 +100,6 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	return &serve.Service{
 		Ops: ops, Engine: e, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues, PausedWork: e.pausedWork,
+		RatePolicyUsers: e.ratePolicyUsers,
 	}, nil
 }

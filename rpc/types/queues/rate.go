@@ -5,10 +5,17 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
+	"strings"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -73,6 +80,26 @@ func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 		return serve.Invalidf("%v", err)
 	}
 	return err
+}
+
+// ratePolicyUsers implements serve.Service.RatePolicyUsers.
+func (e *Engine) ratePolicyUsers(ctx context.Context) (users []serve.RatePolicyUser, _ error) {
+	request := func(after []byte) proto.Message { return &state.ListQueues{After: string(after)} }
+	err := EachPage(ctx, e.node, queues.OpListQueues, request, func(page *state.QueueList) []byte {
+		for _, info := range page.Queues {
+			if policy := info.Queue.Settings.GetRatePolicy(); policy != "" {
+				users = append(users, serve.RatePolicyUser{Area: access.Queues, Kind: "queue", Name: info.Queue.Name, Policy: policy})
+			}
+		}
+
+		if !page.More {
+			return nil
+		}
+		return []byte(page.Queues[len(page.Queues)-1].Queue.Name)
+	})
+
+	slices.SortFunc(users, func(a, b serve.RatePolicyUser) int { return strings.Compare(a.Name, b.Name) })
+	return users, err
 }
 
 // WithRateLimit reserves up to want tokens from a queue's rate policy and calls lease if it gets any. It then consumes one token for
