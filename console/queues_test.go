@@ -52,6 +52,19 @@ func (c *site) queue(name string) *pb.Queue {
 	return must(pb.NewQueuesClient(c.conn).GetQueue(c.t.Context(), &pb.QueueRequest{Queue: name}))
 }
 
+func TestLargestFairnessKeyLeadsToItsTasksAndToJobForThem(t *testing.T) {
+	run(t, func(t *testing.T, c *site) {
+		c.enqueueCopies(3, &pb.NewTask{Queue: "mail", FairnessKey: "acme"})
+		c.enqueue(&pb.NewTask{Queue: "mail", FairnessKey: "bob"})
+
+		c.get("queue?queue=mail").clickOn("acme").submit("job-start", "do", "delete").has("at most 4", "--fairness-key=acme").
+			submit("job-start", "_name", "mail").status(200)
+		if left := c.queue("mail").LargestFairnessKeys; len(left) != 1 || left[0].FairnessKey != "bob" {
+			t.Errorf("got the keys %v, want only bob", left)
+		}
+	})
+}
+
 func TestDeadTasksCanBeInspectedRetriedAndDeleted(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.get("queues").status(200).has("no queues yet")

@@ -36,7 +36,8 @@ type EnqueueOptions struct {
 	Timeout time.Duration
 
 	// UniqueKey deduplicates tasks: the queue rejects other tasks with this key while this task is unfinished. After completion,
-	// the key stays taken until UniqueWindow has passed since the task was enqueued.
+	// the key stays taken until UniqueWindow has passed since the task was enqueued. If the task is cancelled or replaced while
+	// it runs, the next task with the key waits until the lease has ended.
 	UniqueKey    string
 	UniqueWindow time.Duration
 	// Replace applies when an existing task has the same UniqueKey. If the existing task is not running, it is overwritten with

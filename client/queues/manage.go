@@ -53,6 +53,8 @@ type Queue struct {
 	OldestReady time.Duration
 	// Types has the statistics of each task type. ListQueues leaves it out.
 	Types []TypeStats
+	// LargestFairnessKeys has the 10 fairness keys with the most ready tasks, largest first. ListQueues leaves it out.
+	LargestFairnessKeys []FairnessKeyStats
 	// Bytes is the size of all stored tasks.
 	Bytes int64
 
@@ -92,6 +94,14 @@ type TypeStats struct {
 	Depth  Counts
 }
 
+// FairnessKeyStats has the statistics of one fairness key in a queue.
+type FairnessKeyStats struct {
+	FairnessKey string
+	Ready       int
+	// Running includes cancelled tasks whose lease has not ended.
+	Running int
+}
+
 // Events has the totals or the rates of the events in a queue.
 type Events struct {
 	Enqueued  float64
@@ -101,8 +111,10 @@ type Events struct {
 	Failed        float64
 	LeasesExpired float64
 	Dead          float64
-	// Dropped counts the follow-ups and scheduled runs whose unique key was taken. It is only set in Queue.Totals.
+	// Dropped counts the follow-ups and scheduled runs whose unique key was taken.
 	Dropped float64
+	// Expired counts the tasks that reached their deadline.
+	Expired float64
 }
 
 // Latency has percentiles, estimated from a histogram.
@@ -229,6 +241,8 @@ func queueOf(q *queuespb.Queue) *Queue {
 		RunTime:         latencyOf(q.RunSeconds),
 		JobIDs:          q.JobIds,
 		Outbox:          int(q.Outbox),
+
+		LargestFairnessKeys: convertAll(q.LargestFairnessKeys, fairnessKeyStatsOf),
 	}
 }
 
@@ -252,6 +266,10 @@ func typeStatsOf(t *queuespb.TypeStats) TypeStats {
 	return TypeStats{Type: t.Type, Paused: t.Paused, Depth: countsOf(t.Depth)}
 }
 
+func fairnessKeyStatsOf(k *queuespb.FairnessKeyStats) FairnessKeyStats {
+	return FairnessKeyStats{FairnessKey: k.FairnessKey, Ready: int(k.Ready), Running: int(k.Running)}
+}
+
 func eventsOf(e *queuespb.Events) Events {
 	return Events{
 		Enqueued:      e.GetEnqueued(),
@@ -261,6 +279,7 @@ func eventsOf(e *queuespb.Events) Events {
 		LeasesExpired: e.GetLeasesExpired(),
 		Dead:          e.GetDead(),
 		Dropped:       e.GetDropped(),
+		Expired:       e.GetExpired(),
 	}
 }
 

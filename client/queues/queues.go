@@ -63,9 +63,10 @@ func (s *Service) Get(ctx context.Context, id string) (*Task, error) {
 
 // ListOptions selects the tasks that match all filters that are set.
 type ListOptions struct {
-	State State
-	Type  string
-	Group string
+	State       State
+	Type        string
+	Group       string
+	FairnessKey string
 	// ErrorContains selects tasks whose Error contains this text.
 	ErrorContains string
 	CreatedAfter  time.Time
@@ -108,6 +109,7 @@ func (s *Service) listTasks(ctx context.Context, queue string, opts ListOptions,
 		State:         string(opts.State),
 		Type:          opts.Type,
 		Group:         opts.Group,
+		FairnessKey:   opts.FairnessKey,
 		ErrorContains: opts.ErrorContains,
 		CreatedAfter:  conn.Timestamp(opts.CreatedAfter),
 		CreatedBefore: conn.Timestamp(opts.CreatedBefore),

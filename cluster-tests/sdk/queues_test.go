@@ -128,6 +128,23 @@ func TestQueuesReturnTypedErrors(t *testing.T) {
 	}
 }
 
+func TestTasksOfLargestFairnessKeyCanBeCounted(t *testing.T) {
+	q, name := newQueue(t)
+	for _, key := range []string{"ann", "bob", "bob"} {
+		if _, err := q.Enqueue(t.Context(), name, "", nil, &queues.EnqueueOptions{FairnessKey: key}); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	want := []queues.FairnessKeyStats{{FairnessKey: "bob", Ready: 2}, {FairnessKey: "ann", Ready: 1}}
+	if got, err := q.GetQueue(t.Context(), name); err != nil || !slices.Equal(got.LargestFairnessKeys, want) {
+		t.Errorf("got %+v, %v, want the keys %v", got, err, want)
+	}
+	if n, err := q.Count(t.Context(), name, &queues.ListOptions{FairnessKey: "bob"}); n != 2 {
+		t.Errorf("got %d tasks, %v, want 2", n, err)
+	}
+}
+
 func TestQueuesCanBeManaged(t *testing.T) {
 	q, name := newQueue(t)
 	ctx := t.Context()

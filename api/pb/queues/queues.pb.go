@@ -550,7 +550,8 @@ type Queue struct {
 	Settings *ConfigureRequest      `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Tasks by state.
 	Depth *Counts `protobuf:"bytes,4,opt,name=depth,proto3" json:"depth,omitempty"`
-	// Running tasks, plus the ready tasks that pauses and max_running would allow to start. Use it to autoscale workers.
+	// Leased tasks, including cancelled ones whose lease has not ended, plus the ready tasks that pauses and max_running would allow
+	// to start. Use it to autoscale workers.
 	Backlog uint32 `protobuf:"varint,5,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	// Ready tasks by priority. Priorities from the beanstalk protocol are counted at the nearest of 1 to 10.
 	ReadyByPriority map[uint32]uint32 `protobuf:"bytes,6,rep,name=ready_by_priority,json=readyByPriority,proto3" json:"ready_by_priority,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
@@ -570,9 +571,11 @@ type Queue struct {
 	// Bytes of all stored tasks, for the quota.
 	Bytes float64 `protobuf:"fixed64,15,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Follow-ups and dependency notifications in transit from this queue to other queues.
-	Outbox        uint32 `protobuf:"varint,16,opt,name=outbox,proto3" json:"outbox,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Outbox uint32 `protobuf:"varint,16,opt,name=outbox,proto3" json:"outbox,omitempty"`
+	// The 10 fairness keys with the most ready tasks, largest first.
+	LargestFairnessKeys []*FairnessKeyStats `protobuf:"bytes,37,rep,name=largest_fairness_keys,json=largestFairnessKeys,proto3" json:"largest_fairness_keys,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Queue) Reset() {
@@ -717,6 +720,74 @@ func (x *Queue) GetOutbox() uint32 {
 	return 0
 }
 
+func (x *Queue) GetLargestFairnessKeys() []*FairnessKeyStats {
+	if x != nil {
+		return x.LargestFairnessKeys
+	}
+	return nil
+}
+
+type FairnessKeyStats struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	FairnessKey string                 `protobuf:"bytes,1,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	Ready       uint32                 `protobuf:"varint,2,opt,name=ready,proto3" json:"ready,omitempty"`
+	// Includes cancelled tasks whose lease has not ended.
+	Running       uint32 `protobuf:"varint,3,opt,name=running,proto3" json:"running,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FairnessKeyStats) Reset() {
+	*x = FairnessKeyStats{}
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FairnessKeyStats) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FairnessKeyStats) ProtoMessage() {}
+
+func (x *FairnessKeyStats) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FairnessKeyStats.ProtoReflect.Descriptor instead.
+func (*FairnessKeyStats) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *FairnessKeyStats) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *FairnessKeyStats) GetReady() uint32 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *FairnessKeyStats) GetRunning() uint32 {
+	if x != nil {
+		return x.Running
+	}
+	return 0
+}
+
 type Counts struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Waiting       uint32                 `protobuf:"varint,1,opt,name=waiting,proto3" json:"waiting,omitempty"`
@@ -736,7 +807,7 @@ type Counts struct {
 
 func (x *Counts) Reset() {
 	*x = Counts{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -748,7 +819,7 @@ func (x *Counts) String() string {
 func (*Counts) ProtoMessage() {}
 
 func (x *Counts) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -761,7 +832,7 @@ func (x *Counts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counts.ProtoReflect.Descriptor instead.
 func (*Counts) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Counts) GetWaiting() uint32 {
@@ -852,7 +923,7 @@ type TypeStats struct {
 
 func (x *TypeStats) Reset() {
 	*x = TypeStats{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -864,7 +935,7 @@ func (x *TypeStats) String() string {
 func (*TypeStats) ProtoMessage() {}
 
 func (x *TypeStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -877,7 +948,7 @@ func (x *TypeStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TypeStats.ProtoReflect.Descriptor instead.
 func (*TypeStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TypeStats) GetType() string {
@@ -910,15 +981,17 @@ type Events struct {
 	Failed        float64 `protobuf:"fixed64,4,opt,name=failed,proto3" json:"failed,omitempty"`
 	LeasesExpired float64 `protobuf:"fixed64,5,opt,name=leases_expired,json=leasesExpired,proto3" json:"leases_expired,omitempty"`
 	Dead          float64 `protobuf:"fixed64,6,opt,name=dead,proto3" json:"dead,omitempty"`
-	// The number of follow-ups and scheduled runs that were dropped because their unique key was taken. Only set in Queue.totals.
-	Dropped       float64 `protobuf:"fixed64,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// The number of follow-ups and scheduled runs that were dropped because their unique key was taken.
+	Dropped float64 `protobuf:"fixed64,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// Tasks that reached their deadline.
+	Expired       float64 `protobuf:"fixed64,28,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Events) Reset() {
 	*x = Events{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -930,7 +1003,7 @@ func (x *Events) String() string {
 func (*Events) ProtoMessage() {}
 
 func (x *Events) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -943,7 +1016,7 @@ func (x *Events) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Events.ProtoReflect.Descriptor instead.
 func (*Events) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Events) GetEnqueued() float64 {
@@ -995,6 +1068,13 @@ func (x *Events) GetDropped() float64 {
 	return 0
 }
 
+func (x *Events) GetExpired() float64 {
+	if x != nil {
+		return x.Expired
+	}
+	return 0
+}
+
 // Latency has percentiles, estimated from a histogram.
 type Latency struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1007,7 +1087,7 @@ type Latency struct {
 
 func (x *Latency) Reset() {
 	*x = Latency{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1019,7 +1099,7 @@ func (x *Latency) String() string {
 func (*Latency) ProtoMessage() {}
 
 func (x *Latency) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1032,7 +1112,7 @@ func (x *Latency) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latency.ProtoReflect.Descriptor instead.
 func (*Latency) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Latency) GetP50() float64 {
@@ -1067,7 +1147,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1079,7 +1159,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1092,7 +1172,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListQueuesRequest) GetPrefix() string {
@@ -1118,7 +1198,7 @@ func (x *ListQueuesRequest) GetPageToken() string {
 
 type ListQueuesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Per-type statistics are omitted.
+	// The statistics of types and fairness keys are omitted.
 	Queues        []*Queue `protobuf:"bytes,1,rep,name=queues,proto3" json:"queues,omitempty"`
 	NextPageToken string   `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1127,7 +1207,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1139,7 +1219,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1152,7 +1232,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*Queue {
@@ -1180,7 +1260,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1272,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1285,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PauseRequest) GetQueue() string {
@@ -1229,6 +1309,7 @@ type ListTasksRequest struct {
 	State         string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	Type          string                 `protobuf:"bytes,3,opt,name=type,proto3" json:"type,omitempty"`
 	Group         string                 `protobuf:"bytes,4,opt,name=group,proto3" json:"group,omitempty"`
+	FairnessKey   string                 `protobuf:"bytes,32,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	ErrorContains string                 `protobuf:"bytes,5,opt,name=error_contains,json=errorContains,proto3" json:"error_contains,omitempty"`
 	CreatedAfter  *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
 	CreatedBefore *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
@@ -1246,7 +1327,7 @@ type ListTasksRequest struct {
 
 func (x *ListTasksRequest) Reset() {
 	*x = ListTasksRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1339,7 @@ func (x *ListTasksRequest) String() string {
 func (*ListTasksRequest) ProtoMessage() {}
 
 func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1352,7 @@ func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksRequest.ProtoReflect.Descriptor instead.
 func (*ListTasksRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListTasksRequest) GetQueue() string {
@@ -1298,6 +1379,13 @@ func (x *ListTasksRequest) GetType() string {
 func (x *ListTasksRequest) GetGroup() string {
 	if x != nil {
 		return x.Group
+	}
+	return ""
+}
+
+func (x *ListTasksRequest) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
 	}
 	return ""
 }
@@ -1371,7 +1459,7 @@ type ListTasksResponse struct {
 
 func (x *ListTasksResponse) Reset() {
 	*x = ListTasksResponse{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1471,7 @@ func (x *ListTasksResponse) String() string {
 func (*ListTasksResponse) ProtoMessage() {}
 
 func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1396,7 +1484,7 @@ func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksResponse.ProtoReflect.Descriptor instead.
 func (*ListTasksResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListTasksResponse) GetTasks() []*Task {
@@ -1427,6 +1515,7 @@ type JobRequest struct {
 	State         string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	Type          string                 `protobuf:"bytes,3,opt,name=type,proto3" json:"type,omitempty"`
 	Group         string                 `protobuf:"bytes,4,opt,name=group,proto3" json:"group,omitempty"`
+	FairnessKey   string                 `protobuf:"bytes,34,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	ErrorContains string                 `protobuf:"bytes,5,opt,name=error_contains,json=errorContains,proto3" json:"error_contains,omitempty"`
 	CreatedAfter  *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
 	CreatedBefore *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
@@ -1448,7 +1537,7 @@ type JobRequest struct {
 
 func (x *JobRequest) Reset() {
 	*x = JobRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1460,7 +1549,7 @@ func (x *JobRequest) String() string {
 func (*JobRequest) ProtoMessage() {}
 
 func (x *JobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1473,7 +1562,7 @@ func (x *JobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRequest.ProtoReflect.Descriptor instead.
 func (*JobRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *JobRequest) GetQueue() string {
@@ -1500,6 +1589,13 @@ func (x *JobRequest) GetType() string {
 func (x *JobRequest) GetGroup() string {
 	if x != nil {
 		return x.Group
+	}
+	return ""
+}
+
+func (x *JobRequest) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
 	}
 	return ""
 }
@@ -1577,7 +1673,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[18]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1589,7 +1685,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[18]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1602,7 +1698,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetJobRequest) GetQueue() string {
@@ -1641,7 +1737,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[19]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1653,7 +1749,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[19]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1666,7 +1762,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Job) GetQueue() string {
@@ -1821,7 +1917,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x17_deduplicate_by_contentB\x17\n" +
 	"\x15_deduplicate_in_groupB\x0f\n" +
 	"\r_max_receivesB\x14\n" +
-	"\x12_dead_letter_queue\"\xd9\x06\n" +
+	"\x12_dead_letter_queue\"\xb9\a\n" +
 	"\x05Queue\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12@\n" +
@@ -1840,10 +1936,15 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\brestored\x18\r \x01(\bR\brestored\x12\x17\n" +
 	"\ajob_ids\x18\x0e \x03(\tR\x06jobIds\x12\x1a\n" +
 	"\x05bytes\x18\x0f \x01(\x01B\x04\x88\xc3$\aR\x05bytes\x12\x1c\n" +
-	"\x06outbox\x18\x10 \x01(\rB\x04\x88\xc3$\aR\x06outbox\x1aB\n" +
+	"\x06outbox\x18\x10 \x01(\rB\x04\x88\xc3$\aR\x06outbox\x12^\n" +
+	"\x15largest_fairness_keys\x18% \x03(\v2$.holdfast.queues.v1.FairnessKeyStatsB\x04\x88\xc3$\aR\x13largestFairnessKeys\x1aB\n" +
 	"\x14ReadyByPriorityEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xa8\x02\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"e\n" +
+	"\x10FairnessKeyStats\x12!\n" +
+	"\ffairness_key\x18\x01 \x01(\tR\vfairnessKey\x12\x14\n" +
+	"\x05ready\x18\x02 \x01(\rR\x05ready\x12\x18\n" +
+	"\arunning\x18\x03 \x01(\rR\arunning\"\xa8\x02\n" +
 	"\x06Counts\x12\x18\n" +
 	"\awaiting\x18\x01 \x01(\rR\awaiting\x12\x1c\n" +
 	"\tscheduled\x18\x02 \x01(\rR\tscheduled\x12\x14\n" +
@@ -1860,7 +1961,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\tTypeStats\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x120\n" +
-	"\x05depth\x18\x03 \x01(\v2\x1a.holdfast.queues.v1.CountsR\x05depth\"\xc7\x01\n" +
+	"\x05depth\x18\x03 \x01(\v2\x1a.holdfast.queues.v1.CountsR\x05depth\"\xe1\x01\n" +
 	"\x06Events\x12\x1a\n" +
 	"\benqueued\x18\x01 \x01(\x01R\benqueued\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x01R\x06leased\x12\x1c\n" +
@@ -1868,7 +1969,8 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x06failed\x18\x04 \x01(\x01R\x06failed\x12%\n" +
 	"\x0eleases_expired\x18\x05 \x01(\x01R\rleasesExpired\x12\x12\n" +
 	"\x04dead\x18\x06 \x01(\x01R\x04dead\x12\x18\n" +
-	"\adropped\x18\a \x01(\x01R\adropped\"?\n" +
+	"\adropped\x18\a \x01(\x01R\adropped\x12\x18\n" +
+	"\aexpired\x18\x1c \x01(\x01R\aexpired\"?\n" +
 	"\aLatency\x12\x10\n" +
 	"\x03p50\x18\x01 \x01(\x01R\x03p50\x12\x10\n" +
 	"\x03p95\x18\x02 \x01(\x01R\x03p95\x12\x10\n" +
@@ -1883,12 +1985,13 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"H\n" +
 	"\fPauseRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1c\n" +
-	"\x04type\x18\x02 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x04type\"\xd8\x03\n" +
+	"\x04type\x18\x02 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x04type\"\xfb\x03\n" +
 	"\x10ListTasksRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
 	"\x05state\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x05state\x12\x18\n" +
 	"\x04type\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x14\n" +
-	"\x05group\x18\x04 \x01(\tR\x05group\x12%\n" +
+	"\x05group\x18\x04 \x01(\tR\x05group\x12!\n" +
+	"\ffairness_key\x18  \x01(\tR\vfairnessKey\x12%\n" +
 	"\x0eerror_contains\x18\x05 \x01(\tR\rerrorContains\x12E\n" +
 	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\fcreatedAfter\x12G\n" +
 	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12!\n" +
@@ -1904,13 +2007,14 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\xae\x04\n" +
+	"\x06_total\"\xd7\x04\n" +
 	"\n" +
 	"JobRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1e\n" +
 	"\x05state\x18\x02 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x05state\x12\x1c\n" +
 	"\x04type\x18\x03 \x01(\tB\b\x88\xc3$\x01\xd0\xc3$\x01R\x04type\x12\x1a\n" +
-	"\x05group\x18\x04 \x01(\tB\x04\xd0\xc3$\x01R\x05group\x12+\n" +
+	"\x05group\x18\x04 \x01(\tB\x04\xd0\xc3$\x01R\x05group\x12'\n" +
+	"\ffairness_key\x18\" \x01(\tB\x04\xd0\xc3$\x01R\vfairnessKey\x12+\n" +
 	"\x0eerror_contains\x18\x05 \x01(\tB\x04\xd0\xc3$\x01R\rerrorContains\x12I\n" +
 	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\b\x88\xc3$\x01\xd0\xc3$\x01R\fcreatedAfter\x12K\n" +
 	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\b\x88\xc3$\x01\xd0\xc3$\x01R\rcreatedBefore\x12#\n" +
@@ -1971,7 +2075,7 @@ func file_holdfast_queues_v1_queues_proto_rawDescGZIP() []byte {
 	return file_holdfast_queues_v1_queues_proto_rawDescData
 }
 
-var file_holdfast_queues_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_holdfast_queues_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_holdfast_queues_v1_queues_proto_goTypes = []any{
 	(*Quota)(nil),                  // 0: holdfast.queues.v1.Quota
 	(*GetDefaultQuotaRequest)(nil), // 1: holdfast.queues.v1.GetDefaultQuotaRequest
@@ -1981,81 +2085,83 @@ var file_holdfast_queues_v1_queues_proto_goTypes = []any{
 	(*ConfigureRequest)(nil),       // 5: holdfast.queues.v1.ConfigureRequest
 	(*SQSSettings)(nil),            // 6: holdfast.queues.v1.SQSSettings
 	(*Queue)(nil),                  // 7: holdfast.queues.v1.Queue
-	(*Counts)(nil),                 // 8: holdfast.queues.v1.Counts
-	(*TypeStats)(nil),              // 9: holdfast.queues.v1.TypeStats
-	(*Events)(nil),                 // 10: holdfast.queues.v1.Events
-	(*Latency)(nil),                // 11: holdfast.queues.v1.Latency
-	(*ListQueuesRequest)(nil),      // 12: holdfast.queues.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),     // 13: holdfast.queues.v1.ListQueuesResponse
-	(*PauseRequest)(nil),           // 14: holdfast.queues.v1.PauseRequest
-	(*ListTasksRequest)(nil),       // 15: holdfast.queues.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),      // 16: holdfast.queues.v1.ListTasksResponse
-	(*JobRequest)(nil),             // 17: holdfast.queues.v1.JobRequest
-	(*GetJobRequest)(nil),          // 18: holdfast.queues.v1.GetJobRequest
-	(*Job)(nil),                    // 19: holdfast.queues.v1.Job
-	nil,                            // 20: holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
-	nil,                            // 21: holdfast.queues.v1.Queue.ReadyByPriorityEntry
-	(*Backoff)(nil),                // 22: holdfast.queues.v1.Backoff
-	(*timestamppb.Timestamp)(nil),  // 23: google.protobuf.Timestamp
-	(*Task)(nil),                   // 24: holdfast.queues.v1.Task
+	(*FairnessKeyStats)(nil),       // 8: holdfast.queues.v1.FairnessKeyStats
+	(*Counts)(nil),                 // 9: holdfast.queues.v1.Counts
+	(*TypeStats)(nil),              // 10: holdfast.queues.v1.TypeStats
+	(*Events)(nil),                 // 11: holdfast.queues.v1.Events
+	(*Latency)(nil),                // 12: holdfast.queues.v1.Latency
+	(*ListQueuesRequest)(nil),      // 13: holdfast.queues.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),     // 14: holdfast.queues.v1.ListQueuesResponse
+	(*PauseRequest)(nil),           // 15: holdfast.queues.v1.PauseRequest
+	(*ListTasksRequest)(nil),       // 16: holdfast.queues.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),      // 17: holdfast.queues.v1.ListTasksResponse
+	(*JobRequest)(nil),             // 18: holdfast.queues.v1.JobRequest
+	(*GetJobRequest)(nil),          // 19: holdfast.queues.v1.GetJobRequest
+	(*Job)(nil),                    // 20: holdfast.queues.v1.Job
+	nil,                            // 21: holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
+	nil,                            // 22: holdfast.queues.v1.Queue.ReadyByPriorityEntry
+	(*Backoff)(nil),                // 23: holdfast.queues.v1.Backoff
+	(*timestamppb.Timestamp)(nil),  // 24: google.protobuf.Timestamp
+	(*Task)(nil),                   // 25: holdfast.queues.v1.Task
 }
 var file_holdfast_queues_v1_queues_proto_depIdxs = []int32{
-	22, // 0: holdfast.queues.v1.ConfigureRequest.backoff:type_name -> holdfast.queues.v1.Backoff
-	20, // 1: holdfast.queues.v1.ConfigureRequest.max_running_by_type:type_name -> holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
+	23, // 0: holdfast.queues.v1.ConfigureRequest.backoff:type_name -> holdfast.queues.v1.Backoff
+	21, // 1: holdfast.queues.v1.ConfigureRequest.max_running_by_type:type_name -> holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
 	6,  // 2: holdfast.queues.v1.ConfigureRequest.sqs:type_name -> holdfast.queues.v1.SQSSettings
 	5,  // 3: holdfast.queues.v1.Queue.settings:type_name -> holdfast.queues.v1.ConfigureRequest
-	8,  // 4: holdfast.queues.v1.Queue.depth:type_name -> holdfast.queues.v1.Counts
-	21, // 5: holdfast.queues.v1.Queue.ready_by_priority:type_name -> holdfast.queues.v1.Queue.ReadyByPriorityEntry
-	9,  // 6: holdfast.queues.v1.Queue.types:type_name -> holdfast.queues.v1.TypeStats
-	10, // 7: holdfast.queues.v1.Queue.totals:type_name -> holdfast.queues.v1.Events
-	10, // 8: holdfast.queues.v1.Queue.rates:type_name -> holdfast.queues.v1.Events
-	11, // 9: holdfast.queues.v1.Queue.wait_seconds:type_name -> holdfast.queues.v1.Latency
-	11, // 10: holdfast.queues.v1.Queue.run_seconds:type_name -> holdfast.queues.v1.Latency
-	8,  // 11: holdfast.queues.v1.TypeStats.depth:type_name -> holdfast.queues.v1.Counts
-	7,  // 12: holdfast.queues.v1.ListQueuesResponse.queues:type_name -> holdfast.queues.v1.Queue
-	23, // 13: holdfast.queues.v1.ListTasksRequest.created_after:type_name -> google.protobuf.Timestamp
-	23, // 14: holdfast.queues.v1.ListTasksRequest.created_before:type_name -> google.protobuf.Timestamp
-	24, // 15: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
-	23, // 16: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
-	23, // 17: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
-	23, // 18: holdfast.queues.v1.JobRequest.due_before:type_name -> google.protobuf.Timestamp
-	23, // 19: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
-	23, // 20: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 21: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
-	12, // 22: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
-	5,  // 23: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
-	3,  // 24: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.DeleteQueueRequest
-	14, // 25: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
-	14, // 26: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
-	15, // 27: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
-	15, // 28: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
-	17, // 29: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
-	17, // 30: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
-	17, // 31: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
-	18, // 32: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
-	18, // 33: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
-	0,  // 34: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
-	1,  // 35: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
-	7,  // 36: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
-	13, // 37: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
-	7,  // 38: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
-	4,  // 39: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
-	7,  // 40: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
-	7,  // 41: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
-	16, // 42: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
-	16, // 43: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
-	19, // 44: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
-	19, // 45: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
-	19, // 46: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
-	19, // 47: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
-	19, // 48: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
-	0,  // 49: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
-	0,  // 50: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
-	36, // [36:51] is the sub-list for method output_type
-	21, // [21:36] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	9,  // 4: holdfast.queues.v1.Queue.depth:type_name -> holdfast.queues.v1.Counts
+	22, // 5: holdfast.queues.v1.Queue.ready_by_priority:type_name -> holdfast.queues.v1.Queue.ReadyByPriorityEntry
+	10, // 6: holdfast.queues.v1.Queue.types:type_name -> holdfast.queues.v1.TypeStats
+	11, // 7: holdfast.queues.v1.Queue.totals:type_name -> holdfast.queues.v1.Events
+	11, // 8: holdfast.queues.v1.Queue.rates:type_name -> holdfast.queues.v1.Events
+	12, // 9: holdfast.queues.v1.Queue.wait_seconds:type_name -> holdfast.queues.v1.Latency
+	12, // 10: holdfast.queues.v1.Queue.run_seconds:type_name -> holdfast.queues.v1.Latency
+	8,  // 11: holdfast.queues.v1.Queue.largest_fairness_keys:type_name -> holdfast.queues.v1.FairnessKeyStats
+	9,  // 12: holdfast.queues.v1.TypeStats.depth:type_name -> holdfast.queues.v1.Counts
+	7,  // 13: holdfast.queues.v1.ListQueuesResponse.queues:type_name -> holdfast.queues.v1.Queue
+	24, // 14: holdfast.queues.v1.ListTasksRequest.created_after:type_name -> google.protobuf.Timestamp
+	24, // 15: holdfast.queues.v1.ListTasksRequest.created_before:type_name -> google.protobuf.Timestamp
+	25, // 16: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
+	24, // 17: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
+	24, // 18: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
+	24, // 19: holdfast.queues.v1.JobRequest.due_before:type_name -> google.protobuf.Timestamp
+	24, // 20: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
+	24, // 21: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 22: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
+	13, // 23: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
+	5,  // 24: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
+	3,  // 25: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.DeleteQueueRequest
+	15, // 26: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
+	15, // 27: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
+	16, // 28: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
+	16, // 29: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
+	18, // 30: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
+	18, // 31: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
+	18, // 32: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
+	19, // 33: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
+	19, // 34: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
+	0,  // 35: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
+	1,  // 36: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
+	7,  // 37: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
+	14, // 38: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
+	7,  // 39: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
+	4,  // 40: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
+	7,  // 41: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
+	7,  // 42: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
+	17, // 43: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
+	17, // 44: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
+	20, // 45: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
+	20, // 46: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
+	20, // 47: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
+	20, // 48: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
+	20, // 49: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
+	0,  // 50: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	0,  // 51: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	37, // [37:52] is the sub-list for method output_type
+	22, // [22:37] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_queues_proto_init() }
@@ -2067,15 +2173,15 @@ func file_holdfast_queues_v1_queues_proto_init() {
 	file_holdfast_queues_v1_queues_proto_msgTypes[0].OneofWrappers = []any{}
 	file_holdfast_queues_v1_queues_proto_msgTypes[5].OneofWrappers = []any{}
 	file_holdfast_queues_v1_queues_proto_msgTypes[6].OneofWrappers = []any{}
-	file_holdfast_queues_v1_queues_proto_msgTypes[16].OneofWrappers = []any{}
 	file_holdfast_queues_v1_queues_proto_msgTypes[17].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[18].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queues_v1_queues_proto_rawDesc), len(file_holdfast_queues_v1_queues_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -55,7 +55,8 @@ type NewTask struct {
 	OnUnknown string `protobuf:"bytes,12,opt,name=on_unknown,json=onUnknown,proto3" json:"on_unknown,omitempty"`
 	// Tasks of a queue with the same group run one at a time, in the order in which they were enqueued.
 	Group string `protobuf:"bytes,13,opt,name=group,proto3" json:"group,omitempty"`
-	// Deduplication key. The queue rejects other tasks with this key while this task is unfinished.
+	// Deduplication key. The queue rejects other tasks with this key while this task is unfinished. If the task is cancelled or
+	// replaced while it runs, the next task with the key waits until the lease has ended.
 	UniqueKey string `protobuf:"bytes,14,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
 	// The deduplication window, measured from when the task was enqueued. Until it ends, unique_key stays taken even if the task has
 	// completed.

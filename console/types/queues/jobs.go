@@ -45,7 +45,7 @@ func planJob(r *page.Request) (page.Plan, error) {
 
 	count := page.Number(list.GetTotal())
 	action := taskActions[req.Action]
-	if req.Group != "" || req.ErrorContains != "" || req.CreatedAfter != nil || req.CreatedBefore != nil {
+	if req.Group != "" || req.FairnessKey != "" || req.ErrorContains != "" || req.CreatedAfter != nil || req.CreatedBefore != nil {
 		count = "at most " + count
 	}
 

@@ -28,6 +28,7 @@ var filter = form.Fields{
 	{Name: "type", Label: "Type"},
 	{Name: "error_contains", Label: "Error contains"},
 	{Name: "group", Label: "Group"},
+	{Name: "fairness_key", Label: "Fairness key"},
 	{Name: "created_after", Label: "Created after (UTC)"},
 	{Name: "created_before", Label: "Created before (UTC)"},
 }

@@ -127,6 +127,10 @@ func (c *checker) addTask(t *state.Task) error {
 		}
 	}
 
+	if err := c.checkGuard(q, t); err != nil {
+		return err
+	}
+
 	first := true
 	if t.Group != "" && (unfinished(t.State) || leased(t)) {
 		group := q.subset(setGroup, t.Group)
@@ -138,12 +142,31 @@ func (c *checker) addTask(t *state.Task) error {
 		first = k.ID == t.Id
 	}
 
+	guarded, err := q.keyIsGuarded(t)
+	if err != nil {
+		return err
+	}
+
 	inFIFOBatch := leased(t) && t.Lease.Sqs && IsFIFO(q.Name)
-	heldBack := (!first && !inFIFOBatch) || ((t.Blocked || t.Moving) && unfinished(t.State))
+	heldBack := (!first && !inFIFOBatch) || ((t.Blocked || t.Moving || guarded) && unfinished(t.State))
 	if (t.State == state.State_WAITING) != heldBack {
-		return errors.New("a task must wait if and only if its group, its dependencies or a move hold it back")
+		return errors.New("a task must wait if and only if its group, its unique key, its dependencies or a move hold it back")
 	}
 	return cmp.Or(q.checkTask(t), q.checkMessage(t))
+}
+
+// checkGuard verifies that a task that guards a unique key is leased and has the guard's row.
+func (c *checker) checkGuard(q *queue, t *state.Task) error {
+	if t.GuardedKey == "" {
+		return nil
+	}
+
+	c.rows[uniques.Prefix]++
+	guard, err := uniques.GetNoCopy(c.v, q.guardRow(t.GuardedKey))
+	if guard.GetHolder() != t.Id || !leased(t) {
+		return cmp.Or(err, errors.New("a task that guards a unique key needs a lease and the guard's row"))
+	}
+	return nil
 }
 
 // addToShare counts a task in the expected row of its fairness key.
@@ -197,6 +220,7 @@ func (c *checker) checkShare(q *queue, s, want *state.Share) error {
 	}
 
 	want.Held = s.Held
+	want.Ranked = s.Ranked && len(s.Lanes) > 0
 	for i, l := range s.Lanes {
 		if len(l.Turns) != numPriorities || slices.Max(l.Turns) > q.LastTurn {
 			return errors.New("a key needs a turn for each priority, which the queue has given out")
@@ -209,6 +233,10 @@ func (c *checker) checkShare(q *queue, s, want *state.Share) error {
 	}
 	if q.RecheckFrom == nil && s.Held != q.atLimit(s) {
 		return errors.New("a key must be held if and only if it has reached its limit")
+	}
+
+	if set := q.set(setLargest); s.Ranked {
+		c.sets[set] = append(c.sets[set], sizeKey(s))
 	}
 
 	for _, l := range s.Lanes {
@@ -246,6 +274,8 @@ func (q *queue) checkTask(t *state.Task) error {
 		return errors.New("the time of the end contradicts the state")
 	case t.State == state.State_READY && t.RunAt > q.now:
 		return errors.New("ready before it is due")
+	case t.Outlived && (t.Pins == 0 || !finished(t.State)):
+		return errors.New("only a finished task with pins may outlive its retention")
 	}
 
 	return nil

@@ -141,6 +141,10 @@ func (q *queue) applyDependencies(t *state.Task, d *state.Dependencies) error {
 	q.storeDependencies(t, d)
 	tasks.PutNoCopy(q.tx, idKey(t.Id), t)
 
+	if err := q.updatePins(t, t.State); err != nil {
+		return err
+	}
+
 	end, reason := dependencyFailure(d)
 	switch waiting := t.State == state.State_WAITING; {
 	case d.Held:
@@ -252,10 +256,14 @@ func (q *queue) checkParents(t *state.Task) error {
 		}
 	}
 
-	if _, reason := dependencyFailure(d); reason != "" {
-		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: %s; retry the dependency, or enqueue a new task", t.Id, reason)
+	_, reason := dependencyFailure(d)
+	switch {
+	case reason == "":
+		return nil
+	case !repairable(d) && q.atRulesLevel():
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: %s, and a dependency no longer exists; enqueue a new task", t.Id, reason)
 	}
-	return nil
+	return fsm.Errorf(fsm.Conflict, "cannot retry task %d: %s; retry the dependency, or enqueue a new task", t.Id, reason)
 }
 
 // updateLinks notifies the children of a task that has changed state, and deletes the dependencies of a deleted task.
@@ -270,6 +278,9 @@ func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 	}
 	if unfinished(t.State) && finished(from) && from != state.State_DEAD {
 		t.Error = "" // the error explained why the task had finished
+	}
+	if err := q.updatePins(t, from); err != nil {
+		return err
 	}
 	if t.State != state.State_NONE {
 		return nil

@@ -22,6 +22,7 @@ const ExpiresBeforeStart = "the task would expire before it is due: expires_in c
 const (
 	storedTooManyLanes = "a queue can have 1000 combinations of task type and required labels: use fewer, or delete old tasks"
 	storedExpiry       = "the lease expired"
+	storedExpired      = "the task expired"
 	storedTimeout      = "the attempt reached its timeout"
 	storedDisconnect   = "the connection of the worker was closed"
 	storedVisible      = "the consumer made the message visible again"

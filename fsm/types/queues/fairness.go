@@ -110,11 +110,62 @@ func (q *queue) updateShare(t *state.Task, wasReady, wasLeased bool) error {
 
 	s.Leases += countDelta(wasLeased, leased(t))
 	if wasReady || isReady {
-		if err := q.updateShareLane(s, t, countDelta(wasReady, isReady)); err != nil {
+		if err := q.rerank(s, func() error { return q.updateShareLane(s, t, countDelta(wasReady, isReady)) }); err != nil {
 			return err
 		}
 	}
 	return q.storeShare(s)
+}
+
+// rerank calls edit, which changes the ready tasks of a key, and updates the key's entry in setLargest.
+func (q *queue) rerank(s *state.Share, edit func() error) error {
+	if s.Ranked {
+		if err := q.set(setLargest).Delete(q.tx, sizeKey(s)); err != nil {
+			return err
+		}
+	}
+
+	if err := edit(); err != nil {
+		return err
+	}
+
+	s.Ranked = len(s.Lanes) > 0 && q.atMessagesLevel()
+	if !s.Ranked {
+		return nil
+	}
+	return q.set(setLargest).Insert(q.tx, sizeKey(s))
+}
+
+// sizeKey returns the entry in setLargest for a key that has ready tasks.
+func sizeKey(s *state.Share) ordered.Key {
+	key := ordered.Key{ID: s.Lanes[0].Head}
+	for _, l := range s.Lanes {
+		key.Rank += uint64(l.Ready)
+	}
+	return key
+}
+
+// largestKeys returns the fairness keys with the most ready tasks, largest first.
+func (q *queue) largestKeys() (largest []*state.KeySize, _ error) {
+	const maxKeys = 10
+	entries, err := q.set(setLargest).Before(q.r, ordered.Key{Rank: math.MaxUint64}, maxKeys)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, entry := range entries {
+		t, err := q.task(entry.ID)
+		if err != nil {
+			return nil, err
+		}
+
+		s, err := q.openShare(t.FairnessKey)
+		if err != nil {
+			return nil, err
+		}
+		largest = append(largest, &state.KeySize{Key: s.Key, Ready: uint32(entry.Rank), Leases: s.Leases})
+	}
+	return largest, nil
 }
 
 func compareLanes(l *state.ShareLane, typ string, number uint32) int {

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
@@ -159,6 +160,31 @@ func TestBeanstalkHonorsFairnessKeyRunningLimit(t *testing.T) {
 	mustApply[state.BeanstalkResult](q, OpBeanstalkReserveJob, &state.BeanstalkChange{Id: first})
 	wantError(q, "does not apply", OpBeanstalkReserveJob, &state.BeanstalkChange{Id: second})
 	q.equal("the first job while the key is held", peek(), plain)
+}
+
+func TestStatisticsListTenLargestFairnessKeys(t *testing.T) {
+	q := newTestQueue(t)
+	q.Level = fsm.MessagesLevel - 1
+	q.addMany(30, &state.NewTask{FairnessKey: "flood", Type: "a"})
+	q.Level = fsm.MessagesLevel
+	q.addMany(30, &state.NewTask{FairnessKey: "flood", Type: "b"})
+	for i := 1; i <= 11; i++ {
+		q.addMany(i, &state.NewTask{FairnessKey: fmt.Sprint("k", i), Priority: 5})
+	}
+
+	largest := func() (keys []string) {
+		for _, k := range q.info().LargestKeys {
+			keys = append(keys, fmt.Sprint(k.Key, ":", k.Ready, "+", k.Leases))
+		}
+		return keys
+	}
+
+	mustApply[state.Leased](q, OpLease, &state.LeaseTasks{Selector: &state.Selector{Queue: "q"}, Max: 2})
+	q.equal("keys", largest(), "[flood:58+2 k11:11+0 k10:10+0 k9:9+0 k8:8+0 k7:7+0 k6:6+0 k5:5+0 k4:4+0 k3:3+0]")
+
+	job := mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_CANCEL, Filter: &state.Filter{FairnessKey: "flood"}})
+	q.equal("cancelled tasks", job.Changed, 60)
+	q.equal("first and last key", []string{largest()[0], largest()[9]}, "[k11:11+0 k2:2+0]")
 }
 
 func TestTaskReplacedWhileRunningIsNotRetried(t *testing.T) {

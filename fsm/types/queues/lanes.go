@@ -187,9 +187,10 @@ func (q *queue) available(s *state.Selector) (*state.Available, error) {
 	return &state.Available{Count: count, NextDueAt: due, RatePolicy: q.Settings.GetRatePolicy(), Now: q.now}, err
 }
 
-// backlog returns how many tasks could be running at once, including those that already are.
+// backlog returns how many tasks could be running at once, including those that already are. A cancelled task counts until its lease
+// ends, because it still occupies a worker.
 func (q *queue) backlog() uint32 {
-	return q.Depth[state.State_RUNNING] + q.numLeasable(nil, func(*state.Lane) bool { return true })
+	return q.Leases + q.numLeasable(nil, func(*state.Lane) bool { return true })
 }
 
 // nextReady returns the next task for a worker, or nil, and moves the task's fairness key to the back of the rotation. It compares

@@ -115,6 +115,10 @@ func (q *queue) nextInGroup(t *state.Task, batch *leaseBatch) (*state.Task, erro
 	if err != nil || next.State != state.State_WAITING || !q.isVisible(next) {
 		return nil, err
 	}
+
+	if guarded, err := q.keyIsGuarded(next); guarded || err != nil {
+		return nil, err
+	}
 	return next, nil
 }
 

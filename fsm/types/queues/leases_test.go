@@ -199,6 +199,89 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 	}
 }
 
+func TestNextHolderOfUniqueKeyWaitsForLeaseOfPreviousOne(t *testing.T) {
+	for name, endLease := range map[string]func(testQueue, *state.Token){
+		"release":    func(q testQueue, k *state.Token) { mustApply[state.Outcome](q, OpRelease, &state.Release{Token: k}) },
+		"fail":       func(q testQueue, k *state.Token) { q.fail(&state.Fail{Token: k}) },
+		"completion": func(q testQueue, k *state.Token) { q.complete(k) },
+		"expiry":     func(q testQueue, _ *state.Token) { q.Now += 1000 },
+		"deletion": func(q testQueue, k *state.Token) {
+			mustApply[state.Outcome](q, OpDeleteTask, &state.TaskRef{Id: k.Id, Force: true})
+		},
+	} {
+		for _, replace := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", replace ", replace), func(t *testing.T) {
+				q := newTestQueue(t)
+				token := q.lease(q.add(&state.NewTask{UniqueKey: "k"}))
+				if !replace {
+					q.applyToTask(OpCancel, token.Id)
+				}
+
+				next := q.add(&state.NewTask{UniqueKey: "k", Replace: replace})
+				q.equal("state after a retry", q.applyToTask(OpRetry, next), state.State_WAITING)
+				q.lease()
+
+				endLease(q, token)
+				q.lease(next)
+			})
+		}
+	}
+}
+
+func TestBacklogCountsCancelledTaskUntilItsLeaseEnds(t *testing.T) {
+	q := newTestQueue(t)
+	q.lease(q.add(&state.NewTask{}))
+	mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_CANCEL})
+	q.equal("during the lease", q.info().GetBacklog(), 1)
+
+	q.advance(1000)
+	q.equal("after the lease", q.info().GetBacklog(), 0)
+}
+
+func TestRecreatedQueueHasNoUniqueKeys(t *testing.T) {
+	for _, configureFirst := range []bool{false, true} {
+		q := newTestQueue(t)
+		n := &state.NewTask{UniqueKey: "k", UniqueWindowMs: 2 * day}
+		q.complete(q.lease(q.add(n)))
+		q.advance(day)
+		mustApply[state.Empty](q, OpDeleteQueue, &state.QueueRef{Queue: "q"})
+
+		if configureFirst {
+			q.configure(nil)
+		}
+		holder := q.add(n)
+
+		q.advance(day) // the old window ends
+		wantError(q, fmt.Sprint(holder), OpEnqueue, enqueueOf(n))
+	}
+}
+
+func TestExpiredTaskIsCountedAndKeepsItsLastError(t *testing.T) {
+	q := newTestQueue(t)
+	id := q.add(&state.NewTask{ExpiresInMs: 500})
+	q.fail(&state.Fail{Token: q.lease(id), Error: "smtp 550"})
+	q.advance(1000)
+
+	q.equal("error", q.get(id).Task.Error, "the task expired; its last error was: smtp 550")
+	q.equal("total, recent", []any{q.info().Queue.Totals.Expired, q.info().Recent.Expired}, "[1 1]")
+}
+
+func TestReplacedTaskKeepsItsLastError(t *testing.T) {
+	q := newTestQueue(t)
+	token := q.lease(q.add(&state.NewTask{UniqueKey: "k"}))
+	next := q.add(&state.NewTask{UniqueKey: "k", Replace: true})
+	q.fail(&state.Fail{Token: token, Error: "smtp 550"})
+	q.equal("error", q.get(token.Id).Task.Error, fmt.Sprint("replaced by task ", next, "; its last error was: smtp 550"))
+}
+
+func TestDroppedFollowUpCountsInTotalsAndRates(t *testing.T) {
+	q := newTestQueue(t)
+	token := q.lease(q.add(&state.NewTask{}))
+	q.add(&state.NewTask{UniqueKey: "k"})
+	mustApply[state.Outcome](q, OpComplete, &state.Complete{Token: token, FollowUps: []*state.NewTask{{UniqueKey: "k"}}})
+	q.equal("total, recent", []any{q.info().Queue.Totals.Dropped, q.info().Recent.Dropped}, "[1 1]")
+}
+
 func TestUniqueWindowOutlastsRetentionButNotDeletion(t *testing.T) {
 	q := newTestQueue(t)
 	n := &state.NewTask{UniqueKey: "k", UniqueWindowMs: 2 * day}

@@ -49,7 +49,24 @@ type change struct {
 	edit func()
 }
 
-// place moves a task to the state that its dependencies, its group and its RunAt imply.
+// workerError returns the error that a worker has reported with the transition, or "".
+func (c change) workerError() string {
+	if c.event != state.Transition_FAILED {
+		return ""
+	}
+	return c.err
+}
+
+// withCause returns the error of a task that ends for the given reason. It includes the task's last failure, which may be empty,
+// so that filters still find the task by that.
+func (q *queue) withCause(reason, lastFailure string) string {
+	if lastFailure == "" || !q.atMessagesLevel() {
+		return reason
+	}
+	return reason + "; its last error was: " + lastFailure
+}
+
+// place moves a task to the state that its dependencies, its group, its unique key and its RunAt imply.
 func (q *queue) place(t *state.Task, c change) error { return q.move(t, autoState, c) }
 
 // move changes the state of a task. A move from NONE stores a new task, and a move to NONE deletes it. move never rejects a
@@ -60,7 +77,8 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	wasLeased := leased(t)
 	typ := q.typeOf(t)
 	if t.ReplacedBy != 0 && (to == autoState || to == state.State_DEAD) { // another attempt could undo the work of the new task
-		to, c.err = state.State_CANCELLED, storedReplaced+strconv.FormatUint(t.ReplacedBy, 10)
+		to = state.State_CANCELLED
+		c.err = q.withCause(storedReplaced+strconv.FormatUint(t.ReplacedBy, 10), c.workerError())
 	}
 
 	q.updateCounts(typ, t, -1)
@@ -84,11 +102,16 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 			return err
 		}
 		if to == autoState {
-			to = q.resolveAutoState(t, first, c.event)
+			guarded, err := q.keyIsGuarded(t)
+			if err != nil {
+				return err
+			}
+			to = q.resolveAutoState(t, first && !guarded, c.event)
 		}
 	}
 
 	q.setState(typ, t, to, c.event)
+	q.restartRetention(t)
 	q.updateCounts(typ, t, +1)
 	q.addToTimeline(t, c)
 	q.updateByteCount(t)
@@ -116,13 +139,17 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	if err := q.updateLinks(t, from, published); err != nil {
 		return err
 	}
-	return q.leaveGroup(t)
+	if err := q.leaveGroup(t); err != nil {
+		return err
+	}
+	return q.liftGuard(t)
 }
 
-// resolveAutoState returns the state that autoState stands for in a transition of t.
-func (q *queue) resolveAutoState(t *state.Task, firstOfGroup bool, event state.Transition_Event) state.State {
+// resolveAutoState returns the state that autoState stands for in a transition of t. hasTurn is false if an earlier task of its
+// group, or with its unique key, holds it back.
+func (q *queue) resolveAutoState(t *state.Task, hasTurn bool, event state.Transition_Event) state.State {
 	switch {
-	case t.Moving, t.Blocked && !inject.On(inject.SkipParents), !firstOfGroup && !inject.On(inject.SkipGroup):
+	case t.Moving, t.Blocked && !inject.On(inject.SkipParents), !hasTurn && !inject.On(inject.SkipGroup):
 		return state.State_WAITING
 	case t.RunAt <= q.now, inject.On(inject.SkipDelay):
 		return state.State_READY
@@ -288,12 +315,13 @@ func entriesOf(t *state.Task) (e setEntries) {
 		}
 	case t.State == state.State_SCHEDULED, t.State == state.State_RETRYING:
 		e[1] = setEntry{setDelayed, uint64(t.RunAt)}
+	case t.Outlived: // it has no timer until it is unpinned
 	case t.State == state.State_DEAD:
 		e[1] = setEntry{setDead, t.DeadPosition}
 	case t.State == state.State_FAILED, t.Repairable:
-		e[1] = setEntry{setFailed, uint64(t.FinishedAt)}
+		e[1] = setEntry{setFailed, uint64(max(t.FinishedAt, t.GraceEndsAt))}
 	case finished(t.State):
-		e[1] = setEntry{setFinished, uint64(t.FinishedAt)}
+		e[1] = setEntry{setFinished, uint64(max(t.FinishedAt, t.GraceEndsAt))}
 	}
 
 	switch {

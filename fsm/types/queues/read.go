@@ -96,7 +96,14 @@ func getQueue(v *fsm.View, req *state.QueueRef) (*state.QueueInfo, error) {
 	if err != nil {
 		return nil, err
 	}
-	return q.info()
+
+	info, err := q.info()
+	if err != nil {
+		return nil, err
+	}
+
+	info.LargestKeys, err = q.largestKeys()
+	return info, err
 }
 
 func pageSize(limit uint32) int { return int(min(cmp.Or(limit, MaxTasks), MaxTasks)) }
@@ -134,7 +141,12 @@ func listQueues(v *fsm.View, req *state.ListQueues) (*state.QueueList, error) {
 	}
 
 	for _, name := range names {
-		info, err := getQueue(v, &state.QueueRef{Queue: name})
+		q, err := openQueue(v, name)
+		if err != nil {
+			return nil, err
+		}
+
+		info, err := q.info()
 		if err != nil {
 			return nil, err
 		}
@@ -154,6 +166,7 @@ func checkFilter(f *state.Filter) (*state.Filter, error) {
 
 func matches(f *state.Filter, t *state.Task) bool {
 	return (f.State == state.State_NONE || f.State == t.State) &&
+		(f.FairnessKey == "" || f.FairnessKey == t.FairnessKey) &&
 		(f.Type == "" || f.Type == t.Type) &&
 		(f.Group == "" || f.Group == t.Group) &&
 		(f.MessageTask == 0 || f.MessageTask == MessageTask(t)) &&
@@ -267,7 +280,7 @@ func listTasks(q *queue, req *state.ListTasks) (*state.TaskList, error) {
 // countMatches returns the number of tasks that match f, or nil if the stored counts are not enough to compute it.
 func (q *queue) countMatches(f *state.Filter) *uint32 {
 	switch {
-	case f.MessageTask != 0, f.Group != "" || f.ErrorContains != "" || f.CreatedAfter != 0 || f.CreatedBefore != 0:
+	case f.MessageTask != 0, f.FairnessKey != "", f.Group != "" || f.ErrorContains != "" || f.CreatedAfter != 0 || f.CreatedBefore != 0:
 		return nil
 	case f.Type != "":
 		return new(total(q.findType(f.Type).GetDepth(), f.State))

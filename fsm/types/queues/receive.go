@@ -34,6 +34,10 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 			return workflows.RecordTaskState(tx, slot, m.Notice)
 		}
 		return applyNotice(tx, m.Notice)
+	case *state.Message_Pin:
+		return applyPin(tx, m.Pin, true)
+	case *state.Message_Unpin:
+		return applyPin(tx, m.Unpin, false)
 	case *state.Message_FanOut:
 		return fanOut(tx, m.FanOut)
 	case *state.Message_Create:
@@ -130,6 +134,9 @@ func (q *queue) drop(n *state.NewTask) error {
 
 	if q.exists {
 		q.Totals.Dropped++
+		if q.atMessagesLevel() {
+			q.period().Events.Dropped++
+		}
 		q.save()
 	}
 
@@ -223,7 +230,7 @@ func (q *queue) cancelMember(t *state.Task) error {
 
 	t.Withdrawn = q.atRulesLevel()
 	if finished(t.State) {
-		return q.markUnrepairable(t)
+		return cmp.Or(q.markUnrepairable(t), q.updatePins(t, t.State))
 	}
 
 	t.Error = workflowCancelled

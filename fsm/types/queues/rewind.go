@@ -81,6 +81,7 @@ func rewindTask(tx *fsm.Tx, key string, r fsm.Rewind) error {
 	t.DeadPosition = min(t.DeadPosition, uint64(q.now)<<deadPositionBits)
 	fsm.RewindTimes(r.Past, &t.CreatedAt, &t.FinishedAt, &t.FirstReceivedAt, &t.RetainedFrom)
 
+	fsm.RewindTimes(r.Deadline, &t.GraceEndsAt)
 	if t.Progress != nil {
 		fsm.RewindTimes(r.Past, &t.Progress.At)
 	}

@@ -46,6 +46,7 @@ const (
 	setLane     setKind = 'l' // ready tasks of one lane that have no fairness key: priority
 	setKeyed    setKind = 'k' // ready tasks of one lane and fairness key: priority
 	setTurns    setKind = 't' // the first ready task of each fairness key in one lane, unless the key is held: priority and turn
+	setLargest  setKind = 'z' // one ready task of each fairness key: the key's number of ready tasks
 	setGroup    setKind = 'g' // tasks of one group that are unfinished or leased: GroupPosition
 	setReady    setKind = 'r' // ready tasks: when they became ready
 	setDelayed  setKind = 's' // scheduled and retrying tasks: when they are due
@@ -132,10 +133,20 @@ func openQueue(r message.Reader, name string) (*queue, error) {
 		return nil, err
 	}
 
-	if q.exists = q.Queue != nil; !q.exists {
-		q.Queue = emptyQueue(name)
+	if q.exists = q.Queue != nil; q.exists {
+		return q, nil
 	}
-	return q, nil
+
+	q.Queue = emptyQueue(name)
+	if !q.atMessagesLevel() {
+		return q, nil
+	}
+
+	issued, err := counters.GetNoCopy(r, slotKey(q.slot))
+	if issued != nil {
+		q.CreatedAfter = taskID(issued.Task, q.slot)
+	}
+	return q, err
 }
 
 // queueRequest is a request that names a queue.

@@ -30,6 +30,10 @@ func (q *queue) recordStats(t *state.Task, event state.Transition_Event) {
 			e.LeasesExpired++
 		case state.Transition_DELETED:
 			e.Deleted++
+		case state.Transition_EXPIRED:
+			if q.atMessagesLevel() {
+				e.Expired++
+			}
 		}
 
 		if t.State == state.State_DEAD {
@@ -161,4 +165,6 @@ func addEvents(to, e *state.Events) {
 	to.LeasesExpired += e.LeasesExpired
 	to.Dead += e.Dead
 	to.Deleted += e.Deleted
+	to.Dropped += e.Dropped
+	to.Expired += e.Expired
 }

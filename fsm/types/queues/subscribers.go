@@ -174,3 +174,85 @@ func fanOut(tx *fsm.Tx, f *state.FanOut) error {
 	}
 	return outbox.Send(tx, uint16(f.Task), uint16(f.Task), &state.Message{Kind: &state.Message_FanOut{FanOut: f}})
 }
+
+// A failed task can only be repaired by retrying the parents that it has failed for, so it pins them. A pinned task is kept beyond its
+// retention. A skipped task is kept only as long as its parents, so it pins them only on behalf of a task that has pinned it.
+
+// pinGraceMs delays the retention of a task that has ended without success and has subscribers. It covers the round trip through
+// the outbox that brings their pins.
+const pinGraceMs = 10_000
+
+// restartRetention is called for each transition of t, before t is stored.
+func (q *queue) restartRetention(t *state.Task) {
+	t.Outlived = false
+	t.GraceEndsAt = 0
+	if t.Subscribers > 0 && finished(t.State) && t.State != state.State_COMPLETED && q.atMessagesLevel() {
+		t.GraceEndsAt = q.now + pinGraceMs
+	}
+}
+
+// purge deletes a task whose retention has ended. A pinned task that could be retried only loses its timer.
+func (q *queue) purge(t *state.Task) error {
+	if t.Pins == 0 || t.Withdrawn || t.BodyDropped || t.ReplacedBy != 0 {
+		return q.move(t, state.State_NONE, change{event: state.Transition_PURGED})
+	}
+
+	before := entriesOf(t)
+	t.Outlived = true
+	return q.store(t, before)
+}
+
+// updatePins pins the parents that t needs for a repair, and unpins the others. from is the previous state of t.
+func (q *queue) updatePins(t *state.Task, from state.State) error {
+	mayPin := func(s state.State) bool { return s == state.State_FAILED || s == state.State_SKIPPED }
+	if !q.atMessagesLevel() || (!mayPin(from) && !mayPin(t.State)) {
+		return nil
+	}
+
+	d, err := dependencies.GetNoCopy(q.r, idKey(t.Id))
+	if d == nil {
+		return err
+	}
+
+	awaitsRepair := mayPin(t.State) && (t.State == state.State_FAILED || t.Pins > 0) && !t.Withdrawn && repairable(d)
+	for _, p := range d.Parents {
+		needed := awaitsRepair && finished(impliedState(d, p))
+		if needed == p.Pinned {
+			continue
+		}
+
+		p.Pinned = needed
+		dependencies.PutNoCopy(q.tx, idKey(t.Id), d)
+		m := &state.Message{Kind: &state.Message_Unpin{Unpin: p.Id}}
+		if needed {
+			m.Kind = &state.Message_Pin{Pin: p.Id}
+		}
+
+		q.effort++
+		if err := outbox.Send(q.tx, q.slot, uint16(p.Id), m); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// applyPin adds a pin to a task, or removes one if pinned is false.
+func applyPin(tx *fsm.Tx, id uint64, pinned bool) error {
+	q, t, err := openTask(tx, id, "")
+	if err != nil {
+		return ignoreRejection(err)
+	}
+
+	before := entriesOf(t)
+	if pinned {
+		t.Pins++
+	} else if t.Pins > 0 { // a recovery may have lost the pin
+		t.Pins--
+	}
+	t.Outlived = t.Outlived && t.Pins > 0
+
+	if err := q.store(t, before); err != nil {
+		return err
+	}
+	return q.updatePins(t, t.State)
+}

@@ -146,9 +146,10 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 		case setExpiring:
 			err = q.onDeadline(t)
 		case setRetained:
-			err = q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: storedRetention, edit: func() { q.dropBody(t) }})
+			reason := q.withCause(storedRetention, t.Error)
+			err = q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: reason, edit: func() { q.dropBody(t) }})
 		default:
-			err = q.move(t, state.State_NONE, change{event: state.Transition_PURGED})
+			err = q.purge(t)
 		}
 
 		if err != nil {
@@ -162,7 +163,7 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 // onDeadline expires a task whose deadline has passed.
 func (q *queue) onDeadline(t *state.Task) error {
 	if !t.FromSqs || !q.atMessagesLevel() {
-		return q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: "the task expired"})
+		return q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: q.withCause(storedExpired, t.Error)})
 	}
 
 	// The message was sent at a lower feature level, which stored the end of its retention period as a deadline. The period may

@@ -29,8 +29,9 @@ func (q *queue) holderOf(key string, at int64) (holder uint64, taken bool, _ err
 		return 0, false, nil
 	}
 
+	// A holder that is older than the queue belonged to a deleted queue of the same name. Its row remains until its window ends.
 	u, err := uniques.GetNoCopy(q.r, q.scope+key)
-	if u != nil && (u.HeldUntil == 0 || at < u.HeldUntil) {
+	if u.GetHolder() > q.CreatedAfter && (u.HeldUntil == 0 || at < u.HeldUntil) {
 		return u.Holder, true, nil
 	}
 	return 0, false, err
@@ -65,8 +66,55 @@ func (q *queue) updateUnique(t *state.Task, from state.State, event state.Transi
 		uniques.Put(q.tx, key, &state.Unique{Holder: t.Id, HeldUntil: t.UniqueUntil})
 	default:
 		uniques.Delete(q.tx, key)
+		q.guardKey(t)
 	}
 	return err
+}
+
+// A task that is cancelled or replaced while it runs frees its unique key at once, so that a new task is not rejected. Its worker may
+// still be running, however, so it leaves a guard, and the key's next holder waits until the lease has ended.
+
+// guardRow returns the key of a guard in the table of unique keys. Neither a unique key nor an SQS deduplication id contains a zero
+// byte, so it collides with neither; see dedupKey.
+func (q *queue) guardRow(uniqueKey string) string { return q.scope + "\x00\x00" + uniqueKey }
+
+// guardKey leaves a guard if t, which is giving up its unique key, is still leased. t must be stored by the same command.
+func (q *queue) guardKey(t *state.Task) {
+	if leased(t) && q.atMessagesLevel() {
+		t.GuardedKey = t.UniqueKey
+		uniques.PutNoCopy(q.tx, q.guardRow(t.GuardedKey), &state.Unique{Holder: t.Id})
+	}
+}
+
+// keyIsGuarded reports whether an earlier holder of t's unique key may still be running.
+func (q *queue) keyIsGuarded(t *state.Task) (bool, error) {
+	if t.UniqueKey == "" {
+		return false, nil
+	}
+	guard, err := uniques.GetNoCopy(q.r, q.guardRow(t.UniqueKey))
+	return guard != nil, err
+}
+
+// liftGuard removes the guard of a task whose lease has ended, and unblocks the key's current holder.
+func (q *queue) liftGuard(t *state.Task) error {
+	key := t.GuardedKey
+	if key == "" || leased(t) {
+		return nil
+	}
+
+	t.GuardedKey = ""
+	uniques.Delete(q.tx, q.guardRow(key))
+
+	holder, taken, err := q.holderOf(key, q.now)
+	if !taken {
+		return err
+	}
+
+	next, err := tasks.GetNoCopy(q.r, idKey(holder))
+	if next.GetState() != state.State_WAITING || next.Blocked || next.Moving {
+		return err
+	}
+	return q.place(next, change{event: state.Transition_UNBLOCKED})
 }
 
 // deleteWindow frees the unique key of a purged task. It reports whether the task still held one.

@@ -118,6 +118,7 @@ func needsSuccessor(t *state.Task) bool { return leased(t) || t.Moving }
 // addSuccessor adds a task that takes over the unique key of a task that cannot be overwritten. Rejecting the new task would lose
 // the update.
 func (q *queue) addSuccessor(running *state.Task, n *state.NewTask, by string) (*state.Task, error) {
+	q.guardKey(running)
 	running.UniqueKey = ""
 	running.UniqueUntil = 0
 	t, err := q.add(n, by)

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -14,6 +16,25 @@ import (
 func (n testNode) complete(t *pb.Task, result string) {
 	n.t.Helper()
 	n.send(200, "POST tasks/"+t.TaskId+"/complete", fmt.Sprintf(`{"lease_token": %q, "result": %s}`, t.LeaseToken, result))
+}
+
+func TestListsAndJobsSelectByFairnessKeyOnceAllNodesCan(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{"fairness_key":"a"},{"fairness_key":"b"},{"fairness_key":"b"},{}]}`)
+		wantEqual(t, "largest keys", fmt.Sprint(n.send(200, "GET queues/q", "")["largest_fairness_keys"]),
+			"[map[fairness_key:b ready:2 running:0] map[fairness_key:a ready:1 running:0]]")
+
+		list := n.send(200, "GET queues/q/tasks?fairness_key=b", "")
+		wantEqual(t, "tasks and total", fmt.Sprint(len(list["tasks"].([]any)), list["total"]), "2 <nil>")
+		n.send(400, "POST queues/q/jobs", `{"action":"delete","state":"ready","fairness_key":""}`)
+		wantEqual(t, "deleted tasks", n.send(200, "POST queues/q/jobs", `{"action":"delete","fairness_key":"b"}`)["changed"], 2.0)
+
+		mixed := *n.Topology()
+		mixed.Nodes = append(slices.Clone(mixed.Nodes), catalog.Node{ID: "old", Level: fsm.MessagesLevel - 1})
+		n.SetTopology(&mixed)
+		n.send(503, "GET queues/q/tasks?fairness_key=a", "")
+		n.send(503, "POST queues/q/jobs", `{"action":"delete","fairness_key":"a"}`)
+	})
 }
 
 func TestSmallFairnessKeyIsNotStarvedByLargeBacklog(t *testing.T) {
@@ -41,10 +62,13 @@ func TestDebounceKeepsLastPayloadAndReenqueuesWhileRunning(t *testing.T) {
 		time.Sleep(9 * time.Second)
 		n.wantLeased()
 		time.Sleep(time.Second)
-		wantEqual(t, "payload", string(n.wantLeased(id)[0].Payload), "2")
+		running := n.wantLeased(id)[0]
+		wantEqual(t, "payload", string(running.Payload), "2")
 
 		next := debounce(3)["task_id"].(string)
 		time.Sleep(10 * time.Second)
+		n.wantLeased() // the two runs must not overlap
+		n.report(200, "complete", running)
 		wantEqual(t, "payload of the next task", string(n.wantLeased(next)[0].Payload), "3")
 	})
 }

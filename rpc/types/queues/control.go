@@ -230,6 +230,7 @@ type taskFilterRequest interface {
 	GetState() string
 	GetType() string
 	GetGroup() string
+	GetFairnessKey() string
 	GetErrorContains() string
 	GetCreatedAfter() *timestamppb.Timestamp
 	GetCreatedBefore() *timestamppb.Timestamp
@@ -254,7 +255,16 @@ func (c *checker) filter(req taskFilterRequest, impliedState string) *state.Filt
 	return &state.Filter{
 		State: s, Type: c.name("type", req.GetType()), Group: c.Text("group", req.GetGroup()), ErrorContains: c.Text("error_contains", req.GetErrorContains()),
 		CreatedAfter: c.Time("created_after", req.GetCreatedAfter()), CreatedBefore: c.TimeCeil("created_before", req.GetCreatedBefore()),
+		FairnessKey: c.Text("fairness_key", req.GetFairnessKey()),
 	}
+}
+
+// checkFilterLevel returns an error if some nodes do not know a field of a filter yet.
+func (e *Engine) checkFilterLevel(req taskFilterRequest) error {
+	if req.GetFairnessKey() != "" && !serve.AllHaveLevel(e.node, fsm.MessagesLevel) {
+		return fmt.Errorf("%w: the filter fairness_key", fsm.ErrTooNew)
+	}
+	return nil
 }
 
 func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
@@ -262,6 +272,7 @@ func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTa
 		size, err := serve.PageSize(req.PageSize)
 		var c checker
 		c.Add(err)
+		c.Add(e.checkFilterLevel(req))
 
 		query := &state.ListTasks{Queue: c.queue(req.Queue), Filter: c.filter(req, impliedState), After: c.id("page_token", cmp.Or(req.PageToken, "0")), Limit: uint32(size)}
 		query.NewestFirst = req.NewestFirst
@@ -300,6 +311,7 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 		}
 
 		command := &state.StartJob{Queue: c.queue(req.Queue), Action: state.Job_Action(action), Filter: c.filter(req, impliedState), Limit: c.positive("limit", req.Limit)}
+		c.Add(e.checkFilterLevel(req))
 		command.Filter.DueBefore = c.TimeCeil("due_before", req.DueBefore)
 		if req.DueBefore != nil && !serve.AllHaveLevel(e.node, fsm.IsolationLevel) {
 			c.Add(fmt.Errorf("%w: due_before", fsm.ErrTooNew))

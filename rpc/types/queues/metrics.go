@@ -83,12 +83,12 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- c.outboxAge
 }
 
-var eventNames = [...]string{"enqueued", "leased", "completed", "failed", "lease_expired", "dead", "dropped"}
+var eventNames = [...]string{"enqueued", "leased", "completed", "failed", "lease_expired", "dead", "dropped", "expired"}
 
 type eventCounts [len(eventNames)]uint64
 
 func eventCountsOf(e *state.Events) eventCounts {
-	return eventCounts{e.GetEnqueued(), e.GetLeased(), e.GetCompleted(), e.GetFailed(), e.GetLeasesExpired(), e.GetDead(), e.GetDropped()}
+	return eventCounts{e.GetEnqueued(), e.GetLeased(), e.GetCompleted(), e.GetFailed(), e.GetLeasesExpired(), e.GetDead(), e.GetDropped(), e.GetExpired()}
 }
 
 // sample holds the values that one scrape reads for one queue.

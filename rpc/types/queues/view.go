@@ -138,6 +138,10 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 		}
 	}
 
+	for _, k := range info.LargestKeys {
+		r.LargestFairnessKeys = append(r.LargestFairnessKeys, &pb.FairnessKeyStats{FairnessKey: k.Key, Ready: k.Ready, Running: k.Leases})
+	}
+
 	for _, t := range q.Types {
 		r.Types = append(r.Types, &pb.TypeStats{Type: t.Name, Paused: t.Paused, Depth: countsOf(t.Depth)})
 		if t.MaxRunning > 0 {
@@ -173,7 +177,7 @@ func eventsOf(e *state.Events, per float64) *pb.Events {
 	return &pb.Events{
 		Enqueued: float64(e.GetEnqueued()) / per, Leased: float64(e.GetLeased()) / per, Completed: float64(e.GetCompleted()) / per,
 		Failed: float64(e.GetFailed()) / per, LeasesExpired: float64(e.GetLeasesExpired()) / per, Dead: float64(e.GetDead()) / per,
-		Dropped: float64(e.GetDropped()) / per,
+		Dropped: float64(e.GetDropped()) / per, Expired: float64(e.GetExpired()) / per,
 	}
 }
 

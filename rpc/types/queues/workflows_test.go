@@ -327,6 +327,81 @@ func TestRepeatedFrameEnqueuesDependentTaskOnce(t *testing.T) {
 	})
 }
 
+// sweepAfter lets time pass, and purges the tasks whose retention has ended until no message about that is in flight.
+func (f *flowCluster) sweepAfter(d time.Duration) {
+	time.Sleep(d)
+	for range 4 {
+		for _, shard := range f.Shards {
+			shard.SweepUntil(servetest.Now())
+		}
+		time.Sleep(time.Second)
+	}
+}
+
+func (f *flowCluster) exists(id string) bool {
+	_, err := f.GetTask(f.t.Context(), &pb.TaskRequest{TaskId: id})
+	return err == nil
+}
+
+// endedChain returns a parent that has ended in the given state, in a queue that keeps tasks for a second at most, and its
+// descendants, one for each policy.
+func (f *flowCluster) endedChain(end string, policies ...string) (ids []string) {
+	for _, queue := range []string{f.a, f.b} {
+		f.ok(pb.NewQueuesClient(f.Conn).Configure(f.t.Context(), &pb.ConfigureRequest{Queue: queue, Retention: new(0.0)}))
+	}
+	f.ok(pb.NewQueuesClient(f.Conn).Configure(f.t.Context(), &pb.ConfigureRequest{Queue: f.a, DeadRetention: new(1.0)}))
+
+	ids = []string{f.add(&pb.NewTask{Queue: f.a, ExpiresIn: new(1.0)})}
+	for i, policy := range policies {
+		ids = append(ids, f.add(&pb.NewTask{Queue: f.b, DependsOn: ids[i : i+1], OnFailure: policy}))
+	}
+
+	switch end {
+	case "cancelled":
+		f.ok(f.Cancel(f.t.Context(), &pb.TaskRequest{TaskId: ids[0]}))
+	case "dead":
+		f.failPermanently(f.leaseAll(f.a, 1)[0])
+	}
+
+	f.sweepAfter(time.Second)
+	f.sweepAfter(time.Minute)
+	return ids
+}
+
+func TestFailedTaskKeepsItsDependenciesRetryable(t *testing.T) {
+	for end, policies := range map[string][]string{"expired": {"fail"}, "cancelled": {"skip", "fail"}, "dead": {"fail"}} {
+		withFlowCluster(t, func(f *flowCluster) {
+			ids := f.endedChain(end, policies...)
+			f.equal("state of the parent", f.get(ids[0]).State, end)
+
+			f.ok(f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: ids[0]}))
+			f.complete(f.leaseAll(f.a, 1)[0], "")
+			for range policies {
+				f.complete(f.leaseAll(f.b, 1)[0], "")
+			}
+
+			f.sweepAfter(time.Second)
+			f.equal("some task is left", slices.ContainsFunc(ids, f.exists), false)
+		})
+	}
+}
+
+func TestDependencyIsPurgedOnceNoFailedTaskNeedsIt(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
+		f.equal("a skipped task or its parent is left", slices.ContainsFunc(f.endedChain("expired", "skip"), f.exists), false)
+
+		for _, end := range []string{"POST /cancel", "DELETE "} {
+			ids := f.endedChain("expired", "skip", "fail")
+			method, suffix, _ := strings.Cut(end, " ")
+			status, _ := f.REST(method, "/api/v1/tasks/"+ids[2]+suffix, "")
+			f.equal("status", status, 200)
+
+			f.sweepAfter(time.Second)
+			f.equal("some task is left after "+end, slices.ContainsFunc(ids, f.exists), false)
+		}
+	})
+}
+
 func TestFanOutAndFanInPassLargeResults(t *testing.T) {
 	withFlowCluster(t, func(f *flowCluster) {
 		const n = 70

@@ -15,10 +15,11 @@ import (
 // taskChecker indexes a history by task and collects the violations found in it. Times are shard times in milliseconds.
 type taskChecker struct {
 	models.CheckResult
-	belowRulesLevel bool             // the cluster starts below fsm.RulesLevel
-	tasks           []*task          // every task that a client tried to enqueue
-	stored          []*task          // the tasks that exist at the end, grouped by queue, oldest first
-	byID            map[string]*task // stored, indexed by task ID
+	belowRulesLevel    bool             // the cluster starts below fsm.RulesLevel
+	belowMessagesLevel bool             // the cluster starts below fsm.MessagesLevel
+	tasks              []*task          // every task that a client tried to enqueue
+	stored             []*task          // the tasks that exist at the end, grouped by queue, oldest first
+	byID               map[string]*task // stored, indexed by task ID
 	// responseTimes holds the times of all responses by queue, in order. Any outage of a queue's shard must lie
 	// within a gap between two consecutive responses.
 	responseTimes map[string][]int64
@@ -36,6 +37,8 @@ type task struct {
 	// logPositionKnown is set if origin's trace gives the log entry that enqueued the task. It is false for batches with
 	// dependencies, because a node executes those outside the client's frame.
 	logPositionKnown bool
+	// mayAwaitKey is set if the previous holder of the task's unique key may still have been leased when the task was enqueued.
+	mayAwaitKey bool
 }
 
 // lease is a lease that a worker received.

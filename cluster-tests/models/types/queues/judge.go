@@ -3,6 +3,7 @@ package queues
 import (
 	"bytes"
 	"cmp"
+	"math"
 	"slices"
 	"sort"
 	"time"
@@ -10,6 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
 )
 
 // The kinds of violations.
@@ -27,15 +29,18 @@ const (
 	examinedSkips  = "leases that had to prefer other tasks to a ready one"
 )
 
-// judge checks a history. final holds the tasks of all queues, read after workers have drained the queues.
-func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.CheckResult {
+// judge checks a history. final holds the tasks of all queues, read after workers have drained the queues. level is the
+// feature level at which the cluster started.
+func judge(ops []history.Op, final []*pb.Task, level int) models.CheckResult {
 	tc := newTaskChecker(ops, final)
-	tc.belowRulesLevel = oldRules
+	tc.belowRulesLevel = level < fsm.RulesLevel
+	tc.belowMessagesLevel = level < fsm.MessagesLevel
 
 	for _, t := range tc.tasks {
 		tc.checkExistence(t)
 	}
 
+	tc.checkKeyOverlaps()
 	for _, t := range tc.stored {
 		tc.checkFinalState(t)
 		tc.checkLeases(t)
@@ -126,7 +131,7 @@ func (tc *taskChecker) checkFinalState(t *task) {
 
 // checkLeases checks that each lease of a task came neither too early nor too late.
 func (tc *taskChecker) checkLeases(t *task) {
-	requeue := requeueInfo{index: t.origin.Trace.Index, earliest: t.due(), latest: t.due(), exact: t.logPositionKnown && t.Group == ""}
+	requeue := requeueInfo{index: t.origin.Trace.Index, earliest: t.due(), latest: t.due(), exact: t.logPositionKnown && t.Group == "" && !t.mayAwaitKey}
 	var fence uint32
 	for _, l := range t.leases {
 		tc.Examined[examinedLeases]++
@@ -314,5 +319,37 @@ func (tc *taskChecker) checkKeys() {
 			tc.violate(Duplicated, t, "its unique key was taken until %d", releasedAt[key])
 		}
 		releasedAt[key] = t.keyReleasedAt()
+	}
+}
+
+// checkKeyOverlaps checks that a task was not leased while a worker held an earlier task with its unique key, as after a cancellation.
+// It also sets task.mayAwaitKey.
+func (tc *taskChecker) checkKeyOverlaps() {
+	busyUntil := make(map[[2]string]int64)      // a lower bound
+	mayBeBusyUntil := make(map[[2]string]int64) // an upper bound
+	for _, t := range tc.stored {
+		if t.UniqueKey == "" {
+			continue
+		}
+
+		key := [2]string{t.Queue, t.UniqueKey}
+		t.mayAwaitKey = millis(t.final.CreatedAt) <= mayBeBusyUntil[key]
+
+		for _, l := range t.leases {
+			if now := timeOf(l.granted); now < busyUntil[key] && !tc.belowMessagesLevel {
+				tc.violate(Duplicated, t, "leased at %d, but a worker held a task with its unique key until %d", now, busyUntil[key])
+			}
+		}
+
+		for _, l := range t.leases {
+			busyUntil[key] = max(busyUntil[key], tc.requeueAfter(l).releasedAt)
+		}
+
+		// The end of a lease is the last transition of a task that was cancelled while it was leased.
+		if steps := t.final.Timeline; t.final.LeaseExpiresAt != nil {
+			mayBeBusyUntil[key] = math.MaxInt64
+		} else if t.final.State == "cancelled" && t.final.Fence > 0 {
+			mayBeBusyUntil[key] = max(mayBeBusyUntil[key], millis(steps[len(steps)-1].At))
+		}
 	}
 }

@@ -34,3 +34,21 @@ func TestCheckGroupsReleasesGroupAtFirstFinalState(t *testing.T) {
 		}
 	}
 }
+
+func TestCheckKeyOverlapsReportsLeaseDuringLeaseOfCancelledHolder(t *testing.T) {
+	leasedAt := func(ms int64) *task {
+		granted := &history.Op{Input: models.Request{Message: &pb.LeaseRequest{LeaseSeconds: new(1.0)}}}
+		granted.Trace.Time = time.UnixMilli(ms)
+		return &task{NewTask: &pb.NewTask{UniqueKey: "k"}, final: &pb.Task{}, leases: []*lease{{Task: &pb.Task{Attempt: 1}, granted: granted}}}
+	}
+
+	for second, violations := range map[int64]int{1099: 1, 1100: 0} {
+		tc := newTaskChecker(nil, nil)
+		tc.stored = []*task{leasedAt(100), leasedAt(second)}
+
+		tc.checkKeyOverlaps()
+		if len(tc.Violations) != violations {
+			t.Errorf("a lease from 100 to 1100, and the next at %d: got %v, want %d violations", second, tc.Violations, violations)
+		}
+	}
+}

@@ -10,9 +10,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
@@ -26,21 +28,30 @@ const (
 // load is the workload of producers and workers. It bypasses the SDK's high-level API and records the
 // protobuf messages, which judge inspects.
 type load struct {
-	belowRulesLevel bool
-	maxBatch        int // maximum number of tasks in one enqueue or lease call
-	queues          []string
-	serial          atomic.Int64                       // source of unique payloads and results
-	recent          [16]atomic.Pointer[pb.TaskRequest] // recently enqueued tasks, used as cancellation targets and as dependencies
-	postponed       chan *pb.Task                      // leased tasks that a later step continues to work on
-	final           []*pb.Task                         // all tasks at the end of the run
-	hasFinal        bool                               // final has been read successfully
+	level     int // the feature level at which the cluster starts
+	maxBatch  int // maximum number of tasks in one enqueue or lease call
+	queues    []string
+	serial    atomic.Int64                       // source of unique payloads and results
+	recent    [16]atomic.Pointer[pb.TaskRequest] // recently enqueued tasks, used as cancellation targets and as dependencies
+	postponed chan *pb.Task                      // leased tasks that a later step continues to work on
+	final     []*pb.Task                         // all tasks at the end of the run
+	hasFinal  bool                               // final has been read successfully
 }
 
 func transport(proc *models.Process) *conn.Conn { return proc.Client.Conn().(*conn.Conn) }
 
 // Prepare implements models.Preparer. It chooses three queues, in different shards as far as possible.
-func (l *load) Prepare(_ context.Context, proc *models.Process) error {
-	l.belowRulesLevel = proc.OldRules
+func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
+	status, err := corepb.NewClusterClient(proc.Client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
+	if err != nil {
+		return fmt.Errorf("read the feature level: %w", err)
+	}
+
+	l.level = fsm.Level
+	for _, n := range status.Nodes {
+		l.level = min(l.level, int(n.Level))
+	}
+
 	l.postponed = make(chan *pb.Task, 4*l.maxBatch)
 
 	shards := transport(proc).Shards()
@@ -270,5 +281,5 @@ func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.CheckResult {
 	if !l.hasFinal { // the run has failed already
 		return models.CheckResult{}
 	}
-	return judge(ops, l.final, l.belowRulesLevel)
+	return judge(ops, l.final, l.level)
 }

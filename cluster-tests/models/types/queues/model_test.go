@@ -37,6 +37,7 @@ type modelTask struct {
 	retrying            bool
 	requestedDue        float64 // the last run time that a client set by an update or a replacement
 	superseded          bool    // the task was replaced while it was running
+	formerKey           string  // the unique key that the task had until it was replaced
 	payloadDropped      bool    // an SQS client has deleted the message
 	workflowCancelled   bool    // the task's workflow was cancelled
 	finalState          string  // the final state, or "" if the task has not ended
@@ -66,6 +67,9 @@ func (m *model) state(t *modelTask) string {
 	ahead := func(other *modelTask) bool {
 		return other.Group == t.Group && (other.leased || (other.finalState == "" && other.arrival < t.arrival))
 	}
+	runsWithSameKey := func(other *modelTask) bool {
+		return other.leased && cmp.Or(other.UniqueKey, other.formerKey) == t.UniqueKey
+	}
 
 	switch {
 	case t.finalState != "":
@@ -73,7 +77,8 @@ func (m *model) state(t *modelTask) string {
 	case t.leased:
 		return "running"
 	case slices.ContainsFunc(t.dependencies, func(other *modelTask) bool { return other.finalState == "" || other.leased || other.justBuried }),
-		t.Group != "" && m.count(ahead) > 0:
+		t.Group != "" && m.count(ahead) > 0,
+		t.UniqueKey != "" && m.count(runsWithSameKey) > 0:
 		return "waiting"
 	case t.due <= m.now:
 		return "ready"
@@ -123,6 +128,7 @@ func (m *model) enqueue(req *pb.NewTask) (holder *modelTask, replaced bool) {
 	case !req.Replace || holder.finalState != "" || !canReplace(holder, req):
 		return holder, false
 	case holder.leased:
+		holder.formerKey = holder.UniqueKey
 		holder.UniqueKey = ""
 		holder.superseded = true
 	default:

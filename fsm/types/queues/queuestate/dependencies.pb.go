@@ -165,7 +165,9 @@ type Parent struct {
 	// Task.revivals of the parent when the child was enqueued.
 	Revivals uint32 `protobuf:"varint,7,opt,name=revivals,proto3" json:"revivals,omitempty"`
 	// True if the parent was deleted, so it cannot be retried. A Notice that sets gone but no state only reports the deletion.
-	Gone          bool `protobuf:"varint,8,opt,name=gone,proto3" json:"gone,omitempty"`
+	Gone bool `protobuf:"varint,8,opt,name=gone,proto3" json:"gone,omitempty"`
+	// True if the child has pinned the parent, which is then kept beyond its retention; see Task.pins.
+	Pinned        bool `protobuf:"varint,29,opt,name=pinned,proto3" json:"pinned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -252,6 +254,13 @@ func (x *Parent) GetRevivals() uint32 {
 func (x *Parent) GetGone() bool {
 	if x != nil {
 		return x.Gone
+	}
+	return false
+}
+
+func (x *Parent) GetPinned() bool {
+	if x != nil {
+		return x.Pinned
 	}
 	return false
 }
@@ -827,7 +836,7 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\x06Policy\x12\b\n" +
 	"\x04FAIL\x10\x00\x12\b\n" +
 	"\x04SKIP\x10\x01\x12\f\n" +
-	"\bCONTINUE\x10\x02\"\x86\x02\n" +
+	"\bCONTINUE\x10\x02\"\x9e\x02\n" +
 	"\x06Parent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x123\n" +
@@ -836,7 +845,8 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\foutput_bytes\x18\x05 \x01(\rR\voutputBytes\x126\n" +
 	"\x06output\x18\x06 \x01(\v2\x1e.holdfast.queuestate.v1.OutputR\x06output\x12\x1a\n" +
 	"\brevivals\x18\a \x01(\rR\brevivals\x12\x12\n" +
-	"\x04gone\x18\b \x01(\bR\x04gone\"6\n" +
+	"\x04gone\x18\b \x01(\bR\x04gone\x12\x16\n" +
+	"\x06pinned\x18\x1d \x01(\bR\x06pinned\"6\n" +
 	"\x06Output\x12\x16\n" +
 	"\x06result\x18\x01 \x01(\fR\x06result\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\"R\n" +

@@ -2122,7 +2122,9 @@ type QueueInfo struct {
 	// Messages in the outbox of its slot.
 	Outbox uint64 `protobuf:"varint,10,opt,name=outbox,proto3" json:"outbox,omitempty"`
 	// The number of tasks that are leased or could be leased, considering pauses and limits on running tasks.
-	Backlog       *uint32 `protobuf:"varint,11,opt,name=backlog,proto3,oneof" json:"backlog,omitempty"`
+	Backlog *uint32 `protobuf:"varint,11,opt,name=backlog,proto3,oneof" json:"backlog,omitempty"`
+	// The fairness keys with the most ready tasks, largest first. Only OpGetQueue sets it.
+	LargestKeys   []*KeySize `protobuf:"bytes,32,rep,name=largest_keys,json=largestKeys,proto3" json:"largest_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2234,6 +2236,73 @@ func (x *QueueInfo) GetBacklog() uint32 {
 	return 0
 }
 
+func (x *QueueInfo) GetLargestKeys() []*KeySize {
+	if x != nil {
+		return x.LargestKeys
+	}
+	return nil
+}
+
+type KeySize struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Ready         uint32                 `protobuf:"varint,2,opt,name=ready,proto3" json:"ready,omitempty"`
+	Leases        uint32                 `protobuf:"varint,3,opt,name=leases,proto3" json:"leases,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeySize) Reset() {
+	*x = KeySize{}
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeySize) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeySize) ProtoMessage() {}
+
+func (x *KeySize) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeySize.ProtoReflect.Descriptor instead.
+func (*KeySize) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *KeySize) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *KeySize) GetReady() uint32 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *KeySize) GetLeases() uint32 {
+	if x != nil {
+		return x.Leases
+	}
+	return 0
+}
+
 type Percentiles struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	P50Ms         int64                  `protobuf:"varint,1,opt,name=p50_ms,json=p50Ms,proto3" json:"p50_ms,omitempty"`
@@ -2245,7 +2314,7 @@ type Percentiles struct {
 
 func (x *Percentiles) Reset() {
 	*x = Percentiles{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2257,7 +2326,7 @@ func (x *Percentiles) String() string {
 func (*Percentiles) ProtoMessage() {}
 
 func (x *Percentiles) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2270,7 +2339,7 @@ func (x *Percentiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Percentiles.ProtoReflect.Descriptor instead.
 func (*Percentiles) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Percentiles) GetP50Ms() int64 {
@@ -2309,7 +2378,7 @@ type ListQueues struct {
 
 func (x *ListQueues) Reset() {
 	*x = ListQueues{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2321,7 +2390,7 @@ func (x *ListQueues) String() string {
 func (*ListQueues) ProtoMessage() {}
 
 func (x *ListQueues) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2334,7 +2403,7 @@ func (x *ListQueues) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueues.ProtoReflect.Descriptor instead.
 func (*ListQueues) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListQueues) GetPrefix() string {
@@ -2383,7 +2452,7 @@ type QueueList struct {
 
 func (x *QueueList) Reset() {
 	*x = QueueList{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2395,7 +2464,7 @@ func (x *QueueList) String() string {
 func (*QueueList) ProtoMessage() {}
 
 func (x *QueueList) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2408,7 +2477,7 @@ func (x *QueueList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueList.ProtoReflect.Descriptor instead.
 func (*QueueList) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *QueueList) GetQueues() []*QueueInfo {
@@ -2435,7 +2504,7 @@ type Configure_TypeLimit struct {
 
 func (x *Configure_TypeLimit) Reset() {
 	*x = Configure_TypeLimit{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2447,7 +2516,7 @@ func (x *Configure_TypeLimit) String() string {
 func (*Configure_TypeLimit) ProtoMessage() {}
 
 func (x *Configure_TypeLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2666,7 +2735,7 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x04next\x18\x03 \x01(\x04R\x04next\x12\x19\n" +
 	"\x05total\x18\x04 \x01(\rH\x00R\x05total\x88\x01\x01\x12\x1e\n" +
 	"\vnext_due_at\x18\x05 \x01(\x03R\tnextDueAtB\b\n" +
-	"\x06_total\"\xba\x03\n" +
+	"\x06_total\"\xfe\x03\n" +
 	"\tQueueInfo\x123\n" +
 	"\x05queue\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.QueueR\x05queue\x12\x16\n" +
 	"\x06exists\x18\x02 \x01(\bR\x06exists\x12&\n" +
@@ -2679,9 +2748,14 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x03now\x18\t \x01(\x03R\x03now\x12\x16\n" +
 	"\x06outbox\x18\n" +
 	" \x01(\x04R\x06outbox\x12\x1d\n" +
-	"\abacklog\x18\v \x01(\rH\x00R\abacklog\x88\x01\x01B\n" +
+	"\abacklog\x18\v \x01(\rH\x00R\abacklog\x88\x01\x01\x12B\n" +
+	"\flargest_keys\x18  \x03(\v2\x1f.holdfast.queuestate.v1.KeySizeR\vlargestKeysB\n" +
 	"\n" +
-	"\b_backlog\"R\n" +
+	"\b_backlog\"I\n" +
+	"\aKeySize\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05ready\x18\x02 \x01(\rR\x05ready\x12\x16\n" +
+	"\x06leases\x18\x03 \x01(\rR\x06leases\"R\n" +
 	"\vPercentiles\x12\x15\n" +
 	"\x06p50_ms\x18\x01 \x01(\x03R\x05p50Ms\x12\x15\n" +
 	"\x06p95_ms\x18\x02 \x01(\x03R\x05p95Ms\x12\x15\n" +
@@ -2709,7 +2783,7 @@ func file_holdfast_queuestate_v1_ops_proto_rawDescGZIP() []byte {
 	return file_holdfast_queuestate_v1_ops_proto_rawDescData
 }
 
-var file_holdfast_queuestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_holdfast_queuestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_holdfast_queuestate_v1_ops_proto_goTypes = []any{
 	(*NewTask)(nil),             // 0: holdfast.queuestate.v1.NewTask
 	(*Enqueue)(nil),             // 1: holdfast.queuestate.v1.Enqueue
@@ -2740,35 +2814,36 @@ var file_holdfast_queuestate_v1_ops_proto_goTypes = []any{
 	(*ListTasks)(nil),           // 26: holdfast.queuestate.v1.ListTasks
 	(*TaskList)(nil),            // 27: holdfast.queuestate.v1.TaskList
 	(*QueueInfo)(nil),           // 28: holdfast.queuestate.v1.QueueInfo
-	(*Percentiles)(nil),         // 29: holdfast.queuestate.v1.Percentiles
-	(*ListQueues)(nil),          // 30: holdfast.queuestate.v1.ListQueues
-	(*QueueList)(nil),           // 31: holdfast.queuestate.v1.QueueList
-	(*Configure_TypeLimit)(nil), // 32: holdfast.queuestate.v1.Configure.TypeLimit
-	(*Backoff)(nil),             // 33: holdfast.queuestate.v1.Backoff
-	(*Pair)(nil),                // 34: holdfast.queuestate.v1.Pair
-	(*Origin)(nil),              // 35: holdfast.queuestate.v1.Origin
-	(*Dependencies)(nil),        // 36: holdfast.queuestate.v1.Dependencies
-	(*Attribute)(nil),           // 37: holdfast.queuestate.v1.Attribute
-	(State)(0),                  // 38: holdfast.queuestate.v1.State
-	(*Settings)(nil),            // 39: holdfast.queuestate.v1.Settings
-	(*Task)(nil),                // 40: holdfast.queuestate.v1.Task
-	(*Body)(nil),                // 41: holdfast.queuestate.v1.Body
-	(*Parent)(nil),              // 42: holdfast.queuestate.v1.Parent
-	(*Filter)(nil),              // 43: holdfast.queuestate.v1.Filter
-	(*Queue)(nil),               // 44: holdfast.queuestate.v1.Queue
-	(*Events)(nil),              // 45: holdfast.queuestate.v1.Events
+	(*KeySize)(nil),             // 29: holdfast.queuestate.v1.KeySize
+	(*Percentiles)(nil),         // 30: holdfast.queuestate.v1.Percentiles
+	(*ListQueues)(nil),          // 31: holdfast.queuestate.v1.ListQueues
+	(*QueueList)(nil),           // 32: holdfast.queuestate.v1.QueueList
+	(*Configure_TypeLimit)(nil), // 33: holdfast.queuestate.v1.Configure.TypeLimit
+	(*Backoff)(nil),             // 34: holdfast.queuestate.v1.Backoff
+	(*Pair)(nil),                // 35: holdfast.queuestate.v1.Pair
+	(*Origin)(nil),              // 36: holdfast.queuestate.v1.Origin
+	(*Dependencies)(nil),        // 37: holdfast.queuestate.v1.Dependencies
+	(*Attribute)(nil),           // 38: holdfast.queuestate.v1.Attribute
+	(State)(0),                  // 39: holdfast.queuestate.v1.State
+	(*Settings)(nil),            // 40: holdfast.queuestate.v1.Settings
+	(*Task)(nil),                // 41: holdfast.queuestate.v1.Task
+	(*Body)(nil),                // 42: holdfast.queuestate.v1.Body
+	(*Parent)(nil),              // 43: holdfast.queuestate.v1.Parent
+	(*Filter)(nil),              // 44: holdfast.queuestate.v1.Filter
+	(*Queue)(nil),               // 45: holdfast.queuestate.v1.Queue
+	(*Events)(nil),              // 46: holdfast.queuestate.v1.Events
 }
 var file_holdfast_queuestate_v1_ops_proto_depIdxs = []int32{
-	33, // 0: holdfast.queuestate.v1.NewTask.backoff:type_name -> holdfast.queuestate.v1.Backoff
-	34, // 1: holdfast.queuestate.v1.NewTask.requires:type_name -> holdfast.queuestate.v1.Pair
-	34, // 2: holdfast.queuestate.v1.NewTask.trace_context:type_name -> holdfast.queuestate.v1.Pair
-	35, // 3: holdfast.queuestate.v1.NewTask.origin:type_name -> holdfast.queuestate.v1.Origin
-	36, // 4: holdfast.queuestate.v1.NewTask.dependencies:type_name -> holdfast.queuestate.v1.Dependencies
-	37, // 5: holdfast.queuestate.v1.NewTask.attributes:type_name -> holdfast.queuestate.v1.Attribute
+	34, // 0: holdfast.queuestate.v1.NewTask.backoff:type_name -> holdfast.queuestate.v1.Backoff
+	35, // 1: holdfast.queuestate.v1.NewTask.requires:type_name -> holdfast.queuestate.v1.Pair
+	35, // 2: holdfast.queuestate.v1.NewTask.trace_context:type_name -> holdfast.queuestate.v1.Pair
+	36, // 3: holdfast.queuestate.v1.NewTask.origin:type_name -> holdfast.queuestate.v1.Origin
+	37, // 4: holdfast.queuestate.v1.NewTask.dependencies:type_name -> holdfast.queuestate.v1.Dependencies
+	38, // 5: holdfast.queuestate.v1.NewTask.attributes:type_name -> holdfast.queuestate.v1.Attribute
 	0,  // 6: holdfast.queuestate.v1.Enqueue.tasks:type_name -> holdfast.queuestate.v1.NewTask
 	3,  // 7: holdfast.queuestate.v1.EnqueueResults.results:type_name -> holdfast.queuestate.v1.Enqueued
-	38, // 8: holdfast.queuestate.v1.Enqueued.state:type_name -> holdfast.queuestate.v1.State
-	34, // 9: holdfast.queuestate.v1.Selector.labels:type_name -> holdfast.queuestate.v1.Pair
+	39, // 8: holdfast.queuestate.v1.Enqueued.state:type_name -> holdfast.queuestate.v1.State
+	35, // 9: holdfast.queuestate.v1.Selector.labels:type_name -> holdfast.queuestate.v1.Pair
 	4,  // 10: holdfast.queuestate.v1.LeaseTasks.selector:type_name -> holdfast.queuestate.v1.Selector
 	7,  // 11: holdfast.queuestate.v1.Leased.grants:type_name -> holdfast.queuestate.v1.Grant
 	8,  // 12: holdfast.queuestate.v1.Leased.available:type_name -> holdfast.queuestate.v1.Available
@@ -2779,24 +2854,25 @@ var file_holdfast_queuestate_v1_ops_proto_depIdxs = []int32{
 	9,  // 17: holdfast.queuestate.v1.Release.token:type_name -> holdfast.queuestate.v1.Token
 	9,  // 18: holdfast.queuestate.v1.ReportProgress.token:type_name -> holdfast.queuestate.v1.Token
 	17, // 19: holdfast.queuestate.v1.UpdateTask.task:type_name -> holdfast.queuestate.v1.TaskRef
-	38, // 20: holdfast.queuestate.v1.Outcome.state:type_name -> holdfast.queuestate.v1.State
-	39, // 21: holdfast.queuestate.v1.Configure.settings:type_name -> holdfast.queuestate.v1.Settings
-	32, // 22: holdfast.queuestate.v1.Configure.type_limits:type_name -> holdfast.queuestate.v1.Configure.TypeLimit
-	40, // 23: holdfast.queuestate.v1.TaskInfo.task:type_name -> holdfast.queuestate.v1.Task
-	41, // 24: holdfast.queuestate.v1.TaskInfo.body:type_name -> holdfast.queuestate.v1.Body
-	42, // 25: holdfast.queuestate.v1.TaskInfo.parents:type_name -> holdfast.queuestate.v1.Parent
-	43, // 26: holdfast.queuestate.v1.ListTasks.filter:type_name -> holdfast.queuestate.v1.Filter
+	39, // 20: holdfast.queuestate.v1.Outcome.state:type_name -> holdfast.queuestate.v1.State
+	40, // 21: holdfast.queuestate.v1.Configure.settings:type_name -> holdfast.queuestate.v1.Settings
+	33, // 22: holdfast.queuestate.v1.Configure.type_limits:type_name -> holdfast.queuestate.v1.Configure.TypeLimit
+	41, // 23: holdfast.queuestate.v1.TaskInfo.task:type_name -> holdfast.queuestate.v1.Task
+	42, // 24: holdfast.queuestate.v1.TaskInfo.body:type_name -> holdfast.queuestate.v1.Body
+	43, // 25: holdfast.queuestate.v1.TaskInfo.parents:type_name -> holdfast.queuestate.v1.Parent
+	44, // 26: holdfast.queuestate.v1.ListTasks.filter:type_name -> holdfast.queuestate.v1.Filter
 	24, // 27: holdfast.queuestate.v1.TaskList.tasks:type_name -> holdfast.queuestate.v1.TaskInfo
-	44, // 28: holdfast.queuestate.v1.QueueInfo.queue:type_name -> holdfast.queuestate.v1.Queue
-	45, // 29: holdfast.queuestate.v1.QueueInfo.recent:type_name -> holdfast.queuestate.v1.Events
-	29, // 30: holdfast.queuestate.v1.QueueInfo.wait:type_name -> holdfast.queuestate.v1.Percentiles
-	29, // 31: holdfast.queuestate.v1.QueueInfo.run:type_name -> holdfast.queuestate.v1.Percentiles
-	28, // 32: holdfast.queuestate.v1.QueueList.queues:type_name -> holdfast.queuestate.v1.QueueInfo
-	33, // [33:33] is the sub-list for method output_type
-	33, // [33:33] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	45, // 28: holdfast.queuestate.v1.QueueInfo.queue:type_name -> holdfast.queuestate.v1.Queue
+	46, // 29: holdfast.queuestate.v1.QueueInfo.recent:type_name -> holdfast.queuestate.v1.Events
+	30, // 30: holdfast.queuestate.v1.QueueInfo.wait:type_name -> holdfast.queuestate.v1.Percentiles
+	30, // 31: holdfast.queuestate.v1.QueueInfo.run:type_name -> holdfast.queuestate.v1.Percentiles
+	29, // 32: holdfast.queuestate.v1.QueueInfo.largest_keys:type_name -> holdfast.queuestate.v1.KeySize
+	28, // 33: holdfast.queuestate.v1.QueueList.queues:type_name -> holdfast.queuestate.v1.QueueInfo
+	34, // [34:34] is the sub-list for method output_type
+	34, // [34:34] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_ops_proto_init() }
@@ -2818,7 +2894,7 @@ func file_holdfast_queuestate_v1_ops_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_ops_proto_rawDesc), len(file_holdfast_queuestate_v1_ops_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

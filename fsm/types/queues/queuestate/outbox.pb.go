@@ -34,6 +34,8 @@ type Message struct {
 	//	*Message_Created
 	//	*Message_Start
 	//	*Message_Cancel
+	//	*Message_Pin
+	//	*Message_Unpin
 	//	*Message_Skipped
 	//	*Message_MoveOffer
 	//	*Message_MoveReply
@@ -151,6 +153,24 @@ func (x *Message) GetCancel() uint64 {
 	return 0
 }
 
+func (x *Message) GetPin() uint64 {
+	if x != nil {
+		if x, ok := x.Kind.(*Message_Pin); ok {
+			return x.Pin
+		}
+	}
+	return 0
+}
+
+func (x *Message) GetUnpin() uint64 {
+	if x != nil {
+		if x, ok := x.Kind.(*Message_Unpin); ok {
+			return x.Unpin
+		}
+	}
+	return 0
+}
+
 func (x *Message) GetSkipped() *Origin {
 	if x != nil {
 		if x, ok := x.Kind.(*Message_Skipped); ok {
@@ -215,6 +235,15 @@ type Message_Cancel struct {
 	Cancel uint64 `protobuf:"varint,8,opt,name=cancel,proto3,oneof"`
 }
 
+type Message_Pin struct {
+	// The id of a task that a dependent task has pinned or unpinned; see Parent.pinned.
+	Pin uint64 `protobuf:"varint,30,opt,name=pin,proto3,oneof"`
+}
+
+type Message_Unpin struct {
+	Unpin uint64 `protobuf:"varint,31,opt,name=unpin,proto3,oneof"`
+}
+
 type Message_Skipped struct {
 	// A scheduled run that was skipped because its unique key was taken.
 	Skipped *Origin `protobuf:"bytes,9,opt,name=skipped,proto3,oneof"`
@@ -243,6 +272,10 @@ func (*Message_Created) isMessage_Kind() {}
 func (*Message_Start) isMessage_Kind() {}
 
 func (*Message_Cancel) isMessage_Kind() {}
+
+func (*Message_Pin) isMessage_Kind() {}
+
+func (*Message_Unpin) isMessage_Kind() {}
 
 func (*Message_Skipped) isMessage_Kind() {}
 
@@ -693,7 +726,7 @@ var File_holdfast_queuestate_v1_outbox_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_outbox_proto_rawDesc = "" +
 	"\n" +
-	"#holdfast/queuestate/v1/outbox.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a holdfast/queuestate/v1/ops.proto\x1a!holdfast/queuestate/v1/rows.proto\x1a&holdfast/queuestate/v1/workflows.proto\"\xa4\x05\n" +
+	"#holdfast/queuestate/v1/outbox.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a holdfast/queuestate/v1/ops.proto\x1a!holdfast/queuestate/v1/rows.proto\x1a&holdfast/queuestate/v1/workflows.proto\"\xd0\x05\n" +
 	"\aMessage\x12;\n" +
 	"\aenqueue\x18\x01 \x01(\v2\x1f.holdfast.queuestate.v1.NewTaskH\x00R\aenqueue\x12A\n" +
 	"\tsubscribe\x18\x02 \x01(\v2!.holdfast.queuestate.v1.SubscribeH\x00R\tsubscribe\x128\n" +
@@ -702,7 +735,9 @@ const file_holdfast_queuestate_v1_outbox_proto_rawDesc = "" +
 	"\x06create\x18\x05 \x01(\v2$.holdfast.queuestate.v1.CreateMemberH\x00R\x06create\x12A\n" +
 	"\acreated\x18\x06 \x01(\v2%.holdfast.queuestate.v1.MemberCreatedH\x00R\acreated\x12;\n" +
 	"\x05start\x18\a \x01(\v2#.holdfast.queuestate.v1.StartMemberH\x00R\x05start\x12\x18\n" +
-	"\x06cancel\x18\b \x01(\x04H\x00R\x06cancel\x12:\n" +
+	"\x06cancel\x18\b \x01(\x04H\x00R\x06cancel\x12\x12\n" +
+	"\x03pin\x18\x1e \x01(\x04H\x00R\x03pin\x12\x16\n" +
+	"\x05unpin\x18\x1f \x01(\x04H\x00R\x05unpin\x12:\n" +
 	"\askipped\x18\t \x01(\v2\x1e.holdfast.queuestate.v1.OriginH\x00R\askipped\x12B\n" +
 	"\n" +
 	"move_offer\x18\n" +
@@ -818,6 +853,8 @@ func file_holdfast_queuestate_v1_outbox_proto_init() {
 		(*Message_Created)(nil),
 		(*Message_Start)(nil),
 		(*Message_Cancel)(nil),
+		(*Message_Pin)(nil),
+		(*Message_Unpin)(nil),
 		(*Message_Skipped)(nil),
 		(*Message_MoveOffer)(nil),
 		(*Message_MoveReply)(nil),

@@ -584,6 +584,15 @@ type Task struct {
 	Repairable bool `protobuf:"varint,47,opt,name=repairable,proto3" json:"repairable,omitempty"`
 	// The number of times that a worker disconnected while holding the task, since the task was enqueued or retried.
 	Disconnects uint32 `protobuf:"varint,48,opt,name=disconnects,proto3" json:"disconnects,omitempty"`
+	// These fields are set from feature level 16 on. guarded_key is the unique key that the task gave up while it was leased. It is
+	// cleared when that lease ends.
+	GuardedKey string `protobuf:"bytes,76,opt,name=guarded_key,json=guardedKey,proto3" json:"guarded_key,omitempty"`
+	// The number of dependent tasks that can only be repaired by retrying this one; see Parent.pinned.
+	Pins uint32 `protobuf:"varint,77,opt,name=pins,proto3" json:"pins,omitempty"`
+	// If set, the retention of the finished task starts at this time, so that its dependent tasks can pin it first.
+	GraceEndsAt int64 `protobuf:"varint,78,opt,name=grace_ends_at,json=graceEndsAt,proto3" json:"grace_ends_at,omitempty"`
+	// True if the retention of the task has ended, and only its pins keep it.
+	Outlived bool `protobuf:"varint,79,opt,name=outlived,proto3" json:"outlived,omitempty"`
 	// The remaining fields are set from feature level 12 on.
 	FairnessKey string `protobuf:"bytes,49,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	// The progress reported under the latest lease.
@@ -957,6 +966,34 @@ func (x *Task) GetDisconnects() uint32 {
 		return x.Disconnects
 	}
 	return 0
+}
+
+func (x *Task) GetGuardedKey() string {
+	if x != nil {
+		return x.GuardedKey
+	}
+	return ""
+}
+
+func (x *Task) GetPins() uint32 {
+	if x != nil {
+		return x.Pins
+	}
+	return 0
+}
+
+func (x *Task) GetGraceEndsAt() int64 {
+	if x != nil {
+		return x.GraceEndsAt
+	}
+	return 0
+}
+
+func (x *Task) GetOutlived() bool {
+	if x != nil {
+		return x.Outlived
+	}
+	return false
 }
 
 func (x *Task) GetFairnessKey() string {
@@ -1723,6 +1760,8 @@ type Queue struct {
 	Bytes uint64 `protobuf:"varint,18,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The last turn (round-robin position) that was issued. It is 0 until a task with a fairness key is ready.
 	LastTurn uint64 `protobuf:"varint,19,opt,name=last_turn,json=lastTurn,proto3" json:"last_turn,omitempty"`
+	// The last task id that the slot had issued when the queue was created, or 0 if that was before feature level 16.
+	CreatedAfter uint64 `protobuf:"varint,43,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
 	// The cursor for applying a changed max_running_per_key to existing leases. Set while leases from this position on remain to be
 	// checked.
 	RecheckFrom *LeasePosition `protobuf:"bytes,20,opt,name=recheck_from,json=recheckFrom,proto3" json:"recheck_from,omitempty"`
@@ -1897,6 +1936,13 @@ func (x *Queue) GetBytes() uint64 {
 func (x *Queue) GetLastTurn() uint64 {
 	if x != nil {
 		return x.LastTurn
+	}
+	return 0
+}
+
+func (x *Queue) GetCreatedAfter() uint64 {
+	if x != nil {
+		return x.CreatedAfter
 	}
 	return 0
 }
@@ -2215,7 +2261,9 @@ type Share struct {
 	// The key has reached max_running_per_key, so it is left out of the rotation.
 	Held bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
 	// The partitions (see Lane) in which the key has ready tasks, sorted by type and number.
-	Lanes         []*ShareLane `protobuf:"bytes,4,rep,name=lanes,proto3" json:"lanes,omitempty"`
+	Lanes []*ShareLane `protobuf:"bytes,4,rep,name=lanes,proto3" json:"lanes,omitempty"`
+	// True if the key is in the set that orders keys by their ready tasks. A row from before feature level 16 joins it at its next change.
+	Ranked        bool `protobuf:"varint,25,opt,name=ranked,proto3" json:"ranked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2276,6 +2324,13 @@ func (x *Share) GetLanes() []*ShareLane {
 		return x.Lanes
 	}
 	return nil
+}
+
+func (x *Share) GetRanked() bool {
+	if x != nil {
+		return x.Ranked
+	}
+	return false
 }
 
 type ShareLane struct {
@@ -2808,8 +2863,11 @@ type Events struct {
 	Dead          uint64                 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	Deleted       uint64                 `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	Paused        uint64                 `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`
-	// The number of follow-ups and scheduled runs that were dropped because their unique key was taken. Only counted in Queue.totals.
-	Dropped       uint64 `protobuf:"varint,9,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// The number of follow-ups and scheduled runs that were dropped because their unique key was taken. Periods count it from feature
+	// level 16 on.
+	Dropped uint64 `protobuf:"varint,9,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// Counted from feature level 16 on.
+	Expired       uint64 `protobuf:"varint,30,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2907,6 +2965,13 @@ func (x *Events) GetDropped() uint64 {
 	return 0
 }
 
+func (x *Events) GetExpired() uint64 {
+	if x != nil {
+		return x.Expired
+	}
+	return 0
+}
+
 // Period has the statistics of a few seconds.
 type Period struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -2983,6 +3048,7 @@ type Filter struct {
 	State         State                  `protobuf:"varint,1,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
 	Type          string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
 	Group         string                 `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
+	FairnessKey   string                 `protobuf:"bytes,28,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	ErrorContains string                 `protobuf:"bytes,4,opt,name=error_contains,json=errorContains,proto3" json:"error_contains,omitempty"`
 	CreatedAfter  int64                  `protobuf:"varint,5,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
 	CreatedBefore int64                  `protobuf:"varint,6,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
@@ -3040,6 +3106,13 @@ func (x *Filter) GetType() string {
 func (x *Filter) GetGroup() string {
 	if x != nil {
 		return x.Group
+	}
+	return ""
+}
+
+func (x *Filter) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
 	}
 	return ""
 }
@@ -3326,7 +3399,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"workflowId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
 	"\bschedule\x18\x03 \x01(\tR\bschedule\x12#\n" +
-	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\x8f\x10\n" +
+	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\x84\x11\n" +
 	"\x04Task\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -3380,7 +3453,12 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"repairable\x18/ \x01(\bR\n" +
 	"repairable\x12 \n" +
-	"\vdisconnects\x180 \x01(\rR\vdisconnects\x12!\n" +
+	"\vdisconnects\x180 \x01(\rR\vdisconnects\x12\x1f\n" +
+	"\vguarded_key\x18L \x01(\tR\n" +
+	"guardedKey\x12\x12\n" +
+	"\x04pins\x18M \x01(\rR\x04pins\x12\"\n" +
+	"\rgrace_ends_at\x18N \x01(\x03R\vgraceEndsAt\x12\x1a\n" +
+	"\boutlived\x18O \x01(\bR\boutlived\x12!\n" +
 	"\ffairness_key\x181 \x01(\tR\vfairnessKey\x12<\n" +
 	"\bprogress\x182 \x01(\v2 .holdfast.queuestate.v1.ProgressR\bprogress\x12*\n" +
 	"\x11first_received_at\x183 \x01(\x03R\x0ffirstReceivedAt\x12\x1f\n" +
@@ -3475,7 +3553,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"unique_key\x18\x02 \x01(\tR\tuniqueKey\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x03 \x01(\x03R\theldUntil\"\xa1\a\n" +
+	"held_until\x18\x03 \x01(\x03R\theldUntil\"\xc6\a\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12\x16\n" +
@@ -3496,7 +3574,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x12last_dead_position\x18\x10 \x01(\x04R\x10lastDeadPosition\x12\x1a\n" +
 	"\brestored\x18\x11 \x01(\bR\brestored\x12\x14\n" +
 	"\x05bytes\x18\x12 \x01(\x04R\x05bytes\x12\x1b\n" +
-	"\tlast_turn\x18\x13 \x01(\x04R\blastTurn\x12H\n" +
+	"\tlast_turn\x18\x13 \x01(\x04R\blastTurn\x12#\n" +
+	"\rcreated_after\x18+ \x01(\x04R\fcreatedAfter\x12H\n" +
 	"\frecheck_from\x18\x14 \x01(\v2%.holdfast.queuestate.v1.LeasePositionR\vrecheckFrom\x12\x1a\n" +
 	"\bdeleting\x18\x15 \x01(\bR\bdeleting\x12*\n" +
 	"\x11has_builtin_quota\x18\x16 \x01(\bR\x0fhasBuiltinQuota\x12%\n" +
@@ -3529,12 +3608,13 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\rLeasePosition\x12\x1d\n" +
 	"\n" +
 	"expires_at\x18\x01 \x01(\x04R\texpiresAt\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\x04R\x02id\"~\n" +
+	"\x02id\x18\x02 \x01(\x04R\x02id\"\x96\x01\n" +
 	"\x05Share\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\rR\x06leases\x12\x12\n" +
 	"\x04held\x18\x03 \x01(\bR\x04held\x127\n" +
-	"\x05lanes\x18\x04 \x03(\v2!.holdfast.queuestate.v1.ShareLaneR\x05lanes\"\x93\x01\n" +
+	"\x05lanes\x18\x04 \x03(\v2!.holdfast.queuestate.v1.ShareLaneR\x05lanes\x12\x16\n" +
+	"\x06ranked\x18\x19 \x01(\bR\x06ranked\"\x93\x01\n" +
 	"\tShareLane\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x14\n" +
@@ -3609,7 +3689,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x05ready\x18\x04 \x01(\rR\x05ready\x12\x14\n" +
 	"\x05keyed\x18\x05 \x01(\rR\x05keyed\x12\x12\n" +
 	"\x04held\x18\x06 \x01(\rR\x04held\x12\x14\n" +
-	"\x05turns\x18\a \x03(\x04R\x05turns\"\xf9\x01\n" +
+	"\x05turns\x18\a \x03(\x04R\x05turns\"\x93\x02\n" +
 	"\x06Events\x12\x1a\n" +
 	"\benqueued\x18\x01 \x01(\x04R\benqueued\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x1c\n" +
@@ -3619,17 +3699,19 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x04dead\x18\x06 \x01(\x04R\x04dead\x12\x18\n" +
 	"\adeleted\x18\a \x01(\x04R\adeleted\x12\x16\n" +
 	"\x06paused\x18\b \x01(\x04R\x06paused\x12\x18\n" +
-	"\adropped\x18\t \x01(\x04R\adropped\"\x85\x01\n" +
+	"\adropped\x18\t \x01(\x04R\adropped\x12\x18\n" +
+	"\aexpired\x18\x1e \x01(\x04R\aexpired\"\x85\x01\n" +
 	"\x06Period\x12\x1d\n" +
 	"\n" +
 	"started_at\x18\x01 \x01(\x03R\tstartedAt\x126\n" +
 	"\x06events\x18\x02 \x01(\v2\x1e.holdfast.queuestate.v1.EventsR\x06events\x12\x12\n" +
 	"\x04wait\x18\x03 \x03(\rR\x04wait\x12\x10\n" +
-	"\x03run\x18\x04 \x03(\rR\x03run\"\x9c\x02\n" +
+	"\x03run\x18\x04 \x03(\rR\x03run\"\xbf\x02\n" +
 	"\x06Filter\x123\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n" +
-	"\x05group\x18\x03 \x01(\tR\x05group\x12%\n" +
+	"\x05group\x18\x03 \x01(\tR\x05group\x12!\n" +
+	"\ffairness_key\x18\x1c \x01(\tR\vfairnessKey\x12%\n" +
 	"\x0eerror_contains\x18\x04 \x01(\tR\rerrorContains\x12#\n" +
 	"\rcreated_after\x18\x05 \x01(\x03R\fcreatedAfter\x12%\n" +
 	"\x0ecreated_before\x18\x06 \x01(\x03R\rcreatedBefore\x12\x1d\n" +

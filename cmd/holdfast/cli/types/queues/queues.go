@@ -33,6 +33,7 @@ var (
 	filterFlags = cli.Help{
 		"type":           "only tasks of this type",
 		"group":          "only tasks of this group",
+		"fairness_key":   "only tasks with this fairness key",
 		"error_contains": "only tasks with this text in their last error",
 		"created_after":  "only newer tasks: an age such as 24h or 7d, a date in UTC, or a time such as 2026-01-31T00:00:00Z",
 		"created_before": "only older tasks: an age, a date or a time",

@@ -43,6 +43,10 @@ func queueTable(q *pb.Queue) *cli.Table {
 		t.Add(fmt.Sprintf("  of type %q", s.Type), text)
 	}
 
+	for _, k := range q.LargestFairnessKeys {
+		t.Add(fmt.Sprintf("  of fairness key %q", k.FairnessKey), countsText(&pb.Counts{Ready: k.Ready, Running: k.Running}))
+	}
+
 	addRow(t, "bytes", cli.FormatBytes(q.Bytes))
 	if q.Outbox > 0 {
 		addRow(t, "outbox", q.Outbox)
@@ -115,8 +119,16 @@ func countsText(counts *pb.Counts) string {
 }
 
 func eventsText(e *pb.Events, digits int) string {
-	return fmt.Sprintf("%.*f enqueued, %.*f completed, %.*f failed attempts, %.*f expired leases",
+	text := fmt.Sprintf("%.*f enqueued, %.*f completed, %.*f failed attempts, %.*f expired leases",
 		digits, e.GetEnqueued(), digits, e.GetCompleted(), digits, e.GetFailed(), digits, e.GetLeasesExpired())
+
+	if e.GetExpired() > 0 {
+		text += fmt.Sprintf(", %.*f expired tasks", digits, e.Expired)
+	}
+	if e.GetDropped() > 0 {
+		text += fmt.Sprintf(", %.*f dropped", digits, e.Dropped)
+	}
+	return text
 }
 
 func latencyText(l *pb.Latency) string {
