@@ -53,6 +53,8 @@ type Options struct {
 	Types []models.Type
 	// Encrypted encrypts the data directories and rotates their keys continuously.
 	Encrypted bool
+	// SQS opens the SQS port on every node.
+	SQS bool
 	// Churn replaces the usual faults with continuous membership changes.
 	Churn bool
 	// NoPolling stops the simulation from polling the nodes' catalogs and state hashes. The polling would distort cost measurements.

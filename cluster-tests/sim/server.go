@@ -22,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/sqs"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
@@ -32,6 +33,7 @@ const (
 	httpPort   = 7401
 	peerPort   = 7402
 	gossipPort = 7403
+	sqsPort    = 9324
 )
 
 // replicas is the replication factor. A cluster with fewer servers has fewer replicas per shard.
@@ -139,6 +141,9 @@ func (p *processRun) run(ctx context.Context) {
 
 	cfg.Node.Join = s.join
 	cfg.Node.Memory = s.c.opts.Memory
+	if s.c.opts.SQS {
+		cfg.Listeners = (&sqs.Flags{Addr: p.host.Addr(sqsPort)}).Listeners()
+	}
 	if s.c.opts.Encrypted {
 		cfg.Node.Encryption = datadir.Encryption{Ring: rotatingRing, Reload: 5 * time.Second}
 	}
